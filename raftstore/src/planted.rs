@@ -45,16 +45,12 @@ pub enum Planted {
     AnswersAtStepDown,
     /// The joint configuration is entered and left by the same entry.
     JointLeftEarly,
-    /// Missed ticks are delivered later instead of being dropped.
-    TicksMadeUp,
     /// A replica votes right after a restart.
     VoteAfterRestart,
     /// A leader serves lease reads before it has applied a read index that it gave to a follower.
     ReadFloorIgnored,
     /// The sizes and checksums of received snapshot files are not verified.
     SnapshotUnchecked,
-    /// A replica wakes with its election timeout already elapsed.
-    WokenImpatient,
     /// A store that has stopped sending messages goes unnoticed.
     SilenceOverheard,
     /// A store counts its support from when the acknowledgement arrived.

@@ -240,8 +240,7 @@ impl ApplyWorker {
         };
         self.updates.push(update);
 
-        let proposed_at = self.pending_replies.settle(region_id, entry, outcome, committed_at);
-        report.proposed_at = report.proposed_at.max(proposed_at);
+        self.pending_replies.settle(region_id, entry, outcome, committed_at);
         report.state = applier.state;
         report.term = applier.term;
         Ok(())

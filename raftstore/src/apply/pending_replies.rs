@@ -46,24 +46,22 @@ impl PendingReplies {
         }
     }
 
-    /// Settles the proposals that an applied entry decides. If the entry was proposed here, returns its proposal time.
+    /// Settles the proposals that an applied entry decides.
     pub(super) fn settle(
         &mut self,
         region_id: RegionId,
         entry: &Entry,
         outcome: ProposalResult,
         committed_at: MonotonicTime,
-    ) -> Option<MonotonicTime> {
-        let waiting = self.waiting.get_mut(&region_id)?;
+    ) {
+        let Some(waiting) = self.waiting.get_mut(&region_id) else { return };
         let is_settled =
             |proposal: &Proposal| proposal.index <= entry.index || proposal.term < entry.term;
 
         let mut entry_outcome = Some(outcome);
-        let mut proposed_at = None;
         while waiting.front().is_some_and(is_settled) {
             let proposal = waiting.pop_front().expect("the queue is not empty");
             let outcome = if proposal.index == entry.index && proposal.term == entry.term {
-                proposed_at = Some(proposal.proposed_at);
                 entry_outcome.take().unwrap_or(Err(Refusal::StaleCommand))
             } else {
                 // Another leader has overwritten the proposal's entry.
@@ -75,7 +73,6 @@ impl PendingReplies {
         if waiting.is_empty() {
             self.waiting.remove(&region_id);
         }
-        proposed_at
     }
 
     /// Sends the queued replies. Called after the batch is written.
@@ -164,12 +161,11 @@ mod tests {
             [(7, 6, "Done"), (7, 7, "Refused"), (5, 7, "Refused"), (8, 6, "Refused"), (6, 6, "")]
         {
             let (proposal, receiver) = proposal(7, 6);
-            let proposed_at = proposal.proposed_at;
             let mut pending = PendingReplies::default();
             pending.register(REGION, vec![proposal]);
             let entry = Entry { index, term, ..Entry::default() };
-            let own = pending.settle(REGION, &entry, Ok(None), COMMITTED_AT);
-            assert_eq!(own, (expected == "Done").then_some(proposed_at), "a lease rests on it");
+            pending.settle(REGION, &entry, Ok(None), COMMITTED_AT);
+
             assert!(receiver.try_recv().is_err(), "before the batch is written");
             pending.send();
             let reply = receiver.try_recv().map(|reply| format!("{reply:?}")).unwrap_or_default();

@@ -7,9 +7,6 @@ use skerry_proto::nodepb;
 
 use crate::Result;
 
-/// The share of its safe duration that a lease uses. The rest allows for clock drift.
-const LEASE_PERCENT: u64 = 90;
-
 /// Whether regions are split at keys that TiKV's transactional clients cannot decode. See [`skerry_proto::boundary`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -36,9 +33,9 @@ skerry_base::section! {
     /// Replication: raft groups, their logs, splits and snapshots.
     pub struct RaftConfig in "raftstore" {
         /// The length of a tick. The other durations of this section are rounded up to whole ticks, and their defaults
-        /// and limits scale with it. Must be the same on every store of a cluster, because leases depend on it.
+        /// and limits scale with it. Must be the same on every store of a cluster.
         advanced tick_ms as "tick-interval": u64 = DEFAULT_TICK_MS,
-        /// Ticks between two heartbeats of a leader.
+        /// Ticks between two liveness heartbeats of a store, and between two heartbeats of a leader that needs them.
         advanced heartbeat_ticks: usize = 2,
         /// Minimum election timeout in ticks; the maximum is twice that. Smaller values replace a dead leader sooner
         /// and a slow one too often. Must be the same on every store.
@@ -122,8 +119,8 @@ skerry_base::section! {
         /// nothing new sends only every fifth report; an awake one reports every `server.region-heartbeat-interval` if
         /// that is shorter.
         advanced report_ticks as "report-interval": u64 = 600,
-        /// The time without reads and writes after which a region's replicas stop sending heartbeats. The next request
-        /// wakes them. 0: they never stop.
+        /// The time without writes after which a region's replicas stop ticking. The next write wakes them. 0: they
+        /// never stop, and every leader sends heartbeats.
         advanced hibernate_after_ticks as "hibernate-after": u64 = 1,
         /// Snapshots of regions that are built at once; each holds back disk space.
         advanced snapshot_generating_max: usize = 2,
@@ -177,15 +174,9 @@ online! {
 }
 
 impl RaftConfig {
-    /// The minimum election timeout in milliseconds. Other stores' leases rely on it.
+    /// The minimum election timeout in milliseconds. A liveness heartbeat earns support for this long.
     pub fn election_ms(&self) -> u64 {
         self.tick_ms * u64::try_from(self.election_ticks).expect("a tick count fits in u64")
-    }
-
-    /// The lease duration: one tick less than the minimum election timeout, reduced to `LEASE_PERCENT`.
-    pub fn lease(&self) -> std::time::Duration {
-        let ticks = u64::try_from(self.election_ticks - 1).expect("a tick count fits in u64");
-        std::time::Duration::from_millis(ticks * self.tick_ms * LEASE_PERCENT / 100)
     }
 
     /// Fills in unset worker counts from the number of cores. Below four cores, a second worker of a kind only makes

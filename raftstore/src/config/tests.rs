@@ -156,15 +156,3 @@ fn every_number_has_limits_and_is_0_only_where_that_means_something() {
     expected.sort_unstable();
     assert_eq!(zero, expected);
 }
-
-/// A follower's first tick may come immediately, and its clock may run faster than the leader's.
-#[test]
-fn a_lease_ends_before_a_follower_may_seek_election() {
-    for (tick_ms, election_ticks) in [(10, 3), (100, 10), (100, 1_000), (10_000, 30)] {
-        let config = RaftConfig { tick_ms, election_ticks, ..RaftConfig::default() };
-        let silence = std::time::Duration::from_millis(config.election_ms() - tick_ms);
-        let lease = config.lease();
-        assert!(lease * 21 / 20 < silence, "{lease:?} of {silence:?}");
-        assert!(lease > silence / 2, "most reads need no round of messages: {lease:?}");
-    }
-}

@@ -8,7 +8,7 @@
 //! | region state | `01 01`, region id (8 bytes) | `raft_serverpb.RegionLocalState` | `raft` |
 //! | apply state | `01 02`, region id | `raft_serverpb.RaftApplyState` | `raft` |
 //! | raft state of an accepted snapshot | `01 03`, region id | `raft_serverpb.RaftLocalState` | `raft` |
-//! | incarnation of the store | `01 04` | the number of its starts (8 bytes) | `raft` |
+//! | incarnation of the store | `01 04` | its count of starts, its longest support in ms (8 bytes each) | `raft` |
 //! | prepared first region | `01 05` | `metapb.Region`; kept until the cluster is bootstrapped | `raft` |
 //! | address of another store | `01 06`, store id | its last known `HOST:PORT` | `raft` |
 //! | time of the last `UnsafeDestroyRange` | `01 07` | seconds since 1970 (8 bytes) | `raft` |

@@ -20,6 +20,9 @@ pub enum MessageKind {
     Snapshot,
     /// A follower's request for a read index.
     ReadIndex,
+    /// A commit index that no append carries.
+    Commit,
+    /// The handshake with replicas of release 0.1.0.
     Hibernate,
     WakeUp,
     /// A store's liveness heartbeat, which belongs to no region.
@@ -37,6 +40,7 @@ const LABELS: [(MessageKind, &str); MessageKind::COUNT] = [
     (MessageKind::Vote, "vote"),
     (MessageKind::Snapshot, "snapshot"),
     (MessageKind::ReadIndex, "read_index"),
+    (MessageKind::Commit, "commit"),
     (MessageKind::Hibernate, "hibernate"),
     (MessageKind::WakeUp, "wake_up"),
     (MessageKind::StoreLiveness, "store_liveness"),
@@ -52,6 +56,8 @@ impl MessageKind {
                 Ok(
                     ExtraMessageType::MsgHibernateRequest | ExtraMessageType::MsgHibernateResponse,
                 ) => MessageKind::Hibernate,
+                Ok(ExtraMessageType::MsgCommit) => MessageKind::Commit,
+                Ok(ExtraMessageType::MsgLeaderAlive) => MessageKind::Vote,
                 Ok(ExtraMessageType::MsgRegionWakeUp) => MessageKind::WakeUp,
                 Ok(ExtraMessageType::MsgStoreAlive) => MessageKind::StoreLiveness,
                 _ => MessageKind::Other,
@@ -146,6 +152,7 @@ mod tests {
             (raft_message(MessageType::MsgSnapshot), "snapshot"),
             (raft_message(MessageType::MsgReadIndexResp), "read_index"),
             (raft_message(MessageType::MsgTimeoutNow), "other"),
+            (extra_message(ExtraMessageType::MsgCommit), "commit"),
             (extra_message(ExtraMessageType::MsgHibernateResponse), "hibernate"),
             (extra_message(ExtraMessageType::MsgRegionWakeUp), "wake_up"),
             (extra_message(ExtraMessageType::MsgStoreAlive), "store_liveness"),

@@ -20,8 +20,8 @@ use std::sync::Arc;
 use raft::eraftpb;
 use skerry_base::time::MonotonicTime;
 use skerry_proto::raft_cmdpb::admin_request;
-use skerry_proto::raft_serverpb::{ExtraMessage, RaftApplyState, RaftMessage};
-use skerry_proto::types::{PeerId, RegionId, StoreId, Term};
+use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
+use skerry_proto::types::{PeerId, RegionId, Term};
 use skerry_proto::{mergepb, metapb, repairpb};
 
 pub use self::context::RequestContext;
@@ -58,12 +58,6 @@ pub enum WorkerMessage {
     },
     /// A message from a replica on another store.
     Raft(Box<RaftMessage>),
-    /// A heartbeat from another store.
-    StoreLiveness {
-        store_id: StoreId,
-        /// The state that the store reports about itself.
-        liveness: ExtraMessage,
-    },
     /// Wakes a replica whose range blocks another, so that it checks its membership.
     Wake { region_id: RegionId },
     /// A request from a client or the scheduler.
@@ -386,8 +380,6 @@ pub struct ApplyResult {
     pub state: RaftApplyState,
     /// The term of the last applied entry.
     pub term: u64,
-    /// When the newest applied proposal of this replica was made.
-    pub proposed_at: Option<MonotonicTime>,
     /// Changes of the region, in order.
     pub changes: Vec<RegionChange>,
     pub written: DataAmount,
@@ -410,7 +402,6 @@ impl ApplyResult {
             serial,
             state: RaftApplyState::default(),
             term: 0,
-            proposed_at: None,
             changes: Vec::new(),
             written: DataAmount::default(),
             has_deletes: false,

@@ -1,7 +1,7 @@
 //! A leader's record of *absent* members: those that it has not heard from since their store went silent.
 //!
 //! A hibernating leader sends no heartbeats and its ticks are paused, so it cannot notice by itself that a member is
-//! down. The raft worker tells it when a store goes silent or returns.
+//! down. It relies on [store liveness](crate::shared::liveness) instead.
 //!
 //! An absent member is reported as down, is no target for a leader transfer, and counts for neither a merge nor a
 //! membership change. While its store is silent, the region may hibernate without it ([`super::hibernate`]).
@@ -11,10 +11,12 @@
 //! `a_region_stays_awake_for_an_absent_member_whose_store_has_returned`.
 
 use skerry_base::time::MonotonicTime;
-use skerry_proto::types::{PeerId, StoreId};
+use skerry_proto::metapb;
+use skerry_proto::types::PeerId;
 
 use super::Peer;
 use crate::region::has_quorum;
+use crate::shared::liveness::Protocol;
 
 /// What a leader knows about an absent member.
 #[derive(Debug)]
@@ -27,23 +29,33 @@ pub(super) struct Absence {
 }
 
 impl Peer {
-    /// On a leader, marks the member on a silent store as absent, unless it still responds to raft's heartbeats.
-    pub fn on_store_silent(&mut self, store: StoreId) {
-        if !self.is_active() || !self.is_leader() {
-            return;
+    /// Marks the members on unreachable stores as absent, and notes which stores have returned.
+    pub(super) fn update_absences(&mut self) {
+        let region = self.region().clone();
+        let own_id = self.peer.id;
+        for member in region.peers.iter().filter(|member| member.id != own_id) {
+            let is_store_silent = self.is_on_silent_store(member);
+            if let Some(absence) = self.absent.get_mut(&member.peer_id()) {
+                absence.is_store_silent = is_store_silent;
+            } else if is_store_silent {
+                self.mark_absent(member.peer_id());
+            }
         }
-        let Some(member) = self.member_on(store) else { return };
-        assert_ne!(member, self.peer.peer_id(), "a store does not track its own liveness");
+    }
 
-        if let Some(absence) = self.absent.get_mut(&member) {
-            absence.is_store_silent = true;
-            return;
-        }
-        if !self.is_hibernating() && self.is_recently_active(member) {
-            return;
-        }
+    fn is_on_silent_store(&self, member: &metapb::Peer) -> bool {
+        // A store of release 0.1.0 may send no liveness heartbeats until its new learner has got a snapshot.
+        let store = self.store_context.liveness.status(member.store());
+        store.is_unreachable && (store.protocol == Protocol::Current || !member.is_learner())
+    }
 
+    /// Marks a member as absent, unless it still responds to raft's messages.
+    fn mark_absent(&mut self, member: PeerId) {
         let timeout = self.store_context.config.election_ticks as u64;
+        if self.followers.responded_at(member).is_some_and(|tick| self.ticks <= tick + timeout) {
+            return;
+        }
+
         let awake_ticks = self.last_heard.get(&member).map_or(0, |tick| self.ticks - tick);
         let absence = Absence {
             noticed_at: self.store_context.clock.monotonic(),
@@ -55,23 +67,6 @@ impl Peer {
         // Raft clears this flag only after an election timeout awake, and would request snapshots for the member.
         if let Some(progress) = self.raft_group.raft.mut_prs().get_mut(member.get()) {
             progress.recent_active = false;
-        }
-    }
-
-    /// Notes that a store is no longer silent, so that the region waits for its member before it next hibernates.
-    pub fn on_store_returned(&mut self, store: StoreId) {
-        if let Some(member) = self.member_on(store)
-            && let Some(absence) = self.absent.get_mut(&member)
-        {
-            absence.is_store_silent = false;
-        }
-    }
-
-    /// Ends a member's absence, because a message from it has arrived.
-    pub(super) fn end_absence(&mut self, member: PeerId) {
-        if self.absent.remove(&member).is_some() {
-            // A request in flight does not wait for this member's confirmation.
-            self.cancel_hibernate_request();
         }
     }
 
@@ -99,10 +94,5 @@ impl Peer {
         let elapsed = self.store_context.clock.monotonic().saturating_sub(absence.noticed_at);
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         Some(absence.earlier_ticks + elapsed_ms / self.store_context.config.tick_ms)
-    }
-
-    /// Returns the id of the region's member on `store`, if it has one.
-    pub(super) fn member_on(&self, store: StoreId) -> Option<PeerId> {
-        Some(self.region().peer_on_store(store)?.peer_id())
     }
 }

@@ -43,7 +43,7 @@ impl Peer {
         let retry_interval =
             TIMEOUTS_WITHOUT_LEASE * self.store_context.config.election_ticks as u64;
         let has_failed = self.is_leader()
-            && self.lease.is_revoked(raft.term)
+            && self.lease.is_revoked()
             && raft.lead_transferee.is_none()
             && self.ticks - self.transfer_started_at >= retry_interval;
 

@@ -1,7 +1,7 @@
 //! The leader lease: the time during which a leader may serve reads locally, because no other can be elected.
 //!
-//! A lease counts from when the leader *sent* a message that a majority has since acknowledged. So it expires before
-//! any of those followers may vote for a candidate.
+//! A leader has a lease while a quorum is bound by its promises ([`crate::lease`]). Liveness heartbeats extend it
+//! without any work here, so it must be ended explicitly: for a transfer, a split, a merge, or a change of role.
 //!
 //! **Invariant.** Once a leader has sent `MsgTimeoutNow`, it has no lease for the rest of its term: the message may be
 //! delayed indefinitely, and its receiver campaigns without waiting for an election timeout. Checked by
@@ -9,48 +9,24 @@
 //! `a_leader_whose_transfer_came_to_nothing_gets_into_a_term_in_which_it_may_read_alone`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use raft::INVALID_ID;
+use raft::eraftpb::{Message, MessageType};
 use skerry_base::time::MonotonicTime;
+use skerry_proto::metapb;
+use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
+use skerry_proto::types::PeerId;
+use slog::warn;
 
 use super::Peer;
+use crate::lease::Epoch;
+use crate::message::effects::Effects;
+use crate::region::has_quorum;
 use crate::shared::local_reader::ReadDelegate;
 use crate::shared::replica_table::ReplicaRole;
 
-/// A replica's leader lease. Its expiry is a time on the store's monotonic clock.
-#[derive(Debug, Default)]
-pub(super) struct LeaderLease {
-    expires_at: Option<MonotonicTime>,
-    /// The term in which `MsgTimeoutNow` was sent.
-    revoked_term: Option<u64>,
-}
-
-impl LeaderLease {
-    pub(super) fn expires_at(&self) -> Option<MonotonicTime> {
-        self.expires_at
-    }
-
-    pub(super) fn expire(&mut self) {
-        self.expires_at = None;
-    }
-
-    /// Gives up the lease for the rest of `term`.
-    fn revoke(&mut self, term: u64) {
-        self.expires_at = None;
-        self.revoked_term = Some(term);
-    }
-
-    pub(super) fn is_revoked(&self, term: u64) -> bool {
-        self.revoked_term == Some(term)
-    }
-
-    /// Extends the lease to `until`, unless it was revoked in `term`. Never shortens it.
-    fn renew(&mut self, term: u64, until: MonotonicTime) {
-        if !self.is_revoked(term) {
-            self.expires_at = self.expires_at.max(Some(until));
-        }
-    }
-}
+/// For how many election timeouts a former leader waits for a sign that its followers were released.
+const RELEASE_TIMEOUTS: u64 = 3;
 
 impl Peer {
     /// Whether a split is committed but not applied here, so that part of the range may soon have another leader. Uses
@@ -61,35 +37,96 @@ impl Peer {
             && self.proposed_split_index <= self.raft_group.raft.raft_log.committed
     }
 
-    /// Extends the lease after a majority has acknowledged a message sent at `sent_at`.
-    pub(super) fn renew_lease(&mut self, sent_at: MonotonicTime) {
-        if !self.is_leader()
-            || !self.store_context.config.lease_reads
-            || self.is_splitting()
-            || !self.may_serve_reads()
-            || self.applied_term != self.raft_group.raft.term
-        {
+    /// Whether this replica is the leader of `term`. Once it has been and is not, it never is again.
+    pub(super) fn leads_in(&self, term: u64) -> bool {
+        self.is_active() && self.is_leader() && self.raft_group.raft.term == term
+    }
+
+    /// Returns the epoch of the promise that an outgoing message requests or confirms.
+    pub(super) fn promise_epoch_for(&self, to: metapb::Peer, message: &Message) -> Option<Epoch> {
+        match message.get_msg_type() {
+            MessageType::MsgAppend | MessageType::MsgHeartbeat => {
+                self.store_context.liveness.status(to.store()).granted
+            }
+            MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
+                self.following.promise.epoch_in(message.term)
+            }
+            _ => None,
+        }
+    }
+
+    /// Records a member's response to an append or a heartbeat of `term`, and the promise that it confirms.
+    pub(super) fn on_response(&mut self, from: PeerId, term: u64, promise: Option<Epoch>) {
+        if !self.leads_in(term) || self.region().peer_by_id(from).is_none() {
             return;
         }
+        self.followers.record_response(from, self.ticks);
 
-        self.lease.renew(self.raft_group.raft.term, sent_at + self.store_context.config.lease());
-        if let (Some(delegate), Some(until)) = (&self.delegate, self.lease.expires_at()) {
-            delegate.set_lease(until);
+        if let Some(epoch) = promise
+            && self.lease.promise_of(from) != promise
+        {
+            self.lease.on_promise(from, epoch);
+            self.publish_lease();
         }
     }
 
     /// Gives up the lease because `MsgTimeoutNow` is being sent.
     pub(super) fn revoke_lease(&mut self) {
-        self.lease.revoke(self.raft_group.raft.term);
-        if let Some(delegate) = &self.delegate {
-            delegate.set_lease(Duration::ZERO);
+        self.lease.revoke();
+        self.publish_lease();
+    }
+
+    fn publish_lease(&self) {
+        if let Some(delegate) = &self.delegate
+            && self.store_context.config.lease_reads
+        {
+            delegate.set_promises(self.lease.clone(), self.store_context.liveness.clone());
         }
     }
 
-    /// Renews the lease when one of this leader's proposals is applied, which proves that a majority acknowledged it.
-    pub(super) fn on_proposal_applied(&mut self, proposed_at: Option<MonotonicTime>) {
-        if let Some(proposed_at) = proposed_at {
-            self.renew_lease(proposed_at);
+    /// Returns when the lease over the region's whole range expires, if there is or was one.
+    pub(super) fn lease_expiry(&self) -> Option<MonotonicTime> {
+        if self.delegate.is_none() || self.is_splitting() || !self.store_context.config.lease_reads
+        {
+            return None;
+        }
+        self.store_context.liveness.lease_expiry(&self.lease, self.region(), self.peer.peer_id())
+    }
+
+    /// Releases the followers after this replica has stopped leading in `term`, unless another leader does that.
+    pub(super) fn release_followers(&mut self, term: u64, effects: &mut Effects) {
+        assert!(self.delegate.is_none(), "lease reads must stop before followers are released");
+        let raft = &self.raft_group.raft;
+        let has_successor =
+            raft.leader_id != INVALID_ID || (raft.term > term && raft.vote != INVALID_ID);
+        if has_successor {
+            return;
+        }
+
+        for member in &self.region().peers {
+            if self.lease.promise_of(member.peer_id()).is_some() {
+                self.send_extra_message(*member, release(term), effects);
+            }
+        }
+        self.unconfirmed_release_ticks = (!self.peer.is_learner()).then_some(0);
+    }
+
+    /// Silences the whole store for a while if a former leader's messages do not reach its followers, although the
+    /// liveness heartbeats do. Nothing else could end their promises.
+    pub(super) fn tick_release(&mut self) {
+        let Some(ticks) = self.unconfirmed_release_ticks.take() else { return };
+        if self.raft_group.raft.leader_id != INVALID_ID {
+            return;
+        }
+
+        let liveness = &self.store_context.liveness;
+        if !has_quorum(self.region(), |member| !liveness.status(member.store()).is_unreachable) {
+            self.unconfirmed_release_ticks = Some(0);
+        } else if ticks < RELEASE_TIMEOUTS * self.store_context.config.election_ticks as u64 {
+            self.unconfirmed_release_ticks = Some(ticks + 1);
+        } else if liveness.suspend_heartbeats() {
+            warn!(self.store_context.logger, "replicas on live stores do not respond; pausing liveness \
+                heartbeats so that they can elect other leaders"; "region" => self.region().id);
         }
     }
 
@@ -108,14 +145,14 @@ impl Peer {
         let region = self.region().clone();
         let current = self.delegate.as_ref();
         if current.is_none_or(|delegate| delegate.term != term || delegate.region != region) {
-            // Complete the new delegate before publishing it, because readers use it at once.
+            // Complete the new delegate before it gets the lease, because readers use it at once.
             let delegate = ReadDelegate::new(region, self.peer, term, self.read_flow.clone());
             let delegate = Arc::new(delegate);
             delegate.raise_read_floor(self.reads.floor());
-            delegate.set_lease(self.lease.expires_at().unwrap_or_default());
             delegate.set_applied(self.applied.applied_index);
             self.store_context.read_delegates.set(delegate.clone());
             self.delegate = Some(delegate);
+            self.publish_lease();
         }
 
         let delegate = self.delegate.as_ref().expect("the delegate was set above");
@@ -151,4 +188,27 @@ impl Peer {
             self.store_context.replicas.set_role(self.region_id(), role);
         }
     }
+}
+
+fn release(term: u64) -> ExtraMessage {
+    ExtraMessage { r#type: ExtraMessageType::MsgRelease.into(), term, ..ExtraMessage::default() }
+}
+
+/// Returns a release if `message` asks for a leader that this store no longer has. `replica` is the store's replica of
+/// the region, if there still is one.
+pub fn release_for(message: &RaftMessage, replica: Option<&Peer>) -> Option<RaftMessage> {
+    let extra = message.extra_msg.as_ref()?;
+    if extra.r#type() != ExtraMessageType::MsgCheckLeader
+        || replica.is_some_and(|replica| replica.leads_in(extra.term))
+    {
+        return None;
+    }
+
+    Some(RaftMessage {
+        region_id: message.region_id,
+        from_peer: message.to_peer,
+        to_peer: message.from_peer,
+        extra_msg: Some(release(extra.term)),
+        ..RaftMessage::default()
+    })
 }

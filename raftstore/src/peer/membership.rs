@@ -151,6 +151,7 @@ impl Peer {
             return self.on_removed(region, effects);
         };
         self.peer = local_peer;
+        self.hibernation.members_changed_at = Some(self.ticks);
 
         let is_new = |peer: &metapb::Peer| self.region().peer_by_id(peer.peer_id()).is_none();
         let has_new_member = region.peers.iter().any(is_new);
@@ -171,6 +172,7 @@ impl Peer {
             self.raft_group.ping();
         }
         self.step_down_if_demoted();
+        self.handle_role_change(effects);
 
         self.store_context.meta.lock().set_region(region, local_peer.peer_id());
 

@@ -367,7 +367,6 @@ impl Peer {
         let target = self.merge_target().map(Region::region_id);
         self.store_context.meta.lock().set_frozen(self.region_id(), target);
         if !self.may_serve_reads() {
-            self.lease.expire();
             self.drop_delegate();
         }
     }

@@ -12,8 +12,9 @@
 //! Lagging followers catch up in bounded batches (`catch_up`). An overloaded disk delays neither heartbeats nor votes
 //! (`urgent`). A follower on a full disk lags until it has space (`full_disk`).
 //!
-//! Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate (`hibernate`).
-//! They do so without members on silent stores (`absent`).
+//! Followers promise not to vote (`promise`), which gives the leader its lease (`lease`) and saves most heartbeats
+//! (`followers`). Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate
+//! (`hibernate`), also without members on silent stores (`absent`) and with those of release 0.1.0 (`legacy`).
 //! Regions are divided (`split`), joined (`merge`) and moved (`membership`). Some have special rules (`policy`).
 //!
 //! **Invariants.**
@@ -33,19 +34,19 @@ use std::sync::Arc;
 use raft::eraftpb::{HardState, Message};
 use raft::{RawNode, StateRole};
 use skerry_base::time::{MonotonicTime, splitmix64};
-use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
+use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage, SleepPoint};
 use skerry_proto::types::{PeerId, RegionId, Term};
 use skerry_proto::{mergepb, metapb};
 use slog::{Drain as _, Level, LevelFilter, Logger, debug, info};
 
 use self::cache::EntryCache;
 use self::destroy::Lifecycle;
-use self::lease::LeaderLease;
 use self::log::ReplicaLog;
 use self::peer_storage::PeerStorage;
 use self::propose::PendingWrites;
 use self::read::ReadIndexQueue;
 use crate::Result;
+use crate::lease::Lease;
 use crate::message::effects::Effects;
 use crate::message::reply::Refusal;
 use crate::message::{
@@ -66,10 +67,12 @@ mod cache;
 mod catch_up;
 mod destroy;
 mod election_slots;
+mod followers;
 mod full_disk;
 mod hibernate;
 mod leader_transfer;
 mod lease;
+mod legacy;
 mod log;
 mod log_gc;
 mod log_size;
@@ -79,6 +82,7 @@ mod merge;
 mod peer_storage;
 mod planted;
 mod policy;
+mod promise;
 mod propose;
 mod read;
 mod ready;
@@ -89,6 +93,8 @@ mod split;
 mod step;
 mod urgent;
 
+pub use self::hibernate::WakeUrgency;
+pub use self::lease::release_for;
 pub use self::step::tombstone_for;
 
 /// The most bytes of uncommitted entries a leader may have. Beyond that, raft refuses proposals.
@@ -108,7 +114,7 @@ pub struct Peer {
     /// The index of the last entry handed to the apply worker.
     last_applying_index: u64,
     /// The index of the last proposed split, or 0 if there is none. While it is committed but not applied, the lease is
-    /// not renewed.
+    /// not used.
     proposed_split_index: u64,
     /// The index of the last proposed region change, or 0 if there is none. No other change is allowed until it is
     /// applied.
@@ -117,7 +123,12 @@ pub struct Peer {
     /// Proposals that raft has accepted and that have not been handed to the apply worker, in order.
     proposals: VecDeque<Proposal>,
     reads: ReadIndexQueue,
-    lease: LeaderLease,
+    /// Leader: the promises of this term.
+    lease: Lease,
+    followers: followers::Followers,
+    following: promise::Following,
+    /// Former leader: the ticks since it released its followers, until one of them takes part in an election.
+    unconfirmed_release_ticks: Option<u64>,
     /// The state with which other threads serve lease reads. Only a leader has one.
     delegate: Option<Arc<ReadDelegate>>,
     /// The number of log tasks created so far.
@@ -139,8 +150,6 @@ pub struct Peer {
     /// Raft's role and term when [`Peer::handle_role_change`] last ran.
     role: StateRole,
     term: u64,
-    /// Remaining ticks in which vote requests are ignored, to honour a leader's lease from before a restart.
-    no_vote_ticks: usize,
     /// Ticks since the replica started.
     ticks: u64,
     /// Ticks without a leader.
@@ -173,6 +182,8 @@ pub struct Peer {
     /// When `written_since_report` and `read_flow` were last reset.
     reported_at: MonotonicTime,
     hibernation: hibernate::HibernateState,
+    /// A request to hibernate that has arrived in this round, and its sender.
+    legacy_hibernate_request: Option<(metapb::Peer, SleepPoint)>,
     /// This replica's entry in [`crate::shared::published`].
     published: Option<(RangeId, PublishedReplica)>,
     /// The role that was last written to the store's [replica table](crate::shared::replica_table).
@@ -242,7 +253,10 @@ impl Peer {
             pending_writes: PendingWrites::default(),
             proposals: VecDeque::new(),
             reads: ReadIndexQueue::default(),
-            lease: LeaderLease::default(),
+            lease: Lease::default(),
+            followers: followers::Followers::default(),
+            following: promise::Following::default(),
+            unconfirmed_release_ticks: None,
             delegate: None,
             last_log_task: 0,
             unpersisted: VecDeque::new(),
@@ -256,7 +270,6 @@ impl Peer {
             merge: merge::MergeState::default(),
             role: StateRole::Follower,
             term: raft_group.raft.term,
-            no_vote_ticks: no_vote_ticks(store_context, &new.origin),
             ticks: 0,
             leaderless_ticks: 0,
             peer_cache: BTreeMap::new(),
@@ -275,6 +288,7 @@ impl Peer {
             read_flow: Arc::default(),
             reported_at: store_context.clock.monotonic(),
             hibernation: hibernate::HibernateState::default(),
+            legacy_hibernate_request: None,
             published: None,
             published_role: None,
             raft_group,
@@ -330,7 +344,7 @@ impl Peer {
             last_index: raft.raft_log.last_index(),
             is_installing: self.installing.is_some(),
             is_destroying: self.is_destroying(),
-            lease: self.lease.expires_at(),
+            lease: self.lease_expiry(),
             is_hibernating: self.is_hibernating(),
             absent: self.absent.keys().copied().collect(),
             merge: self.merge.step.clone(),
@@ -344,16 +358,8 @@ impl Peer {
         }
 
         self.ticks += 1;
-        self.no_vote_ticks = self.no_vote_ticks.saturating_sub(1);
-
-        // Pause the election timer of a replica that must not become leader: raft asserts that a new leader's log is
-        // durable, a replica installing a snapshot takes no Ready, and one on a hung disk could not write.
-        let may_campaign = self.unpersisted.is_empty() && self.installing.is_none();
-        if self.is_leader() || (may_campaign && !self.is_disk_hanging()) {
-            self.raft_group.tick();
-            self.seed_election_timeout();
-        }
-
+        self.tick_raft(effects);
+        self.tick_release();
         self.tick_transfer_retry();
         self.tick_proposals();
         self.tick_reads();
@@ -362,7 +368,28 @@ impl Peer {
         self.tick_outgoing_snapshot(effects);
         self.tick_stale_peer_check(effects);
         self.tick_report(effects);
-        self.tick_hibernate(effects);
+    }
+
+    /// Ticks raft's heartbeat and election timers, as far as store liveness does not replace them.
+    fn tick_raft(&mut self, effects: &mut Effects) {
+        if self.is_leader() {
+            self.tick_followers(effects);
+        } else {
+            self.tick_following(effects);
+        }
+
+        // The response to a message sent now would wake the replica again.
+        if self.tick_hibernate() {
+            return;
+        }
+
+        if self.is_leader() {
+            self.tick_raft_as_leader();
+        } else {
+            self.tick_election();
+        }
+        self.seed_election_timeout();
+        self.handle_role_change(effects);
     }
 
     /// Handles a command from a client or the scheduler.
@@ -381,7 +408,7 @@ impl Peer {
             return self.on_applier_stopped(effects);
         }
 
-        let ApplyResult { state, term, proposed_at, changes, written, has_deletes, .. } = applied;
+        let ApplyResult { state, term, changes, written, has_deletes, .. } = applied;
         self.applied = state;
         self.applied_term = term;
         for change in changes {
@@ -394,7 +421,6 @@ impl Peer {
         }
 
         self.raft_group.advance_apply_to(state.applied_index);
-        self.on_proposal_applied(proposed_at);
         self.update_delegate();
         self.retry_deferred_reads();
         self.serve_reads();
@@ -511,10 +537,14 @@ impl Peer {
 
         let was_leader = self.role == StateRole::Leader;
         self.role = role;
-        self.term = term;
+        let former_term = std::mem::replace(&mut self.term, term);
         self.deferred_transfer = None;
-        self.lease.expire();
         self.drop_delegate();
+        if was_leader {
+            self.release_followers(former_term, effects);
+        }
+        self.lease = Lease::default();
+        self.followers = followers::Followers::default();
         self.refuse_unproposed_writes();
         self.reset_reads_on_role_change();
         self.stop_catch_up();
@@ -555,7 +585,8 @@ impl Peer {
         }
 
         let is_alone = self.region().peers.len() == 1;
-        let campaign = matches!(origin, PeerOrigin::Split { campaign: true, .. }) || is_alone;
+        let is_leaders_child = matches!(origin, PeerOrigin::Split { campaign: true, .. });
+        let campaign = is_alone || (is_leaders_child && self.may_vote());
         if campaign && self.is_initialised() {
             let _ = self.raft_group.campaign();
             self.seed_election_timeout();
@@ -624,24 +655,6 @@ fn check_context(peer: &Peer, context: &RequestContext) -> std::result::Result<(
     match context.term {
         Some(term) if term != Term::new(peer.raft_group.raft.term) => Err(Refusal::StaleCommand),
         _ => Ok(()),
-    }
-}
-
-/// Returns for how many ticks a new replica must not vote: a lease may rely on heartbeats that it acknowledged before
-/// the store restarted. A replica created by a message soon after startup may also have existed, without a trace.
-fn no_vote_ticks(store_context: &StoreContext, origin: &PeerOrigin) -> usize {
-    let config = &store_context.config;
-    let timeout = config.election_ticks;
-    let since_start = store_context.clock.monotonic().saturating_sub(store_context.started_at);
-    let elapsed_ticks = since_start.as_millis() / u128::from(config.tick_ms);
-
-    planted_bug!(VoteAfterRestart, return 0);
-    match origin {
-        PeerOrigin::Disk => timeout,
-        PeerOrigin::Message => {
-            timeout.saturating_sub(usize::try_from(elapsed_ticks).unwrap_or(usize::MAX))
-        }
-        PeerOrigin::Split { .. } => 0,
     }
 }
 

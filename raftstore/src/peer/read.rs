@@ -3,7 +3,8 @@
 //! 1. Reads wait in `queued` until the end of the worker's round. They wait longer while raft would drop them: on a
 //!    leader that has committed nothing in its term, and on a follower that knows no leader.
 //! 2. The waiting reads then form one read round, which is given to raft with a unique context.
-//! 3. Raft returns an index once a majority has acknowledged heartbeats sent after that.
+//! 3. Raft returns an index once a majority has acknowledged heartbeats sent after that, or at once if the leader
+//!    has a lease.
 //! 4. When that index is applied, all reads of the round are served from one view.
 //!
 //! A follower forwards its round to the leader, which handles it the same way.
@@ -31,10 +32,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use raft::eraftpb::Message;
-use raft::{INVALID_ID, ReadState, StateRole};
+use raft::{INVALID_ID, RawNode, ReadOnlyOption, ReadState, StateRole};
 use skerry_base::time::MonotonicTime;
 use skerry_proto::types::Term;
 
+use super::peer_storage::PeerStorage;
 use super::{Peer, check_context, epoch_not_match};
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{Consistency, RegionView, RequestContext};
@@ -85,10 +87,10 @@ pub(super) struct ReadIndexQueue {
     rounds: VecDeque<ReadIndexRound>,
     /// Rounds started so far. Makes each context unique.
     rounds_started: u64,
-    /// The highest index that a follower may be serving reads from; 0 until a follower read is granted in this term.
+    /// The highest index that a follower may be serving reads from, or that of a committed split.
     floor: u64,
-    /// When a follower read was last granted.
-    granted_at: MonotonicTime,
+    /// When a follower read was last granted in this term.
+    granted_at: Option<MonotonicTime>,
     /// Follower rounds that wait for the read guard, or for the first commit of this term.
     deferred: Vec<Message>,
 }
@@ -127,7 +129,7 @@ impl Peer {
         let applied = self.delegate.as_ref().map_or(0, |delegate| delegate.applied());
         let view = self.store_context.engine.view();
         let now = self.store_context.clock.monotonic();
-        if consistency == Consistency::Leader && self.has_lease(now, applied) {
+        if timestamp_of(consistency).is_none() && self.has_lease(now, applied) {
             return reply.done(RegionView {
                 data: view,
                 region: self.region().clone(),
@@ -138,6 +140,11 @@ impl Peer {
 
         let read = PendingRead { context: *context, consistency, reply, ticks: 0 };
         self.reads.queued.push(read);
+    }
+
+    /// Whether any read waits for a read index, or for that index to be applied.
+    pub fn has_pending_reads(&self) -> bool {
+        !self.reads.is_empty()
     }
 
     /// Checks that this replica may serve a read. Runs when the read arrives, and again when its round completes.
@@ -195,7 +202,16 @@ impl Peer {
             reads: std::mem::take(&mut self.reads.queued),
         };
         self.reads.rounds.push_back(round);
-        self.raft_group.read_index(context);
+        self.request_read_index(|raft_group| raft_group.read_index(context));
+    }
+
+    /// Runs `request`, and lets raft answer it without a round of heartbeats if the lease is valid now.
+    fn request_read_index(&mut self, request: impl FnOnce(&mut RawNode<PeerStorage>)) {
+        if self.lease_expiry() > Some(self.store_context.clock.monotonic()) {
+            self.raft_group.raft.read_only.option = ReadOnlyOption::LeaseBased;
+        }
+        request(&mut self.raft_group);
+        self.raft_group.raft.read_only.option = ReadOnlyOption::Safe;
     }
 
     /// Whether raft would process a ReadIndex request rather than drop it.
@@ -225,7 +241,7 @@ impl Peer {
 
         if is_prepared {
             // If raft rejects the request, the follower retries.
-            let _ = self.raft_group.step(message);
+            self.request_read_index(|raft_group| drop(raft_group.step(message)));
         } else if self.reads.deferred.len() < DEFERRED_MAX {
             self.reads.deferred.push(message);
         }
@@ -238,7 +254,7 @@ impl Peer {
         }
     }
 
-    /// Records the read indexes that raft has confirmed. Each confirmation also renews the lease.
+    /// Records the read indexes that raft has confirmed.
     pub(super) fn on_read_states(&mut self, states: Vec<ReadState>) {
         let refuses_when_lagging = !self.is_leader() && self.policy().refuses_reads_when_lagging;
         for state in states {
@@ -255,8 +271,6 @@ impl Peer {
             }
 
             round.index = Some(state.index);
-            let sent_at = round.sent_at;
-            self.renew_lease(sent_at);
         }
         self.serve_reads();
     }
@@ -303,17 +317,20 @@ impl Peer {
     /// whatever it has applied by then, including entries committed after the grant. A new leader needs no floor: it
     /// applies all of these before it has a lease.
     pub(super) fn update_read_floor(&mut self) {
+        // Followers that learn of a split's commit may elect leaders for parts of the range.
+        let is_splitting = self.is_splitting();
+        planted_bug!(LeaseSurvivesSplit, let is_splitting = false);
+        if is_splitting && self.is_leader() {
+            self.raise_read_floor(self.proposed_split_index);
+        }
+
         if self.is_leader() && self.policy().publishes_replicas {
             // Followers expose applied entries to watches without requesting a read index.
             return self.raise_read_floor(self.raft_group.raft.raft_log.committed);
         }
-        if self.reads.floor == 0 || !self.is_leader() {
-            return;
-        }
+        let Some(granted_at) = self.reads.granted_at else { return };
 
-        let since_grant =
-            self.store_context.clock.monotonic().saturating_sub(self.reads.granted_at);
-
+        let since_grant = self.store_context.clock.monotonic().saturating_sub(granted_at);
         if since_grant <= ROUND_AGE_MAX + CLOCK_DRIFT_MARGIN {
             self.raise_read_floor(self.raft_group.raft.raft_log.committed);
         }
@@ -321,7 +338,7 @@ impl Peer {
 
     /// Called just before a read index is sent to a follower.
     pub(super) fn grant_follower_read(&mut self) {
-        self.reads.granted_at = self.store_context.clock.monotonic();
+        self.reads.granted_at = Some(self.store_context.clock.monotonic());
         self.raise_read_floor(self.raft_group.raft.raft_log.committed);
     }
 
@@ -368,6 +385,7 @@ impl Peer {
     /// After a change of role or term, refuses leader reads and retries replica reads.
     pub(super) fn reset_reads_on_role_change(&mut self) {
         self.reads.floor = 0;
+        self.reads.granted_at = None;
         self.reads.deferred.clear();
         for read in self.reads.take_all() {
             match read.consistency {

@@ -69,6 +69,8 @@ impl Peer {
         // Submit the round's requests only now, so that writes share an entry and reads share a heartbeat.
         self.propose_writes();
         self.begin_read_round();
+        self.search_leader_for_reads(effects);
+        self.adopt_announced_commit();
 
         // A tick may have changed the role. Drop the old role's lease and requests before sending anything.
         self.handle_role_change(effects);
@@ -99,17 +101,19 @@ impl Peer {
             self.report_recovery(effects);
             self.report_paused_followers(effects);
 
-            // Hibernation comes last: any message sent after it would wake the receiver again.
+            if self.is_leader() && self.policy().broadcasts_commits {
+                self.announce_commit(effects);
+            }
             self.try_hibernate(effects);
         }
     }
 
-    /// Followers normally learn of a commit with the next append or heartbeat: an immediate broadcast would double the
+    /// Followers normally learn of a commit with the next append or tick: an immediate broadcast would double the
     /// messages of an unbatched write. Only region changes, a new leader's first entry, and the writes of a region
-    /// whose [policy](crate::region::policy) asks for it are broadcast at once.
+    /// whose [policy](crate::region::policy) asks for it are broadcast at once. The latter use `MsgCommit` if they can.
     fn choose_commit_broadcast(&mut self) {
         let can_wait = self.proposed_change_index <= self.applied.applied_index
-            && !self.policy().broadcasts_commits;
+            && (!self.policy().broadcasts_commits || self.can_announce_commits());
         self.raft_group.skip_bcast_commit(can_wait);
     }
 
@@ -365,8 +369,6 @@ impl Peer {
             MessageType::MsgAppend => self.track_catch_up_batch(&message),
             // The target may win an election at any moment from now on, so the lease is no longer safe.
             MessageType::MsgTimeoutNow => self.revoke_lease(),
-            // A heartbeat wakes the followers that had agreed to hibernate.
-            MessageType::MsgHeartbeat => self.cancel_hibernate_request(),
             // The follower may now serve entries that this leader has not applied, so lease reads must wait for them.
             MessageType::MsgReadIndexResp if self.role == StateRole::Leader => {
                 self.grant_follower_read();
@@ -399,6 +401,7 @@ impl Peer {
             region_epoch: Some(self.epoch_for(to_peer.peer_id())),
             start_key,
             end_key,
+            promise_epoch: self.promise_epoch_for(to_peer, message).map_or(0, |epoch| epoch.0),
             merge_version: self.merge_version(),
             is_low_priority: message.get_msg_type() == MessageType::MsgSnapshot
                 && !self.needs_repair(),

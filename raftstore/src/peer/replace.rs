@@ -41,6 +41,11 @@ impl Peer {
             self.destroy_plan.writes = extract_writes(self.region(), &tail)?;
         }
 
+        // A leader that is alive after all must not keep a lease that rests on this replica's promise.
+        if self.is_bound() {
+            self.store_context.liveness.withdraw_support(self.following.leader.store());
+        }
+
         for successor in &successors {
             warn!(self.store_context.logger, "rebuilding a region that has lost its majority";
                 "region" => self.region().id, "as" => %successor);

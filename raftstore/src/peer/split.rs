@@ -8,8 +8,8 @@
 //! do not read it until its size has doubled or halved, or its range or the settings have changed. Meanwhile they only
 //! look for other data after its first key ([`SplitCheckKind::AfterFirstKey`]).
 //!
-//! **Invariant.** A child campaigns at once only if its parent replica was leader in the term in which it applied the
-//! split. Every other child waits a full election timeout, so that the parent leader's lease over its range expires.
+//! **Invariant.** From the commit of a split until it has applied it, a leader serves no lease reads, because a child
+//! may have elected a leader on another store.
 //! Checked by `a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off` and `raft_seeds_hold`.
 //!
 //! **Invariant.** Unless `raw-boundaries` allows it, no split makes keys unreadable for TiKV's transactional clients.

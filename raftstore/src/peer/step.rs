@@ -24,6 +24,7 @@ use slog::debug;
 
 use super::Peer;
 use super::full_disk::SpaceReport;
+use crate::lease::Epoch;
 use crate::message::effects::Effects;
 use crate::region::state::corrupted_log;
 use crate::shared::store_context::StoreCounters;
@@ -37,6 +38,16 @@ impl Peer {
     /// acknowledged entries, and is fatal to the store.
     pub fn step(&mut self, envelope: RaftMessage, effects: &mut Effects) -> Result<()> {
         let (Some(from), Some(to)) = (envelope.from_peer, envelope.to_peer) else { return Ok(()) };
+
+        // A release counts even if its sender has been removed from the region.
+        if let Some(extra) = &envelope.extra_msg
+            && extra.r#type() == ExtraMessageType::MsgRelease
+        {
+            if self.is_active() {
+                self.on_release(from.id, extra.term);
+            }
+            return Ok(());
+        }
 
         // Raft knows nothing of epochs or tombstones, so filter out removed and replaced replicas first.
         if !self.is_active() || !self.check_envelope(&envelope, from, to, effects) {
@@ -58,12 +69,52 @@ impl Peer {
 
         // Only the envelope was checked above, but raft acts on the ids inside it.
         let is_addressed = message.from == from.id && message.to == to.id;
-        if is_addressed && is_plausible(&message) && self.may_step(&message)? {
-            self.step_raft(message, effects);
-        } else {
+        if !is_addressed || !is_plausible(&message) {
             self.refuse_message("it failed validation");
+            return Ok(());
         }
+
+        self.check_for_release(&message);
+        if !self.may_step(&message)? {
+            self.refuse_message("the replica cannot accept it now");
+            return Ok(());
+        }
+
+        let kind = message.get_msg_type();
+        let term = message.term;
+        let promise = (envelope.promise_epoch != 0).then_some(Epoch(envelope.promise_epoch));
+        self.step_raft(message, effects);
+        self.after_step(from, kind, term, promise);
         Ok(())
+    }
+
+    /// Updates promises after raft has handled a message, and so has settled the replica's term and leader.
+    fn after_step(
+        &mut self,
+        from: metapb::Peer,
+        kind: MessageType,
+        term: u64,
+        promise: Option<Epoch>,
+    ) {
+        self.record_leader_contact(from.id);
+        match kind {
+            MessageType::MsgAppend | MessageType::MsgHeartbeat => {
+                self.hibernation.dismissed_by = None;
+                if let Some(epoch) = promise {
+                    self.on_promise_request(from, term, epoch);
+                }
+            }
+            MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
+                self.on_response(from.peer_id(), term, promise);
+            }
+            MessageType::MsgRequestPreVote => {
+                self.hibernation.dismissed_by = None;
+                // If this is the leader, the sender has missed that.
+                self.raft_group.ping();
+            }
+            MessageType::MsgRequestPreVoteResponse => self.unconfirmed_release_ticks = None,
+            _ => {}
+        }
     }
 
     /// Returns whether the message is for this replica and its sender is not known to be removed. Otherwise acts on the
@@ -127,7 +178,7 @@ impl Peer {
     fn record_sender(&mut self, from: metapb::Peer) {
         self.peer_cache.insert(from.peer_id(), from);
         self.last_heard.insert(from.peer_id(), self.ticks);
-        self.end_absence(from.peer_id());
+        self.absent.remove(&from.peer_id());
         let region = self.raft_group.store().region();
         if let Some(evicted) = evict_non_member(&mut self.peer_cache, region) {
             self.last_heard.remove(&evicted);
@@ -151,7 +202,7 @@ impl Peer {
         effects.send.push(tombstone_for(to, message, self.peer, self.region().epoch()));
     }
 
-    /// Handles a message that is not part of raft. Some only serve to wake the replica, which has already happened.
+    /// Handles a message that is not part of raft.
     fn step_extra(
         &mut self,
         from: metapb::Peer,
@@ -159,10 +210,18 @@ impl Peer {
         epoch: metapb::RegionEpoch,
         effects: &mut Effects,
     ) {
-        let point = extra.sleep_point.unwrap_or_default();
         match extra.r#type() {
-            ExtraMessageType::MsgHibernateRequest => self.on_hibernate_request(from, point),
-            ExtraMessageType::MsgHibernateResponse => self.on_hibernate_response(from, &point),
+            ExtraMessageType::MsgCommit => {
+                self.record_leader_contact(from.id);
+                self.on_commit(extra.term, extra.commit_index);
+            }
+            ExtraMessageType::MsgLeaderAlive if self.role == StateRole::PreCandidate => {
+                self.hibernation.dismissed_by = Some(from.store());
+                self.unconfirmed_release_ticks = None;
+            }
+            ExtraMessageType::MsgHibernateRequest => {
+                self.legacy_hibernate_request = Some((from, extra.sleep_point.unwrap_or_default()));
+            }
             ExtraMessageType::MsgMerge => {
                 self.decide_merge(epoch, extra.merge.as_deref().cloned().unwrap_or_default())
             }
@@ -170,9 +229,9 @@ impl Peer {
             ExtraMessageType::MsgCatchUpLimitResponse => {
                 self.note_space_report(from.id, epoch.version, SpaceReport::decode(extra));
             }
-            // The sender asks whether it is still a member. It is, so there is no reply: its leader will reach it.
-            ExtraMessageType::MsgCheckStalePeer => {
-                debug!(self.store_context.logger, "received a stale-peer check"; "from" => %from);
+            // The sender is a member that misses its leader. Only a leader responds.
+            ExtraMessageType::MsgRegionWakeUp | ExtraMessageType::MsgCheckStalePeer => {
+                self.raft_group.ping();
             }
             _ => {}
         }
@@ -197,8 +256,8 @@ impl Peer {
             // The single entry carries the read's context.
             MsgReadIndex | MsgReadIndexResp => message.entries.len() == 1,
             MsgHeartbeat => self.check_heartbeat_commit(message)?,
-            // Just after a restart, a leader's lease may still rely on this replica not voting.
-            MsgRequestVote | MsgRequestPreVote => self.no_vote_ticks == 0,
+            // A leader's lease may rely on this replica not voting.
+            MsgRequestVote | MsgRequestPreVote => self.may_vote(),
             MsgSnapshot => message.has_snapshot(),
             // Raft would adopt the higher term of a late rejection and forget its leader, whose lease relies on it.
             MsgRequestPreVoteResponse => self.raft_group.raft.state == StateRole::PreCandidate,

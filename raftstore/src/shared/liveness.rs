@@ -10,7 +10,7 @@
 //! of its leaders would stay bound to them. Checked by `a_store_is_silent_while_one_of_its_workers_hangs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -20,7 +20,7 @@ use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, Liveness, Raft
 use skerry_proto::types::{PeerId, StoreId};
 
 use crate::config::RaftConfig;
-use crate::lease::{Acknowledgement, Epoch, Grant, Heartbeat, Lease, Support};
+use crate::lease::{Acknowledgement, Epoch, Grant, Heartbeat, Lease, RestartWait, Support};
 use crate::planted::planted_bug;
 use crate::shared::disk_health::DiskHealth;
 
@@ -31,7 +31,9 @@ const SMOOTHING_DIVISOR: u32 = 8;
 /// How many round trips are kept. By default they cover 15 seconds, which is enough to estimate packet loss.
 const RECENT_ROUND_TRIPS: usize = 75;
 /// A link is slow if a round trip takes more than the election timeout divided by this number.
-const SLOW_LINK_DIVISOR: u32 = 4;
+const SLOW_LINK_DIVISOR: u32 = 8;
+/// For how many election timeouts heartbeats are suspended: one for support to end, and one for elections.
+const SUSPENSION_TIMEOUTS: u64 = 2;
 /// With this many stores known, heartbeats from unknown ones are ignored. No cluster has that many.
 const STORES_MAX: usize = 65_536;
 
@@ -123,18 +125,38 @@ pub struct StoreLiveness {
     /// A link is never removed, because its epochs must not be used again.
     links: RwLock<BTreeMap<StoreId, Link>>,
     version: AtomicU64,
+    started_at: MonotonicTime,
+    /// Ticks since the store started.
+    ticks: AtomicU64,
+    restart_wait: RestartWait,
+    is_restart_wait_over: AtomicBool,
+    /// The tick before which no heartbeats are sent.
+    suspended_until: AtomicU64,
     /// For each raft worker, the ticks since it last began a round.
     stalled_ticks: Vec<AtomicU64>,
 }
 
 impl StoreLiveness {
-    pub fn new(store_id: StoreId, incarnation: u64, config: &RaftConfig) -> StoreLiveness {
+    /// `earlier_support` is how long the support that the store gave before it started may still last.
+    pub fn new(
+        store_id: StoreId,
+        incarnation: u64,
+        config: &RaftConfig,
+        started_at: MonotonicTime,
+        earlier_support: Duration,
+    ) -> StoreLiveness {
+        let restart_wait = RestartWait::new(started_at, earlier_support);
         StoreLiveness {
             store_id,
             incarnation,
             config: config.clone(),
             links: RwLock::default(),
             version: AtomicU64::new(0),
+            started_at,
+            ticks: AtomicU64::new(0),
+            restart_wait,
+            is_restart_wait_over: AtomicBool::new(restart_wait.is_over(started_at)),
+            suspended_until: AtomicU64::new(0),
             stalled_ticks: (0..config.workers).map(|_| AtomicU64::new(0)).collect(),
         }
     }
@@ -159,6 +181,25 @@ impl StoreLiveness {
     /// A number that changes whenever the status of any store does.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::SeqCst)
+    }
+
+    /// Ticks since the store started.
+    pub(crate) fn ticks(&self) -> u64 {
+        self.ticks.load(Ordering::SeqCst)
+    }
+
+    /// Whether all promises from before the store started have ended.
+    pub(crate) fn is_restart_wait_over(&self) -> bool {
+        self.is_restart_wait_over.load(Ordering::SeqCst)
+    }
+
+    /// Stops sending heartbeats until all support for this store has ended. Returns `false` if they are suspended
+    /// already.
+    pub(crate) fn suspend_heartbeats(&self) -> bool {
+        let now = self.ticks();
+        let end = now + SUSPENSION_TIMEOUTS * self.timeout_ticks();
+        let start_anew = |until| (until <= now).then_some(end);
+        self.suspended_until.fetch_update(Ordering::SeqCst, Ordering::SeqCst, start_anew).is_ok()
     }
 
     pub(crate) fn status(&self, store: StoreId) -> StoreStatus {
@@ -293,14 +334,17 @@ impl StoreLiveness {
         }
     }
 
-    /// Ends the support for silent stores, and returns the heartbeats to send at the store's tick number `ticks`.
-    pub(crate) fn tick(
-        &self,
-        ticks: u64,
-        now: MonotonicTime,
-        disk: &DiskHealth,
-    ) -> Vec<RaftMessage> {
-        let is_hung = self.tick_hang_check(disk);
+    /// Ends the support for silent stores, and returns the heartbeats to send at this tick.
+    pub(crate) fn tick(&self, now: MonotonicTime, disk: &DiskHealth) -> Vec<RaftMessage> {
+        let ticks = 1 + self.ticks.fetch_add(1, Ordering::SeqCst);
+
+        // Like support, the wait ends only when both the clock and the ticks say so. The clock may jump ahead.
+        if self.restart_wait.is_over(now.min(self.started_at + self.duration_of(ticks))) {
+            self.is_restart_wait_over.store(true, Ordering::SeqCst);
+        }
+
+        let is_silent =
+            self.tick_hang_check(disk) || ticks < self.suspended_until.load(Ordering::SeqCst);
         let is_due = ticks.is_multiple_of(self.config.heartbeat_ticks as u64);
         let sync_us = if disk.stalled_ticks() >= self.config.hang_ticks {
             HUNG_DISK_SYNC_US
@@ -314,7 +358,7 @@ impl StoreLiveness {
 
             // A lease must outlast a round trip and a heartbeat interval at each end, so shorten those on a slow link.
             let is_slow = link.round_trip > Some(self.support_duration() / SLOW_LINK_DIVISOR);
-            if link.is_in_use() && !is_hung && (is_due || is_slow) {
+            if link.is_in_use() && !is_silent && (is_due || is_slow) {
                 heartbeats.push(self.heartbeat_to(*store, link, now, sync_us));
             }
         }

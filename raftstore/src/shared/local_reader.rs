@@ -1,6 +1,6 @@
 //! Reads on the caller's thread: a leader whose lease is valid serves them without a hop to its worker.
 //!
-//! The registry maps a region to its [`ReadDelegate`], which is immutable except for a few atomics. A change of region,
+//! The registry maps a region to its [`ReadDelegate`], which is immutable except for its lease and indexes. A new region,
 //! term or role replaces the delegate and invalidates the old one. A read:
 //!
 //! 1. gets the delegate,
@@ -22,18 +22,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dashmap::DashMap;
+use parking_lot::Mutex;
 use skerry_base::time::{Clock, MonotonicTime};
 use skerry_proto::metapb;
 use skerry_proto::types::{PeerId, RegionId, Term};
 
 use crate::Result as EngineResult;
 use crate::engine::{ColumnFamily, Engine, View, keys};
+use crate::lease::Lease;
 use crate::message::reply::Refusal;
 use crate::message::{RegionView, RequestContext};
 use crate::planted::planted_bug;
 use crate::region::size::FlowCounter;
 use crate::region_map::BuildIdHasher;
 use crate::shared::changes::ChangeLog;
+use crate::shared::liveness::StoreLiveness;
 
 /// The leader state that a reader thread needs.
 #[derive(Debug)]
@@ -43,8 +46,10 @@ pub struct ReadDelegate {
     pub term: u64,
     /// Cleared permanently before the replica changes.
     valid: AtomicBool,
-    /// End of the lease on the store's clock, in nanoseconds; 0 for none.
+    /// The end of the lease when it was last computed, in nanoseconds on the store's clock; 0 for none.
     lease: AtomicU64,
+    /// What the lease is computed from. It is computed under this lock, so that no reader can undo a revocation.
+    promises: Mutex<Option<(Lease, Arc<StoreLiveness>)>>,
     /// The leader's applied index.
     applied: AtomicU64,
     /// The highest index that a follower may be serving reads from. The leader must apply it before it serves any.
@@ -68,6 +73,7 @@ impl ReadDelegate {
             term,
             valid: AtomicBool::new(true),
             lease: AtomicU64::new(0),
+            promises: Mutex::new(None),
             applied: AtomicU64::new(0),
             read_floor: AtomicU64::new(0),
         }
@@ -78,11 +84,31 @@ impl ReadDelegate {
         self.valid.store(false, Ordering::SeqCst);
     }
 
-    /// Sets the end of the lease. Zero revokes the lease.
+    /// Replaces the promises on which the lease rests.
+    pub(crate) fn set_promises(&self, lease: Lease, liveness: Arc<StoreLiveness>) {
+        let mut promises = self.promises.lock();
+        *promises = Some((lease, liveness));
+        self.set_lease(Duration::ZERO);
+    }
+
+    /// Sets the time until which reads are served without another look at the promises.
     pub fn set_lease(&self, until: MonotonicTime) {
-        let nanoseconds =
-            u64::try_from(until.as_nanos()).expect("the monotonic clock is below 500 years");
-        self.lease.store(nanoseconds, Ordering::SeqCst);
+        self.lease.store(u64::try_from(until.as_nanos()).unwrap_or(u64::MAX), Ordering::SeqCst);
+    }
+
+    /// Returns the end of the lease. If the known end has passed, liveness heartbeats have usually extended it since.
+    fn lease_at(&self, now: MonotonicTime) -> MonotonicTime {
+        let known = Duration::from_nanos(self.lease.load(Ordering::SeqCst));
+        if now < known {
+            return known;
+        }
+
+        let promises = self.promises.lock();
+        let Some((lease, liveness)) = &*promises else { return known };
+        let until =
+            liveness.lease_expiry(lease, &self.region, self.peer.peer_id()).unwrap_or_default();
+        self.set_lease(until);
+        until
     }
 
     /// Raises the applied index. A lower `index` is ignored, because the apply worker of a published replica calls
@@ -108,9 +134,9 @@ impl ReadDelegate {
 
     /// Whether a view may be served, given that it was taken before `now` and includes index `applied`.
     pub fn can_serve(&self, now: MonotonicTime, applied: u64) -> bool {
-        let lease = Duration::from_nanos(self.lease.load(Ordering::SeqCst));
+        let lease = self.lease_at(now);
         let read_floor = self.read_floor.load(Ordering::SeqCst);
-        planted_bug!(StaleLease if !lease.is_zero(), let lease = lease + Duration::from_secs(10));
+        planted_bug!(StaleLease if !lease.is_zero(), let lease = lease.saturating_add(Duration::from_secs(10)));
         planted_bug!(ReadFloorIgnored, let read_floor = 0);
 
         self.valid.load(Ordering::SeqCst) && now < lease && applied >= read_floor

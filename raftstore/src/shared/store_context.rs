@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use skerry_base::time::{Clock, MonotonicTime, splitmix64};
+use skerry_base::time::{Clock, splitmix64};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{RegionId, StoreId};
 use slog::Logger;
@@ -55,10 +55,6 @@ pub struct StoreContext {
     /// Rate limits for building, sending and receiving snapshots.
     pub snapshot_rates: Arc<snapshot::RateLimits>,
     pub clock: Arc<dyn Clock>,
-    /// When this store was started, by its monotonic clock.
-    pub started_at: MonotonicTime,
-    /// Shows whether all raft workers are still processing ticks.
-    pub worker_ticks: Arc<WorkerTicks>,
     pub liveness: Arc<StoreLiveness>,
     pub disk_health: Arc<DiskHealth>,
     pub disk_space: Arc<DiskSpace>,
@@ -138,30 +134,6 @@ fn worker_index(region_id: RegionId, workers: usize) -> usize {
     let workers = u64::try_from(workers).expect("the worker count fits in a u64");
     let index = splitmix64(region_id.get()) % workers;
     usize::try_from(index).expect("the index is below the worker count")
-}
-
-/// The time of each raft worker's last tick, in nanoseconds on the store's clock. It shows whether all workers are
-/// still ticking: a store with a hung worker must not look alive.
-#[derive(Debug)]
-pub struct WorkerTicks(Vec<AtomicU64>);
-
-impl WorkerTicks {
-    /// Starts as if every worker had ticked at `now`.
-    pub fn new(workers: usize, now: MonotonicTime) -> WorkerTicks {
-        WorkerTicks((0..workers).map(|_| AtomicU64::new(nanoseconds(now))).collect())
-    }
-
-    pub(crate) fn record_tick(&self, worker: usize, now: MonotonicTime) {
-        self.0[worker].store(nanoseconds(now), Ordering::Relaxed);
-    }
-
-    pub(crate) fn have_all_ticked_since(&self, moment: MonotonicTime) -> bool {
-        self.0.iter().all(|last_tick| last_tick.load(Ordering::Relaxed) >= nanoseconds(moment))
-    }
-}
-
-fn nanoseconds(moment: MonotonicTime) -> u64 {
-    u64::try_from(moment.as_nanos()).expect("the monotonic clock is below 500 years")
 }
 
 #[cfg(test)]

@@ -7,9 +7,9 @@ use crossbeam_channel::RecvTimeoutError;
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId, Term};
+use slog::warn;
 
 use super::inbox::Urgency;
-use super::liveness::parse_liveness_heartbeat;
 use super::router::{Router, queued_message_bytes};
 use super::{SnapshotPrecheck, raft_worker, snapshot_precheck};
 use crate::config::{RaftConfig, RawBoundaries};
@@ -22,7 +22,7 @@ use crate::region::policy::RangeId;
 use crate::region::size::{DataAmount, SizeEstimate};
 use crate::shared::disk_space::DiskSpace;
 use crate::shared::lag::LagTracker;
-use crate::shared::liveness::LinkStats;
+use crate::shared::liveness::{LinkStats, is_liveness_heartbeat};
 use crate::shared::local_reader::LocalReader;
 use crate::shared::published::PublishedReplicas;
 use crate::shared::store_context::{StoreContext, StoreCounters};
@@ -76,13 +76,8 @@ impl StoreHandle {
         let Router { store_context, workers, .. } = &*self.router;
         let mut batches: Vec<Vec<_>> = workers.iter().map(|_| Vec::new()).collect();
         for message in messages {
-            // Each worker tracks the liveness of other stores itself, so all of them get the heartbeat.
-            if let Some((store_id, liveness)) = parse_liveness_heartbeat(&message) {
-                for batch in &mut batches {
-                    let heartbeat =
-                        WorkerMessage::StoreLiveness { store_id, liveness: liveness.clone() };
-                    batch.push((heartbeat, size_of::<WorkerMessage>()));
-                }
+            if is_liveness_heartbeat(&message) {
+                self.receive_liveness_heartbeat(&message);
                 continue;
             }
 
@@ -99,6 +94,20 @@ impl StoreHandle {
                 }
             }
         });
+    }
+
+    /// Records a liveness heartbeat, and warns once if its sender has a different election timeout.
+    fn receive_liveness_heartbeat(&self, message: &RaftMessage) {
+        let StoreContext { liveness, clock, config, counters, logger, .. } =
+            &self.router.store_context;
+        let Some(election_ms) = liveness.receive(message, clock.monotonic()) else { return };
+        if election_ms != 0 && election_ms != config.election_ms() {
+            let store = message.from_peer.unwrap_or_default().store_id;
+            warn!(logger, "another store has a different election timeout, which may cause needless elections; \
+                give all stores the same tick-interval and election-ticks";
+                "store" => store, "its_ms" => election_ms, "own_ms" => config.election_ms());
+            StoreCounters::add(&counters.election_timeout_mismatches, 1);
+        }
     }
 
     /// Reports that a message to a peer could not be sent. The report is dropped if the worker's queue is full.

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Sender, bounded};
 use parking_lot::Mutex;
-use skerry_base::time::{Clock, MonotonicTime};
+use skerry_base::time::Clock;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::StoreId;
 use slog::Logger;
@@ -27,6 +27,7 @@ use self::handle::StoreHandle;
 use self::inbox::Wakeable;
 use self::outbox::Outbox;
 use self::raft_worker::RaftWorker;
+use self::recover::StartRecord;
 use self::router::Router;
 pub use self::snapshot_precheck::SnapshotPrecheck;
 use self::store_worker::StoreWorker;
@@ -39,25 +40,22 @@ use crate::message::credits::Credits;
 use crate::message::effects::{AskSplit, Effects, OrphanedPeer, RegionReport};
 use crate::message::{Command, WorkerMessage};
 use crate::peer::PeerStatus;
-use crate::planted::planted_bug;
 use crate::region::policy::RegionPolicies;
 use crate::shared::disk_health::DiskHealth;
 use crate::shared::disk_space::DiskSpace;
 use crate::shared::liveness::StoreLiveness;
 use crate::shared::local_reader::ReadDelegates;
 use crate::shared::meta::StoreMeta;
-use crate::shared::store_context::{StoreContext, WorkerTicks};
+use crate::shared::store_context::StoreContext;
 use crate::{Result, snapshot};
 
 pub mod bootstrap;
 mod deferred_results;
 mod handle;
 mod inbox;
-mod liveness;
 mod log_writer;
 mod outbox;
 mod peer_table;
-mod planted;
 mod raft_worker;
 pub(crate) mod recover;
 pub mod repair;
@@ -71,6 +69,7 @@ pub mod stored;
 #[cfg(test)]
 mod tests;
 pub mod threads;
+mod wake_queue;
 mod watchdog;
 
 /// The most cores that default worker counts are based on. A store that has its machine to itself gets more workers
@@ -105,8 +104,6 @@ pub struct Store {
     appliers: Vec<ApplyWorker>,
     store_worker: StoreWorker,
     background: BackgroundWorker,
-    /// Used only by the planted bug `TicksMadeUp`.
-    ticked_at: MonotonicTime,
     /// Dropped to stop the tick thread, if threads are started.
     stop_ticking: Sender<()>,
 }
@@ -117,7 +114,16 @@ impl Store {
         options.config.validate()?;
         let config = options.config.for_cores(skerry_base::time::cores().min(DEFAULT_CORES_MAX));
 
-        let incarnation = recover::next_incarnation(options.engine.as_ref())?;
+        let start = StartRecord::next(options.engine.as_ref(), config.election_ms())?;
+        let incarnation = start.incarnation;
+        let now = options.clock.monotonic();
+        let liveness = StoreLiveness::new(
+            options.store_id,
+            incarnation,
+            &config,
+            now,
+            start.earlier_support(),
+        );
         let snapshots = snapshot::SnapManager::open(&options.snapshots, snapshot_limits(&config))?;
         let rate = config.snapshot_bytes_per_second.bytes();
         let snapshot_rates = snapshot::RateLimits::new(&options.clock, rate);
@@ -127,8 +133,7 @@ impl Store {
             incarnation,
             seed: options.seed,
             credits: Arc::new(Credits::new(&config)),
-            worker_ticks: Arc::new(WorkerTicks::new(config.workers, options.clock.monotonic())),
-            liveness: Arc::new(StoreLiveness::new(options.store_id, incarnation, &config)),
+            liveness: Arc::new(liveness),
             disk_health: Arc::new(DiskHealth::new(config.workers)),
             disk_space: DiskSpace::with_config(options.store_id, &config, options.clock.clone()),
             lag_tracker: Arc::default(),
@@ -142,7 +147,6 @@ impl Store {
             published: Arc::default(),
             snapshots,
             snapshot_rates: Arc::new(snapshot_rates),
-            started_at: options.clock.monotonic(),
             clock: options.clock,
             logger: options.logger,
             counters: Arc::default(),
@@ -158,12 +162,11 @@ impl Store {
         let router = Arc::new(Router::new(&store_context, stopping, outbox.clone()));
         let store = Store {
             workers: (0..worker_count)
-                .map(|index| RaftWorker::new(&store_context, index, worker_count))
+                .map(|index| RaftWorker::new(&store_context, index, start))
                 .collect(),
             appliers: router.appliers.iter().map(|_| ApplyWorker::new(&store_context)).collect(),
             store_worker: StoreWorker::new(&store_context),
             background: BackgroundWorker::new(&store_context),
-            ticked_at: store_context.clock.monotonic(),
             handle: StoreHandle { router },
             outbox,
             stop_ticking,
@@ -269,7 +272,6 @@ impl Store {
     /// Queues a tick.
     pub fn tick(&mut self) {
         self.handle.router.tick();
-        planted_bug!(TicksMadeUp, planted::replay_missed_ticks(self));
     }
 
     /// The handle for commands, messages and reads. It wakes actors by the same rules as with threads.

@@ -8,32 +8,30 @@
 //! 2. Turn each dirty replica's `Ready` into effects, as long as the worker has credit ([`crate::message::credits`]).
 //!    Replicas that got no credit stay dirty, and the next round starts with the first of them.
 //!
-//! Hibernating replicas are not ticked. One wakes when a message arrives for it, or when it may have lost its leader or
-//! its quorum ([`super::liveness`]). When a store returns, the leaders with a member on it wake a few per tick. So that
-//! hibernating leaders still report, a sweep visits a few replicas per tick and covers all of them once per report
-//! interval.
+//! Hibernating replicas are not ticked. One wakes when a message arrives for it, or when the liveness of a store
+//! changes ([`super::wake_queue`]). So that hibernating leaders still report, a sweep visits a few replicas per tick
+//! and covers all of them once per report interval.
 //!
 //! **Invariant.** A replica is only accessed during a round of its worker. Regions therefore wait for each other only
 //! within one batch, and replica code is written as if single-threaded. Checked by
 //! `two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behind`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use protobuf::Message as _;
-use raft::eraftpb::{HardState, Message, MessageType};
+use raft::eraftpb::HardState;
 use skerry_proto::metapb::DiskUsage;
-use skerry_proto::raft_serverpb::{ExtraMessageType, RaftApplyState, RaftMessage};
+use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
 use skerry_proto::repairpb::Replacement;
-use skerry_proto::types::{RegionId, StoreId};
+use skerry_proto::types::RegionId;
 use slog::{info, warn};
 
 use super::deferred_results::DeferredResult;
-use super::liveness::{LivenessChange, LivenessTracker};
 use super::peer_table::{Flag, PeerEntry, PeerTable};
+use super::recover::StartRecord;
 use super::report_queue::ReportQueue;
+use super::wake_queue::WakeQueue;
 use crate::Result;
 use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
@@ -43,7 +41,7 @@ use crate::message::reply::Refusal;
 use crate::message::{
     Command, CommandKind, LogTask, NewPeer, PeerOrigin, PeerSerial, StoreMessage, WorkerMessage,
 };
-use crate::peer::{Peer, PeerStatus};
+use crate::peer::{Peer, PeerStatus, release_for};
 use crate::planted::planted_bug;
 use crate::region::state::{
     INITIAL_INDEX, INITIAL_TERM, hard_state, initial_apply_state, initial_hard_state, local_state,
@@ -52,18 +50,17 @@ use crate::region::state::{
 use crate::shared::disk_health::{ProgressMonitor, is_slow};
 use crate::shared::store_context::{StoreContext, StoreCounters};
 
-/// How many leaders a worker wakes per tick after a store has returned. Waking all at once would stall client requests.
-pub(super) const WAKES_PER_TICK: usize = 64;
-
 /// The actor that runs raft for a share of the store's regions.
 pub(super) struct RaftWorker {
     store_context: StoreContext,
     index: usize,
     peers: PeerTable,
-    liveness: LivenessTracker,
-    /// Leaders that wait for their turn to wake and contact a store that has returned.
-    pending_wakes: BTreeSet<RegionId>,
+    /// Ticks since the worker started.
+    ticks: u64,
+    wake_queue: WakeQueue,
     reports: ReportQueue,
+    /// The record of this start, as it is stored. Only the first worker updates it.
+    start: StartRecord,
     /// The position in `peers` at which the sweep resumes.
     sweep_cursor: usize,
     /// Visits that the sweep owes, in units of `1 / report_ticks` of a visit.
@@ -82,16 +79,21 @@ pub(super) struct RaftWorker {
 }
 
 impl RaftWorker {
-    /// Creates worker `index` of `count`, with no replicas and its own credits.
-    pub(super) fn new(store_context: &StoreContext, index: usize, count: usize) -> RaftWorker {
+    /// Creates worker `index`, with no replicas and its own credits.
+    pub(super) fn new(
+        store_context: &StoreContext,
+        index: usize,
+        start: StartRecord,
+    ) -> RaftWorker {
         let credits = Arc::new(Credits::new(&store_context.config));
         RaftWorker {
             store_context: StoreContext { credits, ..store_context.clone() },
             index,
             peers: PeerTable::default(),
-            liveness: LivenessTracker::new(store_context, index),
-            pending_wakes: BTreeSet::new(),
+            ticks: 0,
+            wake_queue: WakeQueue::default(),
             reports: ReportQueue::default(),
+            start,
             sweep_cursor: 0,
             visits_due: 0,
             round_start: RegionId::default(),
@@ -99,7 +101,7 @@ impl RaftWorker {
             is_disk_hung: false,
             disk_usage: DiskUsage::Enough,
             next_serial: index as u64 + 1,
-            serial_step: count as u64,
+            serial_step: store_context.config.workers as u64,
         }
     }
 
@@ -109,6 +111,8 @@ impl RaftWorker {
         messages: Vec<WorkerMessage>,
         effects: &mut Effects,
     ) -> Result<()> {
+        self.store_context.liveness.record_round(self.index);
+
         // Deliver the whole batch first, so that a replica's messages and proposals share one Ready and log task.
         for message in messages {
             self.handle(message, effects)?;
@@ -150,11 +154,7 @@ impl RaftWorker {
                 }
             }
 
-            // A replica that starts to hibernate exchanges no more raft heartbeats, so liveness heartbeats must now
-            // detect failures.
             if peer.is_hibernating() && flags.set(Flag::Awake, false) {
-                self.liveness.track(peer.region());
-                self.liveness.reset_timeouts(peer.region(), |store| peer.depends_on(store));
                 self.store_context.counters.replicas_hibernating.fetch_add(1, Ordering::Relaxed);
             }
 
@@ -178,7 +178,10 @@ impl RaftWorker {
     /// Delivers one message to the replicas that it concerns.
     fn handle(&mut self, message: WorkerMessage, effects: &mut Effects) -> Result<()> {
         match message {
-            WorkerMessage::Tick => self.tick(effects),
+            WorkerMessage::Tick => {
+                self.tick(effects);
+                self.forget_earlier_support()?;
+            }
             WorkerMessage::Raft(message) => self.receive(*message, effects)?,
             WorkerMessage::Command(command) => self.handle_command(*command, effects),
             WorkerMessage::Persisted(results) => {
@@ -242,7 +245,7 @@ impl RaftWorker {
                 {
                     peer.on_snapshot_installed(effects);
                     let region = peer.region().clone();
-                    self.liveness.track(&region);
+                    self.store_context.liveness.track(self.index, &region);
                 }
             }
             WorkerMessage::SnapshotSent { region_id, to_peer, delivered } => {
@@ -251,12 +254,8 @@ impl RaftWorker {
                 }
             }
             WorkerMessage::Unreachable { region_id, to_peer } => {
-                if let Some(peer) = self.peers.get_mut(&region_id)
-                    && peer.is_absent(to_peer)
-                {
-                    // The last messages before hibernation fail too, which must not wake the leader again.
-                    peer.report_unreachable(to_peer.get());
-                } else if let Some(peer) = self.visit_peer(region_id, effects) {
+                // This only changes how the next entries are sent, so the replica need not wake.
+                if let Some(peer) = self.peers.get_mut(&region_id) {
                     peer.report_unreachable(to_peer.get());
                 }
             }
@@ -267,12 +266,11 @@ impl RaftWorker {
                     peer.force_compact_log();
                 }
             }
-            WorkerMessage::StoreLiveness { store_id, liveness } => {
-                if let Some(change) = self.liveness.record_heartbeat(store_id, &liveness) {
-                    self.on_store_returned(store_id, change, effects);
+            WorkerMessage::Wake { region_id } => {
+                if let Some(peer) = self.visit_peer(region_id, effects) {
+                    peer.check_leader_soon();
                 }
             }
-            WorkerMessage::Wake { region_id } => self.wake(region_id, effects),
             WorkerMessage::SplitKeys { region_id, kind, epoch, keys, size } => {
                 if let Some(peer) = self.visit_peer(region_id, effects) {
                     peer.on_split_check_result(kind, epoch, keys, size, effects);
@@ -300,7 +298,7 @@ impl RaftWorker {
         flags.set(Flag::Dirty, true);
 
         if peer.is_hibernating() {
-            peer.wake(|store| self.liveness.ticks_since_message(store));
+            peer.wake();
             if flags.set(Flag::Awake, true) {
                 self.store_context.counters.replicas_hibernating.fetch_sub(1, Ordering::Relaxed);
             }
@@ -317,7 +315,7 @@ impl RaftWorker {
                     peer.applied(applied, effects);
                     // A membership change may have added stores to exchange liveness heartbeats with.
                     if has_changes {
-                        self.liveness.track(peer.region());
+                        self.store_context.liveness.track(self.index, peer.region());
                     }
                 }
                 // A late result for an earlier replica of the same region.
@@ -333,28 +331,24 @@ impl RaftWorker {
     }
 
     fn tick(&mut self, effects: &mut Effects) {
+        self.ticks += 1;
+
         // No result may be deferred beyond the next tick.
         for region_id in self.peers.regions_with(Flag::HasDeferredResults) {
             self.wake(region_id, effects);
         }
 
         // Hibernating replicas run no election timer, so they must be told when a store goes silent.
-        for store in self.liveness.tick() {
-            self.on_store_silent(store, effects);
+        for region_id in self.wake_queue.tick(&mut self.peers, &self.store_context) {
+            self.wake(region_id, effects);
         }
-        self.wake_pending(effects);
-        effects.send.extend(self.liveness.liveness_heartbeats());
 
         self.check_disk_health(effects);
         self.check_disk_space(effects);
 
-        let silent_stores = self.liveness.silent_stores();
         for region_id in self.peers.regions_with(Flag::Awake) {
             let PeerEntry { peer, mut flags, .. } =
                 self.peers.entry(region_id).expect("an awake replica is on this worker");
-            for store in &silent_stores {
-                peer.on_store_silent(*store);
-            }
             peer.tick(effects);
             flags.set(Flag::Dirty, true);
         }
@@ -369,6 +363,18 @@ impl RaftWorker {
                 peer.report(effects);
             }
         }
+    }
+
+    /// After the election timeout was lowered, saves later starts from waiting for the old one.
+    fn forget_earlier_support(&mut self) -> Result<()> {
+        let StoreContext { config, engine, liveness, .. } = &self.store_context;
+        let is_outdated =
+            self.start.support_ms > config.election_ms() && liveness.is_restart_wait_over();
+        if self.index == 0 && is_outdated {
+            self.start.support_ms = config.election_ms();
+            self.start.write(engine.as_ref())?;
+        }
+        Ok(())
     }
 
     /// Transfers leaders to healthier stores when the disk starts to hang, and once per election timeout while it hangs
@@ -387,7 +393,7 @@ impl RaftWorker {
         }
 
         // Act at once on a new hang. Otherwise act periodically, and only if some other disk could count as faster.
-        let is_due = self.liveness.ticks().is_multiple_of(config.election_ticks as u64);
+        let is_due = self.ticks.is_multiple_of(config.election_ticks as u64);
         let latency = if is_hung { Duration::MAX } else { disk_health.sync_latency() };
         let should_transfer = is_new_hang || (is_due && is_slow(latency, Duration::ZERO));
         if !should_transfer {
@@ -403,7 +409,7 @@ impl RaftWorker {
             self.wake(region_id, effects);
             let peer = self.peers.get_mut(&region_id).expect("waking a replica does not remove it");
             peer.transfer_leader_off_slow_disk(|store| {
-                is_slow(latency, self.liveness.sync_latency(store))
+                is_slow(latency, self.store_context.liveness.sync_latency(store))
             });
         }
     }
@@ -413,7 +419,7 @@ impl RaftWorker {
         let usage = self.store_context.disk_space.local_usage();
         let has_changed = std::mem::replace(&mut self.disk_usage, usage) != usage;
         let interval = self.store_context.config.election_ticks as u64;
-        let is_due = usage >= DiskUsage::Full && self.liveness.ticks().is_multiple_of(interval);
+        let is_due = usage >= DiskUsage::Full && self.ticks.is_multiple_of(interval);
         if !has_changed && !is_due {
             return;
         }
@@ -443,64 +449,6 @@ impl RaftWorker {
         self.peers.values().filter(|peer| predicate(peer)).map(Peer::region_id).collect()
     }
 
-    /// Wakes the hibernating replicas that cannot do without a store that went silent: followers of its leaders, and
-    /// leaders that have lost their quorum.
-    fn on_store_silent(&mut self, store: StoreId, effects: &mut Effects) {
-        let may_be_left_out = self.liveness.silent_stores().contains(&store);
-        let dependents = self.regions_where(|peer| peer.is_hibernating() && peer.depends_on(store));
-        for region_id in dependents {
-            let peer = self.peers.get_mut(&region_id).expect("waking a replica removes none");
-            if may_be_left_out {
-                peer.on_store_silent(store);
-            }
-            if peer.depends_on(store) || !peer.has_present_quorum() {
-                self.wake(region_id, effects);
-            }
-        }
-    }
-
-    /// Schedules the leaders with a member on `store` to wake, so that the member catches up.
-    fn on_store_returned(&mut self, store: StoreId, change: LivenessChange, effects: &mut Effects) {
-        for peer in self.peers.values_mut() {
-            if peer.is_leader() && peer.region().peer_on_store(store).is_some() {
-                peer.on_store_returned(store);
-                self.pending_wakes.insert(peer.region_id());
-            }
-        }
-
-        // A restarted store leads nothing. Its regions are unavailable until they elect leaders, so they cannot wait.
-        if change == LivenessChange::Restarted {
-            let followers = self.regions_where(|peer| {
-                peer.is_hibernating() && !peer.is_leader() && peer.depends_on(store)
-            });
-            for region_id in followers {
-                self.wake(region_id, effects);
-            }
-        }
-    }
-
-    /// Wakes one tick's share of the leaders that have a member on a returned store.
-    fn wake_pending(&mut self, effects: &mut Effects) {
-        for _ in 0..WAKES_PER_TICK {
-            let Some(region_id) = self.pending_wakes.pop_first() else { return };
-            self.wake(region_id, effects);
-        }
-    }
-
-    /// Whether to drop a message because it would wake a region before its turn. All replicas of a returned store look
-    /// for their leaders at once. They retry, so they can be ignored while the leaders are being woken.
-    fn would_wake_early(&self, message: &RaftMessage, sender: StoreId) -> bool {
-        // Followers cannot see how far their leader's worker has got. Allow it twice as many replicas as this one has.
-        let pacing_ticks = 2 * (self.peers.len() / WAKES_PER_TICK) as u64;
-        if !self.liveness.has_reconnected_within(sender, pacing_ticks) {
-            return false;
-        }
-
-        let Some(peer) = self.peers.get(&RegionId::new(message.region_id)) else { return false };
-        let is_from_leader = !peer.is_leader() && peer.depends_on(sender);
-        peer.is_hibernating() && !is_from_leader && is_from_leaderless_replica(message)
-    }
-
     /// Advances the sweep by one tick's share, so that it visits every replica once per report interval.
     fn sweep(&mut self, effects: &mut Effects) {
         let ticks = usize::try_from(self.store_context.config.report_ticks)
@@ -517,7 +465,9 @@ impl RaftWorker {
         if self.peers.next_from(self.sweep_cursor).is_none() {
             // The pass is complete. Start over, and forget stores that no longer share a region with this worker.
             self.sweep_cursor = 0;
-            self.liveness.track_only(self.peers.values().map(|peer| &**peer.region()));
+            let members = self.peers.values().flat_map(|peer| &peer.region().peers);
+            let stores = members.map(|member| member.store()).collect();
+            self.store_context.liveness.track_only(self.index, &stores);
         }
 
         let Some((position, peer)) = self.peers.next_from(self.sweep_cursor) else { return };
@@ -539,9 +489,9 @@ impl RaftWorker {
             return Ok(());
         }
 
-        let sender = message.from_peer.unwrap_or_default().store();
-        self.liveness.record_message(sender);
-        if self.would_wake_early(&message, sender) {
+        let peer = self.peers.get_mut(&region_id);
+        effects.send.extend(release_for(&message, peer.as_deref()));
+        if peer.is_some_and(|peer| peer.handle_without_waking(&message, effects)) {
             return Ok(());
         }
 
@@ -554,6 +504,19 @@ impl RaftWorker {
 
     fn handle_command(&mut self, command: Command, effects: &mut Effects) {
         let region_id = command.context.region_id;
+
+        // A read that is served under the lease, or refused, lets the replica go on hibernating.
+        if matches!(command.kind, CommandKind::Read { .. })
+            && let Some(peer) = self.peers.get_mut(&region_id)
+            && peer.is_hibernating()
+        {
+            peer.handle_command(command);
+            if peer.has_pending_reads() {
+                self.wake(region_id, effects);
+            }
+            return;
+        }
+
         match self.visit_peer(region_id, effects) {
             Some(peer) if peer.is_initialised() && !peer.is_destroying() => {
                 peer.handle_command(command)
@@ -616,7 +579,7 @@ impl RaftWorker {
         let NewPeer { origin, messages, .. } = new_peer;
         peer.start(origin, messages, effects)?;
 
-        self.liveness.track(peer.region());
+        self.store_context.liveness.track(self.index, peer.region());
         self.peers.insert(region_id, peer);
         effects.store.push(StoreMessage::Unpark(region_id));
         Ok(())
@@ -677,15 +640,6 @@ impl RaftWorker {
     }
 }
 
-/// Whether the message is one that a replica repeats while it has no leader: a pre-vote request or a stale-peer check.
-fn is_from_leaderless_replica(envelope: &RaftMessage) -> bool {
-    match &envelope.extra_msg {
-        Some(extra) => extra.r#type() == ExtraMessageType::MsgCheckStalePeer,
-        None => Message::parse_from_bytes(&envelope.message)
-            .is_ok_and(|message| message.get_msg_type() == MessageType::MsgRequestPreVote),
-    }
-}
-
 /// Refuses a command of any kind.
 pub(super) fn refuse(kind: CommandKind, refusal: Refusal) {
     match kind {
@@ -714,7 +668,6 @@ pub(super) fn region_of(message: &WorkerMessage) -> Option<RegionId> {
         WorkerMessage::Tick
         | WorkerMessage::Reconfigure(_)
         | WorkerMessage::Report { .. }
-        | WorkerMessage::StoreLiveness { .. }
         | WorkerMessage::Persisted(_)
         | WorkerMessage::Applied(_) => None,
         WorkerMessage::Raft(message) => Some(RegionId::new(message.region_id)),

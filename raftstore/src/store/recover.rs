@@ -1,7 +1,7 @@
 //! Crash recovery at startup.
 //!
 //! 1. Increment and sync the incarnation (the count of the store's starts) before anything else: it keeps read contexts
-//!    unique across restarts.
+//!    and liveness epochs unique across restarts.
 //! 2. Read every region state. *Tombstone*: delete any remaining log. *Applying*: restore the raft state from its copy
 //!    if the log was not replaced yet, and install the snapshot again. *Normal*: start the replica.
 //! 3. Remove data outside all regions. Remove all snapshot files, except those of snapshots that will be installed in
@@ -11,8 +11,9 @@
 //! (`peer/log/recover.rs`). Checked by `a_start_knows_what_was_committed_and_refuses_a_log_that_has_lost_of_it`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RaftLocalState, RegionLocalState};
 use skerry_proto::types::RegionId;
@@ -30,21 +31,38 @@ use crate::{CorruptionKind, Error, Result};
 
 const RAFT: ColumnFamily = ColumnFamily::Raft;
 
-/// Durably increments the store's incarnation and returns the new value.
-pub(crate) fn next_incarnation(engine: &dyn Engine) -> Result<u64> {
-    let stored = engine.get(RAFT, keys::STORE_INCARNATION)?;
-    let previous =
-        stored.and_then(|bytes| bytes.first_chunk().copied()).map_or(0, u64::from_be_bytes);
-    let incarnation = previous + 1;
+/// What a store records about its starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct StartRecord {
+    pub(super) incarnation: u64,
+    /// The longest duration of any [support](crate::lease) that the store has given and that may still last.
+    pub(super) support_ms: u64,
+}
 
-    let mut batch = WriteBatch::new();
-    batch.put(
-        RAFT,
-        Bytes::from_static(keys::STORE_INCARNATION),
-        incarnation.to_be_bytes().to_vec(),
-    );
-    engine.write(batch, Durability::Synced)?;
-    Ok(incarnation)
+impl StartRecord {
+    /// Durably records a new start, after which the store gives support for `support_ms` at a time.
+    pub(super) fn next(engine: &dyn Engine, support_ms: u64) -> Result<StartRecord> {
+        // Release 0.1.0 reads and writes only the first number.
+        let mut stored = engine.get(RAFT, keys::STORE_INCARNATION)?.unwrap_or_default();
+        let incarnation = stored.try_get_u64().unwrap_or(0) + 1;
+        let support_ms = stored.try_get_u64().unwrap_or(0).max(support_ms);
+
+        let record = StartRecord { incarnation, support_ms };
+        record.write(engine)?;
+        Ok(record)
+    }
+
+    /// How long the support from before this start may still last.
+    pub(super) fn earlier_support(&self) -> Duration {
+        if self.incarnation == 1 { Duration::ZERO } else { Duration::from_millis(self.support_ms) }
+    }
+
+    pub(super) fn write(&self, engine: &dyn Engine) -> Result<()> {
+        let value = [self.incarnation, self.support_ms].map(u64::to_be_bytes).concat();
+        let mut batch = WriteBatch::new();
+        batch.put(RAFT, Bytes::from_static(keys::STORE_INCARNATION), value);
+        engine.write(batch, Durability::Synced)
+    }
 }
 
 /// Completes work that a crash interrupted, and returns the replicas to start.

@@ -5,12 +5,12 @@
 //! ([`super::inbox`]), so simulation can detect a lost wake-up.
 //!
 //! **Invariant.** Each queue is FIFO. A tick is dropped if the previous one is still queued. Missed ticks are never
-//! replayed, because a burst of them would let followers vote while the leader's lease is still valid. Checked by
+//! replayed, because a burst of them would make all timeouts expire before any response could arrive. Checked by
 //! `messages_come_in_order_in_bounded_batches` and
 //! `a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam_channel::Receiver;
 use parking_lot::Mutex;
@@ -42,8 +42,6 @@ pub(super) struct Router {
     pub(super) raft_run_queue: Arc<RunQueue>,
     /// Whether a tick waits in the queue of each raft worker.
     pub(super) ticks_waiting: Vec<AtomicBool>,
-    /// Ticks since the store was opened.
-    pub(super) ticks: AtomicU64,
     pub(super) log: Inbox<LogTask>,
     pub(super) appliers: Vec<Inbox<ApplyMessage>>,
     /// The apply workers that wait for a thread.
@@ -81,7 +79,6 @@ impl Router {
             workers,
             raft_run_queue,
             ticks_waiting: (0..config.workers).map(|_| AtomicBool::new(false)).collect(),
-            ticks: AtomicU64::new(0),
             log: Inbox::new(Capacity::INTERNAL),
             appliers,
             apply_run_queue,
@@ -210,9 +207,15 @@ impl Router {
         StoreCounters::add(&self.store_context.counters.messages_dropped, count as u64);
     }
 
-    /// Queues a tick for each actor that is due one, unless its previous tick is still queued.
+    /// Sends the liveness heartbeats, and queues a tick for each actor that is due one and has taken the previous.
     pub(super) fn tick(&self) {
-        let ticks = 1 + self.ticks.fetch_add(1, Ordering::Relaxed);
+        let StoreContext { liveness, clock, disk_health, .. } = &self.store_context;
+        let heartbeats = liveness.tick(clock.monotonic(), disk_health);
+        if !heartbeats.is_empty() {
+            self.transport.send(heartbeats);
+        }
+
+        let ticks = liveness.ticks();
         if ticks.is_multiple_of(background::TICK_INTERVAL)
             && !self.background_tick_waiting.swap(true, Ordering::Relaxed)
         {

@@ -432,7 +432,7 @@ mod tests {
         })
     }
 
-    /// A burst of ticks would let followers vote during the leader's lease. No ticks at all would stall the store.
+    /// A burst of ticks would cause needless elections. No ticks at all would stall the store.
     #[test]
     fn a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not() {
         let router = router(&Arc::default());
@@ -602,6 +602,7 @@ mod tests {
         let from_peer = Some(metapb::Peer { store_id: 2, ..metapb::Peer::default() });
         handle.receive([RaftMessage {
             from_peer,
+            to_peer: Some(metapb::Peer { store_id: 1, ..metapb::Peer::default() }),
             extra_msg: Some(liveness),
             ..RaftMessage::default()
         }]);
@@ -611,14 +612,13 @@ mod tests {
                 WorkerMessage::SnapshotSent { region_id: sent, to_peer, delivered: false },
                 WorkerMessage::Unreachable { region_id: lost, .. },
                 WorkerMessage::Report { include_hibernating: true },
-                WorkerMessage::StoreLiveness { store_id, liveness },
             ] = &told[..]
             else {
                 panic!("{told:?}")
             };
             assert_eq!((*sent, *lost, *to_peer), (region, region, to));
-            assert_eq!((store_id.get(), liveness.incarnation), (2, 3));
         }
+        assert_eq!(router.store_context.liveness.status(StoreId::new(2)).incarnation, 3);
         handle.split_in_half(Arc::default());
         let asked = router.background.drain();
         assert!(

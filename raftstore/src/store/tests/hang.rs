@@ -200,7 +200,6 @@ fn a_read_at_a_follower_is_forgotten_after_a_while() {
     };
     assert!(waits(&mut cluster), "the follower may have served what the leader has not applied");
     for _ in 0..config().read_wait_ticks * 6 / 5 {
-        // Otherwise the region would fall asleep and have no lease.
         done(cluster.put(1, "c", "3"));
     }
     assert!(!waits(&mut cluster));
@@ -221,7 +220,7 @@ impl Cluster {
     }
 
     /// The leader of region 1 and both followers.
-    fn leader_and_followers(&self) -> (u64, [u64; 2]) {
+    pub(super) fn leader_and_followers(&self) -> (u64, [u64; 2]) {
         let leader = self.leader(1).0;
         let mut followers = (1..=3).filter(|store| *store != leader);
         (leader, std::array::from_fn(|_| followers.next().expect("two of three")))

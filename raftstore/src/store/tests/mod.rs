@@ -38,10 +38,10 @@ mod full_disks;
 mod guarded_reads;
 mod hang;
 mod lagging;
+mod liveness;
 mod log;
 mod memory;
 mod messages;
-mod neighbours;
 mod nested_groups;
 mod offers;
 mod overload;
@@ -99,7 +99,7 @@ fn config() -> RaftConfig {
     RaftConfig {
         log_gc_threshold: 5,
         stale_peer_ticks: 40,
-        // Many tests count on heartbeats in the ticks after a request.
+        // Many tests count on ticks after a request.
         hibernate_after_ticks: 10,
         snapshot_generating_max: 1,
         snapshot_applying_max: 1,

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::*;
-use crate::store::raft_worker::WAKES_PER_TICK;
+use crate::store::wake_queue::WAKES_PER_TICK;
 
 const NO_STORES: [u64; 0] = [];
 
@@ -36,7 +36,7 @@ impl Cluster {
     }
 
     /// The stores whose replica of region 1 sleeps.
-    fn sleepers(&self) -> Vec<u64> {
+    pub(super) fn sleepers(&self) -> Vec<u64> {
         let sleeps = |machine: &Machine| {
             machine
                 .store
@@ -104,21 +104,6 @@ fn a_write_wakes_all_and_a_while_later_they_sleep_again() {
 }
 
 #[test]
-fn by_default_a_read_of_an_idle_region_causes_few_messages() {
-    let mut cluster = Cluster::led(3, 3);
-    cluster.reopen_all(&RaftConfig::default());
-    let leader = cluster.leader(1).0;
-    cluster.overheard.clear();
-    assert_eq!(cluster.get(leader, 1, "k", Consistency::Leader), None);
-    cluster.run(20);
-
-    // Rounds of four messages: one for the read, at most two of heartbeats, and one to hibernate.
-    let sent = cluster.overheard.iter().filter(|message| message.region_id == 1).count();
-    assert!(sent <= 16, "{sent}");
-    assert_eq!(cluster.sleepers(), [1, 2, 3]);
-}
-
-#[test]
 fn reads_at_any_replica_are_served_after_long_sleep() {
     let mut cluster = Cluster::asleep();
     for (store, consistency) in [(1, Consistency::Replica), (2, Consistency::Replica)] {
@@ -131,25 +116,16 @@ fn reads_at_any_replica_are_served_after_long_sleep() {
 }
 
 #[test]
-fn a_leader_that_is_read_on_other_threads_stays_awake() {
-    let mut cluster = Cluster::led(3, 3);
-    done(cluster.put(1, "k", "v"));
+fn a_hibernating_leader_serves_reads_without_waking() {
+    let mut cluster = Cluster::asleep();
     let store = cluster.leader(1).0;
     let context = cluster.context(1);
-    let mut elsewhere = 0;
     for _ in 0..40 {
-        cluster.run(2);
         let reader = cluster.machine(store).store.handle().reader();
-        match reader.get(&context, RAW, &data_key(b"k")) {
-            Some(read) => {
-                assert!(read.expect("it is no refusal").expect("get").is_some());
-                elsewhere += 1;
-            }
-            None => drop(cluster.get(store, 1, "k", Consistency::Leader)),
-        }
-        assert_eq!(cluster.sleepers(), NO_STORES);
+        assert!(matches!(reader.get(&context, RAW, &data_key(b"k")), Some(Ok(Ok(Some(_))))));
+        assert_eq!(cluster.get(store, 1, "k", Consistency::Leader).as_deref(), Some("old"));
+        assert_eq!(cluster.sleepers(), [1, 2, 3]);
     }
-    assert!(elsewhere > 20, "{elsewhere}");
 }
 
 #[test]
@@ -218,16 +194,10 @@ fn a_member_catches_up_when_a_one_way_partition_heals() {
 fn a_region_stays_awake_for_an_absent_member_whose_store_has_returned() {
     let (mut cluster, leader, lost) = Cluster::with_absent_member();
 
-    // Only the store's liveness heartbeat arrives, and then nothing for less than an election timeout.
-    for _ in 0..10 {
-        cluster.muted = Some(1);
-        cluster.cut_off(lost, false);
-        cluster.run(2);
-        cluster.muted = None;
-        cluster.cut_off(lost, true);
-        cluster.run(4);
-        assert!(!cluster.sleepers().contains(&leader));
-    }
+    cluster.muted_to = Some((1, lost));
+    cluster.cut_off(lost, false);
+    cluster.run(60);
+    assert!(!cluster.sleepers().contains(&leader));
     assert_eq!(cluster.reported_down(leader).len(), 1);
 }
 
@@ -292,31 +262,26 @@ fn a_store_that_restarts_learns_the_leader_at_once() {
 }
 
 #[test]
-fn one_that_is_woken_alone_lets_its_leader_wake() {
+fn a_follower_checks_its_membership_without_waking_the_others() {
     let mut cluster = Cluster::asleep();
-    let (leader, before) = cluster.leader(1);
-    let alone = 1 + leader % 3;
-    cluster
-        .machine(alone)
-        .store
-        .handle()
-        .report_unreachable(RegionId::new(1), PeerId::new(10 + leader));
-    cluster.run(3);
-    assert!(!cluster.sleepers().contains(&alone));
-    cluster.run(4);
-    assert_eq!(cluster.sleepers(), NO_STORES);
-    cluster.run(30);
-    assert_eq!((cluster.sleepers(), cluster.leader(1).1.term), (vec![1, 2, 3], before.term));
+    let alone = 1 + cluster.leader(1).0 % 3;
+    let wake = WorkerMessage::Wake { region_id: RegionId::new(1) };
+    cluster.machine(alone).store.handle.router.workers[0].push([wake]);
+    assert_eq!((cluster.sent_in(8).0, cluster.sleepers().len()), (2, 2));
+    assert_eq!((cluster.sent_in(30).0, cluster.sleepers().len()), (0, 3));
 }
 
 #[test]
-fn no_region_hibernates_without_a_store_that_was_never_heard_from() {
+fn a_region_hibernates_without_a_store_that_was_never_heard_from() {
     let mut cluster = Cluster::new(3, 3);
     cluster.cut_off(3, true);
     cluster.run(40);
     done(cluster.put(1, "k", "v"));
     cluster.run(60);
-    assert_eq!(cluster.sleepers(), NO_STORES);
+    assert_eq!(cluster.sleepers(), [1, 2]);
+    cluster.cut_off(3, false);
+    cluster.run(10);
+    assert_eq!(cluster.value_on(3, "k").as_deref(), Some("v"));
 }
 
 #[test]
@@ -332,7 +297,7 @@ fn a_replica_that_was_removed_in_its_sleep_does_not_stay() {
     cluster.run(100);
     assert_eq!(cluster.sleepers(), [1, 2, 3], "it cannot know");
     cluster.muted_to = None;
-    // The sweep visits it every minute, and wakes it after ten.
+    // The sweep visits it every minute, and lets it ask after ten.
     cluster.run(12 * 600);
     assert!(
         !cluster.replicas(removed).iter().any(|replica| replica.starts_with("r1 ")),
@@ -465,20 +430,18 @@ fn a_log_that_shall_be_cut_wakes_no_follower() {
     assert!(!order(leader).contains(&leader), "it has heard of it");
 }
 
-/// A replica that falls asleep while only raft messages get through must notice that liveness heartbeats are missing.
 #[test]
-fn no_replica_sleeps_through_the_death_of_a_store_that_had_not_said_that_it_lives() {
+fn a_region_falls_back_to_plain_raft_while_only_liveness_heartbeats_are_lost() {
     let mut cluster = Cluster::led(3, 3);
-    let former = cluster.leader(1).0;
     cluster.muted = Some(0);
+    cluster.run(60);
+    let former = cluster.leader(1).0;
     for _ in 0..20 {
         done(cluster.put(1, "k", "v"));
     }
-    let asleep = (0..100).find(|_| {
-        cluster.run(1);
-        cluster.sleepers() == [1, 2, 3]
-    });
-    assert!(asleep.is_some(), "all have the same");
+    cluster.run(100);
+    assert_eq!((cluster.leader(1).0, cluster.sleepers()), (former, NO_STORES.to_vec()));
+    assert_eq!(cluster.get(former, 1, "k", Consistency::Leader).as_deref(), Some("v"));
     cluster.cut_off(former, true);
     cluster.ticks_without(former);
 }

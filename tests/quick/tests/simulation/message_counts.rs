@@ -12,8 +12,8 @@ use skerry_sim::script::{ScriptCommand, ScriptRequest, ScriptResponse};
 use skerry_sim::trace::{MILLISECOND, Moment, SECOND};
 
 // These bounds are for the whole cluster, and exclude the stores' liveness heartbeats.
-const MESSAGES_PER_GET_MAX: f64 = 16.0;
-const MESSAGES_PER_PUT_MAX: f64 = 24.0;
+const MESSAGES_PER_GET_MAX: f64 = 0.0;
+const MESSAGES_PER_PUT_MAX: f64 = 6.0;
 const MESSAGES_PER_IDLE_SECOND_MAX: f64 = 0.0;
 const MESSAGES_PER_IDLE_SECOND_WITH_DEAD_STORE_MAX: f64 = 0.0;
 
@@ -48,8 +48,8 @@ fn setup() -> Setup {
     setup.config.log_gc_ticks = defaults.log_gc_ticks;
     setup.config.stale_peer_ticks = defaults.stale_peer_ticks;
     setup.config.report_ticks = defaults.report_ticks;
-    // Each raft worker sends its own liveness heartbeats.
-    setup.config.workers = 1;
+    // The number of liveness heartbeats must not depend on this.
+    setup.config.workers = 3;
     setup
 }
 
@@ -58,14 +58,14 @@ fn key_in_region(number: usize) -> Bytes {
 }
 
 async fn create_idle_regions(lab: &Lab) {
-    // Real connections keep their order. Otherwise most requests to hibernate would have to be repeated.
+    // Real connections keep their order.
     lab.make_ordered();
 
     let split_keys: Vec<Bytes> = (1..REGIONS).map(key_in_region).collect();
     lab.must_split_at_all(&split_keys).await;
     wait_until_all_hibernate(lab).await;
 
-    // Let the leases expire, as they have in a region that is rarely used.
+    // Leases must outlast the support that was known when the regions were last used.
     lab.sleep(2 * SECOND).await;
 }
 

@@ -47,7 +47,7 @@ fn a_store_that_was_restarted_lets_a_lease_end_before_it_votes() {
     cluster.cut_off_only(&[1, 2, 3, 4]);
     cluster.restart(voter.store_id);
     let ticks = cluster.ticks_until_it_votes(voter, candidate);
-    let lease = usize::try_from(config().lease().as_millis()).expect("short") / 100;
+    let lease = config().election_ticks - 1;
     assert!(ticks > lease && ticks <= config().election_ticks, "after {ticks} ticks: {status:?}");
 
     cluster.restart(4);

@@ -1,0 +1,184 @@
+//! What a leader sends to its followers apart from entries: commit indexes, and heartbeats where they are needed.
+//!
+//! Store liveness *covers* a follower that has promised in the current epoch ([`crate::lease`]), and that either has
+//! the whole log or keeps acknowledging entries. Such a follower counts as active, and gets no periodic heartbeats. Any
+//! other follower is left to plain raft, whose heartbeats request its promise and repair lost appends.
+//!
+//! Followers learn the commit index from the next append. If none has followed by the next tick, the leader sends
+//! `MsgCommit`, which has no response. A follower that misses it asks ([`super::promise`]).
+//!
+//! **Invariant.** A follower that lacks entries gets heartbeats until it responds or its store is unreachable. Checked
+//! by `a_lost_append_is_repaired_without_another_write`.
+
+use std::collections::BTreeMap;
+
+use raft::eraftpb::MessageType;
+use skerry_proto::metapb;
+use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType};
+use skerry_proto::types::PeerId;
+
+use super::Peer;
+use crate::message::effects::Effects;
+use crate::planted::planted_bug;
+use crate::shared::liveness::StoreStatus;
+
+/// A leader's knowledge of its followers, beyond raft's.
+#[derive(Debug, Default)]
+pub(super) struct Followers {
+    /// What each follower has done since the leader last woke.
+    activity: BTreeMap<PeerId, Activity>,
+    /// The highest index that was sent with `MsgCommit`.
+    announced_commit: u64,
+}
+
+#[derive(Debug, Default)]
+struct Activity {
+    /// The tick of the follower's last response.
+    responded_at: Option<u64>,
+    /// Its matched index at the last tick.
+    matched: u64,
+    /// Consecutive ticks at which it lacked entries and had acknowledged no more.
+    stalled_ticks: u64,
+    /// Whether it needs no periodic heartbeats.
+    skips_heartbeats: bool,
+}
+
+impl Followers {
+    pub(super) fn record_response(&mut self, follower: PeerId, tick: u64) {
+        self.activity.entry(follower).or_default().responded_at = Some(tick);
+    }
+
+    pub(super) fn responded_at(&self, follower: PeerId) -> Option<u64> {
+        self.activity.get(&follower)?.responded_at
+    }
+
+    /// Forgets all that is measured in ticks, which stop during hibernation.
+    pub(super) fn on_hibernate(&mut self) {
+        self.activity.clear();
+    }
+}
+
+impl Peer {
+    /// Decides which followers need heartbeats, and announces the commit index if no append is going to.
+    pub(super) fn tick_followers(&mut self, effects: &mut Effects) {
+        self.update_absences();
+
+        let needs_all = self.needs_responses_from_all();
+        let region = self.region().clone();
+        let own_id = self.peer.id;
+        for member in region.peers.iter().filter(|member| member.id != own_id) {
+            let id = member.peer_id();
+            let status = self.store_context.liveness.status(member.store());
+            let is_stalled = self.tick_stall_check(member);
+            let is_covered = !needs_all && !is_stalled && self.has_promised(id, &status);
+            if is_covered && let Some(progress) = self.raft_group.raft.mut_prs().get_mut(member.id)
+            {
+                // Stand in for the response to a heartbeat.
+                progress.recent_active = true;
+                self.last_heard.insert(id, self.ticks);
+            }
+
+            let skips_heartbeats = is_covered || (!needs_all && self.may_hibernate_without(id));
+            self.followers.activity.entry(id).or_default().skips_heartbeats = skips_heartbeats;
+        }
+
+        let log = &self.raft_group.raft.raft_log;
+        if log.committed == log.last_index() {
+            self.announce_commit(effects);
+        }
+    }
+
+    /// Ticks a leader's raft state machine, and drops the periodic heartbeats that are not needed.
+    pub(super) fn tick_raft_as_leader(&mut self) {
+        let first_new = self.raft_group.raft.msgs.len();
+        self.raft_group.tick();
+
+        let activity = &self.followers.activity;
+        let is_skipped =
+            |id| activity.get(&PeerId::new(id)).is_some_and(|follower| follower.skips_heartbeats);
+        let messages = &mut self.raft_group.raft.msgs;
+        for message in messages.split_off(first_new) {
+            if message.get_msg_type() != MessageType::MsgHeartbeat || !is_skipped(message.to) {
+                messages.push(message);
+            }
+        }
+    }
+
+    /// Whether a member is reachable, and has promised in the epoch in which its store supports this one.
+    pub(super) fn has_promised(&self, member: PeerId, store: &StoreStatus) -> bool {
+        !store.is_unreachable
+            && !self.is_absent(member)
+            && store.granted.is_some()
+            && self.lease.promise_of(member) == store.granted
+    }
+
+    /// Whether the leader must hear from the followers themselves, whatever is known about their stores.
+    pub(super) fn needs_responses_from_all(&self) -> bool {
+        let raft = &self.raft_group.raft;
+        self.store_context.config.hibernate_after_ticks == 0
+            // A transfer overrides promises.
+            || raft.lead_transferee.is_some()
+            || self.lease.is_revoked()
+            // Responses confirm reads without a lease, and the steps of a merge.
+            || raft.pending_read_count() > 0
+            || self.check_not_merging().is_err()
+            // Only the liveness heartbeats may be getting lost.
+            || !self.has_present_quorum()
+    }
+
+    /// Counts a tick, and returns whether a member's acknowledgement is overdue.
+    fn tick_stall_check(&mut self, member: &metapb::Peer) -> bool {
+        planted_bug!(LostAppendIgnored, return false);
+        let raft = &self.raft_group.raft;
+        let matched = raft.prs().get(member.id).map_or(0, |progress| progress.matched);
+        let activity = self.followers.activity.entry(member.peer_id()).or_default();
+        let has_advanced = std::mem::replace(&mut activity.matched, matched) < matched;
+        if has_advanced || matched == raft.raft_log.last_index() {
+            activity.stalled_ticks = 0;
+            return false;
+        }
+
+        activity.stalled_ticks += 1;
+        let round_trip = self.store_context.liveness.round_trip_ticks(member.store());
+        activity.stalled_ticks >= self.store_context.config.heartbeat_ticks as u64 + round_trip
+    }
+
+    /// Whether all members understand `MsgCommit`, as far as they are present.
+    pub(super) fn can_announce_commits(&self) -> bool {
+        self.region().peers.iter().map(metapb::Peer::peer_id).all(|id| {
+            id == self.peer.peer_id() || self.is_absent(id) || self.lease.promise_of(id).is_some()
+        })
+    }
+
+    /// On a leader, sends a new commit index to the followers that have promised. The others get heartbeats.
+    pub(super) fn announce_commit(&mut self, effects: &mut Effects) {
+        let committed = self.raft_group.raft.raft_log.committed;
+        if !self.is_leader() || committed <= self.followers.announced_commit {
+            return;
+        }
+        self.followers.announced_commit = committed;
+
+        let region = self.region().clone();
+        for member in &region.peers {
+            let id = member.peer_id();
+            let receives_entries = !self.is_absent(id) && !self.is_follower_paused(member.id);
+            if receives_entries && self.lease.promise_of(id).is_some() {
+                self.send_commit(*member, effects);
+            }
+        }
+    }
+
+    pub(super) fn send_commit(&mut self, to: metapb::Peer, effects: &mut Effects) {
+        // The follower may apply and serve these entries first.
+        self.update_read_floor();
+
+        let raft = &self.raft_group.raft;
+        let commit = ExtraMessage {
+            r#type: ExtraMessageType::MsgCommit.into(),
+            term: raft.term,
+            commit_index: raft.raft_log.committed,
+            ..ExtraMessage::default()
+        };
+        self.send_extra_message(to, commit, effects);
+    }
+}

@@ -1,0 +1,291 @@
+//! A follower's [promise](crate::lease::Promise) to its leader, which takes the place of its election timer.
+//!
+//! A follower is *bound* while its promise holds. It hears nothing from an idle leader, so it asks with
+//! `MsgCheckLeader` if it has a reason for doubt, such as entries that stay uncommitted. It repeats the question until
+//! it gets the commit index, a release or a tombstone.
+//!
+//! **Invariant.** A bound follower neither votes nor campaigns, whatever becomes of its term. Checked by
+//! `a_bound_follower_does_not_vote_even_after_it_has_learned_of_a_later_term` and `raft_seeds_hold`.
+
+use protobuf::Message as _;
+use raft::eraftpb::{Message, MessageType};
+use raft::{CAMPAIGN_TRANSFER, INVALID_ID, StateRole};
+use skerry_proto::metapb;
+use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
+
+use super::Peer;
+use crate::lease::{Epoch, Promise};
+use crate::message::counts::peek_message_type;
+use crate::message::effects::Effects;
+use crate::planted::planted_bug;
+use crate::shared::liveness::Protocol;
+
+/// A replica's relation to its leader.
+#[derive(Debug, Default)]
+pub(super) struct Following {
+    pub(super) promise: Promise,
+    /// The leader that has the promise.
+    pub(super) leader: metapb::Peer,
+    /// The term and the index of the newest `MsgCommit`, which may overtake its entries.
+    announced_commit: (u64, u64),
+    /// Whether to ask the leader until it responds.
+    must_check: bool,
+    /// Ticks awake since the leader was last heard from or asked.
+    silent_ticks: u64,
+    /// The tick at which a read last made this replica look for its leader.
+    searched_at: Option<u64>,
+}
+
+impl Peer {
+    /// Whether this replica's promise holds.
+    pub(super) fn is_bound(&self) -> bool {
+        self.following.promise.holds(|store| self.store_context.liveness.status(store).supported)
+    }
+
+    /// Whether no promise forbids voting and campaigning, not even one that a restart has erased.
+    pub(super) fn may_vote(&self) -> bool {
+        self.store_context.liveness.is_restart_wait_over() && !self.is_bound()
+    }
+
+    /// Makes the promise that came with an append or a heartbeat, if raft has accepted its sender as the leader.
+    pub(super) fn on_promise_request(&mut self, from: metapb::Peer, term: u64, epoch: Epoch) {
+        let raft = &self.raft_group.raft;
+        let is_from_leader = (raft.term, raft.leader_id) == (term, from.id);
+        let is_new = self.following.promise.epoch_in(term) != Some(epoch);
+
+        // A split may replace an uninitialised replica, and its promise would be lost.
+        if is_from_leader && is_new && self.is_initialised() {
+            let supported = self.store_context.liveness.status(from.store()).supported;
+            self.following.promise.on_request(term, from.store(), epoch, supported);
+            self.following.leader = from;
+        }
+    }
+
+    /// Ends the promise if `message` proves that its leader has no lease.
+    pub(super) fn check_for_release(&mut self, message: &Message) {
+        let previous_term = message.term.saturating_sub(1);
+        match message.get_msg_type() {
+            MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot => {
+                self.following.promise.release(previous_term);
+            }
+            MessageType::MsgTimeoutNow => self.following.promise.release(message.term),
+            MessageType::MsgRequestVote if message.context == CAMPAIGN_TRANSFER => {
+                self.following.promise.release(previous_term);
+            }
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                self.on_release(message.from, previous_term);
+                // Any other candidate may know of a release that was lost on its way here.
+                self.check_leader_soon();
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles the news that peer `from` leads neither in `term` nor in an earlier one.
+    pub(super) fn on_release(&mut self, from: u64, term: u64) {
+        planted_bug!(FollowersNotReleased, return);
+        let Some(promised_term) = self.following.promise.term() else { return };
+        if from != self.following.leader.id || term < promised_term {
+            return;
+        }
+        self.following.promise.release(promised_term);
+
+        // Raft would ignore candidates until the leader has been silent for an election timeout.
+        let raft = &mut self.raft_group.raft;
+        if raft.leader_id == from {
+            raft.election_elapsed =
+                raft.election_elapsed.max(self.store_context.config.election_ticks);
+        }
+    }
+
+    /// Records a leader's `MsgCommit`.
+    pub(super) fn on_commit(&mut self, term: u64, index: u64) {
+        self.following.announced_commit = self.following.announced_commit.max((term, index));
+    }
+
+    /// Commits up to the announced index, once the log has the leader's own entry there.
+    pub(super) fn adopt_announced_commit(&mut self) {
+        let (term, index) = self.following.announced_commit;
+        let raft = &mut self.raft_group.raft;
+        if raft.state == StateRole::Follower
+            && raft.term == term
+            && index <= raft.raft_log.last_index()
+        {
+            raft.raft_log.maybe_commit(index, term);
+        }
+    }
+
+    /// Notes a message from `sender`, which ends all doubts if that is the leader.
+    pub(super) fn record_leader_contact(&mut self, sender: u64) {
+        if sender == self.raft_group.raft.leader_id {
+            self.following.silent_ticks = 0;
+            self.following.must_check = false;
+        }
+    }
+
+    /// Keeps a follower awake until its leader has confirmed that both are still what it takes them for.
+    pub fn check_leader_soon(&mut self) {
+        self.following.must_check = true;
+    }
+
+    /// Whether a bound follower has a reason to ask its leader.
+    pub(super) fn has_doubts(&self) -> bool {
+        let raft = &self.raft_group.raft;
+        let leader = self.region().peer_by_id(self.following.leader.peer_id());
+        let awaits_commit = raft.raft_log.committed < raft.raft_log.last_index();
+        planted_bug!(LostCommitIgnored, let awaits_commit = false);
+
+        awaits_commit
+            || self.following.must_check
+            || raft.leader_id != self.following.leader.id
+            // A leader that is demoted or removed does not campaign, so it does not repeat its release.
+            || leader.is_none_or(metapb::Peer::is_learner)
+            || !self.reads.is_empty()
+            || self.is_frozen()
+    }
+
+    /// Ticks the election timer of a replica that does not lead.
+    pub(super) fn tick_election(&mut self) {
+        if !self.may_vote() {
+            return self.advance_election_timer(1);
+        }
+
+        // Pause the election timer of a replica that must not become leader: raft asserts that a new leader's log is
+        // durable, a replica installing a snapshot takes no Ready, and one on a hung disk could not write.
+        if self.unpersisted.is_empty() && self.installing.is_none() && !self.is_disk_hanging() {
+            self.raft_group.tick();
+        }
+    }
+
+    /// Lets time pass, but stops just before the timeout. An election then follows as soon as the promise ends.
+    pub(super) fn advance_election_timer(&mut self, ticks: u64) {
+        let raft = &mut self.raft_group.raft;
+        let ticks_left =
+            (self.store_context.config.election_ticks - 1).saturating_sub(raft.election_elapsed);
+        raft.election_elapsed += usize::try_from(ticks).unwrap_or(usize::MAX).min(ticks_left);
+    }
+
+    /// Contacts a leader from which a message is overdue.
+    pub(super) fn tick_following(&mut self, effects: &mut Effects) {
+        let is_bound = self.is_bound();
+        let leader = if is_bound { Some(self.following.leader) } else { self.leader() };
+        let Some(leader) = leader else { return };
+        if is_bound {
+            self.last_heard.insert(leader.peer_id(), self.ticks);
+            if !self.has_doubts() {
+                return;
+            }
+        }
+
+        let liveness = &self.store_context.liveness;
+        let two_heartbeats = 2 * self.store_context.config.heartbeat_ticks as u64;
+        self.following.silent_ticks += 1;
+        if self.following.silent_ticks < two_heartbeats + liveness.round_trip_ticks(leader.store())
+        {
+            return;
+        }
+        self.following.silent_ticks = 0;
+
+        if is_bound {
+            self.send_leader_check(effects);
+        }
+
+        // Only a raft heartbeat renews a promise, or lets the leader find out that this replica has a later term.
+        let needs_heartbeat = !is_bound || self.raft_group.raft.leader_id != leader.id;
+        if needs_heartbeat && !liveness.status(leader.store()).is_unreachable {
+            self.send_extra(leader, ExtraMessageType::MsgRegionWakeUp, None, effects);
+        }
+    }
+
+    pub(super) fn send_leader_check(&self, effects: &mut Effects) {
+        let Some(term) = self.following.promise.term() else { return };
+        let check = ExtraMessage {
+            r#type: ExtraMessageType::MsgCheckLeader.into(),
+            term,
+            ..ExtraMessage::default()
+        };
+        self.send_extra_message(self.following.leader, check, effects);
+    }
+
+    /// Asks an unknown leader for a heartbeat while reads wait. After a restart, it may not come by itself for seconds.
+    pub(super) fn search_leader_for_reads(&mut self, effects: &mut Effects) {
+        if self.raft_group.raft.leader_id != INVALID_ID || self.reads.is_empty() {
+            return;
+        }
+        let interval = self.store_context.config.heartbeat_ticks as u64;
+        if self.following.searched_at.is_some_and(|tick| self.ticks < tick + interval) {
+            return;
+        }
+
+        self.following.searched_at = Some(self.ticks);
+        for member in self.region().peers.iter().filter(|member| member.id != self.peer.id) {
+            self.send_extra(*member, ExtraMessageType::MsgRegionWakeUp, None, effects);
+        }
+    }
+
+    /// Handles a member's message if that changes nothing here, and so need not wake the replica. Returns `false` if
+    /// the message must be [stepped](Peer::step).
+    pub fn handle_without_waking(&mut self, envelope: &RaftMessage, effects: &mut Effects) -> bool {
+        let is_pre_vote =
+            peek_message_type(&envelope.message) == Some(MessageType::MsgRequestPreVote);
+        if (envelope.extra_msg.is_none() && !is_pre_vote) || envelope.is_tombstone {
+            return false;
+        }
+        let (Some(from), Some(to)) = (envelope.from_peer, envelope.to_peer) else { return false };
+        let is_member = self.region().peer_by_id(from.peer_id()).is_some();
+        if !self.is_active() || to.id != self.peer.id || !is_member {
+            return false;
+        }
+
+        let Some(extra) = &envelope.extra_msg else {
+            return Message::parse_from_bytes(&envelope.message)
+                .is_ok_and(|request| self.dismiss_pre_vote(from, &request, effects));
+        };
+        match extra.r#type() {
+            ExtraMessageType::MsgCheckLeader if self.leads_in(extra.term) => {
+                self.send_commit(from, effects);
+                true
+            }
+            ExtraMessageType::MsgCommit => {
+                self.is_hibernating()
+                    && extra.commit_index <= self.raft_group.raft.raft_log.committed
+            }
+            ExtraMessageType::MsgRegionWakeUp => self.is_hibernating() && !self.is_leader(),
+            ExtraMessageType::MsgLeaderAlive => self.is_hibernating(),
+            ExtraMessageType::MsgHibernateResponse => true,
+            _ => false,
+        }
+    }
+
+    /// Dismisses a candidate that has merely lost contact with a live leader, as all replicas of a store do when it
+    /// restarts or is cut off. The leader contacts it when its store has a new epoch.
+    fn dismiss_pre_vote(
+        &mut self,
+        candidate: metapb::Peer,
+        request: &Message,
+        effects: &mut Effects,
+    ) -> bool {
+        planted_bug!(PromiseIgnored, self.on_release(self.following.leader.id, u64::MAX));
+        let raft = &self.raft_group.raft;
+        let store = self.store_context.liveness.status(candidate.store());
+        if store.protocol != Protocol::Current {
+            return false;
+        }
+        if self.is_leader() {
+            return request.term <= raft.term + 1;
+        }
+
+        // A candidate with a longer log may know that the leader has been demoted.
+        let log = &raft.raft_log;
+        let is_ahead = (request.log_term, request.index) > (log.last_term(), log.last_index());
+        if is_ahead
+            || candidate.id == self.following.leader.id
+            || !self.is_bound()
+            || self.has_doubts()
+        {
+            return false;
+        }
+        self.send_extra(candidate, ExtraMessageType::MsgLeaderAlive, None, effects);
+        true
+    }
+}
