@@ -119,6 +119,7 @@ impl World {
             return Ok(());
         }
 
+        self.nodes[node].advance_clock(self.now);
         self.report_disk_usage(node, message.from_peer.unwrap_or_default().store_id);
         let Some(store) = &mut self.nodes[node].store else { return Ok(()) };
         self.invariants.on_message_delivered(node, &message, self.now);
