@@ -10,7 +10,7 @@ use skerry_proto::types::{PeerId, RegionId, Term};
 use slog::warn;
 
 use super::inbox::Urgency;
-use super::router::{Router, queued_message_bytes};
+use super::router::{Router, is_control_message, queued_message_bytes};
 use super::{SnapshotPrecheck, raft_worker, snapshot_precheck};
 use crate::config::{RaftConfig, RawBoundaries};
 use crate::message::external::ReadGuard;
@@ -89,7 +89,7 @@ impl StoreHandle {
         self.router.raft_run_queue.wake_once(|| {
             for (worker, batch) in workers.iter().zip(batches) {
                 if !batch.is_empty() {
-                    let dropped_count = worker.offer_all(batch);
+                    let dropped_count = worker.offer_all(batch, is_control_message);
                     self.router.count_dropped(dropped_count);
                 }
             }

@@ -46,6 +46,14 @@ pub(super) struct Capacity {
 impl Capacity {
     /// Unlimited, for queues that receive no external messages.
     pub(super) const INTERNAL: Capacity = Capacity { messages: usize::MAX, bytes: usize::MAX };
+
+    /// Returns the limits for messages that may use the reserve, which is a further eighth.
+    fn with_reserve(self) -> Capacity {
+        Capacity {
+            messages: self.messages.saturating_add(self.messages.div_ceil(8)),
+            bytes: self.bytes.saturating_add(self.bytes.div_ceil(8)),
+        }
+    }
 }
 
 /// Whether a message must wake the owner.
@@ -218,11 +226,19 @@ impl<T> Inbox<T> {
     }
 
     /// Adds the (message, size) pairs that fit and wakes the owner once. Returns how many were refused.
-    pub(super) fn offer_all(&self, messages: Vec<(T, usize)>) -> usize {
+    /// `may_use_reserve` selects the messages for which a full queue still has some room.
+    pub(super) fn offer_all(
+        &self,
+        messages: Vec<(T, usize)>,
+        may_use_reserve: impl Fn(&T) -> bool,
+    ) -> usize {
         let mut state = self.state.lock();
         let mut refused_count = 0;
         for (message, bytes) in messages {
-            if state.try_push(message, bytes, self.capacity).is_err() {
+            let Err(message) = state.try_push(message, bytes, self.capacity) else { continue };
+            if !may_use_reserve(&message)
+                || state.try_push(message, bytes, self.capacity.with_reserve()).is_err()
+            {
                 refused_count += 1;
             }
         }
@@ -380,9 +396,24 @@ mod tests {
     #[test]
     fn of_many_that_are_offered_those_are_refused_that_find_no_capacity() {
         let inbox = Inbox::new(Capacity { messages: 3, bytes: 10 });
-        assert_eq!(inbox.offer_all(vec![(1, 6), (2, 6), (3, 4)]), 1, "the second is too long");
-        assert_eq!(inbox.offer_all(vec![(4, 0), (5, 0)]), 1, "there are three");
+        assert_eq!(
+            inbox.offer_all(vec![(1, 6), (2, 6), (3, 4)], |_| false),
+            1,
+            "the second is too long"
+        );
+        assert_eq!(inbox.offer_all(vec![(4, 0), (5, 0)], |_| false), 1, "there are three");
         assert_eq!(inbox.take(&mut None, 9), Some(vec![1, 3, 4]));
+    }
+
+    #[test]
+    fn a_full_queue_has_a_bounded_reserve_for_selected_messages() {
+        for capacity in [Capacity { messages: 1, bytes: 100 }, Capacity { messages: 100, bytes: 8 }]
+        {
+            let inbox = Inbox::new(capacity);
+            let messages = vec![("append", 8), ("append", 1), ("vote", 1), ("vote", 1)];
+            assert_eq!(inbox.offer_all(messages, |message| *message == "vote"), 2);
+            assert_eq!(inbox.take_now(9), ["append", "vote"]);
+        }
     }
 
     #[test]

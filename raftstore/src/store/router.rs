@@ -27,10 +27,13 @@ use crate::message::{
     WorkerMessage,
 };
 use crate::shared::store_context::{StoreContext, StoreCounters};
+use crate::transport::TrafficClass;
 use crate::{apply, background};
 
 /// The queue length at which a raft worker or the store worker refuses external messages.
 pub(super) const MESSAGES_WAITING_MAX: usize = 40_960;
+/// A larger message may not use the reserve of a full queue, whatever its type.
+const CONTROL_PAYLOAD_BYTES_MAX: usize = 256;
 
 /// The queues of all actors of a store, and its connections to the network and the scheduler.
 pub(super) struct Router {
@@ -281,6 +284,13 @@ pub(super) fn queued_message_bytes(message: &RaftMessage) -> usize {
         + message.start_key.len()
         + message.end_key.len()
         + size_of::<RaftMessage>()
+}
+
+/// Whether this is a vote, a heartbeat or a similar message. Dropping those along with data would cause elections.
+pub(super) fn is_control_message(message: &WorkerMessage) -> bool {
+    let WorkerMessage::Raft(message) = message else { return false };
+    message.message.len() <= CONTROL_PAYLOAD_BYTES_MAX
+        && TrafficClass::of(message) == TrafficClass::Control
 }
 
 /// Groups messages by owner, so that each owner is woken only once.

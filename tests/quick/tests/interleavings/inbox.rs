@@ -17,7 +17,7 @@ fn the_owner_is_woken_for_every_message() {
         thread::scope(|scope| {
             scope.spawn(|| inbox.push([1]));
             scope.spawn(|| inbox.offer(2, 9, Urgency::Urgent).expect("there is capacity"));
-            scope.spawn(|| assert_eq!(inbox.offer_all(vec![(3, 1), (4, 1)]), 0));
+            scope.spawn(|| assert_eq!(inbox.offer_all(vec![(3, 1), (4, 1)], |_| false), 0));
             // Messages left over from a batch cause no second wakeup.
             let take = |_| inbox.take(&mut None, 1).expect("it is open");
             let mut taken: Vec<i32> = (0..4).flat_map(take).collect();
