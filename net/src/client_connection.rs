@@ -3,11 +3,12 @@
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::credentials::PeerTrust;
+use crate::ping_monitor::PingMonitor;
 use crate::protocol::Protocol;
 use crate::write_coalescer::WriteCoalescer;
 
@@ -21,6 +22,8 @@ pub struct ClientConnection {
     io: Box<dyn Io>,
     /// `None` without TLS.
     peer_trust: Option<Arc<PeerTrust>>,
+    /// `None` unless the protocol is HTTP/2.
+    pings: Option<PingMonitor>,
 }
 
 impl ClientConnection {
@@ -30,7 +33,21 @@ impl ClientConnection {
         peer_trust: Option<Arc<PeerTrust>>,
     ) -> ClientConnection {
         let io = if protocol == Protocol::Http2 { Box::new(WriteCoalescer::new(io)) } else { io };
-        ClientConnection { io, peer_trust }
+        let pings = (protocol == Protocol::Http2).then(PingMonitor::new);
+        ClientConnection { io, peer_trust, pings }
+    }
+
+    /// Passes the first `count` bytes of `parts`, which were just written, to the ping monitor.
+    fn record_write(&mut self, context: &mut Context<'_>, parts: &[IoSlice<'_>], mut count: usize) {
+        let Some(pings) = &mut self.pings else { return };
+        for part in parts {
+            let written = count.min(part.len());
+            pings.on_write(&part[..written]);
+            count -= written;
+        }
+
+        // This only arranges the wake-up. The next read reports the failure, unless it finds a response.
+        let _ = pings.check(context);
     }
 
     /// Returns the stream, unless the server is no longer trusted.
@@ -57,6 +74,14 @@ impl AsyncRead for ClientConnection {
         if let (Poll::Ready(Err(error)), Some(peer_trust)) = (&read, &self.peer_trust) {
             peer_trust.log_refusal(error);
         }
+
+        if let Some(pings) = &mut self.pings {
+            if read.is_ready() {
+                pings.on_read();
+            } else {
+                pings.check(context)?;
+            }
+        }
         read
     }
 }
@@ -67,7 +92,9 @@ impl AsyncWrite for ClientConnection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.trusted_io()?.poll_write(context, bytes)
+        let count = ready!(self.trusted_io()?.poll_write(context, bytes))?;
+        self.record_write(context, &[IoSlice::new(bytes)], count);
+        Poll::Ready(Ok(count))
     }
 
     fn poll_write_vectored(
@@ -75,7 +102,9 @@ impl AsyncWrite for ClientConnection {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.trusted_io()?.poll_write_vectored(context, parts)
+        let count = ready!(self.trusted_io()?.poll_write_vectored(context, parts))?;
+        self.record_write(context, parts, count);
+        Poll::Ready(Ok(count))
     }
 
     fn is_write_vectored(&self) -> bool {

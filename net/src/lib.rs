@@ -33,6 +33,7 @@
 //! | `role_file` | reads the roles from the configuration file again |
 //! | `credentials` | reloads certificates and roles when their files change |
 //! | `http2` | limits abusive frames, and paces a connection |
+//! | `ping_monitor` | detects a server that stays silent after a ping |
 //! | `client_connection` | the dialling end of a connection, plain or with TLS |
 //! | `connection` | the server's end of a connection |
 //! | `dial` | opens connections |
@@ -74,6 +75,7 @@ mod diagnosis;
 mod dial;
 mod error;
 mod patterns;
+mod ping_monitor;
 pub mod pool;
 mod protocol;
 mod role_file;

@@ -45,7 +45,7 @@ pub use crate::wire::describe_status;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A machine that loses power closes no connection, so a silent one is pinged. PD treats more frequent pings as abuse.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// A ping may wait behind data on a slow link. The dialer notices a dead link much sooner, by its lack of progress.
+/// A ping may wait behind data on a slow link. The dialer notices a dead link or a frozen peer much sooner.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The HTTP/2 window of a connection to a store, which limits the bytes per round trip. It takes no extra memory,
 /// because a store sends only responses that a caller is waiting for.
