@@ -35,6 +35,8 @@ const WATCHED_INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// How long a round waits for another store, or for a timestamp.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout of a request after a failure. It must first open a connection, which takes several round trips.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest pause between two requests to a store that fails.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// The pause after a round, for each entry that was applied since the previous round.
@@ -203,8 +205,8 @@ impl ResolvedTsAdvancer {
                 round.requests.extract_if(.., |store, _| !checks.running.contains(store)).collect();
             for (store, request) in sendable {
                 checks.running.insert(store);
-                let backoff = checks.backoff(store);
-                checks.tasks.spawn(self.check_leader(resolved.clone(), store, request, backoff));
+                let task = self.check_leader(resolved.clone(), store, request, checks);
+                checks.tasks.spawn(task);
             }
 
             let only_failed_remain =
@@ -231,15 +233,18 @@ impl ResolvedTsAdvancer {
         Ok(DELAY_PER_ENTRY.saturating_mul(entries).min(ROUND_DELAY_MAX))
     }
 
-    /// Returns the task that sends `request` to `store`. After a failure the task sleeps for `backoff` before it ends,
+    /// Returns the task that sends `request` to `store`. After a failure the task backs off before it ends,
     /// which delays the next request to that store.
     fn check_leader(
         &self,
         resolved: Arc<ResolvedTs>,
         store: StoreId,
         request: CheckLeaderRequest,
-        backoff: Duration,
+        checks: &LeaderChecks,
     ) -> impl Future<Output = CheckOutcome> + use<> {
+        let backoff = checks.backoff(store);
+        let limit =
+            if checks.failed.contains_key(&store) { RECONNECT_TIMEOUT } else { RESPONSE_TIMEOUT };
         let stores = self.stores.clone();
         let logger = self.logger.clone();
         let request = CheckLeaderRequest { cluster_id: self.cluster_id, ..request };
@@ -253,7 +258,7 @@ impl ResolvedTsAdvancer {
                     .await
                     .map_err(|status| describe_status(&status))
             };
-            let reason = match timeout(RESPONSE_TIMEOUT, call).await {
+            let reason = match timeout(limit, call).await {
                 Ok(Ok(response)) => {
                     resolved.on_response(&request, response.into_inner());
                     return CheckOutcome { store, has_responded: true };
