@@ -24,6 +24,12 @@ use crate::http1::{self, HttpError};
 const SPLIT_POLLS_MAX: u64 = 100;
 /// How long one scheduler may take to respond to a GET request.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a scheduler may take to respond to a write.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The same for a request to split, which may name thousands of keys.
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(1_800);
+/// How long a connection may take to open. A frozen scheduler never completes the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A query that has no response after this time is also sent to the next scheduler.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
@@ -75,8 +81,8 @@ fn remove_nulls(json: &mut Value) {
 
 /// A client for the JSON API of a group of schedulers.
 ///
-/// A write goes to the first scheduler that accepts a connection. **Writes have no timeout**: a caller that must not
-/// wait forever for a frozen scheduler sets its own. A slow query (GET) is also sent to the other schedulers, and the
+/// A write goes to the first scheduler that accepts a connection. If it times out, it is not repeated, because it
+/// may still take effect. A slow query (GET) is also sent to the other schedulers, and the
 /// first response wins.
 #[derive(Clone)]
 pub struct HttpClient {
@@ -105,13 +111,13 @@ impl HttpClient {
         decode_json(self.query(&format!("{PREFIX}{path}")).await?)
     }
 
-    /// Sends a POST request, without a timeout. Most responses are a message string; decode the others with
+    /// Sends a POST request. Most responses are a message string; decode the others with
     /// [`decode_json`].
     pub async fn post(&self, path: &str, body: &impl Serialize) -> Result<Value> {
         self.send_write("POST", &format!("{PREFIX}{path}"), Some(&json!(body))).await
     }
 
-    /// Sends a DELETE request, without a timeout.
+    /// Sends a DELETE request.
     pub async fn delete(&self, path: &str) -> Result<Value> {
         self.send_write("DELETE", &format!("{PREFIX}{path}"), None).await
     }
@@ -121,7 +127,7 @@ impl HttpClient {
         decode_json(self.query(&format!("{KEYSPACES_PREFIX}{path}")).await?)
     }
 
-    /// Sends a write to `path` below `/pd/api/v2`, without a timeout, and discards the response.
+    /// Sends a write to `path` below `/pd/api/v2`, and discards the response.
     pub async fn change_keyspace(
         &self,
         method: &str,
@@ -200,8 +206,7 @@ impl HttpClient {
     /// Sends a GET request to one scheduler. Status 503 is an error, so that the caller tries another scheduler.
     async fn get_from(&self, address: &str, path: &str) -> Result<Response<Bytes>> {
         let connection = self
-            .dialer
-            .connect_http(address)
+            .connect_to(address)
             .await
             .map_err(|error| Error::Unavailable(error.to_string()))?;
 
@@ -231,8 +236,13 @@ impl HttpClient {
         body: Option<&Value>,
     ) -> Result<Response<Bytes>> {
         let exchange = http1::send(connection, method, path, body);
-        // A write, such as thousands of splits, may take a long time. A slow query means that the scheduler hangs.
-        let limit = if method == "GET" { QUERY_TIMEOUT } else { Duration::MAX };
+        let limit = if method == "GET" {
+            QUERY_TIMEOUT
+        } else if path.contains(paths::REGIONS_SPLIT) {
+            SPLIT_TIMEOUT
+        } else {
+            WRITE_TIMEOUT
+        };
         let response = tokio::time::timeout(limit, exchange)
             .await
             .unwrap_or(Err(HttpError::Io(ErrorKind::TimedOut.into())));
@@ -244,15 +254,23 @@ impl HttpClient {
             HttpError::Io(cause) if cause.kind() == ErrorKind::ConnectionReset => {
                 Error::NotAScheduler
             }
+            HttpError::Io(cause) if cause.kind() == ErrorKind::TimedOut && method != "GET" => {
+                let reason = "the scheduler is not responding; the change may still take effect";
+                Error::Unavailable(reason.to_string())
+            }
             _ => Error::Unavailable(format!("the scheduler is not responding: {error}")),
         })
+    }
+
+    async fn connect_to(&self, address: &str) -> std::io::Result<ClientConnection> {
+        tokio::time::timeout(CONNECT_TIMEOUT, self.dialer.connect_http(address)).await?
     }
 
     /// Connects to the first scheduler that accepts a connection.
     async fn connect(&self) -> Result<ClientConnection> {
         let mut failures = Vec::new();
         for (_, address) in self.ordered_addresses() {
-            match self.dialer.connect_http(address).await {
+            match self.connect_to(address).await {
                 Ok(connection) => return Ok(connection),
                 Err(error) => failures.push(format!("{address}: {error}")),
             }
@@ -305,6 +323,18 @@ mod tests {
             decode_json(json!({ "stores": [store] })).unwrap();
         assert_eq!((list.count, list.stores[0].decoded.store.id), (0, 4));
         assert_eq!(json!(list.stores), json!([store]));
+    }
+
+    #[tokio::test]
+    async fn a_write_to_a_frozen_scheduler_times_out() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let connection = Dialer::default().connect_http(&address).await.unwrap();
+
+        tokio::time::pause();
+        let write = HttpClient::round_trip(connection, "POST", "/", None);
+        let result = tokio::time::timeout(2 * WRITE_TIMEOUT, write).await;
+        assert!(matches!(result, Ok(Err(Error::Unavailable(_)))));
     }
 
     #[test]
