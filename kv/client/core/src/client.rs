@@ -74,7 +74,7 @@ pub struct Options {
     pub atomic_raw_writes: bool,
     /// Spread raw gets over all replicas. They stay linearizable. Default: no.
     pub replica_reads: bool,
-    /// Send raw gets and the reads of transactions to the replica with the shortest round trip. They stay consistent,
+    /// Send gets and scans, raw or transactional, to the replica with the shortest round trip. They stay consistent,
     /// because a follower first checks with its leader. So this saves traffic between zones, but no time; for that, see
     /// [`Client::begin_stale`]. It overrides [`Options::replica_reads`]. Default: no.
     pub nearest_reads: bool,

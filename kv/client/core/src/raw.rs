@@ -217,7 +217,7 @@ impl Client {
         Ok(false)
     }
 
-    /// Returns the context of a raw get, which is needed only for replica reads.
+    /// Returns the context of a raw read, which is needed only for replica reads.
     fn read_context(&self) -> Option<Context> {
         let allows_followers = self.options.replica_reads || self.options.nearest_reads;
         allows_followers.then(|| Context { replica_read: true, ..Default::default() })
@@ -308,6 +308,7 @@ impl Client {
     async fn next_raw_page(&self, family: &str, cursor: &mut ScanCursor) -> Result<Vec<Pair>> {
         let (start_key, end_key) = cursor.request_keys();
         let request = RawScanRequest {
+            context: self.read_context().filter(|_| self.options.nearest_reads),
             start_key,
             end_key,
             limit: cursor.page_size as u32,

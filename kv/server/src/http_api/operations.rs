@@ -293,7 +293,7 @@ async fn scan_page(client: &Client, mode: KeyMode, scan: &Scan, from: ReadFrom) 
     // Read one extra pair to find out whether there is another page.
     let extended_scan = scan.clone().with_limit(scan.limit.map(|limit| limit + 1));
     match mode {
-        Raw => fill_page(client.stream(&extended_scan), scan).await,
+        Raw => fill_page(from.client(client).stream(&extended_scan), scan).await,
         Transactional => fill_page(from.begin(client).await?.stream(&extended_scan), scan).await,
     }
 }

@@ -145,7 +145,6 @@ impl ParsedRequest {
             Route::Scan(_) if query.remaining.contains_key("key") => {
                 return Err(Refusal::malformed(format!("this path scans; {KEY_HINT}")));
             }
-            Route::Scan(Raw) => Operation::Scan(Raw, query.scan()?, ReadFrom::Leader),
             Route::Scan(mode) => Operation::Scan(mode, query.scan()?, query.read_from(mode)?),
             Route::Watch(mode) => {
                 let options = watch.insert(query.watch(mode, &head.headers));
