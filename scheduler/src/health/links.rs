@@ -30,9 +30,9 @@ fn describe(diagnosis: &Diagnosis, kind: &str, names: &BTreeMap<NodeId, String>)
         let title = format!("The network of {} is {}", name(*node), fault.name());
         let advice =
             format!("{} of its links are bad. {}", links.len(), advise(link, *fault, name));
-        findings.push(Finding::new(level(*fault), title, advice).with_subject(name(*node)));
+        // Unlike with one slow link, there is no way around it: its replicas lag, and its clients wait.
+        findings.push(Finding::new(FindingLevel::Fault, title, advice).with_subject(name(*node)));
     }
-    findings.sort_by_key(|finding| finding.level);
     findings.truncate(FINDINGS_MAX);
 
     let mut links: Vec<_> = diagnosis.other_links.iter().collect();

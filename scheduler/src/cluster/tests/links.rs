@@ -4,7 +4,7 @@ use skerry_proto::nodepb::{LinkStats, StoreReport};
 use skerry_proto::types::StoreId;
 
 use super::world::World;
-use crate::health::HealthInputs;
+use crate::health::{FindingLevel, HealthInputs};
 use crate::schedule::balance::BalancerName;
 
 const GOOD: LinkStats =
@@ -44,9 +44,13 @@ fn leaders(world: &World) -> [usize; 3] {
     [1, 2, 3].map(|id| world.cluster.regions.store_totals(StoreId::new(id)).leaders.len())
 }
 
+/// Returns the titles of the findings about links that make the cluster unhealthy.
 fn titles(world: &World) -> Vec<String> {
     let report = HealthInputs::new(&world.cluster, Vec::new(), world.now()).evaluate();
-    let findings = report.findings.into_iter().filter(|finding| finding.check == "links");
+    let findings = report
+        .findings
+        .into_iter()
+        .filter(|finding| finding.check == "links" && finding.level == FindingLevel::Fault);
     findings.map(|finding| finding.title).collect()
 }
 
