@@ -222,8 +222,20 @@ impl Cluster {
             &mut plan.task
         {
             placement.swaps = order_swaps(&self.view(now), record, placement);
-            // A repair must not depend on a leader transfer, and a manual move does only what was requested.
-            if plan.priority == Priority::Balance {
+            let may_transfer_leader = match plan.priority {
+                Priority::Balance => true,
+                // A drain can wait for a leader transfer. A region that lacks a working voter must not depend on one.
+                Priority::Repair => {
+                    let view = self.view(now);
+                    placement.voters.len() == record.voters().count()
+                        && record.voters().all(|peer| {
+                            record.is_peer_healthy(peer) && view.is_working(record, peer)
+                        })
+                }
+                // A manual move does only what was requested.
+                Priority::Admin => false,
+            };
+            if may_transfer_leader {
                 use_nearer_sender(&self.view(now), record, placement);
             }
         }

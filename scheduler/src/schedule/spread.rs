@@ -4,7 +4,7 @@
 //!    location are throttled, busy or briefly silent, it waits.
 //! 2. A balancer, a scatter or a merge makes no move that ends with the voters closer together ([`crowding`]).
 //! 3. An operator that moves several voters swaps them in an order that keeps them apart ([`order_swaps`]).
-//! 4. An optional move takes its snapshot from the nearest voter that may lead ([`nearer_sender`]).
+//! 4. A move that is not urgent takes its snapshot from the nearest voter that may lead ([`nearer_sender`]).
 //!
 //! **Invariant.** No operator puts a voter into the zone of another while a zone without one has a usable store.
 //! Checked by `zones_seeds_hold`.

@@ -284,6 +284,27 @@ fn balancing_snapshots_stay_in_their_zone_unless_its_replica_must_not_lead() {
 }
 
 #[test]
+fn a_drain_takes_its_snapshots_from_a_voter_in_the_zone_of_the_target() {
+    let zone = |store_id: u64| ZONES[store_id as usize - 1];
+    let mut world = cluster("1 2 3 5 6", None);
+    let mut meta = world.cluster.meta().unwrap();
+    meta.max_peer_count = 5;
+    let decision = world.cluster.put_meta(Some(meta));
+    world.take(decision).unwrap();
+
+    world.drain(6);
+    world.clock.advance_ms(1_000);
+    world.stores_speak();
+
+    let instructions = world.tick();
+    let operator = world.cluster.operators.get(instructions[0].region_id).unwrap();
+    let [Step::TransferLeader(sender), Step::AddLearner(learner), ..] = operator.steps[..] else {
+        panic!("unexpected steps: {:?}", operator.steps);
+    };
+    assert_eq!(zone(sender.store_id), zone(learner.store_id));
+}
+
+#[test]
 fn a_region_is_not_merged_into_one_that_is_spread_worse() {
     for rule in RULES {
         let mut world = cluster("1 2 3", rule);
