@@ -251,6 +251,15 @@ impl Network {
         self.quality[link] = LAGGING;
     }
 
+    /// Gives all links to and from a store this delay.
+    pub fn delay_links_of(&mut self, store: usize, delay: Moment) {
+        for other in 0..self.stores {
+            for link in [self.link(store, other), self.link(other, store)] {
+                self.quality[link] = LinkQuality { delay_min: delay, delay_max: delay, ..HEALTHY };
+            }
+        }
+    }
+
     /// Whether [`Network::lag`] is in effect on a link.
     pub fn is_lagging(&self, from: usize, to: usize) -> bool {
         self.quality[self.link(from, to)] == LAGGING

@@ -12,6 +12,7 @@ use skerry_sim::{Settings, Summary, long_faults};
 
 use self::kind::SeedKind;
 
+mod bad_links;
 mod kind;
 mod lease_model;
 mod message_counts;

@@ -207,6 +207,21 @@ impl Lab {
         self.world.borrow_mut().network().limit_bandwidth(bytes_per_second);
     }
 
+    /// Delays every message to and from a store, until [`Lab::make_reliable`].
+    pub fn delay_links_of(&self, store: usize, delay: Moment) {
+        self.world.borrow_mut().network().delay_links_of(store - 1, delay);
+    }
+
+    /// Drops every message from one store to another, until [`Lab::heal_partition`].
+    pub fn close_link(&self, from: usize, to: usize) {
+        self.world.borrow_mut().network().close(from - 1, to - 1);
+    }
+
+    /// From now on stores send heartbeats, and the scheduler places replicas and leaders. A script may call this once.
+    pub fn start_scheduling(&self) {
+        self.world.borrow_mut().start_scheduling_for_script();
+    }
+
     /// Cuts a store's power. It may lose unsynced writes.
     pub fn power_off(&self, store: usize) {
         let mut world = self.world.borrow_mut();

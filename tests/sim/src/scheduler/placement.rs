@@ -241,6 +241,17 @@ impl World {
         self.queue.schedule(SECOND / 2, Event::SchedulerTick);
     }
 
+    /// Hands the placement of a scripted world over to the scheduler.
+    pub(crate) fn start_scheduling_for_script(&mut self) {
+        self.scheduler.controls_placement = true;
+        self.scheduler.startup.reports_links = true;
+        self.expected_voters = Some(REPLICAS);
+
+        let next_second = self.now.next_multiple_of(SECOND);
+        self.queue.schedule(next_second, Event::StoreHeartbeats);
+        self.queue.schedule(next_second + INTERVAL, Event::SchedulerTick);
+    }
+
     /// Runs every [`INTERVAL`]: injects faults and ticks the scheduler.
     pub(crate) fn tick_scheduler(&mut self) -> Result<(), InvariantViolation> {
         self.queue.schedule(self.now + INTERVAL, Event::SchedulerTick);

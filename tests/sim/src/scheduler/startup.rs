@@ -17,6 +17,7 @@ use skerry_proto::nodepb::{NodeReport, StoreReport, Watermark};
 use skerry_scheduler::Error;
 use skerry_scheduler::health::{HealthInputs, RegionClassifier};
 use skerry_scheduler::members::clock::MajorityClock;
+use skerry_scheduler::state::links::summarise_link;
 
 use super::*;
 use crate::clocks::{WallClock, true_ms};
@@ -55,6 +56,9 @@ pub(super) struct Startup {
     disk_copy: Option<(MemoryEngine, u64)>,
     /// Whether the scheduler has started from the disk copy, and has received no heartbeat since.
     is_old_copy: bool,
+    /// Whether heartbeats include the stores' links. Only scripts turn this on: evicted leaders return so late that a
+    /// random run would not become idle in time.
+    pub(super) reports_links: bool,
     rng: Rng,
 }
 
@@ -68,6 +72,7 @@ impl Startup {
             watermarks: BTreeMap::new(),
             disk_copy: None,
             is_old_copy: false,
+            reports_links: false,
             rng: Rng::for_purpose(seed, "startup"),
         }
     }
@@ -101,7 +106,13 @@ impl Scheduler {
 
     /// Handles a store's heartbeat. Heartbeats of tombstone stores are ignored.
     fn on_store_heartbeat(&mut self, node: &Node, now: Moment) {
-        let report = store_report(node, self.startup.watermarks.get(&node.id).copied());
+        let mut report = store_report(node, self.startup.watermarks.get(&node.id).copied());
+        if self.startup.reports_links
+            && let Some(store) = &node.store
+        {
+            report.links = store.handle().link_stats().iter().map(summarise_link).collect();
+        }
+
         if self.cluster.is_stale_copy(&report) {
             let floor = Ts::compose(self.cluster.timestamp_floor_ms(&report), 0);
             self.oracle.raise_above(floor, clock_reading(now));
