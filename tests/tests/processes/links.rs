@@ -173,6 +173,14 @@ fn leaders_leave_both_ends_of_a_broken_link() {
     until_all_leaders_on(&cluster, &[(leader + 2) % 3]);
     until_reported(&cluster, "/pd/api/v1/verdict", "The link between store");
     until_reported(&cluster, "/metrics", r#"fault="broken""#);
+
+    // Every replica hears from its leader again.
+    let resolved_ts = || {
+        let (_, body) = http(cluster.address(), "GET", "/pd/api/v1/min-resolved-ts");
+        serde_json::from_str::<serde_json::Value>(&body).ok()?["min_resolved_ts"].as_u64()
+    };
+    let before = until("a timestamp is resolved", || resolved_ts().filter(|ts| *ts > 0));
+    until("the resolved timestamp advances", || resolved_ts().filter(|ts| *ts > before));
     writes.wait_for_writes(10);
     writes.finish();
 }

@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use skerry_backup::{Moment, Repository};
 use skerry_proto::backuppb::{Record, Space};
 use skerry_tests::client;
+use skerry_tests::cluster::Cluster;
+use skerry_tests::link_shape::LinkShape;
 use skerry_tests::s3::{BUCKET, FakeS3};
 use skerry_tests::wait::until;
 use tikv_client::{Timestamp, TimestampExt as _, TransactionClient, TransactionOptions};
@@ -188,4 +190,37 @@ async fn the_raw_pairs_of_all_regions_are_of_one_moment() {
     pauses.sort_by(f64::total_cmp);
     println!("raw writes waited for at most {:.1} ms, {:.1} in the median", pauses[29], pauses[15]);
     assert!(lengths.is_sorted() && lengths[0] < lengths[29], "{lengths:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_distant_cluster_is_backed_up_during_raw_writes() {
+    let source = Cluster::builder().separate_processes(1, 3).proxies().start();
+    let address = source.address();
+    client::split_at_keys(address, &["g", "n", "t"]).await.expect("the splits");
+    let writer = connect(address).await;
+    let stop = Arc::new(AtomicBool::new(false));
+    let writing = chain(&writer, &stop);
+
+    let distant = LinkShape::default().round_trip_ms(400);
+    source.shape_all_links(distant);
+    for store in 0..3 {
+        source.shape_client_link(store, distant);
+    }
+    let mut written_before = 0;
+    while written_before < LETTERS.len() {
+        assert!(!writing.is_finished(), "a write has failed");
+        written_before = raw_pairs(&writer).await.len();
+    }
+
+    let env = TestEnv::new();
+    let directory = place(&env, "backups");
+    run(address, &format!("backup create {directory}"));
+    stop.store(true, Ordering::SeqCst);
+    writing.await.expect("no write has failed");
+
+    let (_target, target_address) = cluster(&env, "target");
+    run(target_address, &format!("backup restore {directory}"));
+    let restored = raw_pairs(&connect(target_address).await).await;
+    whole_chain(restored.keys().map(|key| &key[..]));
+    assert!(restored.len() >= written_before);
 }
