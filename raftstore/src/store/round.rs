@@ -9,6 +9,9 @@ use crate::message::{ApplyMessage, CommandKind, WorkerMessage};
 const FULL_ROUND_COST: usize = 64;
 /// Copying this many bytes is counted like handling one small message.
 const BYTES_PER_COST: usize = 4 << 10;
+/// A tick visits all awake replicas, which may be none or thousands. This cost spreads a busy store's ticks over
+/// several threads, without waking one for each worker of an idle store.
+const TICK_COST: usize = FULL_ROUND_COST / 4;
 
 /// A message whose processing time can be estimated.
 pub(super) trait Cost {
@@ -24,6 +27,9 @@ impl Cost for WorkerMessage {
                 CommandKind::Write { batch, .. } => cost_of_bytes(batch.byte_size()),
                 _ => 1,
             },
+            WorkerMessage::Persisted(results) => results.len(),
+            WorkerMessage::Applied(results) => results.len(),
+            WorkerMessage::Tick => TICK_COST,
             _ => 1,
         }
     }
