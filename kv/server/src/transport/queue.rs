@@ -30,6 +30,8 @@ use crate::transport::framing::{self, Ack};
 const ENVELOPE_BYTES: usize = 128;
 /// A connection keeps a buffer of up to this size between batches.
 const RETAINED_BUFFER_BYTES_MAX: usize = 1 << 20;
+/// A burst is written after every this many messages, or it would overflow the queue even on an idle link.
+const MESSAGES_PER_WRITE: usize = 1_024;
 
 /// A monotonic clock that starts at the wall clock's time, so that the windows of all stores probe at the same moments.
 #[derive(Clone, Copy)]
@@ -108,8 +110,14 @@ impl SendQueue {
             return Vec::new();
         }
 
-        let refused =
-            messages.into_iter().filter_map(|message| pending.push(message, now)).collect();
+        let mut refused = Vec::new();
+        for (index, message) in messages.into_iter().enumerate() {
+            refused.extend(state.pending.push(message, now));
+            if (index + 1).is_multiple_of(MESSAGES_PER_WRITE) {
+                self.write(&mut state, now);
+            }
+        }
+
         if state.connection.is_some() {
             self.write(&mut state, now);
         } else {
