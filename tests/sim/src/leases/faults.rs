@@ -118,7 +118,12 @@ impl World {
 
         let member =
             self.rng.choose(&step.region.peers).and_then(|peer| self.node_of(peer.store_id));
-        let filter = self.random_filter(member.unwrap_or(leader), Traffic::Regions, end);
+        self.drop_rest_of_change(member.unwrap_or(leader), end);
+    }
+
+    /// Drops some of a store's region messages, from a random point in a change that begins now.
+    pub(super) fn drop_rest_of_change(&mut self, node: usize, end: Moment) {
+        let filter = self.random_filter(node, Traffic::Regions, end);
         // A change is proposed, committed and applied within about this time.
         let starts_at = self.now + self.rng.below(8 * MILLISECOND);
         self.add_filter(MessageFilter { starts_at, ..filter });

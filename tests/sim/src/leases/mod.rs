@@ -5,7 +5,8 @@
 //! 3. Clients stop *before* the faults end. No request may be needed to elect leaders, to bring replicas up to date, or
 //!    to destroy those that were removed.
 //! 4. One store of the idle cluster then has an [`Outage`], which the others must overcome while it lasts.
-//! 5. Finally the regions must stop sending messages, and still serve lease reads.
+//! 5. Every region gets a last write or change, whose messages are partly lost. No other fault wakes it afterwards.
+//! 6. Finally the regions must stop sending messages, and still serve lease reads.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -82,6 +83,9 @@ impl World {
         self.must_recover()?;
 
         self.must_survive_outage()?;
+        self.must_recover()?;
+
+        self.disrupt_last_changes()?;
         self.must_recover()?;
 
         self.must_keep_leases_without_messages()?;
@@ -179,6 +183,29 @@ impl World {
                 self.stall(node, ActorKind::LogWriter, end);
             }
         }
+    }
+
+    /// Starts a write or a change in every region, and drops one store's region messages from some point in it.
+    fn disrupt_last_changes(&mut self) -> Result<(), InvariantViolation> {
+        let mut to_write = BTreeSet::new();
+        for record in self.scheduler.regions() {
+            if self.rng.percent(50) {
+                to_write.insert(record.region.id);
+            } else if let Some(leader) = record.leader
+                && let Some(step) = self.scheduler.step_for(record.region.clone(), leader, true)
+            {
+                self.schedule_step(step);
+            }
+        }
+        self.write_to_leaders(&Arc::new(Mutex::new(to_write)));
+        for node in 0..self.nodes.len() {
+            self.after_store_event(node)?;
+        }
+
+        let node = self.rng.index(self.nodes.len());
+        let end = self.now + self.rng.between(SECOND / 4, 3 * SECOND);
+        self.drop_rest_of_change(node, end);
+        self.run_until(end)
     }
 
     fn are_all_keys_led_without(&self, excluded: usize) -> bool {
