@@ -20,7 +20,11 @@ use skerry_proto::types::PeerId;
 use super::Peer;
 use crate::message::effects::Effects;
 use crate::planted::planted_bug;
-use crate::shared::liveness::StoreStatus;
+use crate::region::has_quorum;
+use crate::shared::liveness::{Protocol, StoreStatus};
+
+/// After this many election timeouts without progress, a failure to send means that entries cannot reach a follower.
+const STALL_TIMEOUTS_MAX: u64 = 5;
 
 /// A leader's knowledge of its followers, beyond raft's.
 #[derive(Debug, Default)]
@@ -39,6 +43,8 @@ struct Activity {
     matched: u64,
     /// Consecutive ticks at which it lacked entries and had acknowledged no more.
     stalled_ticks: u64,
+    /// Whether it responds to heartbeats, but entries cannot be sent to it. They use another connection.
+    is_blocked: bool,
     /// Whether it needs no periodic heartbeats.
     skips_heartbeats: bool,
 }
@@ -90,6 +96,12 @@ impl Peer {
 
     /// Ticks a leader's raft state machine, and drops the periodic heartbeats that are not needed.
     pub(super) fn tick_raft_as_leader(&mut self) {
+        if self.is_quorum_blocked() {
+            // Raft would go on leading on the strength of heartbeat responses, and commit nothing.
+            let term = self.raft_group.raft.term;
+            return self.raft_group.raft.become_follower(term, raft::INVALID_ID);
+        }
+
         let first_new = self.raft_group.raft.msgs.len();
         self.raft_group.tick();
 
@@ -102,6 +114,21 @@ impl Peer {
                 messages.push(message);
             }
         }
+    }
+
+    /// Notes that the transport could not send a message to `follower`.
+    pub(super) fn on_send_failed(&mut self, follower: PeerId) {
+        let stalled_ticks_max =
+            STALL_TIMEOUTS_MAX * self.store_context.config.election_ticks as u64;
+        if let Some(activity) = self.followers.activity.get_mut(&follower) {
+            activity.is_blocked = activity.stalled_ticks >= stalled_ticks_max;
+        }
+    }
+
+    fn is_quorum_blocked(&self) -> bool {
+        let activity = &self.followers.activity;
+        let is_blocked = |id| activity.get(&id).is_some_and(|follower| follower.is_blocked);
+        !has_quorum(self.region(), |member| !is_blocked(member.peer_id()))
     }
 
     /// Whether a member is reachable, and has promised in the epoch in which its store supports this one.
@@ -133,8 +160,10 @@ impl Peer {
         let matched = raft.prs().get(member.id).map_or(0, |progress| progress.matched);
         let activity = self.followers.activity.entry(member.peer_id()).or_default();
         let has_advanced = std::mem::replace(&mut activity.matched, matched) < matched;
-        if has_advanced || matched == raft.raft_log.last_index() {
+        let is_absent = self.absent.contains_key(&member.peer_id());
+        if has_advanced || is_absent || matched == raft.raft_log.last_index() {
             activity.stalled_ticks = 0;
+            activity.is_blocked = false;
             return false;
         }
 
@@ -143,11 +172,19 @@ impl Peer {
         activity.stalled_ticks >= self.store_context.config.heartbeat_ticks as u64 + round_trip
     }
 
-    /// Whether all members understand `MsgCommit`, as far as they are present.
+    /// Whether all members get `MsgCommit`, as far as they are present.
     pub(super) fn can_announce_commits(&self) -> bool {
-        self.region().peers.iter().map(metapb::Peer::peer_id).all(|id| {
-            id == self.peer.peer_id() || self.is_absent(id) || self.lease.promise_of(id).is_some()
+        self.region().peers.iter().all(|member| {
+            member.id == self.peer.id
+                || self.is_absent(member.peer_id())
+                || self.gets_commits(member)
         })
+    }
+
+    /// Whether a member has promised in this term, and has not been rolled back to release 0.1.0 since.
+    fn gets_commits(&self, member: &metapb::Peer) -> bool {
+        self.lease.promise_of(member.peer_id()).is_some()
+            && self.store_context.liveness.status(member.store()).protocol == Protocol::Current
     }
 
     /// On a leader, sends a new commit index to the followers that have promised. The others get heartbeats.
@@ -162,7 +199,7 @@ impl Peer {
         for member in &region.peers {
             let id = member.peer_id();
             let receives_entries = !self.is_absent(id) && !self.is_follower_paused(member.id);
-            if receives_entries && self.lease.promise_of(id).is_some() {
+            if receives_entries && self.gets_commits(member) {
                 self.send_commit(*member, effects);
             }
         }

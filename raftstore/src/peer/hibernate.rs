@@ -4,7 +4,7 @@
 //!   stores are left out ([`super::absent`]), provided that the others form a quorum. It keeps its lease.
 //! * A follower hibernates when it is bound by its promise and has applied its whole log. It then *relies* on its
 //!   leader's store.
-//! * A candidate hibernates when a follower tells it that the region has a live leader. It relies on that follower's
+//! * A candidate hibernates when a member tells it that the region has a live leader. It relies on that member's
 //!   store, and tries again at the next *sweep*: the raft worker's visit to all its replicas, once per report interval.
 //!
 //! A command, a message, or a result from another actor wakes a replica. So does a change of
@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use raft::StateRole;
 use skerry_proto::metapb::{self, PeerRole};
+use skerry_proto::raft_serverpb::SleepPoint;
 use skerry_proto::types::StoreId;
 
 use super::Peer;
@@ -47,10 +48,12 @@ pub(super) struct HibernateState {
     last_index: u64,
     /// Whether to hibernate at the end of this round.
     is_due: bool,
-    /// Candidate: the store of the follower that has said that the leader is alive.
+    /// Candidate: the store of the member that has said that the leader is alive.
     pub(super) dismissed_by: Option<StoreId>,
     /// Leader: the tick of the last membership change since it woke.
     pub(super) members_changed_at: Option<u64>,
+    /// A request to hibernate that has arrived in this round, and its sender ([`super::legacy`]).
+    pub(super) legacy_request: Option<(metapb::Peer, SleepPoint)>,
     /// How many sweeps have found the replica hibernating.
     sweeps: u32,
 }

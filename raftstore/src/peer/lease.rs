@@ -103,27 +103,31 @@ impl Peer {
             return;
         }
 
-        for member in &self.region().peers {
+        for member in self.region().peers.clone() {
             if self.lease.promise_of(member.peer_id()).is_some() {
-                self.send_extra_message(*member, release(term), effects);
+                self.send_extra_message(member, release(term), effects);
+                self.following.unconfirmed_release_ticks = (!self.peer.is_learner()).then_some(0);
             }
         }
-        self.unconfirmed_release_ticks = (!self.peer.is_learner()).then_some(0);
     }
 
-    /// Silences the whole store for a while if a former leader's messages do not reach its followers, although the
-    /// liveness heartbeats do. Nothing else could end their promises.
+    /// Silences the whole store for a while if no raft messages reach the followers of a former leader, although
+    /// the liveness heartbeats do. Nothing else could end their promises.
     pub(super) fn tick_release(&mut self) {
-        let Some(ticks) = self.unconfirmed_release_ticks.take() else { return };
+        let Some(ticks) = self.following.unconfirmed_release_ticks.take() else { return };
         if self.raft_group.raft.leader_id != INVALID_ID {
             return;
         }
 
         let liveness = &self.store_context.liveness;
+        let timeout = RELEASE_TIMEOUTS * self.store_context.config.election_ticks as u64;
+        let is_responsive = |member: &metapb::Peer| {
+            member.id == self.peer.id || liveness.has_replica_responded(member.store(), timeout)
+        };
         if !has_quorum(self.region(), |member| !liveness.status(member.store()).is_unreachable) {
-            self.unconfirmed_release_ticks = Some(0);
-        } else if ticks < RELEASE_TIMEOUTS * self.store_context.config.election_ticks as u64 {
-            self.unconfirmed_release_ticks = Some(ticks + 1);
+            self.following.unconfirmed_release_ticks = Some(0);
+        } else if ticks < timeout || has_quorum(self.region(), is_responsive) {
+            self.following.unconfirmed_release_ticks = Some(ticks + 1);
         } else if liveness.suspend_heartbeats() {
             warn!(self.store_context.logger, "replicas on live stores do not respond; pausing liveness \
                 heartbeats so that they can elect other leaders"; "region" => self.region().id);

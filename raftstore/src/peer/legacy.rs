@@ -43,7 +43,7 @@ impl Peer {
 
     /// Hibernates and confirms it, if this round has brought a request that matches the replica's leader and log.
     pub(super) fn answer_hibernate_request(&mut self, effects: &mut Effects) {
-        let Some((leader, point)) = self.legacy_hibernate_request.take() else { return };
+        let Some((leader, point)) = self.hibernation.legacy_request.take() else { return };
         let raft = &self.raft_group.raft;
         let matches_request = raft.state == StateRole::Follower
             && raft.leader_id == leader.id

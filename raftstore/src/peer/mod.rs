@@ -34,7 +34,7 @@ use std::sync::Arc;
 use raft::eraftpb::{HardState, Message};
 use raft::{RawNode, StateRole};
 use skerry_base::time::{MonotonicTime, splitmix64};
-use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage, SleepPoint};
+use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, Term};
 use skerry_proto::{mergepb, metapb};
 use slog::{Drain as _, Level, LevelFilter, Logger, debug, info};
@@ -127,8 +127,6 @@ pub struct Peer {
     lease: Lease,
     followers: followers::Followers,
     following: promise::Following,
-    /// Former leader: the ticks since it released its followers, until one of them takes part in an election.
-    unconfirmed_release_ticks: Option<u64>,
     /// The state with which other threads serve lease reads. Only a leader has one.
     delegate: Option<Arc<ReadDelegate>>,
     /// The number of log tasks created so far.
@@ -182,8 +180,6 @@ pub struct Peer {
     /// When `written_since_report` and `read_flow` were last reset.
     reported_at: MonotonicTime,
     hibernation: hibernate::HibernateState,
-    /// A request to hibernate that has arrived in this round, and its sender.
-    legacy_hibernate_request: Option<(metapb::Peer, SleepPoint)>,
     /// This replica's entry in [`crate::shared::published`].
     published: Option<(RangeId, PublishedReplica)>,
     /// The role that was last written to the store's [replica table](crate::shared::replica_table).
@@ -234,9 +230,9 @@ impl Peer {
         split_hard_state: Option<HardState>,
         effects: &mut Effects,
     ) -> Result<Peer> {
-        let region_id = new.region.region_id();
         let engine = store_context.log.clone();
         let cache = EntryCache::new(&store_context.counters);
+        let region_id = new.region.region_id();
         let log = ReplicaLog::open(region_id, engine, &applied, split_hard_state, cache)?;
         let storage = PeerStorage::new(new.region.clone(), log, store_context.credits.clone());
         let raft_group = new_raft_group(store_context, new, storage, applied.applied_index)?;
@@ -256,7 +252,6 @@ impl Peer {
             lease: Lease::default(),
             followers: followers::Followers::default(),
             following: promise::Following::default(),
-            unconfirmed_release_ticks: None,
             delegate: None,
             last_log_task: 0,
             unpersisted: VecDeque::new(),
@@ -288,7 +283,6 @@ impl Peer {
             read_flow: Arc::default(),
             reported_at: store_context.clock.monotonic(),
             hibernation: hibernate::HibernateState::default(),
-            legacy_hibernate_request: None,
             published: None,
             published_role: None,
             raft_group,
@@ -297,8 +291,6 @@ impl Peer {
         peer.seed_election_timeout();
         peer.set_merge(new.merge.clone());
         peer.register_applier(effects);
-        debug!(store_context.logger, "replica started"; "region" => %new.region, "peer" => %new.peer,
-            "applied" => applied.applied_index, "origin" => ?new.origin);
         Ok(peer)
     }
 
@@ -580,6 +572,8 @@ impl Peer {
         messages: Vec<RaftMessage>,
         effects: &mut Effects,
     ) -> Result<()> {
+        debug!(self.store_context.logger, "replica started"; "region" => %self.region(), "peer" => %self.peer,
+            "applied" => self.applied.applied_index, "origin" => ?origin);
         if origin == PeerOrigin::Disk {
             self.resume_installation(effects);
         }

@@ -34,6 +34,8 @@ pub(super) struct Following {
     silent_ticks: u64,
     /// The tick at which a read last made this replica look for its leader.
     searched_at: Option<u64>,
+    /// Former leader: the ticks since it released its followers, until it learns of a new leader.
+    pub(super) unconfirmed_release_ticks: Option<u64>,
 }
 
 impl Peer {
@@ -271,21 +273,18 @@ impl Peer {
         if store.protocol != Protocol::Current {
             return false;
         }
-        if self.is_leader() {
-            return request.term <= raft.term + 1;
-        }
 
-        // A candidate with a longer log may know that the leader has been demoted.
-        let log = &raft.raft_log;
-        let is_ahead = (request.log_term, request.index) > (log.last_term(), log.last_index());
-        if is_ahead
-            || candidate.id == self.following.leader.id
-            || !self.is_bound()
-            || self.has_doubts()
-        {
-            return false;
+        let is_leader_alive = if self.is_leader() {
+            request.term <= raft.term + 1
+        } else {
+            // A candidate with a longer log may know that the leader has been demoted.
+            let log = &raft.raft_log;
+            let is_ahead = (request.log_term, request.index) > (log.last_term(), log.last_index());
+            !is_ahead && candidate.id != self.following.leader.id && self.is_bound()
+        };
+        if is_leader_alive {
+            self.send_extra(candidate, ExtraMessageType::MsgLeaderAlive, None, effects);
         }
-        self.send_extra(candidate, ExtraMessageType::MsgLeaderAlive, None, effects);
-        true
+        is_leader_alive
     }
 }

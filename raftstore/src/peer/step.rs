@@ -105,6 +105,7 @@ impl Peer {
                 }
             }
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
+                self.store_context.liveness.record_replica_response(from.store());
                 self.on_response(from.peer_id(), term, promise);
             }
             MessageType::MsgRequestPreVote => {
@@ -112,7 +113,9 @@ impl Peer {
                 // If this is the leader, the sender has missed that.
                 self.raft_group.ping();
             }
-            MessageType::MsgRequestPreVoteResponse => self.unconfirmed_release_ticks = None,
+            MessageType::MsgRequestPreVoteResponse => {
+                self.store_context.liveness.record_replica_response(from.store());
+            }
             _ => {}
         }
     }
@@ -217,10 +220,12 @@ impl Peer {
             }
             ExtraMessageType::MsgLeaderAlive if self.role == StateRole::PreCandidate => {
                 self.hibernation.dismissed_by = Some(from.store());
-                self.unconfirmed_release_ticks = None;
+                self.store_context.liveness.record_replica_response(from.store());
+                self.following.unconfirmed_release_ticks = None;
             }
             ExtraMessageType::MsgHibernateRequest => {
-                self.legacy_hibernate_request = Some((from, extra.sleep_point.unwrap_or_default()));
+                self.hibernation.legacy_request =
+                    Some((from, extra.sleep_point.unwrap_or_default()));
             }
             ExtraMessageType::MsgMerge => {
                 self.decide_merge(epoch, extra.merge.as_deref().cloned().unwrap_or_default())
@@ -366,6 +371,10 @@ impl Peer {
             // A follower read may have to wait for commits in flight before raft picks its index.
             return self.step_read_index(message);
         }
+        if kind == MessageType::MsgReadIndexResp {
+            // A read index is a commit index. Raft forgets that if the message has overtaken the entries.
+            self.on_commit(message.term, message.index);
+        }
         if kind == MessageType::MsgAppend && !self.charge_append(&message) {
             // A rejection would make raft send the entries again at once.
             return self.report_dropped_append(message.from, effects);
@@ -411,6 +420,7 @@ impl Peer {
     pub fn report_unreachable(&mut self, to: u64) {
         if self.is_active() {
             self.raft_group.report_unreachable(to);
+            self.on_send_failed(PeerId::new(to));
         }
     }
 }

@@ -91,6 +91,8 @@ struct Link {
     /// When its newest heartbeat arrived.
     received_at: MonotonicTime,
     ticks_since_heartbeat: u64,
+    /// The tick at which any of its replicas last responded to a raft message.
+    replica_responded_at: AtomicU64,
     ticks_since_acknowledgement: u64,
     round_trip: Option<Duration>,
     recent_round_trips: VecDeque<Duration>,
@@ -198,8 +200,10 @@ impl StoreLiveness {
     pub(crate) fn suspend_heartbeats(&self) -> bool {
         let now = self.ticks();
         let end = now + SUSPENSION_TIMEOUTS * self.timeout_ticks();
-        let start_anew = |until| (until <= now).then_some(end);
-        self.suspended_until.fetch_update(Ordering::SeqCst, Ordering::SeqCst, start_anew).is_ok()
+        let unless_suspended = |until| (until <= now).then_some(end);
+        self.suspended_until
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, unless_suspended)
+            .is_ok()
     }
 
     pub(crate) fn status(&self, store: StoreId) -> StoreStatus {
@@ -256,6 +260,21 @@ impl StoreLiveness {
                 link.workers.remove(&worker);
             }
         }
+    }
+
+    /// Records that a replica on `store` has responded, which shows that raft messages get through both ways.
+    pub(crate) fn record_replica_response(&self, store: StoreId) {
+        if let Some(link) = self.links.read().get(&store) {
+            link.replica_responded_at.store(self.ticks(), Ordering::Relaxed);
+        }
+    }
+
+    /// Whether any replica on `store` has responded within the last `ticks`.
+    pub(crate) fn has_replica_responded(&self, store: StoreId, ticks: u64) -> bool {
+        let links = self.links.read();
+        links.get(&store).is_some_and(|link| {
+            link.replica_responded_at.load(Ordering::Relaxed) + ticks > self.ticks()
+        })
     }
 
     /// Lets the current support for a store run out, and with it all promises to its leaders.
@@ -450,6 +469,7 @@ impl StoreLiveness {
             is_requested: false,
             received_at: Duration::ZERO,
             ticks_since_heartbeat: 0,
+            replica_responded_at: AtomicU64::new(0),
             ticks_since_acknowledgement: 0,
             round_trip: None,
             recent_round_trips: VecDeque::new(),

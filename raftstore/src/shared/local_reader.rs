@@ -1,7 +1,7 @@
 //! Reads on the caller's thread: a leader whose lease is valid serves them without a hop to its worker.
 //!
-//! The registry maps a region to its [`ReadDelegate`], which is immutable except for its lease and indexes. A new region,
-//! term or role replaces the delegate and invalidates the old one. A read:
+//! The registry maps a region to its [`ReadDelegate`], which is immutable except for its lease and indexes. A new
+//! region, term or role replaces the delegate and invalidates the old one. A read:
 //!
 //! 1. gets the delegate,
 //! 2. loads the applied index,

@@ -3,7 +3,7 @@
 //! Those whose regions may need a new leader wake at once. Leaders that only have to contact a member wake a few per
 //! tick: a store's return concerns thousands of them, and waking all would stall client requests.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use skerry_proto::types::RegionId;
 
@@ -43,13 +43,15 @@ impl WakeQueue {
         due
     }
 
-    /// Rebuilds the queue, and returns the regions that cannot wait.
+    /// Adds to the queue, and returns the regions that cannot wait.
     fn scan(&mut self, peers: &mut PeerTable) -> Vec<RegionId> {
-        self.waiting.clear();
+        // Regions keep their places, or a store that keeps changing would starve those at the end.
+        let queued: BTreeSet<RegionId> = self.waiting.iter().copied().collect();
         let mut urgent = Vec::new();
         for peer in peers.values_mut().filter(|peer| peer.is_hibernating()) {
             match peer.on_liveness_change() {
                 Some(WakeUrgency::Now) => urgent.push(peer.region_id()),
+                Some(WakeUrgency::Paced) if queued.contains(&peer.region_id()) => {}
                 // Clients use the followers of such a region directly.
                 Some(WakeUrgency::Paced) if peer.policy().publishes_replicas => {
                     self.waiting.push_front(peer.region_id());

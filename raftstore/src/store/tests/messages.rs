@@ -6,15 +6,27 @@ use raft::eraftpb::{Message, MessageType};
 use super::*;
 use crate::CorruptionKind;
 
-/// The last heartbeat that a leader has sent to the replica on `store`.
+/// A heartbeat from the leader of region 1 to the replica on `store`.
 pub(super) fn heartbeat_to(cluster: &Cluster, store: u64) -> (RaftMessage, Message) {
-    let to_store = |message: &&RaftMessage| message.to_peer.is_some_and(|to| to.store_id == store);
-    let parsed = cluster.overheard.iter().filter(to_store).map(|envelope| {
-        let message = Message::parse_from_bytes(&envelope.message).expect("raft has made it");
-        (envelope.clone(), message)
-    });
-    let mut beats = parsed.filter(|(_, beat)| beat.get_msg_type() == MessageType::MsgHeartbeat);
-    beats.next().expect("a leader beats")
+    let (_, leader) = cluster.leader(1);
+    let follower = peer(10 + store, store);
+    let heartbeat = Message {
+        msg_type: MessageType::MsgHeartbeat,
+        from: leader.peer.id,
+        to: follower.id,
+        term: leader.term,
+        commit: leader.commit,
+        ..Message::default()
+    };
+    let envelope = RaftMessage {
+        region_id: 1,
+        from_peer: Some(leader.peer),
+        to_peer: Some(follower),
+        region_epoch: leader.region.region_epoch,
+        message: heartbeat.write_to_bytes().expect("no required fields").into(),
+        ..RaftMessage::default()
+    };
+    (envelope, heartbeat)
 }
 
 #[test]

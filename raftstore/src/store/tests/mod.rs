@@ -19,6 +19,7 @@ use crate::engine::keys::data_key;
 use crate::engine::log::memory::MemoryLog;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{ColumnFamily, WriteBatch};
+use crate::message::counts::peek_message_type;
 use crate::message::reply::{Outcome, Refusal, ReplyTracker};
 use crate::message::{
     AdminResult, ApplyMessage, BackgroundTask, CommandKind, Consistency, RegionView,
@@ -82,6 +83,8 @@ struct Cluster {
     muted_to: Option<(u64, u64)>,
     /// A (sending store, receiving store) between which all messages are dropped, in that direction only.
     broken_link: Option<(u64, u64)>,
+    /// A store whose appends are dropped.
+    appends_lost_from: Option<u64>,
     /// A (store, actor) that never runs.
     hanging: Option<(u64, usize)>,
     /// How many more snapshot transfers to refuse.
@@ -147,6 +150,7 @@ impl Cluster {
             muted: None,
             muted_to: None,
             broken_link: None,
+            appends_lost_from: None,
             hanging: None,
             refusals: 0,
             turns_left: None,
@@ -214,7 +218,11 @@ impl Cluster {
         if self.muted == Some(region_id) || muted_to == Some((region_id, to)) {
             return;
         }
-        if self.broken_link == Some((from, to)) {
+        let is_append =
+            peek_message_type(&message.message) == Some(raft::eraftpb::MessageType::MsgAppend);
+        if self.broken_link == Some((from, to))
+            || (is_append && self.appends_lost_from == Some(from))
+        {
             return;
         }
         if self.machines.get(&to).is_none_or(|machine| machine.is_cut_off) {

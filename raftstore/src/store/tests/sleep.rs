@@ -194,7 +194,7 @@ fn a_member_catches_up_when_a_one_way_partition_heals() {
 fn a_region_stays_awake_for_an_absent_member_whose_store_has_returned() {
     let (mut cluster, leader, lost) = Cluster::with_absent_member();
 
-    cluster.muted_to = Some((1, lost));
+    cluster.muted = Some(1);
     cluster.cut_off(lost, false);
     cluster.run(60);
     assert!(!cluster.sleepers().contains(&leader));

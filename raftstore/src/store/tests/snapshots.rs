@@ -111,7 +111,7 @@ fn a_snapshot_that_is_no_longer_needed_does_not_hold_the_log() {
     let background = cluster.machine(leader).store.actor_count() - 1;
     cluster.hanging = Some((leader, background));
     cluster.machine(away).is_cut_off = false;
-    cluster.run(3);
+    cluster.run(8);
     cluster.machine(away).is_cut_off = true;
     cluster.hanging = None;
     cluster.settle();
