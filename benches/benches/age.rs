@@ -110,7 +110,7 @@ impl Run {
         self.write_rows((0..BATCH).map(random).collect(), seed).await?;
         let mut txn = client.begin().await?;
         assert!(txn.get(row(random(BATCH))).await?.is_some());
-        assert_eq!(txn.scan(row(random(BATCH + 1)), "", 10).await?.len(), 10);
+        assert_eq!(txn.scan(row(random(BATCH + 1)).., 10).await?.len(), 10);
 
         let item =
             |kind: &str, cycle: u64, at: u64| format!("{kind}/{own:02}/{:012}", cycle * BATCH + at);
@@ -118,16 +118,16 @@ impl Run {
             (0..BATCH).map(|at| (item(kind, cycle, at), value(seed ^ at, 200))).collect::<Vec<_>>()
         };
         if let Some(oldest) = cycle.checked_sub(DEPTH) {
-            let head = txn.scan(item("queue", 0, 0), "", BATCH as usize).await?;
+            let head = txn.scan(item("queue", 0, 0).., BATCH as usize).await?;
             assert_eq!(head[0].0, item("queue", oldest, 0).into_bytes());
             head.iter().try_for_each(|(key, _)| txn.delete(key))?;
-            client.delete_range(item("log", 0, 0), item("log", oldest + 1, 0)).await?;
-            let first = client.scan(item("log", 0, 0), "", 1).await?;
+            client.raw().delete_range(item("log", 0, 0)..item("log", oldest + 1, 0)).await?;
+            let first = client.raw().scan(item("log", 0, 0).., 1).await?;
             assert_eq!(first[0].0, item("log", oldest + 1, 0).into_bytes());
         }
         txn.put_many(items("queue"))?;
         txn.commit().await?;
-        client.put_many(items("log")).await?;
+        client.raw().put_many(items("log")).await?;
         let expiring = |at| {
             (
                 format!("cache/{:x}", splitmix64(seed ^ at)).into_bytes(),
@@ -154,9 +154,9 @@ impl Run {
             let key = format!("quiet/{}", number % 101);
             running.spawn(async move {
                 let done = if number % 2 == 0 {
-                    client.put(key, "value").await
+                    client.raw().put(key, "value").await
                 } else {
-                    client.get(key).await.map(drop)
+                    client.raw().get(key).await.map(drop)
                 };
                 done.map(|()| due.elapsed()).expect("a quiet operation")
             });

@@ -54,7 +54,7 @@ async fn load(
                     Some(http) => {
                         drop(http.expect_status(204, &format!("PUT /kv/raw/{key}"), value).await)
                     }
-                    None => client.put(key, value).await.expect("a put"),
+                    None => client.raw().put(key, value).await.expect("a put"),
                 }
             }
         }

@@ -36,7 +36,7 @@ fn main() -> Result<(), Error> {
     let open = || open(config_path.as_deref(), directory.path());
 
     let db = open()?;
-    println!("opened: {} keys found", db.scan("", "", 1_000)?.len());
+    println!("opened: {} keys found", db.raw().scan(.., 1_000)?.len());
     db.transaction(|txn| {
         (0..ACCOUNTS)
             .try_for_each(|account| txn.put(account_key(account), INITIAL_BALANCE.to_string()))
@@ -90,15 +90,17 @@ fn work(db: &Db, thread: u64) -> Result<Model, Error> {
 
         match (random >> 32) % 4 {
             0 => {
-                db.put(&key, value.clone())?;
+                db.raw().put(&key, &value)?;
                 model.insert(key, value);
             }
-            1 => assert_eq!(db.get(&key)?.map(into_string), model.get(&key).cloned(), "{key}"),
-            2 => assert_eq!(db.remove(&key)?, model.remove(&key).is_some(), "{key}"),
+            1 => {
+                assert_eq!(db.raw().get(&key)?.map(into_string), model.get(&key).cloned(), "{key}")
+            }
+            2 => assert_eq!(db.raw().remove(&key)?, model.remove(&key).is_some(), "{key}"),
             _ => {
                 // Updating a missing key does not create it.
                 let exists = model.contains_key(&key);
-                assert_eq!(db.update(&key, value.clone())?, exists, "{key}");
+                assert_eq!(db.raw().update(&key, &value)?, exists, "{key}");
                 if exists {
                     model.insert(key, value);
                 }
@@ -133,7 +135,7 @@ fn balance(txn: &mut Transaction, account: u64) -> Result<u64, Error> {
 
 fn total_balance(txn: &mut Transaction) -> Result<u64, Error> {
     // `0` is the character after `/`, so this range is exactly the prefix.
-    let accounts = txn.scan("account/", "account0", 100)?;
+    let accounts = txn.scan("account/".."account0", 100)?;
     Ok(accounts
         .into_iter()
         .map(|(_, value)| into_string(value).parse::<u64>().expect("balances are numbers"))
@@ -142,7 +144,7 @@ fn total_balance(txn: &mut Transaction) -> Result<u64, Error> {
 
 /// Reads a thread's pairs from the database.
 fn pairs_of(db: &Db, thread: u64) -> Result<Model, Error> {
-    let pairs = db.scan(format!("{thread}/"), format!("{thread}0"), 1_000)?;
+    let pairs = db.raw().scan(format!("{thread}/")..format!("{thread}0"), 1_000)?;
     Ok(pairs.into_iter().map(|(key, value)| (into_string(key), into_string(value))).collect())
 }
 

@@ -251,7 +251,7 @@ fn fill(cluster: &Cluster, parts: usize, bytes: usize) {
             for pair in 0..bytes.div_ceil(PAIR) {
                 let key = Bytes::from(format!("{:08x}{pair:04x}", ((part << 32) / parts) + 1));
                 let value = numbered_value((part << 16 | pair) as u64, PAIR);
-                writer.put(&key, value).expect("a calm cluster takes it");
+                writer.raw().put(&key, value).expect("a calm cluster takes it");
             }
         }
     };

@@ -116,7 +116,7 @@ pub(super) async fn histories(scene: &mut Scene<'_>, report: &mut Report) -> Res
         {
             add(what, median_us(trials, || async { Ok(snapshot.get(&keys[1]).await?) }).await?);
         }
-        let across = || async { Ok(newest.scan(&keys[0], "", keys.len()).await?) };
+        let across = || async { Ok(newest.scan(&keys[0].., keys.len()).await?) };
         add("a scan across the key", median_us(trials, across).await?);
     }
     Ok(())

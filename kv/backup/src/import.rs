@@ -51,13 +51,14 @@ pub struct ClusterSource {
 impl PairSource for ClusterSource {
     fn pairs<'a>(&'a self, keys: &'a KeySelection) -> LocalBoxStream<'a, Result<Pair>> {
         let transactional =
-            stream::iter(&self.snapshot).flat_map(|snapshot| snapshot.stream(&keys.scan()));
+            stream::iter(&self.snapshot).flat_map(|snapshot| snapshot.stream(keys.scan()));
         let transactional = transactional.map(|entry| {
             let (key, value) = entry?;
             Ok(Pair { space: Space::Transactional, key, value: value.into(), expires_at: 0 })
         });
 
-        let raw = stream::iter(self.with_raw.then(|| self.client.stream(&keys.scan()))).flatten();
+        let raw =
+            stream::iter(self.with_raw.then(|| self.client.raw().stream(keys.scan()))).flatten();
         let raw = raw.map(|entry| self.raw_pair(entry)).buffered(TTL_CONCURRENCY);
         transactional.chain(raw).boxed_local()
     }
@@ -68,7 +69,7 @@ impl ClusterSource {
     async fn raw_pair(&self, entry: skerry_client::Result<skerry_client::Pair>) -> Result<Pair> {
         let (key, value) = entry?;
         let ttl = if self.with_ttls {
-            self.client.ttl(&key).await.map_err(|error| match error {
+            self.client.raw().ttl(&key).await.map_err(|error| match error {
                 skerry_client::Error::Invalid(reason) => Error::Refused(format!(
                     "cannot read TTLs from the source ({reason}); if it has none, add --no-ttl"
                 )),
@@ -229,7 +230,7 @@ async fn compare(target: &Target<'_>, pairs: Vec<Pair>, meter: &ProgressMeter<'_
         let matching_pairs = pairs.iter().filter(|pair| is_raw(pair.space) == is_raw(kind));
         matching_pairs.map(|pair| target.keys.rewrite_key(&pair.key)).collect()
     };
-    let raw_values = target.client.get_many(keys(Space::Raw)).await?;
+    let raw_values = target.client.raw().get_many(keys(Space::Raw)).await?;
     let transactional_values =
         target.client.begin().await?.get_many(keys(Space::Transactional)).await?;
 

@@ -126,7 +126,7 @@ impl<'a> Target<'a> {
     pub async fn check_empty(&self, are_raw: bool) -> Result<()> {
         let scan = self.keys.rewritten_range().with_limit(1).with_keys_only(true);
         let first = if are_raw {
-            self.client.stream(&scan).try_next().await?
+            self.client.raw().stream(&scan).try_next().await?
         } else {
             self.client.begin().await?.stream(&scan).try_next().await?
         };
@@ -146,7 +146,7 @@ impl<'a> Target<'a> {
         let mut count = 0;
         loop {
             let page: Vec<_> = if are_raw {
-                self.client.stream(&scan).try_collect().await?
+                self.client.raw().stream(&scan).try_collect().await?
             } else {
                 self.client.begin().await?.stream(&scan).try_collect().await?
             };

@@ -83,6 +83,6 @@ impl LoadClient {
 
     /// Writes pairs in one transaction: in one phase if they share a region, else in two.
     pub(crate) async fn write(&self, pairs: Vec<Pair>) -> Result<()> {
-        Ok(self.transaction(async move |txn| txn.put_many(pairs.clone())).await?)
+        Ok(self.transaction(async |txn| txn.put_many(pairs)).await?)
     }
 }

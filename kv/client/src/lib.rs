@@ -3,7 +3,7 @@
 //! ```no_run
 //! # async fn run() -> skerry_client::Result<()> {
 //! let client = skerry_client::Client::connect("127.0.0.1:2379").await?;
-//! client.put("apple", "red").await?;
+//! client.raw().put("apple", "red").await?;
 //!
 //! let mut txn = client.begin().await?;
 //! let motto = txn.get("draft").await?.unwrap_or_default();
@@ -22,7 +22,8 @@
 
 pub use skerry_client_core::{
     Change, Client, CommitMode, Dialer, Error, ErrorDetails, ErrorKind, Event, KeyspaceId, Options,
-    Pair, Quota, Result, Scan, Start, Swapped, Transaction, Ts, Watch, WatchOptions,
+    Pair, Quota, RawKeys, Result, Scan, Start, Swapped, Transaction, TryStreamExt, Ts, Watch,
+    WatchOptions,
 };
 
 /// The same client for code that is not async. Each method waits for its namesake in [`crate::Client`].
@@ -31,7 +32,7 @@ pub use skerry_client_core::{
 /// # fn main() -> skerry_client::Result<()> {
 /// let client = skerry_client::blocking::Client::connect("127.0.0.1:2379")?;
 /// client.transaction(|txn| txn.put("apple", "red"))?;
-/// for pair in client.begin()?.iter(&skerry_client::Scan::prefix("a")) {
+/// for pair in client.begin()?.iter("a".."b") {
 ///     println!("{:?}", pair?);
 /// }
 /// # Ok(())
@@ -40,7 +41,7 @@ pub use skerry_client_core::{
 ///
 /// Operations run on the caller's thread. One background thread per process drives timers and connections.
 pub mod blocking {
-    pub use skerry_client_core::blocking::{Client, Transaction, Watch};
+    pub use skerry_client_core::blocking::{Client, Pairs, RawKeys, Transaction, Watch};
 }
 
 // Compiles the programs of the guide.

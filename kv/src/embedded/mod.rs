@@ -5,9 +5,9 @@
 //!
 //! # fn main() -> Result<(), Error> {
 //! let db = Db::open("./db")?;
-//! db.put("apple", "red")?;
-//! assert_eq!(db.get("apple")?, Some(b"red".to_vec()));
-//! assert!(!db.update("pear", "green")?, "there is no pear to change");
+//! db.raw().put("apple", "red")?;
+//! assert_eq!(db.raw().get("apple")?, Some(b"red".to_vec()));
+//! assert!(!db.raw().update("pear", "green")?, "there is no pear to change");
 //!
 //! // The transaction is atomic, and is retried if it conflicts with another one.
 //! db.transaction(|txn| {
@@ -41,6 +41,7 @@
 
 #![warn(missing_docs)]
 
+use std::fmt;
 use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
@@ -62,10 +63,10 @@ pub mod settings;
 #[cfg(test)]
 mod tests;
 
-pub use skerry_client::blocking::{Transaction, Watch};
+pub use skerry_client::blocking::{Pairs, RawKeys, Transaction, Watch};
 pub use skerry_client::{
     Change, CommitMode, Dialer, Error, ErrorDetails, ErrorKind, Event, Options, Pair, Quota,
-    Result, Scan, Start, Swapped, WatchOptions,
+    Result, Scan, Start, Swapped, TryStreamExt, WatchOptions,
 };
 
 pub use barrier::Barrier;
@@ -138,6 +139,12 @@ impl Db {
     /// Stops the servers, if they run in this process and have not stopped yet.
     fn stop(&mut self) -> Result<()> {
         self.cluster.take().map_or(Ok(()), EmbeddedCluster::stop)
+    }
+}
+
+impl fmt::Debug for Db {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Db").field("client", &self.client).finish_non_exhaustive()
     }
 }
 

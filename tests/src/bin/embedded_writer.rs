@@ -16,7 +16,7 @@ fn main() -> Result<(), Error> {
     let first: u64 = first.parse().expect("a number");
     let db = Db::open(directory)?;
     for number in first.. {
-        db.put(format!("raw/{number}"), number.to_string())?;
+        db.raw().put(format!("raw/{number}"), number.to_string())?;
         db.transaction(|txn| {
             txn.put(format!("low/{number}"), number.to_string())?;
             // The second region begins after eight bytes of 0xFF.

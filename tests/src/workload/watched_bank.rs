@@ -99,7 +99,7 @@ impl WatchedBank {
         // It writes every account, so no transfer that is still under way commits between its read and its commit.
         let closing = self.client.transaction(async |txn| {
             txn.put(CLOSED_KEY, "1")?;
-            let pairs = txn.scan("the-bank/", "the-bank0", 100).await?;
+            let pairs = txn.scan("the-bank/".."the-bank0", 100).await?;
             txn.put_many(
                 pairs.iter().filter(|(key, _)| key.starts_with(b"the-bank/account")).cloned(),
             )

@@ -76,13 +76,13 @@ impl Connection {
         match self {
             Connection::WithoutRetries(router) => write.send(router)?,
             Connection::Raw(client) => {
-                pairs().try_for_each(|(key, value)| client.put(key, value))?
+                pairs().try_for_each(|(key, value)| client.raw().put(key, value))?
             }
             Connection::Transactions(client) => client.transaction(|txn| txn.put_many(pairs()))?,
             Connection::Mixed(client) => {
                 for (key, value) in pairs() {
-                    client.put(key, value)?;
-                    if client.get(key)?.as_deref() != Some(value) {
+                    client.raw().put(key, value)?;
+                    if client.raw().get(key)?.as_deref() != Some(value) {
                         return Err("a get has missed the put before it".into());
                     }
                 }
@@ -98,12 +98,12 @@ impl Connection {
     pub(super) fn read_back(&mut self, ledger: &Ledger) {
         match self {
             Connection::WithoutRetries(router) => ledger.assert_no_lost_writes_via(router),
-            Connection::Raw(client) => check(ledger, &|keys| client.get_many(keys)),
+            Connection::Raw(client) => check(ledger, &|keys| client.raw().get_many(keys)),
             Connection::Transactions(client) => {
                 check(ledger, &|keys| client.begin()?.get_many(keys))
             }
             Connection::Mixed(client) => {
-                check(ledger, &|keys| client.get_many(keys));
+                check(ledger, &|keys| client.raw().get_many(keys));
                 check(ledger, &|keys| client.begin()?.get_many(keys));
             }
         }

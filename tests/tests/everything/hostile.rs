@@ -41,7 +41,7 @@ pub(crate) fn run(cluster: &Deployment) {
     let targets = Keys::Range.targets(KeyMode::Raw);
     let secrets: BTreeMap<_, _> =
         targets.iter().map(|key| (key.clone(), Vec::from(SECRET))).collect();
-    owner.put_many(secrets.clone()).expect("the cluster serves");
+    owner.raw().put_many(secrets.clone()).expect("the cluster serves");
     owner.transaction(|txn| txn.put_many(secrets.clone())).expect("the cluster serves");
     let scheduler = cluster.scheduler_client("hostile");
     let addresses = cluster
@@ -59,7 +59,8 @@ pub(crate) fn run(cluster: &Deployment) {
         block_on(hostile.send_wave(cluster));
         sleep(2.0);
     }
-    let kept = [owner.get_many(&targets), owner.begin().and_then(|txn| txn.get_many(&targets))];
+    let kept =
+        [owner.raw().get_many(&targets), owner.begin().and_then(|txn| txn.get_many(&targets))];
     for values in kept {
         assert_eq!(values.expect("the cluster serves"), secrets);
     }

@@ -126,7 +126,7 @@ fn mirror(cluster: &Deployment) {
         CONSUMER_LIFE_MAX,
         reached,
     );
-    let stored = cluster.client().begin().and_then(|txn| txn.scan("the-bank/", "the-bank0", 1_000));
+    let stored = cluster.client().begin().and_then(|txn| txn.scan("the-bank/".."the-bank0", 1_000));
     let summary = mirror.compare(stored.expect("the cluster serves"));
     record().judge("mirror", true, format!("it equals the bank, and had its total at {summary}"));
 }

@@ -56,11 +56,12 @@ async fn work(client: Client, number: usize) -> Vec<String> {
         let began = now();
         let client = client.with_deadline(Duration::from_secs(10));
         let outcome = match kind {
-            "get" => client.get(&key).await,
-            "put" => client.put(&key, new.clone()).await.map(|()| None),
+            "get" => client.raw().get(&key).await,
+            "put" => client.raw().put(&key, new.clone()).await.map(|()| None),
             _ => {
                 let expected = Some(old.as_bytes()).filter(|value| !value.is_empty());
-                let swap = client.compare_and_swap(&key, expected, Some(new.as_bytes()), 0).await;
+                let swap =
+                    client.raw().compare_and_swap(&key, expected, Some(new.as_bytes()), 0).await;
                 swap.map(|outcome| match outcome {
                     Swapped::Yes => expected.map(Vec::from),
                     Swapped::No(found) => found,

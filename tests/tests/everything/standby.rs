@@ -83,7 +83,7 @@ impl Standby {
         let mut count = 0;
         // The hostile client's keys expire by themselves.
         for scan in [Scan::range("", "m"), Scan::range("n", "z")] {
-            count += compare(clients.each_ref().map(|client| client.iter(&scan)));
+            count += compare(clients.each_ref().map(|client| client.raw().iter(&scan)));
             let txns = clients.each_ref().map(|client| client.begin().expect("it serves"));
             count += compare(txns.each_ref().map(|txn| txn.iter(&scan)));
         }

@@ -35,7 +35,7 @@ async fn load(client: &Client, keys: Range<u64>, bytes: u64) {
         };
         let pairs: Vec<_> =
             (first..first + 500).map(|number| (key(number), value(number))).collect();
-        client.put_many(pairs.clone()).await.expect("raw puts");
+        client.raw().put_many(pairs.clone()).await.expect("raw puts");
         // A busy machine may take longer than the life time.
         let write = async || client.transaction(async |txn| txn.put_many(pairs.clone())).await.ok();
         wait::until_async("a commit", write).await;
@@ -52,12 +52,12 @@ fn metric(process: &Process, name: &str) -> f64 {
 async fn request(client: Client, kind: u64, key: String) -> skerry_client::Result<bool> {
     let mut txn = client.begin().await?;
     Ok(match kind % 8 {
-        0 => client.get(key).await?.is_some(),
-        1 => client.get_many([key]).await?.len() == 1,
-        2 => client.scan(key, "", 2).await?.len() == 2,
-        3 => client.update(key, "new").await?,
+        0 => client.raw().get(key).await?.is_some(),
+        1 => client.raw().get_many([key]).await?.len() == 1,
+        2 => client.raw().scan(key.., 2).await?.len() == 2,
+        3 => client.raw().update(key, "new").await?,
         4 => txn.get(key).await?.is_some(),
-        5 => txn.scan(key, "", 2).await?.len() == 2,
+        5 => txn.scan(key.., 2).await?.len() == 2,
         6 => txn.get_for_update(key).await?.is_some(),
         _ => {
             txn.put(key, "new")?;
@@ -101,7 +101,7 @@ async fn deleted_data_leaves_the_disk_by_itself_and_later_rounds_let_its_region_
     let tables = || metric(&process, "skerry_engine_table_bytes");
     load(&client, 0..1_000, 4_000).await;
     wait::until("the data is in tables", || (tables() > 3e6).then_some(()));
-    client.delete_range(key(50), "").await.expect("a deletion");
+    client.raw().delete_range(key(50)..).await.expect("a deletion");
     let delete = async || {
         client
             .transaction(async |txn| (50..1_000).try_for_each(|number| txn.delete(key(number))))

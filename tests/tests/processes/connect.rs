@@ -3,7 +3,7 @@
 use skerry_client::{Client, CommitMode, Error, Options};
 use skerry_client_core::ClientExt as _;
 use skerry_client_core::grpc::SchedulerClient;
-use skerry_kv::embedded::{Db, Scan};
+use skerry_kv::embedded::Db;
 use skerry_tests::cluster::Cluster;
 use skerry_tests::process::TestEnv;
 use skerry_tests::wait::{Stopwatch, WAIT_TIMEOUT};
@@ -35,11 +35,11 @@ async fn transactions_survive_their_leader_and_raw_pairs_the_scheduler_too() {
     assert_eq!(seen.get("low".to_string()).await.expect("a read"), Some(b"1".to_vec()));
     seen.rollback().await.expect("it wrote nothing");
 
-    client.put("k", "v").await.expect("a put");
+    client.raw().put("k", "v").await.expect("a put");
     let leader = cluster.leader();
     cluster.scheduler(0).kill();
     cluster.store(leader).kill();
-    assert_eq!(client.get("k").await, Ok(Some(b"v".to_vec())));
+    assert_eq!(client.raw().get("k").await, Ok(Some(b"v".to_vec())));
 }
 
 #[test]
@@ -53,8 +53,8 @@ fn a_connected_database_takes_large_transactions_and_knows_when_a_write_was_not_
         .expect("a commit");
     let txn = db.begin().expect("a timestamp");
     let barrier = db.keep(&txn, WAIT_TIMEOUT).expect("it has just begun");
-    assert!(txn.iter(&Scan::default()).map(|pair| pair.expect("a pair").1[0]).eq(1..=80));
-    assert!(matches!(db.put("k", vec![0; 40 << 20]), Err(Error::Invalid(_))));
+    assert!(txn.iter(..).map(|pair| pair.expect("a pair").1[0]).eq(1..=80));
+    assert!(matches!(db.raw().put("k", vec![0; 40 << 20]), Err(Error::Invalid(_))));
     drop(barrier);
 
     let unused = Db::connect(&address).expect("a cluster");
@@ -63,7 +63,7 @@ fn a_connected_database_takes_large_transactions_and_knows_when_a_write_was_not_
         .region_cache()
         .insert(db.as_async().region_cache().find(b"k").expect("it is cached"));
     process.kill();
-    let refused = unused.with_deadline(std::time::Duration::from_secs(2)).put("k", "v");
+    let refused = unused.with_deadline(std::time::Duration::from_secs(2)).raw().put("k", "v");
     assert!(matches!(refused, Err(Error::Busy(_))), "{refused:?}");
     assert!(matches!(Db::connect(&address), Err(Error::Open(_))));
 }

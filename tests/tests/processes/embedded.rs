@@ -53,7 +53,11 @@ fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
         let txn = db.begin().expect("a timestamp");
         for number in 0..next {
             let value = Some(number.to_string().into_bytes());
-            assert_eq!(db.get(format!("raw/{number}")), Ok(value.clone()), "raw key {number}");
+            assert_eq!(
+                db.raw().get(format!("raw/{number}")),
+                Ok(value.clone()),
+                "raw key {number}"
+            );
             assert_eq!(txn.get(format!("low/{number}")), Ok(value.clone()), "pair {number}");
             assert_eq!(txn.get(high(number)), Ok(value), "pair {number} of the second region");
         }
@@ -88,14 +92,14 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
     let (file, scheduler) = config(&ground, 3);
     let db = Db::from_config(&file).expect("three servers start");
     for number in 0..100 {
-        db.put(name(number), "raw").expect("a put");
+        db.raw().put(name(number), "raw").expect("a put");
     }
-    assert_eq!(db.update("nothing", "never"), Ok(false));
-    assert_eq!(db.remove(name(99)), Ok(true));
-    assert_eq!(db.scan("", "", 1_000).expect("a scan").len(), 99);
+    assert_eq!(db.raw().update("nothing", "never"), Ok(false));
+    assert_eq!(db.raw().remove(name(99)), Ok(true));
+    assert_eq!(db.raw().scan(.., 1_000).expect("a scan").len(), 99);
     db.transaction(|txn| txn.put_many((0..50).map(|number| (name(number), "txn"))))
         .expect("a transaction");
-    assert_eq!(db.begin().expect("a timestamp").scan("", "", 1_000).expect("a scan").len(), 50);
+    assert_eq!(db.begin().expect("a timestamp").scan(.., 1_000).expect("a scan").len(), 50);
     let is_kept = || {
         let (_, page) = skerry_tests::client::http(
             ([127, 0, 0, 1], scheduler).into(),
@@ -121,7 +125,7 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
     db.close().expect("they stop");
 
     let db = Db::from_config(&file).expect("they start again");
-    assert_eq!(db.scan("", "", 1_000).expect("a scan").len(), 99);
+    assert_eq!(db.raw().scan(.., 1_000).expect("a scan").len(), 99);
     let txn = db.begin().expect("a timestamp");
     assert_eq!(txn.get(name(7)), Ok(Some(b"txn".to_vec())));
     assert_eq!(txn.get("from outside"), Ok(Some(b"hello".to_vec())));
@@ -146,9 +150,9 @@ fn databases_of_several_servers_live_side_by_side_on_any_ports() {
     for _ in 0..2 {
         let both = ["one", "other"].map(open);
         for (db, value) in both.iter().zip(["1", "2"]) {
-            db.put("key", value).expect("a put");
+            db.raw().put("key", value).expect("a put");
         }
-        assert_eq!(both[0].get("key").expect("a get").as_deref(), Some(&b"1"[..]));
+        assert_eq!(both[0].raw().get("key").expect("a get").as_deref(), Some(&b"1"[..]));
         for db in both {
             db.close().expect("a clean end");
         }
@@ -177,7 +181,7 @@ fn read_as_a_client(scheduler: u16) {
 fn a_playground_serves_what_the_library_has_written() {
     let ground = TestEnv::new();
     let db = Db::open(ground.path("data")).expect("it opens");
-    db.put("k", "from the library").expect("a put");
+    db.raw().put("k", "from the library").expect("a put");
     db.close().expect("it closes");
     let process = ground.playground().start();
     let scheduler = process.addresses().scheduler;
@@ -192,16 +196,16 @@ fn a_playground_serves_what_the_library_has_written() {
     assert!(busy.to_string().contains("open already"), "{busy}");
     process.stop().assert_success();
     let db = Db::open(ground.path("data")).expect("it opens");
-    assert_eq!(db.get("k"), Ok(Some(b"from a client".to_vec())));
+    assert_eq!(db.raw().get("k"), Ok(Some(b"from a client".to_vec())));
     assert!(fs::read_dir(ground.path("data")).expect("it is there").count() >= 2);
 }
 
 #[test]
 fn a_database_of_one_server_can_grow_to_three() {
     let ground = TestEnv::new();
-    Db::open(ground.path("data")).and_then(|db| db.put("k", "v")).expect("a put");
+    Db::open(ground.path("data")).and_then(|db| db.raw().put("k", "v")).expect("a put");
     let db = Db::from_config(config(&ground, 3).0).expect("three servers start");
-    assert_eq!(db.get("k"), Ok(Some(b"v".to_vec())));
+    assert_eq!(db.raw().get("k"), Ok(Some(b"v".to_vec())));
 }
 
 #[test]
@@ -215,11 +219,11 @@ fn an_embedded_cluster_runs_its_backup_schedule_also_after_it_is_opened_again() 
     db.close().expect("it closes");
 
     let db = Db::from_config(&file).expect("it opens again");
-    db.put("apple", "red").expect("a put");
+    db.raw().put("apple", "red").expect("a put");
     skerry_tests::wait::until("a backup has the key", || {
         ctl(scheduler, &format!("backup describe {folder}")).stdout.contains("1 raw").then_some(())
     });
     ctl(scheduler, &format!("backup restore {folder} --into-prefix copy/")).assert_success();
-    assert_eq!(db.get("copy/apple"), Ok(Some(b"red".to_vec())));
+    assert_eq!(db.raw().get("copy/apple"), Ok(Some(b"red".to_vec())));
     db.close().expect("it closes");
 }

@@ -32,7 +32,7 @@ fn the_workload_notices_a_lost_write_and_a_failed_one() {
         workload.wait_for_writes(5);
 
         let key = ledger.acknowledged_keys().remove(0);
-        client.delete_many([&key]).unwrap();
+        client.raw().delete_many([&key]).unwrap();
         client.transaction(|txn| txn.delete(&key)).unwrap();
         let failure = failure_of(workload);
         assert!(failure.ends_with(&format!("[Lost({key:?})]")), "{failure}");

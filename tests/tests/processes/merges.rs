@@ -65,7 +65,7 @@ fn a_thousand_emptied_regions_become_a_few_and_no_client_is_harmed() {
     let client = retrying_client(scheduler);
     for region in [0, 100, 101, 102, 699, 700, 999] {
         for key in keys_of(region) {
-            let found = client.get(&key).expect("it is served");
+            let found = client.raw().get(&key).expect("it is served");
             assert_eq!(found.is_some(), kept.contains(&region), "{key}");
         }
     }

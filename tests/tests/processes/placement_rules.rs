@@ -96,7 +96,7 @@ fn ctl_takes_and_shows_user_keys_in_rules_and_split_errors() {
 #[tokio::main(flavor = "current_thread")]
 async fn learner_serves_reads(scheduler: SocketAddr, store: &Value) {
     let writer = skerry_client::Client::connect(&scheduler.to_string()).await.expect("a cluster");
-    writer.put("a", "fresh").await.expect("a put");
+    writer.raw().put("a", "fresh").await.expect("a put");
     let region = writer.region_cache().find(b"a").expect("it is cached").region;
     let peer = region.peers.iter().find(|peer| store["id"] == peer.store_id).copied();
     let region_id = region.id;

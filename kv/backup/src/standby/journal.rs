@@ -75,7 +75,7 @@ impl JournalStore {
         }
 
         let keys = (0..journal.chunks).map(|chunk| self.chunk_key(journal, chunk));
-        Ok(self.client.delete_many(keys).await?)
+        Ok(self.client.raw().delete_many(keys).await?)
     }
 
     /// Deletes all journals, complete or not, that were begun before this version of the standby's record.
@@ -84,22 +84,22 @@ impl JournalStore {
 
         // Range deletions slow down reads, so none is issued for an empty range.
         let first = range.clone().with_limit(1).with_keys_only(true);
-        if self.client.stream(&first).try_next().await?.is_some() {
+        if self.client.raw().stream(&first).try_next().await?.is_some() {
             self.client.delete_range_in("", &range).await?;
         }
         Ok(())
     }
 
     pub(super) async fn put_marker(&self, id: u64) -> Result<()> {
-        Ok(self.client.put(self.marker_key(id), "finished").await?)
+        Ok(self.client.raw().put(self.marker_key(id), "finished").await?)
     }
 
     pub(super) async fn has_marker(&self, id: u64) -> Result<bool> {
-        Ok(self.client.get(self.marker_key(id)).await?.is_some())
+        Ok(self.client.raw().get(self.marker_key(id)).await?.is_some())
     }
 
     pub(super) async fn delete_marker(&self, id: u64) -> Result<()> {
-        Ok(self.client.delete_many([self.marker_key(id)]).await?)
+        Ok(self.client.raw().delete_many([self.marker_key(id)]).await?)
     }
 
     /// Returns the key of a marker. Markers sort after all journals, so only a promotion's range deletion covers them.
@@ -174,7 +174,7 @@ impl JournalWriter {
         let buffer = self.buffer.split();
         let numbered = (self.journal.chunks..).zip(buffer.chunks(self.chunk_bytes));
         let puts = numbered.map(|(number, chunk)| {
-            self.store.client.put(self.store.chunk_key(self.journal, number), chunk)
+            self.store.client.raw().put(self.store.chunk_key(self.journal, number), chunk)
         });
         stream::iter(puts).buffer_unordered(CHUNK_CONCURRENCY).try_collect::<()>().await?;
 
@@ -223,8 +223,9 @@ impl JournalReader {
             }
             self.next_chunk = numbers.end;
 
-            let gets = numbers
-                .map(|number| self.store.client.get(self.store.chunk_key(self.journal, number)));
+            let gets = numbers.map(|number| {
+                self.store.client.raw().get(self.store.chunk_key(self.journal, number))
+            });
             let chunks: Vec<_> =
                 stream::iter(gets).buffered(CHUNK_CONCURRENCY).try_collect().await?;
             for chunk in chunks {

@@ -96,7 +96,7 @@ impl Bank {
             txn.put(&from, (old_balances[0] - amount).to_string())?;
             Ok(txn.put(&to, (old_balances[1] + amount).to_string())?)
         };
-        client.transaction(transfer).await
+        client.transaction_with_error(transfer).await
     }
 
     /// Checks the sum of all accounts at one timestamp.

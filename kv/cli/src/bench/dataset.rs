@@ -41,8 +41,8 @@ pub(super) async fn remove(cluster: &LoadClient, interrupted: &AtomicBool) {
 /// Removes the raw benchmark keys, then the transactional ones. Returns how many were removed.
 async fn try_remove(cluster: &LoadClient, interrupted: &AtomicBool) -> Result<usize> {
     let scan = Scan::prefix(KEY_PREFIX).with_keys_only(true);
-    let delete_raw = async |keys| cluster.delete_many(keys).await;
-    let raw_count = delete_all(cluster.stream(&scan), delete_raw, interrupted).await?;
+    let delete_raw = async |keys| cluster.raw().delete_many(keys).await;
+    let raw_count = delete_all(cluster.raw().stream(&scan), delete_raw, interrupted).await?;
 
     let snapshot = cluster.begin().await?;
     let delete_in_txn = async |keys: Vec<_>| {

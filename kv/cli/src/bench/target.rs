@@ -123,14 +123,14 @@ impl Target {
 
     pub(super) async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         match self {
-            Target::Skerry(client) => Ok(client.get(key).await?.map(Bytes::from)),
+            Target::Skerry(client) => Ok(client.raw().get(key).await?.map(Bytes::from)),
             Target::Other(client) => client.get(key).await,
         }
     }
 
     pub async fn put(&self, key: &[u8], value: Bytes) -> Result<()> {
         match self {
-            Target::Skerry(client) => Ok(client.put(key, value).await?),
+            Target::Skerry(client) => Ok(client.raw().put(key, value).await?),
             Target::Other(client) => client.put(key, value).await,
         }
     }
@@ -138,7 +138,7 @@ impl Target {
     /// Reads up to `limit` pairs, starting at `key`. Returns how many were read.
     pub(super) async fn scan(&self, key: &[u8], limit: u32) -> Result<usize> {
         match self {
-            Target::Skerry(client) => Ok(client.scan(key, "", limit as usize).await?.len()),
+            Target::Skerry(client) => Ok(client.raw().scan(key.., limit as usize).await?.len()),
             Target::Other(client) => client.scan(key, limit).await,
         }
     }
@@ -146,7 +146,7 @@ impl Target {
     /// Writes many pairs in one request. For Skerry, that is one concurrent request per region.
     pub(super) async fn put_many(&self, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()> {
         match self {
-            Target::Skerry(client) => Ok(client.put_many(pairs).await?),
+            Target::Skerry(client) => Ok(client.raw().put_many(pairs).await?),
             Target::Other(client) => client.put_many(pairs).await,
         }
     }
@@ -154,7 +154,7 @@ impl Target {
     /// Reads many keys in one request (for Skerry, one per region). Returns how many exist.
     pub(super) async fn get_many(&self, keys: Vec<Vec<u8>>) -> Result<usize> {
         match self {
-            Target::Skerry(client) => Ok(client.get_many(keys).await?.len()),
+            Target::Skerry(client) => Ok(client.raw().get_many(keys).await?.len()),
             Target::Other(client) => client.get_many(keys).await,
         }
     }

@@ -96,16 +96,16 @@ pub(super) enum Command {
 pub(super) async fn run(command: Command, client: &Client) -> Result<CommandOutput> {
     match command {
         Command::Get { keys, prefix: true, .. } => {
-            let pairs = client.stream(&Scan::prefix(unescape(single_key(&keys, "--prefix")?)));
+            let pairs = client.raw().stream(Scan::prefix(unescape(single_key(&keys, "--prefix")?)));
             Ok(format_pairs(&pairs.try_collect::<Vec<_>>().await?))
         }
         Command::Get { keys, bytes: true, .. } => {
             let key = unescape(single_key(&keys, "--bytes")?);
-            let value = client.get(key).await?.ok_or_else(not_found)?;
+            let value = client.raw().get(key).await?.ok_or_else(not_found)?;
             print_bytes(&value)
         }
         Command::Get { keys, .. } => {
-            let values = client.get_many(unescape_all(&keys)).await?;
+            let values = client.raw().get_many(unescape_all(&keys)).await?;
             if values.is_empty() {
                 let txn_lookup =
                     async { client.begin().await?.get_many(unescape_all(&keys)).await };
@@ -119,7 +119,7 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<CommandOutp
                 Some(file) => read_input(&file)?,
                 None => unescape(&value.unwrap_or_default()),
             };
-            client.put_with_ttl(unescape(&key), value, ttl).await?;
+            client.raw().put_with_ttl(unescape(&key), value, ttl).await?;
             Ok(ok_output())
         }
         Command::Cas { key, value, old, ttl } => {
@@ -127,9 +127,14 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<CommandOutp
             let new = unescape(&value);
             let key = unescape(&key);
             let swapped = match ttl {
-                Some(ttl) => client.compare_and_swap(key, old.as_deref(), Some(&new), ttl).await?,
+                Some(ttl) => {
+                    client.raw().compare_and_swap(key, old.as_deref(), Some(&new), ttl).await?
+                }
                 None => {
-                    client.compare_and_swap_keeping_ttl(key, old.as_deref(), Some(&new)).await?
+                    client
+                        .raw()
+                        .compare_and_swap_keeping_ttl(key, old.as_deref(), Some(&new))
+                        .await?
                 }
             };
 
@@ -143,20 +148,20 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<CommandOutp
         }
         Command::Load { file } => load(client, &read_input(&file)?).await,
         Command::Ttl { key } => {
-            let ttl = client.ttl(unescape(&key)).await?.ok_or_else(not_found)?;
+            let ttl = client.raw().ttl(unescape(&key)).await?.ok_or_else(not_found)?;
             if ttl == 0 {
                 eprintln!("skerry: the key never expires");
             }
             Ok(CommandOutput { text: format!("{ttl}\n"), json: json!({ "ttl": ttl }) })
         }
         Command::Delete { keys, prefix: false } => {
-            client.delete_many(unescape_all(&keys)).await?;
+            client.raw().delete_many(unescape_all(&keys)).await?;
             Ok(ok_output())
         }
         Command::Delete { keys, prefix: true } => {
             delete_prefix(client, single_key(&keys, "--prefix")?).await
         }
-        Command::Scan(arguments) => arguments.run(|scan| client.stream(scan)).await,
+        Command::Scan(arguments) => arguments.run(|scan| client.raw().stream(scan)).await,
     }
 }
 
@@ -166,8 +171,8 @@ async fn delete_prefix(client: &Client, prefix: &str) -> Result<CommandOutput> {
     }
 
     let scan = Scan::prefix(unescape(prefix)).with_keys_only(true).with_limit(COUNTED_KEYS_MAX);
-    let key_count = client.stream(&scan).try_fold(0, async |count, _| Ok(count + 1)).await?;
-    let regions = client.delete_range(&scan.start, &scan.end).await?;
+    let key_count = client.raw().stream(&scan).try_fold(0, async |count, _| Ok(count + 1)).await?;
+    let regions = client.raw().delete_range(&scan).await?;
 
     let or_more = if key_count == COUNTED_KEYS_MAX { " or more" } else { "" };
     let text = format!("removed all keys that begin with {prefix}: {key_count}{or_more}\n");
@@ -208,7 +213,7 @@ fn read_input(file: &str) -> Result<Vec<u8>> {
 async fn load(client: &Client, lines: &[u8]) -> Result<CommandOutput> {
     let pairs = parse(lines)?;
     let count = pairs.len();
-    client.put_many(pairs).await?;
+    client.raw().put_many(pairs).await?;
     Ok(CommandOutput {
         text: format!("{count} keys\n"),
         json: json!({ "ok": true, "pairs": count }),

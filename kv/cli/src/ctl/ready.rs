@@ -97,7 +97,7 @@ async fn check_ready(addresses: &[String], required_replicas: usize) -> Result<R
     }
 
     let client = Client::from_scheduler(scheduler.into(), GrpcOptions::UNARY).await?;
-    client.with_deadline(READ_TIMEOUT).get(PROBE_KEY).await?;
+    client.with_deadline(READ_TIMEOUT).raw().get(PROBE_KEY).await?;
     Ok(ReadyCluster { regions: region_count, replicas })
 }
 

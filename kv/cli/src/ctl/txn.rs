@@ -49,7 +49,9 @@ pub(super) async fn run(
             let values = client.begin().await?.get_many(unescape_all(&keys)).await?;
             if values.is_empty() {
                 let hint = "a raw key of that name exists: use `raw get`";
-                return Err(not_found_with_hint(client.get_many(unescape_all(&keys)), hint).await);
+                return Err(
+                    not_found_with_hint(client.raw().get_many(unescape_all(&keys)), hint).await
+                );
             }
             format_values(&keys, &values)
         }

@@ -172,7 +172,7 @@ impl DemoClients {
         for (key, last_write) in
             last_writes.into_iter().filter(|(_, last_write)| last_write.acknowledged > 0)
         {
-            let value = self.shared.cluster.get(&key).await?;
+            let value = self.shared.cluster.raw().get(&key).await?;
             let prefix = value.as_deref().and_then(|value| value.first_chunk::<SEQUENCE_BYTES>());
             let sequence = prefix.map_or(0, |prefix| u64::from_le_bytes(*prefix));
 
@@ -201,7 +201,7 @@ impl Shared {
             self.record_write(&key, |last_write| last_write.attempted = sequence);
 
             let started_at = SystemClock.monotonic();
-            let result = self.cluster.put(&key, value).await;
+            let result = self.cluster.raw().put(&key, value).await;
             let latency = SystemClock.monotonic() - started_at;
             let latency_us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
             self.latency_us_max.fetch_max(latency_us, Ordering::Relaxed);

@@ -1,5 +1,6 @@
 //! The client and its options. Its operations are in `raw.rs` and `transaction.rs`.
 
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use skerry_base::time::MonotonicTime;
 use skerry_proto::codec::KeyMode;
 use skerry_proto::types::{KeyspaceId, Ts};
 
+use crate::cancellation::run_to_completion;
 use crate::forwarding::Proxies;
 use crate::keys::KeyCodec;
 use crate::nearest::StoreLatencies;
@@ -37,6 +39,16 @@ pub struct Client {
     keyspace: Option<KeyspaceId>,
 }
 
+impl fmt::Debug for Client {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("Client")
+            .field("keyspace", &self.keyspace)
+            .field("options", &self.options)
+            .finish_non_exhaustive()
+    }
+}
+
 /// The state that all clones of a client share.
 pub(crate) struct Shared {
     pub(crate) transport: Arc<dyn Transport>,
@@ -56,7 +68,7 @@ pub(crate) struct Shared {
 /// How a client behaves. The defaults are the safe choices.
 ///
 /// ```
-/// # use skerry_client::{CommitMode, Options};
+/// # use skerry_client_core::{CommitMode, Options};
 /// let options = Options::default().with_commit(CommitMode::Async).with_replica_reads(true);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,11 +177,26 @@ impl Default for Options {
 
 impl Client {
     /// Returns a clone with other options.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let nearby = client.with_options(Options::default().with_nearest_reads(true));
+    /// # Ok(()) }
+    /// ```
     pub fn with_options(&self, options: Options) -> Client {
         Client { options, ..self.clone() }
     }
 
     /// Returns a clone whose operations and transactions all fail once `time` has passed from now.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let hurried = client.with_deadline(std::time::Duration::from_secs(1));
+    /// let color = hurried.raw().get("apple").await?;
+    /// # Ok(()) }
+    /// ```
     pub fn with_deadline(&self, time: Duration) -> Client {
         Client { deadline: self.runtime().now().saturating_add(time), ..self.clone() }
     }
@@ -197,7 +224,11 @@ impl Client {
     /// Runs a task that removes locks. It is awaited, so that a retry does not run into those locks, unless the client
     /// has a deadline: then it runs in the background.
     pub(crate) async fn run_cleanup(&self, task: BoxFuture<'static, ()>) {
-        if self.deadline == Duration::MAX { task.await } else { self.runtime().spawn(task) }
+        if self.deadline == Duration::MAX {
+            run_to_completion(self.runtime(), task).await
+        } else {
+            self.runtime().spawn(task)
+        }
     }
 }
 

@@ -17,6 +17,7 @@
 //! | `transport` | the interface to the outside |
 //! | `forwarding` | the choice of a store through which to reach another |
 //! | `nearest` | the choice of the nearest replica |
+//! | `cancellation` | finishes commits and rollbacks whose futures are dropped |
 //! | `client` | the client and its options |
 //! | `backoff` | the pauses between retries |
 //! | `call` | sends a request to the leader of a region, and retries |
@@ -38,6 +39,7 @@ mod backup;
 mod batch;
 pub mod blocking;
 mod call;
+mod cancellation;
 mod client;
 mod commit;
 mod delete_range;
@@ -64,8 +66,9 @@ pub use backup::BackupExt;
 pub use client::{Client, ClientExt, CommitMode, Options};
 pub use delete_range::DeleteRangeExt;
 pub use error::{Error, ErrorDetails, ErrorKind, Quota, Result};
+pub use futures_util::stream::TryStreamExt;
 pub use range_locks::LocksExt;
-pub use raw::{ColumnFamilyExt, Swapped};
+pub use raw::{ColumnFamilyExt, RawKeys, Swapped};
 pub use scan::{Pair, Scan};
 pub use skerry_net::Dialer;
 pub use skerry_proto::types::{KeyspaceId, Ts};

@@ -8,11 +8,11 @@ use skerry_proto::kvrpcpb::*;
 
 use crate::batch::sorted_keys;
 use crate::client::{Client, ClientExt as _};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::scan::{self, PageSource, Pair, Scan, ScanCursor};
 use crate::wire::refusal_error;
 
-/// The result of [`Client::compare_and_swap`].
+/// The result of [`RawKeys::compare_and_swap`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Swapped {
     /// The key had the expected value, and has the new one now.
@@ -21,64 +21,148 @@ pub enum Swapped {
     No(Option<Vec<u8>>),
 }
 
+/// The raw keys of a cluster; see [`Client::raw`].
+///
+/// If the future of a write is dropped, the write may or may not take effect, as after [`Error::Unknown`].
+#[derive(Clone, Copy, Debug)]
+pub struct RawKeys<'a> {
+    client: &'a Client,
+}
+
 impl Client {
-    /// Returns the value of a raw key.
+    /// Returns the operations on raw keys. These keys are separate from those that transactions read and write.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// client.raw().put("apple", "red").await?;
+    /// assert_eq!(client.begin().await?.get("apple").await?, None);
+    /// # Ok(()) }
+    /// ```
+    pub fn raw(&self) -> RawKeys<'_> {
+        RawKeys { client: self }
+    }
+
+    /// Calls [`RawKeys::get`].
+    #[deprecated = "transactions do not see this key; write `raw().get`, or use a transaction"]
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
-        let key = self.raw_codec().to_wire(key.as_ref());
+        self.raw().get(key).await
+    }
+
+    /// Calls [`RawKeys::put`].
+    #[deprecated = "transactions do not see this key; write `raw().put`, or use a transaction"]
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
+        self.raw().put(key, value).await
+    }
+
+    /// Calls [`RawKeys::delete`].
+    #[deprecated = "transactions do not see this key; write `raw().delete`, or use a transaction"]
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<()> {
+        self.raw().delete(key).await
+    }
+}
+
+impl<'a> RawKeys<'a> {
+    /// Returns the value of a raw key.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// if let Some(color) = client.raw().get("apple").await? {
+    ///     println!("{}", color.escape_ascii());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn get(self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
+        let key = self.client.raw_codec().to_wire(key.as_ref());
         let request = RawGetRequest { context: self.read_context(), key, ..Default::default() };
-        let response = self.call_for_key(self.raw_codec(), &request.key, &request).await?;
+        let response =
+            self.client.call_for_key(self.client.raw_codec(), &request.key, &request).await?;
         check_raw_error(response.error)?;
         Ok((!response.not_found).then(|| response.value.into()))
     }
 
     /// Returns the values of those raw keys that exist.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let colors = client.raw().get_many(["apple", "pear"]).await?;
+    /// let has_pear = colors.contains_key("pear".as_bytes());
+    /// # Ok(()) }
+    /// ```
     pub async fn get_many(
-        &self,
+        self,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
-        let keys = sorted_keys(self.raw_codec(), keys);
+        let keys = sorted_keys(self.client.raw_codec(), keys);
         let build = |keys: &[Bytes]| RawBatchGetRequest {
             context: self.read_context(),
             keys: keys.to_vec(),
             ..Default::default()
         };
-        let replies = self.call_batches(self.raw_codec(), &keys, build).await?;
+        let replies = self.client.call_batches(self.client.raw_codec(), &keys, build).await?;
         let pairs = replies.into_iter().flat_map(|(_, reply)| reply.response.pairs);
-        pairs.map(|pair| self.raw_pair(pair)).collect()
+        pairs.map(|pair| self.client.raw_pair(pair)).collect()
     }
 
-    /// Sets the value of a raw key. The key does not expire, even if it had a TTL; [`Client::update`] keeps the TTL.
-    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<()> {
+    /// Sets the value of a raw key. The key does not expire, even if it had a TTL; [`RawKeys::update`] keeps the TTL.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// client.raw().put("apple", "red").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn put(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
         self.put_with_ttl(key, value, 0).await
     }
 
     /// Sets the value of a raw key that expires after `ttl_seconds`. A TTL of 0 means no expiry.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// client.raw().put_with_ttl("session", "alice", 3_600).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn put_with_ttl(
-        &self,
+        self,
         key: impl AsRef<[u8]>,
-        value: impl Into<Vec<u8>>,
+        value: impl AsRef<[u8]>,
         ttl_seconds: u64,
     ) -> Result<()> {
         let request = RawPutRequest {
-            key: self.raw_codec().to_wire(key.as_ref()),
-            value: value.into().into(),
+            key: self.client.raw_codec().to_wire(key.as_ref()),
+            value: Bytes::copy_from_slice(value.as_ref()),
             ttl: ttl_seconds,
-            for_cas: self.options.atomic_raw_writes,
+            for_cas: self.client.options.atomic_raw_writes,
             ..Default::default()
         };
-        check_raw_error(self.call_for_key(self.raw_codec(), &request.key, &request).await?.error)
+        check_raw_error(
+            self.client.call_for_key(self.client.raw_codec(), &request.key, &request).await?.error,
+        )
     }
 
     /// Sets many raw keys. Not atomic: after an error, some of them may be set.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// client.raw().put_many([("apple", "red"), ("pear", "green")]).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn put_many(
-        &self,
-        pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl Into<Vec<u8>>)>,
+        self,
+        pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Result<()> {
-        let codec = self.raw_codec();
+        let codec = self.client.raw_codec();
         // The map sorts the keys, and keeps the last value of a key that is given twice.
         let sorted: BTreeMap<Bytes, Bytes> = pairs
             .into_iter()
-            .map(|(key, value)| (codec.to_wire(key.as_ref()), value.into().into()))
+            .map(|(key, value)| {
+                (codec.to_wire(key.as_ref()), Bytes::copy_from_slice(value.as_ref()))
+            })
             .collect();
         let pairs: Vec<KvPair> = sorted
             .into_iter()
@@ -87,43 +171,86 @@ impl Client {
 
         let build = |pairs: &[KvPair]| RawBatchPutRequest {
             pairs: pairs.to_vec(),
-            for_cas: self.options.atomic_raw_writes,
+            for_cas: self.client.options.atomic_raw_writes,
             ..Default::default()
         };
-        for (_, reply) in self.call_batches(codec, &pairs, build).await? {
+        for (_, reply) in self.client.call_batches(codec, &pairs, build).await? {
             check_raw_error(reply.response.error)?;
         }
         Ok(())
     }
 
     /// Returns the seconds until a raw key expires: 0 if it never does, `None` if it does not exist.
-    pub async fn ttl(&self, key: impl AsRef<[u8]>) -> Result<Option<u64>> {
-        let key = self.raw_codec().to_wire(key.as_ref());
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let seconds_left = client.raw().ttl("session").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn ttl(self, key: impl AsRef<[u8]>) -> Result<Option<u64>> {
+        let key = self.client.raw_codec().to_wire(key.as_ref());
         let request = RawGetKeyTtlRequest { key, ..Default::default() };
-        let response = self.call_for_key(self.raw_codec(), &request.key, &request).await?;
+        let response =
+            self.client.call_for_key(self.client.raw_codec(), &request.key, &request).await?;
         check_raw_error(response.error)?;
         Ok((!response.not_found).then_some(response.ttl))
     }
 
-    /// Deletes raw keys, whether or not they exist. Not atomic: after an error, some of them may be gone.
-    pub async fn delete_many(&self, keys: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<()> {
-        self.delete_many_in("", keys).await
+    /// Deletes a raw key, whether or not it exists.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// client.raw().delete("apple").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn delete(self, key: impl AsRef<[u8]>) -> Result<()> {
+        self.delete_many([key]).await
     }
 
-    /// Deletes the raw keys from `start` up to but not including `end`, one region after the other. An empty `end` is
-    /// unbounded. Returns the number of regions.
-    pub async fn delete_range(
-        &self,
-        start: impl AsRef<[u8]>,
-        end: impl AsRef<[u8]>,
-    ) -> Result<usize> {
-        self.delete_range_in("", &Scan::range(start, end)).await
+    /// Deletes raw keys, whether or not they exist. Not atomic: after an error, some of them may be gone.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// client.raw().delete_many(["apple", "pear"]).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn delete_many(self, keys: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<()> {
+        self.client.delete_many_in("", keys).await
+    }
+
+    /// Deletes a range of raw keys, one region after the other. Returns the number of regions.
+    /// A [`Scan`] with a limit is refused.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// client.raw().delete_range("log/2024".."log/2026").await?;
+    /// client.raw().delete_range(Scan::prefix("cache/")).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn delete_range(self, range: impl Into<Scan>) -> Result<usize> {
+        let range = range.into().with_reverse(false);
+        if range.limit.is_some() {
+            return Err(Error::Invalid("a range deletion cannot have a limit".into()));
+        }
+        self.client.delete_range_in("", &range).await
     }
 
     /// Replaces the value of a raw key if it is `expected`. `None` stands for a key that does not exist.
     /// The new value expires after `ttl_seconds`. A TTL of 0 means no expiry.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let swapped = client.raw().compare_and_swap("owner", None, Some(b"alice"), 60).await?;
+    /// let is_owner = swapped == Swapped::Yes;
+    /// # Ok(()) }
+    /// ```
     pub async fn compare_and_swap(
-        &self,
+        self,
         key: impl AsRef<[u8]>,
         expected: Option<&[u8]>,
         new: Option<&[u8]>,
@@ -133,9 +260,16 @@ impl Client {
         self.swap(RawCasRequest { ttl: ttl_seconds, ..request }).await
     }
 
-    /// Like [`Client::compare_and_swap`], but the key expires when it would have without the swap.
+    /// Like [`RawKeys::compare_and_swap`], but the key expires when it would have without the swap.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let swapped = client.raw().compare_and_swap_keeping_ttl("owner", Some(b"alice"), Some(b"bob")).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn compare_and_swap_keeping_ttl(
-        &self,
+        self,
         key: impl AsRef<[u8]>,
         expected: Option<&[u8]>,
         new: Option<&[u8]>,
@@ -152,13 +286,13 @@ impl Client {
     }
 
     fn swap_request(
-        &self,
+        self,
         key: &[u8],
         expected: Option<&[u8]>,
         new: Option<&[u8]>,
     ) -> RawCasRequest {
         RawCasRequest {
-            key: self.raw_codec().to_wire(key),
+            key: self.client.raw_codec().to_wire(key),
             previous_not_exist: expected.is_none(),
             previous_value: Bytes::copy_from_slice(expected.unwrap_or_default()),
             delete: new.is_none(),
@@ -167,8 +301,9 @@ impl Client {
         }
     }
 
-    async fn swap(&self, request: RawCasRequest) -> Result<Swapped> {
-        let response = self.call_for_key(self.raw_codec(), &request.key, &request).await?;
+    async fn swap(self, request: RawCasRequest) -> Result<Swapped> {
+        let response =
+            self.client.call_for_key(self.client.raw_codec(), &request.key, &request).await?;
         check_raw_error(response.error)?;
 
         if response.succeed {
@@ -181,32 +316,60 @@ impl Client {
     }
 
     /// Sets the value of a raw key if it exists, and keeps its expiry. Returns whether it existed.
-    pub async fn update(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<bool> {
-        self.replace_existing(key.as_ref(), Some(&value.into())).await
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let existed = client.raw().update("session", "bob").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn update(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<bool> {
+        self.replace_existing(key.as_ref(), Some(value.as_ref())).await
     }
 
-    /// Deletes a raw key. Returns whether it existed.
-    pub async fn remove(&self, key: impl AsRef<[u8]>) -> Result<bool> {
+    /// Like [`RawKeys::delete`], but returns whether the key existed, which costs another round trip.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let existed = client.raw().remove("session").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn remove(self, key: impl AsRef<[u8]>) -> Result<bool> {
         self.replace_existing(key.as_ref(), None).await
     }
 
-    /// Returns at most `limit` raw pairs from `start` up to but not including `end`. An empty `end` is unbounded.
-    pub async fn scan(
-        &self,
-        start: impl AsRef<[u8]>,
-        end: impl AsRef<[u8]>,
-        limit: usize,
-    ) -> Result<Vec<Pair>> {
-        self.stream(&Scan { limit: Some(limit), ..Scan::range(start, end) }).try_collect().await
+    /// Returns at most `limit` raw pairs of a Rust range or a [`Scan`].
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let first_ten = client.raw().scan("a".."n", 10).await?;
+    /// let last = client.raw().scan(Scan::prefix("log/").with_reverse(true), 1).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn scan(self, range: impl Into<Scan>, limit: usize) -> Result<Vec<Pair>> {
+        let scan = range.into().at_most(limit);
+        self.stream(scan).try_collect().await
     }
 
-    /// Streams raw pairs. The result is not a snapshot: it may or may not include concurrent writes.
-    pub fn stream(&self, scan: &Scan) -> BoxStream<'_, Result<Pair>> {
-        scan::stream(self, self.raw_codec(), scan)
+    /// Reads a range page by page. The result is not a snapshot: it may or may not include concurrent writes.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let mut pairs = client.raw().stream(Scan::prefix("user/"));
+    /// while let Some((key, value)) = pairs.try_next().await? {
+    ///     println!("{}: {} bytes", key.escape_ascii(), value.len());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn stream(self, range: impl Into<Scan>) -> BoxStream<'a, Result<Pair>> {
+        scan::stream(self.client, self.client.raw_codec(), &range.into())
     }
 
     /// Replaces or deletes a key if it exists, retrying while other clients change it. Returns whether it existed.
-    async fn replace_existing(&self, key: &[u8], new: Option<&[u8]>) -> Result<bool> {
+    async fn replace_existing(self, key: &[u8], new: Option<&[u8]>) -> Result<bool> {
         let mut current = self.get(key).await?;
         while let Some(value) = current {
             match self.compare_and_swap_keeping_ttl(key, Some(&value), new).await? {
@@ -218,31 +381,24 @@ impl Client {
     }
 
     /// Returns the context of a raw read, which is needed only for replica reads.
-    fn read_context(&self) -> Option<Context> {
-        let allows_followers = self.options.replica_reads || self.options.nearest_reads;
+    fn read_context(self) -> Option<Context> {
+        let allows_followers =
+            self.client.options.replica_reads || self.client.options.nearest_reads;
         allows_followers.then(|| Context { replica_read: true, ..Default::default() })
-    }
-
-    /// Converts a pair from a response to the application's form, or returns the error that it carries.
-    fn raw_pair(&self, pair: KvPair) -> Result<Pair> {
-        match pair.error {
-            Some(error) => Err((*error).into()),
-            None => Ok((self.raw_codec().to_user(&pair.key), pair.value.into())),
-        }
     }
 }
 
 /// Raw operations in a named column family; an empty name means the default one. Only for Skerry's own crates.
 #[allow(async_fn_in_trait, reason = "no caller is generic over this trait")]
 pub trait ColumnFamilyExt {
-    /// Like [`Client::delete_many`], in a column family.
+    /// Like [`RawKeys::delete_many`], in a column family.
     async fn delete_many_in(
         &self,
         family: &str,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<()>;
 
-    /// Like [`Client::delete_range`], in a column family.
+    /// Like [`RawKeys::delete_range`], in a column family.
     async fn delete_range_in(&self, family: &str, range: &Scan) -> Result<usize>;
 }
 
@@ -304,18 +460,25 @@ impl Client {
         Ok(false)
     }
 
+    /// Converts a pair from a response to the application's form, or returns the error that it carries.
+    fn raw_pair(&self, pair: KvPair) -> Result<Pair> {
+        match pair.error {
+            Some(error) => Err((*error).into()),
+            None => Ok((self.raw_codec().to_user(&pair.key), pair.value.into())),
+        }
+    }
+
     /// Reads the next page of a column family, and advances the cursor.
     async fn next_raw_page(&self, family: &str, cursor: &mut ScanCursor) -> Result<Vec<Pair>> {
         let (start_key, end_key) = cursor.request_keys();
         let request = RawScanRequest {
-            context: self.read_context().filter(|_| self.options.nearest_reads),
+            context: self.raw().read_context().filter(|_| self.options.nearest_reads),
             start_key,
             end_key,
             limit: cursor.page_size as u32,
             reverse: cursor.reverse,
             key_only: cursor.keys_only,
             cf: family.to_string(),
-            ..Default::default()
         };
         let reply = self.call(cursor.target(), |_| request.clone()).await?;
 

@@ -1,6 +1,9 @@
 //! Walks a range of keys page by page and region by region, in either direction. Raw and transactional scans share it.
 
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
+use std::ops::{
+    Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive,
+};
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
@@ -22,6 +25,14 @@ pub(crate) const PAGE_SHRINK_FACTOR: usize = 8;
 pub type Pair = (Vec<u8>, Vec<u8>);
 
 /// What to scan. The default is everything, in ascending order.
+///
+/// Every Rust range of keys converts to a scan:
+///
+/// ```
+/// # use skerry_client_core::Scan;
+/// assert_eq!(Scan::from("a".."c"), Scan::range("a", "c"));
+/// let last_ten = Scan::from(..="c").with_reverse(true).with_limit(10);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Scan {
@@ -38,7 +49,7 @@ pub struct Scan {
 }
 
 impl Scan {
-    /// Scans from `start` up to but not including `end`.
+    /// Scans from `start` up to but not including `end`. Unlike in `start..end`, an empty `end` is unbounded.
     pub fn range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Scan {
         Scan { start: start.as_ref().to_vec(), end: end.as_ref().to_vec(), ..Scan::default() }
     }
@@ -64,6 +75,61 @@ impl Scan {
     #[must_use]
     pub fn with_keys_only(self, keys_only: bool) -> Scan {
         Scan { keys_only, ..self }
+    }
+
+    /// Lowers the limit to `limit`.
+    pub(crate) fn at_most(self, limit: usize) -> Scan {
+        let lowest = self.limit.unwrap_or(limit).min(limit);
+        self.with_limit(lowest)
+    }
+
+    fn from_bounds<K: AsRef<[u8]>>(range: impl RangeBounds<K>) -> Scan {
+        let successor = |key: &K| [key.as_ref(), &[0]].concat();
+        let start = match range.start_bound() {
+            Included(key) => key.as_ref().to_vec(),
+            Excluded(key) => successor(key),
+            Unbounded => Vec::new(),
+        };
+        let end = match range.end_bound() {
+            Included(key) => successor(key),
+            // No key is below the empty one. An empty `end` would mean the opposite, so use another empty range.
+            Excluded(key) if key.as_ref().is_empty() => return Scan::range([0], [0]),
+            Excluded(key) => key.as_ref().to_vec(),
+            Unbounded => Vec::new(),
+        };
+        Scan { start, end, ..Scan::default() }
+    }
+}
+
+/// Converts ranges of the key type `K`. With one implementation for all `RangeBounds`, `..` would need an annotation.
+macro_rules! scan_from_ranges {
+    ($($range:ty),*) => {$(
+        impl<K: AsRef<[u8]>> From<$range> for Scan {
+            fn from(range: $range) -> Scan {
+                Scan::from_bounds::<K>(range)
+            }
+        }
+    )*};
+}
+
+scan_from_ranges!(
+    Range<K>,
+    RangeInclusive<K>,
+    RangeFrom<K>,
+    RangeTo<K>,
+    RangeToInclusive<K>,
+    (Bound<K>, Bound<K>)
+);
+
+impl From<RangeFull> for Scan {
+    fn from(_: RangeFull) -> Scan {
+        Scan::default()
+    }
+}
+
+impl From<&Scan> for Scan {
+    fn from(scan: &Scan) -> Scan {
+        scan.clone()
     }
 }
 
@@ -184,4 +250,30 @@ pub(crate) fn stream<'a>(
         Ok::<_, Error>(None)
     });
     pages.try_flatten().take(scan.limit.unwrap_or(usize::MAX)).boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scan_has_exactly_the_keys_of_its_rust_range() {
+        let keys = ["", "\0", "a", "a\0", "b"];
+        let mut bounds = vec![Unbounded];
+        bounds.extend(keys.map(Included));
+        bounds.extend(keys.map(Excluded));
+
+        for &start in &bounds {
+            for &end in &bounds {
+                let range = (start, end);
+                let scan = Scan::from(range);
+                for key in keys {
+                    let bytes = key.as_bytes();
+                    let is_scanned = bytes >= &scan.start[..] && is_before_end(bytes, &scan.end);
+                    let is_contained = RangeBounds::<&str>::contains(&range, &key);
+                    assert_eq!(is_scanned, is_contained, "{key:?} in {range:?}");
+                }
+            }
+        }
+    }
 }

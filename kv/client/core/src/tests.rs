@@ -4,9 +4,12 @@
 //! transactions.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use pollster::block_on;
 use skerry_base::runtime::Runtime;
@@ -42,6 +45,10 @@ struct State {
     region: Option<Region>,
     now: Duration,
     ts: u64,
+    /// Whether each response is pending once, so that a test can drop a future while it waits.
+    is_slow: bool,
+    /// The background tasks. They run only if a test takes them.
+    spawned: Vec<BoxFuture<'static, ()>>,
 }
 
 impl Script {
@@ -71,7 +78,13 @@ impl Transport for Script {
     ) -> BoxFuture<'_, Result<Response>> {
         self.state().proxies.push(proxy.get());
         self.state().sent.push((store.get(), request));
-        Box::pin(async { self.state().responses.pop_front().unwrap_or_else(refused) })
+        let is_slow = self.state().is_slow;
+        Box::pin(async move {
+            if is_slow {
+                yield_once().await;
+            }
+            self.state().responses.pop_front().unwrap_or_else(refused)
+        })
     }
 
     fn stores(&self) -> BoxFuture<'_, Result<BTreeSet<StoreId>>> {
@@ -104,11 +117,31 @@ impl Runtime for Script {
     }
 
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
+        // A timer would otherwise always win against a pending response.
+        if self.state().is_slow {
+            return Box::pin(std::future::pending());
+        }
+
         let state = Arc::clone(&self.0);
         Box::pin(async move { state.lock().now += time })
     }
 
-    fn spawn(&self, _: BoxFuture<'static, ()>) {}
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.state().spawned.push(task);
+    }
+}
+
+async fn yield_once() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if has_yielded {
+            return Poll::Ready(());
+        }
+        has_yielded = true;
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await
 }
 
 fn refused<T>() -> Result<T> {
@@ -175,7 +208,7 @@ fn without_a_scheduler_the_leader_is_found_by_hints_and_by_trying_each_replica()
     let (client, script) =
         scripted([refused(), hint(None), hint(Some(peer(2))), put(None), put(None)]);
     for _ in 0..2 {
-        block_on(client.put("k", "v")).unwrap();
+        block_on(client.raw().put("k", "v")).unwrap();
     }
     let stores: Vec<u64> = script.state().sent.iter().map(|(store, _)| *store).collect();
     assert_eq!((stores, client.retries()), (vec![1, 2, 3, 2, 2], 3));
@@ -233,7 +266,7 @@ fn the_scheduler_is_asked_if_a_region_has_none_of_its_former_keys() {
     let (client, script) =
         scripted([put(Some(errorpb::Error { epoch_not_match, ..Default::default() })), put(None)]);
     script.state().region = Some(Region { id: 2, ..region(3, "", "m") });
-    block_on(client.put("c", "v")).unwrap();
+    block_on(client.raw().put("c", "v")).unwrap();
     let ids: Vec<_> =
         script.state().sent.iter_mut().map(|(_, request)| request.context().region_id).collect();
     assert_eq!(ids, [1, 2]);
@@ -243,27 +276,27 @@ fn the_scheduler_is_asked_if_a_region_has_none_of_its_former_keys() {
 fn a_lost_raw_write_is_repeated_only_on_request_and_a_swap_never() {
     let repeating = Options { repeat_raw_writes: true, ..Options::default() };
     let (client, script) = scripted([lost(), lost(), put(None), lost(), lost(), lost()]);
-    assert!(matches!(block_on(client.put("k", "v")), Err(Error::Unknown(_))));
+    assert!(matches!(block_on(client.raw().put("k", "v")), Err(Error::Unknown(_))));
     let client = client.with_options(repeating);
-    assert_eq!(block_on(client.put("k", "v")), Ok(()));
+    assert_eq!(block_on(client.raw().put("k", "v")), Ok(()));
     assert!(matches!(
-        block_on(client.compare_and_swap("k", None, None, 0)),
+        block_on(client.raw().compare_and_swap("k", None, None, 0)),
         Err(Error::Unknown(_))
     ));
     assert_eq!(script.state().sent.len(), 4);
-    let refused_later = block_on(client.put("k", "v"));
+    let refused_later = block_on(client.raw().put("k", "v"));
     assert!(matches!(refused_later, Err(Error::Unknown(_))), "the first attempt may have worked");
-    assert!(matches!(block_on(scripted([lost()]).0.get("k")), Err(Error::Busy(_))));
+    assert!(matches!(block_on(scripted([lost()]).0.raw().get("k")), Err(Error::Busy(_))));
 }
 
 #[test]
 fn retries_end_at_the_deadline_and_nothing_is_sent_after_it() {
     let (client, script) = scripted([]);
     let client = client.with_deadline(Duration::from_secs(2));
-    assert!(matches!(block_on(client.put("k", "v")), Err(Error::Busy(_))));
+    assert!(matches!(block_on(client.raw().put("k", "v")), Err(Error::Busy(_))));
     assert!((1_700..=2_000).contains(&script.now().as_millis()));
     *script.state() = State { now: Duration::from_secs(2), ..State::default() };
-    assert!(matches!(block_on(client.put("k", "v")), Err(Error::Busy(_))));
+    assert!(matches!(block_on(client.raw().put("k", "v")), Err(Error::Busy(_))));
     assert!(script.steps().is_empty());
 }
 
@@ -563,4 +596,32 @@ fn a_stale_transaction_only_reads_and_never_passes_an_issued_timestamp() {
     assert!(matches!(block_on(txn.get_for_update("k")), Err(Error::Invalid(_))));
     assert_eq!(block_on(txn.get("k")), Ok(None));
     assert!(script.state().sent[0].1.context().stale_read);
+}
+
+#[test]
+fn a_commit_that_is_dropped_at_any_request_finishes_in_the_background() {
+    for requests_before_drop in 1..=4 {
+        let (client, script) =
+            scripted([prewritten(|_| {}), prewritten(|_| {}), committed(None), committed(None)]);
+        script.state().is_slow = true;
+
+        let mut commit =
+            Box::pin(client.transaction(async |txn| txn.put_many([("a", "1"), ("z", "2")])));
+        while script.state().sent.len() < requests_before_drop {
+            assert_eq!(commit.as_mut().now_or_never(), None);
+        }
+        drop(commit);
+
+        let rest = script.state().spawned.pop().expect("the commit continues");
+        block_on(rest);
+        assert!(script.state().responses.is_empty(), "both keys are committed");
+        assert_eq!(script.state().sent.len(), 4);
+    }
+}
+
+#[test]
+fn a_scheduler_address_without_a_port_gets_the_default_one() {
+    let addresses =
+        crate::grpc::scheduler_client::parse_addresses("a, http://b/,c:1,[::1],[::1]:2");
+    assert_eq!(addresses, ["a:2379", "b:2379", "c:1", "[::1]:2379", "[::1]:2"]);
 }

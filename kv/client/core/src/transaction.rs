@@ -4,6 +4,7 @@
 //! has written an optimistic key since this one began. No other transaction can write a locked key.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +16,7 @@ use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
 use crate::batch::sorted_keys;
+use crate::cancellation::run_to_completion;
 use crate::client::{Client, ClientExt as _};
 use crate::commit::{BufferEntry, Committer, LockOwner};
 use crate::error::{Error, Result};
@@ -46,6 +48,15 @@ pub struct Transaction {
 
 impl Client {
     /// Begins a transaction.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let mut txn = client.begin().await?;
+    /// txn.put("apple", "red")?;
+    /// txn.commit().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn begin(&self) -> Result<Transaction> {
         Ok(Transaction::new(LockOwner::begin(self).await?))
     }
@@ -54,6 +65,14 @@ impl Client {
     ///
     /// A replica needs no other node for this if its resolved timestamp has passed the snapshot, which usually takes
     /// a few seconds. Otherwise it checks with its leader. The scheduler is asked once per `staleness`.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let snapshot = client.begin_stale(std::time::Duration::from_secs(5)).await?;
+    /// let color = snapshot.get("apple").await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn begin_stale(&self, staleness: Duration) -> Result<Transaction> {
         let now = self.runtime().now();
         let cached = *self.shared.recent_ts.lock();
@@ -81,14 +100,53 @@ impl Client {
 
     /// Runs `work` in a transaction and commits it. After a conflict or deadlock, runs it again in a new one, so `work`
     /// should have no other side effects. If `work` fails, nothing is written.
-    pub async fn transaction<T, E: From<Error>>(
+    ///
+    /// Each attempt runs its own clone of `work`. The closure may borrow or own what it captures, also in a spawned
+    /// task, but cannot borrow it mutably: return results instead.
+    ///
+    /// Dropping this future rolls the transaction back, unless its [commit](Transaction::commit) has started.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// client.transaction(async |txn| {
+    ///     let motto = txn.get("draft").await?.unwrap_or_default();
+    ///     txn.put("motto", &motto)?;
+    ///     txn.delete("draft")?;
+    ///     Ok(())
+    /// }).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn transaction<T>(
         &self,
-        mut work: impl AsyncFnMut(&mut Transaction) -> Result<T, E>,
+        work: impl AsyncFnOnce(&mut Transaction) -> Result<T> + Clone,
+    ) -> Result<T> {
+        self.transaction_with_error(work).await
+    }
+
+    /// Like [`Client::transaction`], for a closure that returns the application's own error type.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let name: Result<String, Box<dyn std::error::Error>> = client.transaction_with_error(async |txn| {
+    ///     let name = txn.get("user/1").await?.ok_or("no such user")?;
+    ///     txn.delete("user/1")?;
+    ///     Ok(String::from_utf8(name)?)
+    /// }).await;
+    /// # Ok(()) }
+    /// ```
+    pub async fn transaction_with_error<T, E: From<Error>>(
+        &self,
+        work: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
     ) -> Result<T, E> {
         let mut backoff = None;
         loop {
             let mut txn = self.begin().await?;
-            let result = work(&mut txn).await;
+            // An `AsyncFnMut` would need no clone. But its future borrows the closure, and the compiler cannot prove
+            // that future `Send` if the closure captures a reference.
+            let attempt = work.clone();
+            let result = attempt(&mut txn).await;
             if txn.finish_attempt(self, result.is_ok(), &mut backoff).await? {
                 return result;
             }
@@ -114,11 +172,28 @@ impl Transaction {
     }
 
     /// Returns the value of a key.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(mut txn: Transaction) -> Result<()> {
+    /// if let Some(color) = txn.get("apple").await? {
+    ///     println!("{}", color.escape_ascii());
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
         Ok(self.get_many([key]).await?.into_values().next())
     }
 
     /// Returns the values of those keys that exist.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(mut txn: Transaction) -> Result<()> {
+    /// let colors = txn.get_many(["apple", "pear"]).await?;
+    /// let has_pear = colors.contains_key("pear".as_bytes());
+    /// # Ok(()) }
+    /// ```
     pub async fn get_many(
         &self,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
@@ -129,6 +204,17 @@ impl Transaction {
 
     /// Locks a key until the transaction ends, waiting for its present holder. Returns its *latest* value, which later
     /// reads of this transaction also see. A key that the transaction has already written stays optimistic.
+    ///
+    /// If this fails or its future is dropped, the transaction can only roll back.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(mut txn: Transaction) -> Result<()> {
+    /// if txn.get_for_update("seat/7").await?.is_none() {
+    ///     txn.put("seat/7", "alice")?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub async fn get_for_update(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
         let key = self.owner.client.txn_codec().to_wire(key.as_ref());
         self.check_writable()?;
@@ -143,30 +229,58 @@ impl Transaction {
         Ok(self.buffer[&key].value.clone().map(Vec::from))
     }
 
-    /// Returns at most `limit` pairs from `start` up to but not including `end`. An empty `end` is unbounded.
-    pub async fn scan(
-        &self,
-        start: impl AsRef<[u8]>,
-        end: impl AsRef<[u8]>,
-        limit: usize,
-    ) -> Result<Vec<Pair>> {
-        self.stream(&Scan { limit: Some(limit), ..Scan::range(start, end) }).try_collect().await
+    /// Returns at most `limit` pairs of a Rust range or a [`Scan`].
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(mut txn: Transaction) -> Result<()> {
+    /// let first_ten = txn.scan("a".."n", 10).await?;
+    /// let last = txn.scan(Scan::prefix("log/").with_reverse(true), 1).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn scan(&self, range: impl Into<Scan>, limit: usize) -> Result<Vec<Pair>> {
+        let scan = range.into().at_most(limit);
+        self.stream(scan).try_collect().await
     }
 
-    /// Streams the pairs of the snapshot, with the transaction's own writes.
-    pub fn stream(&self, scan: &Scan) -> BoxStream<'_, Result<Pair>> {
-        scan::stream(self, self.owner.client.txn_codec(), scan)
+    /// Reads a range of the snapshot page by page, with the transaction's own writes.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(mut txn: Transaction) -> Result<()> {
+    /// let mut pairs = txn.stream(Scan::prefix("user/"));
+    /// while let Some((key, value)) = pairs.try_next().await? {
+    ///     println!("{}: {} bytes", key.escape_ascii(), value.len());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn stream(&self, range: impl Into<Scan>) -> BoxStream<'_, Result<Pair>> {
+        scan::stream(self, self.owner.client.txn_codec(), &range.into())
     }
 
     /// Sets the value of a key.
-    pub fn put(&mut self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<()> {
-        self.write(key.as_ref(), Some(value.into().into()))
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(mut txn: Transaction) -> Result<()> {
+    /// txn.put("apple", "red")?;
+    /// # Ok(()) }
+    /// ```
+    pub fn put(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
+        self.write(key.as_ref(), Some(Bytes::copy_from_slice(value.as_ref())))
     }
 
     /// Sets the values of many keys.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(mut txn: Transaction) -> Result<()> {
+    /// txn.put_many([("apple", "red"), ("pear", "green")])?;
+    /// # Ok(()) }
+    /// ```
     pub fn put_many(
         &mut self,
-        pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl Into<Vec<u8>>)>,
+        pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Result<()> {
         for (key, value) in pairs {
             self.put(key, value)?;
@@ -175,11 +289,28 @@ impl Transaction {
     }
 
     /// Deletes a key, whether or not it exists.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(mut txn: Transaction) -> Result<()> {
+    /// txn.delete("apple")?;
+    /// # Ok(()) }
+    /// ```
     pub fn delete(&mut self, key: impl AsRef<[u8]>) -> Result<()> {
         self.write(key.as_ref(), None)
     }
 
-    /// Commits all writes, atomically and durably. If this future is dropped, the outcome is unknown.
+    /// Commits all writes, atomically and durably.
+    ///
+    /// If this future is dropped midway, the commit continues in the background, and its outcome is unknown.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(mut txn: Transaction) -> Result<()> {
+    /// txn.put("apple", "red")?;
+    /// txn.commit().await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn commit(mut self) -> Result<()> {
         if let Some(error) = self.failure.take() {
             self.rollback().await;
@@ -192,12 +323,22 @@ impl Transaction {
         }
 
         match Committer::new(self.owner.clone(), std::mem::take(&mut self.buffer)) {
-            Some(committer) => Box::pin(committer.run()).await,
+            Some(committer) => {
+                run_to_completion(self.owner.client.runtime(), committer.run().boxed()).await
+            }
             None => Ok(()),
         }
     }
 
     /// Discards all writes and releases all locks. A lock that cannot be reached expires after a few seconds.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(mut txn: Transaction) -> Result<()> {
+    /// txn.put("apple", "blue")?;
+    /// txn.rollback().await;
+    /// # Ok(()) }
+    /// ```
     pub async fn rollback(mut self) {
         let client = self.owner.client.clone();
         let release = self.release_locks();
@@ -481,6 +622,16 @@ impl PageSource for Transaction {
         } else {
             pairs.into_iter().collect()
         })
+    }
+}
+
+impl fmt::Debug for Transaction {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("Transaction")
+            .field("start_ts", &self.start_ts())
+            .field("buffered_keys", &self.buffer.len())
+            .finish_non_exhaustive()
     }
 }
 

@@ -74,13 +74,11 @@ impl Operation {
             Operation::Get(mode, get) => get.run(client, *mode).boxed(),
             Operation::Write(Raw, write) => write.run_raw(client).boxed(),
             Operation::Write(Transactional, write) => {
-                let write = write.clone();
-                client.transaction(async move |txn| write.run_in_txn(txn).await).boxed()
+                client.transaction_with_error(async move |txn| write.run_in_txn(txn).await).boxed()
             }
             Operation::Scan(mode, scan, from) => scan_page(client, *mode, scan, *from).boxed(),
             Operation::Transaction(plan) => {
-                let plan = plan.clone();
-                client.transaction(async move |txn| plan.run(txn, limit).await).boxed()
+                client.transaction_with_error(async move |txn| plan.run(txn, limit).await).boxed()
             }
         };
         attempt.await
@@ -190,7 +188,7 @@ pub(super) struct Get {
 impl Get {
     async fn run(&self, client: &Client, mode: KeyMode) -> Result<Reply> {
         let (value, kind) = match mode {
-            Raw => (self.from.client(client).get(&self.key).await?, "raw"),
+            Raw => (self.from.client(client).raw().get(&self.key).await?, "raw"),
             Transactional => {
                 (self.from.begin(client).await?.get(&self.key).await?, "transactional")
             }
@@ -207,7 +205,7 @@ impl Get {
         };
 
         if self.with_ttl {
-            let ttl_s = client.ttl(&self.key).await?.ok_or_else(not_found)?;
+            let ttl_s = client.raw().ttl(&self.key).await?.ok_or_else(not_found)?;
             reply = reply.with_header(HeaderName::from_static("skerry-ttl"), &ttl_s.to_string());
         }
         Ok(reply.with_header(header::ETAG, &tag))
@@ -231,9 +229,9 @@ impl Write {
         match &self.value {
             _ if !self.conditions.is_empty() => Box::pin(self.compare_and_swap(client)).await?,
             Some(value) => {
-                client.put_with_ttl(&self.key, value.to_vec(), self.ttl_s.unwrap_or(0)).await?
+                client.raw().put_with_ttl(&self.key, value, self.ttl_s.unwrap_or(0)).await?
             }
-            None => Box::pin(client.delete_many([self.key.clone()])).await?,
+            None => Box::pin(client.raw().delete(&self.key)).await?,
         }
         Ok(self.success_reply())
     }
@@ -241,14 +239,14 @@ impl Write {
     /// Performs a conditional raw write. Stores compare values and not tags, so this checks the conditions against the
     /// current value and swaps exactly that value. It repeats if the value has changed in between.
     async fn compare_and_swap(&self, client: &Client) -> Result<()> {
-        let mut swapped = Swapped::No(client.get(&self.key).await?);
+        let mut swapped = Swapped::No(client.raw().get(&self.key).await?);
         while let Swapped::No(current_value) = swapped {
             self.conditions.check(current_value.as_deref())?;
             let old = current_value.as_deref();
             let new = self.value.as_deref();
             swapped = match self.ttl_s {
-                Some(ttl_s) => client.compare_and_swap(&self.key, old, new, ttl_s).await?,
-                None => client.compare_and_swap_keeping_ttl(&self.key, old, new).await?,
+                Some(ttl_s) => client.raw().compare_and_swap(&self.key, old, new, ttl_s).await?,
+                None => client.raw().compare_and_swap_keeping_ttl(&self.key, old, new).await?,
             };
         }
         Ok(())
@@ -260,7 +258,7 @@ impl Write {
         }
 
         match &self.value {
-            Some(value) => txn.put(&self.key, value.to_vec())?,
+            Some(value) => txn.put(&self.key, value)?,
             None => txn.delete(&self.key)?,
         }
         Ok(self.success_reply())
@@ -293,7 +291,7 @@ async fn scan_page(client: &Client, mode: KeyMode, scan: &Scan, from: ReadFrom) 
     // Read one extra pair to find out whether there is another page.
     let extended_scan = scan.clone().with_limit(scan.limit.map(|limit| limit + 1));
     match mode {
-        Raw => fill_page(from.client(client).stream(&extended_scan), scan).await,
+        Raw => fill_page(from.client(client).raw().stream(&extended_scan), scan).await,
         Transactional => fill_page(from.begin(client).await?.stream(&extended_scan), scan).await,
     }
 }

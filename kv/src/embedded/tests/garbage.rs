@@ -121,7 +121,7 @@ fn a_transaction_sees_its_moment_for_as_long_as_versions_live_and_is_refused_the
     clock.advance_ms(LIFE_MS / 2 + MINUTE_MS);
     until("what is older than the reader's goes", || records(&db, "k") == 4);
     assert_eq!(reader.get("k"), Ok(value("3")));
-    assert_eq!(reader.scan("", "", 9), Ok(pairs(&[("k", "3")])));
+    assert_eq!(reader.scan(.., 9), Ok(pairs(&[("k", "3")])));
 
     clock.advance_ms(LIFE_MS / 2);
     until("all but the newest goes", || records(&db, "k") == 1);
@@ -133,14 +133,10 @@ fn a_transaction_sees_its_moment_for_as_long_as_versions_live_and_is_refused_the
     };
     too_old(reader.get("k").map(|_| ()));
     too_old(reader.get_many(["k", "other"]).map(|_| ()));
-    too_old(reader.scan("", "", 9).map(|_| ()));
+    too_old(reader.scan(.., 9).map(|_| ()));
     reader.put("other", "never").expect("it is only kept");
     too_old(reader.commit());
-    assert_eq!(
-        db.begin().unwrap().scan("", "", 9),
-        Ok(pairs(&[("k", "6")])),
-        "nothing of it is left"
-    );
+    assert_eq!(db.begin().unwrap().scan(.., 9), Ok(pairs(&[("k", "6")])), "nothing of it is left");
 }
 
 #[test]
@@ -178,7 +174,7 @@ fn a_closure_that_takes_longer_than_versions_live_is_not_run_again() {
         txn.put("k", "never")?;
         clock.advance_ms(LIFE_MS + MINUTE_MS);
         until("the safe point rises above it", || safe_point(&db) > txn.start_ts());
-        Ok::<(), Error>(())
+        Ok(())
     });
     assert!(matches!(answer, Err(Error::TooOld(_))), "{answer:?}");
     assert_eq!(runs, 1, "it would take as long again");
@@ -203,7 +199,7 @@ fn locks_that_were_left_are_ended_before_versions_go() {
     clock.advance_ms(LIFE_MS + MINUTE_MS);
     until("their owners are asked for", || !["a", "b", "c", "d"].into_iter().any(is_locked));
     let expected = pairs(&[("a", "old"), ("c", "lost"), ("d", "lost")]);
-    assert_eq!(db.begin().unwrap().scan("", "", 9), Ok(expected), "the second one is committed");
+    assert_eq!(db.begin().unwrap().scan(.., 9), Ok(expected), "the second one is committed");
 }
 
 #[test]

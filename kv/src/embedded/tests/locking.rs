@@ -87,12 +87,12 @@ async fn every_commit_mode_is_visible_at_once_to_the_async_and_the_blocking_clie
             client.transaction(async move |txn| txn.put_many(pairs())).await
         });
         written.await.unwrap().unwrap();
-        let found = db.begin().unwrap().scan("", "", 9).unwrap();
+        let found = db.begin().unwrap().scan(.., 9).unwrap();
         let values: Vec<_> = found.into_iter().map(|(_, value)| value).collect();
         assert_eq!(values, [format!("{commit:?}").as_bytes(); 2]);
     }
     let client = db.as_async().clone();
     db.close().unwrap();
-    assert_eq!(client.get("k").await.unwrap_err().kind(), ErrorKind::Closed);
+    assert_eq!(client.raw().get("k").await.unwrap_err().kind(), ErrorKind::Closed);
     open(&home).close().expect("a leftover client does not hold the directory");
 }

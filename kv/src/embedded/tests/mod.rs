@@ -13,6 +13,7 @@ use tempfile::TempDir;
 
 use super::*;
 
+mod api;
 mod clock;
 mod garbage;
 mod locking;
@@ -38,31 +39,31 @@ fn value(text: &str) -> Option<Vec<u8>> {
 fn an_update_keeps_the_expiry() {
     let home = home();
     let db = open(&home);
-    db.put_with_ttl("session", "one", 9_000).expect("a put");
-    assert_eq!(db.update("session", "two"), Ok(true));
-    assert!(matches!(db.ttl("session"), Ok(Some(1..=9_000))));
+    db.raw().put_with_ttl("session", "one", 9_000).expect("a put");
+    assert_eq!(db.raw().update("session", "two"), Ok(true));
+    assert!(matches!(db.raw().ttl("session"), Ok(Some(1..=9_000))));
 
-    db.put("session", "three").expect("a put");
-    assert_eq!(db.update("session", "four"), Ok(true));
-    assert_eq!(db.ttl("session"), Ok(Some(0)));
+    db.raw().put("session", "three").expect("a put");
+    assert_eq!(db.raw().update("session", "four"), Ok(true));
+    assert_eq!(db.raw().ttl("session"), Ok(Some(0)));
 }
 
 #[test]
 fn a_pair_is_put_updated_and_removed_and_what_is_missing_stays_missing() {
     let home = home();
     let db = open(&home);
-    assert_eq!(db.get("k"), Ok(None));
-    assert_eq!(db.update("k", "never"), Ok(false), "there is nothing to update");
-    assert_eq!(db.remove("k"), Ok(false), "there is nothing to remove");
-    assert_eq!(db.get("k"), Ok(None));
-    db.put("k", "one").expect("a put");
-    assert_eq!(db.update("k", "two"), Ok(true));
-    assert_eq!(db.get("k"), Ok(value("two")));
-    db.put("k", "").expect("an empty value is a value");
-    assert_eq!(db.get("k"), Ok(value("")));
-    assert_eq!(db.remove("k"), Ok(true));
-    assert_eq!(db.remove("k"), Ok(false));
-    assert_eq!(db.get("k"), Ok(None));
+    assert_eq!(db.raw().get("k"), Ok(None));
+    assert_eq!(db.raw().update("k", "never"), Ok(false), "there is nothing to update");
+    assert_eq!(db.raw().remove("k"), Ok(false), "there is nothing to remove");
+    assert_eq!(db.raw().get("k"), Ok(None));
+    db.raw().put("k", "one").expect("a put");
+    assert_eq!(db.raw().update("k", "two"), Ok(true));
+    assert_eq!(db.raw().get("k"), Ok(value("two")));
+    db.raw().put("k", "").expect("an empty value is a value");
+    assert_eq!(db.raw().get("k"), Ok(value("")));
+    assert_eq!(db.raw().remove("k"), Ok(true));
+    assert_eq!(db.raw().remove("k"), Ok(false));
+    assert_eq!(db.raw().get("k"), Ok(None));
     db.close().expect("it closes");
 }
 
@@ -73,33 +74,35 @@ fn a_scan_goes_over_all_regions_and_stops_at_its_limit() {
     // The second region begins behind eight bytes of 0xFF.
     let high = [0xFF; 12];
     for key in [&b"a"[..], b"b", b"c", &high] {
-        db.put(key, key).expect("a put");
+        db.raw().put(key, key).expect("a put");
     }
     let keys = |found: Result<Vec<Pair>>| -> Vec<Vec<u8>> {
         found.expect("a scan").into_iter().map(|(key, _)| key).collect()
     };
-    assert_eq!(keys(db.scan("", "", 100)), [&b"a"[..], b"b", b"c", &high]);
-    assert_eq!(keys(db.scan("a", "c", 100)), [b"a", b"b"]);
-    assert_eq!(keys(db.scan("b", "", 2)), [b"b", b"c"]);
-    assert_eq!(keys(db.scan("b", "", 3)), [&b"b"[..], b"c", &high]);
-    assert!(keys(db.scan("c", "b", 9)).is_empty() && keys(db.scan("a", "", 0)).is_empty());
+    assert_eq!(keys(db.raw().scan(.., 100)), [&b"a"[..], b"b", b"c", &high]);
+    assert_eq!(keys(db.raw().scan("a".."c", 100)), [b"a", b"b"]);
+    assert_eq!(keys(db.raw().scan("b".., 2)), [b"b", b"c"]);
+    assert_eq!(keys(db.raw().scan("b".., 3)), [&b"b"[..], b"c", &high]);
+    assert!(
+        keys(db.raw().scan("c".."b", 9)).is_empty() && keys(db.raw().scan("a".., 0)).is_empty()
+    );
 }
 
 #[test]
 fn what_was_written_is_there_after_the_end_however_it_ends() {
     let home = home();
     let db = open(&home);
-    db.put("raw", "kept").expect("a put");
+    db.raw().put("raw", "kept").expect("a put");
     db.transaction(|txn| txn.put("txn", "kept")).expect("there is no conflict");
     db.close().expect("it closes");
     let db = open(&home);
-    assert_eq!(db.get("raw"), Ok(value("kept")));
+    assert_eq!(db.raw().get("raw"), Ok(value("kept")));
     assert_eq!(db.begin().unwrap().get("txn"), Ok(value("kept")));
-    db.put("raw", "again").expect("a put");
+    db.raw().put("raw", "again").expect("a put");
     drop(db);
     let db = open(&home);
-    assert_eq!(db.get("raw"), Ok(value("again")));
-    assert_eq!(db.get("txn"), Ok(None), "raw keys and those of transactions are apart");
+    assert_eq!(db.raw().get("raw"), Ok(value("again")));
+    assert_eq!(db.raw().get("txn"), Ok(None), "raw keys and those of transactions are apart");
 }
 
 #[test]
@@ -112,7 +115,7 @@ fn a_directory_is_open_once() {
         "{second:?}"
     );
     assert_eq!(second.kind(), ErrorKind::AlreadyOpen);
-    db.put("k", "v").expect("the first one is unharmed");
+    db.raw().put("k", "v").expect("the first one is unharmed");
     db.close().expect("it closes");
     open(&home).close().expect("it opens and closes again");
 }
@@ -137,9 +140,9 @@ fn calls_that_can_never_succeed_are_refused_in_words() {
     let db = open(&home);
     let long = vec![7; 100_000];
     assert!(
-        matches!(db.get(&long), Err(Error::Invalid(details)) if details.message().contains("over the limit"))
+        matches!(db.raw().get(&long), Err(Error::Invalid(details)) if details.message().contains("over the limit"))
     );
-    assert!(matches!(db.put("k", vec![0; 9 << 20]), Err(Error::Invalid(_))));
+    assert!(matches!(db.raw().put("k", vec![0; 9 << 20]), Err(Error::Invalid(_))));
     let mut txn = db.begin().unwrap();
     assert!(matches!(txn.get(&long), Err(Error::Invalid(_))));
     txn.put("k", vec![0; 9 << 20]).expect("it is only kept");
@@ -160,17 +163,17 @@ fn a_transaction_sees_its_own_changes_and_no_other_does_before_it_commits() {
     assert_eq!(txn.get("b"), Ok(value("two")));
     assert_eq!(txn.get("c"), Ok(None));
     let mine = pairs(&[("a", "1"), ("b", "two"), ("bb", "new"), ("d", "4")]);
-    assert_eq!(txn.scan("", "", 10), Ok(mine.clone()));
-    assert_eq!(txn.scan("b", "d", 1), Ok(pairs(&[("b", "two")])));
-    assert_eq!(txn.scan("bc", "", 1), Ok(pairs(&[("d", "4")])), "behind what it has deleted");
+    assert_eq!(txn.scan(.., 10), Ok(mine.clone()));
+    assert_eq!(txn.scan("b".."d", 1), Ok(pairs(&[("b", "two")])));
+    assert_eq!(txn.scan("bc".., 1), Ok(pairs(&[("d", "4")])), "behind what it has deleted");
     let many = txn.get_many(["a", "b", "c", "x"]).expect("a batch");
     assert_eq!(many, pairs(&[("a", "1"), ("b", "two")]).into_iter().collect());
-    let before = db.begin().unwrap().scan("", "", 10);
+    let before = db.begin().unwrap().scan(.., 10);
     assert_eq!(before, Ok(pairs(&[("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")])));
     let earlier = db.begin().unwrap();
     txn.commit().expect("there is no conflict");
     assert_eq!(earlier.get("b"), Ok(value("2")), "it reads as of its beginning");
-    assert_eq!(db.begin().unwrap().scan("", "", 10), Ok(mine));
+    assert_eq!(db.begin().unwrap().scan(.., 10), Ok(mine));
 }
 
 #[test]
@@ -197,7 +200,7 @@ fn a_transaction_that_was_overtaken_is_run_again_and_one_that_fails_leaves_nothi
             panic!("{error}")
         }
     }
-    let failed: std::result::Result<(), Mine> = db.transaction(|txn| {
+    let failed: std::result::Result<(), Mine> = db.transaction_with_error(|txn| {
         txn.put("k", "never")?;
         Err(Mine)
     });
@@ -225,7 +228,7 @@ fn a_transaction_over_two_regions_is_one() {
     .expect("there is no conflict");
     let txn = db.begin().unwrap();
     assert_eq!(txn.get_many([&b"low"[..], &high]).expect("a batch").len(), 2);
-    assert_eq!(txn.scan("", "", 9).expect("a scan").len(), 2);
+    assert_eq!(txn.scan(.., 9).expect("a scan").len(), 2);
     let mut late = db.begin().unwrap();
     late.put("low", "late").expect("kept");
     late.put(high, "late").expect("kept");
@@ -243,7 +246,7 @@ fn a_transaction_of_ten_thousand_keys_and_many_parts_is_one() {
         .expect("there is no conflict");
     let txn = db.begin().unwrap();
     assert_eq!(txn.get_many((0..10_000).map(name)).expect("a batch").len(), 10_000);
-    assert_eq!(txn.scan(name(10), name(9_990), 20_000).expect("a scan").len(), 9_980);
+    assert_eq!(txn.scan(name(10)..name(9_990), 20_000).expect("a scan").len(), 9_980);
 }
 
 /// Locks keys as a transaction that stops after its first phase.
@@ -310,7 +313,7 @@ fn locks_of_a_process_that_died_block_no_transaction() {
     prewrite(&db, &["a", "b"], 3_600_000);
     drop(db);
     let db = open(&home);
-    assert_eq!(db.begin().unwrap().scan("", "", 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
+    assert_eq!(db.begin().unwrap().scan(.., 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
     db.transaction(|txn| txn.put("b", "new")).expect("its owner is dead");
     assert_eq!(db.begin().unwrap().get("b"), Ok(value("new")));
 }
@@ -326,7 +329,7 @@ fn a_transaction_that_fell_back_to_two_phases_at_one_key_is_not_committed_by_its
     prewrite_as(&db, start_ts, "a", &["b"], 3_600_000, Vec::new());
     drop(db);
     let db = open(&home);
-    assert_eq!(db.begin().unwrap().scan("", "", 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
+    assert_eq!(db.begin().unwrap().scan(.., 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
 }
 
 #[test]
@@ -338,9 +341,9 @@ fn a_reader_passes_a_lock_that_can_only_commit_later_and_a_writer_waits_for_it()
     let reader = db.begin().unwrap();
     assert_eq!(reader.get("b"), Ok(value("old")), "it need not wait");
     assert_eq!(reader.get_many(["a", "b"]).expect("a batch").len(), 2);
-    assert_eq!(reader.scan("", "", 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
+    assert_eq!(reader.scan(.., 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
     db.transaction(|txn| txn.put("b", "new")).expect("in the end its time is over");
-    assert_eq!(db.begin().unwrap().scan("", "", 9), Ok(pairs(&[("a", "old"), ("b", "new")])));
+    assert_eq!(db.begin().unwrap().scan(.., 9), Ok(pairs(&[("a", "old"), ("b", "new")])));
 }
 
 /// A client of the fleet locked `c` in a statement that it gave up, and chose another primary key in the next one.
@@ -396,9 +399,9 @@ fn of_many_updates_and_removals_at_once_each_sees_what_is_there() {
     let home = home();
     let db = open(&home);
     for round in 0..20 {
-        db.put("k", "v").expect("a put");
+        db.raw().put("k", "v").expect("a put");
         let removed: usize = thread::scope(|scope| {
-            let threads: Vec<_> = (0..4).map(|_| scope.spawn(|| db.remove("k"))).collect();
+            let threads: Vec<_> = (0..4).map(|_| scope.spawn(|| db.raw().remove("k"))).collect();
             let removed = threads.into_iter().map(|thread| thread.join().expect("no panic"));
             removed.filter(|removed| *removed == Ok(true)).count()
         });
@@ -410,7 +413,7 @@ fn of_many_updates_and_removals_at_once_each_sees_what_is_there() {
 fn a_missing_store_is_refused_until_it_is_put_back() {
     let home = home();
     let db = open(&home);
-    db.put("raw", "old").and_then(|()| db.close()).unwrap();
+    db.raw().put("raw", "old").and_then(|()| db.close()).unwrap();
     let store = home.path().join("db/store-1");
     let aside = home.path().join("aside");
     std::fs::rename(&store, &aside).unwrap();
@@ -420,7 +423,7 @@ fn a_missing_store_is_refused_until_it_is_put_back() {
         "{refusal:?}"
     );
     std::fs::remove_dir_all(&store).and_then(|()| std::fs::rename(&aside, &store)).unwrap();
-    assert_eq!(open(&home).get("raw"), Ok(value("old")));
+    assert_eq!(open(&home).raw().get("raw"), Ok(value("old")));
 }
 
 #[test]

@@ -36,8 +36,8 @@ fn scans_cross_pages_and_regions_in_both_directions_and_include_own_writes() {
         .map(|number| (key(number), key(number)))
         .collect();
     model.insert(Vec::new(), b"of the empty key".to_vec());
-    db.put_many(model.clone()).unwrap();
-    compare(&model, |scan| db.iter(scan).collect());
+    db.raw().put_many(model.clone()).unwrap();
+    compare(&model, |scan| db.raw().iter(scan).collect());
 
     db.transaction(|txn| txn.put_many(model.clone())).unwrap();
     let mut txn = db.begin().unwrap();

@@ -22,7 +22,7 @@ impl Watched {
         for key in KEYS {
             let written = self.client.transaction(async |txn| txn.put(key, value)).await;
             written.expect("no faults are injected");
-            self.client.put(key, value).await.expect("no faults are injected");
+            self.client.raw().put(key, value).await.expect("no faults are injected");
         }
     }
 

@@ -141,7 +141,7 @@ async fn check_old_primary(primary: &Arc<Site>, must_be_replaced: bool) {
 
     // The store learns of the replacement with its next heartbeat.
     sleep(2 * SECOND).await;
-    let put_result = AdminConnection::new(primary).client().put("late", "write").await;
+    let put_result = AdminConnection::new(primary).client().raw().put("late", "write").await;
     let is_as_expected = is_replaced == must_be_replaced && put_result.is_err() == must_be_replaced;
     check(is_as_expected, ONE_PRIMARY, || {
         format!(

@@ -93,7 +93,18 @@ impl Drop for Process {
         let killed: Vec<_> = RUNTIME.with_borrow_mut(|runtime| {
             runtime.tasks.extract_if(.., |_, task| task.process == self.id).collect()
         });
-        drop(killed);
+        drop_crashed(killed);
+    }
+}
+
+/// Drops the futures of a crashed process, and any tasks that their destructors spawn: a real crash cleans up nothing.
+fn drop_crashed<T>(futures: T) {
+    let first_new_id = RUNTIME.with_borrow(|runtime| runtime.last_id + 1);
+    drop(futures);
+
+    let spawned = RUNTIME.with_borrow_mut(|runtime| runtime.tasks.split_off(&first_new_id));
+    if !spawned.is_empty() {
+        drop_crashed(spawned);
     }
 }
 
@@ -259,14 +270,17 @@ pub(super) async fn timeout<T>(duration: Moment, work: LocalBoxFuture<'_, T>) ->
 /// Simulates a crash: drops `work` and returns `None` if it has not finished after `polls` polls. Unlike a crash at a
 /// random time, this mostly hits a command while it is busy.
 pub(super) async fn crash_after<T>(mut polls: u64, mut work: LocalBoxFuture<'_, T>) -> Option<T> {
-    poll_fn(|context| {
+    let output = poll_fn(|context| {
         if polls == 0 {
             return Poll::Ready(None);
         }
         polls -= 1;
         work.as_mut().poll(context).map(Some)
     })
-    .await
+    .await;
+
+    drop_crashed(work);
+    output
 }
 
 pub(super) fn now() -> Moment {

@@ -120,11 +120,11 @@ async fn write_raw(site: &Site, client: &Client) -> Result<()> {
         lock(&site.history).begin_write(&format!("{keyspace}/{key}"), value.clone());
     }
     match value {
-        Some(value) => client.put(keys[0], value).await?,
+        Some(value) => client.raw().put(keys[0], value).await?,
         None if is_range => {
-            client.delete_range(keys[0], "raw9").await?;
+            client.raw().delete_range(keys[0].."raw9").await?;
         }
-        None => client.delete_many(keys).await?,
+        None => client.raw().delete_many(keys).await?,
     }
 
     let ts = site.timestamp().get();
@@ -182,10 +182,10 @@ pub(super) async fn read_all(site: &Arc<Site>) -> Result<ClusterContents> {
     let connection = AdminConnection::new(site);
     let mut contents = ClusterContents::default();
     for (keyspace, client) in clients_by_keyspace(site, connection.client()) {
-        for (key, value) in client.begin().await?.scan("", "", PAIRS_MAX).await? {
+        for (key, value) in client.begin().await?.scan(.., PAIRS_MAX).await? {
             contents.transactional.insert(escape_bytes(&key), escape_bytes(&value));
         }
-        for (key, value) in client.scan("", "", PAIRS_MAX).await? {
+        for (key, value) in client.raw().scan(.., PAIRS_MAX).await? {
             let register = format!("{keyspace}/{}", escape_bytes(&key));
             contents.registers.insert(register, escape_bytes(&value));
         }

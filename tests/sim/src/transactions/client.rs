@@ -239,7 +239,7 @@ impl Txn {
 
     /// Scans the whole key space, and records a read of each of `keys`, including those that are absent.
     pub(super) async fn scan(&self, keys: &[Bytes], reverse: bool) -> Result<()> {
-        let stream = self.inner.stream(&Scan::default().with_reverse(reverse));
+        let stream = self.inner.stream(Scan::default().with_reverse(reverse));
         let pairs = stream.collect::<Result<Vec<_>>>().await?;
         let is_ordered = pairs.is_sorted_by(
             |(key, _), (next_key, _)| if reverse { key > next_key } else { key < next_key },

@@ -54,9 +54,25 @@ struct State {
     jobs: Vec<Box<dyn FnOnce(Rc<ClientLink>) -> Task + Send>>,
 }
 
+/// Discards the jobs that the destructors of a crashed client queue. They hold the transport, so they would leak it.
+struct DiscardJobsOnDrop<'a>(&'a SimTransport);
+
+impl Drop for DiscardJobsOnDrop<'_> {
+    fn drop(&mut self) {
+        loop {
+            // Dropping a job may queue another, so the lock is released first.
+            let job = self.0.state().jobs.pop();
+            if job.is_none() {
+                return;
+            }
+        }
+    }
+}
+
 impl SimTransport {
     /// Runs `main` and the transport's jobs, forever.
     pub(super) async fn drive(&self, main: Task, link: Rc<ClientLink>) {
+        let _discard_jobs = DiscardJobsOnDrop(self);
         let mut tasks = vec![main];
         let woken = Arc::new(WakeFlag(AtomicBool::new(false)));
         let waker = Waker::from(woken.clone());

@@ -173,6 +173,7 @@ async fn tiny_pairs_fill_a_file_by_their_number() {
     let folder = place(&ground, "backups");
     connect(at)
         .await
+        .raw()
         .put_many((0..200_000).map(|number| (format!("k{number:08}"), "v")))
         .await
         .expect("a write");

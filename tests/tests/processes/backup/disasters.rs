@@ -308,18 +308,18 @@ async fn a_standby_copies_keys_without_a_keyspace_or_says_that_it_could_not() {
     );
 
     for id in [1, 70] {
-        inside(from, id).await.put("key", "in the backup").await.expect("a put");
+        inside(from, id).await.raw().put("key", "in the backup").await.expect("a put");
     }
     run(from, &format!("backup every 1h {folder} --log"));
     let _follower = follow(command(to, &format!("backup restore {folder}")));
     reach(to, "standby", 1);
-    inside(from, 80).await.put("key", "in the log").await.expect("a put");
+    inside(from, 80).await.raw().put("key", "in the log").await.expect("a put");
     reach(to, "standby", now(from));
 
     let output = run(to, "backup promote --detach");
     assert!(output.contains("missing here for these ids: 1."), "{output}");
     for (id, expected) in [(1, None), (70, Some("in the backup")), (80, Some("in the log"))] {
-        let value = inside(to, id).await.get("key").await.expect("a get");
+        let value = inside(to, id).await.raw().get("key").await.expect("a get");
         assert_eq!(value.as_deref(), expected.map(str::as_bytes), "keyspace id {id}");
     }
 }

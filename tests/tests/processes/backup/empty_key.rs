@@ -43,18 +43,18 @@ async fn scans_find_the_empty_key_beside_the_lowest_boundary() {
 
     let client = connect(at).await;
     let pairs = [("", "0"), ("a", "1")];
-    client.put_many(pairs).await.expect("a put");
+    client.raw().put_many(pairs).await.expect("a put");
     let mut txn = client.begin().await.expect("a timestamp");
     assert_eq!(txn.get_for_update("").await, Ok(None));
     txn.put_many(pairs).expect("a put");
     txn.commit().await.expect("a commit");
     assert_eq!(contents(&client).await, "=0 a=1 | =0 a=1");
     let txn = client.begin().await.expect("a timestamp");
-    let reverse = Scan::default().with_reverse(true);
-    for found in [client.stream(&reverse), txn.stream(&reverse)] {
+    let reverse = skerry_client::Scan::default().with_reverse(true);
+    for found in [client.raw().stream(&reverse), txn.stream(&reverse)] {
         let keys: Vec<_> = found.map_ok(|(key, _)| key).try_collect().await.expect("a scan");
         assert_eq!(keys, [&b"a"[..], b""]);
     }
-    client.delete_range("", "a").await.expect("a deletion");
+    client.raw().delete_range(.."a").await.expect("a deletion");
     assert_eq!(contents(&client).await, "=0 a=1 | a=1");
 }

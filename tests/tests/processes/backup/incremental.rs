@@ -52,7 +52,7 @@ async fn expired_and_destroyed_pairs_leave_the_next_backup() {
         ["raw_pairs", "transactional_pairs"].map(|field| made[field].clone())
     };
     run(at, "txn put b 1");
-    connect(at).await.put_with_ttl("session", "s", 2).await.expect("a put");
+    connect(at).await.raw().put_with_ttl("session", "s", 2).await.expect("a put");
     pairs();
     until("it has expired", || (!ctl(at, "raw get session").status.success()).then_some(()));
     assert_eq!(pairs(), [0, 1]);

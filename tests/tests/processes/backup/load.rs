@@ -56,7 +56,7 @@ fn chain(client: &Client, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
     repeat(stop, move |number| {
         let client = client.clone();
         let key = format!("{}-chain-{number}", LETTERS[number % 4]);
-        async move { client.put(key, "link").await.expect("a put") }
+        async move { client.raw().put(key, "link").await.expect("a put") }
     })
 }
 

@@ -177,7 +177,7 @@ async fn the_largest_pairs_restore_with_the_same_settings() {
     let [source, target] = [(); 2].map(|()| Cluster::builder().nodes(1).config(config).start());
     let client = connect(source.address()).await;
     let mut length = ENTRY_BYTES - 128;
-    while client.put("raw", vec![7_u8; length]).await.is_err() {
+    while client.raw().put("raw", vec![7_u8; length]).await.is_err() {
         length -= 1;
     }
 

@@ -139,7 +139,7 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
     run(from, &format!("backup keygen {key}"));
     run(from, "txn put a/1 1 b/1 1");
     let client = connect(from).await;
-    client.put_many([("q", "1"), ("r", "1"), ("s", "1")]).await.unwrap();
+    client.raw().put_many([("q", "1"), ("r", "1"), ("s", "1")]).await.unwrap();
     backup(from, "every 1h --log").assert_success();
     reach(from, "log", 0);
     run(from, "txn put a/1 secret-value");
@@ -148,11 +148,11 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
     run(from, "txn put a/2 3");
     let second = now(from);
     delete(from, "b/", "b0", true).await;
-    client.delete_range("q", "r").await.unwrap();
-    client.put_with_ttl("r", "2", 1).await.unwrap();
-    client.put_with_ttl("s", "2", 9_000).await.unwrap();
+    client.raw().delete_range("q".."r").await.unwrap();
+    client.raw().put_with_ttl("r", "2", 1).await.unwrap();
+    client.raw().put_with_ttl("s", "2", 9_000).await.unwrap();
     skerry_tests::wait::until_async("it expires", async || {
-        client.get("r").await.unwrap().is_none().then_some(())
+        client.raw().get("r").await.unwrap().is_none().then_some(())
     })
     .await;
     let last = reach(from, "log", now(from))["segment"].as_u64().unwrap();
@@ -163,7 +163,7 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
     backup(to, "restore --into-prefix 3/").assert_success();
     let copy = connect(to).await;
     assert_eq!(contents(&copy).await, "1/1=secret-value 2/2=3 3/a/2=3 | 3/s=2");
-    assert!((8_000..=9_000).contains(&copy.ttl("3/s").await.unwrap().unwrap()));
+    assert!((8_000..=9_000).contains(&copy.raw().ttl("3/s").await.unwrap().unwrap()));
     backup(to, "restore --overwrite").assert_failed(&["needs an empty destination"]);
     backup(to, "restore --at 2100-01-01T00:00:00Z").assert_failed(&["its log ends at"]);
     assert!(backup(to, "list").stdout.contains("The log restores any moment"));
@@ -212,14 +212,14 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
     }
     let inside = async |at, id: u32| connect(at).await.in_keyspace(id.try_into().ok());
     let shop = inside(from, 1).await;
-    shop.put_many([("r", "1"), ("s", "1")]).await.unwrap();
+    shop.raw().put_many([("r", "1"), ("s", "1")]).await.unwrap();
     let follower = follow(restore(to));
     reach(to, "standby", now(from));
     follower.signal(rustix::process::Signal::STOP);
     let disable = r#"{"state":"disabled"}"#;
     let (_, refusal) = http_with_body(to, "PUT", "/pd/api/v2/keyspaces/shop/state", disable);
     assert!(refusal.contains("is a standby"), "{refusal}");
-    shop.delete_range("s", "").await.unwrap();
+    shop.raw().delete_range("s"..).await.unwrap();
     run(from, "txn delete b");
     reach(from, "log", now(from));
     let last_ts = now(from);
@@ -233,7 +233,7 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
     follower.signal(rustix::process::Signal::CONT);
     follower.wait_for_exit().assert_success();
     assert_eq!(contents(&connect(to).await).await, "a=1 b=2 | ");
-    let late = connect(to).await.with_standby_writer(7).put("r", "2").await;
+    let late = connect(to).await.with_standby_writer(7).raw().put("r", "2").await;
     assert!(late.unwrap_err().to_string().contains("not the writer"));
     refused(to, "while it has keys");
     with_s3(to, "backup restore s3://bucket/skerry --keyspace shop --into-keyspace other")

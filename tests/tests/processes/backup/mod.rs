@@ -21,7 +21,7 @@ use std::net::SocketAddr;
 
 use futures_util::TryStreamExt as _;
 use serde_json::Value;
-use skerry_client::{Client, Options, Scan};
+use skerry_client::{Client, Options};
 use skerry_tests::process::{Launcher, Process, ProcessOutput, TestEnv, ctl};
 use skerry_tests::wait::WAIT_TIMEOUT;
 
@@ -78,12 +78,12 @@ async fn connect(address: SocketAddr) -> Client {
 }
 
 async fn raw_pairs(client: &Client) -> Pairs {
-    client.stream(&Scan::default()).try_collect().await.expect("a scan")
+    client.raw().stream(..).try_collect().await.expect("a scan")
 }
 
 async fn txn_pairs(client: &Client) -> Pairs {
     let txn = client.begin().await.expect("a timestamp");
-    txn.stream(&Scan::default()).try_collect().await.expect("a scan")
+    txn.stream(..).try_collect().await.expect("a scan")
 }
 
 /// Returns a small cluster's pairs as `a=1 b=2 | r=3`: the transactional ones, then the raw ones.
@@ -117,5 +117,5 @@ async fn fill(client: &Client, count: u64) {
 async fn fill_raw(client: &Client, count: usize) {
     let pairs =
         (0..count).map(|number| (format!("key-{number:05}"), format!("{number:05}").repeat(800)));
-    client.put_many(pairs).await.expect("a put");
+    client.raw().put_many(pairs).await.expect("a put");
 }

@@ -85,7 +85,7 @@ async fn a_successor_has_the_expiry_times_and_column_families_and_later_timestam
     let (_old, from) = cluster(&ground, "old");
     let folder = place(&ground, "backups");
     let old = connect(from).await;
-    old.put_with_ttl("session", "s", 100_000).await.expect("a put");
+    old.raw().put_with_ttl("session", "s", 100_000).await.expect("a put");
     old.put_many_with_ttls("lock", [("named".into(), "n".into(), 0)]).await.expect("a put");
     let now_ms = old.timestamp().await.expect("a timestamp").physical_ms();
     let raise = |hours: u64| {
@@ -104,7 +104,7 @@ async fn a_successor_has_the_expiry_times_and_column_families_and_later_timestam
     let _process = launch.start();
     let new = connect(to).await;
     assert!(new.timestamp().await.expect("a timestamp") > seen);
-    let ttl = new.ttl("session").await.expect("a read").expect("it is there");
+    let ttl = new.raw().ttl("session").await.expect("a read").expect("it is there");
     assert!((99_000..=100_001).contains(&ttl), "{ttl}");
     assert_eq!(contents(&new).await, " | session=s");
     assert_eq!(json(to, &format!("backup create {}", place(&ground, "again")))["raw_pairs"], 2);
@@ -129,7 +129,7 @@ async fn keyspaces_are_restored_by_name_or_one_under_another() {
     add(from, "shop");
     run(from, "txn put a default");
     let shop = inside(from, 1).await;
-    shop.put("r", "shop").await.expect("a put");
+    shop.raw().put("r", "shop").await.expect("a put");
     shop.transaction(async |txn| txn.put("a", "shop")).await.expect("a commit");
     assert_eq!(json(from, &format!("backup create {folder}"))["keyspaces"][1], "shop");
 

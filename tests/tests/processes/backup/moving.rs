@@ -13,8 +13,12 @@ async fn pairs_move_between_clusters_and_through_a_file() {
         ["one", "two", "three"].map(|name| cluster(&ground, name));
     let source = connect(from).await;
     fill(&source, 2_500).await;
-    source.put_many([(&b"\xff\x00"[..], &b"\xfe"[..]), (b"empty", b"")]).await.expect("a put");
-    source.put_with_ttl("session", "s", 100_000).await.expect("a put");
+    source
+        .raw()
+        .put_many([(&b"\xff\x00"[..], &b"\xfe"[..]), (b"empty", b"")])
+        .await
+        .expect("a put");
+    source.raw().put_with_ttl("session", "s", 100_000).await.expect("a put");
 
     ctl(to, &format!("import tikv://{from}")).assert_failed(&["--raw, --txn or both"]);
     assert_eq!(json(to, &format!("import tikv://{from} --raw --txn"))["pairs"], 2_503);
@@ -31,7 +35,7 @@ async fn pairs_move_between_clusters_and_through_a_file() {
     let copy = connect(last).await;
     assert!(txn_pairs(&copy).await == txn_pairs(&source).await, "the transactional keys differ");
     assert_eq!(raw_pairs(&copy).await, raw_pairs(&source).await);
-    let ttl = copy.ttl("session").await.expect("a read").expect("it is there");
+    let ttl = copy.raw().ttl("session").await.expect("a read").expect("it is there");
     assert!((99_000..=100_005).contains(&ttl), "{ttl}");
 }
 
@@ -40,7 +44,7 @@ async fn an_import_notices_that_its_source_was_written_meanwhile() {
     let ground = TestEnv::new();
     let [(_one, from), (_two, to)] = ["one", "two"].map(|name| cluster(&ground, name));
     let pairs = (0..5_000).map(|number| (format!("key-{number:04}"), vec![7; 1_000]));
-    connect(from).await.put_many(pairs).await.expect("a put");
+    connect(from).await.raw().put_many(pairs).await.expect("a put");
     let import = command(to, &format!("import tikv://{from} --raw --no-ttl --rate 1"))
         .start_until_logged("");
     until("the first key is copied", || ctl(to, "raw get key-0000").status.success().then_some(()));

@@ -99,7 +99,13 @@ async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
             "",
             serde_json::json!({ "name": format!("k{id}"), "config": { "owner": id.to_string() } }),
         );
-        connect(from).await.in_keyspace(id.try_into().ok()).put("key", "1").await.expect("a put");
+        connect(from)
+            .await
+            .in_keyspace(id.try_into().ok())
+            .raw()
+            .put("key", "1")
+            .await
+            .expect("a put");
         for state in &["DISABLED", "ARCHIVED", "TOMBSTONE"][..steps] {
             send("PUT", &format!("/k{id}/state"), serde_json::json!({ "state": state }));
         }

@@ -52,7 +52,7 @@ async fn use_neighbours(address: &str) -> TransactionClient {
 async fn count_pairs(address: &str) -> (usize, usize) {
     let client = Client::connect(address).await.expect("a cluster");
     let all = Scan::default();
-    let raw: Vec<_> = client.stream(&all).try_collect().await.expect("a scan");
+    let raw: Vec<_> = client.raw().stream(&all).try_collect().await.expect("a scan");
     let txn = client.begin().await.expect("a timestamp");
     (raw.len(), txn.stream(&all).try_collect::<Vec<_>>().await.expect("a scan").len())
 }

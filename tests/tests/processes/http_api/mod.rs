@@ -54,7 +54,7 @@ async fn any_bytes_are_keys_and_values_that_other_clients_see() {
         let get = format!("GET /kv/{mode}/?key={}", percent_encode(key));
         http.expect_status(204, &format!("PUT /kv/{mode}/{path}"), key).await;
         assert_eq!(http.expect_status(200, &get, "").await.body, key);
-        let seen = [client.get(key).await, client.begin().await.unwrap().get(key).await];
+        let seen = [client.raw().get(key).await, client.begin().await.unwrap().get(key).await];
         assert_eq!(
             seen,
             ["raw", "txn"].map(|read_mode| Ok((read_mode == mode).then(|| key.to_vec())))
@@ -130,7 +130,7 @@ async fn scans_are_paged_by_count_and_by_size_across_regions() {
 
     // The limit holds at the store, before a value takes the memory of this node.
     let client = connect(&cluster).await.1.with_response_limit(MIB as u32);
-    assert!(client.get("x1").await.is_ok() && client.get("x4").await.is_err());
+    assert!(client.raw().get("x1").await.is_ok() && client.raw().get("x4").await.is_err());
     assert!(client.begin().await.unwrap().get("x4").await.is_err());
 }
 
@@ -311,7 +311,7 @@ async fn keyspaces_are_chosen_by_name_while_they_are_enabled() {
         );
     }
     assert_eq!(
-        client.in_keyspace(KeyspaceId::try_from(1).ok()).get("").await,
+        client.in_keyspace(KeyspaceId::try_from(1).ok()).raw().get("").await,
         Ok(Some("mine".into()))
     );
     admin("PUT", "/shop/state", r#"{"state": "DISABLED"}"#);

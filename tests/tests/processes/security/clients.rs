@@ -70,7 +70,7 @@ fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
         &scheduler.to_string(),
         Dialer::with_folder(folder.path()).expect("a folder"),
     );
-    assert_eq!(db.expect("a cluster").get("hello"), Ok(Some(b"world".to_vec())));
+    assert_eq!(db.expect("a cluster").raw().get("hello"), Ok(Some(b"world".to_vec())));
     process.stop().assert_success();
 }
 

@@ -52,7 +52,7 @@ impl Cluster {
         let scheduler = process.addresses().scheduler;
         let store = process.addresses().store;
         let client = connect(scheduler, certs.dialer("client")).await;
-        client.put("ready", "").await.expect("the region has a leader");
+        client.raw().put("ready", "").await.expect("the region has a leader");
         let context =
             RegionLeader::for_key(scheduler, b"a", ApiVersion::V1).await.expect("a leader").context;
         let [a, b, unlimited] = dialers.map(|dialer| Caller {

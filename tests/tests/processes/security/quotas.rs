@@ -28,7 +28,7 @@ fn is_refused<T>(result: skerry_client::Result<T>) -> bool {
 async fn until_refused(client: &Client, expected: bool) {
     until_async("the stores know", async || {
         let results =
-            [client.put("a/probe", "").await, commit(client, "a/probe", Some(vec![1])).await];
+            [client.raw().put("a/probe", "").await, commit(client, "a/probe", Some(vec![1])).await];
         (results.map(is_refused) == [expected; 2]).then_some(())
     })
     .await;
@@ -70,8 +70,8 @@ async fn beyond_its_quota_a_scope_reads_and_deletes_and_others_write() {
         let client = connect(scheduler, dialers[0].clone()).await.in_keyspace(keyspace);
         let other = connect(scheduler, dialers[1].clone()).await;
         let value = || vec![0; 1 << 20];
-        other.put("b/raw", value()).await.expect("a put");
-        client.put("a/raw", value()).await.expect("a put");
+        other.raw().put("b/raw", value()).await.expect("a put");
+        client.raw().put("a/raw", value()).await.expect("a put");
         commit(&client, "a/txn", Some(value())).await.expect("a commit");
         until_stores(scheduler, scope, 2_048).await;
 
@@ -79,16 +79,16 @@ async fn beyond_its_quota_a_scope_reads_and_deletes_and_others_write() {
             .assert_failed(&["no quota scope", "quota list"]);
         ctl(scheduler, &format!("quota set {scope} 1500KiB")).assert_success();
         until_refused(&client, true).await;
-        assert!(is_refused(client.update("a/raw", "swapped").await));
-        assert_eq!(client.get("a/raw").await.expect("a get"), Some(value()));
+        assert!(is_refused(client.raw().update("a/raw", "swapped").await));
+        assert_eq!(client.raw().get("a/raw").await.expect("a get"), Some(value()));
         commit(&client, "a/probe", None).await.expect("a delete");
-        other.put("a/shared", "").await.expect("the quota is not its own");
+        other.raw().put("a/shared", "").await.expect("the quota is not its own");
         assert!(ctl(scheduler, "quota list").stdout.contains("refused"));
         assert!(ctl(scheduler, "health").stdout.contains(&format!("{scope} is over its quota")));
         let series = format!("skerry_scheduler_tenant_quota_bytes{{tenant=\"{scope}\"}}");
         assert_eq!(metric(&Dialer::default(), scheduler, &series).await, 1_500 * KIB);
 
-        client.delete_range("a/r", "a/s").await.expect("a delete");
+        client.raw().delete_range("a/r".."a/s").await.expect("a delete");
         until_refused(&client, false).await;
         ctl(scheduler, &format!("quota set {scope} 500KiB")).assert_success();
         drop((client, other));

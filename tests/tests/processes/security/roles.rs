@@ -83,7 +83,7 @@ pub(super) fn issue(certs: &Certs, name: &str) -> Dialer {
 }
 
 async fn count(client: &Client, scan: &Scan) -> Result<usize, Error> {
-    Ok(client.stream(scan).try_collect::<Vec<_>>().await?.len())
+    Ok(client.raw().stream(scan).try_collect::<Vec<_>>().await?.len())
 }
 
 #[track_caller]
@@ -106,10 +106,10 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
     let reversed = |prefix| Scan::prefix(prefix).with_reverse(true);
     for transport in [GrpcOptions::UNARY, GrpcOptions::STREAM] {
         let client = Client::from_scheduler(scheduler.clone(), transport).await.expect("a cluster");
-        client.put("shop/a", "1").await.expect("its own key");
+        client.raw().put("shop/a", "1").await.expect("its own key");
         for key in ["shop", "shop0", "bank/a"] {
-            assert_outside(client.put(key, "1").await);
-            assert_outside(client.get(key).await);
+            assert_outside(client.raw().put(key, "1").await);
+            assert_outside(client.raw().get(key).await);
         }
         for own in [Scan::prefix("shop/"), reversed("shop/")] {
             assert_eq!(count(&client, &own).await.expect("its own range"), 1);

@@ -48,7 +48,7 @@ async fn a_limited_client_watches_only_its_keys_without_a_name_until_it_is_revok
         streams.push(http);
     }
     let pairs = [("a", "foreign"), ("a/k", "own"), ("a0", "foreign")];
-    all.put_many(pairs).await.unwrap();
+    all.raw().put_many(pairs).await.unwrap();
     all.transaction(async |txn| txn.put_many(pairs)).await.unwrap();
     for http in &mut streams {
         assert_eq!(
@@ -97,7 +97,7 @@ async fn a_stream_that_is_not_read_is_cut_and_holds_up_no_write() {
     unread.watch("GET /kv/watch/raw?prefix=a/").await;
     // More than the buffers of a socket hold.
     for _ in 0..24 {
-        client.put("a/k", vec![b'\n'; 256 << 10]).await.unwrap();
+        client.raw().put("a/k", vec![b'\n'; 256 << 10]).await.unwrap();
     }
     let metrics = certs.dialer("metrics");
     until_async("it is cut", async || {

@@ -383,7 +383,7 @@ fn rust_lines() -> [Lines; 3] {
     [
         lines! {
             let db = skerry_kv::embedded::Db::open("./db")?;
-            db.put("apple", "red")?;
+            db.raw().put("apple", "red")?;
             db.transaction(|txn| {
                 let motto = txn.get("draft")?.unwrap_or_default();
                 txn.delete("draft")?;
@@ -395,8 +395,8 @@ fn rust_lines() -> [Lines; 3] {
             use skerry_kv::embedded::Db;
 
             let db = Db::open("./db")?;
-            db.put("apple", "red")?;
-            assert_eq!(db.get("apple")?, Some(b"red".to_vec()));
+            db.raw().put("apple", "red")?;
+            assert_eq!(db.raw().get("apple")?, Some(b"red".to_vec()));
             db.transaction(|txn| {
                 let motto = txn.get("draft")?.unwrap_or_default();
                 txn.delete("draft")?;

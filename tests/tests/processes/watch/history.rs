@@ -137,7 +137,7 @@ fn once_the_log_has_passed_a_token_raw_keys_reload_and_commits_are_still_exact()
             mirror.catch_up();
             mirror.close();
         }
-        client.transaction(|txn| txn.delete("k1")).and(client.remove("k1")).unwrap();
+        client.transaction(|txn| txn.delete("k1")).and(client.raw().remove("k1")).unwrap();
         put(&client, "k2", "b");
         put(&client, "k2", "c");
         for _ in 0..20 {

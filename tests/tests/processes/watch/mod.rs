@@ -44,7 +44,7 @@ fn parsed(text: &str) -> Value {
 fn put(client: &Client, keys: &str, value: &str) {
     let pairs = || keys.split(' ').map(|key| (key, value));
     client.transaction(|txn| txn.put_many(pairs())).expect("a commit");
-    client.put_many(pairs()).expect("a put");
+    client.raw().put_many(pairs()).expect("a put");
 }
 
 /// A copy of the keys that begin with `k`, made only of events.
@@ -114,8 +114,11 @@ impl Mirror {
             }
         }
         let all = Scan::prefix("k");
-        let stored: Result<_, _> =
-            if options.is_raw() { client.iter(&all).collect() } else { txn.iter(&all).collect() };
+        let stored: Result<_, _> = if options.is_raw() {
+            client.raw().iter(&all).collect()
+        } else {
+            txn.iter(&all).collect()
+        };
         assert_eq!(Ok(&*pairs), stored.as_ref(), "{options:?} after {seen:?}");
         seen.join("; ")
     }

@@ -86,7 +86,7 @@ fn restarts_reload_neither_tokens_nor_open_watches() {
         instance.kill();
         instance.start();
         // Unlike a write, a read may be repeated without a second event.
-        until("the store serves", || client.get("k").ok());
+        until("the store serves", || client.raw().get("k").ok());
         put(&client, "k", &round.to_string());
         for mirror in open.iter_mut().chain(&mut closed) {
             assert_eq!(mirror.catch_up(), format!("k={round}"));

@@ -56,7 +56,7 @@ fn a_cluster_is_watched_by_the_library_and_by_ctl() {
     watches_work(&Db::connect(&at.to_string()).unwrap());
 
     let token = client.watch(WatchOptions::range("k", "k2").raw()).unwrap().token().unwrap();
-    client.put("k2", "beyond").and(client.put_with_ttl("k1", [0xff], 600)).unwrap();
+    client.raw().put("k2", "beyond").and(client.raw().put_with_ttl("k1", [0xff], 600)).unwrap();
     let watch = |words: String| run(at, &format!("watch k k2 --raw --limit 1 --from {words}"));
     assert_eq!(watch(token.clone()), "put\tk1\t\\xff");
     let event = parsed(watch(format!("{token} --json")).lines().last().unwrap());

@@ -82,11 +82,27 @@ impl GrpcOptions {
 
 impl Client {
     /// Connects to the cluster of these schedulers: `HOST:PORT`, or several separated by commas.
+    /// The default port is 2379.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example() -> Result<()> {
+    /// let client = Client::connect("db1,db2,db3:2380").await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn connect(schedulers: &str) -> Result<Client> {
         Client::connect_with(schedulers, Dialer::default()).await
     }
 
     /// Like [`Client::connect`], with TLS if `dialer` has certificates.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example() -> Result<()> {
+    /// let dialer = Dialer::with_files("ca.crt", "client.crt", "client.key")?;
+    /// let client = Client::connect_with("db1", dialer).await?;
+    /// # Ok(()) }
+    /// ```
     pub async fn connect_with(schedulers: &str, dialer: Dialer) -> Result<Client> {
         let addresses = scheduler_client::parse_addresses(schedulers);
         let scheduler = SchedulerClient::connect_with(&addresses, dialer).await?;

@@ -17,6 +17,7 @@
 //! Not supported: reading ahead while the consumer is busy; the previous values of changed keys.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -106,8 +107,22 @@ pub struct Watch {
     stall: StallDetector,
 }
 
+impl fmt::Debug for Watch {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Watch").field("start_ts", &self.start_ts()).finish_non_exhaustive()
+    }
+}
+
 impl Client {
     /// Opens a watch. Fails with [`Error::TooOld`] if garbage collection has passed its start.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// let mut watch = client.watch(WatchOptions::prefix("user/")).await?;
+    /// println!("{:?}", watch.next().await?);
+    /// # Ok(()) }
+    /// ```
     pub async fn watch(&self, options: WatchOptions) -> Result<Watch> {
         let subject = Arc::new(WatchSubject::new(options, self.keyspace()));
         let now = self.timestamp().await?;

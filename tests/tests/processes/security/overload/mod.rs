@@ -47,7 +47,7 @@ impl Site {
             .flag("--config", ground.write_file("store.toml", config))
             .start();
         let friend = connect(address, Dialer::default()).await;
-        friend.put("big", vec![7; 4 * MIB]).await.expect("a put");
+        friend.raw().put("big", vec![7; 4 * MIB]).await.expect("a put");
         let mut txn = friend.begin().await.expect("a timestamp");
         txn.put("big", vec![7; 4 * MIB]).expect("a put");
         txn.commit().await.expect("a commit");
@@ -65,8 +65,8 @@ impl Site {
     }
 
     async fn assert_friend_is_served(&self) {
-        self.friend.put("friend", vec![1; 100 << 10]).await.expect("a friend's put");
-        assert!(self.friend.get("friend").await.expect("a friend's get").is_some());
+        self.friend.raw().put("friend", vec![1; 100 << 10]).await.expect("a friend's put");
+        assert!(self.friend.raw().get("friend").await.expect("a friend's get").is_some());
         self.ts().await;
     }
 
@@ -239,9 +239,9 @@ async fn a_client_that_needs_more_than_its_share_at_once_is_served_bit_by_bit() 
     for number in 0..12 {
         let client = site.friend.clone();
         tasks.spawn(async move {
-            client.put(format!("k{number}"), vec![number; 2 * MIB]).await.expect("a put");
+            client.raw().put(format!("k{number}"), vec![number; 2 * MIB]).await.expect("a put");
             assert_eq!(
-                client.get("big").await.expect("a get").map(|value| value.len()),
+                client.raw().get("big").await.expect("a get").map(|value| value.len()),
                 Some(4 * MIB)
             );
         });
@@ -490,6 +490,7 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
                 () = sleep_for_async(timeout) => {}
             }
             site.friend
+                .raw()
                 .put("friend", "served")
                 .await
                 .unwrap_or_else(|error| panic!("beside {path}: {error}"));

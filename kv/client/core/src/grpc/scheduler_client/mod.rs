@@ -144,11 +144,14 @@ macro_rules! call_extension {
     }};
 }
 
-/// Splits a list of addresses at its commas, and drops `http://` and `https://`.
+/// Splits a list of addresses at its commas, drops `http://` and `https://`, and adds the default port.
 pub fn parse_addresses(list: &str) -> Vec<String> {
     let host_and_port = |address: &str| {
         let address = address.trim().trim_start_matches("http://").trim_start_matches("https://");
-        address.trim_end_matches('/').to_string()
+        let address = address.trim_end_matches('/');
+        // The colons inside the brackets of an IPv6 address do not introduce a port.
+        let lacks_port = address.ends_with(']') || (!address.is_empty() && !address.contains(':'));
+        if lacks_port { format!("{address}:2379") } else { address.to_string() }
     };
     list.split(',').map(host_and_port).collect()
 }
