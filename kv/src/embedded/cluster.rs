@@ -12,6 +12,7 @@
 //!
 //! Unlike a standalone cluster, an embedded database cannot remove servers.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -30,6 +31,7 @@ use skerry_scheduler::server::Scheduler;
 use skerry_server::Error as ServerError;
 use skerry_server::config::Config;
 use skerry_server::config::address::local_dial_address;
+use skerry_server::config::load::LoadedConfig;
 use skerry_server::node::in_process::{InProcessTransport, LocalStores};
 use skerry_server::node::multi_store::{self, StartOptions, StoreSpec};
 use skerry_server::node::{Connectivity, Listeners, Node, PortFlags, bind_scheduler, data_dir};
@@ -95,6 +97,18 @@ fn check_server_count(path: &Path, count: u16) -> Result<()> {
     Ok(())
 }
 
+/// Returns the default configuration of a store, sized for its share of the memory budget if there is one.
+fn sized_config(settings: &Settings) -> Config {
+    let mut config = Config::default();
+    let Some(budget) = settings.memory_budget else { return config };
+
+    let share = budget / u64::from(settings.servers);
+    config.storage.memory_usage_limit = ByteSize(share);
+    let mut loaded = LoadedConfig { config, explicit_keys: BTreeSet::new() };
+    loaded.size_for_machine(share, time::cores() / usize::from(settings.servers));
+    loaded.config
+}
+
 /// Returns the name of a store's directory. Stores are numbered from 1.
 fn store_name(number: u16) -> String {
     format!("store-{number}")
@@ -148,7 +162,7 @@ impl ClusterSpec {
             port => format!("{address}:{}", port + offset),
         };
         let store_config = |index: u16| {
-            let mut config = Config::default();
+            let mut config = sized_config(settings);
             config.security.insecure = settings.insecure;
             config.server.addr = address_at(index);
             config.server.status_addr = address_at(servers + 1 + index);

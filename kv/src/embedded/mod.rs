@@ -37,6 +37,7 @@
 //! | [`settings`] | the YAML file |
 //! | `cluster` | the stores and their scheduler, on their own runtime |
 //! | `scheduler` | the embedded scheduler, and in-process connections to it |
+//! | `log_bridge` | passes log records to the application's logger |
 //! | `barrier` | keeps old versions for longer |
 
 #![warn(missing_docs)]
@@ -52,12 +53,14 @@ use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient, sched
 use skerry_raftstore::Error as StoreError;
 use skerry_server::Error as ServerError;
 use skerry_server::logging::{self, LogConfig, LogLevel, Logging};
-use slog::{Discard, Logger, o};
+use slog::{Logger, o};
 
 use self::cluster::{ClusterSpec, EmbeddedCluster};
+use self::log_bridge::LogBridge;
 
 mod barrier;
 mod cluster;
+mod log_bridge;
 mod scheduler;
 pub mod settings;
 #[cfg(test)]
@@ -84,23 +87,41 @@ pub struct Db {
 
 impl Db {
     /// Opens or creates the database in `path`.
+    ///
+    /// ```no_run
+    /// # use skerry_kv::embedded::*;
+    /// let db = Db::open("./db")?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn open(path: impl AsRef<Path>) -> Result<Db> {
         Db::with(&Settings::at(path.as_ref()))
     }
 
     /// Opens the database that a YAML file describes; see [`settings`].
+    ///
+    /// ```no_run
+    /// # use skerry_kv::embedded::*;
+    /// let db = Db::from_config("config.yaml")?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn from_config(file: impl AsRef<Path>) -> Result<Db> {
         Db::with(&Settings::read(file.as_ref())?)
     }
 
     /// Opens the database that these settings describe.
+    ///
+    /// ```no_run
+    /// # use skerry_kv::embedded::*;
+    /// let db = Db::with(&Settings::at("./db").with_memory_budget(1 << 30))?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn with(settings: &Settings) -> Result<Db> {
         settings
             .check()
             .map_err(|error| Error::Invalid(ErrorDetails::from_source(ErrorKind::Other, error)))?;
 
         if !settings.debug {
-            let logger = Logger::root(Discard, o!());
+            let logger = Logger::root(LogBridge, o!());
             return Db::start(ClusterSpec::from_settings(settings, logger)?, None);
         }
 
@@ -116,6 +137,12 @@ impl Db {
     }
 
     /// Connects to a running cluster: `HOST:PORT` of its scheduler, or several separated by commas.
+    ///
+    /// ```no_run
+    /// # use skerry_kv::embedded::*;
+    /// let db = Db::connect("db1,db2,db3")?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn connect(schedulers: &str) -> Result<Db> {
         Db::connect_with(schedulers, Dialer::default())
     }
@@ -132,6 +159,13 @@ impl Db {
     }
 
     /// Finishes the requests in progress and releases the directory. Open watches end with [`Error::Open`].
+    ///
+    /// ```no_run
+    /// # use skerry_kv::embedded::*;
+    /// let db = Db::open("./db")?;
+    /// db.close()?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn close(mut self) -> Result<()> {
         self.stop()
     }

@@ -7,6 +7,7 @@
 //! port: 20160               # the first server's port; 0 picks free ports
 //! insecure: false           # whether a new database may listen beyond loopback, where it has no TLS
 //! persistPath: ./data       # the data directory; created if it does not exist
+//! memoryBudget: 2GiB        # the memory of all servers together; by default, caches have small fixed sizes
 //! debug: false              # whether every change of state is logged on stderr
 //! gcLifeTime: 10m           # how long old versions stay readable, which limits the length of a transaction
 //! trustClock: false         # whether to open with a clock that is behind the saved time
@@ -18,8 +19,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
-use skerry_base::config::{ParseDurationError, ReadableDuration};
+use skerry_base::config::{ByteSize, ParseDurationError, ReadableDuration};
 use skerry_scheduler::config::SchedulerConfig;
+use skerry_server::config::BUDGET_MIN;
 use skerry_server::config::address::normalize_address;
 
 use super::{Error, ErrorDetails, ErrorKind, Result};
@@ -59,7 +61,10 @@ pub struct Settings {
     pub insecure: bool,
     /// The data directory.
     pub path: PathBuf,
-    /// Whether changes of state are logged on stderr.
+    /// The memory of all servers together, in bytes, from which their caches, buffers and queues are sized. Each server
+    /// needs at least 512 MiB. With `None`, they have small fixed sizes.
+    pub memory_budget: Option<u64>,
+    /// Logs every change of state on stderr. Otherwise, records go to the application's logger for the `log` crate.
     pub debug: bool,
     /// How long old versions stay readable, which limits the length of a transaction. 0 means forever.
     pub gc_life_time: Duration,
@@ -76,6 +81,7 @@ impl Default for Settings {
             port: 20_160,
             insecure: false,
             path: PathBuf::from("./data"),
+            memory_budget: None,
             debug: false,
             gc_life_time: Duration::from_millis(SchedulerConfig::default().gc_life_time_ms),
             trust_clock: false,
@@ -95,6 +101,8 @@ pub(super) enum SettingsError {
     Address(String),
     #[error("persistPath is empty")]
     EmptyPath,
+    #[error("memoryBudget is {budget}; it must be at least {min} for each server", min = BUDGET_MIN)]
+    MemoryBudget { budget: ByteSize },
     #[error(
         "port is {port}; it must be from 1 to {last}, because {ports} ports are used, or 0 for any"
     )]
@@ -117,6 +125,7 @@ struct SettingsFile {
     port: Option<u16>,
     insecure: Option<bool>,
     persist_path: Option<PathBuf>,
+    memory_budget: Option<ByteSize>,
     debug: Option<bool>,
     gc_life_time: Option<String>,
     /// How release 0.1.0 spells `gc_life_time`.
@@ -152,6 +161,12 @@ impl Settings {
     #[must_use]
     pub fn with_insecure(self, insecure: bool) -> Settings {
         Settings { insecure, ..self }
+    }
+
+    /// Sets [`Settings::memory_budget`].
+    #[must_use]
+    pub fn with_memory_budget(self, bytes: u64) -> Settings {
+        Settings { memory_budget: Some(bytes), ..self }
     }
 
     /// Sets [`Settings::debug`].
@@ -202,6 +217,7 @@ impl Settings {
             port: file.port.unwrap_or(defaults.port),
             insecure: file.insecure.unwrap_or(defaults.insecure),
             path: file.persist_path.unwrap_or(defaults.path),
+            memory_budget: file.memory_budget.map(|budget| budget.bytes()),
             debug: file.debug.unwrap_or(defaults.debug),
             gc_life_time: gc_life_time.map_or(defaults.gc_life_time, Duration::from),
             trust_clock: file.trust_clock.unwrap_or(defaults.trust_clock),
@@ -225,6 +241,12 @@ impl Settings {
         }
         if self.path.as_os_str().is_empty() {
             return Err(SettingsError::EmptyPath);
+        }
+
+        if let Some(bytes) = self.memory_budget
+            && bytes < u64::from(self.servers) * BUDGET_MIN.bytes()
+        {
+            return Err(SettingsError::MemoryBudget { budget: ByteSize(bytes) });
         }
 
         let ports = self.port_count();
@@ -279,6 +301,7 @@ mod tests {
             address: "10.0.0.1".to_string(),
             port: 4_000,
             path: PathBuf::from("/d"),
+            memory_budget: None,
             debug: true,
             gc_life_time: Duration::from_secs(5),
             trust_clock: true,
@@ -298,6 +321,7 @@ mod tests {
             ("mode: config\nserversNum: [3\n", "line"),
             ("mode: config\nservers: 3\n", "servers"),
             ("serversNum: 3\n", "mode"),
+            ("mode: config\nserversNum: 3\nmemoryBudget: 1GiB\n", "512MiB for each"),
             ("mode: other\n", "other"),
             ("mode: config\nserversNum: 2\n", "1, 3 or 5"),
             ("mode: config\nserversNum: many\n", "line 2, column 13"),

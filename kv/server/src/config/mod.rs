@@ -36,6 +36,7 @@ mod sizing;
 mod tests;
 
 pub use sections::{ResponseCompression, ServerConfig, StorageConfig};
+pub use sizing::BUDGET_MIN;
 
 /// The configuration of one process. A playground uses all sections; a scheduler or a store uses only its own.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use super::Config;
 use super::load::LoadedConfig;
 
 /// The smallest budget. Below it, single requests would not fit.
-pub(super) const BUDGET_MIN: ByteSize = ByteSize::mib(512);
+pub const BUDGET_MIN: ByteSize = ByteSize::mib(512);
 /// Sizes stop growing at this budget.
 const BUDGET_MAX: ByteSize = ByteSize::gib(2_048);
 const MIB: u64 = 1 << 20;

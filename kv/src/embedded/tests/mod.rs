@@ -9,6 +9,7 @@ use skerry_client_core::message::{Request, Response};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
+use slog::Discard;
 use tempfile::TempDir;
 
 use super::*;
@@ -17,6 +18,7 @@ mod api;
 mod clock;
 mod garbage;
 mod locking;
+mod resources;
 mod scans;
 
 fn home() -> TempDir {
