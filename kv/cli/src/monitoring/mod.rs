@@ -21,7 +21,8 @@ mod dashboard;
 const PROMETHEUS_TEMPLATE: &str = include_str!("prometheus.yml");
 const ALERTS: &str = include_str!("alerts.yml");
 /// The runbook. It has one section for each alert, titled with the alert's name.
-const RUNBOOK: &str = include_str!("../../../../docs/operate/alerts.md");
+/// The file is a symbolic link to `docs/operate/alerts.md`, so that cargo copies the page into the package.
+const RUNBOOK: &str = include_str!("runbook");
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

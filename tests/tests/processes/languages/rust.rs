@@ -5,16 +5,33 @@
 //! unified features.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use skerry_tests::process::target_directory;
+use skerry_base::time::spawn;
+use skerry_tests::client::http;
+use skerry_tests::cluster::Cluster;
+use skerry_tests::process::{Launcher, target_directory};
 use skerry_tests::snippets::{self, blocks, checked_output};
+use skerry_tests::wait::until;
 use tempfile::TempDir;
 
 const CLIENT: &str = "docs/use/rust.md";
 const LIBRARY: &str = "docs/use/embedded.md";
 const REPOSITORY: &str = r#"git = "https://github.com/OWNER/skerry""#;
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The client and its dependencies in this workspace.
+const CLIENT_CRATES: [&str; 5] =
+    ["skerry-base", "skerry-proto", "skerry-net", "skerry-client-core", "skerry-client"];
+
+/// The number of accounts in the guide's bank, and of concurrent callers.
+const ACCOUNTS: usize = 4;
+const OPENING_BALANCE: usize = 1_000;
+const TRANSFERS_PER_PHASE: usize = 100;
 
 struct Project {
     directory: TempDir,
@@ -31,6 +48,26 @@ impl Project {
         let project = Project { directory: tempfile::tempdir().expect("a directory"), name };
         project.write("Cargo.toml", &manifest);
         project.write("src/main.rs", "");
+        project
+    }
+
+    /// Makes a project that uses axum and the packaged client, and no file of this checkout.
+    fn with_packaged_client() -> Project {
+        let name = "uses-packaged-client".to_string();
+        let dependencies =
+            blocks(CLIENT, "toml")[0].replace(REPOSITORY, &format!("version = '{VERSION}'"));
+        let mut manifest = format!("[package]\nname = '{name}'\nedition = '2024'\n{dependencies}");
+        manifest.push_str("axum = '0.8'\n[patch.crates-io]\n");
+
+        let directory = package(&CLIENT_CRATES.map(|name| format!("--package={name}")));
+        for name in CLIENT_CRATES {
+            let archive = format!("package/{name}-{VERSION}.crate");
+            checked_output(Command::new("tar").arg("xzf").arg(archive).current_dir(&directory));
+            manifest.push_str(&format!("{name} = {{ path = '{name}-{VERSION}' }}\n"));
+        }
+
+        let project = Project { directory, name };
+        project.write("Cargo.toml", &manifest);
         project
     }
 
@@ -94,4 +131,96 @@ fn the_library_runs_in_another_project() {
     let code = format!("fn main() -> Result<(), Box<dyn std::error::Error>> {{ {lines} Ok(()) }}");
     // Without cargo's library path, so that the page's flags alone find RocksDB.
     checked_output(Command::new(project.build(&code)).env_clear().current_dir(&project.directory));
+}
+
+/// Packages the selected crates without compiling them. The archives are in `package/` of the returned directory.
+fn package(selection: &[String]) -> TempDir {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut cargo = Command::new("cargo");
+    cargo.args(["package", "--no-verify", "--offline", "--allow-dirty"]).args(selection);
+    cargo.arg("--target-dir").arg(directory.path());
+    checked_output(cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")));
+    directory
+}
+
+#[test]
+fn the_client_the_library_and_the_program_can_be_packaged() {
+    let directory = package(&[]);
+    for name in ["skerry-client", "skerry-kv", "skerry"] {
+        assert!(
+            directory.path().join(format!("package/{name}-{VERSION}.crate")).exists(),
+            "{name}"
+        );
+    }
+}
+
+/// What the callers of the bank share with the test.
+#[derive(Default)]
+struct Progress {
+    transfers: AtomicUsize,
+    should_stop: AtomicBool,
+}
+
+/// Repeats a request to the bank while it is unavailable. Returns the status and the body of the response.
+fn call_bank(bank: SocketAddr, method: &str, path: &str) -> (u16, String) {
+    until("the bank is available", || {
+        let (status, body) = http(bank, method, path);
+        (status != 503).then_some((status, body))
+    })
+}
+
+/// Moves one coin at a time to the next account. Returns how many were moved.
+fn transfer_until_stopped(bank: SocketAddr, from: usize, progress: &Progress) -> usize {
+    let to = (from + 1) % ACCOUNTS;
+    let mut moved = 0;
+    while !progress.should_stop.load(Ordering::Relaxed) {
+        let (status, body) =
+            call_bank(bank, "PUT", &format!("/transfers/{from}-{moved}/{from}/{to}/1"));
+        if status == 200 {
+            moved += 1;
+            progress.transfers.fetch_add(1, Ordering::Relaxed);
+        } else {
+            assert_eq!(body, "insufficient funds");
+        }
+    }
+    moved
+}
+
+#[test]
+#[ignore = "nightly"]
+fn an_axum_service_on_the_packaged_client_transfers_through_the_kill_of_a_leader() {
+    let code = &blocks(CLIENT, "rust,no_run,edition2024")[0];
+    let program = Project::with_packaged_client().build(code);
+    let cluster = Cluster::builder().separate_processes(1, 3).start();
+    cluster.wait_until_replicated(3);
+    let mut service = Launcher::new(&cluster.address().to_string()).program(&program).spawn();
+    let bank: SocketAddr = service.next_line().trim().parse().expect("it prints its address");
+
+    let progress = Arc::new(Progress::default());
+    let callers: [_; ACCOUNTS] = std::array::from_fn(|from| {
+        let progress = Arc::clone(&progress);
+        spawn("caller", move || transfer_until_stopped(bank, from, &progress))
+    });
+    let wait_for_transfers = || {
+        let goal = progress.transfers.load(Ordering::Relaxed) + TRANSFERS_PER_PHASE;
+        until("transfers succeed", || {
+            (progress.transfers.load(Ordering::Relaxed) >= goal).then_some(())
+        });
+    };
+
+    wait_for_transfers();
+    cluster.store(cluster.leader()).kill();
+    wait_for_transfers();
+    progress.should_stop.store(true, Ordering::Relaxed);
+    let moved = callers.map(|caller| caller.join().expect("no caller fails"));
+
+    // Unlike their sum, the exact balances also reveal a transfer that was lost or applied twice.
+    for (account, sent) in moved.into_iter().enumerate() {
+        let received = moved[(account + ACCOUNTS - 1) % ACCOUNTS];
+        let expected = OPENING_BALANCE + received - sent;
+        assert_eq!(
+            call_bank(bank, "GET", &format!("/balances/{account}")),
+            (200, expected.to_string())
+        );
+    }
 }
