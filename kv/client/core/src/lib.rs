@@ -27,6 +27,7 @@
 //! | `commit` | Percolator's two phases, one-phase commit and async commit |
 //! | `raw`, `transaction` | the operations that applications call |
 //! | `delete_range` | deletes a range of transactional keys, for stores |
+//! | `inspect` | a key's region, versions and lock, and reads in the past |
 //! | `backup` | the calls of backups and restores |
 //! | `watch` | the changes of a range, in order |
 //! | `grpc` | the transport for a cluster on the network |
@@ -46,6 +47,7 @@ mod delete_range;
 mod error;
 mod forwarding;
 pub mod grpc;
+mod inspect;
 pub mod keys;
 mod locks;
 pub mod message;
@@ -67,6 +69,7 @@ pub use client::{Client, ClientExt, CommitMode, Options};
 pub use delete_range::DeleteRangeExt;
 pub use error::{Error, ErrorDetails, ErrorKind, Quota, Result};
 pub use futures_util::stream::TryStreamExt;
+pub use inspect::{InspectExt, KeyHistory, KeyLocation, KeyLock, KeyVersion};
 pub use range_locks::LocksExt;
 pub use raw::{ColumnFamilyExt, RawKeys, Swapped};
 pub use scan::{Pair, Scan};

@@ -55,7 +55,10 @@ impl Request {
     /// Whether the response carries values, so that the client's limit on its size applies.
     pub(crate) fn returns_values(&self) -> bool {
         use Request::*;
-        matches!(self, RawGet(_) | RawBatchGet(_) | RawScan(_) | RawSwap(_) | BatchGet(_) | Scan(_))
+        matches!(
+            self,
+            RawGet(_) | RawBatchGet(_) | RawScan(_) | RawSwap(_) | BatchGet(_) | Scan(_) | Mvcc(_)
+        )
     }
 }
 
@@ -198,6 +201,7 @@ messages! {
     Resolve Harmless kv_resolve_lock ResolveLockRequest ResolveLockResponse ResolveLock;
     DeleteRange Overwrites kv_delete_range DeleteRangeRequest DeleteRangeResponse;
     ScanLock Harmless kv_scan_lock ScanLockRequest ScanLockResponse;
+    Mvcc Harmless mvcc_get_by_key MvccGetByKeyRequest MvccGetByKeyResponse;
     Export Harmless export ExportRequest ExportResponse;
     Cut Harmless cut CutRequest CutResponse;
     BackupJob Overwrites backup_job JobRequest JobResponse;

@@ -42,7 +42,7 @@ pub struct Transaction {
     heartbeat: Option<AbortHandle>,
     /// Why a lock request failed. That lock may or may not be held, so the transaction can only roll back.
     failure: Option<Error>,
-    /// Whether the transaction comes from [`Client::begin_stale`].
+    /// Whether the transaction reads the past, as one from [`Client::begin_stale`] does.
     is_stale: bool,
 }
 
@@ -93,9 +93,7 @@ impl Client {
         let start_ts = Ts::compose(physical_ms, recent_ts.logical());
 
         let client = self.with_options(self.options.with_nearest_reads(true));
-        let mut txn = Transaction::new(LockOwner::new(client, start_ts, now));
-        txn.is_stale = true;
-        Ok(txn)
+        Ok(Transaction::stale(client, start_ts))
     }
 
     /// Runs `work` in a transaction and commits it. After a conflict or deadlock, runs it again in a new one, so `work`
@@ -164,6 +162,14 @@ impl Transaction {
             failure: None,
             is_stale: false,
         }
+    }
+
+    /// Creates a read-only transaction at a timestamp in the past.
+    pub(crate) fn stale(client: Client, start_ts: Ts) -> Transaction {
+        let now = client.runtime().now();
+        let mut txn = Transaction::new(LockOwner::new(client, start_ts, now));
+        txn.is_stale = true;
+        txn
     }
 
     /// Returns the timestamp of the snapshot.
