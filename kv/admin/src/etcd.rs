@@ -22,7 +22,7 @@ use skerry_proto::etcdpb::{
     ChangesRequest, ChangesResponse, Command, ExecuteRequest, ExportRequest, ExportResponse, Load,
     Reply,
 };
-use skerry_proto::etcdserverpb::RangeRequest;
+use skerry_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use skerry_proto::metapb::Store;
 use skerry_proto::types::StoreId;
 use skerry_scheduler::api::etcd::{EtcdTenantInfo, EtcdTenantState};
@@ -200,16 +200,48 @@ impl EtcdAdmin {
             ..RangeRequest::default()
         };
 
-        let reply =
-            self.execute(tenant_id, Command { request: Some(Request::Range(all_keys)) }).await;
-        match reply.map_err(|status| status_to_error(&status))?.response {
-            Some(Response::Range(range)) => Ok(range.count.unsigned_abs()),
-            _ => Err(Error::Refused("unexpected response to a request to count keys".to_string())),
+        let response =
+            self.range(tenant_id, all_keys).await.map_err(|status| status_to_error(&status))?;
+        Ok(response.count.unsigned_abs())
+    }
+
+    /// Reads a range of a tenant's keys, with retries.
+    pub async fn range(
+        &self,
+        tenant_id: u32,
+        request: RangeRequest,
+    ) -> tonic::Result<RangeResponse> {
+        let command = Command { request: Some(Request::Range(request)) };
+        match self.execute(tenant_id, command).await?.response {
+            Some(Response::Range(response)) => Ok(response),
+            _ => Err(Status::data_loss("unexpected response to a range request")),
         }
     }
 
-    /// Reads a tenant's changes for a backup, without retries.
-    pub(crate) async fn changes(&self, request: ChangesRequest) -> Result<ChangesResponse> {
+    /// Executes a transaction in a tenant, at most once.
+    pub async fn txn(&self, tenant_id: u32, request: TxnRequest) -> Result<TxnResponse> {
+        // A write cannot be retried, so a read first waits out any election.
+        self.execute(tenant_id, probe_command())
+            .await
+            .map_err(|status| status_to_error(&status))?;
+
+        let leader = self.leader_channel(tenant_id).await?;
+        let mut client = EtcdClient::new(leader).max_decoding_message_size(usize::MAX);
+        let command = Some(Command { request: Some(Request::Txn(request)) });
+        let result = with_timeout(client.execute(ExecuteRequest { tenant_id, command })).await;
+        match result.map(|reply| reply.into_inner().response) {
+            Ok(Some(Response::Txn(response))) => Ok(response),
+            Ok(_) => Err(Error::Unavailable("unexpected response to a transaction".to_string())),
+            Err(status) if is_temporary(&status) => Err(Error::Unavailable(format!(
+                "the outcome is unknown: {}",
+                describe_status(&status)
+            ))),
+            Err(status) => Err(status_to_error(&status)),
+        }
+    }
+
+    /// Reads a tenant's changes for a backup or a watch, without retries.
+    pub async fn changes(&self, request: ChangesRequest) -> Result<ChangesResponse> {
         let (store, mut client) = self.backup_client(request.tenant_id).await?;
         let response =
             self.read_from_store(store, request.tenant_id, client.changes(request)).await?;
@@ -279,7 +311,10 @@ impl EtcdAdmin {
                 .leader_channel(tenant_id)
                 .await
                 .map_err(|error| Status::unavailable(error.to_string()))?;
-            EtcdClient::new(leader).execute(request.clone()).await
+            EtcdClient::new(leader)
+                .max_decoding_message_size(usize::MAX)
+                .execute(request.clone())
+                .await
         };
         Ok(with_retries(call).await?.into_inner())
     }
