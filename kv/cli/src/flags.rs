@@ -76,15 +76,15 @@ impl From<LogLevelFlag> for LogLevel {
 #[derive(Debug, Args)]
 pub(crate) struct SecurityFlags {
     /// Use TLS with the files in this directory: ca.crt, and either node.crt and node.key or tls.crt and tls.key
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", help_heading = "TLS")]
     certs: Option<PathBuf>,
     #[command(flatten)]
     tls_files: TlsFiles,
     /// Whether plaintext connections still work when TLS is configured; default `require`
-    #[arg(long, value_enum, value_name = "MODE")]
+    #[arg(long, value_enum, value_name = "MODE", help_heading = "TLS")]
     tls_mode: Option<TlsModeFlag>,
     /// Allow a server with a new data directory to listen on the network without requiring TLS
-    #[arg(long, env = "SKERRY_INSECURE", value_parser = BoolishValueParser::new())]
+    #[arg(long, env = "SKERRY_INSECURE", value_parser = BoolishValueParser::new(), help_heading = "TLS")]
     insecure: bool,
 }
 

@@ -17,6 +17,7 @@
 //! | `duration_flags` | parsers for flags that take a duration |
 //! | `tls_flags` | `--cacert`, `--cert` and `--key` |
 //! | `flags` | the flags that several commands share |
+//! | `help` | the examples in the help pages |
 //! | `cert` | `skerry cert` |
 //! | `security` | the TLS of this process |
 //! | `http` | the client of the scheduler's JSON interface |
@@ -28,7 +29,7 @@
 //! | `manual` | `skerry man` and `skerry completions` |
 //! | `bench` | `skerry bench` |
 //! | `demo` | `skerry demo` |
-//! | `ctl` | `skerry ctl` |
+//! | `ctl` | `skerry ctl` and `skerry shell` |
 //!
 //! Throughout this crate, `eprintln!` is the macro defined below, which ignores write errors.
 
@@ -36,7 +37,7 @@ use std::process::ExitCode;
 use std::sync::LazyLock;
 
 use clap::error::{ContextKind, ContextValue};
-use clap::{Parser, Subcommand};
+use clap::{FromArgMatches as _, Parser, Subcommand};
 use skerry_server::metrics;
 
 use crate::error::Result;
@@ -58,6 +59,7 @@ mod demo;
 mod duration_flags;
 pub mod error;
 mod flags;
+mod help;
 pub mod http;
 pub mod load_client;
 mod manual;
@@ -103,6 +105,8 @@ enum Command {
     Cert(cert::Arguments),
     /// Inspect and change a running cluster
     Ctl(tls_flags::WithTlsFiles<ctl::Arguments>),
+    /// Read and write keys and run transactions, interactively or from a script on standard input
+    Shell(tls_flags::WithTlsFiles<ctl::shell::Arguments>),
     /// Print a Grafana dashboard and alert rules for Prometheus, or explain an alert
     #[command(subcommand)]
     Monitoring(monitoring::Command),
@@ -119,16 +123,19 @@ enum Command {
     Guarded(supervisor::Arguments),
 }
 
-/// Returns all commands with their flags and help, for tests that check the documentation.
+/// Returns all commands with their flags, help and examples.
 pub fn clap_command() -> clap::Command {
-    <CommandLine as clap::CommandFactory>::command()
+    help::with_examples(<CommandLine as clap::CommandFactory>::command(), "skerry")
 }
 
 /// Runs the command that the process was started with.
 pub fn main() -> ExitCode {
     // The start time is initialized on first use, so read it before doing anything else.
     metrics::process_started_at();
-    let line = CommandLine::try_parse().unwrap_or_else(|error| with_suggestion(error).exit());
+    let parsed = clap_command()
+        .try_get_matches()
+        .and_then(|matches| CommandLine::from_arg_matches(&matches));
+    let line = parsed.unwrap_or_else(|error| with_suggestion(error).exit());
     match run(line.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -163,6 +170,9 @@ fn run(command: Command) -> Result<()> {
         Command::Cert(arguments) => cert::run(arguments),
         Command::Ctl(tls_flags::WithTlsFiles { arguments, files }) => {
             ctl::run(arguments, &files).map_err(security::with_tls_refusal)
+        }
+        Command::Shell(tls_flags::WithTlsFiles { arguments, files }) => {
+            ctl::shell::run(arguments, &files).map_err(security::with_tls_refusal)
         }
         Command::Monitoring(command) => monitoring::run(command),
         Command::Bench(arguments) => bench::run(arguments).map_err(security::with_tls_refusal),

@@ -1,12 +1,10 @@
 //! Tests of parsing the command line.
 
-use clap::CommandFactory;
-
 use super::*;
 
 #[test]
 fn the_command_line_is_consistent() {
-    CommandLine::command().debug_assert();
+    clap_command().debug_assert();
 }
 
 #[test]

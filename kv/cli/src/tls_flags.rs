@@ -14,13 +14,13 @@ use crate::output::text::shell_quote;
 #[group(skip)]
 pub(crate) struct TlsFiles {
     /// Use TLS, and trust the authorities in this PEM file
-    #[arg(long = "cacert", value_name = "FILE")]
+    #[arg(long = "cacert", value_name = "FILE", help_heading = "TLS")]
     tls_ca: Option<PathBuf>,
     /// The certificate for TLS, followed by any intermediate ones
-    #[arg(long = "cert", value_name = "FILE")]
+    #[arg(long = "cert", value_name = "FILE", help_heading = "TLS")]
     tls_cert: Option<PathBuf>,
     /// The private key for --cert, without a password
-    #[arg(long = "key", value_name = "FILE")]
+    #[arg(long = "key", value_name = "FILE", help_heading = "TLS")]
     tls_key: Option<PathBuf>,
 }
 
@@ -125,8 +125,7 @@ pub(crate) struct WithTlsFiles<T> {
 impl<T: Args> Args for WithTlsFiles<T> {
     fn augment_args(command: Command) -> Command {
         let template = TlsFiles::augment_args(Command::new("tls"));
-        let flags: Vec<_> =
-            template.get_arguments().map(|flag| flag.clone().help_heading("TLS")).collect();
+        let flags: Vec<_> = template.get_arguments().cloned().collect();
         add_recursively(T::augment_args(command), &flags)
     }
 

@@ -1,9 +1,9 @@
-//! `skerry ctl keyspace`: lists, renames and enables keyspaces. This is needed after the scheduler's state was rebuilt.
+//! `skerry ctl keyspace`: creates, lists, renames and enables keyspaces.
 
 use clap::Subcommand;
 use serde_json::json;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::requests::{KeyspaceStateRequest, RenameKeyspaceRequest};
+use skerry_scheduler::api::requests::{KeyspaceStateRequest, NewKeyspace, RenameKeyspaceRequest};
 use skerry_scheduler::api::responses::KeyspaceList;
 use skerry_scheduler::state::keyspace::check_name;
 
@@ -14,6 +14,12 @@ use crate::output::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
+    /// Create a keyspace, in a cluster of API version 2
+    Create {
+        /// Up to 20 letters, digits, hyphens and underscores
+        #[arg(value_parser = parse_name)]
+        name: String,
+    },
     /// Show the id, name and state of each keyspace
     List,
     /// Rename a keyspace; it keeps its keys and its quota
@@ -35,6 +41,11 @@ pub(super) enum Command {
 
 pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOutput> {
     match command {
+        Command::Create { name } => {
+            let body = NewKeyspace { name: name.clone(), config: None };
+            http.change_keyspace("POST", paths::KEYSPACES, &body).await?;
+            Ok(output_from_json(format!("created keyspace {name}").into()))
+        }
         Command::List => Ok(format_keyspaces(http.query_keyspaces(paths::KEYSPACES).await?)),
         Command::Rename { name, new_name } => {
             let path = paths::with_parameter(paths::KEYSPACE_NAME, &name);

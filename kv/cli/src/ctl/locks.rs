@@ -14,8 +14,8 @@ use skerry_client_core::{ClientExt as _, LocksExt as _};
 use skerry_proto::codec::{keyspace_of, next_prefix};
 use skerry_proto::kvrpcpb::{LockInfo, Op};
 
+use super::connection::REGIONS_MAX;
 use super::output::{CommandOutput, text_row};
-use super::pairs::REGIONS_MAX;
 use crate::error::{Error, Result};
 use crate::output::text::{bytes_to_json, escape, escape_truncated, table, unescape};
 use crate::security::dialer;

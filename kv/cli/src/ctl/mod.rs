@@ -1,6 +1,6 @@
 //! `skerry ctl`: inspects and changes a running cluster, as a client.
 //!
-//! With API version 2, raw commands use the keyspace DEFAULT, adding and stripping its key prefix. Keys and values are
+//! With API version 2, commands work in one keyspace, adding and stripping its key prefix. Keys and values are
 //! text; unprintable bytes are written as `\xNN` in input and output. With `--json` every command prints one JSON
 //! value; `watch` prints one for each event.
 //!
@@ -18,13 +18,12 @@ use skerry_proto::pdpb;
 use skerry_server::scheduler_client::SchedulerClient;
 use skerry_storage::storage::ApiVersion;
 
+use self::connection::REGIONS_MAX;
 use self::output::{CommandOutput, text_row};
-use self::pairs::REGIONS_MAX;
 use crate::error::{Error, Result};
 use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, parse_schedulers};
 use crate::http::{HttpClient, http_client};
 use crate::output::text::{escape, table, unescape};
-use crate::process::print_stdout;
 use crate::security::{self, CERTS_VARIABLE, dialer};
 use crate::tls_flags::TlsFiles;
 
@@ -32,6 +31,8 @@ mod backup;
 mod balancer;
 mod clock;
 mod confirm;
+mod connection;
+mod data;
 mod diagnose;
 mod etcd;
 mod events;
@@ -40,41 +41,41 @@ mod health;
 mod import_export;
 mod keyspace;
 mod lag;
+mod lock_waits;
 mod locks;
 mod members;
 mod operator;
 mod output;
-mod pairs;
 mod probe;
 mod progress_display;
 mod quota;
-mod raw;
 mod ready;
 mod recover;
 mod region_keys;
 mod rule;
 mod selection;
 mod settings;
+pub(crate) mod shell;
 mod store;
 mod store_name;
 mod top;
-mod txn;
 mod upgrade;
-mod watch;
+mod watches;
 mod web_ui;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     /// The schedulers, separated by commas
     #[arg(long, alias = "endpoints", global = true, env = SCHEDULER_VARIABLE)]
+    #[arg(help_heading = "Global options")]
     #[arg(default_value = DEFAULT_SCHEDULER, value_name = "HOST:PORT,...")]
     scheduler_addr: String,
     /// Use TLS with the certificates in this directory: ca.crt, and the first .crt and .key pair found among admin,
     /// client, metrics and tls
-    #[arg(long, global = true, env = CERTS_VARIABLE, value_name = "DIR")]
+    #[arg(long, global = true, env = CERTS_VARIABLE, value_name = "DIR", help_heading = "TLS")]
     certs: Option<PathBuf>,
     /// Print JSON instead of text
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = "Global options")]
     json: bool,
     #[command(subcommand)]
     command: Command,
@@ -82,16 +83,10 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Read and write keys without transactions
-    #[command(subcommand)]
-    Raw(raw::Command),
-    /// Read and write transactional keys; each command is one transaction
-    #[command(subcommand)]
-    Txn(txn::Command),
-    /// Print the changes of a key, a range or a prefix as they happen
-    Watch(watch::Arguments),
+    #[command(flatten)]
+    Data(data::Command),
     /// List and remove named watches, for which old versions are kept
-    Watches(watch::WatchesArguments),
+    Watches(watches::Arguments),
     /// List and manage stores
     Store(StoreArguments),
     /// Show regions
@@ -110,13 +105,13 @@ enum Command {
     /// Inspect and control garbage collection of old transaction versions
     #[command(subcommand)]
     Gc(gc::Command),
-    /// List, rename and enable keyspaces
+    /// Create, list, rename and enable keyspaces
     #[command(subcommand)]
     Keyspace(keyspace::Command),
     /// Show and set the storage quotas of keyspaces and limited clients
     #[command(subcommand)]
     Quota(quota::Command),
-    /// Create and manage etcd tenants
+    /// Create and manage etcd tenants, and read and write their keys
     #[command(subcommand)]
     Etcd(Box<etcd::Command>),
     /// Back up and restore the cluster's keys
@@ -238,26 +233,14 @@ pub(super) fn run(arguments: Arguments, tls_files: &TlsFiles) -> Result<()> {
                 locks::add_to_health(&mut output, &addresses).await;
                 Ok(output)
             }
-            Command::Raw(command) => {
-                pairs::with_client(&addresses, async |client| raw::run(command, client).await).await
-            }
-            Command::Txn(command) => {
-                pairs::with_client(&addresses, async |client| {
-                    txn::run(command, client, &addresses).await
-                })
-                .await
-            }
-            Command::Watch(arguments) => watch::run(arguments, scheduler.await?, is_json).await,
-            Command::Watches(arguments) => {
-                watch::run_watches(arguments, &http, &scheduler.await?).await
-            }
+            Command::Data(command) => data::run(command, &addresses, is_json).await,
+            Command::Watches(arguments) => watches::run(arguments, &http, &scheduler.await?).await,
             Command::Region(arguments) => run_region(arguments, &scheduler.await?, &http).await,
             Command::Tso => timestamp(&scheduler.await?).await,
         }
     })?;
 
-    let text = if is_json { format!("{}\n", output.json) } else { output.text };
-    print_stdout(&text);
+    output.print(is_json);
     exit_result
 }
 

@@ -1,11 +1,31 @@
 //! The output of a `ctl` command, as text and as JSON.
 
-use serde_json::Value;
+use serde_json::{Value, json};
+
+use crate::process::print_stdout;
 
 /// A command's output in both formats. `--json` chooses which to print.
 pub(super) struct CommandOutput {
     pub(super) text: String,
     pub(super) json: Value,
+}
+
+impl CommandOutput {
+    /// The output of a command that has nothing to print, or has printed it already.
+    pub(super) const NONE: CommandOutput = CommandOutput { text: String::new(), json: Value::Null };
+
+    pub(super) fn print(&self, is_json: bool) {
+        let is_none = self.text.is_empty() && self.json.is_null();
+        if is_json && !is_none {
+            print_stdout(&format!("{}\n", self.json));
+        } else {
+            print_stdout(&self.text);
+        }
+    }
+}
+
+pub(super) fn ok_output() -> CommandOutput {
+    CommandOutput { text: "ok\n".to_string(), json: json!({ "ok": true }) }
 }
 
 /// Uses one JSON value, such as the scheduler's response or a message, as the output in both formats.

@@ -17,8 +17,8 @@ use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
 use skerry_proto::pdpb;
 use skerry_storage::storage::ApiVersion;
 
+use super::connection::REGIONS_MAX;
 use super::output::CommandOutput;
-use super::pairs::REGIONS_MAX;
 use crate::duration_flags::parse_seconds;
 use crate::error::{Error, Result};
 use crate::security::dialer;

@@ -23,6 +23,7 @@ use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 
 use self::clients::Certificate;
 use super::confirm::confirm;
+use super::data;
 use super::output::{CommandOutput, text_row};
 use crate::cert::DEFAULT_VALIDITY_DAYS;
 use crate::duration_flags::parse_validity_days;
@@ -39,6 +40,8 @@ mod import;
 pub(super) enum Command {
     /// Create a tenant, which looks like an etcd cluster to its clients, and print how to connect
     Create(TenantFlags),
+    /// Read and write a tenant's keys
+    Kv(data::EtcdArguments),
     /// List the tenants, with their sizes and settings
     List,
     /// Show a tenant and how to connect to it
@@ -147,6 +150,7 @@ pub(super) async fn run(
             output.json["import"] = report.json;
             Ok(output)
         }
+        Command::Kv(arguments) => data::run_etcd(arguments, schedulers, is_json).await,
         Command::List => {
             let tenants = admin.list().await?;
             Ok(CommandOutput { text: format_tenants(&tenants), json: json!(tenants) })

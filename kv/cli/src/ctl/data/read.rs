@@ -1,0 +1,254 @@
+//! The verbs that read: `get`, `scan`, `count` and `ttl`.
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::time::Duration;
+
+use futures_util::TryStreamExt as _;
+use serde_json::json;
+use skerry_backup::text::ts_before;
+use skerry_client::{Client, Pair, Scan, Transaction, Ts};
+use skerry_client_core::InspectExt as _;
+
+use super::verbs::{GetArguments, ReadPoint, ScanArguments};
+use super::{Context, KeyKind, Tenant, single_key, unescape_all};
+use crate::ctl::output::CommandOutput;
+use crate::error::{Error, Result};
+use crate::output::text::{bytes_to_json, escape, unescape};
+
+/// The number of keys that a scan prints by default.
+const DEFAULT_SCAN_LIMIT: usize = 20;
+/// How long the lookup for a hint may take. A hint is not worth a long wait for a lock.
+const HINT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The source from which one command reads.
+pub(super) enum Reader<'a> {
+    Raw(&'a Client),
+    /// The shell's open transaction, with its uncommitted writes.
+    OpenTxn(&'a Transaction),
+    Snapshot(Box<Transaction>),
+    /// A tenant at a revision, or else at its latest one.
+    Etcd(&'a Tenant, Option<i64>),
+}
+
+impl<'a> Reader<'a> {
+    async fn open(
+        client: &'a Client,
+        kind: &'a KeyKind,
+        at: Option<ReadPoint>,
+    ) -> Result<Reader<'a>> {
+        match (kind, at) {
+            (KeyKind::Raw, None) => Ok(Reader::Raw(client)),
+            (KeyKind::Raw, Some(_)) => {
+                Err(Error("--at does not work for raw keys, which have no history".to_string()))
+            }
+            (KeyKind::Txn, None) => Ok(Reader::Snapshot(Box::new(client.begin().await?))),
+            (KeyKind::Txn, Some(point)) => {
+                let ts = timestamp_of(point, client).await?;
+                Ok(Reader::Snapshot(Box::new(client.snapshot_at(ts).await?)))
+            }
+            (KeyKind::Etcd(tenant), None) => Ok(Reader::Etcd(tenant, None)),
+            (KeyKind::Etcd(tenant), Some(ReadPoint::Version(revision))) => {
+                Ok(Reader::Etcd(tenant, Some(i64::try_from(revision).unwrap_or(i64::MAX))))
+            }
+            (KeyKind::Etcd(_), Some(_)) => {
+                Err(Error("for etcd keys, --at takes a revision".to_string()))
+            }
+        }
+    }
+
+    async fn get_many(&self, keys: &[Vec<u8>]) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+        match self {
+            Reader::Raw(client) => Ok(client.raw().get_many(keys).await?),
+            Reader::OpenTxn(txn) => Ok(txn.get_many(keys).await?),
+            Reader::Snapshot(txn) => Ok(txn.get_many(keys).await?),
+            Reader::Etcd(tenant, revision) => tenant.get_many(keys, *revision).await,
+        }
+    }
+
+    async fn scan(&self, scan: Scan) -> Result<Vec<Pair>> {
+        let pairs = match self {
+            Reader::Raw(client) => client.raw().stream(scan),
+            Reader::OpenTxn(txn) => txn.stream(scan),
+            Reader::Snapshot(txn) => txn.stream(scan),
+            Reader::Etcd(tenant, revision) => return tenant.scan(&scan, *revision).await,
+        };
+        Ok(pairs.try_collect().await?)
+    }
+
+    pub(super) async fn count(&self, scan: Scan) -> Result<usize> {
+        let scan = scan.with_keys_only(true);
+        let pairs = match self {
+            Reader::Raw(client) => client.raw().stream(scan),
+            Reader::OpenTxn(txn) => txn.stream(scan),
+            Reader::Snapshot(txn) => txn.stream(scan),
+            Reader::Etcd(tenant, revision) => return tenant.count(&scan, *revision).await,
+        };
+        Ok(pairs.try_fold(0, async |count, _| Ok(count + 1)).await?)
+    }
+}
+
+async fn timestamp_of(point: ReadPoint, client: &Client) -> Result<Ts> {
+    let ts = match point {
+        ReadPoint::Version(ts) => ts,
+        ReadPoint::SinceUnixEpoch(time) => {
+            ts_before(u64::try_from(time.as_millis())?, Duration::ZERO)
+        }
+        ReadPoint::Ago(age) => ts_before(client.timestamp().await?.physical_ms(), age),
+    };
+    Ok(Ts::from(ts))
+}
+
+impl Context<'_> {
+    pub(super) async fn get(&mut self, arguments: GetArguments) -> Result<CommandOutput> {
+        let GetArguments { keys, bytes, prefix, keys_only, for_update, past } = arguments;
+        if prefix {
+            let scan =
+                Scan::prefix(unescape(single_key(&keys, "--prefix")?)).with_keys_only(keys_only);
+            let pairs = self.reader(past.at).await?.scan(scan).await?;
+            return Ok(format_pairs(&pairs, keys_only));
+        }
+        if bytes {
+            single_key(&keys, "--bytes")?;
+        }
+
+        let keys = unescape_all(&keys);
+        if for_update {
+            let Some(txn) = self.txn.as_deref_mut() else {
+                return Err(Error(
+                    "--for-update works only in the shell, after `begin`".to_string(),
+                ));
+            };
+            for key in &keys {
+                txn.get_for_update(key).await?;
+            }
+        }
+
+        let values = self.reader(past.at).await?.get_many(&keys).await?;
+        let pairs: Vec<Pair> =
+            keys.iter().filter_map(|key| Some((key.clone(), values.get(key)?.clone()))).collect();
+        match pairs.as_slice() {
+            [] => Err(self.not_found(&keys).await),
+            [(_, value)] if bytes => print_bytes(value),
+            [(_, value)] if keys.len() == 1 && !keys_only => Ok(CommandOutput {
+                text: format!("{}\n", escape(value)),
+                json: json!({ "value": bytes_to_json(value) }),
+            }),
+            pairs => Ok(format_pairs(pairs, keys_only)),
+        }
+    }
+
+    pub(super) async fn scan(&self, arguments: ScanArguments) -> Result<CommandOutput> {
+        let ScanArguments { range, limit, reverse, keys_only, past } = arguments;
+        let pairs_max = match limit {
+            // Read one extra pair, to learn whether the default limit truncates the output.
+            None => Some(DEFAULT_SCAN_LIMIT + 1),
+            Some(0) => None,
+            Some(limit) => Some(limit),
+        };
+        let scan =
+            range.into_scan().with_limit(pairs_max).with_reverse(reverse).with_keys_only(keys_only);
+        let mut pairs = self.reader(past.at).await?.scan(scan).await?;
+
+        if limit.is_none() && pairs.len() > DEFAULT_SCAN_LIMIT {
+            pairs.truncate(DEFAULT_SCAN_LIMIT);
+            eprintln!(
+                "skerry: only {DEFAULT_SCAN_LIMIT} keys; --limit COUNT prints more, and --limit 0 all"
+            );
+        }
+        Ok(format_pairs(&pairs, keys_only))
+    }
+
+    pub(super) async fn count(&self, scan: Scan, at: Option<ReadPoint>) -> Result<CommandOutput> {
+        let count = self.reader(at).await?.count(scan).await?;
+        Ok(CommandOutput { text: format!("{count}\n"), json: json!({ "count": count }) })
+    }
+
+    pub(super) async fn ttl(&self, key: Vec<u8>) -> Result<CommandOutput> {
+        self.check_ttl_supported()?;
+        let Some(ttl) = self.connection.client.raw().ttl(&key).await? else {
+            return Err(self.not_found(std::slice::from_ref(&key)).await);
+        };
+        if ttl == 0 {
+            eprintln!("skerry: the key never expires");
+        }
+        Ok(CommandOutput { text: format!("{ttl}\n"), json: json!({ "ttl": ttl }) })
+    }
+
+    /// Returns the first `limit` keys with a prefix, for completion. If there are more, the last one is added, so that
+    /// the returned keys have the same common prefix as all of them.
+    pub(in crate::ctl) async fn keys_to_complete(
+        &self,
+        prefix: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Vec<u8>>> {
+        let reader = self.reader(None).await?;
+        let scan = Scan::prefix(prefix).with_keys_only(true);
+
+        let mut pairs = reader.scan(scan.clone().with_limit(limit)).await?;
+        if pairs.len() == limit {
+            pairs.extend(reader.scan(scan.with_limit(1).with_reverse(true)).await?);
+            pairs.dedup();
+        }
+        Ok(pairs.into_iter().map(|(key, _)| key).collect())
+    }
+
+    async fn reader(&self, at: Option<ReadPoint>) -> Result<Reader<'_>> {
+        match (self.txn.as_deref(), at) {
+            (Some(txn), None) => Ok(Reader::OpenTxn(txn)),
+            _ => Reader::open(&self.connection.client, self.kind, at).await,
+        }
+    }
+
+    /// Returns the error for missing keys. It says so if one of them exists as a raw or a transactional key instead.
+    pub(super) async fn not_found(&self, keys: &[Vec<u8>]) -> Error {
+        for (kind, adjective, word) in
+            [(KeyKind::Raw, "raw", "raw"), (KeyKind::Txn, "transactional", "txn")]
+        {
+            if std::mem::discriminant(&kind) == std::mem::discriminant(self.kind) {
+                continue;
+            }
+
+            let lookup = async {
+                Reader::open(&self.connection.client, &kind, None).await?.get_many(keys).await
+            };
+            if let Ok(Ok(values)) = tokio::time::timeout(HINT_TIMEOUT, lookup).await
+                && !values.is_empty()
+            {
+                let advice = if self.is_shell {
+                    format!("switch with `use {word}`")
+                } else {
+                    format!("use `{word} get`")
+                };
+                return Error(format!(
+                    "not found; a {adjective} key of that name exists: {advice}"
+                ));
+            }
+        }
+        Error("not found".to_string())
+    }
+}
+
+/// Formats one key per line, with its value as `load` reads it.
+fn format_pairs(pairs: &[Pair], keys_only: bool) -> CommandOutput {
+    let mut text = String::new();
+    let mut entries = Vec::new();
+    for (key, value) in pairs {
+        if keys_only {
+            text += &format!("{}\n", escape(key));
+            entries.push(json!({ "key": bytes_to_json(key) }));
+        } else {
+            text += &format!("{}\t{}\n", escape(key), escape(value));
+            entries.push(json!({ "key": bytes_to_json(key), "value": bytes_to_json(value) }));
+        }
+    }
+    CommandOutput { text, json: entries.into() }
+}
+
+/// Writes a value directly to standard output, because it need not be valid UTF-8.
+fn print_bytes(value: &[u8]) -> Result<CommandOutput> {
+    let mut stdout = std::io::stdout().lock();
+    let result = stdout.write_all(value).and_then(|()| stdout.flush());
+    result.map_err(|error| Error(format!("cannot print the value: {error}")))?;
+    Ok(CommandOutput::NONE)
+}

@@ -1,0 +1,219 @@
+//! The verb `watch`: prints changes until its limit is reached or standard output is closed.
+
+use std::io::{ErrorKind, IsTerminal as _, Write as _};
+use std::time::Duration;
+
+use serde_json::json;
+use skerry_client::{Options, WatchOptions};
+use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse};
+use skerry_proto::region::is_before_end;
+use skerry_server::http_api::watch_messages::{
+    WatchItem, WatchMessage, WatchMessageBody, WatchMessages,
+};
+
+use super::verbs::WatchArguments;
+use super::{Context, KeyKind, Tenant};
+use crate::ctl::output::CommandOutput;
+use crate::error::{Error, Result};
+use crate::output::text::{bytes_to_json, escape};
+
+/// How often the log of an etcd tenant is read.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a watch waits for an etcd tenant that is unavailable.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Context<'_> {
+    pub(super) async fn watch(&self, arguments: WatchArguments) -> Result<CommandOutput> {
+        let printer =
+            EventPrinter { remaining: arguments.limit.unwrap_or(u64::MAX), is_json: self.is_json };
+        match self.kind {
+            KeyKind::Etcd(tenant) => watch_tenant(tenant, arguments, printer).await?,
+            KeyKind::Raw | KeyKind::Txn => self.watch_keyspace(arguments, printer).await?,
+        }
+        Ok(CommandOutput::NONE)
+    }
+
+    async fn watch_keyspace(
+        &self,
+        arguments: WatchArguments,
+        mut printer: EventPrinter,
+    ) -> Result<()> {
+        let is_raw = matches!(self.kind, KeyKind::Raw);
+        let range = arguments.range();
+        let mut options = WatchOptions::range(range.start, range.end);
+        options.from = arguments.from.as_str().into();
+        options.name = arguments.name;
+        if is_raw {
+            options = options.raw();
+        }
+
+        // A watch should outlast faults, so it does not use the short timeouts of the other verbs.
+        let client = self.connection.client.with_options(Options::default());
+        let mut messages = WatchMessages::new(client.watch(options).await?);
+        announce(if is_raw { "raw" } else { "transactional" });
+
+        while printer.remaining > 0 {
+            printer.print_message(&messages.next().await?)?;
+        }
+        Ok(())
+    }
+}
+
+/// Follows a tenant's log, as a continuous backup does. Each revision that changes a watched key is one event.
+async fn watch_tenant(
+    tenant: &Tenant,
+    arguments: WatchArguments,
+    mut printer: EventPrinter,
+) -> Result<()> {
+    if arguments.name.is_some() {
+        return Err(Error("only a watch of transactional keys can have a --name".to_string()));
+    }
+    let revision = match arguments.from.as_str() {
+        "now" | "snapshot" => tenant.latest_revision().await?,
+        text => text.parse::<i64>().map_err(|_| {
+            Error("for etcd keys, --from takes now, snapshot or a revision".to_string())
+        })?,
+    };
+    announce("etcd");
+
+    let range = arguments.range();
+    if arguments.from == "snapshot" {
+        let pairs = tenant.scan(&range, Some(revision)).await?;
+        printer.print_revision(
+            revision,
+            pairs.iter().map(|(key, value)| (&key[..], Some(&value[..]))),
+        )?;
+    }
+
+    let mut request =
+        ChangesRequest { tenant_id: tenant.id, revision, ..ChangesRequest::default() };
+    while printer.remaining > 0 {
+        let response = tokio::time::timeout(STALL_TIMEOUT, read_log(tenant, request)).await;
+        let response = response.map_err(|_| {
+            Error(format!("the tenant is unavailable; resume with --from {}", request.revision))
+        })??;
+
+        let mut changes = response.load.unwrap_or_default().changes;
+        changes.retain(|kv| kv.key[..] >= range.start[..] && is_before_end(&kv.key, &range.end));
+        for event in changes.chunk_by(|one, next| one.mod_revision == next.mod_revision) {
+            // The log marks a deletion with version 0.
+            let changes =
+                event.iter().map(|kv| (&kv.key[..], (kv.version != 0).then_some(&kv.value[..])));
+            printer.print_revision(event[0].mod_revision, changes)?;
+        }
+
+        request.revision = response.revision;
+        request.fingerprint = response.fingerprint;
+        if !response.has_more {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+/// Reads the next revisions of a tenant, and retries for as long as it is unavailable.
+async fn read_log(tenant: &Tenant, request: ChangesRequest) -> Result<ChangesResponse> {
+    loop {
+        match tenant.admin.changes(request).await {
+            Err(skerry_admin::Error::Unavailable(_) | skerry_admin::Error::Scheduler(_)) => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Ok(response) if response.needs_export => {
+                return Err(Error(format!(
+                    "the changes after revision {} are compacted, too large or not in this tenant's history; \
+                     start again with --from snapshot",
+                    request.revision
+                )));
+            }
+            result => return Ok(result?),
+        }
+    }
+}
+
+/// Tells a user at a terminal what is watched, because a watch of the wrong kind of key just stays silent.
+fn announce(kind: &str) {
+    if std::io::stderr().is_terminal() {
+        eprintln!("Watching {kind} keys. Press Ctrl-C to stop.");
+    }
+}
+
+struct EventPrinter {
+    /// How many more events to print. It becomes 0 when standard output is closed.
+    remaining: u64,
+    is_json: bool,
+}
+
+impl EventPrinter {
+    fn print_message(&mut self, message: &WatchMessage) -> Result<()> {
+        if !matches!(message.body, WatchMessageBody::Start | WatchMessageBody::Checkpoint) {
+            self.remaining -= 1;
+        }
+        let text = if self.is_json {
+            serde_json::to_string(message)? + "\n"
+        } else {
+            format_message(message)
+        };
+        self.write(&text)
+    }
+
+    /// Prints the changes of an etcd revision. A key without a value was deleted.
+    fn print_revision<'a>(
+        &mut self,
+        revision: i64,
+        changes: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
+    ) -> Result<()> {
+        if self.remaining == 0 {
+            return Ok(());
+        }
+        self.remaining -= 1;
+
+        if self.is_json {
+            let changes: Vec<_> = changes
+                .map(|(key, value)| json!({ "key": bytes_to_json(key), "value": value.map(bytes_to_json) }))
+                .collect();
+            return self
+                .write(&format!("{}\n", json!({ "revision": revision, "changes": changes })));
+        }
+
+        let lines = changes.map(|(key, value)| match value {
+            Some(value) => format!("{revision}\tput\t{}\t{}\n", escape(key), escape(value)),
+            None => format!("{revision}\tdelete\t{}\n", escape(key)),
+        });
+        self.write(&lines.collect::<String>())
+    }
+
+    fn write(&mut self, text: &str) -> Result<()> {
+        match std::io::stdout().write_all(text.as_bytes()) {
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => self.remaining = 0,
+            result => result?,
+        }
+        Ok(())
+    }
+}
+
+/// Formats a message as one line per change. The tab-separated columns are the timestamp, if there is one, the
+/// operation, and its keys or values.
+fn format_message(WatchMessage { body, ts, .. }: &WatchMessage) -> String {
+    let format_line = |operation: &str, fields: &[&[u8]]| {
+        let mut columns: Vec<String> = ts.iter().cloned().collect();
+        columns.push(operation.to_string());
+        columns.extend(fields.iter().map(|field| escape(field)));
+        columns.join("\t") + "\n"
+    };
+    let format_change = |WatchItem { key, value, .. }: &WatchItem| match value {
+        Some(value) => format_line("put", &[&key.0, &value.0]),
+        None => format_line("delete", &[&key.0]),
+    };
+
+    match body {
+        WatchMessageBody::Start | WatchMessageBody::Checkpoint => String::new(),
+        WatchMessageBody::Commit { changes } => changes.iter().map(format_change).collect(),
+        WatchMessageBody::DeleteRange { start, end } => {
+            format_line("delete_range", &[&start.0, &end.0])
+        }
+        WatchMessageBody::Reload { start, end, pairs } => {
+            format_line("reload", &[&start.0, &end.0])
+                + &pairs.iter().map(format_change).collect::<String>()
+        }
+    }
+}

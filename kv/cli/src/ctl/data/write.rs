@@ -1,0 +1,231 @@
+//! The verbs that write: `put`, `delete`, `cas` and `load`.
+
+use std::collections::BTreeMap;
+use std::io::Read as _;
+
+use futures_util::TryStreamExt as _;
+use serde_json::json;
+use skerry_client::{Pair, Scan, Swapped, Transaction};
+
+use super::read::Reader;
+use super::verbs::{PairArguments, PutArguments};
+use super::{Context, KeyKind, unescape_all};
+use crate::ctl::output::{CommandOutput, ok_output};
+use crate::error::{Error, Result};
+use crate::output::text::{escape, unescape};
+
+/// The most raw keys that `delete --prefix` counts for its output. The deletion costs the same for any number of keys,
+/// but counting does not.
+const COUNTED_KEYS_MAX: usize = 100_000;
+
+impl Context<'_> {
+    pub(super) async fn put(&mut self, arguments: PutArguments) -> Result<CommandOutput> {
+        let words = unescape_all(&arguments.more);
+        let (more_pairs, []) = words.as_chunks::<2>() else {
+            return Err(Error(
+                "the last KEY has no VALUE; quote a value that contains spaces".to_string(),
+            ));
+        };
+        let mut pairs = BTreeMap::from([self.read_pair(arguments.first)?]);
+        pairs.extend(more_pairs.iter().map(|[key, value]| (key.clone(), value.clone())));
+
+        if arguments.ttl.is_some() {
+            self.check_ttl_supported()?;
+        }
+        match self.kind {
+            KeyKind::Raw => {
+                for (key, value) in pairs {
+                    self.connection
+                        .client
+                        .raw()
+                        .put_with_ttl(key, value, arguments.ttl.unwrap_or(0))
+                        .await?;
+                }
+            }
+            KeyKind::Txn => self.in_transaction(async |txn| txn.put_many(&pairs)).await?,
+            KeyKind::Etcd(tenant) => tenant.put_many(&pairs).await?,
+        }
+        Ok(ok_output())
+    }
+
+    /// Writes the pairs in a file. Only transactional keys are written atomically, but a failed load can be repeated.
+    pub(super) async fn load(&mut self, file: &str) -> Result<CommandOutput> {
+        let pairs = parse_pairs(&self.read_file(file)?)?;
+        let count = pairs.len();
+        match self.kind {
+            KeyKind::Raw => self.connection.client.raw().put_many(pairs).await?,
+            KeyKind::Txn => self.in_transaction(async |txn| txn.put_many(&pairs)).await?,
+            KeyKind::Etcd(tenant) => tenant.load(pairs).await?,
+        }
+        Ok(CommandOutput {
+            text: format!("{count} keys\n"),
+            json: json!({ "ok": true, "pairs": count }),
+        })
+    }
+
+    pub(super) async fn delete(&mut self, keys: &[String]) -> Result<CommandOutput> {
+        let keys = unescape_all(keys);
+        match self.kind {
+            KeyKind::Raw => self.connection.client.raw().delete_many(keys).await?,
+            KeyKind::Txn => {
+                self.in_transaction(async |txn| keys.iter().try_for_each(|key| txn.delete(key)))
+                    .await?
+            }
+            KeyKind::Etcd(tenant) => tenant.delete_many(&keys).await?,
+        }
+        Ok(ok_output())
+    }
+
+    pub(super) async fn delete_prefix(&mut self, prefix: &str) -> Result<CommandOutput> {
+        if prefix.is_empty() {
+            return Err(Error("an empty prefix would remove every key".to_string()));
+        }
+
+        let scan = Scan::prefix(unescape(prefix));
+        let mut json = json!({ "ok": true });
+        let count = match self.kind {
+            KeyKind::Raw => {
+                let client = &self.connection.client;
+                let count =
+                    Reader::Raw(client).count(scan.clone().with_limit(COUNTED_KEYS_MAX)).await?;
+                json["regions"] = client.raw().delete_range(scan).await?.into();
+                count
+            }
+            KeyKind::Txn => {
+                self.in_transaction(async |txn| delete_range(txn, scan.clone()).await).await?
+            }
+            KeyKind::Etcd(tenant) => tenant.delete_range(&scan).await?,
+        };
+
+        json["keys_counted"] = count.into();
+        let is_lower_bound = matches!(self.kind, KeyKind::Raw) && count == COUNTED_KEYS_MAX;
+        let or_more = if is_lower_bound { " or more" } else { "" };
+        let text = format!("removed all keys that begin with {prefix}: {count}{or_more}\n");
+        Ok(CommandOutput { text, json })
+    }
+
+    pub(super) async fn compare_and_swap(
+        &mut self,
+        pair: PairArguments,
+        old: Option<String>,
+        ttl: Option<u64>,
+    ) -> Result<CommandOutput> {
+        if ttl.is_some() {
+            self.check_ttl_supported()?;
+        }
+        let (key, new) = self.read_pair(pair)?;
+        let old = old.as_deref().map(unescape);
+        let old = old.as_deref();
+
+        let raw = self.connection.client.raw();
+        let swapped = match (self.kind, ttl) {
+            (KeyKind::Raw, Some(ttl)) => raw.compare_and_swap(key, old, Some(&new), ttl).await?,
+            (KeyKind::Raw, None) => raw.compare_and_swap_keeping_ttl(key, old, Some(&new)).await?,
+            (KeyKind::Txn, _) => {
+                self.in_transaction(async |txn| swap(txn, &key, old, &new).await).await?
+            }
+            (KeyKind::Etcd(tenant), _) => tenant.compare_and_swap(&key, old, &new).await?,
+        };
+
+        match swapped {
+            Swapped::Yes => Ok(ok_output()),
+            Swapped::No(None) => Err(Error("not set: the key does not exist".to_string())),
+            Swapped::No(Some(current)) => {
+                Err(Error(format!("not set: it has the value {}", escape(&current))))
+            }
+        }
+    }
+
+    /// Runs `work` in the open transaction. Without one, commits it at once, and retries after a conflict.
+    async fn in_transaction<T>(
+        &mut self,
+        work: impl AsyncFnOnce(&mut Transaction) -> skerry_client::Result<T> + Clone,
+    ) -> skerry_client::Result<T> {
+        match self.txn.as_deref_mut() {
+            Some(txn) => work(txn).await,
+            None => self.connection.client.transaction(work).await,
+        }
+    }
+
+    fn read_pair(&self, arguments: PairArguments) -> Result<Pair> {
+        let value = match arguments.file {
+            Some(file) => self.read_file(&file)?,
+            None => unescape(&arguments.value.unwrap_or_default()),
+        };
+        Ok((unescape(&arguments.key), value))
+    }
+
+    /// Reads a file, or the standard input for `-`.
+    fn read_file(&self, file: &str) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        let result = match file {
+            "-" if self.is_shell => {
+                return Err(Error(
+                    "the shell reads its commands from standard input; name a file".to_string(),
+                ));
+            }
+            "-" => std::io::stdin().read_to_end(&mut bytes).map(|_| bytes),
+            path => std::fs::read(path),
+        };
+        result.map_err(|error| Error(format!("{file} cannot be read: {error}")))
+    }
+}
+
+/// Deletes the keys of a range, and returns their number.
+async fn delete_range(txn: &mut Transaction, scan: Scan) -> skerry_client::Result<usize> {
+    // Read all keys first, so that a failed or cancelled command leaves an open transaction unchanged.
+    let scan = scan.with_keys_only(true);
+    let pairs: Vec<Pair> = txn.stream(scan).try_collect().await?;
+    for (key, _) in &pairs {
+        txn.delete(key)?;
+    }
+    Ok(pairs.len())
+}
+
+/// Sets a key if its value is `old`. If another transaction changes the key meanwhile, the commit fails.
+async fn swap(
+    txn: &mut Transaction,
+    key: &[u8],
+    old: Option<&[u8]>,
+    new: &[u8],
+) -> skerry_client::Result<Swapped> {
+    let current = txn.get(key).await?;
+    if current.as_deref() != old {
+        return Ok(Swapped::No(current));
+    }
+    txn.put(key, new)?;
+    Ok(Swapped::Yes)
+}
+
+/// Parses lines as `scan` prints them: the key, a tab, the value. For a duplicate key, the last value wins.
+fn parse_pairs(lines: &[u8]) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+    let text = std::str::from_utf8(lines)
+        .map_err(|_| Error("the input is not valid text; write bytes as \\xNN".to_string()))?;
+
+    let mut pairs = BTreeMap::new();
+    for (index, line) in text.lines().enumerate() {
+        let Some((key, value)) = line.split_once('\t') else {
+            return Err(Error(format!("line {} is not a key, a tab and a value", index + 1)));
+        };
+        pairs.insert(unescape(key), unescape(value));
+    }
+    Ok(pairs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_are_what_a_scan_prints() {
+        let pairs = parse_pairs(b"a\t1\nb\\x00\t\na\t2\tx\n").unwrap();
+        let expected = [(b"a".to_vec(), b"2\tx".to_vec()), (b"b\0".to_vec(), Vec::new())];
+        assert_eq!(pairs, BTreeMap::from(expected));
+        for (wrong, line) in [("a\t1\nb", "line 2"), ("a 1", "line 1")] {
+            let error = parse_pairs(wrong.as_bytes()).unwrap_err().to_string();
+            assert!(error.contains(line), "{error}");
+        }
+        assert_eq!(parse_pairs(b"\t1").unwrap()[&b""[..]], b"1");
+        assert!(parse_pairs(b"\xff\t1").is_err());
+    }
+}

@@ -1,0 +1,173 @@
+//! Tab completion of commands, flags, file names, and the keys in the cluster.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use rustyline::completion::{Completer, FilenameCompleter};
+use rustyline::highlight::Highlighter;
+use rustyline::hint::Hinter;
+use rustyline::validate::Validator;
+use tokio::runtime::Runtime;
+
+use super::session::{Session, grammar};
+use super::words;
+use crate::output::text::{escape, unescape};
+
+/// About how many keys are offered.
+const KEYS_MAX: usize = 50;
+/// How long the lookup of keys may block the keyboard.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct Completion<'a> {
+    pub(super) session: &'a RefCell<Session>,
+    pub(super) runtime: &'a Runtime,
+}
+
+/// What can stand at the cursor.
+#[derive(Debug, PartialEq, Eq)]
+enum Expected {
+    OneOf(Vec<String>),
+    Key,
+    File,
+}
+
+impl Completer for Completion<'_> {
+    type Candidate = String;
+
+    fn complete(
+        &self,
+        line: &str,
+        cursor: usize,
+        _: &rustyline::Context<'_>,
+    ) -> rustyline::Result<(usize, Vec<String>)> {
+        let start = line[..cursor].rfind(' ').map_or(0, |space| space + 1);
+        let partial = &line[start..cursor];
+        let Ok(earlier_words) = words::split(&line[..start]) else {
+            return Ok((start, Vec::new()));
+        };
+
+        match expected_after(&earlier_words, partial) {
+            Expected::OneOf(words) => Ok((start, words)),
+            Expected::Key => Ok((start, self.keys(partial))),
+            Expected::File => {
+                let (start, paths) = FilenameCompleter::new().complete_path(line, cursor)?;
+                Ok((start, paths.into_iter().map(|path| path.replacement).collect()))
+            }
+        }
+    }
+}
+
+impl Completion<'_> {
+    /// Returns keys that begin with `partial`, or none if the lookup fails.
+    fn keys(&self, partial: &str) -> Vec<String> {
+        let mut session = self.session.borrow_mut();
+        let context = session.context();
+        let prefix = unescape(partial);
+
+        let lookup = async {
+            tokio::time::timeout(LOOKUP_TIMEOUT, context.keys_to_complete(&prefix, KEYS_MAX)).await
+        };
+        let Ok(Ok(keys)) = self.runtime.block_on(lookup) else { return Vec::new() };
+        keys.iter().map(|key| key_to_word(key)).collect()
+    }
+}
+
+impl Hinter for Completion<'_> {
+    type Hint = String;
+}
+
+impl Highlighter for Completion<'_> {}
+
+impl Validator for Completion<'_> {}
+
+impl rustyline::Helper for Completion<'_> {}
+
+/// Derives from the grammar what the word that begins with `partial` can be.
+fn expected_after(earlier_words: &[&str], partial: &str) -> Expected {
+    let grammar = grammar();
+    let mut command = &grammar;
+    let mut position = 0;
+    // The flag whose value comes next.
+    let mut open_flag: Option<&clap::Arg> = None;
+    for word in earlier_words {
+        if let Some(subcommand) = command.find_subcommand(word) {
+            command = subcommand;
+        } else if let Some(name) = word.strip_prefix("--") {
+            open_flag = command
+                .get_arguments()
+                .find(|flag| flag.get_long() == Some(name) && flag.get_action().takes_values());
+        } else if open_flag.take().is_none() {
+            position += 1;
+        }
+    }
+
+    let argument = open_flag.or_else(|| command.get_positionals().take(position + 1).last());
+    let words: Vec<String> = if partial.starts_with('-') {
+        command
+            .get_arguments()
+            .filter_map(clap::Arg::get_long)
+            .map(|name| format!("--{name} "))
+            .collect()
+    } else if let Some(argument) = argument {
+        match argument.get_id().as_str() {
+            "key" | "keys" | "start" | "until" | "end" => return Expected::Key,
+            "file" => return Expected::File,
+            _ => argument
+                .get_possible_values()
+                .iter()
+                .map(|value| value.get_name().to_string())
+                .collect(),
+        }
+    } else {
+        command.get_subcommands().map(|subcommand| format!("{} ", subcommand.get_name())).collect()
+    };
+    Expected::OneOf(words.into_iter().filter(|word| word.starts_with(partial)).collect())
+}
+
+/// Escapes a key so that it is exactly one word and not a flag, whatever bytes another client has put into it.
+fn key_to_word(key: &[u8]) -> String {
+    let text = escape(key);
+    if !text.contains(char::is_whitespace) && !text.starts_with(['-', '"', '\'']) {
+        return text;
+    }
+
+    let mut word = String::new();
+    for (index, byte) in key.iter().enumerate() {
+        let is_special = *byte == b'\\' || (index == 0 && b"-\"'".contains(byte));
+        if byte.is_ascii_graphic() && !is_special {
+            word.push(char::from(*byte));
+        } else {
+            word += &format!("\\x{byte:02x}");
+        }
+    }
+    word
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn completion_follows_the_grammar() {
+        let only = |word: &str| Expected::OneOf(vec![word.to_string()]);
+        assert_eq!(expected_after(&[], "rol"), only("rollback "));
+        assert_eq!(expected_after(&["use"], "e"), only("etcd "));
+        assert_eq!(expected_after(&["scan", "a"], "--k"), only("--keys-only "));
+        assert_eq!(expected_after(&["timing"], "of"), only("off"));
+        assert_eq!(expected_after(&["put", "--ttl", "1m"], "a"), Expected::Key);
+        assert_eq!(expected_after(&["put", "a"], ""), Expected::OneOf(Vec::new()));
+        assert_eq!(expected_after(&["put", "a", "--file"], ""), Expected::File);
+    }
+
+    proptest! {
+        #[test]
+        fn a_completed_key_is_one_word_that_means_that_key(key in r#"[-\\x41 "'\nü]{1,8}"#) {
+            let word = key_to_word(key.as_bytes());
+            prop_assert_eq!(words::split(&word).unwrap(), [word.as_str()]);
+            prop_assert_eq!(unescape(&word), key.as_bytes());
+            prop_assert!(!word.starts_with('-'));
+        }
+    }
+}
