@@ -51,6 +51,7 @@ impl Terminal {
         let child = Command::new(binary())
             .args(words)
             .env("TMPDIR", temporary)
+            .env("SKERRY_HISTORY_FILE", temporary.join("history"))
             .env("TERM", "xterm-256color")
             .stdin(end())
             .stdout(end())

@@ -32,6 +32,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("skerry demo ...", Understood("tests/tests/processes/demo.rs runs it, half a minute")),
     ("skerry scheduler --recover ...", Understood("tests/tests/drills/scheduler_lost.rs runs it")),
     ("skerry ctl --json backup describe LOCATION", Understood(ELSEWHERE)),
+    ("skerry ctl keyspace create ...", Understood("tests/tests/processes/verbs.rs runs it")),
     ("skerry ctl keyspace rename ...", Understood(REBUILT)),
     ("skerry ctl keyspace enable ...", Understood(REBUILT)),
     ("skerry ctl recover --lost 2,3", Understood("tests/tests/processes/recover.rs runs it")),

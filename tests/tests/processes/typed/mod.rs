@@ -109,6 +109,8 @@ impl<'a> Stage<'a> {
     fn aimed(&self, script: &str) -> String {
         let here = self.cluster.addresses().scheduler.to_string();
         let script = script.replace("skerry ctl", &format!("skerry ctl --scheduler-addr {here}"));
+        let script =
+            script.replace("skerry shell", &format!("skerry shell --scheduler-addr {here}"));
         let etcd = self.cluster.etcd_address().to_string();
         script.replace(DOCUMENTED_SCHEDULER_ADDRESS, &here).replace("127.0.0.1:20200", &etcd)
     }

@@ -1,0 +1,135 @@
+//! The verbs of `ctl` for raw keys, transactional keys and etcd tenants, and the examples in the help.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::process::Command;
+
+use serde_json::Value;
+use skerry_tests::process::{TestEnv, binary, ctl};
+
+const KINDS: [&str; 3] = ["raw", "txn", "etcd kv"];
+
+#[track_caller]
+fn run(address: SocketAddr, words: &str) -> String {
+    let output = ctl(address, words);
+    output.assert_success();
+    output.stdout
+}
+
+#[test]
+fn every_kind_of_key_has_the_same_verbs_and_output() {
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
+    let address = cluster.addresses().scheduler;
+    // More keys than one page of a scan has.
+    let lines: Vec<_> = (0..5_000).map(|index| format!("n{index:04}\t{index}")).collect();
+    let reversed: Vec<_> = lines.iter().rev().cloned().collect();
+    let file = env.write_file("keys.tsv", &lines.join("\n"));
+
+    for kind in KINDS {
+        let check = |words: &str, expected: &str| {
+            assert_eq!(run(address, &format!("{kind} {words}")), expected, "{kind} {words}");
+        };
+        check(r"put a 1 a\xff \x00 b -2", "ok");
+        check("get b missing a", "b\t-2\na\t1");
+        check(r"get a\xff --bytes", "\0");
+        check("get a --prefix --keys-only", "a\na\\xff");
+        check("get a --json", r#"{"value":"1"}"#);
+        check("count a b", "2");
+        check(r"count --end \x00", "0");
+
+        check("cas a 2 --old 1", "ok");
+        check("cas c 3", "ok");
+        ctl(address, &format!("{kind} cas a 3 --old 1")).assert_failed(&["has the value 2"]);
+        ctl(address, &format!("{kind} cas c 4")).assert_failed(&["has the value 3"]);
+        check("delete a --prefix", "removed all keys that begin with a: 2");
+        check("delete b missing", "ok");
+        check("scan", "c\t3");
+
+        check(&format!("load {}", file.display()), "5000 keys");
+        check("scan n --limit 0", &lines.join("\n"));
+        check("scan n --limit 0 --reverse", &reversed.join("\n"));
+    }
+}
+
+#[test]
+fn old_versions_are_inspected_read_and_watched() {
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
+    let address = cluster.addresses().scheduler;
+    let long_value = "x".repeat(1_000);
+
+    for (kind, field) in [("txn", "commit_ts"), ("etcd kv", "revision")] {
+        run(address, &format!("{kind} put k {long_value}"));
+        run(address, &format!("{kind} put k new other 1"));
+        let report = run(address, &format!("{kind} inspect k --json"));
+        let report: Value = serde_json::from_str(&report).unwrap();
+        assert_eq!(report["leader"], report["stores"][0]);
+        assert_eq!(report["versions"][1]["value"], long_value);
+
+        let first = &report["versions"][1][field];
+        run(address, &format!("{kind} delete k"));
+        assert_eq!(run(address, &format!("{kind} get k --at {first}")), long_value);
+        ctl(address, &format!("{kind} get k --at {}", u64::MAX)).assert_failed(&["future"]);
+
+        let events = run(address, &format!("{kind} watch k --from {first} --limit 2"));
+        let changes: Vec<_> = events.lines().map(|line| line.split_once('\t').unwrap().1).collect();
+        assert_eq!(changes, ["put\tk\tnew", "delete\tk"]);
+    }
+    ctl(address, "raw get k --at 1s").assert_failed(&["no history"]);
+}
+
+#[test]
+fn a_new_keyspace_has_its_own_keys() {
+    let env = TestEnv::new();
+    let cluster = env.playground().flag("--api-version", "2").start();
+    let address = cluster.addresses().scheduler;
+    run(address, "keyspace create shop");
+    assert!(run(address, "keyspace list").contains("shop"));
+
+    for kind in ["raw", "txn"] {
+        run(address, &format!("{kind} put k {kind} --keyspace shop"));
+        assert_eq!(run(address, &format!("{kind} --keyspace shop get k")), kind);
+        assert_eq!(run(address, &format!("{kind} count")), "0");
+    }
+}
+
+#[test]
+fn every_example_in_the_help_works() {
+    let env = TestEnv::new();
+    let cluster = env.playground().flag("--api-version", "2").start();
+    let address = cluster.addresses().scheduler;
+    env.write_file("photo.jpg", "pixels");
+    env.write_file("keys.tsv", "a\t1\n");
+    env.write_file("script.txt", "count\n");
+    for kind in KINDS {
+        run(address, &format!("{kind} put user/ann red"));
+    }
+
+    let mut examples = BTreeSet::new();
+    let mut commands = vec![skerry_cli::clap_command()];
+    while let Some(command) = commands.pop() {
+        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        examples.extend(
+            help.lines().filter_map(|line| line.strip_prefix("  skerry ")).map(String::from),
+        );
+        commands.extend(command.get_subcommands().cloned());
+    }
+    assert!(examples.len() > 50, "{examples:?}");
+
+    for example in examples {
+        let output = Command::new("sh")
+            .args(["-c", &format!("'{}' {example}", binary().display())])
+            .env("SKERRY_SCHEDULER_ADDR", address.to_string())
+            .current_dir(env.path(""))
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{example}: {output:?}");
+    }
+
+    let help = run(address, "txn scan --help");
+    assert!(help.lines().all(|line| line.len() <= 100), "{help}");
+    for heading in ["Options:", "Global options:", "TLS:", "Examples:"] {
+        assert!(help.contains(heading), "{help}");
+    }
+}
