@@ -22,6 +22,7 @@
 //! Not supported: transactions or snapshots that span requests; CORS.
 
 mod client_pool;
+mod inspect;
 mod operations;
 mod reply;
 mod request;
@@ -235,7 +236,7 @@ async fn serve(
     body: Bytes,
 ) -> Result<Reply> {
     let ParsedRequest { keyspace, timeout: request_timeout, mut operation, watch } =
-        ParsedRequest::parse(route, head)?;
+        ParsedRequest::parse(route, head, peer.scope())?;
     let deadline = SystemClock.monotonic() + request_timeout;
     let time_left = || deadline.saturating_sub(SystemClock.monotonic());
 
@@ -284,8 +285,11 @@ async fn run_operation(
     deadline: MonotonicTime,
 ) -> Result<Reply> {
     let time_left = move || deadline.saturating_sub(SystemClock.monotonic());
-    let first_limit =
-        if matches!(route, Route::Scan(_)) { operations::PAGE_BYTES } else { READ_LIMITS[0] };
+    let first_limit = if matches!(route, Route::Scan(_) | Route::Inspect(_)) {
+        operations::PAGE_BYTES
+    } else {
+        READ_LIMITS[0]
+    };
     let copies =
         if matches!(route, Route::Get(_)) { MEMORY_FACTOR_WITHOUT_JSON } else { MEMORY_FACTOR };
     let bytes = copies * first_limit;

@@ -20,6 +20,7 @@ use skerry_client_core::keys::KeyCodec;
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_storage::account::PAIR_BYTES;
 
+use super::inspect::{Inspect, list_ranges};
 use super::reply::{JsonBytes, Refusal, Reply, Result};
 use super::txn_plan::TxnPlan;
 
@@ -34,6 +35,9 @@ pub(super) enum Operation {
     Write(KeyMode, Write),
     Scan(KeyMode, Scan, ReadFrom),
     Transaction(Arc<TxnPlan>),
+    Inspect(KeyMode, Inspect),
+    /// Lists the ranges of a caller with this scope.
+    Ranges(KeyMode, Option<KeyScope>),
 }
 
 impl Operation {
@@ -52,9 +56,12 @@ impl Operation {
     pub(super) fn is_within(&self, scope: &KeyScope, client: &Client) -> bool {
         let codec = |mode: &KeyMode| KeyCodec::new(*mode, client.keyspace());
         match self {
-            Operation::Get(mode, Get { key, .. }) | Operation::Write(mode, Write { key, .. }) => {
+            Operation::Get(mode, Get { key, .. })
+            | Operation::Write(mode, Write { key, .. })
+            | Operation::Inspect(mode, Inspect { key, .. }) => {
                 scope.contains_key(&codec(mode).to_wire(key))
             }
+            Operation::Ranges(..) => true,
             Operation::Scan(mode, scan, _) => scope.contains_range(
                 &codec(mode).to_wire(&scan.start),
                 &codec(mode).to_wire_end(&scan.end),
@@ -71,6 +78,10 @@ impl Operation {
 
         // Boxed, so that a raw put needs no space for a transaction.
         let attempt: BoxFuture<'_, _> = match self {
+            Operation::Ranges(mode, scope) => {
+                return Ok(list_ranges(client, *mode, scope.as_ref()));
+            }
+            Operation::Inspect(mode, inspect) => inspect.run(client, *mode).boxed(),
             Operation::Get(mode, get) => get.run(client, *mode).boxed(),
             Operation::Write(Raw, write) => write.run_raw(client).boxed(),
             Operation::Write(Transactional, write) => {

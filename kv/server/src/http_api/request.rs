@@ -9,10 +9,12 @@ use axum::http::{HeaderMap, Method, StatusCode};
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use skerry_base::hex::from_hex;
+use skerry_base::key_scope::KeyScope;
 use skerry_client::{Scan, Start, WatchOptions};
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_proto::region::compare_ends;
 
+use super::inspect::Inspect;
 use super::operations::{Get, Operation, Preconditions, ReadFrom, Write, is_entity_tag};
 use super::reply::{KEY_HINT, Refusal, Result, quote_truncated};
 
@@ -35,6 +37,8 @@ pub(super) enum Route {
     Delete(KeyMode),
     Scan(KeyMode),
     Watch(KeyMode),
+    Inspect(KeyMode),
+    Ranges(KeyMode),
     Transaction,
     OpenApi,
 }
@@ -64,6 +68,17 @@ impl Route {
                 "watches are at /kv/watch/raw and /kv/watch/txn",
             )),
             ("watch", _, _) => Err(Refusal::MethodNotAllowed("GET")),
+            ("inspect" | "ranges", _, "GET" | "HEAD") => match path {
+                "/kv/inspect/raw" => Ok(Route::Inspect(Raw)),
+                "/kv/inspect/txn" => Ok(Route::Inspect(Transactional)),
+                "/kv/ranges/raw" => Ok(Route::Ranges(Raw)),
+                "/kv/ranges/txn" => Ok(Route::Ranges(Transactional)),
+                _ => Err(Refusal::new(
+                    StatusCode::NOT_FOUND,
+                    format!("use /kv/{name}/raw or /kv/{name}/txn"),
+                )),
+            },
+            ("inspect" | "ranges", _, _) => Err(Refusal::MethodNotAllowed("GET, HEAD")),
             ("openapi.json", false, "GET" | "HEAD") => Ok(Route::OpenApi),
             ("raw" | "openapi.json", false, _) => Err(Refusal::MethodNotAllowed("GET, HEAD")),
             _ => {
@@ -87,6 +102,8 @@ impl Route {
             Route::Delete(_) => "txn_delete",
             Route::Scan(_) => "txn_scan",
             Route::Watch(_) => "txn_watch",
+            Route::Inspect(_) => "inspect",
+            Route::Ranges(_) => "ranges",
             Route::Transaction => "transaction",
             Route::OpenApi => "openapi",
         }
@@ -105,7 +122,12 @@ pub(super) struct ParsedRequest {
 }
 
 impl ParsedRequest {
-    pub(super) fn parse(route: Route, head: &Parts) -> Result<ParsedRequest> {
+    /// `scope` has the caller's ranges, if it is a limited client.
+    pub(super) fn parse(
+        route: Route,
+        head: &Parts,
+        scope: Option<&KeyScope>,
+    ) -> Result<ParsedRequest> {
         let mut query = Query::parse(head.uri.query().unwrap_or_default())?;
         let conditions = Preconditions {
             if_match: parse_entity_tags(&head.headers, "If-Match")?,
@@ -151,6 +173,11 @@ impl ParsedRequest {
                 let range = Scan::range(options.start.clone(), options.end.clone());
                 Operation::Scan(mode, range, ReadFrom::Leader)
             }
+            Route::Inspect(mode) => {
+                let key = query.bytes("key").unwrap_or_default();
+                Operation::Inspect(mode, Inspect { key, scope: scope.cloned() })
+            }
+            Route::Ranges(mode) => Operation::Ranges(mode, scope.cloned()),
             Route::Transaction | Route::OpenApi => Operation::Transaction(Default::default()),
         };
 

@@ -110,3 +110,33 @@ async fn a_caller_that_neither_sends_nor_reads_holds_up_no_other_and_no_timestam
     put("a").await;
     open("a").await.expect_status(200, "POST /kv/txn", gets).await;
 }
+
+#[tokio::test]
+async fn a_limited_certificate_inspects_only_its_own_keys() {
+    let ground = TestEnv::new();
+    let (certs, process) = start(&ground, "require");
+    let scheduler = process.addresses().scheduler;
+    let open = async |name| HttpConnection::open(&certs.dialer(name), scheduler).await.unwrap();
+    let mut a = open("a").await;
+
+    let ranges = a.expect_status(200, "GET /kv/ranges/txn", "").await.json();
+    assert_eq!(ranges["ranges"], json!([{"start": "a/", "end": "a0"}]));
+    a.expect_status(403, "GET /kv/inspect/raw?key=b", "").await;
+    a.expect_status(403, "GET /kv/inspect/txn?key=b", "").await;
+
+    // The value exceeds the first read limit. The first locked key becomes the primary.
+    a.expect_status(204, "PUT /kv/txn/a/k", vec![b'v'; 2_000_000]).await;
+    let client = connect(scheduler, certs.dialer("b")).await;
+    let mut txn = client.begin().await.unwrap();
+    txn.get_for_update("b").await.unwrap();
+    txn.get_for_update("a/k").await.unwrap();
+
+    for (name, primary) in [("a", json!(null)), ("b", json!("b"))] {
+        let found =
+            open(name).await.expect_status(200, "GET /kv/inspect/txn?key=a/k", "").await.json();
+        assert_eq!(found["lock"]["kind"], "pessimistic");
+        assert_eq!(found["lock"]["primary"], primary);
+        assert_eq!(found["versions"][0]["value"], "v".repeat(1_024));
+        assert_eq!(found["versions"][0]["value_bytes"], 2_000_000);
+    }
+}
