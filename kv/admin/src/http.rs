@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use hyper::{Response, StatusCode};
+use hyper::body::Incoming;
+use hyper::{Request, Response, StatusCode};
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
@@ -201,6 +202,15 @@ impl HttpClient {
                 Err(_elapsed) => {}
             }
         }
+    }
+
+    /// Sends a request once, without a timeout, and streams the response. After an error, a write may still have been
+    /// executed.
+    pub async fn send_streaming(&self, request: Request<Bytes>) -> Result<Response<Incoming>> {
+        let response = http1::send_streaming(self.connect().await?, request).await;
+        response.map_err(|error| {
+            Error::Unavailable(format!("the scheduler is not responding: {error}"))
+        })
     }
 
     /// Sends a GET request to one scheduler. Status 503 is an error, so that the caller tries another scheduler.

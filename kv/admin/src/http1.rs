@@ -8,6 +8,7 @@ use std::io;
 use bytes::Bytes;
 use futures_util::future::join;
 use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
 use hyper::client::conn::http1::handshake;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Request, Response, Version};
@@ -69,6 +70,17 @@ pub async fn send(
         (Ok(response), _) => Ok(response),
         (Err(_), Err(error)) | (Err(error), Ok(())) => Err(error.into()),
     }
+}
+
+/// Sends a request, and returns as soon as the response begins. Dropping its body closes the connection.
+pub(crate) async fn send_streaming(
+    connection: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    mut request: Request<Bytes>,
+) -> Result<Response<Incoming>, HttpError> {
+    *request.version_mut() = Version::HTTP_10;
+    let (mut sender, driver) = handshake(TokioIo::new(connection)).await?;
+    tokio::spawn(driver);
+    Ok(sender.send_request(request.map(Full::new)).await?)
 }
 
 #[cfg(test)]
