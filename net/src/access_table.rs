@@ -101,6 +101,9 @@ const HTTP_PATHS: &[(&str, Access, &[&str])] = &[
     // Probes and client libraries request these.
     ("/", Any, &["health", "pd/health", "pd/ping", "pd/format", "pd/api/v2/ready"]),
     ("/pd/api/v1/", Any, &["health", "ping", "version", "status", "cluster", "members", "leader", "min-resolved-ts"]),
+    // The static files of the Data view, which clients may open too. Its data comes from the HTTP API for keys.
+    ("/", Any, &["data"]),
+    ("/page/", Any, &["data", "dom.js", "format.js", "icon.svg", "page.css", "parts.js", "theme.css"]),
     ("/", Metrics, &[
         "", "page", "metrics", "status", "config", "autoscaling", "dashboard", "swagger", "resource-manager",
     ]),

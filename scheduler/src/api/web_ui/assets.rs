@@ -14,6 +14,7 @@ macro_rules! files {
     ($($name:literal),* $(,)?) => {
         &[
             ("/", include_str!("../../../page/index.html")),
+            ("/data", include_str!("../../../page/data.html")),
             $((concat!("/page/", $name), include_str!(concat!("../../../page/", $name)))),*
         ]
     };
@@ -28,6 +29,14 @@ const FILES: &[(&str, &str)] = files![
     "format.js",
     "parts.js",
     "chart.js",
+    "data/api.js",
+    "data/bytes.js",
+    "data/data.css",
+    "data/detail.js",
+    "data/editor.js",
+    "data/list.js",
+    "data/main.js",
+    "data/values.js",
     "strip/colours.js",
     "strip/paint.js",
     "strip/regions.js",

@@ -2,7 +2,7 @@
 //!
 //! | path | module | content |
 //! | --- | --- | --- |
-//! | `/`, `/page/FILE` | `assets` | the static files, from `scheduler/page/` |
+//! | `/`, `/data`, `/page/FILE` | `assets` | the static files, from `scheduler/page/` |
 //! | `/page/overview` | `overview` | stores, machines, links, events, operators, balancers, GC, findings |
 //! | `/page/activity` | `overview` | rates, slow requests and hot keys |
 //! | `/page/history?span=day&store=ID` | `overview` | the rates of a day, or of one store |

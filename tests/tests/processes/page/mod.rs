@@ -3,12 +3,14 @@
 //! * `page/tour.rs` follows `docs/start/tour.md`: regions split, leaders move, a store joins and dies.
 //! * `page/group.rs` watches through a follower while schedulers die, and attacks it from another site.
 //! * `page/backups.rs` schedules backups, and leaves a restore unfinished.
+//! * `page/data.rs` browses and edits keys in the Data view.
 //! * `page/tls.rs` opens the page of a cluster that requires TLS.
 //! * `page/scale.rs` measures updates with very many regions.
 //!
 //! `page/reader.js` reads the page as a person would: from its text and its pixels, never from its JSON.
 
 mod backups;
+mod data;
 mod group;
 mod scale;
 mod tls;
@@ -37,11 +39,17 @@ impl Page {
         Page::open_at(browser, &format!("http://{scheduler}/"), scheduler)
     }
 
-    fn open_at(mut browser: Browser, url: &str, scheduler: SocketAddr) -> Page {
+    fn open_at(browser: Browser, url: &str, scheduler: SocketAddr) -> Page {
+        let mut page = Page::load(browser, url, scheduler);
+        page.browser.wait_until("document.querySelector('#members')");
+        page
+    }
+
+    /// Opens any view, without waiting for its data.
+    fn load(mut browser: Browser, url: &str, scheduler: SocketAddr) -> Page {
         browser.open(url);
         let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/processes/page/reader.js");
         browser.evaluate(&std::fs::read_to_string(reader).expect("it is in the repository"));
-        browser.wait_until("document.querySelector('#members')");
         Page { browser, scheduler }
     }
 

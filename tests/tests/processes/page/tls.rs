@@ -16,7 +16,7 @@ fn cluster(ground: &TestEnv) -> Process {
 }
 
 /// `ctl page` with only this role's certificate. The first scheduler in its list is dead.
-fn ctl_page(ground: &TestEnv, cluster: &Process, role: &str) -> Launcher {
+pub(super) fn ctl_page(ground: &TestEnv, cluster: &Process, role: &str) -> Launcher {
     let folder = ground.path(&format!("{role}'s clés"));
     std::fs::create_dir(&folder).expect("the directory is ours");
     for name in ["ca.crt".to_string(), format!("{role}.crt"), format!("{role}.key")] {
@@ -26,7 +26,7 @@ fn ctl_page(ground: &TestEnv, cluster: &Process, role: &str) -> Launcher {
     Launcher::new("ctl").arg("page").flag("--scheduler-addr", schedulers).flag("--certs", folder)
 }
 
-fn url(proxy: &Process) -> &str {
+pub(super) fn url(proxy: &Process) -> &str {
     proxy.ready_line().trim_start_matches("Ready:").trim()
 }
 
@@ -94,6 +94,7 @@ fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
         ("POST /TOKEN/page/overview", "", "only GET requests for the web UI"),
         ("GET /TOKEN/pd/api/v1/stores", "", "only GET requests for the web UI"),
         ("GET /TOKEN/kv/raw/secret", "", "only GET requests for the web UI"),
+        ("GET /TOKEN/kv/raw/?key=secret", "", "with --data read"),
         ("GET /TOKEN/page/../metrics", "", "only GET requests for the web UI"),
         ("GET /TOKEN/page/%2e%2e/metrics", "", "only GET requests for the web UI"),
         ("GET /TOKEN/", "Host: evil.test\r\nAccept-Language: en\r\n", "under the name evil.test"),
