@@ -65,6 +65,11 @@ impl Peer {
         self.0.roles.etcd_tenant.as_ref().map(|(name, id)| (&name[..], *id))
     }
 
+    /// Returns the common name in the peer's certificate.
+    pub fn common_name(&self) -> Option<&str> {
+        self.0.roles.names.common.first().map(String::as_str)
+    }
+
     /// Returns the names of the entries of `limited-clients` that apply to this peer.
     pub fn limited_names(&self) -> &[String] {
         &self.0.roles.limited_names

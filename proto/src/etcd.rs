@@ -125,6 +125,7 @@ impl Response {
             Response::Defragment(response) => &mut response.header,
             Response::HashKv(response) => &mut response.header,
             Response::Load(response) => &mut response.header,
+            Response::Auth(response) => &mut response.header,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Compares our messages and services with the public definition that clients are built against.
 //!
 //! `kvproto.tsv` has one line per RPC, field, enum value and empty message of the packages we use. Those of etcd are
-//! from 3.7.4, with `mvccpb` named `etcdserverpb`, and without the messages for users and roles. Our descriptors are
+//! from 3.7.4, with `mvccpb` and `authpb` named `etcdserverpb`. Our descriptors are
 //! converted to the same form, and each of our lines must be in the table, with three exceptions:
 //!
 //! 1. Raft's own messages (`eraftpb`) are `bytes` in ours, which is the same on the wire.

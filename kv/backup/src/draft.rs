@@ -21,7 +21,8 @@ use skerry_scheduler::state::history::HistoryStamp;
 use crate::error::Result;
 use crate::export::{ExportOutput, ExportTask, PieceHistory};
 use crate::manifest::{
-    ClusterMetadata, EtcdTenant, FORMAT_WITHOUT_ETCD, Gap, MANIFEST_FORMAT, Manifest, Piece, is_raw,
+    ClusterMetadata, EtcdTenant, FORMAT_WITH_AUTH, FORMAT_WITHOUT_ETCD, Gap, MANIFEST_FORMAT,
+    Manifest, Piece, is_raw,
 };
 use crate::meter::ProgressMeter;
 use crate::planted::planted_bug;
@@ -265,6 +266,8 @@ impl Draft {
         Manifest {
             format: if self.etcd_tenants.is_empty() {
                 FORMAT_WITHOUT_ETCD
+            } else if self.etcd_tenants.values().any(|tenant| tenant.auth_stamp != 0) {
+                FORMAT_WITH_AUTH
             } else {
                 MANIFEST_FORMAT
             },

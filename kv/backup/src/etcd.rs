@@ -75,7 +75,7 @@ impl EtcdExporter<'_> {
         let mut responses = self.cluster.export_etcd(ExportRequest { tenant_id: old.id, known });
 
         let mut new = EtcdTenant { keys: 0, parts: Vec::new(), ..old.clone() };
-        while let Some(ExportResponse { part, digest, keys, revision }) =
+        while let Some(ExportResponse { part, digest, keys, revision, auth_stamp }) =
             responses.try_next().await?
         {
             // The tenant has not changed.
@@ -84,7 +84,7 @@ impl EtcdExporter<'_> {
             }
             // Only the last response has a revision. Its digest is that of the whole tenant.
             if revision > 0 {
-                return Ok(Some(EtcdTenant { revision, digest, ..new }));
+                return Ok(Some(EtcdTenant { revision, auth_stamp, digest, ..new }));
             }
 
             if !files.contains_key(&digest) {
@@ -146,7 +146,8 @@ pub(crate) async fn reported_revisions(cluster: &dyn Cluster) -> Result<Vec<Repo
     for tenant in live_tenants(cluster).await? {
         let is_loading = tenant.state == EtcdTenantState::Loading;
         let revision = tenant.revision.map(|revision| if is_loading { 0 } else { revision });
-        tenants.push((to_manifest_tenant(tenant), revision));
+        let auth_stamp = tenant.auth_stamp.filter(|_| !is_loading).unwrap_or(0);
+        tenants.push((EtcdTenant { auth_stamp, ..to_manifest_tenant(tenant) }, revision));
     }
     Ok(tenants)
 }
@@ -162,9 +163,9 @@ pub(crate) async fn is_unused_default(
     }
 
     // Query the tenant itself, because the revision that the scheduler knows may be a second old.
-    let request = ChangesRequest { tenant_id: tenant.id, revision: 1, fingerprint: 0 };
+    let request = ChangesRequest { tenant_id: tenant.id, revision: 1, ..Default::default() };
     let changes = cluster.etcd_changes(request).await?;
-    Ok(!changes.needs_export && changes.revision <= 1)
+    Ok(!changes.needs_export && changes.revision <= 1 && changes.auth_stamp == 0)
 }
 
 /// Loads `parts` into a tenant that does not serve clients yet.

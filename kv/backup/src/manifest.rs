@@ -16,7 +16,10 @@ use skerry_scheduler::state::history::HistoryStamp;
 use crate::error::Error;
 use crate::text::join_truncated;
 
-/// The newest manifest format. A manifest with a higher format is rejected.
+/// The newest manifest format, which is written if an etcd tenant has users or roles. Older builds reject it, and so
+/// cannot restore the tenant without them.
+pub(crate) const FORMAT_WITH_AUTH: u32 = 5;
+/// The format written for any other manifest with etcd tenants. It also marks the jobs that are sent to stores.
 pub const MANIFEST_FORMAT: u32 = 4;
 /// The format written for a manifest without etcd tenants, so that builds without etcd support can read it.
 pub(crate) const FORMAT_WITHOUT_ETCD: u32 = 3;
@@ -143,11 +146,14 @@ pub struct EtcdTenant {
     pub settings: serde_json::Value,
     /// The revision at which the tenant was read, or 0 if it has not been read yet.
     pub revision: i64,
+    /// Identifies the users and roles that were read, or is 0 if the tenant has never had any.
+    #[serde(default)]
+    pub auth_stamp: u64,
     pub keys: u64,
     /// The digest of the whole tenant, by which a store recognises that the tenant has not changed.
     #[serde(with = "in_base64")]
     pub digest: Bytes,
-    /// The tenant's data: first its leases, and then its keys.
+    /// The tenant's data: its users and roles, its leases, and then its keys.
     pub parts: Vec<EtcdPart>,
 }
 

@@ -26,7 +26,7 @@ use url::Url;
 
 use crate::encryption::{EncryptionKey, sha256};
 use crate::error::{Error, Result};
-use crate::manifest::{DataFile, MANIFEST_FORMAT, Manifest};
+use crate::manifest::{DataFile, FORMAT_WITH_AUTH, Manifest};
 
 const MANIFEST_DIRECTORY: &str = "backups";
 const DATA_DIRECTORY: &str = "data";
@@ -520,7 +520,7 @@ impl Repository {
         }
         let corrupted = |error: serde_json::Error| self.corruption_error(path, &error.to_string());
         let Header { format } = serde_json::from_slice(json).map_err(corrupted)?;
-        self.check_format(path, format, MANIFEST_FORMAT)?;
+        self.check_format(path, format, FORMAT_WITH_AUTH)?;
 
         let mut manifest: Manifest = serde_json::from_slice(json).map_err(corrupted)?;
         if format == 1 {

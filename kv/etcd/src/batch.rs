@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
-use skerry_proto::etcdpb::{Lease, Load, Tenant};
+use skerry_proto::etcdpb::{Credentials, Lease, Load, Tenant};
 use skerry_proto::etcdserverpb::alarm_request::AlarmAction;
 use skerry_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, LeaseGrantRequest, LeaseGrantResponse,
@@ -22,7 +22,6 @@ use skerry_proto::etcdserverpb::{
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::message::RegionView;
 
-use crate::compaction;
 use crate::error::{Error, Result, require};
 use crate::host::Host;
 use crate::large_response::{Outcome, ResponseMemory};
@@ -31,6 +30,7 @@ use crate::reader::TenantReader;
 use crate::rows::{OVERHEAD_BYTES, RowKind, TenantState, WriteStep};
 use crate::txn::Evaluation;
 use crate::writer::BatchWriter;
+use crate::{auth, compaction};
 
 /// The number of alarms beyond which clients cannot activate more.
 const ALARMS_MAX: usize = 16;
@@ -64,7 +64,7 @@ pub(crate) struct BatchInput {
     /// The number of leases that the batch may grant.
     pub(crate) lease_capacity: usize,
     pub(crate) expired_leases: Vec<i64>,
-    pub(crate) requests: Vec<(Arc<Request>, ResponseMemory)>,
+    pub(crate) requests: Vec<(Arc<Request>, Credentials, ResponseMemory)>,
 }
 
 /// The rows of a batch, and the results that take effect once they are committed.
@@ -170,7 +170,7 @@ impl BatchInput {
             output.expired_count += 1;
         }
 
-        for (request, memory) in &self.requests {
+        for (request, credentials, memory) in &self.requests {
             if writer.is_full() || writer.reader.rows.read_count.get() > READ_ROWS_MAX {
                 break;
             }
@@ -178,7 +178,9 @@ impl BatchInput {
             // Only the evaluation has a deadline, because the steps that it accepts must be written completely.
             let revision_before = writer.reader.state.revision;
             writer.reader.rows.deadline = Some(self.host.read_deadline());
-            let evaluated = self.evaluate(&mut writer.reader, request, memory, output);
+            let evaluated = self
+                .check_access(&writer.reader, credentials, request)
+                .and_then(|()| self.evaluate(&mut writer.reader, request, memory, output));
             writer.reader.rows.deadline = None;
 
             // An error in the evaluation fails one request. An error while writing fails the whole batch.
@@ -204,6 +206,40 @@ impl BatchInput {
         Ok(())
     }
 
+    /// Fails if the tenant is closed to this request, or its caller lacks a permission.
+    fn check_access(
+        &self,
+        reader: &TenantReader,
+        credentials: &Credentials,
+        request: &Request,
+    ) -> Result<()> {
+        if !matches!(request, Request::Load(_)) {
+            reader.check_open(Some(&self.record))?;
+        }
+        auth::authorize(&self.host, reader, credentials, request)
+    }
+
+    /// Executes a request for alarms, users or roles. Returns `None` for any other request.
+    fn change_metadata(
+        &self,
+        reader: &mut TenantReader,
+        request: &Request,
+    ) -> Result<Option<Response>> {
+        Ok(Some(match request {
+            Request::Alarm(request) => Response::Alarm(handle_alarm(&mut reader.state, request)?),
+            Request::Auth(command) => {
+                auth::change(&self.host, reader, command)?;
+                Response::Auth(Default::default())
+            }
+            Request::Load(Load { auth: Some(store), .. }) => {
+                require(reader.check_open(Some(&self.record)).is_err(), Error::INVALID_LOAD)?;
+                auth::load(&self.host, reader, store)?;
+                Response::Load(Default::default())
+            }
+            _ => return Ok(None),
+        }))
+    }
+
     /// Returns the response to a request, and the steps to write for it. Alarms and compactions need no steps, because
     /// they change only the state row.
     fn evaluate(
@@ -213,13 +249,8 @@ impl BatchInput {
         memory: &ResponseMemory,
         output: &mut BatchOutput,
     ) -> Result<(Outcome, Vec<WriteStep>)> {
-        if !matches!(request, Request::Load(_)) {
-            reader.check_open(Some(&self.record))?;
-        }
-
-        // Alarm requests come before the check for corruption, so that a client can clear that alarm.
-        if let Request::Alarm(request) = request {
-            let response = Response::Alarm(handle_alarm(&mut reader.state, request)?);
+        // These requests come before the check for corruption, so that a client can clear that alarm.
+        if let Some(response) = self.change_metadata(reader, request)? {
             return Ok((Outcome::Buffered(response), Vec::new()));
         }
         require(!reader.state.has_alarm(AlarmType::Corrupt), Error::CORRUPT)?;
@@ -352,7 +383,7 @@ impl BatchInput {
     fn load(
         &self,
         evaluation: &mut Evaluation,
-        Load { leases, kvs, revision, changes, clear }: &Load,
+        Load { leases, kvs, revision, changes, clear, .. }: &Load,
     ) -> Result<()> {
         let reader = evaluation.reader;
         if reader.check_open(Some(&self.record)).is_ok() {

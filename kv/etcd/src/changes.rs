@@ -36,6 +36,14 @@ impl TenantReader {
             return needs_export;
         }
 
+        // The upper half of the stamp rises with each change of users and roles, unless a forced recovery has undone
+        // some. A replay would then keep the undone ones.
+        let auth_stamp = self.state.auth_stamp;
+        let has_auth_changed = auth_stamp != request.auth_stamp;
+        if has_auth_changed && auth_stamp >> 32 <= request.auth_stamp >> 32 {
+            return needs_export;
+        }
+
         let mut changes = Vec::new();
         let mut bytes = 0;
         let mut revision = self.state.revision;
@@ -64,9 +72,17 @@ impl TenantReader {
             leases.push(Lease { id, ttl_s, remaining_s: ttl_s });
         }
 
-        let load = Some(Load { leases, changes, ..Load::default() });
+        let auth = if has_auth_changed { self.auth_store()? } else { None };
+        let load = Some(Load { leases, changes, auth, ..Load::default() });
         let fingerprint = self.fingerprint(revision, hash)?;
-        Ok(ChangesResponse { load, revision, fingerprint, has_more, needs_export: false })
+        Ok(ChangesResponse {
+            load,
+            revision,
+            fingerprint,
+            has_more,
+            needs_export: false,
+            auth_stamp,
+        })
     }
 
     /// Returns the hash of a revision's first change, or 0 if compaction may have removed that change.

@@ -29,12 +29,13 @@ use skerry_proto::v3electionpb::{
 };
 use skerry_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
+use crate::auth::TRUSTED;
+use crate::error::UNKNOWN;
 use crate::host::MemoryAllowance;
 use crate::watch::{StreamMemory, Watches};
-use crate::{Error, Etcd, Request, Response, Result, TenantId};
+use crate::{Credentials, Error, Etcd, Request, Response, Result, TenantId};
 
-/// The gRPC status code that etcd uses for all errors of these services.
-const UNKNOWN: i32 = 2;
+// etcd uses the gRPC status code UNKNOWN for all errors of these services.
 const SESSION_EXPIRED: Error = Error::new(UNKNOWN, "mutex: session is expired");
 const NOT_LEADER: Error = Error::new(UNKNOWN, "election: not leader");
 const NO_LEADER: Error = Error::new(UNKNOWN, "election: no leader");
@@ -60,6 +61,7 @@ pub struct ConcurrencyService {
     pub etcd: Arc<Etcd>,
     pub watches: Arc<Watches>,
     pub tenant: TenantId,
+    pub credentials: Credentials,
     /// Returns a new memory allowance for each request that the call makes.
     pub new_allowance: Arc<dyn Fn() -> MemoryAllowance + Send + Sync>,
     /// The memory budget of the call's watch stream. A call has one stream at a time.
@@ -245,7 +247,14 @@ impl ConcurrencyService {
     }
 
     async fn execute(&self, request: Request) -> Result<Response> {
-        self.etcd.execute(self.tenant, request, (self.new_allowance)()).await
+        match self
+            .etcd
+            .execute(self.tenant, &self.credentials, request, (self.new_allowance)())
+            .await
+        {
+            Err(error) if error.is_access_denied() => Err(Error { code: UNKNOWN, ..error }),
+            result => result,
+        }
     }
 
     /// Executes `request` in a transaction, provided that the field `target` of `key` equals `operand`.
@@ -278,7 +287,9 @@ impl ConcurrencyService {
             Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
         });
 
-        let responses = self.watches.open(self.tenant, self.memory.clone(), requests.boxed());
+        // Each watch follows a read of the same keys, which has checked the caller's permission.
+        let responses =
+            self.watches.open(self.tenant, &TRUSTED, self.memory.clone(), requests.boxed());
         let events = responses.map(|response| match response? {
             WatchResponse { compact_revision: 1.., .. } => Err(Error::COMPACTED),
             WatchResponse { canceled: true, cancel_reason, .. } => {
@@ -396,6 +407,7 @@ mod tests {
                 etcd,
                 watches,
                 tenant: TENANT,
+                credentials: Credentials::default(),
                 new_allowance,
                 memory: Arc::new(UnlimitedMemory),
             },

@@ -18,14 +18,17 @@ pub struct Error {
 }
 
 // gRPC status codes.
+pub(crate) const UNKNOWN: i32 = 2;
 pub(crate) const INVALID_ARGUMENT: i32 = 3;
 pub(crate) const NOT_FOUND: i32 = 5;
+pub(crate) const PERMISSION_DENIED: i32 = 7;
 pub(crate) const RESOURCE_EXHAUSTED: i32 = 8;
 pub(crate) const FAILED_PRECONDITION: i32 = 9;
 pub(crate) const OUT_OF_RANGE: i32 = 11;
 pub(crate) const UNIMPLEMENTED: i32 = 12;
 pub(crate) const UNAVAILABLE: i32 = 14;
 pub(crate) const DATA_LOSS: i32 = 15;
+pub(crate) const UNAUTHENTICATED: i32 = 16;
 
 /// The errors that etcd defines, with its exact messages.
 impl Error {
@@ -62,6 +65,54 @@ impl Error {
         Error::new(UNIMPLEMENTED, "RangeStream does not support custom sort orders");
     pub const STREAM_FILTERED: Error =
         Error::new(UNIMPLEMENTED, "RangeStream does not support revision filters");
+}
+
+/// etcd's errors for users and roles.
+impl Error {
+    pub const ROOT_USER_MISSING: Error =
+        Error::new(FAILED_PRECONDITION, "etcdserver: root user does not exist");
+    pub const ROOT_ROLE_MISSING: Error =
+        Error::new(FAILED_PRECONDITION, "etcdserver: root user does not have root role");
+    pub const USER_EXISTS: Error =
+        Error::new(FAILED_PRECONDITION, "etcdserver: user name already exists");
+    pub const USER_EMPTY: Error = Error::new(INVALID_ARGUMENT, "etcdserver: user name is empty");
+    pub const USER_NOT_FOUND: Error =
+        Error::new(FAILED_PRECONDITION, "etcdserver: user name not found");
+    pub const ROLE_EXISTS: Error =
+        Error::new(FAILED_PRECONDITION, "etcdserver: role name already exists");
+    pub const ROLE_NOT_FOUND: Error =
+        Error::new(FAILED_PRECONDITION, "etcdserver: role name not found");
+    pub const ROLE_EMPTY: Error = Error::new(INVALID_ARGUMENT, "etcdserver: role name is empty");
+    pub const AUTH_FAILED: Error = Error::new(
+        INVALID_ARGUMENT,
+        "etcdserver: authentication failed, invalid user ID or password",
+    );
+    pub const PERMISSION_NOT_GIVEN: Error =
+        Error::new(INVALID_ARGUMENT, "etcdserver: permission not given");
+    pub const PERMISSION_DENIED: Error =
+        Error::new(PERMISSION_DENIED, "etcdserver: permission denied");
+    pub const ROLE_NOT_GRANTED: Error =
+        Error::new(FAILED_PRECONDITION, "etcdserver: role is not granted to the user");
+    pub const PERMISSION_NOT_GRANTED: Error =
+        Error::new(FAILED_PRECONDITION, "etcdserver: permission is not granted to the role");
+    pub const AUTH_NOT_ENABLED: Error =
+        Error::new(FAILED_PRECONDITION, "etcdserver: authentication is not enabled");
+    pub const INVALID_TOKEN: Error = Error::new(UNAUTHENTICATED, "etcdserver: invalid auth token");
+    pub const INVALID_AUTH_CHANGE: Error =
+        Error::new(INVALID_ARGUMENT, "etcdserver: invalid auth management");
+    pub const NO_PASSWORD_USER: Error =
+        Error::new(UNKNOWN, "auth: authentication failed, password was given for no password user");
+
+    /// Whether a request for keys has failed because of who sent it.
+    pub fn is_access_denied(&self) -> bool {
+        [
+            Error::USER_EMPTY,
+            Error::INVALID_TOKEN,
+            Error::PERMISSION_DENIED,
+            Error::CERTIFICATE_REQUIRED,
+        ]
+        .contains(self)
+    }
 }
 
 /// The errors that are specific to Skerry.
@@ -102,6 +153,18 @@ impl Error {
     pub const INVALID_LOAD: Error = Error::new(
         FAILED_PRECONDITION,
         "skerry: only a new etcd tenant can be loaded, with valid revisions and leases",
+    );
+    pub const AUTH_NEEDS_UPGRADE: Error = Error::new(
+        FAILED_PRECONDITION,
+        "skerry: users and roles need data format 6; run `skerry ctl upgrade finish`",
+    );
+    pub const AUTH_STORE_FULL: Error = Error::new(
+        RESOURCE_EXHAUSTED,
+        "skerry: the users and roles are too large: delete some, or raise storage.entry-size-max",
+    );
+    pub const CERTIFICATE_REQUIRED: Error = Error::new(
+        UNAUTHENTICATED,
+        "skerry: this etcd tenant needs a client certificate while authentication is disabled",
     );
     pub const REPLACED: Error = Error::new(FAILED_PRECONDITION, skerry_proto::REPLACED_REFUSAL);
     pub const TENANT_DELETED: Error = Error::new(NOT_FOUND, "skerry: this etcd tenant was deleted");

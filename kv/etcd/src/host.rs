@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 use skerry_base::runtime::{Runtime, timeout_at};
 use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
-use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
+use skerry_proto::etcdpb::{Credentials, Tenant};
 use skerry_proto::etcdserverpb::ResponseHeader;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{StoreId, Term};
@@ -20,6 +20,7 @@ use skerry_raftstore::engine::{WriteBatch, cache_only};
 use skerry_raftstore::message::RegionView;
 
 use crate::error::{Error, Result};
+use crate::policy::PolicyCache;
 
 /// The services of one store, shared by all tenants.
 pub struct Host {
@@ -32,6 +33,8 @@ pub struct Host {
     /// For each tenant, the highest revision and the highest compacted revision that this store has passed on to
     /// clients in forwarded responses. Initially empty.
     pub acknowledged: Mutex<BTreeMap<TenantId, AcknowledgedRevisions>>,
+    /// The users and roles of recently used tenants. Initially empty.
+    pub policies: PolicyCache,
 }
 
 /// The state that a replica must have reached for its clients to read their own writes.
@@ -190,6 +193,9 @@ pub trait Cluster: Send + Sync {
     /// Whether a promoted standby has replaced this cluster, so that clients may only read.
     fn is_replaced(&self) -> bool;
 
+    /// Whether the cluster's data format guarantees that every store enforces permissions.
+    fn supports_auth(&self) -> bool;
+
     /// Returns the scheduler's record of the tenant, if this store has received it.
     fn tenant(&self, tenant: TenantId) -> Option<Arc<Tenant>>;
 
@@ -198,6 +204,7 @@ pub trait Cluster: Send + Sync {
     fn forward(
         &self,
         tenant: TenantId,
+        credentials: &Credentials,
         request: Request,
         allowance: MemoryAllowance,
     ) -> BoxFuture<'_, Result<Response>>;
@@ -212,6 +219,8 @@ pub enum Lane {
     Urgent,
     /// Old events, for watchers that are behind. However many resume at once, no Range waits for them.
     CatchUp,
+    /// Password hashes, each of which takes tens of milliseconds of CPU time.
+    Passwords,
 }
 
 /// A [`Runtime`] whose tasks end when the store stops, with random numbers and threads for blocking reads.

@@ -11,12 +11,15 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `error`, `planted` | etcd's errors; bugs that a test plants |
+//! | `range_set` | a set of key ranges |
+//! | `policy` | users and roles in memory |
 //! | `host` | the replicas, the other stores, time and tasks |
 //! | `rows` | the layout of a tenant's data |
 //! | `value_cache`, `read_index` | a cache of values; reads that share a view |
 //! | `reader` | keys at a revision, and events |
 //! | `changes` | the log, for a continuous backup |
 //! | `validate`, `lease` | checks that need no data; the deadlines of leases |
+//! | `auth` | users, roles, tokens and permission checks |
 //! | `scan` | a scan of keys that can pause |
 //! | `compare`, `listing` | the compares of a transaction; the pairs that an operation returns |
 //! | `large_response` | encodes a large response in chunks |
@@ -29,8 +32,9 @@
 //! | `concurrency` | locks and elections |
 //!
 //! This crate has no runtime, no clock and no socket. A [`Host`] provides them, so the simulator runs all
-//! of this. It knows neither users and roles, nor which tenant a caller belongs to.
+//! of this. It does not hash passwords, and does not know which tenant a caller belongs to.
 
+pub mod auth;
 mod batch;
 mod changes;
 mod compaction;
@@ -42,6 +46,8 @@ pub mod large_response;
 mod lease;
 mod listing;
 pub mod planted;
+pub mod policy;
+mod range_set;
 mod read_index;
 pub mod reader;
 mod reads;
@@ -58,6 +64,7 @@ pub mod watch;
 mod writer;
 
 pub use skerry_proto::etcd::TenantId;
+pub use skerry_proto::etcdpb::Credentials;
 pub use skerry_proto::etcdpb::command::Request;
 pub use skerry_proto::etcdpb::reply::Response;
 

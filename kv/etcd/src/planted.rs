@@ -52,4 +52,6 @@ pub enum Planted {
     WatcherRejoinsLate,
     /// A segment of the log's index claims the row after its last one too.
     SegmentEndsLate,
+    /// A store keeps its cached permissions although another leader has changed them.
+    PermissionsSurviveLeaderChange,
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use skerry_proto::etcd::TenantId;
-use skerry_proto::etcdpb::{Lease, Tenant};
+use skerry_proto::etcdpb::{AuthStore, Lease, Tenant};
 use skerry_proto::etcdserverpb::event::EventType;
 use skerry_proto::etcdserverpb::{Event, KeyValue};
 use skerry_raftstore::engine::{KeyRange, View};
@@ -17,8 +17,8 @@ use skerry_raftstore::engine::{KeyRange, View};
 use crate::error::{Error, Result};
 use crate::planted::planted_bug;
 use crate::rows::{
-    CONTINUE, KeyVersion, LeaseRow, LogKey, LogPosition, LogRow, RowKind, TenantRows, TenantState,
-    VisitResult, attachment_key,
+    AuthRow, CONTINUE, KeyVersion, LeaseRow, LogKey, LogPosition, LogRow, RowKind, TenantRows,
+    TenantState, VisitResult, attachment_key,
 };
 use crate::value_cache::{ReplicaKey, ValueCache};
 
@@ -101,6 +101,12 @@ impl TenantReader {
     /// Returns the scheduler's record as a leader last knew it.
     pub fn tenant_record(&self) -> Result<Option<Tenant>> {
         self.rows.get(RowKind::Record, &[])
+    }
+
+    /// Returns the users and roles, or `None` if the tenant has never had any.
+    pub fn auth_store(&self) -> Result<Option<AuthStore>> {
+        let row: Option<AuthRow> = self.rows.get(RowKind::Auth, &[])?;
+        Ok(row.map(|row| row.store))
     }
 
     /// Visits the log from `from` to the end of `state.revision`. Fails with `COMPACTED` below `state.removing`.

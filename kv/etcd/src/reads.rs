@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use skerry_proto::etcd::TenantId;
+use skerry_proto::etcdpb::Credentials;
 use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
 use skerry_proto::etcdserverpb::request_op::Request as Op;
@@ -16,6 +17,7 @@ use skerry_proto::types::Term;
 use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::message::RegionView;
 
+use crate::auth;
 use crate::compare::CompareEvaluator;
 use crate::error::{Error, Result, require};
 use crate::host::{Consistency, Host};
@@ -38,6 +40,7 @@ pub(crate) fn required_consistency(request: &Request) -> Consistency {
         Request::Txn(txn) => txn_consistency(txn),
         Request::Status(_) | Request::HashKv(_) => Consistency::Serializable,
         Request::Defragment(_) => Consistency::Linearizable,
+        Request::Auth(command) if auth::is_query(command) => Consistency::Linearizable,
         _ => Consistency::Leader,
     }
 }
@@ -65,6 +68,7 @@ pub fn is_write(request: &Request) -> bool {
         | Request::Defragment(_)
         | Request::HashKv(_) => false,
         Request::Txn(txn) => has_write(txn),
+        Request::Auth(command) => !auth::is_query(command),
         _ => true,
     }
 }
@@ -130,6 +134,15 @@ impl ReadTask {
         })
     }
 
+    /// Fails unless the caller may make this request. The check is not sliced, so it has a deadline.
+    pub(crate) fn authorize(&mut self, credentials: &Credentials) -> Result<()> {
+        let check_deadline = self.reader.state.is_auth_enabled.then(|| self.host.read_deadline());
+        let read_deadline = std::mem::replace(&mut self.reader.rows.deadline, check_deadline);
+        let result = auth::authorize(&self.host, &self.reader, credentials, &self.request);
+        self.reader.rows.deadline = read_deadline;
+        result
+    }
+
     /// Runs the next slice. Returns `None` if another must follow.
     pub(crate) fn advance(&mut self) -> Result<Option<Outcome>> {
         let tenant = self.reader.rows.tenant;
@@ -149,6 +162,11 @@ impl ReadTask {
                 let state = &self.reader.state;
                 require(state.removed >= state.compacted, Error::COMPACTING)?;
                 Some(Outcome::Buffered(Response::Defragment(Default::default())))
+            }
+            Request::Auth(command) => {
+                let reply = auth::query(&self.host, &self.reader, command)?;
+                require((self.memory.buffered)(reply.encoded_len()), Error::RESPONSE_TOO_LARGE)?;
+                Some(Outcome::Buffered(Response::Auth(reply)))
             }
             _ => unreachable!("all other requests go to the sequencer"),
         };

@@ -3,6 +3,7 @@
 //! | row | rest of the key | value |
 //! | --- | --- | --- |
 //! | attachment | `a`, lease, key | nothing |
+//! | auth | `b` | [`AuthRow`]: all users and roles |
 //! | lease | `e`, lease | [`LeaseRow`] |
 //! | head | `h`, key | the key's newest [`KeyVersion`] |
 //! | log | `l`, revision, ordinal | [`LogRow`]: one put or delete, and the only copy of its value |
@@ -23,7 +24,7 @@ use bytes::{BufMut as _, Bytes};
 use prost::{Message, Oneof};
 use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
-use skerry_proto::etcdpb::Lease;
+use skerry_proto::etcdpb::{AuthStore, Lease};
 use skerry_proto::etcdserverpb::{
     AlarmMember, AlarmType, DeleteRangeRequest, KeyValue, PutRequest,
 };
@@ -52,6 +53,7 @@ const BYTES_PER_ROW: usize = 4 << 10;
 #[repr(u8)]
 pub(crate) enum RowKind {
     Attachment = b'a',
+    Auth = b'b',
     Lease = b'e',
     Head = b'h',
     Log = b'l',
@@ -136,6 +138,13 @@ pub struct TenantState {
     /// The previous value of `compacted`, for HashKV.
     #[prost(sint64, tag = 15, default = "-1")]
     pub(crate) compacted_before: i64,
+    /// Identifies the contents of the auth row, or is 0 if there is none. The upper half rises with each change. The
+    /// lower half is random, because a batch may fail to commit, and a forced recovery may undo it.
+    #[prost(fixed64, tag = 16)]
+    pub auth_stamp: u64,
+    /// A copy of the flag in the auth row, so that a tenant without authentication never reads that row.
+    #[prost(bool, tag = 17)]
+    pub(crate) is_auth_enabled: bool,
 }
 
 impl TenantState {
@@ -300,6 +309,16 @@ pub(crate) struct LogKey {
     pub(crate) version: KeyVersion,
     #[prost(bytes = "bytes", tag = 2)]
     pub(crate) key: Bytes,
+}
+
+/// The stored form of a tenant's users and roles.
+#[derive(Message)]
+pub(crate) struct AuthRow {
+    #[prost(message, required, tag = 1)]
+    pub(crate) store: AuthStore,
+    /// The secret that signs tokens. It is never exported, so a backup does not help to forge one.
+    #[prost(bytes = "vec", tag = 2)]
+    pub(crate) token_key: Vec<u8>,
 }
 
 /// The stored form of a lease.

@@ -10,9 +10,9 @@ use skerry_raftstore::engine::KeyRange;
 
 use crate::error::Result;
 use crate::planted::planted_bug;
+use crate::range_set::RangeSet;
 use crate::reader::{Entry, TenantReader};
 use crate::rows::{CONTINUE, KeyVersion, STOP, VisitResult};
-use crate::validate::RangeSet;
 
 /// The memory of one write in [`OwnWrites`]. Its key and value belong to the request.
 const WRITE_BYTES: usize = 384;

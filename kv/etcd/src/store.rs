@@ -14,14 +14,16 @@ use prost::Message as _;
 use skerry_base::backoff::Backoff;
 use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
+use skerry_proto::etcdpb::Credentials;
 use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
 use skerry_proto::etcdserverpb::range_request::SortOrder;
 use skerry_proto::etcdserverpb::{
-    LeaseKeepAliveResponse, RangeRequest, RangeResponse, ResponseHeader,
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, RangeResponse, ResponseHeader,
 };
 use skerry_raftstore::message::RegionView;
 
+use crate::auth;
 use crate::error::{Error, Result, require};
 use crate::host::{AcknowledgedRevisions, Consistency, Host, Lane, MemoryAllowance, READ_TIME_MAX};
 use crate::large_response::{Outcome, ResponseMemory};
@@ -77,6 +79,7 @@ impl Etcd {
     pub async fn execute(
         &self,
         tenant: TenantId,
+        credentials: &Credentials,
         request: Request,
         allowance: MemoryAllowance,
     ) -> Result<Response> {
@@ -84,17 +87,29 @@ impl Etcd {
 
         let request = Arc::new(request);
         let memory = ResponseMemory { buffered: allowance.clone(), streamed: None };
-        let progress = self.serve_with_retries(tenant, &request, &memory).await?;
+        let progress = self.serve_with_retries(tenant, credentials, &request, &memory).await?;
         let response = self.finish_read(tenant, progress, None).await?.into_buffered();
 
         // A physical compaction returns only after its rows are removed, which is what Defragment waits for.
         if matches!(&*request, Request::Compact(compact) if compact.physical) {
-            let removed =
-                Box::pin(self.execute(tenant, Request::Defragment(Default::default()), allowance))
-                    .await;
+            let removed = Box::pin(self.execute(
+                tenant,
+                credentials,
+                Request::Defragment(Default::default()),
+                allowance,
+            ))
+            .await;
 
             // The compaction has happened, and any other error would claim that the request had no effect.
             removed.map_err(|_| Error::TIMEOUT)?;
+        }
+
+        // Watches and serializable reads are checked against this store's replica. Let it catch up, so that the client
+        // sees its own change of permissions.
+        if matches!(&*request, Request::Auth(command) if !auth::is_query(command)) {
+            let deadline = self.host.runtime.now() + self.host.config.election_timeout;
+            let catching_up = self.host.replicas.view(tenant, Consistency::Linearizable);
+            self.host.timeout_at(deadline, catching_up).await;
         }
         Ok(response)
     }
@@ -105,13 +120,15 @@ impl Etcd {
     pub async fn execute_streaming(
         &self,
         tenant: TenantId,
+        credentials: &Credentials,
         request: Request,
         allowance: MemoryAllowance,
         streamed_allowance: MemoryAllowance,
     ) -> Result<Outcome> {
         self.check_request(&request)?;
         let memory = ResponseMemory { buffered: allowance, streamed: Some(streamed_allowance) };
-        let progress = self.serve_with_retries(tenant, &Arc::new(request), &memory).await?;
+        let progress =
+            self.serve_with_retries(tenant, credentials, &Arc::new(request), &memory).await?;
         self.finish_read(tenant, progress, None).await
     }
 
@@ -119,6 +136,7 @@ impl Etcd {
     pub async fn execute_locally(
         &self,
         tenant: TenantId,
+        credentials: &Credentials,
         request: Request,
         allowance: MemoryAllowance,
     ) -> Result<Response> {
@@ -129,7 +147,7 @@ impl Etcd {
         let (_, read_deadline) = self.host.read_deadline();
 
         let memory = ResponseMemory { buffered: allowance, streamed: None };
-        let serving = self.serve(tenant, Arc::new(request), memory);
+        let serving = self.serve(tenant, credentials, Arc::new(request), memory);
         let progress = self.host.timeout_at(deadline, serving).await.ok_or(Error::TIMEOUT)??;
         Ok(self.finish_read(tenant, progress, Some(read_deadline)).await?.into_buffered())
     }
@@ -175,6 +193,7 @@ impl Etcd {
     async fn serve_with_retries(
         &self,
         tenant: TenantId,
+        credentials: &Credentials,
         request: &Arc<Request>,
         memory: &ResponseMemory,
     ) -> Result<ServeProgress> {
@@ -194,13 +213,13 @@ impl Etcd {
                 let status = host.replicas.status(tenant);
                 let is_leader = status.is_some_and(|status| status.leader == Some(host.store_id));
                 if is_leader || (is_read && status.is_some()) {
-                    match self.serve(tenant, request.clone(), memory.clone()).await {
+                    match self.serve(tenant, credentials, request.clone(), memory.clone()).await {
                         // This follower may be installing a snapshot for minutes, so try the leader.
                         Err(error) if error == Error::REFUSED && !is_leader => {}
                         result => return result,
                     }
                 }
-                let response = self.forward(tenant, request, memory).await?;
+                let response = self.forward(tenant, credentials, request, memory).await?;
                 Ok(ServeProgress::Done(Outcome::Buffered(response)))
             });
 
@@ -222,13 +241,17 @@ impl Etcd {
     async fn forward(
         &self,
         tenant: TenantId,
+        credentials: &Credentials,
         request: &Request,
         memory: &ResponseMemory,
     ) -> Result<Response> {
         let mut response = if memory.streamed.is_some() {
-            self.forward_if_small(tenant, request, &memory.buffered).await?
+            self.forward_if_small(tenant, credentials, request, &memory.buffered).await?
         } else {
-            self.host.cluster.forward(tenant, request.clone(), memory.buffered.clone()).await?
+            self.host
+                .cluster
+                .forward(tenant, credentials, request.clone(), memory.buffered.clone())
+                .await?
         };
         self.on_forwarded_response(tenant, request, response.header_mut().get_or_insert_default());
         Ok(response)
@@ -239,6 +262,7 @@ impl Etcd {
     async fn forward_if_small(
         &self,
         tenant: TenantId,
+        credentials: &Credentials,
         request: &Request,
         allowance: &MemoryAllowance,
     ) -> Result<Response> {
@@ -247,12 +271,14 @@ impl Etcd {
         let unbounded = allowance.clone();
         let bounded = Arc::new(move |bytes| bytes <= bytes_max && unbounded(bytes));
 
-        self.host.cluster.forward(tenant, request.clone(), bounded).await.map_err(|error| {
-            // If there is no memory even for a small response, the caller waits for some.
-            let is_large =
-                error == Error::RESPONSE_TOO_LARGE && allowance(config.buffered_txn_bytes_max());
-            if is_large || error == Error::TOO_MANY_KEYS { Error::NEEDS_RELAY } else { error }
-        })
+        self.host.cluster.forward(tenant, credentials, request.clone(), bounded).await.map_err(
+            |error| {
+                // If there is no memory even for a small response, the caller waits for some.
+                let is_large = error == Error::RESPONSE_TOO_LARGE
+                    && allowance(config.buffered_txn_bytes_max());
+                if is_large || error == Error::TOO_MANY_KEYS { Error::NEEDS_RELAY } else { error }
+            },
+        )
     }
 
     /// Puts this member's id into the header of another store's response, and records its revision for
@@ -278,18 +304,22 @@ impl Etcd {
     async fn serve(
         &self,
         tenant: TenantId,
+        credentials: &Credentials,
         request: Arc<Request>,
         memory: ResponseMemory,
     ) -> Result<ServeProgress> {
         if let Request::LeaseKeepAlive(request) = &*request
-            && let Some(response) = self.keep_alive(tenant, request.id).await?
+            && let Some(response) = self.keep_alive(tenant, credentials, request.id).await?
         {
             return Ok(ServeProgress::Done(Outcome::Buffered(Response::LeaseKeepAlive(response))));
         }
 
         let view = match reads::required_consistency(&request) {
             Consistency::Leader => {
-                let outcome = self.sequencers.submit(&self.host, tenant, request, memory).await?;
+                let outcome = self
+                    .sequencers
+                    .submit(&self.host, tenant, credentials.clone(), request, memory)
+                    .await?;
                 return Ok(ServeProgress::Done(outcome));
             }
             Consistency::Linearizable if !self.host.is_leader(tenant) => {
@@ -306,10 +336,12 @@ impl Etcd {
         let host = self.host.clone();
         let counts = self.count_cache.clone();
         let values = self.value_cache.clone();
+        let credentials = credentials.clone();
         self.host
             .read_in_lane(tenant, Lane::Scans, move || {
                 let mut read =
                     ReadTask::new(&host, &counts, &values, tenant, &view, &request, &memory)?;
+                read.authorize(&credentials)?;
                 match read.advance()? {
                     Some(outcome) => Ok(ServeProgress::Done(outcome)),
                     None => Ok(ServeProgress::Reading(Box::new(read))),
@@ -323,6 +355,7 @@ impl Etcd {
     async fn keep_alive(
         &self,
         tenant: TenantId,
+        credentials: &Credentials,
         id: i64,
     ) -> Result<Option<LeaseKeepAliveResponse>> {
         let host = &self.host;
@@ -332,12 +365,20 @@ impl Etcd {
 
         // Confirm leadership first: a new leader would not know about a renewal at a deposed one.
         let view = host.replicas.view(tenant, consistency).await?;
+
+        let read_host = host.clone();
+        let credentials = credentials.clone();
+        let authorize = move || {
+            let reader = TenantReader::new(view.data.clone(), tenant)?;
+            let request = Request::LeaseKeepAlive(LeaseKeepAliveRequest { id });
+            auth::authorize(&read_host, &reader, &credentials, &request)?;
+            Ok(reader.state.revision)
+        };
+        let revision = host.read(tenant, authorize).await?;
+
         let renewed = deadlines.lock().keep_alive(id, view.term, host.runtime.now(), &host.config);
         let Some(ttl_s) = renewed else { return Ok(None) };
 
-        let revision = host
-            .read(tenant, move || Ok(TenantReader::new(view.data.clone(), tenant)?.state.revision))
-            .await?;
         Ok(Some(LeaseKeepAliveResponse {
             header: Some(host.header(tenant, revision, view.term)),
             id,
@@ -356,12 +397,20 @@ impl Etcd {
     pub fn range_stream(
         self: Arc<Self>,
         tenant: TenantId,
+        credentials: &Credentials,
         request: RangeRequest,
         allowance: impl FnMut() -> MemoryAllowance + Send + 'static,
     ) -> BoxStream<'static, Result<RangeResponse>> {
         let remaining = if request.limit > 0 { request.limit } else { i64::MAX };
         let page = RangeRequest { limit: FIRST_CHUNK_PAIRS, ..request };
-        let chunks = RangeStreamState { etcd: self, tenant, page, remaining, first_page: None };
+        let chunks = RangeStreamState {
+            etcd: self,
+            tenant,
+            credentials: credentials.clone(),
+            page,
+            remaining,
+            first_page: None,
+        };
 
         let next = async |(mut chunks, mut allowance): (
             RangeStreamState,
@@ -381,6 +430,7 @@ impl Etcd {
 struct RangeStreamState {
     etcd: Arc<Etcd>,
     tenant: TenantId,
+    credentials: Credentials,
     /// The request for the next page.
     page: RangeRequest,
     /// The number of pairs that the client still wants. It starts at `i64::MAX` if there is no limit.
@@ -401,7 +451,8 @@ impl RangeStreamState {
             self.page.limit = if self.remaining == i64::MAX { 0 } else { self.remaining };
             self.remaining = 0;
             let range = Request::Range(self.page.clone());
-            return match self.etcd.execute(self.tenant, range, allowance).await? {
+            return match self.etcd.execute(self.tenant, &self.credentials, range, allowance).await?
+            {
                 Response::Range(response) => Ok(response),
                 _ => Err(Error::CORRUPT),
             };
@@ -439,7 +490,15 @@ impl RangeStreamState {
             let allowance =
                 Arc::new(move |bytes| (is_single_pair || bytes <= bytes_max) && allowance(bytes));
 
-            match self.etcd.execute(self.tenant, Request::Range(self.page.clone()), allowance).await
+            match self
+                .etcd
+                .execute(
+                    self.tenant,
+                    &self.credentials,
+                    Request::Range(self.page.clone()),
+                    allowance,
+                )
+                .await
             {
                 Ok(Response::Range(response)) => return Ok(response),
                 Ok(_) => return Err(Error::CORRUPT),

@@ -1,7 +1,6 @@
 //! The checks of a request that need no data, with etcd's limits and errors. `store` runs them first.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Included, Unbounded};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use skerry_proto::etcdpb::Load;
@@ -9,10 +8,10 @@ use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use skerry_proto::etcdserverpb::request_op::Request as Op;
 use skerry_proto::etcdserverpb::{KeyValue, PutRequest, RangeRequest, RequestOp, TxnRequest};
-use skerry_raftstore::engine::KeyRange;
 
 use crate::error::{Error, Result, require};
 use crate::host::Config;
+use crate::range_set::RangeSet;
 use crate::reader::key_range;
 
 /// The maximum number of compares or operations in a list of a transaction. The longest list of each enclosing
@@ -91,9 +90,10 @@ fn check_txn(TxnRequest { compare, success, failure }: &TxnRequest, ops_max: usi
     Ok(())
 }
 
-/// Checks a request of a restore or an import. It may have keys or changes but not both, and `clear` must stand alone.
+/// Checks a request of a restore or an import. It may have keys or changes but not both, and `clear` and `auth` must
+/// each stand alone.
 fn check_load(load: &Load) -> Result<()> {
-    let Load { leases, kvs, revision, changes, clear } = load;
+    let Load { leases, kvs, revision, changes, clear, auth } = load;
     for kv in kvs.iter().chain(changes) {
         check_key(&kv.key)?;
     }
@@ -109,6 +109,7 @@ fn check_load(load: &Load) -> Result<()> {
         && changes.iter().all(|kv| is_valid_put(kv) || is_valid_delete(kv))
         && (0..REVISION_MAX).contains(revision)
         && (kvs.is_empty() || changes.is_empty())
+        && (auth.is_none() || *load == Load { auth: auth.clone(), ..Load::default() })
         && (!clear || *load == Load { clear: true, ..Load::default() })
         && leases.iter().all(|lease| lease.id != 0 && (1..=TTL_S_MAX).contains(&lease.ttl_s));
     require(is_valid, Error::INVALID_LOAD)
@@ -147,7 +148,7 @@ impl<'a> WriteSet<'a> {
             for key in success.puts.union(&failure.puts) {
                 writes.put(key)?;
             }
-            let deletes = success.deletes.0.into_values().chain(failure.deletes.0.into_values());
+            let deletes = success.deletes.into_ranges().chain(failure.deletes.into_ranges());
             for range in deletes {
                 writes.deletes.insert(range);
             }
@@ -161,53 +162,5 @@ impl<'a> WriteSet<'a> {
 
     fn put(&mut self, key: &'a Bytes) -> Result<()> {
         require(!self.deletes.contains(key) && self.puts.insert(key), Error::DUPLICATE_KEY)
-    }
-}
-
-/// A set of disjoint key ranges, indexed by their starts. A transaction with nesting can have a hundred
-/// thousand ranges.
-#[derive(Default)]
-pub(crate) struct RangeSet(BTreeMap<Bytes, KeyRange>);
-
-impl RangeSet {
-    pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        self.range_containing(key).is_some()
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    /// Returns the ranges that overlap `range`.
-    pub(crate) fn overlapping(&self, range: &KeyRange) -> RangeSet {
-        let later = self.0.range(range.start.clone()..).map(|(_, later)| later);
-        let inside = later.take_while(|later| range.contains(&later.start));
-        let overlaps = self.range_containing(&range.start).into_iter().chain(inside);
-        RangeSet(overlaps.map(|overlap| (overlap.start.clone(), overlap.clone())).collect())
-    }
-
-    /// Adds a range, and merges it with the ranges that it overlaps.
-    pub(crate) fn insert(&mut self, mut new: KeyRange) {
-        if new.is_empty() {
-            return;
-        }
-
-        if let Some(old) = self.range_containing(&new.start) {
-            new.start = old.start.clone();
-        }
-        while let Some(old) = self.0.range(new.start.clone()..).next().map(|(_, old)| old.clone())
-            && new.contains(&old.start)
-        {
-            self.0.remove(&old.start);
-            if old.end.is_empty() || !new.contains(&old.end) {
-                new.end = old.end;
-            }
-        }
-        self.0.insert(new.start.clone(), new);
-    }
-
-    fn range_containing(&self, key: &[u8]) -> Option<&KeyRange> {
-        let (_, range) = self.0.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
-        range.contains(key).then_some(range)
     }
 }

@@ -105,6 +105,8 @@ impl BatchWriter {
                 self.reader.rows.clear();
                 self.reader.state.revision = 1;
                 self.reader.state.bytes = 0;
+                self.reader.state.auth_stamp = 0;
+                self.reader.state.is_auth_enabled = false;
             }
             WriteStep::Open(revision) => {
                 // Loaded keys have no history, so the tenant starts fully compacted.

@@ -77,6 +77,9 @@ pub struct EtcdTenantInfo {
     /// The tenant's size. Like `revision`, it is `None` until the region's leader has reported.
     pub stored_bytes: Option<u64>,
     pub revision: Option<i64>,
+    /// Changes with the tenant's users and roles, so that a backup notices. `None` if it has never had any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub auth_stamp: Option<u64>,
     #[serde(flatten)]
     pub settings: EtcdSettings,
 }
@@ -116,6 +119,7 @@ impl EtcdTenantInfo {
             leader_store_id: region.and_then(|record| record.leader).map(|peer| peer.store_id),
             stored_bytes: usage.map(|usage| usage.bytes),
             revision: usage.map(|usage| usage.revision),
+            auth_stamp: usage.map(|usage| usage.auth_stamp).filter(|stamp| *stamp != 0),
             settings: EtcdSettings {
                 quota_bytes: Some(tenant.quota_bytes),
                 retention_ms: Some(tenant.retention_ms),

@@ -177,6 +177,7 @@ impl<'a> Recorder<'a> {
                 settings: tenant.settings,
                 revision: revision.unwrap_or(0),
                 fingerprint: 0,
+                auth_stamp: tenant.auth_stamp,
             };
             tenants.insert(tenant.id, progress);
         }

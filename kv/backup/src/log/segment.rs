@@ -22,6 +22,9 @@ use crate::manifest::{ClusterMetadata, DataFile, Gap};
 
 /// The version of the segment format. Segments of a later version are refused.
 pub(super) const FORMAT: u32 = 1;
+/// The format once an etcd tenant has users or roles. Older builds reject it, and so cannot replay the log
+/// without them.
+pub(super) const FORMAT_WITH_AUTH: u32 = 2;
 
 /// The state of the log at the end of a segment.
 ///
@@ -78,6 +81,9 @@ pub struct TenantProgress {
     pub revision: i64,
     /// Sent with the next read, so that the tenant can detect that its history differs from the log's. 0 if unknown.
     pub fingerprint: u64,
+    /// Identifies the users and roles that were read, or is 0 if the tenant has never had any.
+    #[serde(default)]
+    pub auth_stamp: u64,
 }
 
 impl SegmentHeader {

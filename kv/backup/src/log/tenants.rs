@@ -17,6 +17,9 @@
 //! Leases have no revisions, and are not in a tenant's log. A put carries its lease's TTL, and a replay removes a lease
 //! with its last key. Leases do not run before the tenant is opened. A lease that never had a key is not copied.
 //!
+//! Users and roles are not in a tenant's log either. Leaders report a stamp that changes with them, and the next entry
+//! then carries all of them.
+//!
 //! **Invariant.** Every entry takes a tenant from one whole revision to another, and a restore applies only those that
 //! continue the revision it has. Checked by `a_tenant_takes_only_the_revisions_that_continue_it`.
 //!
@@ -59,6 +62,7 @@ pub(super) struct TenantRead {
     change: TenantChange,
     revision: i64,
     fingerprint: u64,
+    auth_stamp: u64,
     /// Whether the tenant must be read again to catch up.
     has_more: bool,
 }
@@ -84,7 +88,7 @@ impl TenantBacklog {
             .collect();
         self.lagging.retain(|id, _| ids.contains(id));
 
-        for (EtcdTenant { id, name, settings, .. }, reported_revision) in listing {
+        for (EtcdTenant { id, name, settings, auth_stamp, .. }, reported_revision) in listing {
             let tenant = header.tenants.entry(id).or_insert_with(|| {
                 // New tenants are announced in the order of their ids, so that a standby can assign the same ids.
                 entries.push(TenantEntry { id, name: name.clone(), ..TenantEntry::default() });
@@ -92,7 +96,7 @@ impl TenantBacklog {
             });
             tenant.settings = settings;
 
-            if reported_revision == Some(tenant.revision) {
+            if reported_revision == Some(tenant.revision) && auth_stamp == tenant.auth_stamp {
                 self.lagging.remove(&id);
                 continue;
             }
@@ -114,10 +118,15 @@ impl TenantBacklog {
 
         while self.scheduled.len() - self.queue.len() < CONCURRENT_READS_MAX {
             let tenant_id = self.queue.pop_front()?;
-            if let Some(&TenantProgress { revision, fingerprint, .. }) =
+            if let Some(&TenantProgress { revision, fingerprint, auth_stamp, .. }) =
                 header.tenants.get(&tenant_id)
             {
-                return Some(ChangesRequest { tenant_id, revision: revision.max(1), fingerprint });
+                return Some(ChangesRequest {
+                    tenant_id,
+                    revision: revision.max(1),
+                    fingerprint,
+                    auth_stamp,
+                });
             }
             // The tenant was deleted while it was queued.
             self.scheduled.remove(&tenant_id);
@@ -137,7 +146,7 @@ impl TenantBacklog {
         let was_scheduled = self.scheduled.remove(&id);
         assert!(was_scheduled, "etcd tenant {id} was read without being scheduled");
 
-        let TenantRead { change, revision, fingerprint, has_more } = read?;
+        let TenantRead { change, revision, fingerprint, auth_stamp, has_more } = read?;
         let tenant = header.tenants.get_mut(&id)?;
         if has_more {
             self.scheduled.insert(id);
@@ -150,8 +159,11 @@ impl TenantBacklog {
         let previous = tenant.revision;
         tenant.revision = revision;
         tenant.fingerprint = fingerprint;
+        let previous_stamp = std::mem::replace(&mut tenant.auth_stamp, auth_stamp);
 
-        let has_changed = previous != revision || matches!(change, TenantChange::Export(_));
+        let has_changed = previous != revision
+            || previous_stamp != auth_stamp
+            || matches!(change, TenantChange::Export(_));
         has_changed.then_some(TenantEntry { id, name, previous, revision, change: Some(change) })
     }
 
@@ -173,6 +185,7 @@ pub(super) async fn read_changes(
             change: TenantChange::Revisions(response.load.unwrap_or_default()),
             revision: response.revision,
             fingerprint: response.fingerprint,
+            auth_stamp: response.auth_stamp,
             has_more: response.has_more,
         });
     }
@@ -191,7 +204,13 @@ pub(super) async fn read_changes(
         tenant.ok_or_else(|| Error::Refused(format!("etcd tenant {id} no longer exists")))?;
 
     let change = TenantChange::Export(serde_json::json!(tenant.parts).to_string().into());
-    Ok(TenantRead { change, revision: tenant.revision, fingerprint: 0, has_more: true })
+    Ok(TenantRead {
+        change,
+        revision: tenant.revision,
+        fingerprint: 0,
+        auth_stamp: tenant.auth_stamp,
+        has_more: true,
+    })
 }
 
 /// Selects the log entries that continue the tenants of a backup. The backup read each tenant at a different moment.

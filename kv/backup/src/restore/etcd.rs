@@ -401,7 +401,7 @@ async fn load_change(
     change: TenantChange,
 ) -> Result<()> {
     match change {
-        TenantChange::Revisions(load) if !load.changes.is_empty() => {
+        TenantChange::Revisions(load) if !load.changes.is_empty() || load.auth.is_some() => {
             cluster.load_tenant(tenant_id, load).await
         }
         TenantChange::Export(json) => {

@@ -347,7 +347,8 @@ impl<'a> StepReader<'a> {
                 let (_, backup_revision) =
                     self.applied.tenants_ahead.get(&entry.name).copied().unwrap_or_default();
                 load.changes.retain(|change| change.mod_revision > backup_revision);
-                let change = (!load.changes.is_empty()).then_some(TenantChange::Revisions(load));
+                let has_changes = !load.changes.is_empty() || load.auth.is_some();
+                let change = has_changes.then_some(TenantChange::Revisions(load));
                 self.add_tenant(&entry, change).await
             }
             other => self.add_tenant(&entry, other).await,

@@ -32,8 +32,8 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
-use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdpb::command::Request;
+use skerry_proto::etcdpb::{Credentials, Tenant};
 use skerry_proto::etcdserverpb::ResponseHeader;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Term;
@@ -83,6 +83,7 @@ type Reply = oneshot::Sender<Result<Outcome>>;
 
 /// A request that waits for the sequencer.
 struct Job {
+    credentials: Credentials,
     request: Arc<Request>,
     memory: ResponseMemory,
     reply: Reply,
@@ -113,11 +114,12 @@ impl Sequencers {
         &self,
         host: &Arc<Host>,
         tenant: TenantId,
+        credentials: Credentials,
         request: Arc<Request>,
         memory: ResponseMemory,
     ) -> Result<Outcome> {
         let (reply, response) = oneshot::channel();
-        self.send(host, tenant, Message::Job(Job { request, memory, reply }))?;
+        self.send(host, tenant, Message::Job(Job { credentials, request, memory, reply }))?;
 
         // The sequencer drops the reply channel if the outcome is unknown.
         response.await.unwrap_or(Err(Error::TIMEOUT))
@@ -467,7 +469,7 @@ impl Sequencer {
             requests: self
                 .jobs
                 .iter()
-                .map(|job| (job.request.clone(), job.memory.clone()))
+                .map(|job| (job.request.clone(), job.credentials.clone(), job.memory.clone()))
                 .collect(),
         }
     }

@@ -24,12 +24,13 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{Durability, Engine as _, WriteBatch};
 use skerry_raftstore::message::RegionView;
 
+use crate::auth::TRUSTED;
 use crate::error::require;
 use crate::host::{
     Cluster, Config, Consistency, HostRuntime, Lane, MemoryAllowance, RaftStatus, Replicas,
 };
 use crate::reader::TenantReader;
-use crate::{Error, Etcd, Host, Request, Response, Result, TenantId};
+use crate::{Credentials, Error, Etcd, Host, Request, Response, Result, TenantId};
 
 pub(crate) const TENANT: TenantId = TenantId(1);
 pub(crate) const ENTRY_BYTES_MAX: usize = 64 << 10;
@@ -53,6 +54,7 @@ pub(crate) struct World {
     pub(crate) view_delay: Option<Duration>,
     pub(crate) is_disk_full: bool,
     pub(crate) is_replaced: bool,
+    pub(crate) has_old_format: bool,
     /// The outcomes of the next writes. One that fails is not applied.
     pub(crate) writes: VecDeque<Result<()>>,
     /// How long the outcome of a write takes to arrive.
@@ -113,6 +115,7 @@ impl Fixture {
             cluster: store.clone(),
             runtime: store.clone(),
             acknowledged: Default::default(),
+            policies: Default::default(),
         };
         Fixture { etcd: Etcd::new(Arc::new(host)), store, pool: RefCell::default() }
     }
@@ -130,7 +133,7 @@ impl Fixture {
     }
 
     pub(crate) fn execute(&self, request: Request) -> Result<Response> {
-        self.run(self.etcd.execute(TENANT, request, unlimited()))
+        self.run(self.etcd.execute(TENANT, &TRUSTED, request, unlimited()))
     }
 
     /// Submits all requests before the sequencer runs.
@@ -139,7 +142,9 @@ impl Fixture {
         requests: impl IntoIterator<Item = Request>,
     ) -> Vec<Result<Response>> {
         let execute = |(index, request)| {
-            self.etcd.execute(TENANT, request, unlimited()).map(move |result| (index, result))
+            self.etcd
+                .execute(TENANT, &TRUSTED, request, unlimited())
+                .map(move |result| (index, result))
         };
         let running: FuturesUnordered<_> = requests.into_iter().enumerate().map(execute).collect();
         let mut results: Vec<(usize, _)> = self.run(running.collect());
@@ -262,6 +267,10 @@ impl Replicas for Store {
 }
 
 impl Cluster for Store {
+    fn supports_auth(&self) -> bool {
+        !self.world.lock().has_old_format
+    }
+
     fn is_replaced(&self) -> bool {
         self.world.lock().is_replaced
     }
@@ -273,6 +282,7 @@ impl Cluster for Store {
     fn forward(
         &self,
         _: TenantId,
+        _: &Credentials,
         _: Request,
         _: MemoryAllowance,
     ) -> BoxFuture<'_, Result<Response>> {

@@ -5,6 +5,7 @@ use skerry_raftstore::engine::{Durability, Engine as _};
 
 use super::*;
 use crate::Result;
+use crate::auth::TRUSTED;
 use crate::large_response::{LargeResponse, Outcome};
 use crate::listing::{Listing, ListingProgress};
 use crate::rows::{KeyVersion, RowKind};
@@ -12,7 +13,7 @@ use crate::scan::OwnWrites;
 
 impl Fixture {
     fn outcome(&self, request: Request) -> Result<Outcome> {
-        self.run(self.etcd.execute_streaming(TENANT, request, unlimited(), unlimited()))
+        self.run(self.etcd.execute_streaming(TENANT, &TRUSTED, request, unlimited(), unlimited()))
     }
 
     fn large(&self, request: Request) -> LargeResponse {
@@ -159,8 +160,9 @@ fn a_sort_by_descending_key_does_not_scan_the_whole_range_in_each_pass() {
 #[test]
 fn a_streamed_write_sees_the_earlier_requests_of_its_batch_and_nothing_later() {
     let fixture = Fixture::filled(20);
-    let execute =
-        |request| fixture.etcd.execute_streaming(TENANT, request, unlimited(), unlimited());
+    let execute = |request| {
+        fixture.etcd.execute_streaming(TENANT, &TRUSTED, request, unlimited(), unlimited())
+    };
     let writes_before = fixture.world().write_count;
     let (_, listed, _) = fixture.run(futures_util::future::join3(
         execute(Request::Put(put("before", "1"))),
@@ -207,7 +209,7 @@ fn a_write_without_the_memory_to_keep_its_response_changes_nothing() {
     let fixture = Fixture::filled(100);
     let delete = Request::DeleteRange(DeleteRangeRequest { prev_kv: true, ..delete_everything() });
     let executing =
-        fixture.etcd.execute_streaming(TENANT, delete, unlimited(), Arc::new(|_| false));
+        fixture.etcd.execute_streaming(TENANT, &TRUSTED, delete, unlimited(), Arc::new(|_| false));
     assert_eq!(fixture.run(executing).err(), Some(Error::TOO_MANY_REQUESTS));
     assert_eq!(fixture.range(everything()).count, 100);
 }
@@ -260,6 +262,7 @@ fn a_read_may_take_much_longer_than_the_timeout_of_requests() {
     // A leader ends such a read if it was forwarded, and the sender then relays the call.
     let forwarded = fixture.run(fixture.etcd.execute_locally(
         TENANT,
+        &TRUSTED,
         Request::Range(count.clone()),
         unlimited(),
     ));

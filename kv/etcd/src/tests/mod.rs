@@ -11,10 +11,11 @@ use skerry_proto::etcdserverpb::*;
 use skerry_raftstore::engine::KeyRange;
 
 use self::fixture::{Fixture, TENANT, put, unlimited};
+use crate::auth::TRUSTED;
 use crate::host::Config;
+use crate::range_set::RangeSet;
 use crate::rows::{CONTINUE, LogPosition};
 use crate::sequencer::QUEUE_MAX;
-use crate::validate::RangeSet;
 use crate::{Error, Request, Response};
 
 pub(crate) mod fixture;
@@ -141,7 +142,7 @@ fn a_long_lease_does_not_expire_while_its_keep_alive_waits_behind_a_batch() {
     fixture.execute(Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 })).unwrap();
     fixture.wait(Duration::from_millis(59_990));
     fixture.world().writes = vec![Err(Error::REFUSED); 10].into();
-    let slow = fixture.etcd.execute(TENANT, Request::Put(put("a", "")), unlimited());
+    let slow = fixture.etcd.execute(TENANT, &TRUSTED, Request::Put(put("a", "")), unlimited());
     assert!(fixture.at_once(std::pin::pin!(slow)).is_none());
     let renewed = fixture.execute(Request::LeaseKeepAlive(LeaseKeepAliveRequest { id: 1 }));
     assert!(
@@ -202,7 +203,7 @@ fn reads_at_a_follower_share_the_next_read_index() {
     fixture.world().is_follower = true;
     fixture.world().view_delay = Some(Duration::from_millis(100));
     let read = Request::Range(everything());
-    let mut first = Box::pin(fixture.etcd.execute(TENANT, read.clone(), unlimited()));
+    let mut first = Box::pin(fixture.etcd.execute(TENANT, &TRUSTED, read.clone(), unlimited()));
     assert!(fixture.at_once(&mut first).is_none());
     fixture.world().term = 2;
     let term =
@@ -262,7 +263,9 @@ fn a_full_queue_refuses() {
 fn a_request_that_needs_too_much_memory_or_time_changes_nothing() {
     let fixture = Fixture::filled(1_100);
     let within = |request| {
-        fixture.run(fixture.etcd.execute(TENANT, request, Arc::new(|bytes| bytes < 5_000))).err()
+        fixture
+            .run(fixture.etcd.execute(TENANT, &TRUSTED, request, Arc::new(|bytes| bytes < 5_000)))
+            .err()
     };
     let delete = Request::DeleteRange(DeleteRangeRequest { prev_kv: true, ..delete_everything() });
     let keys = Request::LeaseTimeToLive(LeaseTimeToLiveRequest { id: 1, keys: true });
@@ -334,7 +337,7 @@ fn the_chunks_of_a_stream_are_small_and_add_up_to_the_range() {
     for limit in [0, 1, 16, 110, 130, 500] {
         let request = RangeRequest { limit, ..everything() };
         let whole = fixture.range(request.clone());
-        let mut chunks = fixture.etcd.clone().range_stream(TENANT, request, unlimited);
+        let mut chunks = fixture.etcd.clone().range_stream(TENANT, &TRUSTED, request, unlimited);
         let mut merged = RangeResponse::default();
         while let Some(chunk) = fixture.run(chunks.try_next()).unwrap() {
             assert!(
@@ -353,7 +356,7 @@ fn a_backup_gets_whole_revisions_of_its_own_history_or_needs_an_export() {
     let fixture = Fixture::filled(10);
     fixture.execute(Request::DeleteRange(delete_everything())).unwrap();
     let after = |revision, fingerprint, bytes_max| {
-        let request = ChangesRequest { tenant_id: TENANT.0, revision, fingerprint };
+        let request = ChangesRequest { tenant_id: TENANT.0, revision, fingerprint, auth_stamp: 0 };
         let response = fixture.reader().changes_after(&request, bytes_max, |_| 7).unwrap();
         response.load.map(|load| (load.changes.len(), response.revision))
     };
@@ -481,7 +484,7 @@ fn a_replaced_cluster_serves_only_reads() {
         Request::LeaseRevoke(LeaseRevokeRequest { id: 1 }),
     ] {
         let forwarded =
-            fixture.run(fixture.etcd.execute_locally(TENANT, write.clone(), unlimited()));
+            fixture.run(fixture.etcd.execute_locally(TENANT, &TRUSTED, write.clone(), unlimited()));
         assert_eq!(forwarded.err(), Some(Error::REPLACED), "{write:?}");
         assert_eq!(fixture.execute(write).err(), Some(Error::REPLACED));
     }

@@ -7,6 +7,7 @@ use skerry_proto::etcdserverpb::RangeRequest;
 
 use super::fixture::{Fixture, TENANT, put, unlimited};
 use crate::Request;
+use crate::auth::TRUSTED;
 
 const ROUND_TRIP: Duration = Duration::from_millis(100);
 
@@ -18,7 +19,7 @@ fn median_round_trips(fixture: &Fixture, clients: u64, request: &Request) -> f64
         for _ in 0..10 {
             runtime.sleep(Duration::from_millis(pause_ms)).await;
             let started_at = runtime.now();
-            fixture.etcd.execute(TENANT, request.clone(), unlimited()).await.unwrap();
+            fixture.etcd.execute(TENANT, &TRUSTED, request.clone(), unlimited()).await.unwrap();
             latencies.push(runtime.now() - started_at);
         }
         latencies

@@ -53,7 +53,7 @@ use self::spec::StreamId;
 use self::stream::WatchStream;
 use crate::error::UNAVAILABLE;
 use crate::host::Host;
-use crate::{Error, Result, TenantId};
+use crate::{Credentials, Error, Result, TenantId};
 
 // These errors have the code UNAVAILABLE, so that clients resume their watches.
 const NO_REPLICA: Error =
@@ -100,10 +100,12 @@ impl Watches {
     pub fn open_in_parts(
         self: &Arc<Self>,
         tenant: TenantId,
+        credentials: &Credentials,
         memory: Arc<dyn StreamMemory>,
         requests: BoxStream<'static, Result<WatchRequest>>,
     ) -> BoxStream<'static, Result<ResponsePart>> {
-        let stream = Box::new(WatchStream::new(self.clone(), tenant, memory, requests));
+        let stream =
+            Box::new(WatchStream::new(self.clone(), tenant, credentials.clone(), memory, requests));
         Box::pin(try_unfold(stream, |mut stream| async {
             Ok(Some((stream.next().await?, stream)))
         }))
@@ -114,10 +116,11 @@ impl Watches {
     pub fn open(
         self: &Arc<Self>,
         tenant: TenantId,
+        credentials: &Credentials,
         memory: Arc<dyn StreamMemory>,
         requests: BoxStream<'static, Result<WatchRequest>>,
     ) -> BoxStream<'static, Result<WatchResponse>> {
-        let parts = self.open_in_parts(tenant, memory, requests);
+        let parts = self.open_in_parts(tenant, credentials, memory, requests);
         Box::pin(try_unfold(parts, |mut parts| async {
             Ok(output::join_parts(&mut parts).await?.map(|response| (response, parts)))
         }))

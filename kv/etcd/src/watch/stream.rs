@@ -11,7 +11,9 @@ use futures_util::stream::{BoxStream, Fuse};
 use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use skerry_proto::etcdserverpb::watch_request::RequestUnion;
-use skerry_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
+use skerry_proto::etcdserverpb::{
+    RangeRequest, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
+};
 
 use super::batch::{BatchEnd, BatchStep, EventBatch, RESPONSE_BYTES_MAX, UNACCOUNTED_BYTES_MAX};
 use super::group::{Sent, WatcherGroup};
@@ -22,7 +24,7 @@ use crate::host::{Consistency, Lane};
 use crate::planted::planted_bug;
 use crate::reader::TenantReader;
 use crate::rows::{LogPosition, TenantState};
-use crate::{Error, Result, TenantId};
+use crate::{Credentials, Error, Request, Result, TenantId, auth};
 
 /// The watch id of a response that concerns no watcher, or all watchers of the stream.
 const NO_ID: i64 = -1;
@@ -63,12 +65,22 @@ enum CreateError {
 
     #[error("skerry: no memory for one more watcher: this client has used up its share")]
     OutOfMemory,
+
+    #[error("rpc error: code = InvalidArgument desc = etcdserver: user name is empty")]
+    UserEmpty,
+
+    #[error("rpc error: code = Unauthenticated desc = etcdserver: invalid auth token")]
+    InvalidToken,
+
+    #[error("rpc error: code = PermissionDenied desc = etcdserver: permission denied")]
+    PermissionDenied,
 }
 
 /// The server side of one Watch call, which may carry many watchers.
 pub(super) struct WatchStream {
     watches: Arc<Watches>,
     tenant: TenantId,
+    credentials: Credentials,
     group: Arc<Mutex<WatcherGroup>>,
     id: StreamId,
     memory: Arc<dyn StreamMemory>,
@@ -122,6 +134,7 @@ impl WatchStream {
     pub(super) fn new(
         watches: Arc<Watches>,
         tenant: TenantId,
+        credentials: Credentials,
         memory: Arc<dyn StreamMemory>,
         requests: BoxStream<'static, Result<WatchRequest>>,
     ) -> WatchStream {
@@ -129,6 +142,7 @@ impl WatchStream {
         WatchStream {
             watches,
             tenant,
+            credentials,
             group,
             id,
             requests: requests.fuse(),
@@ -483,9 +497,9 @@ impl WatchStream {
         let group = self.group.clone();
         Ok(match request {
             Some(RequestUnion::CreateRequest(request)) => {
-                let state = self.recent_state().await?;
+                let (state, denial) = self.recent_state(Some(equivalent_read(&request))).await?;
                 self.created_revision = state.revision;
-                let created = self.create(&mut group.lock(), &request, &state);
+                let created = self.create(&mut group.lock(), &request, &state, denial);
 
                 // The dispatch task ignores wake-ups while there are no watchers, so it may have missed a write.
                 self.watches.notify(self.tenant);
@@ -509,7 +523,7 @@ impl WatchStream {
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) if self.watchers_bytes > 0 => {
-                let state = self.recent_state().await?;
+                let (state, _) = self.recent_state(None).await?;
                 self.progress_revision = Some(state.revision.max(group.lock().revision()));
                 Work::Idle
             }
@@ -518,7 +532,11 @@ impl WatchStream {
     }
 
     /// Returns a state that includes every write which this store has acknowledged.
-    async fn recent_state(&mut self) -> Result<TenantState> {
+    /// If the caller may not make `read` in that state, also returns the reason.
+    async fn recent_state(
+        &mut self,
+        read: Option<Request>,
+    ) -> Result<(TenantState, Option<CreateError>)> {
         let host = &self.watches.host;
         let tenant = self.tenant;
         let view = loop {
@@ -534,10 +552,23 @@ impl WatchStream {
         let record = host.cluster.tenant(tenant);
         self.group.lock().header = header;
 
+        let read_host = host.clone();
+        let credentials = self.credentials.clone();
         let reading = host.read(tenant, move || {
             let reader = TenantReader::new(view.data.clone(), tenant)?;
             reader.check_open(record.as_deref())?;
-            Ok(reader.state.clone())
+            let Some(read) = &read else { return Ok((reader.state, None)) };
+
+            let denial = match auth::authorize(&read_host, &reader, &credentials, read) {
+                Ok(()) => None,
+                Err(error) if error == Error::USER_EMPTY => Some(CreateError::UserEmpty),
+                Err(error) if error == Error::INVALID_TOKEN => Some(CreateError::InvalidToken),
+                Err(error) if error == Error::PERMISSION_DENIED => {
+                    Some(CreateError::PermissionDenied)
+                }
+                Err(error) => return Err(error),
+            };
+            Ok((reader.state, denial))
         });
         reading.await
     }
@@ -548,12 +579,15 @@ impl WatchStream {
         group: &mut WatcherGroup,
         request: &WatchCreateRequest,
         state: &TenantState,
+        denial: Option<CreateError>,
     ) -> std::result::Result<i64, CreateError> {
         let spec = watch_spec(request, state);
         let mut id = request.watch_id;
         let bytes = self.watchers_bytes + watcher_bytes(&spec);
         if request.start_revision < 0 {
             return Err(CreateError::NegativeRevision);
+        } else if let Some(denial) = denial {
+            return Err(denial);
         } else if spec.range.is_empty() {
             return Err(CreateError::EmptyRange);
         } else if id != 0 && group.watcher((self.id, id)).is_some() {
@@ -620,6 +654,12 @@ impl Drop for WatchStream {
         self.group.lock().remove_stream(self.id);
         self.watches.unregister_stream(self.tenant);
     }
+}
+
+/// Returns the read that needs the same permission as a watch. As in etcd, a watch is checked only when it is created.
+fn equivalent_read(request: &WatchCreateRequest) -> Request {
+    let key = if request.key.is_empty() { "\0".into() } else { request.key.clone() };
+    Request::Range(RangeRequest { key, range_end: request.range_end.clone(), ..Default::default() })
 }
 
 fn watcher_bytes(spec: &WatchSpec) -> usize {

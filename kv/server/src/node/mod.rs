@@ -170,7 +170,7 @@ pub struct Node {
     disk_monitor: JoinHandle<()>,
     logger: Logger,
     /// Dropped last: the directory lock must outlive all writers.
-    _directory: Arc<DataDirectory>,
+    directory: Arc<DataDirectory>,
 }
 
 /// The running heartbeat task, and the handles for the final heartbeat, which announces the shutdown.
@@ -290,7 +290,7 @@ impl Node {
             heartbeat: None,
             tasks: Vec::new(),
             logger,
-            _directory: directory,
+            directory,
         };
 
         node.start_tasks(&connectivity, &txn, fence);

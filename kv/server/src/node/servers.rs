@@ -70,6 +70,7 @@ impl Node {
     fn start_etcd(&self, config: &Config, admission: Arc<Admission>) -> Arc<EtcdService> {
         let deps = etcd::EtcdServiceDeps {
             identity: self.repair_identity(),
+            directory: Arc::downgrade(&self.directory),
             replicas: EtcdReplicas::new(self.raftstore.storage.clone()),
             scheduler: self.scheduler(),
             resolver: self.raftstore.receiver.resolver.clone(),

@@ -289,6 +289,7 @@ impl EtcdTenants {
                 is_loading: reader.check_open(cached_record.as_deref())
                     == Err(Error::TENANT_LOADING),
                 is_deleted: reader.state.is_deleted,
+                auth_stamp: reader.state.auth_stamp,
             };
             let record = reader.tenant_record()?.or_else(|| cached_record.as_deref().cloned());
             Ok(Report { tenant_id: id.0, record, usage: Some(usage) })

@@ -53,6 +53,8 @@ pub mod probes;
 pub(crate) mod repair;
 pub(crate) mod status;
 
+pub use self::etcd::hash_password as hash_etcd_password;
+
 use deadlocks::DeadlockService;
 use dispatch::Dispatcher;
 use etcd::{EtcdService, ExportService, ForwardService};

@@ -496,6 +496,8 @@ const ETCD: SeedKind = SeedKind {
         "etcd: forwarded without a replica",
         "etcd: write of unknown outcome was done",
         "etcd: range in chunks",
+        "etcd: permission used",
+        "etcd: permission denied",
         "etcd: response in pieces",
         "etcd: no space",
         "etcd: compacted automatically",

@@ -328,6 +328,7 @@ fn bugs_planted_in_etcd_are_found() {
         (Etcd(DeadlinesSurviveTerm), ETCD.settings, 3),
         (Etcd(LeaseDeadlineNotSaved), ETCD.settings, 1),
         (Etcd(LongKeepAliveNotSaved), ETCD.settings, 1),
+        (Etcd(PermissionsSurviveLeaderChange), ETCD.settings, 1),
         (Etcd(KeyStaysAttached), ETCD.settings, 1),
         (Store(ReadFloorIgnored), ETCD.settings, 4),
     ]);

@@ -126,7 +126,7 @@ impl Tenant {
             part: Load { kvs: vec![pair.clone()], ..Load::default() }.encode_to_vec().into(),
             digest: pair.value.clone(),
             keys: 1,
-            revision: 0,
+            ..ExportResponse::default()
         });
         let trailer = ExportResponse {
             digest: format!("{} {:?}", self.revision, self.contents()).into(),

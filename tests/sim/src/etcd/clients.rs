@@ -9,12 +9,14 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use prost::Message;
 use skerry_base::random::Rng;
+use skerry_etcd::auth::TRUSTED;
 use skerry_etcd::host::MemoryAllowance;
 use skerry_etcd::large_response::{LargeResponse, Outcome};
 use skerry_etcd::{Error, Request, Response, TenantId};
 use skerry_proto::etcdserverpb::RangeResponse;
 
 use super::history::History;
+use super::permissions::Grant;
 use super::requests::RequestGenerator;
 use super::server::{Effect, Service};
 use crate::invariants::InvariantViolation;
@@ -35,6 +37,8 @@ pub(crate) struct SharedState {
     pub(super) now: Cell<Moment>,
     /// Whether clients send requests.
     pub(super) has_active_clients: Cell<bool>,
+    /// The state of each permission that was ever requested, by the number in its key.
+    pub(super) grants: RefCell<Vec<Grant>>,
 }
 
 impl SharedState {
@@ -159,11 +163,13 @@ impl Client {
             Request::Range(_) => |bytes| Message::decode(bytes).map(Response::Range),
             Request::Txn(_) => |bytes| Message::decode(bytes).map(Response::Txn),
             Request::DeleteRange(_) => |bytes| Message::decode(bytes).map(Response::DeleteRange),
-            _ => return etcd.execute(self.tenant, request, memory).await,
+            _ => return etcd.execute(self.tenant, &TRUSTED, request, memory).await,
         };
 
         let unlimited = allowance(usize::MAX);
-        match etcd.execute_streaming(self.tenant, request.clone(), memory.clone(), unlimited).await
+        match etcd
+            .execute_streaming(self.tenant, &TRUSTED, request.clone(), memory.clone(), unlimited)
+            .await
         {
             Ok(Outcome::Buffered(response)) => Ok(response),
             Ok(Outcome::Large(response)) => {
@@ -171,7 +177,7 @@ impl Client {
                 decode(&join_chunks(*response).await?).or(Err(Error::CORRUPT))
             }
             Err(error) if error == Error::NEEDS_RELAY => {
-                etcd.execute(self.tenant, request, memory).await
+                etcd.execute(self.tenant, &TRUSTED, request, memory).await
             }
             Err(error) => Err(error),
         }
@@ -185,7 +191,8 @@ impl Client {
 
         let etcd = self.service.etcd.clone();
         let start_revision = self.history().last_applied().state.revision;
-        let chunks = etcd.range_stream(self.tenant, range, || allowance(CHUNK_MEMORY_BYTES));
+        let chunks =
+            etcd.range_stream(self.tenant, &TRUSTED, range, || allowance(CHUNK_MEMORY_BYTES));
         let response = chunks.try_fold(RangeResponse::default(), async |joined, chunk| {
             if chunk.header.is_none() {
                 self.history().trace_events.push("etcd: range in chunks");

@@ -235,7 +235,8 @@ impl World {
         let older_versions = newest.keys.values().filter(|kv| kv.mod_revision < state.revision);
         let versions: Vec<_> = older_versions.chain(&newest.changes).collect();
         let keys: BTreeSet<_> = versions.iter().map(|kv| &kv.key).collect();
-        let expected_rows = versions.len() + keys.len() + METADATA_ROWS;
+        let auth_rows = usize::from(state.auth_stamp != 0);
+        let expected_rows = versions.len() + keys.len() + METADATA_ROWS + auth_rows;
         let puts = versions.iter().filter(|kv| kv.version > 0);
         let expected_bytes: usize =
             puts.map(|kv| VERSION_OVERHEAD_BYTES + kv.key.len() + kv.value.len()).sum();

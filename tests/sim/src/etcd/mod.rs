@@ -12,6 +12,7 @@
 //! 2. `clients` and `watchers` send random `requests`. One tenant has a small quota; the others compact automatically.
 //! 3. `history` checks every batch and every response immediately, against a `model` of etcd.
 //! 4. `faults` adds faults that target tenants. It also checks that all work finishes, and that no rows are leaked.
+//! 5. One tenant has authentication enabled. `permissions` grants and revokes access, and checks it on every store.
 //!
 //! The simulation has no port, so a store without a replica relays no watch. The tenants' records never
 //! change, and no tenant is loaded or deleted.
@@ -44,6 +45,7 @@ mod clients;
 mod faults;
 mod history;
 mod model;
+mod permissions;
 mod requests;
 pub(crate) mod server;
 mod watchers;
@@ -115,6 +117,7 @@ impl Tenants {
             histories: records.map(|record| RefCell::new(History::new(Arc::new(record)))),
             now: Cell::new(0),
             has_active_clients: Cell::new(true),
+            grants: RefCell::default(),
         });
         Tenants { shared, config, regions: BTreeMap::new() }
     }
@@ -166,6 +169,9 @@ impl World {
             self.etcd_server(node).spawn(caller.send_requests());
             self.etcd_server(node).spawn(watcher.watch());
         }
+
+        let user = self.etcd_client(node, TENANTS[1]);
+        self.etcd_server(node).spawn(user.check_permissions());
     }
 
     pub(crate) fn handle_etcd_event(&mut self, event: EtcdEvent) -> Result<(), InvariantViolation> {
@@ -325,14 +331,15 @@ impl World {
 
     /// Executes a forwarded request on store `node`, and sends the response back to store `from`.
     fn serve_forwarded(&mut self, from: usize, node: usize, forwarded: ForwardedRequest) {
-        let ForwardedRequest { tenant, request, allowance, reply } = forwarded;
+        let ForwardedRequest { tenant, credentials, request, allowance, reply } = forwarded;
         let Some(server) = &self.nodes[node].etcd else {
             return self.break_connection(from, reply);
         };
 
         let service = server.service.clone();
         server.spawn(async move {
-            let result = service.etcd.execute_locally(tenant, request, allowance).await;
+            let result =
+                service.etcd.execute_locally(tenant, &credentials, request, allowance).await;
             service.host.push(Effect::Respond { to: from, reply, result: Box::new(result) });
             Ok(())
         });

@@ -18,7 +18,7 @@ use skerry_etcd::host::{
     Cluster, Config, Consistency, HostRuntime, Lane, MemoryAllowance, RaftStatus, Replicas,
 };
 use skerry_etcd::watch::Watches;
-use skerry_etcd::{Error, Etcd, Host, Request, Response, Result, TenantId};
+use skerry_etcd::{Credentials, Error, Etcd, Host, Request, Response, Result, TenantId};
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Term;
@@ -47,6 +47,7 @@ type CheckResult = std::result::Result<(), InvariantViolation>;
 /// A request on its way to the tenant's leader.
 pub(crate) struct ForwardedRequest {
     pub(super) tenant: TenantId,
+    pub(super) credentials: Credentials,
     pub(super) request: Request,
     pub(super) allowance: MemoryAllowance,
     pub(super) reply: Reply,
@@ -136,6 +137,7 @@ impl Server {
             cluster: sim_host.clone(),
             runtime: sim_host.clone(),
             acknowledged: Default::default(),
+            policies: Default::default(),
         });
         let service = Arc::new(Service {
             etcd: Etcd::new(host.clone()),
@@ -283,6 +285,10 @@ impl Replicas for SimHost {
 }
 
 impl Cluster for SimHost {
+    fn supports_auth(&self) -> bool {
+        true
+    }
+
     fn is_replaced(&self) -> bool {
         false
     }
@@ -294,12 +300,14 @@ impl Cluster for SimHost {
     fn forward(
         &self,
         tenant: TenantId,
+        credentials: &Credentials,
         request: Request,
         allowance: MemoryAllowance,
     ) -> BoxFuture<'_, Result<Response>> {
         let (reply, response) = oneshot::channel();
         self.push(Effect::Forward(Box::new(ForwardedRequest {
             tenant,
+            credentials: credentials.clone(),
             request,
             allowance,
             reply,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use prost::Message as _;
+use skerry_etcd::auth::TRUSTED;
 use skerry_etcd::watch::UnlimitedMemory;
 use skerry_proto::etcdserverpb::event::EventType;
 use skerry_proto::etcdserverpb::watch_create_request::FilterType;
@@ -193,6 +194,7 @@ impl Client {
         let (sender, requests) = mpsc::channel(WATCHERS_MAX);
         let mut responses = self.service.watches.open(
             self.tenant,
+            &TRUSTED,
             Arc::new(UnlimitedMemory),
             ReceiverStream::new(requests).boxed(),
         );

@@ -161,6 +161,7 @@ invariants! {
     CHECKPOINT_IS_TRUE = "a checkpoint follows exactly the commits at or below it";
     MIRROR_IS_TRUE = "a mirror that is built from a watch equals the stores";
     // etcd tenants.
+    PERMISSIONS_HOLD = "an acknowledged change of permissions holds on every store and under every leader";
     MATCHES_ETCD = "a response is what etcd would give at its revision";
     REAL_TIME = "a response's revision was the newest at some time during its call";
     REVISIONS_DENSE = "every revision has a change";

@@ -89,7 +89,7 @@ const DIALOGUE: &str = r#"/version
 /v3/auth/authenticate {"name": "a", "password": "b"}
 400 etcdserver: authentication is not enabled
 /v3/auth/user/add {}
-501 skerry ctl etcd create
+400 etcdserver: user name is empty
 /v3/maintenance/alarm {"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": 1}
 200 {"alarms":[{"alarm":"NOSPACE","memberID":"1"}]}
 /health

@@ -14,17 +14,19 @@ use skerry_admin::etcd::{EtcdAdmin, is_etcd_error, with_retries, with_timeout};
 use skerry_backup::ProgressMeter;
 use skerry_client_core::grpc::{describe_status, endpoint};
 use skerry_net::{Dialer, DialerExt as _};
-use skerry_proto::etcdpb::{Lease, Load};
+use skerry_proto::etcdpb::{AuthStore, Lease, Load, Role, User};
 use skerry_proto::etcdserverpb::auth_client::AuthClient;
 use skerry_proto::etcdserverpb::kv_client::KvClient;
 use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::{
-    AuthStatusRequest, AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
+    AuthRoleGetRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserGetRequest,
+    AuthUserListRequest, AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
     RangeRequest, RangeResponse,
 };
 use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 use skerry_server::config::address::normalize_address;
+use skerry_server::server::hash_etcd_password;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -59,7 +61,7 @@ pub(crate) struct Arguments {
     /// The private key of the client certificate
     #[arg(long, value_name = "FILE", requires_all = ["cacert", "cert"])]
     key: Option<PathBuf>,
-    /// A user of the source that may read all keys
+    /// A user of the source that may read all keys. Copying users and roles needs the root role
     #[arg(long, value_name = "NAME:PASSWORD", env = "ETCDCTL_USER", hide_env_values = true)]
     user: Option<String>,
 }
@@ -71,14 +73,18 @@ pub(super) async fn run(
     arguments: Arguments,
     is_json: bool,
 ) -> Result<(EtcdTenantInfo, CommandOutput)> {
+    let login = arguments.user.clone();
     let source = Source::connect(arguments).await?;
     let (revision, key_count) = source.revision_and_key_count().await?;
-    let has_users = source.is_auth_enabled().await;
+    let is_auth_enabled = source.is_auth_enabled().await;
+    let auth = source.auth_store(is_auth_enabled, login.as_deref()).await?;
+    let drops_permissions = is_auth_enabled && auth.is_none();
     let leases = source.leases().await.map_err(source_error)?;
     let lease_count = leases.len();
 
     let mut missed_revisions = 0;
     let load_keys = async |tenant_id| {
+        admin.load(tenant_id, Load { auth: auth.clone(), ..Load::default() }).await?;
         with_progress(is_json, async |meter| {
             meter.begin_stage("copying keys", key_count as usize);
             source
@@ -104,7 +110,17 @@ pub(super) async fn run(
             "WARNING: the source was written meanwhile. The copy lacks its last {missed_revisions} revisions.\n"
         );
     }
-    if has_users {
+    let users = auth.iter().flat_map(|store| &store.users);
+    let without_password: Vec<_> =
+        users.filter(|user| user.password.is_empty()).map(|user| user.name.as_str()).collect();
+    if !without_password.is_empty() {
+        text += &format!(
+            "WARNING: etcd's API does not reveal passwords. Import a snapshot file to keep them, or set them again \
+             for these users: {}.\n",
+            without_password.join(", ")
+        );
+    }
+    if drops_permissions {
         text += "WARNING: the source's users, roles and permissions were not copied. Every client of this tenant can \
                  read and write all of its keys.\n";
     }
@@ -114,7 +130,8 @@ pub(super) async fn run(
         "leases": lease_count,
         "source_revision": revision,
         "missed_revisions": missed_revisions,
-        "dropped_permissions": has_users,
+        "dropped_permissions": drops_permissions,
+        "users_without_password": without_password,
     });
     Ok((tenant, CommandOutput { text, json }))
 }
@@ -177,6 +194,52 @@ impl Source {
             Ok(response) => response.get_ref().enabled,
             Err(status) => status.code() == Code::PermissionDenied,
         }
+    }
+
+    /// Returns the users and roles, or `None` if there are none or the caller may not list them. Only the user in
+    /// `login`, which is `NAME:PASSWORD`, gets a password.
+    async fn auth_store(&self, is_enabled: bool, login: Option<&str>) -> Result<Option<AuthStore>> {
+        let mut store = match self.users_and_roles().await {
+            Ok(store) if store.users.is_empty() && store.roles.is_empty() => return Ok(None),
+            Ok(store) => AuthStore { is_enabled, ..store },
+            Err(status)
+                if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) =>
+            {
+                return Ok(None);
+            }
+            Err(status) if is_etcd_error(&status, skerry_etcd::Error::AUTH_NEEDS_UPGRADE) => {
+                return Ok(None);
+            }
+            Err(status) => return Err(source_error(status)),
+        };
+
+        if let Some((name, password)) = login.and_then(|login| login.split_once(':'))
+            && let Some(user) = store.users.iter_mut().find(|user| user.name == name)
+        {
+            user.password =
+                hash_etcd_password(password).map_err(|error| Error(error.to_string()))?.into();
+        }
+        Ok(Some(store))
+    }
+
+    async fn users_and_roles(&self) -> tonic::Result<AuthStore> {
+        let client = || AuthClient::new(self.channel.clone());
+        let mut store = AuthStore { revision: 1, ..AuthStore::default() };
+
+        let list_users = async || client().user_list(self.request(AuthUserListRequest {})).await;
+        for name in with_retries(list_users).await?.into_inner().users {
+            let request = || self.request(AuthUserGetRequest { name: name.clone() });
+            let user = with_retries(async || client().user_get(request()).await).await?;
+            store.users.push(User { name, roles: user.into_inner().roles, ..User::default() });
+        }
+
+        let list_roles = async || client().role_list(self.request(AuthRoleListRequest {})).await;
+        for name in with_retries(list_roles).await?.into_inner().roles {
+            let request = || self.request(AuthRoleGetRequest { role: name.clone() });
+            let role = with_retries(async || client().role_get(request()).await).await?;
+            store.roles.push(Role { name, key_permission: role.into_inner().perm });
+        }
+        Ok(store)
     }
 
     /// Returns the source's current revision and its number of keys.

@@ -22,6 +22,7 @@ use super::stream::WATCHERS_MAX;
 use super::{
     NO_REPLICA, PART_COMPACTED, REVISION_REGRESSED, StreamMemory, UnlimitedMemory, Watches,
 };
+use crate::auth::TRUSTED;
 use crate::reader::key_range;
 use crate::rows::{CONTINUE, LogPosition};
 use crate::tests::fixture::{Fixture, TENANT, put};
@@ -87,7 +88,7 @@ impl Fixture {
         let (requests, received) = mpsc::channel(1_000);
         let allowed_bytes = Arc::new(AtomicUsize::new(usize::MAX));
         let memory = Limited { bytes_max: allowed_bytes.clone(), host: self.etcd.host.clone() };
-        let responses = watches.open(TENANT, Arc::new(memory), received.boxed());
+        let responses = watches.open(TENANT, &TRUSTED, Arc::new(memory), received.boxed());
         Client { fixture: self, requests, responses, allowed_bytes }
     }
 
@@ -343,8 +344,9 @@ fn a_huge_response_is_read_as_it_is_sent_and_never_completed_wrongly() {
         fixture.set("a", "");
         let create = RequestUnion::CreateRequest(Create { prev_kv: true, ..all_from(202) });
         let requests = stream::iter([Ok(WatchRequest { request_union: Some(create) })]);
-        let mut parts =
-            watches.open_in_parts(TENANT, Arc::new(UnlimitedMemory), requests.boxed()).skip(1);
+        let mut parts = watches
+            .open_in_parts(TENANT, &TRUSTED, Arc::new(UnlimitedMemory), requests.boxed())
+            .skip(1);
 
         let first = fixture.run(parts.next()).unwrap().unwrap();
         assert!(first.response.encoded_len() < 4_000 && first.remaining_bytes > 199 * 3_000);

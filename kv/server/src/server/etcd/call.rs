@@ -11,8 +11,10 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, stream};
 use prost::Message;
-use skerry_etcd::{Error, Request, Response, Result, TenantId};
+use skerry_etcd::auth::TRUSTED;
+use skerry_etcd::{Credentials, Error, Request, Response, Result, TenantId};
 use skerry_net::Peer;
+use skerry_net::access_table::Access;
 use skerry_net::admission::{
     AdmissionClient, AdmittedCall, GRPC_HEADER_BYTES, Reservation, ResourceGroup,
     UNACCOUNTED_BYTES_MAX,
@@ -23,6 +25,7 @@ use tonic::Code;
 
 use super::EtcdService;
 use super::activity::TenantActivity;
+use super::logins::TenantLogins;
 use super::memory::ResponseMemory;
 use crate::server::encoding::Encoding;
 
@@ -80,6 +83,13 @@ pub(super) struct Session {
     pub(super) authority: Option<String>,
     /// Whether the calls come from another store. Such calls are never relayed a second time.
     pub(super) is_relayed: bool,
+    /// The name in the client's certificate, or empty. It is the user of a call that has no token.
+    pub(super) common_name: Bytes,
+    /// Whether the client has the certificate of an admin of the cluster.
+    pub(super) is_admin: bool,
+    /// Whether the client may use the tenant only while authentication is enabled.
+    pub(super) requires_auth: bool,
+    pub(super) logins: Arc<TenantLogins>,
 }
 
 impl Session {
@@ -97,6 +107,10 @@ impl Session {
             ip: peer.ip(),
             authority: authority.map(String::from),
             is_relayed: false,
+            common_name: peer.common_name().unwrap_or_default().to_string().into(),
+            is_admin: peer.has_certificate() && peer.has_access(Access::Admin),
+            requires_auth: false,
+            logins: service.logins.for_tenant(tenant),
         }
     }
 
@@ -134,6 +148,7 @@ impl Session {
             .inspect_err(|error| self.activity.record_call(error.code))?;
 
         Ok(EtcdCall {
+            credentials: self.credentials(headers)?,
             admitted,
             requires_leader: headers
                 .get(REQUIRE_LEADER_HEADER)
@@ -151,6 +166,7 @@ pub(super) struct EtcdCall {
     pub(super) service: Arc<EtcdService>,
     pub(super) tenant: TenantId,
     pub(super) session: Arc<Session>,
+    pub(super) credentials: Credentials,
     /// The handle through which the call reserves memory and CPU time.
     pub(super) admitted: Arc<AdmittedCall>,
     /// Whether the client prefers an error to waiting while this member has no leader.
@@ -163,10 +179,18 @@ impl EtcdCall {
         // For these two requests, etcd reports a missing leader instead of a timeout.
         let reports_no_leader =
             matches!(request, Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_));
-        match self.service.execute(self.tenant, request).await {
+        match self.service.execute(self.tenant, &self.credentials, request).await {
             Err(error) if reports_no_leader => Err(self.explain_timeout(error)),
             result => result,
         }
+    }
+
+    /// Executes a command on the store's own behalf, whatever the caller's permissions.
+    pub(super) async fn execute_trusted(
+        &self,
+        request: Request,
+    ) -> Result<(Response, Reservation)> {
+        self.service.execute(self.tenant, &TRUSTED, request).await
     }
 
     /// Replaces a timeout with [`Error::NO_LEADER`] if the tenant has no leader.
@@ -220,6 +244,7 @@ impl EtcdCall {
             Response::Defragment(message) => self.encode(message, memory),
             Response::HashKv(message) => self.encode(message, memory),
             Response::Load(message) => self.encode(message, memory),
+            Response::Auth(message) => self.encode(message, memory),
         }
     }
 
@@ -244,9 +269,11 @@ impl EtcdService {
     pub(super) async fn execute(
         &self,
         tenant: TenantId,
+        credentials: &Credentials,
         request: Request,
     ) -> Result<(Response, Reservation)> {
-        let attempt = |allowance| self.etcd.execute(tenant, request.clone(), allowance);
+        let attempt =
+            |allowance| self.etcd.execute(tenant, credentials, request.clone(), allowance);
         self.response_memory(tenant).run(self.host.config.request_timeout, attempt).await
     }
 }

@@ -1,4 +1,4 @@
-//! The `etcdpb.Backup` service, which exports a tenant's keys and leases for backups.
+//! The `etcdpb.Backup` service, which exports a tenant's keys, leases, users and roles for backups.
 //!
 //! An export reads from a single view, so neither a compaction nor a leader change disturbs it. It is split into parts,
 //! whose boundaries depend on the hashes of the keys. A write therefore changes only the part that contains it, and an
@@ -139,7 +139,9 @@ impl Export {
             for lease in &mut leases {
                 lease.remaining_s = lease.ttl_s;
             }
-            let metadata = Load { leases, revision: reader.state.revision, ..Load::default() };
+            let auth = reader.auth_store()?;
+            let metadata =
+                Load { leases, auth, revision: reader.state.revision, ..Load::default() };
 
             // After a forced recovery, a revision number may be reused for different changes. The digest therefore also
             // covers the first change of the latest revision.
@@ -155,8 +157,11 @@ impl Export {
         };
         let (mut reader, metadata, digest) = host.read_blocking(tenant, Lane::Scans, open).await?;
 
+        let auth_stamp = reader.state.auth_stamp;
+
         // A known digest means that the tenant has not changed, so no part needs to be read.
         if !self.known_digests.contains(&digest) {
+            self.send(encode_part(&Load { auth: metadata.auth, ..Load::default() })).await?;
             for leases in metadata.leases.chunks(PART_LEASES_MAX) {
                 self.send(encode_part(&Load { leases: leases.to_vec(), ..Load::default() }))
                     .await?;
@@ -172,7 +177,12 @@ impl Export {
             }
         }
 
-        Ok(ExportResponse { digest, revision: metadata.revision, ..ExportResponse::default() })
+        Ok(ExportResponse {
+            digest,
+            revision: metadata.revision,
+            auth_stamp,
+            ..ExportResponse::default()
+        })
     }
 
     /// Sends a non-empty part. Its content is omitted if the backup already has it.
@@ -219,7 +229,12 @@ fn read_part(reader: &TenantReader, start: &Bytes) -> Result<(ExportResponse, Op
 /// Builds the response for one part. Its revision is 0, because only the final response has one.
 fn encode_part(load: &Load) -> ExportResponse {
     let part = Bytes::from(load.encode_to_vec());
-    ExportResponse { digest: digest_of(&part), part, keys: load.kvs.len() as u64, revision: 0 }
+    ExportResponse {
+        digest: digest_of(&part),
+        part,
+        keys: load.kvs.len() as u64,
+        ..Default::default()
+    }
 }
 
 fn digest_of(bytes: &[u8]) -> Bytes {

@@ -10,8 +10,8 @@
 //! `a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,11 +20,12 @@ use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use prost::Message as _;
 use skerry_etcd::host::{Cluster, MemoryAllowance};
-use skerry_etcd::{Error, Request, Response, Result, TenantId};
+use skerry_etcd::{Credentials, Error, Request, Response, Result, TenantId};
 use skerry_net::admission::UNACCOUNTED_BYTES_MAX;
 use skerry_proto::etcdpb::etcd_client::EtcdClient;
 use skerry_proto::etcdpb::{Command, ForwardRequest, ForwardResponse, Reply, Tenant};
 use skerry_proto::types::StoreId;
+use skerry_raftstore::engine::directory::DataDirectory;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -36,6 +37,8 @@ use super::{STOPPED, from_status};
 use crate::response_budget::{Attempt, ReservedMemory, ResponseBudget};
 use crate::scheduler_client::etcd::EtcdTenants;
 
+/// The first data format with users and roles. Older stores would ignore them, and serve every caller.
+const AUTH_FORMAT: u32 = 6;
 /// The largest command, and the largest reply, on the stream that all tenants share.
 const SHARED_BYTES_MAX: usize = 32 << 10;
 /// The factor by which the limit on the reply's size grows with each retry.
@@ -60,6 +63,7 @@ enum StreamKind {
 pub(super) struct CommandForwarder {
     tenants: Arc<EtcdTenants>,
     leaders: Arc<LeaderCache>,
+    directory: Weak<DataDirectory>,
     reply_bytes_max: usize,
     shared_streams: Mutex<BTreeMap<StoreId, StreamFuture>>,
 }
@@ -69,6 +73,10 @@ impl Cluster for CommandForwarder {
         self.tenants.is_cluster_replaced()
     }
 
+    fn supports_auth(&self) -> bool {
+        self.directory.upgrade().is_some_and(|directory| directory.manifest().format >= AUTH_FORMAT)
+    }
+
     fn tenant(&self, tenant: TenantId) -> Option<Arc<Tenant>> {
         self.tenants.get(tenant)
     }
@@ -76,9 +84,11 @@ impl Cluster for CommandForwarder {
     fn forward(
         &self,
         tenant: TenantId,
+        credentials: &Credentials,
         request: Request,
         allowance: MemoryAllowance,
     ) -> BoxFuture<'_, Result<Response>> {
+        let credentials = credentials.clone();
         Box::pin(async move {
             let reply_bytes = expected_reply_bytes(&request);
             if !allowance(reply_bytes) {
@@ -87,7 +97,7 @@ impl Cluster for CommandForwarder {
 
             let command = Bytes::from(Command { request: Some(request) }.encode_to_vec());
             let (reply, _memory) = ResponseBudget::new(CallerMemory(allowance), reply_bytes)
-                .run(|budget| self.attempt_within(tenant, command.clone(), budget))
+                .run(|budget| self.attempt_within(tenant, &credentials, command.clone(), budget))
                 .await;
             Reply::decode(reply?).ok().and_then(|reply| reply.response).ok_or(Error::TIMEOUT)
         })
@@ -116,9 +126,16 @@ impl CommandForwarder {
     pub(super) fn new(
         tenants: Arc<EtcdTenants>,
         leaders: Arc<LeaderCache>,
+        directory: Weak<DataDirectory>,
         reply_bytes_max: usize,
     ) -> CommandForwarder {
-        CommandForwarder { tenants, leaders, reply_bytes_max, shared_streams: Mutex::default() }
+        CommandForwarder {
+            tenants,
+            leaders,
+            directory,
+            reply_bytes_max,
+            shared_streams: Mutex::default(),
+        }
     }
 
     /// Sends the command once, and requests a larger budget if the leader has refused it because the reply would not
@@ -126,10 +143,11 @@ impl CommandForwarder {
     async fn attempt_within(
         &self,
         tenant: TenantId,
+        credentials: &Credentials,
         command: Bytes,
         budget: ResponseBudget<CallerMemory>,
     ) -> (Attempt<Result<Bytes>>, ResponseBudget<CallerMemory>) {
-        let reply = self.attempt(tenant, command, budget.bytes).await;
+        let reply = self.attempt(tenant, credentials, command, budget.bytes).await;
         let is_too_large = reply.as_ref().is_err_and(|error| *error == Error::RESPONSE_TOO_LARGE);
         if is_too_large && budget.bytes < self.reply_bytes_max {
             let bytes = (GROWTH_FACTOR * budget.bytes).min(self.reply_bytes_max);
@@ -140,7 +158,13 @@ impl CommandForwarder {
     }
 
     /// Sends the command once to the current leader, and returns the encoded reply of at most `reply_bytes`.
-    async fn attempt(&self, tenant: TenantId, command: Bytes, reply_bytes: usize) -> Result<Bytes> {
+    async fn attempt(
+        &self,
+        tenant: TenantId,
+        credentials: &Credentials,
+        command: Bytes,
+        reply_bytes: usize,
+    ) -> Result<Bytes> {
         let leader = self.leaders.leader(tenant).await.ok_or(Error::REFUSED)?;
         let is_sent = AtomicBool::new(false);
 
@@ -156,6 +180,7 @@ impl CommandForwarder {
                 tenant_id: tenant.0,
                 command,
                 reply_bytes_max: reply_bytes as u64,
+                credentials: Some(credentials.clone()),
             };
             stream.ok_or(Error::REFUSED)?.call(request, &is_sent).await
         };

@@ -86,6 +86,7 @@ impl EtcdCall {
         let attempt = |allowance| {
             service.etcd.execute_streaming(
                 self.tenant,
+                &self.credentials,
                 command.clone(),
                 allowance,
                 evaluation_memory.allowance(),

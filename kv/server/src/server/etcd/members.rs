@@ -28,7 +28,7 @@ impl EtcdCall {
     ) -> Result<MemberListResponse> {
         if request.linearizable {
             let read = RangeRequest { key: "\0".into(), count_only: true, ..Default::default() };
-            self.execute(Request::Range(read)).await?;
+            self.execute_trusted(Request::Range(read)).await?;
         }
 
         let service = &self.service;
@@ -83,6 +83,8 @@ impl EtcdCall {
         &self,
         request: MoveLeaderRequest,
     ) -> Result<MoveLeaderResponse> {
+        self.require_root().await?;
+
         let host = &self.service.host;
         let target = StoreId::new(request.target_id);
         let region = self.service.leaders.replicas.region(self.tenant);

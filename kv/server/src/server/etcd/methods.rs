@@ -11,13 +11,12 @@ use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamE
 use skerry_etcd::concurrency::ConcurrencyService;
 use skerry_etcd::{Error, Etcd, Request, Response, Result};
 use skerry_net::admission::{ReceivedMessage, RequestReader};
-use skerry_proto::etcdserverpb::{
-    AuthDisableResponse, AuthStatusResponse, HashResponse, RangeRequest, RangeStreamResponse,
-};
+use skerry_proto::etcdserverpb::{HashResponse, RangeRequest, RangeStreamResponse};
 use skerry_proto::shape::Shape;
 use tonic::Code;
 use tonic::body::Body;
 
+use super::auth::AUTH_PREFIX;
 use super::call::{
     EtcdCall, MessageStream, MethodKind, UNEXPECTED_RESPONSE, decode, single_message, unary_request,
 };
@@ -207,14 +206,7 @@ impl EtcdCall {
                 let response = HashResponse { header: hash_kv.header, hash: hash_kv.hash };
                 self.reserve_and_encode(&response).await
             }
-            "/etcdserverpb.Auth/AuthDisable" => {
-                self.reserve_and_encode(&AuthDisableResponse { header: self.header().await? }).await
-            }
-            "/etcdserverpb.Auth/AuthStatus" => {
-                let header = self.header().await?;
-                let response = AuthStatusResponse { header, enabled: false, auth_revision: 1 };
-                self.reserve_and_encode(&response).await
-            }
+            _ if path.starts_with(AUTH_PREFIX) => self.serve_auth(path, request).await?,
             _ => return Err(unsupported_method(path)),
         })
     }
@@ -277,8 +269,12 @@ impl EtcdCall {
     fn range_chunks(self, request: RangeRequest) -> MessageStream {
         let memory = self.service.response_memory(self.tenant);
         let allowance = memory.allowance();
-        let chunks =
-            self.service.etcd.clone().range_stream(self.tenant, request, move || allowance.clone());
+        let chunks = self.service.etcd.clone().range_stream(
+            self.tenant,
+            &self.credentials,
+            request,
+            move || allowance.clone(),
+        );
 
         Box::pin(stream::try_unfold(
             (self, chunks, memory),
@@ -306,6 +302,7 @@ impl EtcdCall {
         });
 
         let renewals = requests.map_ok(move |(request, memory)| {
+            self.session.logins.renew_token(&self.credentials.token);
             let call = self.clone();
             // Boxed, because even an idle stream would otherwise hold the space for one such future.
             Box::pin(async move {
@@ -324,17 +321,6 @@ pub(super) fn unsupported_method(path: &str) -> Error {
         .strip_prefix("/etcdserverpb.")
         .and_then(|method| method.split_once('/'))
     {
-        // After exactly this error, a client that has a password continues without authentication.
-        Some(("Auth", "Authenticate")) => {
-            return Error::new(
-                Code::FailedPrecondition as i32,
-                "etcdserver: authentication is not enabled",
-            );
-        }
-        Some(("Auth", _)) => {
-            "skerry: there are no users and roles; give each application a tenant and its certificate with \
-             `skerry ctl etcd create`"
-        }
         Some(("Cluster", _)) => {
             "skerry: the scheduler chooses the members; add a store with `skerry server`, or remove one with \
              `skerry ctl store`"

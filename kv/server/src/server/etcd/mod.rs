@@ -8,6 +8,7 @@
 //! | `caller` | finds the tenant of a request |
 //! | `call` | admits a request within its tenant's share of memory and threads |
 //! | `methods` | dispatches a call, usually to [`Etcd::execute`] |
+//! | `auth`, `logins` | serve the Auth methods; hash passwords within a share of the CPU |
 //! | `members` | serves the membership methods |
 //! | `watch` | serves the methods that need a local replica |
 //! | `large_response` | sends a large response in chunks |
@@ -25,7 +26,7 @@
 //!
 //! Client deadlines are not tracked, because a client resets the stream of a call that it abandons.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use skerry_etcd::watch::Watches;
@@ -34,6 +35,7 @@ use skerry_net::admission::{Admission, Budget};
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::repairpb::Receiver as StoreIdentity;
 use skerry_proto::types::StoreId;
+use skerry_raftstore::engine::directory::DataDirectory;
 use skerry_storage::storage::ReadPool;
 use skerry_storage::storage::etcd::{EtcdReplicas, Observer, RangeId};
 use tokio::sync::watch::Sender;
@@ -42,6 +44,7 @@ use tonic::Status;
 use self::activity::{ActivityRegistry, TenantStatus};
 use self::forward::CommandForwarder;
 use self::leaders::LeaderCache;
+use self::logins::Logins;
 use self::relay::RelayPool;
 use self::runtime::EtcdRuntime;
 use self::stores::StoreClients;
@@ -53,6 +56,7 @@ use crate::scheduler_client::reporter::Reporter;
 use crate::transport::resolver::AddressResolver;
 
 mod activity;
+mod auth;
 mod call;
 mod caller;
 mod export;
@@ -61,6 +65,7 @@ mod gateway;
 mod large_relay;
 mod large_response;
 mod leaders;
+mod logins;
 mod members;
 mod memory;
 mod methods;
@@ -73,6 +78,7 @@ mod watch;
 mod watch_memory;
 
 pub(super) use self::export::ExportService;
+pub use self::logins::hash_password;
 pub(super) use self::receiver::ForwardService;
 
 /// The streams and waiting calls budgeted for each allowed connection: one for watches, and one for leases.
@@ -101,6 +107,8 @@ const STOPPED: Error = Error::new(tonic::Code::Unavailable as i32, "etcdserver: 
 pub(crate) struct EtcdServiceDeps {
     /// The ids of this store and of its cluster.
     pub(crate) identity: StoreIdentity,
+    /// Records the cluster's data format.
+    pub(crate) directory: Weak<DataDirectory>,
     pub(crate) replicas: Arc<EtcdReplicas>,
     pub(crate) scheduler: Arc<SchedulerClient>,
     pub(crate) resolver: Arc<AddressResolver>,
@@ -119,6 +127,7 @@ pub struct EtcdService {
     leaders: Arc<LeaderCache>,
     relays: RelayPool,
     activities: ActivityRegistry,
+    logins: Logins,
     runtime: Arc<EtcdRuntime>,
     reporter: Arc<Reporter>,
     admission: Arc<Admission>,
@@ -164,10 +173,12 @@ impl EtcdService {
             cluster: Arc::new(CommandForwarder::new(
                 tenants.clone(),
                 leaders.clone(),
+                deps.directory,
                 response_bytes_max,
             )),
             runtime: runtime.clone(),
             acknowledged: Default::default(),
+            policies: Default::default(),
         });
 
         let streams_max = STREAMS_PER_CONNECTION * config.security.etcd_connections_max as usize;
@@ -180,6 +191,7 @@ impl EtcdService {
             leaders,
             relays: relay::new_pool(config.server.streams_per_connection_max),
             activities: ActivityRegistry::default(),
+            logins: Logins::new(skerry_base::time::cores()),
             runtime,
             reporter: deps.reporter,
             admission: deps.admission,
@@ -221,6 +233,7 @@ impl EtcdService {
         if self.tenant_record(tenant).is_err() {
             self.activities.end_streams(tenant, TenantStatus::Deleted);
             self.leaders.remove(tenant);
+            self.logins.remove(tenant);
         }
         self.etcd.wake(tenant);
     }

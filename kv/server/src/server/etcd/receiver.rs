@@ -7,6 +7,7 @@ use axum::http::request::Parts;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
+use skerry_etcd::auth::TRUSTED;
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_net::Peer;
 use skerry_net::access_table::Access;
@@ -43,7 +44,7 @@ impl etcd_server::Etcd for ForwardService {
         let executing = async {
             let request = command.and_then(|command| command.request).ok_or(UNKNOWN_COMMAND)?;
             let tenant = TenantId(service.tenants.find(TenantId(tenant_id)).await?.id);
-            service.execute(tenant, request).await
+            service.execute(tenant, &TRUSTED, request).await
         };
 
         let (response, _memory) = executing.await.map_err(to_status)?;
@@ -96,7 +97,8 @@ impl etcd_server::Etcd for ForwardService {
 impl EtcdService {
     /// Executes a forwarded command without forwarding it again, and returns the encoded reply.
     async fn execute_forwarded(&self, forwarded: ForwardRequest) -> Result<Bytes> {
-        let ForwardRequest { tenant_id, command, reply_bytes_max, .. } = forwarded;
+        let ForwardRequest { tenant_id, command, reply_bytes_max, credentials, .. } = forwarded;
+        let credentials = credentials.unwrap_or_default();
         let [mut request_memory, reply_memory] =
             self.admission.empty_reservations(ResourceGroup::Etcd(tenant_id));
         if !request_memory.try_resize(COMMAND_OVERHEAD_BYTES + command.len()) {
@@ -113,7 +115,7 @@ impl EtcdService {
             self.response_bytes_max.min(reply_bytes_max as usize),
         );
         let executing = memory.run(timeout, |allowance| {
-            self.etcd.execute_locally(tenant, request.clone(), allowance)
+            self.etcd.execute_locally(tenant, &credentials, request.clone(), allowance)
         });
         let (response, _memory) = executing.await?;
         Ok(Reply { response: Some(response) }.encode_to_vec().into())

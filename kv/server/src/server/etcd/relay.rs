@@ -23,6 +23,7 @@ use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::transport::Endpoint;
 
+use super::auth::CREDENTIALS_HEADER;
 use super::call::{EtcdCall, MessageStream, REQUIRE_LEADER_HEADER};
 use super::watch::WATCH_PATH;
 use super::watch_memory::RetainedMemory;
@@ -105,6 +106,7 @@ impl EtcdCall {
         let stores = &self.service.leaders.stores;
         let request = Request::post(path)
             .header(CONTENT_TYPE, GRPC_CONTENT_TYPE)
+            .header(CREDENTIALS_HEADER, self.encoded_credentials())
             .header(TENANT_HEADER, self.tenant.0);
         let mut request = request.body(body).expect("a method's path is a valid URI");
 

@@ -28,7 +28,12 @@ impl EtcdCall {
     pub(super) fn watch(self, requests: MessageStream) -> MessageStream {
         let requests = requests.map(|request| decode(request?)).boxed();
         let memory = self.watch_memory();
-        let parts = self.service.watches.open_in_parts(self.tenant, memory.clone(), requests);
+        let parts = self.service.watches.open_in_parts(
+            self.tenant,
+            &self.credentials,
+            memory.clone(),
+            requests,
+        );
         let framer = Framer { parts, memory, is_inside_message: false };
 
         Box::pin(stream::try_unfold(framer, |mut framer| async {
@@ -100,6 +105,7 @@ impl EtcdCall {
             etcd: service.etcd.clone(),
             watches: service.watches.clone(),
             tenant,
+            credentials: self.credentials.clone(),
             new_allowance: Arc::new(move || service.response_memory(tenant).allowance()),
             memory,
         }

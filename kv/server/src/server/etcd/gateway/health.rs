@@ -86,7 +86,7 @@ async fn unhealthy_reason(call: &EtcdCall, head: &Parts) -> Option<String> {
 
     // Alarms are read from the status because, unlike the list of alarms, it needs no leader.
     if let Ok((skerry_etcd::Response::Status(status), _)) =
-        call.execute(Request::Status(Default::default())).await
+        call.execute_trusted(Request::Status(Default::default())).await
     {
         for alarm in ["CORRUPT", "NOSPACE"] {
             let is_raised = status.errors.iter().any(|error| error.contains(alarm));
@@ -103,7 +103,7 @@ async fn unhealthy_reason(call: &EtcdCall, head: &Parts) -> Option<String> {
 async fn probe_read(call: &EtcdCall, serializable: bool) -> Result<()> {
     let range =
         RangeRequest { key: "\0".into(), count_only: true, serializable, ..Default::default() };
-    call.execute(Request::Range(range)).await?;
+    call.execute_trusted(Request::Range(range)).await?;
     Ok(())
 }
 

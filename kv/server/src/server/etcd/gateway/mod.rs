@@ -38,6 +38,7 @@ use tonic::body::Body;
 
 use self::printer::JsonPrinter;
 use self::schema::SCHEMA;
+use super::auth::TOKEN_HEADER;
 use super::call::{EtcdCall, MessageStream, REQUIRE_LEADER_HEADER, single_message};
 use super::caller::Caller;
 use super::from_status;
@@ -78,6 +79,9 @@ async fn serve_call(
     // Rewrite the head as that of a gRPC request, so that admission treats both alike.
     if let Some(value) = head.headers.remove("grpc-metadata-hasleader") {
         head.headers.insert(REQUIRE_LEADER_HEADER, value);
+    }
+    if let Some(value) = head.headers.remove("grpc-metadata-token") {
+        head.headers.insert(TOKEN_HEADER, value);
     }
     let mut uri = head.uri.into_parts();
     uri.path_and_query = Some(PathAndQuery::from_static(path));

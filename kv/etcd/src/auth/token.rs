@@ -1,0 +1,87 @@
+//! The tokens that Authenticate returns: the time of issue, a signature and the user's name, in Base64.
+//!
+//! Any replica can verify a token, so issuing one writes nothing. The signature covers the user's salted password hash.
+//! A token therefore ends when the password changes or the user is deleted, and survives all other changes.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use lru::LruCache;
+use ring::hmac;
+use skerry_proto::etcdpb::User;
+
+use crate::policy::Policy;
+
+/// The longest user name. It keeps a token small enough for an HTTP header.
+pub(super) const NAME_BYTES_MAX: usize = 1_024;
+/// No valid token is this long.
+pub const TOKEN_BYTES_MAX: usize = 2 * NAME_BYTES_MAX;
+const BCRYPT_HASH_BYTES: usize = 60;
+const SIGNATURE_BYTES: usize = 32;
+/// A token is identified by this many of its first bytes: its time of issue, and a part of its signature.
+const ID_BYTES: usize = 18;
+/// A token expires if it is not used for this long, which is etcd's default.
+const IDLE_MS_MAX: u64 = 300_000;
+/// The number of tokens of one tenant whose last use a store remembers.
+const TRACKED_TOKENS_MAX: usize = 16_384;
+
+pub(super) fn issue(policy: &Policy, user: &User, now_ms: u64) -> String {
+    let issued = now_ms.to_be_bytes();
+    let signature = hmac::sign(&policy.token_key, &signed_bytes(&issued, user));
+    URL_SAFE_NO_PAD.encode([&issued[..], signature.as_ref(), user.name.as_bytes()].concat())
+}
+
+/// Returns the user of a token, or `None` if the token is forged or revoked.
+pub(super) fn verify<'a>(policy: &'a Policy, token: &[u8]) -> Option<&'a User> {
+    let decoded = URL_SAFE_NO_PAD.decode(token).ok()?;
+    let (issued, rest) = decoded.split_at_checked(size_of::<u64>())?;
+    let (signature, name) = rest.split_at_checked(SIGNATURE_BYTES)?;
+
+    let user = policy.user(name)?;
+    hmac::verify(&policy.token_key, &signed_bytes(issued, user), signature).ok()?;
+    Some(user)
+}
+
+fn signed_bytes(issued: &[u8], user: &User) -> Vec<u8> {
+    // A client may store any bytes as a hash, which must not make tokens expensive to verify.
+    let hash = &user.password[..user.password.len().min(BCRYPT_HASH_BYTES)];
+    let name_length = (user.name.len() as u64).to_be_bytes();
+    [issued, &name_length[..], user.name.as_bytes(), hash].concat()
+}
+
+/// Tracks when clients last presented each token of one tenant to this store. As in etcd, a token lives for as long as
+/// it is used, and each member decides that by itself.
+pub struct TokenExpiry {
+    last_used_ms: LruCache<[u8; ID_BYTES], u64>,
+}
+
+impl Default for TokenExpiry {
+    fn default() -> TokenExpiry {
+        TokenExpiry { last_used_ms: LruCache::unbounded() }
+    }
+}
+
+impl TokenExpiry {
+    /// Records a use of `token`. Returns `false` if it has expired or is malformed. The signature is not checked.
+    pub fn renew(&mut self, token: &[u8], now_ms: u64) -> bool {
+        let Some((id, issued_ms)) = parse_id(token) else { return false };
+        let is_expired = |used_ms: u64| now_ms.saturating_sub(used_ms) > IDLE_MS_MAX;
+        if is_expired(self.last_used_ms.peek(&id).copied().unwrap_or(issued_ms)) {
+            return false;
+        }
+
+        self.last_used_ms.put(id, now_ms);
+        while self.last_used_ms.len() > TRACKED_TOKENS_MAX
+            || self.last_used_ms.peek_lru().is_some_and(|(_, used_ms)| is_expired(*used_ms))
+        {
+            self.last_used_ms.pop_lru();
+        }
+        true
+    }
+}
+
+/// Returns the id of a token, and its time of issue.
+fn parse_id(token: &[u8]) -> Option<([u8; ID_BYTES], u64)> {
+    let mut id = [0; ID_BYTES];
+    URL_SAFE_NO_PAD.decode_slice(token.get(..ID_BYTES / 3 * 4)?, &mut id).ok()?;
+    Some((id, u64::from_be_bytes(*id.first_chunk()?)))
+}

@@ -1,0 +1,206 @@
+//! Reads the credentials of a call, and serves the Auth methods. [`skerry_etcd::auth`] has the rules.
+//!
+//! A password never leaves the store that the client has called: it is hashed or compared here.
+
+use axum::http::HeaderMap;
+use axum::http::header::AUTHORIZATION;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use prost::Message as _;
+use skerry_base::time::{Clock as _, SystemClock};
+use skerry_etcd::auth::{self, Action, TOKEN_BYTES_MAX, TRUSTED};
+use skerry_etcd::host::Lane;
+use skerry_etcd::{Credentials, Error, Request, Response, Result};
+use skerry_net::admission::Reservation;
+use skerry_proto::etcdpb::AuthReply;
+use skerry_proto::etcdpb::auth_command::{CheckRoot, Login};
+use skerry_proto::etcdserverpb::{
+    AuthEnableResponse, AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse,
+    AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGetResponse, AuthUserListResponse,
+    AuthenticateRequest, AuthenticateResponse,
+};
+
+use super::call::{EtcdCall, Session, UNEXPECTED_RESPONSE, decode};
+use super::logins::{hash_password, verify_password};
+use super::methods::unsupported_method;
+
+pub(super) const AUTH_PREFIX: &str = "/etcdserverpb.Auth/";
+/// The header in which gRPC clients send their token. JSON clients use `authorization`.
+pub(super) const TOKEN_HEADER: &str = "token";
+/// The header that carries the client's credentials in a relayed call. It is ignored on the etcd port.
+pub(super) const CREDENTIALS_HEADER: &str = "skerry-etcd-credentials";
+
+impl Session {
+    /// Returns the credentials of a request with these headers.
+    pub(super) fn credentials(&self, headers: &HeaderMap) -> Result<Credentials> {
+        // The certificate of a relaying store says nothing about its client.
+        if self.is_relayed {
+            let Some(encoded) = headers.get(CREDENTIALS_HEADER) else {
+                return Ok(Credentials::default());
+            };
+            return decode(STANDARD.decode(encoded).or(Err(Error::INVALID_TOKEN))?.into());
+        }
+
+        let header = headers.get(TOKEN_HEADER).or_else(|| headers.get(AUTHORIZATION));
+        let token = header.map(|value| value.as_bytes()).unwrap_or_default();
+        let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
+        // An oversized token stays invalid when it is cut, and then takes little memory.
+        let token = &token[..token.len().min(TOKEN_BYTES_MAX)];
+
+        Ok(Credentials {
+            token: Bytes::copy_from_slice(token),
+            is_token_expired: !self.logins.renew_token(token),
+            common_name: self.common_name.clone(),
+            requires_auth: self.requires_auth,
+            // An admin can export and replace any tenant anyway, and must be able to reset a lost root password.
+            is_trusted: self.is_admin && token.is_empty(),
+        })
+    }
+}
+
+impl EtcdCall {
+    /// Returns the value of [`CREDENTIALS_HEADER`].
+    pub(super) fn encoded_credentials(&self) -> String {
+        STANDARD.encode(self.credentials.encode_to_vec())
+    }
+
+    /// Fails if authentication is enabled and the caller lacks the root role.
+    pub(super) async fn require_root(&self) -> Result<()> {
+        self.execute_auth(&self.credentials, Action::CheckRoot(CheckRoot {})).await.map(drop)
+    }
+
+    /// Serves a method of the Auth service.
+    pub(super) async fn serve_auth(&self, path: &str, request: Bytes) -> Result<Bytes> {
+        let method = path.trim_start_matches(AUTH_PREFIX);
+        let action = match method {
+            "Authenticate" => return self.authenticate(decode(request)?).await,
+            "AuthEnable" => Action::Enable(decode(request)?),
+            "AuthDisable" => Action::Disable(decode(request)?),
+            "AuthStatus" => Action::Status(decode(request)?),
+            "UserAdd" => self.prepare_new_user(decode(request)?).await?,
+            "UserChangePassword" => self.prepare_new_password(decode(request)?).await?,
+            "UserGet" => Action::UserGet(decode(request)?),
+            "UserList" => Action::UserList(decode(request)?),
+            "UserDelete" => Action::UserDelete(decode(request)?),
+            "UserGrantRole" => Action::UserGrantRole(decode(request)?),
+            "UserRevokeRole" => Action::UserRevokeRole(decode(request)?),
+            "RoleAdd" => Action::RoleAdd(decode(request)?),
+            "RoleGet" => Action::RoleGet(decode(request)?),
+            "RoleList" => Action::RoleList(decode(request)?),
+            "RoleDelete" => Action::RoleDelete(decode(request)?),
+            "RoleGrantPermission" => Action::RoleGrantPermission(decode(request)?),
+            "RoleRevokePermission" => Action::RoleRevokePermission(decode(request)?),
+            _ => return Err(unsupported_method(path)),
+        };
+
+        let (reply, memory) = self.execute_auth(&self.credentials, action).await?;
+        let AuthReply { header, is_enabled, revision, names, permissions, .. } = reply;
+        Ok(match method {
+            "AuthStatus" => {
+                let status =
+                    AuthStatusResponse { header, enabled: is_enabled, auth_revision: revision };
+                self.encode(&status, memory)
+            }
+            "UserGet" => self.encode(&AuthUserGetResponse { header, roles: names }, memory),
+            "UserList" => self.encode(&AuthUserListResponse { header, users: names }, memory),
+            "RoleGet" => self.encode(&AuthRoleGetResponse { header, perm: permissions }, memory),
+            "RoleList" => self.encode(&AuthRoleListResponse { header, roles: names }, memory),
+            // All other responses have only a header, and so the same encoding.
+            _ => self.encode(&AuthEnableResponse { header }, memory),
+        })
+    }
+
+    /// Exchanges a password for a token. If the password changes meanwhile, the token is invalid from the start.
+    async fn authenticate(&self, request: AuthenticateRequest) -> Result<Bytes> {
+        let AuthenticateRequest { name, password } = request;
+        let login = Action::Login(Login { name, now_ms: SystemClock.wall_ms() });
+        let (reply, _) = self.execute_auth(&TRUSTED, login).await?;
+
+        let AuthReply { header, password_hash, token, .. } = reply;
+        self.run_bcrypt(move || verify_password(&password, &password_hash)).await?;
+        Ok(self.reserve_and_encode(&AuthenticateResponse { header, token }).await)
+    }
+
+    async fn prepare_new_user(&self, mut request: AuthUserAddRequest) -> Result<Action> {
+        let password = std::mem::take(&mut request.password);
+        if !request.options.unwrap_or_default().no_password {
+            request.hashed_password = self.hash_new_password(password).await?;
+        }
+        Ok(Action::UserAdd(request))
+    }
+
+    async fn prepare_new_password(
+        &self,
+        mut request: AuthUserChangePasswordRequest,
+    ) -> Result<Action> {
+        let password = std::mem::take(&mut request.password);
+        if !password.is_empty() {
+            request.hashed_password = self.hash_new_password(password).await?;
+        }
+        Ok(Action::UserChangePassword(request))
+    }
+
+    /// Returns the hash in Base64. It spends no CPU time on a caller whose change would be refused.
+    async fn hash_new_password(&self, password: String) -> Result<String> {
+        self.require_root().await?;
+        Ok(STANDARD.encode(self.run_bcrypt(move || hash_password(&password)).await?))
+    }
+
+    /// Runs `work` on a blocking thread when it is the tenant's turn.
+    async fn run_bcrypt<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let host = &self.service.host;
+        let waiting =
+            tokio::time::timeout(host.config.request_timeout, self.session.logins.wait_for_turn());
+        let permits = waiting.await.or(Err(Error::TOO_MANY_REQUESTS))?;
+
+        // The work holds the permits, because it continues even if the client cancels the call.
+        let run = move || {
+            let _permits = permits;
+            work()
+        };
+        host.read_blocking(self.tenant, Lane::Passwords, run).await
+    }
+
+    async fn execute_auth(
+        &self,
+        credentials: &Credentials,
+        action: Action,
+    ) -> Result<(AuthReply, Reservation)> {
+        if let Some(reply) = self.reply_before_upgrade(&action).await? {
+            return Ok((reply, self.admitted.response_memory()));
+        }
+
+        match self.service.execute(self.tenant, credentials, auth::request(action)).await? {
+            (Response::Auth(reply), memory) => Ok((reply, memory)),
+            _ => Err(UNEXPECTED_RESPONSE),
+        }
+    }
+
+    /// Responds like a tenant without users during an upgrade, because the leader may not know the command.
+    async fn reply_before_upgrade(&self, action: &Action) -> Result<Option<AuthReply>> {
+        if self.service.host.cluster.supports_auth() || self.credentials.requires_auth {
+            return Ok(None);
+        }
+
+        // Other stores may have learned of the new format sooner. An anonymous request shows whether they have used it.
+        let anonymous = Credentials::default();
+        let status = Request::Status(Default::default());
+        let header = match self.service.execute(self.tenant, &anonymous, status).await {
+            Ok((mut response, _)) => response.header_mut().take(),
+            Err(error) if error.is_access_denied() => return Ok(None),
+            Err(error) => return Err(error),
+        };
+
+        match action {
+            Action::CheckRoot(_) | Action::Status(_) | Action::Disable(_) => {
+                Ok(Some(AuthReply { header, revision: 1, ..AuthReply::default() }))
+            }
+            Action::Login(_) => Err(Error::AUTH_NOT_ENABLED),
+            _ => Err(Error::AUTH_NEEDS_UPGRADE),
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Hashes and compares passwords, and tracks the use of tokens.
+//!
+//! One bcrypt hash costs far more CPU time than an ordinary request, and anybody can cause one. So only a few run
+//! at once on a store. A tenant may have only that many in the store's queue, which makes the tenants take turns.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bcrypt::HashParts;
+use parking_lot::Mutex;
+use skerry_base::time::{Clock as _, SystemClock, entropy};
+use skerry_etcd::auth::TokenExpiry;
+use skerry_etcd::{Error, Result, TenantId};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::Code;
+
+/// The bcrypt cost of new hashes, which is etcd's default. Each step doubles the time.
+const COST: u32 = 10;
+/// The highest cost of a hash that was imported or supplied by a client. A hash cannot be interrupted, and the format
+/// allows costs that take days.
+const COST_MAX: u32 = 14;
+/// bcrypt would ignore any further bytes.
+const PASSWORD_BYTES_MAX: usize = 72;
+const CONCURRENT_HASHES_MAX: usize = 4;
+
+const PASSWORD_TOO_LONG: Error =
+    Error::new(Code::Unknown as i32, "bcrypt: password length exceeds 72 bytes");
+const COST_TOO_HIGH: Error = Error::new(
+    Code::FailedPrecondition as i32,
+    "skerry: the password of this user has a bcrypt cost above 14; set it again",
+);
+
+/// The login state of all tenants on a store.
+pub(super) struct Logins {
+    concurrency: usize,
+    store_permits: Arc<Semaphore>,
+    tenants: Mutex<BTreeMap<TenantId, Arc<TenantLogins>>>,
+}
+
+/// The login state of one tenant on a store.
+pub(super) struct TenantLogins {
+    tenant_permits: Arc<Semaphore>,
+    store_permits: Arc<Semaphore>,
+    expiry: Mutex<TokenExpiry>,
+}
+
+impl Logins {
+    /// Allows hashes on half of the `cores`.
+    pub(super) fn new(cores: usize) -> Logins {
+        let concurrency = (cores / 2).clamp(1, CONCURRENT_HASHES_MAX);
+        Logins {
+            concurrency,
+            store_permits: Arc::new(Semaphore::new(concurrency)),
+            tenants: Mutex::default(),
+        }
+    }
+
+    pub(super) fn for_tenant(&self, tenant: TenantId) -> Arc<TenantLogins> {
+        let create = || {
+            Arc::new(TenantLogins {
+                tenant_permits: Arc::new(Semaphore::new(self.concurrency)),
+                store_permits: self.store_permits.clone(),
+                expiry: Mutex::default(),
+            })
+        };
+        self.tenants.lock().entry(tenant).or_insert_with(create).clone()
+    }
+
+    pub(super) fn remove(&self, tenant: TenantId) {
+        self.tenants.lock().remove(&tenant);
+    }
+}
+
+impl TenantLogins {
+    /// Waits for the tenant's turn to compute one hash. The turn ends when the permits are dropped.
+    pub(super) async fn wait_for_turn(&self) -> [OwnedSemaphorePermit; 2] {
+        let tenant_permit = self.tenant_permits.clone().acquire_owned().await;
+        let store_permit = self.store_permits.clone().acquire_owned().await;
+        [store_permit, tenant_permit].map(|permit| permit.expect("no semaphore is ever closed"))
+    }
+
+    /// Records a use of `token`. Returns `false` if it has expired, and `true` for a call without a token.
+    pub(super) fn renew_token(&self, token: &[u8]) -> bool {
+        token.is_empty() || self.expiry.lock().renew(token, SystemClock.wall_ms())
+    }
+}
+
+/// Returns the bcrypt hash of an etcd user's password. This blocks for tens of milliseconds.
+pub fn hash_password(password: &str) -> Result<String> {
+    if password.len() > PASSWORD_BYTES_MAX {
+        return Err(PASSWORD_TOO_LONG);
+    }
+
+    let salt = (u128::from(entropy()) << 64) | u128::from(entropy());
+    let hash = bcrypt::hash_with_salt(password, COST, salt.to_be_bytes());
+    Ok(hash.expect("the cost is valid").to_string())
+}
+
+/// Fails unless `password` matches `hash`. This blocks like [`hash_password`].
+pub(super) fn verify_password(password: &str, hash: &[u8]) -> Result<()> {
+    let hash =
+        str::from_utf8(hash).ok().filter(|hash| hash.is_ascii()).ok_or(Error::AUTH_FAILED)?;
+    let parts = hash.parse::<HashParts>().or(Err(Error::AUTH_FAILED))?;
+    if parts.get_cost() > COST_MAX {
+        return Err(COST_TOO_HIGH);
+    }
+
+    if bcrypt::verify(password, hash).unwrap_or(false) { Ok(()) } else { Err(Error::AUTH_FAILED) }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_flood_of_logins_delays_another_tenant_by_one_hash() {
+        let logins = Logins::new(2);
+        let flooded = logins.for_tenant(TenantId(1));
+        let quiet = logins.for_tenant(TenantId(2));
+
+        let running = flooded.wait_for_turn().now_or_never().unwrap();
+        let mut flood: Vec<_> = (0..100).map(|_| flooded.wait_for_turn().boxed()).collect();
+        assert!(flood.iter_mut().all(|login| login.now_or_never().is_none()));
+        let mut login = quiet.wait_for_turn().boxed();
+        assert!(login.as_mut().now_or_never().is_none());
+
+        drop(running);
+        assert!(flood.iter_mut().all(|login| login.now_or_never().is_none()));
+        assert!(login.now_or_never().is_some());
+    }
+
+    #[test]
+    fn only_the_right_password_matches_and_no_hash_takes_days() {
+        let hash = hash_password("secret").unwrap();
+        assert_eq!(verify_password("secret", hash.as_bytes()), Ok(()));
+        assert_eq!(verify_password("other", hash.as_bytes()), Err(Error::AUTH_FAILED));
+        assert_eq!(verify_password("", b""), Err(Error::AUTH_FAILED));
+
+        let expensive = hash.replace("$10$", "$31$");
+        assert_eq!(verify_password("secret", expensive.as_bytes()), Err(COST_TOO_HIGH));
+        assert_eq!(hash_password(&"x".repeat(73)), Err(PASSWORD_TOO_LONG));
+    }
+}
