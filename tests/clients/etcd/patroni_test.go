@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"skerry/tests/etcd/cluster"
 )
@@ -18,18 +19,18 @@ import (
 // The least that Patroni accepts.
 const patroniTTL = 20 * time.Second
 
-// Two PostgreSQL servers under Patroni, which speaks to the JSON gateway with TLS. The primary outlasts the death of
-// each node. When it dies itself, its lease ends and the replica takes over; it returns as a replica.
+// Two PostgreSQL servers under Patroni, which speaks to the JSON gateway with TLS and a password. The primary outlasts
+// the death of each node. When it dies itself, its lease ends and the replica takes over; it returns as a replica.
 func TestPatroni(t *testing.T) {
 	c := cluster.Start(t, cluster.Options{Size: 3, TLS: true})
 	tenant := c.Create(t, "orders")
+	client := addPatroniUser(t, tenant)
 	first := startPatroni(t, tenant)
 	first.until("select pg_is_in_recovery()", "f")
 	first.until("create table orders as select 1 as id", "SELECT 1")
 	second := startPatroni(t, tenant)
 	second.until("select count(*), pg_is_in_recovery() from orders", "1|t")
 
-	client := tenant.Client(tenant.Endpoints...)
 	leaderKey := func() string {
 		response, err := client.Get(t.Context(), "/service/orders/leader")
 		require.NoError(t, err)
@@ -54,6 +55,29 @@ func TestPatroni(t *testing.T) {
 	first.until("select count(*), pg_is_in_recovery() from orders", "2|t")
 }
 
+// addPatroniUser enables authentication, and returns a client of a user who may use only Patroni's keys.
+func addPatroniUser(t *testing.T, tenant *cluster.Tenant) *clientv3.Client {
+	admin, ctx := tenant.Client(tenant.Endpoints...), t.Context()
+	check := func(_ any, err error) { require.NoError(t, err) }
+	for _, name := range []string{"root", "patroni"} {
+		check(admin.UserAdd(ctx, name, "secret"))
+		check(admin.RoleAdd(ctx, name))
+		check(admin.UserGrantRole(ctx, name, name))
+	}
+	readWrite := clientv3.PermissionType(clientv3.PermReadWrite)
+	check(admin.RoleGrantPermission(ctx, "patroni", "/service/", "/service0", readWrite))
+	check(admin.AuthEnable(ctx))
+	_, err := admin.Get(ctx, "/service/orders/leader")
+	require.ErrorContains(t, err, "permission denied")
+
+	config := tenant.Config(tenant.Endpoints...)
+	config.Username, config.Password = "patroni", "secret"
+	client, err := clientv3.New(config)
+	require.NoError(t, err)
+	t.Cleanup(func() { client.Close() })
+	return client
+}
+
 type patroni struct {
 	*cluster.Process
 	t                      *testing.T
@@ -70,6 +94,8 @@ etcd3:
   cacert: $cacert
   cert: $cert
   key: $key
+  username: patroni
+  password: secret
 bootstrap:
   dcs: {ttl: $ttl, loop_wait: 2, retry_timeout: 9, postgresql: {use_pg_rewind: true}}
   initdb: [no-sync]

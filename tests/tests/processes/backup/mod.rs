@@ -4,6 +4,7 @@
 mod bulk;
 mod disasters;
 mod empty_key;
+mod etcd_users;
 mod faults;
 mod incremental;
 mod load;

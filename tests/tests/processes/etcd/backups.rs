@@ -263,5 +263,8 @@ fn a_real_etcd_is_imported_with_its_leases() {
         assert_eq!(status, 200, "{response}");
     }
     assert_eq!(report["dropped_permissions"], false);
-    assert_eq!(import("guarded --user root:secret")["dropped_permissions"], true);
+    assert_eq!(import("guarded --user root:secret")["dropped_permissions"], false);
+    let guarded = ours.tenant("guarded");
+    assert_eq!(guarded.get("leased").unwrap_err().message(), "etcdserver: user name is empty");
+    super::auth::log_in(&guarded, "root", "secret").unwrap();
 }

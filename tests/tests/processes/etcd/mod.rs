@@ -1,5 +1,6 @@
 //! etcd's API, as real processes serve it.
 
+mod auth;
 mod backups;
 mod forwarding;
 mod gateway;

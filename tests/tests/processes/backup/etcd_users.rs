@@ -1,0 +1,51 @@
+//! The users and roles of etcd tenants in backups, in the log and on a standby.
+
+use skerry_tests::client::http_with_body;
+use skerry_tests::etcd::EtcdTestClient;
+use skerry_tests::wait::until;
+
+use super::log::{follow, now, reach};
+use super::*;
+
+const ROOT_LOGIN: &str = r#"{"name": "root", "password": "secret"}"#;
+
+fn call_auth(process: &Process, method: &str, body: &str) {
+    let (status, response) =
+        http_with_body(process.etcd_address(), "POST", &format!("/v3/auth/{method}"), body);
+    assert_eq!(status, 200, "{response}");
+}
+
+#[test]
+fn every_copy_of_a_tenant_needs_its_password() {
+    let ground = TestEnv::new();
+    let [(source, from), from_backup, from_log, standby] =
+        ["source", "from-backup", "from-log", "standby"].map(|name| cluster(&ground, name));
+    let continuous = place(&ground, "continuous");
+    let single = place(&ground, "single");
+
+    call_auth(&source, "user/add", ROOT_LOGIN);
+    call_auth(&source, "user/grant", r#"{"user": "root", "role": "root"}"#);
+    run(from, &format!("backup create {single}"));
+    run(from, &format!("backup every 1h {continuous} --log"));
+    reach(from, "log", 0);
+    let _follower = follow(command(standby.1, &format!("backup restore {continuous}")));
+    reach(standby.1, "standby", 1);
+
+    // This raises neither the revision of the keys nor the auth revision.
+    let stamp = || json(from, "etcd show default")["auth_stamp"].as_u64();
+    let old_stamp = until("the users are reported", stamp);
+    call_auth(&source, "enable", "{}");
+    until("the change is reported", || stamp().filter(|stamp| *stamp != old_stamp));
+    run(from, &format!("backup create {single}"));
+    reach(standby.1, "standby", now(from));
+    run(from, "backup stop");
+
+    run(from_backup.1, &format!("backup restore {single}"));
+    run(from_log.1, &format!("backup restore {continuous}"));
+    run(standby.1, "backup promote");
+    for (copy, _) in [&from_backup, &from_log, &standby] {
+        let error = EtcdTestClient::new(copy.etcd_address()).get("a").unwrap_err();
+        assert_eq!(error.message(), "etcdserver: user name is empty");
+        call_auth(copy, "authenticate", ROOT_LOGIN);
+    }
+}

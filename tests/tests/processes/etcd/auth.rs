@@ -1,0 +1,168 @@
+//! Users, roles and passwords, on every path to a tenant's keys.
+
+use serde_json::json;
+use skerry_proto::etcdserverpb::auth_client::AuthClient;
+use skerry_proto::etcdserverpb::watch_client::WatchClient;
+use skerry_proto::etcdserverpb::watch_request::RequestUnion;
+use skerry_proto::etcdserverpb::*;
+use skerry_proto::v3electionpb::LeaderRequest;
+use skerry_proto::v3electionpb::election_client::ElectionClient;
+use skerry_proto::v3lockpb::LockRequest;
+use skerry_proto::v3lockpb::lock_client::LockClient;
+use skerry_tests::etcd::{EtcdTestClient, block_on, next_response};
+use skerry_tests::http::HttpConnection;
+use skerry_tests::process::TestEnv;
+use tokio_stream::StreamExt as _;
+use tonic::{Request, Result};
+
+use super::forwarding;
+
+const DENIED: &str = "etcdserver: permission denied";
+const PASSWORD: &str = "secret";
+
+/// Returns a token.
+pub(super) fn log_in(etcd: &EtcdTestClient, name: &str, password: &str) -> Result<String> {
+    let request = AuthenticateRequest { name: name.into(), password: password.into() };
+    Ok(block_on(AuthClient::new(etcd.channel()).authenticate(request))?.into_inner().token)
+}
+
+fn with_token<T>(token: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("token", token.parse().expect("a token is printable"));
+    request
+}
+
+/// Returns the error message, which is empty after a success.
+fn error_of<T>(result: Result<T>) -> String {
+    result.err().map(|status| status.message().to_string()).unwrap_or_default()
+}
+
+fn new_user(name: &str) -> AuthUserAddRequest {
+    AuthUserAddRequest { name: name.into(), password: PASSWORD.into(), ..Default::default() }
+}
+
+/// Enables authentication, and returns a token of the user `root`.
+fn enable(etcd: &EtcdTestClient) -> Result<String> {
+    let mut auth = AuthClient::new(etcd.channel());
+    block_on(auth.user_add(new_user("root")))?;
+    block_on(
+        auth.user_grant_role(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }),
+    )?;
+    block_on(auth.auth_enable(AuthEnableRequest {}))?;
+    log_in(etcd, "root", PASSWORD)
+}
+
+/// Makes the calls with which Kamaji gives a control plane the prefix `/NAME/`. It depends on the errors' texts.
+fn add_control_plane(etcd: &EtcdTestClient, root: &str, name: &str) -> Result<()> {
+    let mut auth = AuthClient::new(etcd.channel());
+    let get_user = || with_token(root, AuthUserGetRequest { name: name.into() });
+    let get_role = || with_token(root, AuthRoleGetRequest { role: name.into() });
+    let permission = Permission {
+        perm_type: permission::Type::Readwrite.into(),
+        key: format!("/{name}/").into(),
+        range_end: format!("/{name}0").into(),
+    };
+
+    assert_eq!(error_of(block_on(auth.user_get(get_user()))), "etcdserver: user name not found");
+    block_on(auth.user_add(with_token(root, new_user(name))))?;
+    assert_eq!(error_of(block_on(auth.role_get(get_role()))), "etcdserver: role name not found");
+    block_on(auth.role_add(with_token(root, AuthRoleAddRequest { name: name.into() })))?;
+
+    let grant =
+        AuthRoleGrantPermissionRequest { name: name.into(), perm: Some(permission.clone()) };
+    block_on(auth.role_grant_permission(with_token(root, grant)))?;
+    let grant = AuthUserGrantRoleRequest { user: name.into(), role: name.into() };
+    block_on(auth.user_grant_role(with_token(root, grant)))?;
+
+    assert_eq!(block_on(auth.role_get(get_role()))?.into_inner().perm, [permission]);
+    assert_eq!(block_on(auth.user_get(get_user()))?.into_inner().roles, [name]);
+    Ok(())
+}
+
+/// Uses `key` in every way, and checks that each call has the error `expected`, or none if that is empty.
+fn check_all_paths(etcd: &EtcdTestClient, token: &str, key: &str, expected: &str) {
+    let key = || key.to_string().into();
+    let put = PutRequest { key: key(), ..Default::default() };
+    assert_eq!(error_of(block_on(etcd.kv().put(with_token(token, put)))), expected);
+
+    let range = || with_token(token, RangeRequest { key: key(), ..Default::default() });
+    assert_eq!(error_of(block_on(etcd.kv().range(range()))), expected);
+    let chunks = block_on(etcd.kv().range_stream(range()));
+    assert_eq!(error_of(chunks.and_then(|mut chunks| next_response(chunks.get_mut()))), expected);
+
+    let lock = with_token(token, LockRequest { name: key(), lease: 0 });
+    assert_eq!(error_of(block_on(LockClient::new(etcd.channel()).lock(lock))), expected);
+    let observe = with_token(token, LeaderRequest { name: key() });
+    let leaders = block_on(ElectionClient::new(etcd.channel()).observe(observe));
+    assert_eq!(
+        error_of(leaders.and_then(|mut leaders| next_response(leaders.get_mut()))),
+        expected
+    );
+
+    let create = WatchCreateRequest { key: key(), ..Default::default() };
+    let first = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let requests = with_token(token, tokio_stream::once(first).chain(tokio_stream::pending()));
+    let mut watch = block_on(WatchClient::new(etcd.channel()).watch(requests)).expect("it opens");
+    let created = next_response(watch.get_mut()).expect("a refusal does not end the stream");
+    assert_eq!(created.canceled, !expected.is_empty());
+    assert!(created.cancel_reason.ends_with(expected), "{created:?}");
+}
+
+#[test]
+fn control_planes_that_share_a_tenant_reach_only_their_own_keys_on_every_store() {
+    let cluster = forwarding::start();
+    let etcd = forwarding::client(cluster.store(0));
+    let root = enable(&etcd).unwrap();
+    add_control_plane(&etcd, &root, "one").unwrap();
+    add_control_plane(&etcd, &root, "two").unwrap();
+    let one = log_in(&etcd, "one", PASSWORD).unwrap();
+    let two = log_in(&etcd, "two", PASSWORD).unwrap();
+
+    for (number, store) in cluster.stores().enumerate() {
+        let etcd = forwarding::client(store);
+        let key = format!("/one/{number}");
+        check_all_paths(&etcd, &one, &key, "");
+        check_all_paths(&etcd, &two, &key, DENIED);
+        check_all_paths(&etcd, "", &key, "etcdserver: user name is empty");
+    }
+
+    // Kamaji removes a control plane in this order.
+    let outsider = forwarding::client(cluster.store(forwarding::OUTSIDER));
+    let mut auth = AuthClient::new(outsider.channel());
+    block_on(auth.role_delete(with_token(&root, AuthRoleDeleteRequest { role: "one".into() })))
+        .unwrap();
+    check_all_paths(&outsider, &one, "/one/a", DENIED);
+    block_on(auth.user_delete(with_token(&root, AuthUserDeleteRequest { name: "one".into() })))
+        .unwrap();
+    check_all_paths(&outsider, &one, "/one/a", "etcdserver: invalid auth token");
+    check_all_paths(&outsider, &two, "/two/a", "");
+}
+
+#[test]
+fn a_json_client_logs_in_with_a_password() {
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
+    enable(&EtcdTestClient::new(cluster.etcd_address())).unwrap();
+    let mut connection = block_on(HttpConnection::open_plaintext(cluster.etcd_address()));
+    let mut send =
+        |head: &str, body: &str| block_on(connection.request(head, body.as_bytes())).unwrap();
+
+    let login = |password: &str| json!({"name": "root", "password": password}).to_string();
+    assert!(
+        send("POST /v3/auth/authenticate", &login("wrong"))
+            .text()
+            .contains("authentication failed")
+    );
+    let response = send("POST /v3/auth/authenticate", &login(PASSWORD)).json();
+    let token = response["token"].as_str().unwrap();
+
+    let list = "POST /v3/auth/user/list";
+    assert_eq!(
+        send(&format!("{list}\nAuthorization: {token}"), "{}").json()["users"],
+        json!(["root"])
+    );
+    assert_eq!(send(&format!("{list}\nAuthorization: forged"), "{}").status, 401);
+    // These are the credentials of a trusted caller, which only a relaying store may send.
+    assert_eq!(send(&format!("{list}\nskerry-etcd-credentials: KAE="), "{}").status, 400);
+    assert_eq!(send("GET /health", "").status, 200);
+}
