@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::admission::AdmissionClient;
+use crate::certificates::parse_certificate;
 use crate::client_connection::Io;
 use crate::config::TlsMode;
 use crate::connection::{Connection, ServerState};
@@ -30,8 +31,9 @@ use crate::diagnosis::explain_tls_error;
 use crate::limits::ConnectionLimiter;
 use crate::peer::{Peer, PeerInfo};
 use crate::protocol::{Protocol, TLS_REQUIRED};
-use crate::roles::Roles;
+use crate::roles::{CertNames, Roles};
 use crate::security::{Security, SecurityInner};
+use crate::tenant_ca::{EtcdVerifier, TenantTrust};
 use crate::tls_context::PresentedChain;
 
 /// The most handshakes that one port has in progress.
@@ -49,21 +51,24 @@ impl Security {
         &self,
         listener: TcpListener,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
-        self.accept_with_limiter(listener, self.0.limiter.clone())
+        self.accept_with_limiter(listener, self.0.limiter.clone(), Arc::default())
     }
 
     /// Like [`Security::accept`], with limits of its own: etcd's clients cannot lock the other ports' clients out.
+    /// It also accepts the clients that `tenants` admit.
     pub fn accept_etcd(
         &self,
         listener: TcpListener,
+        tenants: Arc<TenantTrust>,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
-        self.accept_with_limiter(listener, self.0.etcd_limiter.clone())
+        self.accept_with_limiter(listener, self.0.etcd_limiter.clone(), tenants)
     }
 
     fn accept_with_limiter(
         &self,
         listener: TcpListener,
         limiter: Arc<ConnectionLimiter>,
+        tenants: Arc<TenantTrust>,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
         if let Some(credentials) = &self.0.credentials {
             credentials.ensure_reload_task();
@@ -72,6 +77,7 @@ impl Security {
         let acceptor = Acceptor {
             security: self.clone(),
             limiter,
+            tenants,
             listener,
             tasks: JoinSet::new(),
             handshakes: BTreeMap::new(),
@@ -87,6 +93,8 @@ impl Security {
 struct Acceptor {
     security: Security,
     limiter: Arc<ConnectionLimiter>,
+    /// Empty on all ports but the etcd port.
+    tenants: Arc<TenantTrust>,
     listener: TcpListener,
     /// Each task returns the peer's address, and its connection unless that was refused.
     tasks: JoinSet<(IpAddr, Option<Connection>)>,
@@ -125,9 +133,10 @@ impl Acceptor {
 
         let security = self.security.clone();
         let limiter = self.limiter.clone();
+        let tenants = self.tenants.clone();
         let task = self.tasks.spawn(async move {
             let limit = Duration::from_millis(security.0.config.handshake_timeout_ms.into());
-            let handshake = timeout(limit, admit(&security, &limiter, socket, address));
+            let handshake = timeout(limit, admit(&security, &limiter, &tenants, socket, address));
             let Ok(connection) = handshake.await else {
                 security.0.counters.record_refusal(
                     RefusalReason::Timeout,
@@ -184,6 +193,7 @@ struct HandshakeResult {
 async fn admit(
     security: &Security,
     limiter: &Arc<ConnectionLimiter>,
+    tenants: &Arc<TenantTrust>,
     socket: TcpStream,
     address: SocketAddr,
 ) -> Option<Connection> {
@@ -200,7 +210,7 @@ async fn admit(
     let HandshakeResult { io, protocol, name, roles, peer_trust } = match credentials {
         // Boxed, so that plain connections do not pay for the space of a handshake.
         Some(credentials) if first_bytes[0] == TLS_HANDSHAKE => {
-            Box::pin(tls_handshake(credentials, socket, address)).await?
+            Box::pin(tls_handshake(credentials, tenants, socket, address)).await?
         }
         Some(_) if config.mode == TlsMode::Require => {
             counters.record_refusal(RefusalReason::Plain, address, &"the peer does not use TLS");
@@ -243,36 +253,60 @@ async fn admit(
 /// Performs the server's side of a TLS handshake. A failure is counted and logged.
 async fn tls_handshake(
     credentials: &Credentials,
+    tenants: &Arc<TenantTrust>,
     socket: TcpStream,
     address: SocketAddr,
 ) -> Option<HandshakeResult> {
     let tls = credentials.current();
-    match TlsAcceptor::from(tls.server_config.clone()).accept(socket).into_fallible().await {
-        Ok(stream) => {
-            let (_, session) = stream.get_ref();
-            let chain = session.peer_certificates()?.to_vec();
-            let (name, roles) = tls.roles(chain.first()?).ok()?;
-            let presented =
-                PresentedChain { chain, server_name: None, verified_at: UnixTime::now() };
-            let peer_trust = Some(credentials.register_connection(presented, address, &tls));
-            let protocol = Protocol::from_alpn(session.alpn_protocol());
-            Some(HandshakeResult {
-                io: Box::new(stream),
-                protocol,
-                name: Some(name),
-                roles,
-                peer_trust,
-            })
-        }
+    let verifier = Arc::new(EtcdVerifier {
+        cluster: tls.client_verifier(),
+        tenants: tenants.clone(),
+        issuer: OnceLock::new(),
+    });
+    let config = if tenants.is_empty() {
+        tls.server_config.clone()
+    } else {
+        tls.server_config_with(verifier.clone())
+    };
+
+    let stream = match TlsAcceptor::from(config).accept(socket).into_fallible().await {
+        Ok(stream) => stream,
         Err((error, socket)) => {
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
             let (reason, message) =
                 cause.map_or((RefusalReason::Protocol, error.to_string()), explain_tls_error);
             credentials.counters.record_refusal(reason, address, &message);
             close_with_message(socket, &[]).await;
-            None
+            return None;
         }
-    }
+    };
+
+    let (_, session) = stream.get_ref();
+    let protocol = Protocol::from_alpn(session.alpn_protocol());
+    let chain = session.peer_certificates().unwrap_or_default();
+    let presented =
+        PresentedChain { chain: chain.to_vec(), server_name: None, verified_at: UnixTime::now() };
+
+    let (name, roles, peer_trust) = match (chain.first(), verifier.issuer.get()) {
+        (Some(leaf), Some(issuer)) => {
+            let claimed = CertNames::from_certificate(&parse_certificate(leaf)?);
+            let roles = Roles::from_tenant_ca(&issuer.tenant_name, issuer.certificate_id, claimed);
+            let peer_trust = tenants.register_connection(
+                issuer,
+                presented,
+                address,
+                credentials.counters.clone(),
+            );
+            (roles.names.display_name(), roles, Some(peer_trust))
+        }
+        (Some(leaf), None) => {
+            let (name, roles) = tls.roles(leaf).ok()?;
+            (name, roles, Some(credentials.register_connection(presented, address, &tls)))
+        }
+        // Limits apply by name, so each address gets its own.
+        (None, _) => (format!("none ({})", address.ip()), Roles::anonymous(), None),
+    };
+    Some(HandshakeResult { io: Box::new(stream), protocol, name: Some(name), roles, peer_trust })
 }
 
 /// Sends `message`, and waits briefly for the peer to close.

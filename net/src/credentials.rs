@@ -111,7 +111,7 @@ impl PeerTrust {
     }
 
     /// Makes all further reads and writes of the connection fail.
-    fn revoke(&self, reason: RefusalReason, message: &str) {
+    pub(crate) fn revoke(&self, reason: RefusalReason, message: &str) {
         self.counters.record_refusal(reason, self.address, &message);
         self.is_revoked.store(true, Ordering::SeqCst);
         self.read_waker.wake();

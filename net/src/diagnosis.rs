@@ -129,7 +129,7 @@ fn authority_problem(
 }
 
 /// Returns an explanation if the certificate's public key is of an unsupported kind or size.
-fn unsupported_key(certificate: &X509Certificate<'_>) -> Option<String> {
+pub(crate) fn unsupported_key(certificate: &X509Certificate<'_>) -> Option<String> {
     let key = certificate.public_key();
     let algorithm = &key.algorithm.algorithm;
     let kind = if *algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY {

@@ -37,6 +37,7 @@
 //! | `client_connection` | the dialling end of a connection, plain or with TLS |
 //! | `connection` | the server's end of a connection |
 //! | `dial` | opens connections |
+//! | `tenant_ca` | the certificate authorities of etcd tenants |
 //! | `security` | what all ports of a server share |
 //! | `acceptor` | accepts connections |
 //! | `pool` | the cache of connections to other servers |
@@ -111,6 +112,8 @@ pub mod proxy;
 mod security;
 #[cfg(feature = "server")]
 mod server;
+#[cfg(feature = "server")]
+pub mod tenant_ca;
 
 #[cfg(test)]
 mod tests;

@@ -12,7 +12,7 @@ use crate::access_table::{self, Access};
 use crate::admission::AdmissionClient;
 use crate::config::SecurityConfig;
 use crate::counters::{RefusalReason, SecurityCounters};
-use crate::roles::{CertNames, Identities, Roles};
+use crate::roles::{CertNames, Identities, Origin, Roles};
 
 /// The other end of an accepted connection. A request that passes [`crate::AuthLayer`] has it in its extensions.
 /// Cheap to clone.
@@ -50,7 +50,7 @@ impl Peer {
         })))
     }
 
-    /// Whether the peer has presented a certificate.
+    /// Whether the peer has presented a certificate, or is [anonymous](Peer::is_anonymous). Its roles then apply.
     pub fn has_certificate(&self) -> bool {
         self.0.name.is_some()
     }
@@ -65,9 +65,18 @@ impl Peer {
         self.0.roles.etcd_tenant.as_ref().map(|(name, id)| (&name[..], *id))
     }
 
-    /// Returns the common name in the peer's certificate.
-    pub fn common_name(&self) -> Option<&str> {
-        self.0.roles.names.common.first().map(String::as_str)
+    /// Returns the common name in the peer's certificate, which etcd's API takes as the user of a call without a token.
+    pub fn etcd_user(&self) -> Option<&str> {
+        match &self.0.roles.origin {
+            Origin::Cluster => self.0.roles.names.common.first().map(String::as_str),
+            Origin::TenantCa { common_name } => common_name.as_deref(),
+            Origin::Anonymous => None,
+        }
+    }
+
+    /// Whether the peer uses TLS without a certificate, which only the etcd port may allow. It has no role.
+    pub fn is_anonymous(&self) -> bool {
+        self.0.roles.origin == Origin::Anonymous
     }
 
     /// Returns the names of the entries of `limited-clients` that apply to this peer.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use skerry_base::key_scope::KeyScope;
 use skerry_proto::codec::{KeyMode, keyspace_prefix, next_prefix};
-use skerry_proto::etcd::parse_common_name;
+use skerry_proto::etcd::{common_name, parse_common_name};
 use skerry_proto::types::KeyspaceId;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -109,6 +109,19 @@ pub(crate) struct Roles {
     /// The name and id of an etcd tenant. Its certificates have no other role.
     pub(crate) etcd_tenant: Option<(String, u32)>,
     pub(crate) names: CertNames,
+    pub(crate) origin: Origin,
+}
+
+/// Who vouches for a peer.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The cluster: by its authority, or by allowing plain connections.
+    #[default]
+    Cluster,
+    /// An etcd tenant's authority. The certificate's common name means something only inside that tenant.
+    TenantCa { common_name: Option<String> },
+    /// Nobody: this is a TLS client of the etcd port that has no certificate.
+    Anonymous,
 }
 
 impl Roles {
@@ -123,7 +136,24 @@ impl Roles {
         limited_names: Vec::new(),
         etcd_tenant: None,
         names: CertNames { common: Vec::new(), alternative: Vec::new() },
+        origin: Origin::Cluster,
     };
+
+    /// Returns the roles of a certificate from a tenant's own authority. Its `claimed` names are replaced by the
+    /// tenant's, so that they reach neither a role list, nor a limit, nor another node.
+    pub(crate) fn from_tenant_ca(tenant: &str, id: u32, claimed: CertNames) -> Roles {
+        Roles {
+            etcd_tenant: Some((tenant.to_string(), id)),
+            names: CertNames { common: vec![common_name(tenant, id)], alternative: Vec::new() },
+            origin: Origin::TenantCa { common_name: claimed.common.into_iter().next() },
+            ..Roles::default()
+        }
+    }
+
+    /// Returns the empty roles of a TLS client without a certificate.
+    pub(crate) fn anonymous() -> Roles {
+        Roles { origin: Origin::Anonymous, ..Roles::default() }
+    }
 
     /// Returns the roles that `config` grants to a certificate, or `None` if it grants none.
     pub(crate) fn from_names(names: &CertNames, config: &SecurityConfig) -> Option<Roles> {
@@ -200,12 +230,13 @@ impl Roles {
             limited_names,
             etcd_tenant: None,
             names: names.clone(),
+            origin: Origin::Cluster,
         })
     }
 
     pub(crate) fn allows(&self, access: Access) -> bool {
         match access {
-            Access::Any => self.etcd_tenant.is_none(),
+            Access::Any => self.etcd_tenant.is_none() && self.origin == Origin::Cluster,
             Access::Client => self.is_client || self.scope.is_some(),
             Access::UnlimitedClient => self.is_client,
             Access::Metrics => self.can_read_metrics,

@@ -37,7 +37,7 @@ use crate::{Error, Result, now_s};
 /// The contents of the TLS files. A file that is not configured is empty.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct TlsFiles {
-    ca: Vec<u8>,
+    pub(crate) ca: Vec<u8>,
     cert: Vec<u8>,
     key: Vec<u8>,
     crl: Vec<u8>,
@@ -96,11 +96,7 @@ impl TlsContext {
     /// Parses `files`, and fails if they cannot be used together.
     pub(crate) fn new(files: TlsFiles, config: &SecurityConfig) -> Result<TlsContext> {
         let config = Arc::new(config.clone());
-        #[allow(
-            deprecated,
-            reason = "ring has no post-quantum key exchange; see docs/decisions/dependencies.md"
-        )]
-        let provider = Arc::new(ring::default_provider());
+        let provider = crypto_provider();
         let identity = own_identity(&files, &config, &provider)?;
         let own_chain = identity.as_ref().map(|identity| identity.cert.clone()).unwrap_or_default();
         let identity = identity.map(|identity| Arc::new(SingleCertAndKey::from(identity)));
@@ -121,17 +117,8 @@ impl TlsContext {
             // An empty resolver fails every handshake. Only clients have no certificate.
             None => Arc::new(ResolvesServerCertUsingSni::new()),
         };
-        let mut server_config = ServerConfig::builder_with_provider(provider.clone())
-            .with_safe_default_protocol_versions()
-            .expect("ring has TLS 1.2 and 1.3")
-            .with_client_cert_verifier(client_verifier.clone())
-            .with_cert_resolver(server_identity);
-        server_config.alpn_protocols =
-            [ALPN_RAFT, ALPN_IMPERSONATION, ALPN_HTTP2, b"http/1.1", b"http/1.0"]
-                .map(Vec::from)
-                .into();
-        server_config.session_storage = Arc::new(NoServerSessionStorage {});
-        server_config.send_tls13_tickets = 0;
+        let server_config =
+            server_config(provider.clone(), client_verifier.clone(), server_identity);
 
         let client_config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -154,6 +141,20 @@ impl TlsContext {
             client_verifier,
             server_verifier,
         })
+    }
+
+    /// Returns the verifier that accepts the cluster's own certificates.
+    pub(crate) fn client_verifier(&self) -> Arc<dyn ClientCertVerifier> {
+        self.client_verifier.clone()
+    }
+
+    /// Returns the server's settings with another verifier of clients.
+    pub(crate) fn server_config_with(
+        &self,
+        verifier: Arc<dyn ClientCertVerifier>,
+    ) -> Arc<ServerConfig> {
+        let provider = self.server_config.crypto_provider().clone();
+        Arc::new(server_config(provider, verifier, self.server_config.cert_resolver.clone()))
     }
 
     /// Whether both contexts accept the same certificate chains, regardless of roles.
@@ -303,6 +304,31 @@ impl TlsContext {
         }
         Ok(())
     }
+}
+
+#[allow(
+    deprecated,
+    reason = "ring has no post-quantum key exchange; see docs/decisions/dependencies.md"
+)]
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
+fn server_config(
+    provider: Arc<CryptoProvider>,
+    verifier: Arc<dyn ClientCertVerifier>,
+    identity: Arc<dyn ResolvesServerCert>,
+) -> ServerConfig {
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("ring has TLS 1.2 and 1.3")
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(identity);
+    config.alpn_protocols =
+        [ALPN_RAFT, ALPN_IMPERSONATION, ALPN_HTTP2, b"http/1.1", b"http/1.0"].map(Vec::from).into();
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    config
 }
 
 /// Returns the process's certificates with their key, or `None` if it has none.

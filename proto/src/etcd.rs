@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use crate::etcdpb::Tenant;
 use crate::etcdpb::reply::Response;
 use crate::etcdserverpb::ResponseHeader;
 use crate::metapb;
@@ -12,6 +13,9 @@ use crate::region::KeyBounds;
 pub const QUOTA_BYTES_DEFAULT: u64 = 8 << 30;
 /// The largest storage quota that a tenant can have.
 pub const QUOTA_BYTES_MAX: u64 = 32 << 30;
+
+/// The most operations in a transaction, unless the tenant has another limit. This is etcd's default.
+pub const TXN_OPS_DEFAULT: u32 = 128;
 
 /// The tenant of clients that name none. It is created at its first request.
 pub const DEFAULT_NAME: &str = "default";
@@ -104,6 +108,18 @@ pub fn common_name(name: &str, id: u32) -> String {
 pub fn parse_common_name(common_name: &str) -> Option<(&str, u32)> {
     let (name, id) = common_name.strip_prefix("etcd:")?.split_once(':')?;
     Some((name, id.parse().ok()?))
+}
+
+impl Tenant {
+    /// Returns the id in the [`common_name`] of the tenant's certificates.
+    pub fn id_in_certificates(&self) -> u32 {
+        if self.certificate_id == 0 { self.id } else { self.certificate_id }
+    }
+
+    /// Returns the most operations that a transaction may have.
+    pub fn txn_ops_limit(&self) -> u32 {
+        if self.txn_ops_max == 0 { TXN_OPS_DEFAULT } else { self.txn_ops_max }
+    }
 }
 
 impl Response {

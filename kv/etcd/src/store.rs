@@ -13,7 +13,7 @@ use futures_util::stream::{self, BoxStream};
 use prost::Message as _;
 use skerry_base::backoff::Backoff;
 use skerry_base::time::MonotonicTime;
-use skerry_proto::etcd::TenantId;
+use skerry_proto::etcd::{TXN_OPS_DEFAULT, TenantId};
 use skerry_proto::etcdpb::Credentials;
 use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
@@ -83,7 +83,7 @@ impl Etcd {
         request: Request,
         allowance: MemoryAllowance,
     ) -> Result<Response> {
-        self.check_request(&request)?;
+        self.check_request(tenant, &request)?;
 
         let request = Arc::new(request);
         let memory = ResponseMemory { buffered: allowance.clone(), streamed: None };
@@ -125,7 +125,7 @@ impl Etcd {
         allowance: MemoryAllowance,
         streamed_allowance: MemoryAllowance,
     ) -> Result<Outcome> {
-        self.check_request(&request)?;
+        self.check_request(tenant, &request)?;
         let memory = ResponseMemory { buffered: allowance, streamed: Some(streamed_allowance) };
         let progress =
             self.serve_with_retries(tenant, credentials, &Arc::new(request), &memory).await?;
@@ -140,7 +140,7 @@ impl Etcd {
         request: Request,
         allowance: MemoryAllowance,
     ) -> Result<Response> {
-        self.check_request(&request)?;
+        self.check_request(tenant, &request)?;
         let deadline = self.host.runtime.now() + self.host.config.request_timeout;
 
         // The sender must learn before its timeout that a read is long, so that it can relay the call instead.
@@ -180,8 +180,14 @@ impl Etcd {
     }
 
     /// Refuses an invalid request, and any write to a cluster that a promoted standby has replaced.
-    fn check_request(&self, request: &Request) -> Result<()> {
-        validate(request, &self.host.config)?;
+    fn check_request(&self, tenant: TenantId, request: &Request) -> Result<()> {
+        let ops_max = || {
+            self.host
+                .cluster
+                .tenant(tenant)
+                .map_or(TXN_OPS_DEFAULT, |record| record.txn_ops_limit())
+        };
+        validate(request, &self.host.config, ops_max)?;
         if self.host.cluster.is_replaced() && reads::is_write(request) {
             return Err(Error::REPLACED);
         }

@@ -14,9 +14,6 @@ use crate::host::Config;
 use crate::range_set::RangeSet;
 use crate::reader::key_range;
 
-/// The maximum number of compares or operations in a list of a transaction. The longest list of each enclosing
-/// transaction counts towards it.
-const OPS_MAX: usize = 128;
 /// etcd's limit on the TTL of a lease.
 const TTL_S_MAX: i64 = 9_000_000_000;
 /// The bound on loaded revisions and versions. It is low enough that later writes cannot overflow them.
@@ -26,14 +23,21 @@ const REVISION_MAX: i64 = 1 << 62;
 const LOAD_EXTRA_BYTES: usize = 128;
 
 /// Checks that a request is well formed and within the size limits.
-pub(crate) fn validate(request: &Request, config: &Config) -> Result<()> {
+///
+/// `ops_max` returns the maximum number of compares or operations in a list of a transaction. The longest list of each
+/// enclosing transaction counts towards it.
+pub(crate) fn validate(
+    request: &Request,
+    config: &Config,
+    ops_max: impl FnOnce() -> u32,
+) -> Result<()> {
     let mut bytes_max = config.request_bytes_max;
     match request {
         Request::Range(request) => return check_range(request),
         Request::Put(request) => check_put(request)?,
         Request::DeleteRange(request) => check_key(&request.key)?,
         Request::Txn(request) => {
-            check_txn(request, OPS_MAX)?;
+            check_txn(request, ops_max() as usize)?;
             check_no_duplicate_keys(&request.success)?;
             check_no_duplicate_keys(&request.failure)?;
         }

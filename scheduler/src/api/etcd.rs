@@ -10,7 +10,8 @@ use axum::extract::{Path, State};
 use axum::http::Uri;
 use serde::{Deserialize, Serialize};
 use skerry_base::time::entropy;
-use skerry_proto::etcd::TenantId;
+use skerry_net::tenant_ca::TenantCa;
+use skerry_proto::etcd::{TXN_OPS_DEFAULT, TenantId};
 use skerry_proto::etcdpb::Tenant;
 use slog::info;
 
@@ -20,7 +21,7 @@ use super::paths;
 use super::routing::get;
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::cluster::etcd_tenants::EtcdSettings;
+use crate::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 
 /// How long a request waits for the stores. After that, the response shows the state that the tenant has reached.
 const WAIT_MAX: Duration = Duration::from_secs(10);
@@ -126,6 +127,10 @@ impl EtcdTenantInfo {
                 retention_revisions: Some(tenant.retention_revisions),
                 progress_notify_interval_ms: Some(tenant.progress_notify_interval_ms),
                 certificate_id: (tenant.certificate_id != 0).then_some(tenant.certificate_id),
+                trusted_ca: (!tenant.trusted_ca.is_empty()).then(|| tenant.trusted_ca.clone()),
+                client_cert_auth: tenant.is_client_cert_optional.then_some(false),
+                max_txn_ops: (tenant.txn_ops_limit() != TXN_OPS_DEFAULT)
+                    .then_some(tenant.txn_ops_max),
             },
         }
     }
@@ -155,7 +160,8 @@ async fn show(State(api): State<Api>, Path(name): Path<String>) -> ApiResult<Etc
 
 /// Creates a tenant, and waits up to [`WAIT_MAX`] for its region to be split off.
 async fn create(State(api): State<Api>, uri: Uri, body: Bytes) -> ApiResult<EtcdTenantInfo> {
-    let new_tenant = parse_body(&body)?;
+    let new_tenant: NewEtcdTenant = parse_body(&body)?;
+    api.check_ca_is_separate(&new_tenant.settings)?;
     let writer = standby_writer(&uri)?;
     let state = &api.leader_state;
 
@@ -178,6 +184,7 @@ async fn change(
     body: Bytes,
 ) -> ApiResult<EtcdTenantInfo> {
     let settings = parse_body::<EtcdSettings>(&body)?;
+    api.check_ca_is_separate(&settings)?;
     let state = &api.leader_state;
     if settings == EtcdSettings::default() {
         return Err(bad_request("the request contains no setting"));
@@ -208,6 +215,16 @@ async fn delete(
 }
 
 impl Api {
+    /// Refuses a tenant's CA that the cluster trusts too, because its certificates would not be confined to the tenant.
+    fn check_ca_is_separate(&self, settings: &EtcdSettings) -> Result<(), Error> {
+        let Some(pem) = settings.trusted_ca.as_deref().filter(|pem| !pem.is_empty()) else {
+            return Ok(());
+        };
+        TenantCa::parse(pem)
+            .and_then(|ca| ca.check_separate_from(&self.dialer))
+            .map_err(|error| Error::InvalidValue(error.to_string()))
+    }
+
     /// Polls `is_done` until it holds. Returns false after [`WAIT_MAX`], or if this leader's term ends first.
     async fn wait_until(&self, is_done: impl Fn() -> bool) -> bool {
         let started_at = self.leader_state.now();

@@ -15,7 +15,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use skerry_proto::etcd::{QUOTA_BYTES_DEFAULT, QUOTA_BYTES_MAX, TenantId, check_name};
+use skerry_net::tenant_ca::TenantCa;
+use skerry_proto::etcd::{
+    QUOTA_BYTES_DEFAULT, QUOTA_BYTES_MAX, TXN_OPS_DEFAULT, TenantId, check_name,
+};
 use skerry_proto::etcdpb::{Cursor, Report, SyncResponse, Tenant};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
@@ -41,9 +44,13 @@ const PROGRESS_MS_DEFAULT: u64 = 600_000;
 const PROGRESS_MS_MIN: u64 = 100;
 /// The longest retention or interval: ten years. A limit is needed because stores add these times to their clocks.
 const TIME_MS_MAX: u64 = 3_650 * 24 * 3_600_000;
+/// The highest limit on the operations of a transaction. Hardly more fit into a request.
+const TXN_OPS_MAX: u32 = 100_000;
+/// The first data format in which all processes know a tenant's CA, its limit of operations, and its replacement.
+const EXTENDED_RECORD_FORMAT: u32 = 6;
 
 /// The tenant settings that an operator chooses. `None` leaves a setting unchanged.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EtcdSettings {
     pub quota_bytes: Option<u64>,
     /// Setting either retention clears the other. If both are 0, automatic compaction is off.
@@ -54,6 +61,15 @@ pub struct EtcdSettings {
     /// It is a setting so that later backups and standbys carry it too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_id: Option<u32>,
+    /// The authorities whose certificates give access to this tenant, in PEM format. An empty text removes them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trusted_ca: Option<String>,
+    /// Whether TLS clients need a certificate. If not, a password is enough.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_cert_auth: Option<bool>,
+    /// The most operations in a transaction.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_txn_ops: Option<u32>,
 }
 
 /// A request to create a tenant.
@@ -71,8 +87,44 @@ pub struct NewEtcdTenant {
 }
 
 impl EtcdSettings {
+    /// Returns the change that turns `current` into these settings. A listing omits some settings while they have
+    /// their defaults, so those must be reset explicitly.
+    pub fn as_change_from(&self, current: &EtcdSettings) -> EtcdSettings {
+        let mut change = self.clone();
+        if current.trusted_ca.is_some() {
+            change.trusted_ca.get_or_insert_default();
+        }
+        if current.client_cert_auth.is_some() {
+            change.client_cert_auth.get_or_insert(true);
+        }
+        if current.max_txn_ops.is_some() {
+            change.max_txn_ops.get_or_insert(TXN_OPS_DEFAULT);
+        }
+        change
+    }
+
     /// Applies these settings to `tenant`, validates the result and saves it.
-    fn apply(self, mut tenant: Tenant) -> Result<Decision<Tenant>> {
+    fn apply(self, cluster: &Cluster, mut tenant: Tenant) -> Result<Decision<Tenant>> {
+        if self.trusted_ca.is_some()
+            || self.client_cert_auth.is_some()
+            || self.max_txn_ops.is_some()
+        {
+            cluster.check_extended_records("this setting")?;
+        }
+        if let Some(pem) = self.trusted_ca {
+            cluster.check_tenant_ca(&tenant, &pem)?;
+            tenant.trusted_ca = pem;
+        }
+        if let Some(is_required) = self.client_cert_auth {
+            tenant.is_client_cert_optional = !is_required;
+        }
+        if let Some(limit) = self.max_txn_ops {
+            if !(1..=TXN_OPS_MAX).contains(&limit) {
+                return Err(invalid(format!("max-txn-ops must be from 1 to {TXN_OPS_MAX}")));
+            }
+            tenant.txn_ops_max = limit;
+        }
+
         tenant.quota_bytes = self.quota_bytes.unwrap_or(tenant.quota_bytes);
         tenant.certificate_id = self.certificate_id.unwrap_or(tenant.certificate_id);
         if self.retention_ms.or(self.retention_revisions).is_some() {
@@ -155,16 +207,19 @@ impl Cluster {
             return Err(invalid("all ids of etcd tenants are used"));
         }
 
-        let mut decision = settings.apply(Tenant {
-            id,
-            name,
-            // Never 0, and positive even for clients that read it as signed.
-            cluster_id: (random >> 1).max(1),
-            quota_bytes: QUOTA_BYTES_DEFAULT,
-            progress_notify_interval_ms: PROGRESS_MS_DEFAULT,
-            needs_load,
-            ..Tenant::default()
-        })?;
+        let mut decision = settings.apply(
+            self,
+            Tenant {
+                id,
+                name,
+                // Never 0, and positive even for clients that read it as signed.
+                cluster_id: (random >> 1).max(1),
+                quota_bytes: QUOTA_BYTES_DEFAULT,
+                progress_notify_interval_ms: PROGRESS_MS_DEFAULT,
+                needs_load,
+                ..Tenant::default()
+            },
+        )?;
         decision.changes.push(Change::EtcdTenantIdMax(id));
         Ok(decision)
     }
@@ -185,7 +240,37 @@ impl Cluster {
         name: &str,
         settings: EtcdSettings,
     ) -> Result<Decision<Tenant>> {
-        settings.apply(self.etcd_tenant(name)?.clone())
+        settings.apply(self, self.etcd_tenant(name)?.clone())
+    }
+
+    /// Fails while an older process may run, which would ignore or drop the fields of a record that `feature` uses.
+    fn check_extended_records(&self, feature: &str) -> Result<()> {
+        if self.format() < EXTENDED_RECORD_FORMAT {
+            return Err(invalid(format!(
+                "{feature} is available once the upgrade is finished; see `skerry ctl upgrade`"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Checks that `pem` is a valid CA file for `tenant`. The authority selects the tenant, so it cannot be shared.
+    fn check_tenant_ca(&self, tenant: &Tenant, pem: &str) -> Result<()> {
+        if pem.is_empty() || pem == tenant.trusted_ca {
+            return Ok(());
+        }
+
+        let ca = TenantCa::parse(pem).map_err(invalid)?;
+        for other in
+            self.etcd_tenants.iter().filter(|other| other.id != tenant.id && !other.is_deleted)
+        {
+            if TenantCa::parse(&other.trusted_ca).is_ok_and(|theirs| theirs.shares_key_with(&ca)) {
+                return Err(invalid(format!(
+                    "the etcd tenant {} trusts this CA already, and a CA belongs to one tenant",
+                    other.name
+                )));
+            }
+        }
+        Ok(())
     }
 
     pub fn delete_etcd_tenant(&self, name: &str) -> Result<Decision<Tenant>> {

@@ -313,9 +313,14 @@ impl EtcdRestore {
     fn new_tenant(&self, cluster: &dyn Admin, tenant: &EtcdTenant) -> Result<NewEtcdTenant> {
         // A rollback undoes writes, and not what the operator has configured since.
         let mut settings = match &self.replaced {
-            Some(replaced) => replaced.settings,
+            Some(replaced) => replaced.settings.clone(),
             None => parse_settings(&tenant.settings)?,
         };
+
+        // A CA belongs to one tenant, so a copy does not get it.
+        if self.is_renamed {
+            settings.trusted_ca = None;
+        }
 
         if self.has_old_stores {
             settings.certificate_id = None;

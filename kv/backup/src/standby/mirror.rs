@@ -147,6 +147,18 @@ impl<'a> Mirror<'a> {
             }
         }
 
+        // A CA may have moved between tenants, and the scheduler never lets two of them have it at once.
+        for (name, tenant) in &self.tenants {
+            let current = &tenant.settings.trusted_ca;
+            if current.is_some()
+                && header.tenants.get(name).is_some_and(|desired| desired.trusted_ca != *current)
+            {
+                let removal =
+                    EtcdSettings { trusted_ca: Some(String::new()), ..EtcdSettings::default() };
+                self.cluster.configure_tenant(name, removal).await?;
+            }
+        }
+
         // Tenants are configured last, because the entries may have created them.
         for (name, settings) in header.tenants {
             self.configure_tenant(&name, settings).await?;
@@ -324,8 +336,10 @@ impl<'a> Mirror<'a> {
     }
 
     async fn configure_tenant(&self, name: &str, desired: EtcdSettings) -> Result<()> {
-        if self.tenants.get(name).is_some_and(|tenant| tenant.settings != desired) {
-            self.cluster.configure_tenant(name, desired).await?;
+        if let Some(tenant) = self.tenants.get(name)
+            && tenant.settings != desired
+        {
+            self.cluster.configure_tenant(name, desired.as_change_from(&tenant.settings)).await?;
         }
         Ok(())
     }

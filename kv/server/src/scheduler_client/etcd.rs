@@ -15,9 +15,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
+use prost::Message as _;
 use skerry_etcd::host::Consistency;
 use skerry_etcd::reader::TenantReader;
 use skerry_etcd::{Error, Host, Result, TenantId};
+use skerry_net::tenant_ca::TenantTrust;
 use skerry_proto::etcd::{DEFAULT_NAME, check_name};
 use skerry_proto::etcdpb::{Cursor, Report, SyncRequest, SyncResponse, Tenant, Usage};
 use skerry_proto::types::StoreId;
@@ -35,8 +37,8 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_SYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a lookup waits for the scheduler. This is long enough for an election among the schedulers.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most reports per round, which keeps a request far below the scheduler's size limit.
-const REPORTS_MAX: usize = 4_096;
+/// The size of the reports of one round, which keeps a request far below the scheduler's size limit.
+const REPORTS_BYTES_MAX: usize = 512 << 10;
 
 const NO_SCHEDULER: Error = Error::new(
     Code::Unavailable as i32,
@@ -94,6 +96,11 @@ impl EtcdTenants {
     /// Returns the cached record of a tenant, even if the tenant is being deleted.
     pub fn get(&self, id: TenantId) -> Option<Arc<Tenant>> {
         self.records.read().by_id.get(&id).cloned()
+    }
+
+    /// Returns the clients that the tenants admit to the etcd port. It follows the records.
+    pub fn trust(&self) -> Arc<TenantTrust> {
+        self.records.read().trust.clone()
     }
 
     /// Whether a promoted standby has replaced this cluster.
@@ -239,13 +246,15 @@ impl EtcdTenants {
     async fn sync(&self, host: &Host, cursor: Option<Cursor>) -> Option<SyncResponse> {
         let dirty = std::mem::take(&mut *self.dirty.lock());
         let mut reports = Vec::new();
+        let mut reports_bytes = 0;
         for id in dirty {
             if !host.is_leader(id) {
                 continue;
             }
-            if reports.len() < REPORTS_MAX
+            if reports_bytes < REPORTS_BYTES_MAX
                 && let Ok(report) = self.report(host, id).await
             {
+                reports_bytes += report.encoded_len();
                 reports.push(report);
             } else {
                 self.dirty.lock().insert(id);
@@ -320,6 +329,8 @@ struct TenantCache {
     by_name: BTreeMap<String, Arc<Tenant>>,
     /// Cached tenants that were missing from the scheduler's last full listing. It may yet recover their records.
     unconfirmed: BTreeSet<TenantId>,
+    /// The TLS settings of the tenants in `by_name`.
+    trust: Arc<TenantTrust>,
 }
 
 impl TenantCache {
@@ -337,12 +348,20 @@ impl TenantCache {
         if response.is_complete {
             changed.extend(std::mem::take(&mut self.unconfirmed));
         }
+        let mut changed_names: BTreeSet<_> = changed
+            .iter()
+            .filter_map(|id| self.by_id.get(id))
+            .map(|tenant| tenant.name.clone())
+            .collect();
         changed.retain(|id| self.remove(*id).is_some());
 
         for tenant in &response.tenants {
             let id = TenantId(tenant.id);
             let tenant = Arc::new(tenant.clone());
-            if self.remove(id).as_ref() != Some(&tenant) {
+            let previous = self.remove(id);
+            if previous.as_ref() != Some(&tenant) {
+                changed_names.extend(previous.map(|previous| previous.name.clone()));
+                changed_names.insert(tenant.name.clone());
                 changed.push(id);
             }
 
@@ -352,6 +371,11 @@ impl TenantCache {
                 self.by_name.insert(tenant.name.clone(), tenant.clone());
             }
             self.by_id.insert(id, tenant);
+        }
+
+        // This comes last, so that connections stay open when a restored tenant takes over a name.
+        for name in changed_names {
+            self.trust.update(&name, self.by_name.get(&name).cloned());
         }
         changed
     }

@@ -267,7 +267,7 @@ impl Admin for AdminConnection {
         let name = name.to_string();
         self.call_as_writer(move |site| {
             if let Some(tenant) = lock(&site.tenants).by_name.get_mut(&name) {
-                tenant.settings = settings;
+                tenant.settings = settings.clone();
             }
             Ok(())
         })

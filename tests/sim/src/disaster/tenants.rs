@@ -45,7 +45,7 @@ impl Tenants {
             self.last_id = request.preferred_id.max(self.last_id + 1);
             Tenant {
                 id: self.last_id,
-                settings: request.settings,
+                settings: request.settings.clone(),
                 is_loading: request.needs_load,
                 revision: 1,
                 ..Tenant::default()
@@ -70,7 +70,7 @@ impl Tenant {
                 EtcdTenantState::Serving
             },
             revision: Some(self.revision),
-            settings: self.settings,
+            settings: self.settings.clone(),
             ..EtcdTenantInfo::default()
         }
     }

@@ -7,5 +7,6 @@ mod gateway;
 mod large;
 mod port;
 mod reserved;
+mod tenant_ca;
 mod tenants;
 mod watches;

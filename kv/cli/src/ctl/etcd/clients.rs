@@ -117,6 +117,9 @@ pub(super) async fn describe(
     } else {
         text += &format!("  etcdctl {etcdctl} put hello world\n  kube-apiserver {apiserver}\n");
     }
+    if tenant.settings.trusted_ca.is_some() {
+        text += "With TLS, certificates from the tenant's own CA are accepted too.\n";
+    }
     if !hosts_lines.is_empty() {
         text += "Without TLS the host name chooses the tenant. If it does not resolve, add to DNS or /etc/hosts:\n";
     }

@@ -3,7 +3,7 @@
 //! A *tenant* is one virtual etcd cluster inside Skerry, with its own keys, revisions and leases.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use skerry_base::config::ByteSize;
 use skerry_base::size::format_size;
 use skerry_client_core::grpc::SchedulerClient;
 use skerry_net::authority::CertDirectory;
+use skerry_net::tenant_ca::TenantCa;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::pdpb;
 use skerry_scheduler::api::etcd::{EtcdTenantInfo, EtcdTenantState};
@@ -103,6 +104,27 @@ pub(super) struct TenantFlags {
     /// The interval of progress notifications for idle watches that request them: initially 10m
     #[arg(long, value_name = "TIME", value_parser = parse_ms)]
     watch_progress_notify_interval: Option<u64>,
+    /// The most operations in a transaction: initially 128
+    #[arg(long, value_name = "COUNT")]
+    max_txn_ops: Option<u32>,
+    /// Give all client certificates from the authorities in this file access to this tenant, and to nothing else
+    #[arg(long, value_name = "FILE")]
+    trusted_ca_file: Option<PathBuf>,
+    /// Stop trusting the tenant's own authorities
+    #[arg(long, conflicts_with = "trusted_ca_file")]
+    no_trusted_ca: bool,
+    /// Whether TLS clients need a certificate; if false, a user's password is enough: initially true
+    #[arg(long, value_name = "BOOL")]
+    client_cert_auth: Option<bool>,
+}
+
+/// Reads a tenant's CA file. It is validated here too, so that a private key never leaves this machine.
+fn read_ca_file(path: &Path) -> Result<String> {
+    let bytes = std::fs::read(path)
+        .map_err(|error| Error(format!("cannot read {}: {error}", path.display())))?;
+    let pem = String::from_utf8_lossy(&bytes).into_owned();
+    TenantCa::parse(&pem).map_err(|error| Error(format!("{}: {error}", path.display())))?;
+    Ok(pem)
 }
 
 /// Parses a duration such as `10m` into milliseconds.
@@ -114,7 +136,14 @@ impl TryFrom<TenantFlags> for NewEtcdTenant {
     type Error = Error;
 
     fn try_from(flags: TenantFlags) -> Result<NewEtcdTenant> {
+        let trusted_ca = match &flags.trusted_ca_file {
+            Some(path) => Some(read_ca_file(path)?),
+            None => flags.no_trusted_ca.then(String::new),
+        };
         let settings = EtcdSettings {
+            trusted_ca,
+            client_cert_auth: flags.client_cert_auth,
+            max_txn_ops: flags.max_txn_ops,
             quota_bytes: flags.quota.map(|size| size.bytes()),
             progress_notify_interval_ms: flags.watch_progress_notify_interval,
             ..flags.compaction.settings()?

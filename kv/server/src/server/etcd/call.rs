@@ -107,9 +107,9 @@ impl Session {
             ip: peer.ip(),
             authority: authority.map(String::from),
             is_relayed: false,
-            common_name: peer.common_name().unwrap_or_default().to_string().into(),
+            common_name: peer.etcd_user().unwrap_or_default().to_string().into(),
             is_admin: peer.has_certificate() && peer.has_access(Access::Admin),
-            requires_auth: false,
+            requires_auth: peer.is_anonymous(),
             logins: service.logins.for_tenant(tenant),
         }
     }

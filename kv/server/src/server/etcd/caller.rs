@@ -2,9 +2,10 @@
 //!
 //! | the connection has | its tenant |
 //! | --- | --- |
-//! | a tenant's certificate | the certificate's tenant |
+//! | a tenant's certificate, or one from a tenant's own CA | that tenant |
 //! | the certificate of a client that may use all keys | `default` |
 //! | an admin's certificate, or no TLS | `NAME` for the host `NAME.etcd.ANYTHING` or `NAME.localhost`, else `default` |
+//! | TLS without a certificate | as for an admin, if that tenant allows it |
 //! | any other certificate | none |
 
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use axum::http::header::HOST;
 use axum::http::request::Parts;
 use parking_lot::Mutex;
-use skerry_etcd::{Result, TenantId};
+use skerry_etcd::{Error, Result, TenantId};
 use skerry_net::Peer;
 use skerry_net::access_table::Access;
 use skerry_proto::etcd::DEFAULT_NAME;
@@ -20,6 +21,12 @@ use skerry_proto::etcd::DEFAULT_NAME;
 use super::call::{EtcdCall, Session};
 use super::{EtcdService, from_status};
 use crate::config::address::host_of;
+
+/// Also the error for a tenant that does not exist, so that strangers cannot discover names.
+const CERTIFICATE_REQUIRED: Error = Error::new(
+    tonic::Code::PermissionDenied as i32,
+    "skerry: this etcd tenant requires a client certificate",
+);
 
 /// The client of one connection to the etcd port.
 pub(super) struct Caller {
@@ -62,18 +69,28 @@ impl Caller {
             return Ok((TenantId(record.id), None));
         }
 
-        self.peer.require(Access::UnlimitedClient).map_err(from_status)?;
+        let is_anonymous = self.peer.is_anonymous();
+        if !is_anonymous {
+            self.peer.require(Access::UnlimitedClient).map_err(from_status)?;
+        }
+
         let host_header = || head.headers.get(HOST)?.to_str().ok();
         let authority =
             head.uri.authority().map(|authority| authority.as_str()).or_else(host_header);
-        // Only admins may select a tenant by host name. The store's own address never selects one, even if it happens
-        // to look like a tenant's host name.
-        let authority = authority.filter(|_| {
-            self.peer.has_access(Access::Admin) && authority != self.service.address.as_deref()
-        });
+        // The store's own address never selects a tenant, even if it happens to look like a tenant's host name.
+        let may_select = is_anonymous || self.peer.has_access(Access::Admin);
+        let authority =
+            authority.filter(|_| may_select && authority != self.service.address.as_deref());
 
         let name = authority.and_then(parse_tenant_name);
-        let record = tenants.find_by_name(name.as_deref().unwrap_or(DEFAULT_NAME)).await?;
+        let selected = name.as_deref().unwrap_or(DEFAULT_NAME);
+        let record = if is_anonymous {
+            let record =
+                tenants.get_by_name(selected).filter(|record| record.is_client_cert_optional);
+            record.ok_or(CERTIFICATE_REQUIRED)?
+        } else {
+            tenants.find_by_name(selected).await?
+        };
         Ok((TenantId(record.id), name.and(authority)))
     }
 }

@@ -63,7 +63,8 @@ pub(crate) async fn serve(
         large_windows_bytes_max: 0,
         ..http_server(&config.server)
     };
-    server.serve_with(security.accept_etcd(listener), handler_for, service.shutdown_begun()).await;
+    let incoming = security.accept_etcd(listener, service.tenants.trust());
+    server.serve_with(incoming, handler_for, service.shutdown_begun()).await;
 }
 
 impl EtcdRouter {
