@@ -400,6 +400,10 @@ impl Admin for AdminClient {
         })
     }
 
+    fn replace_tenant<'a>(&'a self, name: &'a str, id: u32) -> CallFuture<'a, ()> {
+        box_call(self.etcd.replace(name, id))
+    }
+
     fn delete_tenant<'a>(&'a self, name: &'a str) -> CallFuture<'a, ()> {
         box_call(async {
             self.etcd.delete(name).await?;

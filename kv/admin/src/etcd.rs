@@ -26,7 +26,7 @@ use skerry_proto::etcdpb::{
 use skerry_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use skerry_proto::metapb::Store;
 use skerry_proto::types::StoreId;
-use skerry_scheduler::api::etcd::{EtcdTenantInfo, EtcdTenantState};
+use skerry_scheduler::api::etcd::{EtcdReplacement, EtcdTenantInfo, EtcdTenantState};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 use tokio::time::{sleep, timeout};
@@ -85,13 +85,8 @@ impl EtcdAdmin {
     pub async fn create(&self, new: NewEtcdTenant) -> Result<EtcdTenantInfo> {
         let tenant: EtcdTenantInfo = decode_json(self.http.post(paths::ETCD_TENANTS, &new).await?)?;
 
-        // A store may have cached an earlier tenant of this name. A command for the new id makes it refresh its cache.
-        let announce = async |store: &Store| {
-            let request = ExecuteRequest { tenant_id: tenant.id, command: Some(probe_command()) };
-            let mut client = EtcdClient::new(self.channel(&store.address).ok()?);
-            timeout(ANNOUNCE_TIMEOUT, client.execute(request)).await.ok()
-        };
-        join_all(self.scheduler.stores().await?.iter().map(announce)).await;
+        // A store may have cached an earlier tenant of this name.
+        self.refresh_stores(tenant.id).await?;
 
         // Either result shows that the tenant's region responds.
         self.is_loading(tenant.id).await.map_err(|error| {
@@ -101,6 +96,27 @@ impl EtcdAdmin {
             ))
         })?;
         Ok(tenant)
+    }
+
+    /// Atomically replaces the tenant `name` with the loaded tenant `id`.
+    pub async fn replace(&self, name: &str, id: u32) -> Result<()> {
+        let path = paths::with_parameter(paths::ETCD_TENANT_REPLACE, name);
+        self.http.post(&path, &EtcdReplacement { id }).await?;
+
+        // The tenant is replaced even if this fails, and the stores then learn of it within a second.
+        let _ = self.refresh_stores(TenantId::END.0).await;
+        Ok(())
+    }
+
+    /// Makes all stores fetch the tenants' records, by sending them a command for an id that they do not know.
+    async fn refresh_stores(&self, unknown_id: u32) -> Result<()> {
+        let announce = async |store: &Store| {
+            let request = ExecuteRequest { tenant_id: unknown_id, command: Some(probe_command()) };
+            let mut client = EtcdClient::new(self.channel(&store.address).ok()?);
+            timeout(ANNOUNCE_TIMEOUT, client.execute(request)).await.ok()
+        };
+        join_all(self.scheduler.stores().await?.iter().map(announce)).await;
+        Ok(())
     }
 
     /// Whether the tenant is still being loaded. Queries the tenant itself, because the scheduler's tenant record lags

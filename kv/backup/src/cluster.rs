@@ -116,6 +116,9 @@ pub trait Admin: Cluster {
 
     fn configure_tenant<'a>(&'a self, name: &'a str, settings: EtcdSettings) -> CallFuture<'a, ()>;
 
+    /// Atomically deletes the tenant `name`, and gives its name and settings to the loaded tenant `id`.
+    fn replace_tenant<'a>(&'a self, name: &'a str, id: u32) -> CallFuture<'a, ()>;
+
     fn delete_tenant<'a>(&'a self, name: &'a str) -> CallFuture<'a, ()>;
 
     /// Whether a tenant is still being loaded. Queries the tenant itself, because the scheduler's record lags behind.

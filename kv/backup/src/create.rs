@@ -39,7 +39,7 @@ use crate::cut::{Cut, DeletionDelay};
 use crate::draft::Draft;
 use crate::encryption::sha256;
 use crate::error::{Error, Result};
-use crate::etcd::{EtcdExporter, to_manifest_tenant};
+use crate::etcd::{EtcdExporter, live_tenants, to_manifest_tenant};
 use crate::export::{ExportTask, Exporter};
 use crate::jobs::{StoreWorkers, interleave_by};
 use crate::manifest::{DataFile, Manifest, is_raw, spaces};
@@ -363,9 +363,8 @@ impl BackupRun<'_> {
         let BackupRun { cluster, repository, meter, .. } = *self;
         let exporter = EtcdExporter { cluster, repository, meter, ts };
         let runtime = cluster.client().runtime();
-        let tenants = draft.etcd_tasks(
-            cluster.etcd_tenants().await?.into_iter().map(to_manifest_tenant).collect(),
-        );
+        let tenants = draft
+            .etcd_tasks(live_tenants(cluster).await?.into_iter().map(to_manifest_tenant).collect());
 
         meter.begin_stage("reading etcd tenants", tenants.len());
         let exports =

@@ -133,10 +133,11 @@ pub(crate) fn parse_settings(json: &serde_json::Value) -> Result<EtcdSettings> {
     Ok(settings.unwrap_or_default())
 }
 
-/// Returns the tenants that are not being deleted.
+/// Returns the tenants that are not being deleted. A replacement is left out until it has its final name, because
+/// backups rely on a tenant's name never changing.
 pub(crate) async fn live_tenants(cluster: &dyn Cluster) -> Result<Vec<EtcdTenantInfo>> {
     let mut tenants = cluster.etcd_tenants().await?;
-    tenants.retain(|tenant| tenant.state != EtcdTenantState::Deleting);
+    tenants.retain(|tenant| tenant.state != EtcdTenantState::Deleting && tenant.replaces.is_none());
     Ok(tenants)
 }
 

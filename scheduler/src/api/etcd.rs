@@ -18,7 +18,7 @@ use slog::info;
 use super::handler::{Api, ApiResult, Json};
 use super::input::{bad_request, parse_body, standby_writer};
 use super::paths;
-use super::routing::get;
+use super::routing::{get, post};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
@@ -81,8 +81,18 @@ pub struct EtcdTenantInfo {
     /// Changes with the tenant's users and roles, so that a backup notices. `None` if it has never had any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auth_stamp: Option<u64>,
+    /// During a restore in place, the id of the tenant that this one is about to replace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<u32>,
     #[serde(flatten)]
     pub settings: EtcdSettings,
+}
+
+/// The request that completes a restore in place.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct EtcdReplacement {
+    /// The id of the loaded tenant that takes over.
+    pub id: u32,
 }
 
 impl EtcdTenantInfo {
@@ -121,6 +131,10 @@ impl EtcdTenantInfo {
             stored_bytes: usage.map(|usage| usage.bytes),
             revision: usage.map(|usage| usage.revision),
             auth_stamp: usage.map(|usage| usage.auth_stamp).filter(|stamp| *stamp != 0),
+            replaces: cluster
+                .etcd_tenants()
+                .get(TenantId(tenant.replaces))
+                .map(|replaced| replaced.id),
             settings: EtcdSettings {
                 quota_bytes: Some(tenant.quota_bytes),
                 retention_ms: Some(tenant.retention_ms),
@@ -140,6 +154,7 @@ pub(super) fn router() -> Router<Api> {
     Router::new()
         .route(paths::ETCD_TENANTS, get(list).post(create))
         .route(paths::ETCD_TENANT, get(show).post(change).delete(delete))
+        .route(paths::ETCD_TENANT_REPLACE, post(replace))
 }
 
 /// Lists all tenants. Fails if the list may be incomplete, because backups rely on it.
@@ -191,6 +206,26 @@ async fn change(
     }
 
     let tenant = state.decide(|cluster, _| cluster.change_etcd_tenant(&name, settings)).await?;
+    Ok(Json(EtcdTenantInfo::new(&state.cluster(), &tenant)))
+}
+
+/// Replaces a tenant with one that a restore has loaded.
+async fn replace(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    body: Bytes,
+) -> ApiResult<EtcdTenantInfo> {
+    let id = TenantId(parse_body::<EtcdReplacement>(&body)?.id);
+    let state = &api.leader_state;
+
+    // The leader reports the end of the load with a delay.
+    api.wait_until(|| {
+        let cluster = state.cluster();
+        cluster.etcd_tenants().get(id).is_none() || cluster.is_etcd_tenant_loaded(id)
+    })
+    .await;
+    let tenant = state.decide(|cluster, _| cluster.replace_etcd_tenant(&name, id)).await?;
+    info!(state.logger, "replaced an etcd tenant"; "name" => &tenant.name, "id" => tenant.id);
     Ok(Json(EtcdTenantInfo::new(&state.cluster(), &tenant)))
 }
 

@@ -49,6 +49,7 @@ pub const RULES_BATCH: &str = "/config/rules/batch";
 pub const QUOTAS: &str = "/quotas";
 pub const ETCD_TENANTS: &str = "/etcd";
 pub const ETCD_TENANT: &str = "/etcd/{name}";
+pub const ETCD_TENANT_REPLACE: &str = "/etcd/{name}/replace";
 pub const BACKUP: &str = "/backup";
 pub const BACKUP_OWNER: &str = "/backup/owner";
 pub const BACKUP_SETTINGS: &str = "/backup/settings";

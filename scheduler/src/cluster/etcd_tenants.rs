@@ -82,6 +82,9 @@ pub struct NewEtcdTenant {
     pub preferred_id: u32,
     /// Whether a restore or an import must load data into the tenant before it serves clients.
     pub needs_load: bool,
+    /// The id of the tenant that this one is to [replace](Cluster::replace_etcd_tenant) once it is loaded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<u32>,
     #[serde(flatten)]
     pub settings: EtcdSettings,
 }
@@ -180,10 +183,13 @@ impl Cluster {
         request: NewEtcdTenant,
         random: u64,
     ) -> Result<Decision<Tenant>> {
-        let NewEtcdTenant { name, preferred_id, needs_load, settings } = request;
+        let NewEtcdTenant { name, preferred_id, needs_load, replaces, settings } = request;
         self.check_bootstrapped()?;
         check_name(&name).map_err(invalid)?;
         self.check_not_replaced()?;
+        if replaces.is_some() {
+            self.check_extended_records("replacing an etcd tenant")?;
+        }
         // A standby must not get a tenant that serves clients at once, not even from its writer.
         if !needs_load {
             self.check_not_standby()?;
@@ -217,6 +223,7 @@ impl Cluster {
                 quota_bytes: QUOTA_BYTES_DEFAULT,
                 progress_notify_interval_ms: PROGRESS_MS_DEFAULT,
                 needs_load,
+                replaces: replaces.unwrap_or(0),
                 ..Tenant::default()
             },
         )?;
@@ -276,6 +283,56 @@ impl Cluster {
     pub fn delete_etcd_tenant(&self, name: &str) -> Result<Decision<Tenant>> {
         self.check_not_replaced()?;
         Ok(save_tenant(Tenant { is_deleted: true, ..self.etcd_tenant(name)?.clone() }))
+    }
+
+    /// Whether the tenant's leader has reported that it serves clients.
+    pub fn is_etcd_tenant_loaded(&self, id: TenantId) -> bool {
+        self.etcd_tenants.usage.get(&id).is_some_and(|usage| !usage.is_loading)
+    }
+
+    /// Deletes the tenant `name`, and gives its name, settings and certificates to the tenant that was loaded to
+    /// replace it. Both changes are one write, so the name always leads to complete data. Safe to repeat.
+    pub fn replace_etcd_tenant(
+        &self,
+        name: &str,
+        replacement: TenantId,
+    ) -> Result<Decision<Tenant>> {
+        self.check_not_replaced()?;
+        self.check_not_standby()?;
+        let old = self.etcd_tenant(name)?;
+        if old.id == replacement.0 {
+            return Ok(Decision { response: old.clone(), changes: Vec::new() });
+        }
+
+        let new = self
+            .etcd_tenants
+            .get(replacement)
+            .filter(|new| new.replaces == old.id && !new.is_deleted && !old.is_deleted);
+        let Some(new) = new else {
+            return Err(invalid(format!(
+                "{replacement} was not created to replace {name}, or one of them was deleted"
+            )));
+        };
+        if !self.is_etcd_tenant_loaded(replacement) {
+            return Err(invalid(format!(
+                "the replacement of the etcd tenant {name} is not loaded yet"
+            )));
+        }
+
+        // A rollback undoes writes, and not what the operator has configured since.
+        let new = Tenant {
+            id: new.id,
+            cluster_id: new.cluster_id,
+            needs_load: new.needs_load,
+            certificate_id: old.id_in_certificates(),
+            ..old.clone()
+        };
+        // No other tenant can have a name with a dot. The old tenant comes first, so that it releases its name.
+        let old = Tenant { name: format!("replaced.{}", old.id), is_deleted: true, ..old.clone() };
+        Ok(Decision {
+            response: new.clone(),
+            changes: vec![Change::EtcdTenant(old), Change::EtcdTenant(new)],
+        })
     }
 
     /// Processes a store's reports on the tenants that it leads. Returns the ids that it must report again.

@@ -4,7 +4,7 @@
 //! The [log](crate::log) holds the changes between backups, in numbered files called *segments*.
 //!
 //! An existing tenant that has ever been written to is deleted only if the operator requests its replacement, and only
-//! after the backup has been verified.
+//! after the backup has been loaded under a temporary name. Until then it serves its clients.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use skerry_proto::etcdpb::Load;
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::pdpb::StoreStats;
 use skerry_scheduler::api::etcd::{EtcdTenantInfo, EtcdTenantState};
-use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
+use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 
 use super::request::{Destination, RestoreReport, TenantSelection};
 use super::source::with_log_advice;
@@ -269,14 +269,38 @@ impl EtcdRestore {
         if self.tenants.is_empty() {
             return Ok(());
         }
-        self.free_names(cluster).await?;
+        let Some(replaced) = &self.replaced else {
+            self.free_names(cluster).await?;
+            return self.load(cluster, repository, report, meter).await;
+        };
 
+        // An interrupted attempt may have loaded another backup, so its load is not continued.
+        delete_replacement(cluster, replaced).await?;
+        wait_for_deletions(cluster, |name| name == staging_name(replaced)).await?;
+
+        let result = self.load(cluster, repository, report, meter).await;
+        if result.is_err() {
+            // This only frees disk space. If it fails too, the next attempt repeats it.
+            let _ = delete_replacement(cluster, replaced).await;
+        }
+        result
+    }
+
+    /// Does the work of [`EtcdRestore::run`] once the names are free.
+    async fn load(
+        &self,
+        cluster: &dyn Admin,
+        repository: &Repository,
+        report: &mut RestoreReport,
+        meter: &ProgressMeter<'_>,
+    ) -> Result<()> {
         meter.begin_stage("writing etcd tenants", self.part_count());
         let mut new_ids = BTreeMap::new();
         for tenant in &self.tenants {
             let request = self.new_tenant(cluster, tenant)?;
             let preferred_id = request.preferred_id;
-            let inherits_certificates = request.settings.certificate_id.is_some();
+            let inherits_certificates =
+                request.settings.certificate_id.is_some() || self.replaced.is_some();
             let id = cluster.create_tenant(request).await?.id;
             load_parts(cluster, repository, id, &tenant.parts, meter).await?;
 
@@ -311,22 +335,27 @@ impl EtcdRestore {
 
     /// Returns the request that creates a tenant of the backup, and decides which certificates will open it.
     fn new_tenant(&self, cluster: &dyn Admin, tenant: &EtcdTenant) -> Result<NewEtcdTenant> {
-        // A rollback undoes writes, and not what the operator has configured since.
-        let mut settings = match &self.replaced {
-            Some(replaced) => replaced.settings.clone(),
-            None => parse_settings(&tenant.settings)?,
-        };
+        if let Some(replaced) = &self.replaced {
+            // The load needs only the quota. The scheduler moves the other settings when it switches over.
+            return Ok(NewEtcdTenant {
+                name: staging_name(replaced),
+                needs_load: true,
+                replaces: Some(replaced.id),
+                settings: EtcdSettings {
+                    quota_bytes: replaced.settings.quota_bytes,
+                    ..EtcdSettings::default()
+                },
+                ..NewEtcdTenant::default()
+            });
+        }
 
+        let mut settings = parse_settings(&tenant.settings)?;
         // A CA belongs to one tenant, so a copy does not get it.
         if self.is_renamed {
             settings.trusted_ca = None;
         }
 
-        if self.has_old_stores {
-            settings.certificate_id = None;
-        } else if let Some(replaced) = &self.replaced {
-            settings.certificate_id = Some(replaced.certificate_id());
-        } else if self.is_renamed {
+        if self.has_old_stores || self.is_renamed {
             settings.certificate_id = None;
         } else if self.cluster_id == cluster.id() {
             // In another cluster, an unrelated tenant may once have had this name and id.
@@ -335,10 +364,16 @@ impl EtcdRestore {
 
         // An id of 0 leaves the choice to the scheduler.
         let preferred_id = if self.is_renamed { 0 } else { tenant.id };
-        Ok(NewEtcdTenant { name: tenant.name.clone(), preferred_id, settings, needs_load: true })
+        Ok(NewEtcdTenant {
+            name: tenant.name.clone(),
+            preferred_id,
+            settings,
+            needs_load: true,
+            replaces: None,
+        })
     }
 
-    /// Deletes the tenants whose names are needed: the replaced one, unfinished ones, and an unused default tenant.
+    /// Deletes the tenants whose names are needed: unfinished ones, and an unused default tenant.
     ///
     /// Their state is checked again, because verifying the backup may have taken hours. An unfinished tenant may come
     /// from another backup, so its load is not continued.
@@ -348,25 +383,12 @@ impl EtcdRestore {
         {
             let is_unfinished = self.unfinished_ids.contains(&existing.id)
                 && cluster.is_tenant_loading(existing.id).await?;
-            let is_replaced =
-                self.replaced.as_ref().is_some_and(|replaced| replaced.id == existing.id);
-            if is_replaced || is_unfinished || is_unused_default(cluster, existing).await? {
+            if is_unfinished || is_unused_default(cluster, existing).await? {
                 cluster.delete_tenant(&existing.name).await?;
             }
         }
 
-        // A name is free only once the data is gone. If the wait times out, the scheduler refuses the creation later.
-        for _ in 0..DELETION_WAIT_SECONDS {
-            let tenants = cluster.etcd_tenants().await?;
-            let is_deleting = tenants.iter().any(|tenant| {
-                tenant.state == EtcdTenantState::Deleting && self.has_tenant(&tenant.name)
-            });
-            if !is_deleting {
-                break;
-            }
-            sleep(cluster, Duration::from_secs(1)).await;
-        }
-        Ok(())
+        wait_for_deletions(cluster, |name| self.has_tenant(name)).await
     }
 
     /// Opens the new tenant `id`, into which `tenant` was loaded, and adds it to the report.
@@ -380,6 +402,10 @@ impl EtcdRestore {
         finish_tenant_load(cluster, id, tenant.revision).await?;
         report.pairs +=
             if self.log.is_some() { cluster.count_tenant_keys(id).await? } else { tenant.keys };
+
+        if let Some(replaced) = &self.replaced {
+            cluster.replace_tenant(&replaced.name, id).await?;
+        }
 
         let and_log = if self.log.is_some() { " and the log" } else { "" };
         report.notes.push(format!(
@@ -396,6 +422,36 @@ impl EtcdRestore {
     fn part_count(&self) -> usize {
         self.tenants.iter().map(|tenant| tenant.parts.len()).sum()
     }
+}
+
+/// Returns the name under which the replacement of a tenant is loaded.
+fn staging_name(replaced: &EtcdTenantInfo) -> String {
+    format!("restoring-{}", replaced.id)
+}
+
+/// Deletes the tenant that was to replace `replaced`, unless it has done so.
+async fn delete_replacement(cluster: &dyn Admin, replaced: &EtcdTenantInfo) -> Result<()> {
+    for tenant in cluster.etcd_tenants().await? {
+        if tenant.replaces == Some(replaced.id) && tenant.state != EtcdTenantState::Deleting {
+            cluster.delete_tenant(&tenant.name).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until deleted tenants have released the needed names. After a timeout, the scheduler refuses to reuse them.
+async fn wait_for_deletions(cluster: &dyn Admin, is_needed: impl Fn(&str) -> bool) -> Result<()> {
+    for _ in 0..DELETION_WAIT_SECONDS {
+        let tenants = cluster.etcd_tenants().await?;
+        if !tenants
+            .iter()
+            .any(|tenant| tenant.state == EtcdTenantState::Deleting && is_needed(&tenant.name))
+        {
+            break;
+        }
+        sleep(cluster, Duration::from_secs(1)).await;
+    }
+    Ok(())
 }
 
 /// Applies a change of the log to a tenant that is not yet open.

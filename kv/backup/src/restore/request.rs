@@ -57,7 +57,7 @@ pub struct TenantSelection {
     pub new_name: Option<String>,
     /// The exact revision to restore, which requires the log.
     pub revision: Option<i64>,
-    /// Deletes an existing tenant of the same name, once the backup is verified.
+    /// Replaces an existing tenant of the same name, once the backup is completely loaded.
     pub replace: bool,
 }
 

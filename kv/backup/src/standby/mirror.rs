@@ -306,7 +306,7 @@ impl<'a> Mirror<'a> {
                 name: name.to_string(),
                 preferred_id,
                 needs_load: true,
-                settings: EtcdSettings::default(),
+                ..NewEtcdTenant::default()
             };
             self.tenants.insert(name.to_string(), self.cluster.create_tenant(request).await?);
         }

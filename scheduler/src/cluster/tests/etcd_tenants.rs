@@ -168,3 +168,29 @@ fn a_scheduler_without_its_records_finds_them_before_it_creates_a_tenant() {
     assert_eq!(world.cluster.etcd_tenants_since(None).tenants, [a, b]);
     assert_eq!(world.create("c", "").unwrap().id, 5);
 }
+
+#[test]
+fn a_tenant_is_replaced_in_one_step_and_only_by_its_loaded_replacement() {
+    let (mut world, tenants) = world_with(&["other"]);
+    let now = world.now();
+    world.cluster.install(vec![Change::Format(6)], now);
+    let old = world.create("shop", r#","max_txn_ops":500"#).unwrap();
+    let new = world.create("new", r#","needs_load":true,"replaces":2"#).unwrap();
+    world.hours(1);
+
+    world.leader_reports(&tenants[0], false);
+    for unfit in [&tenants[0], &new] {
+        assert!(world.cluster.replace_etcd_tenant("shop", TenantId(unfit.id)).is_err());
+    }
+
+    world.leader_reports(&new, false);
+    for _ in 0..2 {
+        world.take(world.cluster.replace_etcd_tenant("shop", TenantId(new.id))).unwrap();
+    }
+    assert!(world.cluster.etcd_tenants().get(TenantId(old.id)).unwrap().is_deleted);
+    world.leader_reports(&old, true);
+
+    let expected = Tenant { id: new.id, certificate_id: old.id, needs_load: true, ..old };
+    assert_eq!(world.cluster.etcd_tenant("shop").unwrap(), &expected);
+    assert!(world.cluster.etcd_tenant("new").is_err());
+}

@@ -273,6 +273,11 @@ impl Admin for AdminConnection {
         })
     }
 
+    fn replace_tenant<'a>(&'a self, name: &'a str, id: u32) -> CallFuture<'a, ()> {
+        let name = name.to_string();
+        self.call_as_writer(move |site| lock(&site.tenants).replace(&name, id))
+    }
+
     fn delete_tenant<'a>(&'a self, name: &'a str) -> CallFuture<'a, ()> {
         let name = name.to_string();
         self.call_as_writer(move |site| {

@@ -53,6 +53,17 @@ impl Tenants {
         })
     }
 
+    /// Gives the name and the settings of the tenant `name` to the tenant `id`.
+    pub(super) fn replace(&mut self, name: &str, id: u32) -> Result<()> {
+        let mut replacement = self.by_id(id)?.clone();
+        if let Some(old) = self.by_name.get(name) {
+            replacement.settings = old.settings.clone();
+        }
+        self.by_name.retain(|_, tenant| tenant.id != id);
+        self.by_name.insert(name.to_string(), replacement);
+        Ok(())
+    }
+
     pub(super) fn by_id(&mut self, id: u32) -> Result<&mut Tenant> {
         let tenant = self.by_name.values_mut().find(|tenant| tenant.id == id);
         tenant.ok_or_else(|| Error::Refused(format!("there is no etcd tenant {id}")))

@@ -268,3 +268,27 @@ fn a_real_etcd_is_imported_with_its_leases() {
     assert_eq!(guarded.get("leased").unwrap_err().message(), "etcdserver: user name is empty");
     super::auth::log_in(&guarded, "root", "secret").unwrap();
 }
+
+#[test]
+fn an_interrupted_restore_in_place_leaves_the_tenant_serving() {
+    let ground = TestEnv::new();
+    let cluster = ground.playground().start();
+    let at = cluster.addresses().scheduler;
+    let etcd = EtcdTestClient::new(cluster.etcd_address());
+    let directory = ground.path("backups").display().to_string();
+    etcd.put("key", "saved").unwrap();
+    // Enough data that a restore at one byte a second cannot finish.
+    etcd.put("filler", &format!("{:?}", (0..10_000).collect::<Vec<u32>>())).unwrap();
+    json(at, &format!("backup create {directory}"));
+
+    let replace = format!("backup restore {directory} --etcd-tenant default --replace");
+    let slow = format!("ctl --scheduler-addr {at} {replace} --rate 1");
+    let running = Running::start(&mut Command::new(binary()), &slow).unwrap();
+    until_shown(at, "etcd list", "loading");
+    drop(running);
+    etcd.put("key", "a mistake").unwrap();
+
+    json(at, &replace);
+    assert_eq!(etcd.get("key").unwrap().unwrap(), "saved");
+    assert!(!ctl(at, "etcd list").stdout.contains("restoring"));
+}

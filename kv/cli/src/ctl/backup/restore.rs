@@ -46,7 +46,7 @@ pub(crate) struct Arguments {
     /// Restore the tenant under this name
     #[arg(long, value_name = "NAME", requires = "etcd_tenant", value_parser = parse_tenant_name)]
     into_etcd_tenant: Option<String>,
-    /// Roll the tenant back: delete it once the backup is verified, and restore it with the same certificates
+    /// Roll the tenant back: load the backup next to it, then switch over, keeping its settings and certificates
     #[arg(long, requires = "etcd_tenant")]
     replace: bool,
     /// Restore the tenant as of this revision; needs a continuous backup
