@@ -84,6 +84,7 @@ func (c *Cluster) Launch(t testutil.TB) {
 	interval := cmp.Or(c.Cfg.WatchProgressNotifyInterval, v3rpc.GetProgressReportInterval())
 	tenant := skerry.Create(t, "default",
 		"--quota", fmt.Sprint(cmp.Or(c.Cfg.QuotaBackendBytes, storage.DefaultQuotaBytes), "B"),
+		"--max-txn-ops", fmt.Sprint(c.Members[0].MaxTxnOps),
 		"--watch-progress-notify-interval", fmt.Sprint(interval.Milliseconds(), "ms"))
 	if tls != nil {
 		// The test's clients take their certificate from here.
@@ -156,18 +157,16 @@ func (m *Member) Stop(t testutil.TB) {
 	})
 }
 
-// Metric returns zero for the metrics of etcd that have no counterpart.
-func (m *Member) Metric(name string, _ ...string) (string, error) {
-	if name != "etcd_debugging_mvcc_watcher_total" {
-		return "0", nil
-	}
-	page, err := cluster.Run("curl", "-sS", "--noproxy", "*", m.Server.node().StatusAddress()+"/metrics")
+// Metric reads the member's etcd port. A missing series counts as zero: a method has none before its first call.
+func (m *Member) Metric(name string, labels ...string) (string, error) {
+	page, err := cluster.Run("curl", "-fsS", "--noproxy", "*", m.Server.node().EtcdAddress()+"/metrics")
 	for line := range strings.Lines(page) {
-		if strings.HasPrefix(line, "skerry_etcd_watchers") {
+		isMissing := func(label string) bool { return !strings.Contains(line, label) }
+		if strings.HasPrefix(line, name) && !slices.ContainsFunc(labels, isMissing) {
 			return strings.Fields(line)[1], nil
 		}
 	}
-	return "", err
+	return "0", err
 }
 
 func (s *store) node() *cluster.Node         { return s.nodes[s.id] }

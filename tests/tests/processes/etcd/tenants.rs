@@ -216,3 +216,32 @@ fn tenants_outlive_a_scheduler_that_is_down_put_back_or_lost() {
     assert_eq!(json(at, "etcd create new")["id"], 5);
     assert_eq!(shop.put("a", "3").unwrap(), 4);
 }
+
+#[test]
+fn the_limit_of_operations_and_the_metrics_belong_to_one_tenant() {
+    let ground = TestEnv::new();
+    let cluster = ground.playground().start();
+    let at = cluster.addresses().scheduler;
+    json(at, "etcd create shop --max-txn-ops 200");
+    json(at, "etcd create default --quota 1MiB");
+    ctl(at, "etcd set shop --max-txn-ops 0").assert_failed(&["from 1 to"]);
+
+    let accepts = |tenant: &str, count: usize| {
+        let read =
+            RequestOp { request: Some(request_op::Request::RequestRange(all_keys_request())) };
+        let txn = TxnRequest { success: vec![read; count], ..Default::default() };
+        let mut client = EtcdTestClient::new(cluster.etcd_address()).tenant(tenant).kv();
+        block_on(client.txn(txn)).is_ok()
+    };
+    assert!(accepts("shop", 200) && !accepts("shop", 201));
+    assert!(accepts("default", 128) && !accepts("default", 129));
+
+    let (_, page) = http(cluster.etcd_address(), "GET", "/metrics");
+    for line in [
+        "etcd_server_has_leader 1",
+        "etcd_server_quota_backend_bytes 1048576",
+        r#""InvalidArgument",grpc_method="Txn",grpc_service="etcdserverpb.KV",grpc_type="unary"} 1"#,
+    ] {
+        assert!(page.contains(line), "{page}");
+    }
+}

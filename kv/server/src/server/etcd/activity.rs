@@ -13,6 +13,7 @@ use skerry_etcd::{Error, TenantId};
 use tokio::sync::watch;
 use tonic::Code;
 
+use super::metrics::TenantMetrics;
 use super::{EtcdService, STOPPED};
 use crate::metrics::MetricSample;
 
@@ -40,6 +41,8 @@ pub(super) enum TenantStatus {
 /// The counters and open streams of one tenant on this store.
 #[derive(Default)]
 pub(super) struct TenantActivity {
+    /// The counters that the tenant's own clients can read.
+    pub(super) metrics: Arc<TenantMetrics>,
     requests: AtomicU64,
     /// The calls that failed for lack of a leader, memory or space.
     failures: AtomicU64,
@@ -122,6 +125,11 @@ impl EtcdService {
 
             // The lock is held throughout, so that `Leaderless` never overwrites `Deleted` or `Stopping`.
             for (tenant, activity) in self.activities.tenants.lock().iter() {
+                if let Some(status) = self.host.replicas.status(*tenant)
+                    && status.leader.is_some()
+                {
+                    activity.metrics.observe_leader(status.term.get());
+                }
                 if !self.is_leaderless(*tenant) {
                     activity.leaderless_checks.store(0, Relaxed);
                     continue;

@@ -133,7 +133,8 @@ impl Session {
             return Err(INVALID_VERSION);
         }
 
-        let admitted = match MethodKind::from_path(uri.path()) {
+        let kind = MethodKind::from_path(uri.path());
+        let admitted = match kind {
             Some(MethodKind::Unary) => service.admission.admit(&self.client, uri, headers),
             _ => service.admission.admit_with_budget(
                 &service.stream_budget,
@@ -142,6 +143,15 @@ impl Session {
                 headers,
             ),
         };
+
+        // A relayed call is counted by the store that its client is connected to.
+        if kind.is_some() && !self.is_relayed {
+            let version = headers.get(VERSION_HEADER).map(|value| value.as_bytes());
+            self.activity.metrics.record_start(uri.path(), version.unwrap_or_default());
+            if admitted.is_err() {
+                self.activity.metrics.record_end(uri.path(), Code::ResourceExhausted as i32);
+            }
+        }
 
         let admitted = admitted
             .or(Err(Error::TOO_MANY_REQUESTS))

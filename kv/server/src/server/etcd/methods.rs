@@ -98,7 +98,17 @@ impl EtcdCall {
             &code.to_string(),
             runtime.now().saturating_sub(started_at),
         );
-        responses
+
+        match responses {
+            responses if self.session.is_relayed => responses,
+            Ok(responses) if kind != MethodKind::Unary => {
+                Ok(activity.metrics.clone().track_stream(path, responses))
+            }
+            responses => {
+                activity.metrics.record_end(path, code);
+                responses
+            }
+        }
     }
 
     /// Waits briefly for a leader. The balancer may transfer leadership at any time, and the short gap without a leader

@@ -18,6 +18,7 @@
 //! | `relay`, `large_relay` | pass streams, and calls with large responses, to the leader |
 //! | `receiver` | handles forwarded and relayed work on the leader's main port |
 //! | `activity` | counts each tenant's calls, and ends its streams when they cannot continue |
+//! | `metrics` | serves etcd's metrics for the caller's tenant |
 //! | `export` | exports a tenant for a backup |
 //! | `runtime` | runs tasks and blocking reads |
 //!
@@ -69,6 +70,7 @@ mod logins;
 mod members;
 mod memory;
 mod methods;
+mod metrics;
 pub(crate) mod port;
 mod receiver;
 mod relay;

@@ -1,5 +1,6 @@
-//! Serves etcd's `/version`, `/health`, `/livez` and `/readyz`. The health checks apply to the caller's tenant.
+//! Serves etcd's `/version`, `/metrics`, `/health`, `/livez` and `/readyz`. They apply to the caller's tenant.
 
+use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
@@ -25,7 +26,7 @@ const CHECKS: [ReadCheck; 2] = [
 pub(super) async fn serve(caller: &Caller, head: &Parts) -> Result<Response> {
     let path = head.uri.path();
     let checks = match path {
-        "/version" | "/health" => &[],
+        "/version" | "/health" | "/metrics" => &[],
         "/livez" | "/livez/serializable_read" | "/readyz/serializable_read" => &CHECKS[..1],
         "/readyz/linearizable_read" => &CHECKS[1..],
         "/readyz" => &CHECKS,
@@ -41,6 +42,12 @@ pub(super) async fn serve(caller: &Caller, head: &Parts) -> Result<Response> {
     }
 
     let call = caller.open_call(head).await?;
+    if path == "/metrics" {
+        let page = call.metrics_page().await?;
+        let memory = call.admitted.response_memory().resize(page.len()).await;
+        let body = call.admitted.track_outgoing(page.into_bytes(), memory);
+        return Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4")], body).into_response());
+    }
     if path == "/health" {
         let reason = unhealthy_reason(&call, head).await.unwrap_or_default();
         let health = json!({"health": reason.is_empty().to_string(), "reason": reason});

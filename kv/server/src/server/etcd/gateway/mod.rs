@@ -7,7 +7,7 @@
 //!
 //! `health` serves the paths outside the API. Cross-site requests have already been rejected by `port`.
 //!
-//! Not supported: WebSockets, CORS, and `/metrics`.
+//! Not supported: WebSockets and CORS.
 
 mod health;
 mod json;

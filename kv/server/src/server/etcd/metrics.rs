@@ -1,0 +1,222 @@
+//! `/metrics` on the etcd port: the metrics of etcd that apply here, for the caller's tenant on this store.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use skerry_etcd::{Request, Response, Result, VERSION};
+use tonic::Code;
+
+use super::call::{EtcdCall, MessageStream};
+
+/// The names of gRPC's status codes as Go prints them, indexed by code.
+const CODE_NAMES: [&str; 17] = [
+    "OK",
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+/// The API versions that get a series of their own. Clients choose the header, so they must not be able to add more.
+const API_VERSIONS: [&str; 6] = ["3.3", "3.4", "3.5", "3.6", "3.7", "3.8"];
+
+/// The counters of one tenant on this store.
+#[derive(Default)]
+pub(super) struct TenantMetrics(Mutex<Counters>);
+
+#[derive(Clone, Default)]
+struct Counters {
+    /// The calls that have begun, by API version and by `unary` or `stream`.
+    started: BTreeMap<(&'static str, &'static str), u64>,
+    /// The calls that have ended, by gRPC path and status code.
+    handled: BTreeMap<String, [u64; CODE_NAMES.len()]>,
+    /// The last term in which a leader was seen.
+    leader_term: u64,
+    leader_changes: u64,
+}
+
+impl TenantMetrics {
+    /// Counts the start of a call.
+    pub(super) fn record_start(&self, path: &str, api_version: &[u8]) {
+        let version = API_VERSIONS.into_iter().find(|known| known.as_bytes() == api_version);
+        let kind = if grpc_type(path) == "unary" { "unary" } else { "stream" };
+        *self.0.lock().started.entry((version.unwrap_or("unknown"), kind)).or_default() += 1;
+    }
+
+    /// Counts the end of a call. `path` must be a method of the API, which bounds the number of series.
+    pub(super) fn record_end(&self, path: &str, code: i32) {
+        let index = Code::from_i32(code) as usize;
+        let mut counters = self.0.lock();
+        match counters.handled.get_mut(path) {
+            Some(counts) => counts[index] += 1,
+            None => counters.handled.entry(path.to_string()).or_default()[index] += 1,
+        }
+    }
+
+    /// Counts the end of a call when `responses` ends, fails or is dropped.
+    pub(super) fn track_stream(
+        self: Arc<Self>,
+        path: &str,
+        mut responses: MessageStream,
+    ) -> MessageStream {
+        let is_unary = grpc_type(path) == "unary";
+        let mut open = OpenStream { metrics: self, path: Some(path.to_string()) };
+        Box::pin(stream::poll_fn(move |context| {
+            responses.poll_next_unpin(context).map(|response| {
+                match &response {
+                    Some(Err(error)) => open.end(error.code),
+                    Some(Ok(_)) if !is_unary => {}
+                    _ => open.end(Code::Ok as i32),
+                }
+                response
+            })
+        }))
+    }
+
+    /// Notes that the tenant has a leader in `term`.
+    pub(super) fn observe_leader(&self, term: u64) {
+        let mut counters = self.0.lock();
+        if term > counters.leader_term {
+            counters.leader_term = term;
+            counters.leader_changes += 1;
+        }
+    }
+
+    /// Returns the counters in Prometheus' text format.
+    fn render(&self) -> String {
+        let Counters { started, handled, leader_changes, .. } = self.0.lock().clone();
+
+        let name = "etcd_server_leader_changes_seen_total";
+        let mut page = format!("# TYPE {name} counter\n{name} {leader_changes}\n");
+
+        let name = "etcd_server_client_requests_total";
+        page += &format!("# TYPE {name} counter\n");
+        for ((version, kind), count) in started {
+            page += &format!("{name}{{client_api_version={version:?},type={kind:?}}} {count}\n");
+        }
+
+        let name = "grpc_server_handled_total";
+        page += &format!("# TYPE {name} counter\n");
+        for (path, counts) in handled {
+            let (service, method) =
+                path.trim_start_matches('/').split_once('/').unwrap_or_default();
+            let labels = format!(
+                "grpc_method={method:?},grpc_service={service:?},grpc_type={:?}",
+                grpc_type(&path)
+            );
+            // Zeros are included, so that a rate shows the first error too.
+            for (code, count) in CODE_NAMES.into_iter().zip(counts) {
+                page += &format!("{name}{{grpc_code={code:?},{labels}}} {count}\n");
+            }
+        }
+        page
+    }
+}
+
+/// Counts the end of a stream once. A stream that is dropped before its end was canceled by its client.
+struct OpenStream {
+    metrics: Arc<TenantMetrics>,
+    path: Option<String>,
+}
+
+impl OpenStream {
+    fn end(&mut self, code: i32) {
+        if let Some(path) = self.path.take() {
+            self.metrics.record_end(&path, code);
+        }
+    }
+}
+
+impl Drop for OpenStream {
+    fn drop(&mut self) {
+        self.end(Code::Cancelled as i32);
+    }
+}
+
+fn grpc_type(path: &str) -> &'static str {
+    match path.rsplit('/').next() {
+        Some("Watch" | "LeaseKeepAlive") => "bidi_stream",
+        Some("RangeStream" | "Snapshot" | "Observe") => "server_stream",
+        _ => "unary",
+    }
+}
+
+impl EtcdCall {
+    /// Returns the tenant's metrics. This needs no leader, because alerts must see that there is none.
+    pub(super) async fn metrics_page(&self) -> Result<String> {
+        let service = &self.service;
+        let metrics = &self.session.activity.metrics;
+        let mut gauges = vec![
+            ("etcd_server_quota_backend_bytes", service.tenant_record(self.tenant)?.quota_bytes),
+            ("etcd_server_is_leader", u64::from(service.host.is_leader(self.tenant))),
+            (
+                "etcd_debugging_mvcc_watcher_total",
+                service.watches.watcher_count(self.tenant) as u64,
+            ),
+        ];
+
+        // A store without a replica gets no status while there is no leader.
+        let mut has_leader = false;
+        if let Ok((Response::Status(status), _)) =
+            self.execute(Request::Status(Default::default())).await
+        {
+            has_leader = status.leader != 0;
+            if has_leader {
+                metrics.observe_leader(status.raft_term);
+            }
+            let revision = status.header.unwrap_or_default().revision;
+            gauges.extend([
+                ("etcd_mvcc_db_total_size_in_bytes", status.db_size.unsigned_abs()),
+                ("etcd_mvcc_db_total_size_in_use_in_bytes", status.db_size_in_use.unsigned_abs()),
+                // The name that dashboards for older versions of etcd use.
+                ("etcd_debugging_mvcc_db_total_size_in_bytes", status.db_size.unsigned_abs()),
+                ("etcd_debugging_mvcc_current_revision", revision.unsigned_abs()),
+            ]);
+        }
+        gauges.push(("etcd_server_has_leader", u64::from(has_leader)));
+
+        let mut page = metrics.render();
+        for (name, value) in gauges {
+            page += &format!("# TYPE {name} gauge\n{name} {value}\n");
+        }
+        page += &format!(
+            "# TYPE etcd_server_version gauge\netcd_server_version{{server_version={VERSION:?}}} 1\n"
+        );
+        Ok(page)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use skerry_etcd::Error;
+
+    use super::*;
+
+    #[test]
+    fn a_stream_is_counted_once_with_the_code_that_ends_it() {
+        let path = "/etcdserverpb.Watch/Watch";
+        let metrics = Arc::new(TenantMetrics::default());
+        let failing =
+            metrics.clone().track_stream(path, stream::iter([Err(Error::NO_LEADER)]).boxed());
+        assert_eq!(failing.count().now_or_never(), Some(1));
+        drop(metrics.clone().track_stream(path, stream::pending().boxed()));
+
+        let counts = metrics.0.lock().handled[path];
+        let codes = [Code::Ok, Code::Cancelled, Code::Unavailable];
+        assert_eq!(codes.map(|code| counts[code as usize]), [0, 1, 1]);
+    }
+}
