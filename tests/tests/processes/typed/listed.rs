@@ -55,6 +55,10 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("skerry ctl import tikv://10.0.0.1:2379 --txn", Understood(ELSEWHERE)),
     ("skerry ctl page ...", Understood("tests/tests/processes/page/tls.rs runs it")),
     ("openssl pkcs12 -export -name ...", Left("tests/tests/processes/page/tls.rs runs it")),
+    (
+        "skerry ctl etcd set shop --trusted-ca-file ...",
+        Understood("tests/tests/processes/etcd/tenant_ca.rs runs it"),
+    ),
     ("skerry ctl etcd cert ...", Understood("tests/tests/processes/etcd/tenants.rs runs it")),
     ("skerry ctl etcd import ...", Understood("tests/tests/processes/etcd/backups.rs runs it")),
     ("skerry ctl quota set ...", Understood(TENANTS)),
