@@ -157,6 +157,11 @@ fn grpc_type(path: &str) -> &'static str {
 impl EtcdCall {
     /// Returns the tenant's metrics. This needs no leader, because alerts must see that there is none.
     pub(super) async fn metrics_page(&self) -> Result<String> {
+        // As in etcd, a certificate is enough. A client without one must have logged in.
+        if self.session.requires_auth {
+            self.header().await?;
+        }
+
         let service = &self.service;
         let metrics = &self.session.activity.metrics;
         let mut gauges = vec![
@@ -171,7 +176,7 @@ impl EtcdCall {
         // A store without a replica gets no status while there is no leader.
         let mut has_leader = false;
         if let Ok((Response::Status(status), _)) =
-            self.execute(Request::Status(Default::default())).await
+            self.execute_trusted(Request::Status(Default::default())).await
         {
             has_leader = status.leader != 0;
             if has_leader {
