@@ -252,7 +252,9 @@ impl ConcurrencyService {
             .execute(self.tenant, &self.credentials, request, (self.new_allowance)())
             .await
         {
-            Err(error) if error.is_access_denied() => Err(Error { code: UNKNOWN, ..error }),
+            Err(error) if error.is_access_denied() || error == Error::EMPTY_KEY => {
+                Err(Error { code: UNKNOWN, ..error })
+            }
             result => result,
         }
     }
