@@ -76,6 +76,7 @@ pub(crate) const RPC_METHODS: &[(&str, Access, &[&str])] = &[
     ("etcdserverpb.Watch", Client, &["Watch"]),
     ("etcdserverpb.Lease", Client, &["LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"]),
     ("etcdserverpb.Maintenance", Client, &["Alarm", "Status", "Defragment", "Hash", "HashKV", "MoveLeader"]),
+    ("etcdserverpb.Maintenance", Client, &["Snapshot"]),
     ("etcdserverpb.Auth", Client, &["AuthEnable", "AuthDisable", "AuthStatus", "Authenticate"]),
     ("etcdserverpb.Auth", Client, &["UserAdd", "UserGet", "UserList", "UserDelete", "UserChangePassword"]),
     ("etcdserverpb.Auth", Client, &["RoleAdd", "RoleGet", "RoleList", "RoleDelete"]),

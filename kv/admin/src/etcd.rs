@@ -46,6 +46,17 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// with the default settings accepts this size.
 const LOAD_BYTES: usize = 1 << 20;
 
+/// What becomes of the history of an imported tenant.
+#[derive(Clone, Copy, Debug)]
+pub enum LoadedHistory {
+    /// Only the latest versions were loaded. The tenant starts at a much higher revision than its source.
+    Absent,
+    /// A history was loaded, but is compacted. The tenant starts at a much higher revision than its source.
+    Discarded,
+    /// The tenant continues at the revision of its source, and can be read from the revision `compacted` on.
+    Kept { compacted: i64 },
+}
+
 /// Creates, loads, reads and deletes etcd tenants.
 pub struct EtcdAdmin {
     pub scheduler: Arc<SchedulerClient>,
@@ -135,6 +146,7 @@ impl EtcdAdmin {
         &self,
         new: NewEtcdTenant,
         revision: i64,
+        history: LoadedHistory,
         fill: impl AsyncFnOnce(u32) -> Result<(), E>,
     ) -> Result<EtcdTenantInfo, E> {
         let tenant = self.create(NewEtcdTenant { needs_load: true, ..new }).await?;
@@ -146,7 +158,7 @@ impl EtcdAdmin {
             return Err(error);
         }
 
-        let revision = self.finish_load(tenant.id, revision).await?;
+        let revision = self.finish_load(tenant.id, revision, history).await?;
         Ok(EtcdTenantInfo {
             state: EtcdTenantState::Serving,
             revision: Some(revision),
@@ -156,9 +168,19 @@ impl EtcdAdmin {
     }
 
     /// Ends the bulk load of data that was read at `revision`. Returns the tenant's first revision.
-    async fn finish_load(&self, tenant_id: u32, revision: i64) -> Result<i64> {
-        let revision = first_revision(revision, self.scheduler.timestamp().await?.physical_ms());
-        self.load(tenant_id, Load { revision, ..Load::default() }).await?;
+    async fn finish_load(
+        &self,
+        tenant_id: u32,
+        revision: i64,
+        history: LoadedHistory,
+    ) -> Result<i64> {
+        let bumped = first_revision(revision, self.scheduler.timestamp().await?.physical_ms());
+        let (revision, compacted) = match history {
+            LoadedHistory::Absent => (bumped, None),
+            LoadedHistory::Discarded => (bumped, Some(bumped)),
+            LoadedHistory::Kept { compacted } => (revision, Some(compacted)),
+        };
+        self.load(tenant_id, Load { revision, compacted, ..Load::default() }).await?;
         Ok(revision)
     }
 
@@ -185,7 +207,7 @@ impl EtcdAdmin {
 
         let mut stack = vec![load];
         while let Some(mut load) = stack.pop() {
-            let half = match load.changes.len() {
+            let half = match load.changes.len() + load.history.len() {
                 0 => (load.leases.len() + load.kvs.len()) / 2,
                 changes => changes / 2,
             };
@@ -208,6 +230,11 @@ impl EtcdAdmin {
             }
 
             // The second half is pushed first, so that the halves are sent in order.
+            if !load.history.is_empty() {
+                let history = load.history.split_off(half);
+                stack.extend([Load { history, ..Load::default() }, load]);
+                continue;
+            }
             if !load.changes.is_empty() {
                 // Each half of the changes carries the leases that it refers to.
                 let halves = [load.changes.split_off(half), load.changes];
@@ -393,7 +420,8 @@ pub async fn with_timeout<T>(call: impl Future<Output = tonic::Result<T>>) -> to
 
 /// Explains why the stores refuse a load that has only one key.
 fn too_large_error(load: &Load) -> Error {
-    let pair = load.kvs.first().or(load.changes.first());
+    let from_history = load.history.first().and_then(|entry| entry.kv.as_ref());
+    let pair = load.kvs.first().or(load.changes.first()).or(from_history);
     let key = pair.map(|pair| pair.key.escape_ascii().to_string()).unwrap_or_default();
     Error::Refused(format!(
         "the key \"{key}\" with its value takes {}, which is too large for the stores; raise \

@@ -27,7 +27,7 @@ use crate::host::Host;
 use crate::large_response::{Outcome, ResponseMemory};
 use crate::lease::LeaseDeadlines;
 use crate::reader::TenantReader;
-use crate::rows::{OVERHEAD_BYTES, RowKind, TenantState, WriteStep};
+use crate::rows::{HistoryBounds, OVERHEAD_BYTES, RowKind, TenantState, WriteStep};
 use crate::txn::Evaluation;
 use crate::writer::BatchWriter;
 use crate::{auth, compaction};
@@ -383,7 +383,7 @@ impl BatchInput {
     fn load(
         &self,
         evaluation: &mut Evaluation,
-        Load { leases, kvs, revision, changes, clear, .. }: &Load,
+        Load { leases, kvs, revision, changes, clear, history, compacted, .. }: &Load,
     ) -> Result<()> {
         let reader = evaluation.reader;
         if reader.check_open(Some(&self.record)).is_ok() {
@@ -396,7 +396,13 @@ impl BatchInput {
             .chain(changes)
             .map(|kv| kv.mod_revision)
             .fold(reader.state.revision, i64::max);
-        require(*revision == 0 || *revision > newest_revision, Error::INVALID_LOAD)?;
+        // A tenant that keeps its history continues at the revision of its last change.
+        let revision_min = if compacted.is_some() { newest_revision } else { newest_revision + 1 };
+        require(*revision == 0 || *revision >= revision_min, Error::INVALID_LOAD)?;
+
+        // A store of an older format could not continue the steps of a history. That format also lacks users.
+        let has_history = !history.is_empty() || compacted.is_some();
+        require(!has_history || self.host.cluster.supports_auth(), Error::INVALID_LOAD)?;
 
         let new_leases: BTreeMap<_, _> = leases.iter().map(|lease| (lease.id, *lease)).collect();
         for kv in kvs {
@@ -416,6 +422,7 @@ impl BatchInput {
             evaluation.steps.extend(leases.iter().copied().map(WriteStep::Grant));
         }
         evaluation.steps.extend(kvs.iter().cloned().map(WriteStep::Load));
+        evaluation.steps.extend(history.iter().cloned().map(WriteStep::Replay));
 
         // A request may arrive twice, and must not undo the changes of a later one.
         for kv in changes.iter().filter(|kv| kv.mod_revision >= reader.state.revision) {
@@ -428,7 +435,12 @@ impl BatchInput {
         }
 
         if *revision > 0 {
-            evaluation.steps.push(WriteStep::Open(*revision));
+            evaluation.steps.push(match *compacted {
+                Some(compacted) => {
+                    WriteStep::OpenWithHistory(HistoryBounds { compacted, revision: *revision })
+                }
+                None => WriteStep::Open(*revision),
+            });
         }
         Ok(())
     }

@@ -20,6 +20,7 @@
 //! | `changes` | the log, for a continuous backup |
 //! | `validate`, `lease` | checks that need no data; the deadlines of leases |
 //! | `auth` | users, roles, tokens and permission checks |
+//! | `snapshot` | writes and reads etcd's snapshot files |
 //! | `scan` | a scan of keys that can pause |
 //! | `compare`, `listing` | the compares of a transaction; the pairs that an operation returns |
 //! | `large_response` | encodes a large response in chunks |
@@ -54,6 +55,7 @@ mod reads;
 pub mod rows;
 mod scan;
 mod sequencer;
+pub mod snapshot;
 mod store;
 #[cfg(test)]
 mod tests;

@@ -171,14 +171,7 @@ impl TenantReader {
 
     /// Returns all leases. Their remaining time may be overestimated, but never underestimated.
     pub fn leases(&self) -> Result<Vec<Lease>> {
-        let remaining_s =
-            |deadline_ms: u64| deadline_ms.saturating_sub(self.state.clock_ms).div_ceil(1000);
-        let lease = |row: LeaseRow| Lease {
-            id: row.id,
-            ttl_s: row.ttl_s as i64,
-            remaining_s: row.deadline_ms.map_or(row.ttl_s, remaining_s) as i64,
-        };
-        Ok(self.lease_rows()?.into_iter().map(lease).collect())
+        Ok(self.lease_rows()?.into_iter().map(|row| row.to_lease(self.state.clock_ms)).collect())
     }
 
     /// Returns the revision at which to read: the current one unless `revision` is positive. Fails if `revision` is

@@ -24,7 +24,7 @@ use bytes::{BufMut as _, Bytes};
 use prost::{Message, Oneof};
 use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
-use skerry_proto::etcdpb::{AuthStore, Lease};
+use skerry_proto::etcdpb::{AuthStore, HistoryEntry, Lease};
 use skerry_proto::etcdserverpb::{
     AlarmMember, AlarmType, DeleteRangeRequest, KeyValue, PutRequest,
 };
@@ -241,15 +241,15 @@ impl KeyVersion {
         }
     }
 
-    /// Returns the version of a restored or imported key, which has no history.
-    pub(crate) fn from_loaded(kv: &KeyValue, ordinal: u64) -> KeyVersion {
+    /// Returns the version of a restored or imported key that follows `head`.
+    pub(crate) fn from_loaded(head: Option<KeyVersion>, kv: &KeyValue, ordinal: u64) -> KeyVersion {
+        let position = LogPosition { revision: kv.mod_revision, ordinal };
         KeyVersion {
-            position: LogPosition { revision: kv.mod_revision, ordinal },
             create_revision: kv.create_revision,
             number: kv.version,
             lease: kv.lease,
             value_bytes: kv.value.len() as u64,
-            ..KeyVersion::default()
+            ..KeyVersion::delete(head, position)
         }
     }
 
@@ -334,6 +334,18 @@ pub(crate) struct LeaseRow {
     pub(crate) deadline_ms: Option<u64>,
 }
 
+impl LeaseRow {
+    /// Returns the lease with its remaining time at `clock_ms` on the tenant's clock.
+    pub(crate) fn to_lease(self, clock_ms: u64) -> Lease {
+        let remaining_s = |deadline_ms: u64| deadline_ms.saturating_sub(clock_ms).div_ceil(1000);
+        Lease {
+            id: self.id,
+            ttl_s: self.ttl_s as i64,
+            remaining_s: self.deadline_ms.map_or(self.ttl_s, remaining_s) as i64,
+        }
+    }
+}
+
 /// A change that has passed all checks, and so cannot fail.
 #[derive(Clone, Oneof)]
 pub(crate) enum WriteStep {
@@ -359,6 +371,22 @@ pub(crate) enum WriteStep {
     /// Removes all loaded data. This step is alone in its batch.
     #[prost(message, tag = 8)]
     Clear(()),
+    /// Appends a put or a delete of an imported history, at its original position.
+    #[prost(message, tag = 9)]
+    Replay(HistoryEntry),
+    /// Ends the import of a history.
+    #[prost(message, tag = 10)]
+    OpenWithHistory(HistoryBounds),
+}
+
+/// The revisions that can be read in an imported history.
+#[derive(Clone, Copy, Message)]
+pub(crate) struct HistoryBounds {
+    /// 0 if the history was never compacted.
+    #[prost(int64, tag = 1)]
+    pub(crate) compacted: i64,
+    #[prost(int64, tag = 2)]
+    pub(crate) revision: i64,
 }
 
 /// The steps of a request that did not fit into its batch. Later batches continue them.
@@ -371,7 +399,7 @@ pub(crate) struct PendingSteps {
 /// Wraps a [`WriteStep`], because protobuf cannot repeat a `oneof`.
 #[derive(Message)]
 pub(crate) struct StoredStep {
-    #[prost(oneof = "WriteStep", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "WriteStep", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub(crate) step: Option<WriteStep>,
 }
 

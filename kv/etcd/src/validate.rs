@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use skerry_proto::etcdpb::Load;
 use skerry_proto::etcdpb::command::Request;
+use skerry_proto::etcdpb::{HistoryEntry, Load};
 use skerry_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use skerry_proto::etcdserverpb::request_op::Request as Op;
 use skerry_proto::etcdserverpb::{KeyValue, PutRequest, RangeRequest, RequestOp, TxnRequest};
@@ -15,9 +15,9 @@ use crate::range_set::RangeSet;
 use crate::reader::key_range;
 
 /// etcd's limit on the TTL of a lease.
-const TTL_S_MAX: i64 = 9_000_000_000;
+pub(crate) const TTL_S_MAX: i64 = 9_000_000_000;
 /// The bound on loaded revisions and versions. It is low enough that later writes cannot overflow them.
-const REVISION_MAX: i64 = 1 << 62;
+pub(crate) const REVISION_MAX: i64 = 1 << 62;
 /// The extra size allowed for a request of a restore or an import, so that any key that a put could write fits with its
 /// revisions and its lease.
 const LOAD_EXTRA_BYTES: usize = 128;
@@ -94,10 +94,10 @@ fn check_txn(TxnRequest { compare, success, failure }: &TxnRequest, ops_max: usi
     Ok(())
 }
 
-/// Checks a request of a restore or an import. It may have keys or changes but not both, and `clear` and `auth` must
-/// each stand alone.
-fn check_load(load: &Load) -> Result<()> {
-    let Load { leases, kvs, revision, changes, clear, auth } = load;
+/// Checks a request of a restore or an import. It may have only one of keys, changes and history, and `clear` and
+/// `auth` must each stand alone.
+pub(crate) fn check_load(load: &Load) -> Result<()> {
+    let Load { leases, kvs, revision, changes, clear, history, compacted, auth } = load;
     for kv in kvs.iter().chain(changes) {
         check_key(&kv.key)?;
     }
@@ -108,12 +108,21 @@ fn check_load(load: &Load) -> Result<()> {
     };
     let is_valid_delete =
         |kv: &KeyValue| kv.version == 0 && kv.lease == 0 && in_range(kv.mod_revision);
+    let is_valid_entry = |entry: &HistoryEntry| {
+        let Some(kv) = &entry.kv else { return false };
+        !kv.key.is_empty()
+            && (is_valid_put(kv) || is_valid_delete(kv))
+            && entry.ordinal < REVISION_MAX as u64
+    };
 
     let is_valid = kvs.iter().all(is_valid_put)
         && changes.iter().all(|kv| is_valid_put(kv) || is_valid_delete(kv))
         && (0..REVISION_MAX).contains(revision)
         && (kvs.is_empty() || changes.is_empty())
         && (auth.is_none() || *load == Load { auth: auth.clone(), ..Load::default() })
+        && history.iter().all(is_valid_entry)
+        && (history.is_empty() || (kvs.is_empty() && changes.is_empty() && *revision == 0))
+        && compacted.is_none_or(|compacted| (0..=*revision).contains(&compacted))
         && (!clear || *load == Load { clear: true, ..Load::default() })
         && leases.iter().all(|lease| lease.id != 0 && (1..=TTL_S_MAX).contains(&lease.ttl_s));
     require(is_valid, Error::INVALID_LOAD)

@@ -13,7 +13,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use skerry_proto::etcdpb::Lease;
+use skerry_proto::etcdpb::{HistoryEntry, Lease};
 use skerry_proto::etcdserverpb::{KeyValue, PutRequest};
 use skerry_raftstore::engine::KeyRange;
 
@@ -22,8 +22,8 @@ use crate::host::Config;
 use crate::planted::planted_bug;
 use crate::reader::{Entry, TenantReader, key_range};
 use crate::rows::{
-    KeyVersion, LeaseRow, LogPosition, LogRow, OVERHEAD_BYTES, PendingSteps, RowKind, STOP,
-    StoredStep, WriteStep, attachment_key, stop_if,
+    HistoryBounds, KeyVersion, LeaseRow, LogPosition, LogRow, OVERHEAD_BYTES, PendingSteps,
+    RowKind, STOP, StoredStep, WriteStep, attachment_key, stop_if,
 };
 
 /// Builds one batch. Its reader sees what it has written.
@@ -101,6 +101,8 @@ impl BatchWriter {
             WriteStep::Revoke(lease) => return self.revoke(*lease),
             WriteStep::Load(kv) => self.load(kv)?,
             WriteStep::Replace(kv) => self.replace(kv)?,
+            WriteStep::Replay(entry) => self.replay(entry)?,
+            WriteStep::OpenWithHistory(bounds) => self.open_with_history(*bounds),
             WriteStep::Clear(()) => {
                 self.reader.rows.clear();
                 self.reader.state.revision = 1;
@@ -139,10 +141,38 @@ impl BatchWriter {
         if self.reader.head(&kv.key)?.is_none() {
             let state = &mut self.reader.state;
             state.revision = state.revision.max(kv.mod_revision);
-            let version = KeyVersion::from_loaded(kv, state.ordinal);
+            let version = KeyVersion::from_loaded(None, kv, state.ordinal);
             self.append(kv.key.clone(), None, version, kv.value.clone());
         }
         Ok(())
+    }
+
+    fn replay(&mut self, entry: &HistoryEntry) -> Result<()> {
+        let Some(kv) = &entry.kv else { return Ok(()) };
+        let head = self.reader.head(&kv.key)?;
+        let version = KeyVersion::from_loaded(head, kv, entry.ordinal);
+
+        // A load request may be retried. And reads rely on a chain in which no delete follows another.
+        let is_repeated = head.is_some_and(|head| head.position >= version.position);
+        let is_second_delete = !version.is_put() && head.is_some_and(|head| !head.is_put());
+        if !is_repeated && !is_second_delete {
+            self.reader.state.revision = self.reader.state.revision.max(kv.mod_revision);
+            self.append(kv.key.clone(), head, version, kv.value.clone());
+        }
+        Ok(())
+    }
+
+    fn open_with_history(&mut self, HistoryBounds { compacted, revision }: HistoryBounds) {
+        let state = &mut self.reader.state;
+        state.revision = revision;
+        state.ordinal = 0;
+        state.is_loaded = true;
+
+        // The source may not have finished its compaction. `removed` stays 0, so the removal visits the whole log.
+        if compacted > 0 {
+            state.compacted = compacted;
+            state.removing = compacted;
+        }
     }
 
     /// Replaces a loaded key without leaving history. A `kv` with version 0 deletes the key.

@@ -4,13 +4,13 @@
 //! A *tenant* is one virtual etcd cluster inside Skerry, with its own keys, revisions and leases.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use serde_json::json;
-use skerry_admin::etcd::{EtcdAdmin, is_etcd_error, with_retries, with_timeout};
+use skerry_admin::etcd::{EtcdAdmin, LoadedHistory, is_etcd_error, with_retries, with_timeout};
 use skerry_backup::ProgressMeter;
 use skerry_client_core::grpc::{describe_status, endpoint};
 use skerry_net::{Dialer, DialerExt as _};
@@ -31,6 +31,7 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use super::import_file::{self, FileFlags};
 use crate::ctl::output::CommandOutput;
 use crate::ctl::progress_display::with_progress;
 use crate::error::{Error, Result};
@@ -50,7 +51,7 @@ const NO_LEASE: i64 = 0;
 #[derive(Debug, Args)]
 #[group(skip)]
 pub(crate) struct Arguments {
-    /// The URL of one member of the source etcd, such as https://10.0.0.1:2379
+    /// A snapshot file, or the URL of one member of a running etcd, such as https://10.0.0.1:2379
     source: String,
     /// The CA certificate of a source that uses TLS, as for etcdctl
     #[arg(long, value_name = "FILE")]
@@ -64,10 +65,26 @@ pub(crate) struct Arguments {
     /// A user of the source that may read all keys. Copying users and roles needs the root role
     #[arg(long, value_name = "NAME:PASSWORD", env = "ETCDCTL_USER", hide_env_values = true)]
     user: Option<String>,
+    #[command(flatten)]
+    file_flags: FileFlags,
 }
 
 /// Creates the tenant and copies the source into it. Returns the tenant and a report of the import.
 pub(super) async fn run(
+    admin: &EtcdAdmin,
+    new_tenant: NewEtcdTenant,
+    arguments: Arguments,
+    is_json: bool,
+) -> Result<(EtcdTenantInfo, CommandOutput)> {
+    // Every address has a colon, so a misspelled file name is reported as a missing file.
+    let path = Path::new(&arguments.source);
+    if path.exists() || !arguments.source.contains(':') {
+        return import_file::run(admin, new_tenant, path, arguments.file_flags, is_json).await;
+    }
+    copy_running_etcd(admin, new_tenant, arguments, is_json).await
+}
+
+async fn copy_running_etcd(
     admin: &EtcdAdmin,
     new_tenant: NewEtcdTenant,
     arguments: Arguments,
@@ -99,7 +116,8 @@ pub(super) async fn run(
         missed_revisions = latest_revision - revision;
         Ok::<_, Error>(())
     };
-    let tenant = admin.create_and_load(new_tenant, revision, load_keys).await?;
+    let tenant =
+        admin.create_and_load(new_tenant, revision, LoadedHistory::Absent, load_keys).await?;
 
     let mut text =
         format!("Imported {key_count} keys and {lease_count} leases as of revision {revision}.\n");
@@ -144,7 +162,9 @@ struct Source {
 }
 
 impl Source {
-    async fn connect(Arguments { source, cacert, cert, key, user }: Arguments) -> Result<Source> {
+    async fn connect(
+        Arguments { source, cacert, cert, key, user, .. }: Arguments,
+    ) -> Result<Source> {
         let dialer = match (cacert, cert, key) {
             (Some(ca), Some(cert), Some(key)) => Dialer::with_files(ca, cert, key)?,
             (Some(ca), _, _) => Dialer::with_authority(ca)?,

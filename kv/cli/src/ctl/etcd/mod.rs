@@ -36,6 +36,7 @@ use crate::security::dialer;
 mod clients;
 mod compaction;
 mod import;
+mod import_file;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -76,7 +77,7 @@ pub(super) enum Command {
         #[arg(long)]
         yes: bool,
     },
-    /// Create a tenant as a copy of a running etcd, with its leases
+    /// Create a tenant from a snapshot file of etcd, or as a copy of a running etcd
     Import {
         #[command(flatten)]
         settings: TenantFlags,

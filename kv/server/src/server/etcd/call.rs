@@ -51,7 +51,7 @@ pub(super) enum MethodKind {
     Unary,
     /// A streaming method that any store can serve.
     Stream,
-    /// A Watch, Lock or Election method. It may stay open as long as a stream, and needs a local replica.
+    /// A Watch, Snapshot, Lock or Election method. It may stay open as long as a stream, and needs a local replica.
     NeedsReplica,
 }
 
@@ -66,7 +66,9 @@ impl MethodKind {
             "/etcdserverpb.KV/RangeStream" | "/etcdserverpb.Lease/LeaseKeepAlive" => {
                 MethodKind::Stream
             }
-            "/etcdserverpb.Watch/Watch" => MethodKind::NeedsReplica,
+            "/etcdserverpb.Watch/Watch" | "/etcdserverpb.Maintenance/Snapshot" => {
+                MethodKind::NeedsReplica
+            }
             _ if path.starts_with("/v3") => MethodKind::NeedsReplica,
             _ => MethodKind::Unary,
         })

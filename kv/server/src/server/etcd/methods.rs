@@ -21,6 +21,7 @@ use super::call::{
     EtcdCall, MessageStream, MethodKind, UNEXPECTED_RESPONSE, decode, single_message, unary_request,
 };
 use super::large_response::into_stream_chunk;
+use super::snapshot::SNAPSHOT_PATH;
 use super::watch::{OBSERVE_PATH, WATCH_PATH};
 use super::{STOPPED, from_status, to_status};
 use crate::server::encoding::Encoding;
@@ -230,6 +231,7 @@ impl EtcdCall {
             }
             "/etcdserverpb.Lease/LeaseKeepAlive" => self.keep_alive(requests),
             "/etcdserverpb.Watch/Watch" => self.watch(requests),
+            SNAPSHOT_PATH => self.snapshot(requests).try_flatten_stream().boxed(),
             "/v3lockpb.Lock/Lock" => {
                 self.serve_concurrency_method(requests, ConcurrencyService::lock)
             }
@@ -334,9 +336,6 @@ pub(super) fn unsupported_method(path: &str) -> Error {
         Some(("Cluster", _)) => {
             "skerry: the scheduler chooses the members; add a store with `skerry server`, or remove one with \
              `skerry ctl store`"
-        }
-        Some(("Maintenance", "Snapshot")) => {
-            "skerry: there are no snapshot files; `skerry ctl backup` saves all tenants"
         }
         Some(("Maintenance", "Downgrade")) => {
             "skerry: versions belong to the whole cluster; see `skerry ctl upgrade`"

@@ -20,6 +20,7 @@
 //! | `activity` | counts each tenant's calls, and ends its streams when they cannot continue |
 //! | `metrics` | serves etcd's metrics for the caller's tenant |
 //! | `export` | exports a tenant for a backup |
+//! | `snapshot` | streams a tenant as one of etcd's snapshot files |
 //! | `runtime` | runs tasks and blocking reads |
 //!
 //! **Invariant.** A call reaches only the tenant of its caller. Only nodes and admins may select a tenant by its id, as
@@ -75,6 +76,7 @@ pub(crate) mod port;
 mod receiver;
 mod relay;
 mod runtime;
+mod snapshot;
 mod stores;
 mod watch;
 mod watch_memory;

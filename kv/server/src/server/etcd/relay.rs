@@ -25,6 +25,7 @@ use tonic::transport::Endpoint;
 
 use super::auth::CREDENTIALS_HEADER;
 use super::call::{EtcdCall, MessageStream, REQUIRE_LEADER_HEADER};
+use super::snapshot::SNAPSHOT_PATH;
 use super::watch::WATCH_PATH;
 use super::watch_memory::RetainedMemory;
 use super::{from_status, to_status};
@@ -35,8 +36,8 @@ pub(super) const TENANT_HEADER: &str = "skerry-etcd-tenant";
 const STREAMS_MAX: u32 = 64;
 /// The HTTP/2 window of a stream: how far the leader may send ahead of what the client has read.
 const STREAM_WINDOW_BYTES: u32 = 32 << 10;
-/// The window of a watch whose leader is distant. A window is renewed when half of it is used, so this allows at least
-/// 1 MiB per round trip.
+/// The window of a snapshot, and of a watch whose leader is distant. A window is renewed when half of it is used, so
+/// this allows at least 1 MiB per round trip.
 const LARGE_WINDOW_BYTES: u32 = 2 << 20;
 /// A leader counts as distant if it takes this long to accept a call.
 const DISTANT_LATENCY: Duration = Duration::from_millis(2);
@@ -123,7 +124,8 @@ impl EtcdCall {
         let started_at = SystemClock.monotonic();
         let relay = self.open_with_window(leader, path, STREAM_WINDOW_BYTES).await?;
         let is_distant = SystemClock.monotonic().saturating_sub(started_at) >= DISTANT_LATENCY;
-        if path != WATCH_PATH || !is_distant {
+        let needs_large_window = path == SNAPSHOT_PATH || (path == WATCH_PATH && is_distant);
+        if !needs_large_window {
             return Ok(relay);
         }
 
