@@ -10,6 +10,7 @@
 #![cfg_attr(feature = "libfuzzer", no_main)]
 
 mod backups;
+mod etcd;
 mod stores;
 
 use std::sync::LazyLock;
@@ -26,6 +27,7 @@ static DECODER: LazyLock<(Decode, Vec<u8>)> =
         "backup-manifest" => (backups::manifest, backups::sample_manifest()),
         "backup-data" => (backups::data, backups::sample_data()),
         "plain-pairs" => (backups::pairs, backups::SAMPLE_PAIRS.into()),
+        "etcd-snapshot" => (etcd::snapshot, etcd::SAMPLE_SNAPSHOT.into()),
         other => panic!("there is no decoder {other:?}"),
     });
 

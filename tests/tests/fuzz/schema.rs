@@ -44,6 +44,8 @@ impl Call {
             _ if is_one_of(&["Tikv/Watch"]) => 30,
             // These hold up the writes of their wave.
             _ if is_one_of(&["/Alarm", "/MoveLeader"]) => 1,
+            // This reads a whole tenant twice.
+            _ if is_one_of(&["Maintenance/Snapshot"]) => 1,
             // These outdate the routes of their wave, or never end.
             _ if is_one_of(&["Split", "Scatter", "Watch"]) => 1,
             // These make the states that other calls meet.

@@ -9,6 +9,8 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -20,6 +22,8 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3rpc"
 	"go.etcd.io/etcd/server/v3/storage"
+	"go.etcd.io/etcd/server/v3/storage/backend"
+	"go.etcd.io/etcd/server/v3/storage/schema"
 
 	"skerry/tests/etcd/cluster"
 )
@@ -72,6 +76,8 @@ type store struct {
 	id      types.ID
 	nodes   map[types.ID]*cluster.Node
 	stopped chan struct{}
+	// Runs whenever the store has started, if it is set.
+	afterStart func()
 }
 
 func (c *Cluster) Launch(t testutil.TB) {
@@ -97,6 +103,10 @@ func (c *Cluster) Launch(t testutil.TB) {
 		id := types.ID(status.Header.MemberId)
 		nodes[id] = skerry.Nodes[i]
 		m.Server = &store{Cfg: m.ServerConfig, cluster: skerry, tenant: tenant, index: i, id: id, nodes: nodes}
+		if strings.HasSuffix(t.Name(), "ErrorInflight") {
+			cluster.Check(t, os.MkdirAll(m.SnapDir(), 0o700))
+			m.Server.afterStart = func() { m.importDatabase(t) }
+		}
 		cluster.Check(t, m.Launch())
 	}
 }
@@ -124,6 +134,9 @@ func (m *Member) Launch() (err error) {
 	}
 	s.node().Reconfigure(requestLimit(s.Cfg.MaxRequestBytes), requestLimit(m.MaxRequestBytes))
 	s.node().Revive()
+	if s.afterStart != nil {
+		s.afterStart()
+	}
 	m.TickMs = tickMs
 	s.Cfg, s.stopped = m.ServerConfig, make(chan struct{})
 	for _, unused := range append(m.PeerListeners, m.ClientListeners...) {
@@ -138,6 +151,30 @@ func (m *Member) Launch() (err error) {
 		m.Client, err = NewClientV3(m)
 	}
 	return err
+}
+
+// importDatabase replaces the tenant with etcd's database file, if the test has written one while the member was down.
+func (m *Member) importDatabase(t testutil.TB) {
+	file := filepath.Join(m.SnapDir(), "db")
+	if _, err := os.Stat(file); err != nil {
+		return
+	}
+	// The test has created only the buckets for keys.
+	database := backend.NewDefaultBackend(m.Logger, file)
+	tx := database.BatchTx()
+	tx.LockOutsideApply()
+	for _, bucket := range schema.AllBuckets {
+		tx.UnsafeCreateBucket(bucket)
+	}
+	tx.Unlock()
+	cluster.Check(t, database.Close())
+
+	cluster.Until(t, "the file is imported", func() error {
+		// The import fails until the old tenant is gone.
+		m.Server.cluster.Ctl("etcd", "delete", "default")
+		_, err := m.Server.cluster.Ctl("etcd", "import", "default", file, "--skip-hash-check")
+		return err
+	})
 }
 
 // Stop also waits until a remaining minority knows no leader. The tests sleep for that, by etcd's tick.

@@ -49,6 +49,11 @@ type Tenant struct {
 func (a Access) Create(t T, name string, flags ...string) *Tenant {
 	_, err := a.Ctl(append([]string{"etcd", "create", name}, flags...)...)
 	Check(t, err)
+	return a.Tenant(t, name)
+}
+
+// Tenant returns how to reach a tenant, which need not exist yet.
+func (a Access) Tenant(t T, name string) *Tenant {
 	tenant, scheme := &Tenant{Name: name, t: t}, "http://"
 	if a.Certs != "" {
 		file := filepath.Join(a.Certs, "etcd", name, "client")

@@ -128,6 +128,7 @@ fn a_store_without_a_replica_serves_everything_also_without_schedulers() {
     assert!(next_response(&mut watch).unwrap().events[0].len() > large.len());
     let mut chunks = block_on(etcd.kv().range_stream(all_keys_request())).unwrap().into_inner();
     assert_eq!(next_response(&mut chunks).unwrap().range_response.unwrap().count, 2);
+    assert!(super::snapshots::save(&etcd).len() > large.len());
     let swap = PutRequest { key: "a".into(), prev_kv: true, ..Default::default() };
     let swapped = block_on(etcd.kv().put(swap)).unwrap().into_inner();
     assert!(swapped.prev_kv.unwrap().value == large && swapped.header.unwrap().revision == 4);

@@ -7,6 +7,7 @@ mod gateway;
 mod large;
 mod port;
 mod reserved;
+mod snapshots;
 mod tenant_ca;
 mod tenants;
 mod watches;
