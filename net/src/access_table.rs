@@ -126,6 +126,12 @@ const HTTP_PATHS: &[(&str, Access, &[&str])] = &[
     ("//pd/api/v2/", Metrics, &["ms"]),
 ];
 
+/// The two versions of gRPC reflection. Any role may use them, because they show only the public definitions.
+pub(crate) const REFLECTION_PATHS: [&str; 2] = [
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+];
+
 /// A query can make this page show keys of users. Any query counts, because there are many ways to spell one.
 const ACTIVITY_PATH: &str = "/page/activity";
 
@@ -148,6 +154,9 @@ pub fn required_for_request(method: &str, target: &str) -> Option<Access> {
     }
     if let Some(access) = required_for_rpc(path) {
         return Some(access);
+    }
+    if REFLECTION_PATHS.contains(&path) {
+        return Some(Any);
     }
 
     let (_, read_access, _) = HTTP_PATHS.iter().find(|(base, _, names)| {
@@ -242,6 +251,7 @@ mod tests {
         }
         assert_eq!(required_for_request("PUT", "/kv/raw/pd/ping"), Some(Client));
         assert_eq!(required_for_request("PUT", "/kvs"), None);
+        assert_eq!(required_for_request("POST", REFLECTION_PATHS[0]), Some(Any));
         let unknown =
             ["/pd/api/v1/healthy", "/pd/api/v1", "//", "/tikvpb.Tikv/RawGet/", "/tikvpb.Tikv/New"];
         assert_eq!(unknown.map(|path| required_for_request("GET", path)), [None; 5]);

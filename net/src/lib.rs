@@ -45,6 +45,7 @@
 //! | `impersonation` | calls that a node makes on behalf of its caller |
 //! | `auth_layer` | checks each request, and keeps the audit log |
 //! | `admission_layer` | admission in front of a router |
+//! | `reflection` | gRPC server reflection |
 //! | `server` | the HTTP server of every port |
 //!
 //! **Invariant.** In the mode `require`, no request reaches a handler unless the table has its path and the peer has a
@@ -109,6 +110,8 @@ mod peer;
 #[cfg(feature = "server")]
 pub mod proxy;
 #[cfg(feature = "server")]
+mod reflection;
+#[cfg(feature = "server")]
 mod security;
 #[cfg(feature = "server")]
 mod server;
@@ -134,6 +137,8 @@ pub use self::auth_layer::AuthLayer;
 pub use self::connection::Connection;
 #[cfg(feature = "server")]
 pub use self::peer::Peer;
+#[cfg(feature = "server")]
+pub use self::reflection::with_reflection;
 #[cfg(feature = "server")]
 pub use self::security::Security;
 #[cfg(feature = "server")]

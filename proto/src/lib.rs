@@ -216,6 +216,5 @@ pub mod health {
 }
 
 /// The descriptors of all messages and services above: an encoded
-/// `google.protobuf.FileDescriptorSet` without comments. For tests and tools; no program needs it
-/// to run.
+/// `google.protobuf.FileDescriptorSet` without comments. gRPC reflection and etcd's JSON gateway use it.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

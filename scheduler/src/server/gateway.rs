@@ -28,7 +28,7 @@ use axum::{Json, Router};
 use parking_lot::Mutex;
 use skerry_net::admission::Admission;
 use skerry_net::proxy::{self, ProxyError};
-use skerry_net::{Connection, HttpServer, Security};
+use skerry_net::{Connection, HttpServer, Security, with_reflection};
 use skerry_proto::etcd::is_etcd_call;
 use skerry_proto::etcdpb::tenants_server::TenantsServer;
 use skerry_proto::etcdserverpb::cluster_server::ClusterServer;
@@ -62,6 +62,18 @@ use crate::api::{self, is_grpc, paths};
 use crate::config::SchedulerConfig;
 use crate::config::names::find_setting;
 use crate::leader_state::LeaderState;
+
+/// The services that gRPC reflection lists on this port.
+const LISTED_SERVICES: &[&str] = &[
+    "etcdpb.Tenants",
+    "etcdserverpb.Cluster",
+    "etcdserverpb.KV",
+    "gcpb.Gc",
+    "grpc.health.v1.Health",
+    "keyspacepb.Keyspace",
+    "meta_storagepb.MetaStorage",
+    "pdpb.PD",
+];
 
 /// Streams that only the leader serves, or refuses.
 const LEADER_ONLY_STREAMS: [&str; 5] =
@@ -255,7 +267,7 @@ impl Gateway {
             }
         };
 
-        let router = extra_routes
+        let router = with_reflection(extra_routes, LISTED_SERVICES)
             .add_service(HealthServer::new(health))
             .into_axum_router()
             .route_service("/pdpb.PD/Tso", relay.clone())

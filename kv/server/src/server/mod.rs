@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skerry_net::admission::Admission;
-use skerry_net::{Connection, HttpServer, Security};
+use skerry_net::{Connection, HttpServer, Security, with_reflection};
 use skerry_proto::deadlock::deadlock_server::DeadlockServer;
 use skerry_proto::etcdpb::backup_server::BackupServer;
 use skerry_proto::etcdpb::etcd_server::EtcdServer;
@@ -61,6 +61,16 @@ use etcd::{EtcdService, ExportService, ForwardService};
 use forwarding::{Forwarder, Upstreams};
 use kv_service::KvService;
 use repair::RepairService;
+
+/// The services that gRPC reflection lists on this port.
+const LISTED_SERVICES: &[&str] = &[
+    "deadlock.Deadlock",
+    "etcdpb.Backup",
+    "etcdpb.Etcd",
+    "grpc.health.v1.Health",
+    "repairpb.Repair",
+    "tikvpb.Tikv",
+];
 
 /// The size limit of a lock wait report: a key plus the client's tag.
 const DEADLOCK_REQUEST_BYTES_MAX: usize = 128 << 10;
@@ -149,7 +159,7 @@ pub async fn serve(
     }
 
     let (stopping, stopped) = tokio::sync::watch::channel(false);
-    let mut routes = Routes::new(store)
+    let mut routes = with_reflection(Routes::new(store), LISTED_SERVICES)
         .add_service(HealthServer::new(HealthService::new(&["tikvpb.Tikv"], stopped)))
         .add_service(
             DeadlockServer::new(deadlocks).max_decoding_message_size(DEADLOCK_REQUEST_BYTES_MAX),

@@ -11,12 +11,13 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{Request, Response, Version};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use skerry_net::{AdmissionLayer, Connection, HttpServer, Security};
+use skerry_net::{AdmissionLayer, Connection, HttpServer, Security, with_reflection};
 use skerry_proto::health::health_server::HealthServer;
 use skerry_scheduler::server::health::HealthService;
 use skerry_scheduler::server::with_cross_site_guard;
 use tokio::net::TcpListener;
 use tonic::body::Body;
+use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 use tower::{Layer as _, ServiceExt as _};
 
@@ -25,12 +26,26 @@ use super::{EtcdService, gateway, to_status};
 use crate::config::Config;
 use crate::server::http_server;
 
+/// The services that gRPC reflection lists on this port.
+const LISTED_SERVICES: &[&str] = &[
+    "etcdserverpb.Auth",
+    "etcdserverpb.Cluster",
+    "etcdserverpb.KV",
+    "etcdserverpb.Lease",
+    "etcdserverpb.Maintenance",
+    "etcdserverpb.Watch",
+    "grpc.health.v1.Health",
+    "v3electionpb.Election",
+    "v3lockpb.Lock",
+];
+
 /// The buffer size of an HTTP/1 connection, which also limits the size of a request's headers.
 const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
-/// Routes each request to the JSON gateway, the gRPC health service, or etcd's gRPC API.
+/// Routes each request to the JSON gateway, gRPC's standard services, or etcd's gRPC API.
 struct EtcdRouter {
-    health: AdmissionLayer<HealthServer>,
+    /// Health checks and reflection.
+    standard_services: AdmissionLayer<Routes>,
     gateway: Router,
 }
 
@@ -42,10 +57,11 @@ pub(crate) async fn serve(
     config: Config,
 ) {
     let health = HealthServer::new(HealthService::new(&[], service.stopping.subscribe()));
+    let routes = with_reflection(Routes::new(health), LISTED_SERVICES).prepare();
     let address = service.address.as_deref();
     let hosts = &config.scheduler.allowed_hosts;
     let router = Arc::new(EtcdRouter {
-        health: service.admission.clone().layer().layer(health),
+        standard_services: service.admission.clone().layer().layer(routes),
         gateway: with_cross_site_guard(
             Router::new().fallback(gateway::serve),
             address.unwrap_or_default(),
@@ -81,9 +97,9 @@ impl EtcdRouter {
             return serving.map(|response| Ok(response?.map(Body::new))).boxed();
         }
 
-        if request.uri().path().starts_with("/grpc.health.") {
+        if request.uri().path().starts_with("/grpc.") {
             request.extensions_mut().insert(caller.peer.clone());
-            return self.health.clone().oneshot(request).boxed();
+            return self.standard_services.clone().oneshot(request).boxed();
         }
 
         let (head, body) = request.into_parts();
