@@ -118,8 +118,8 @@ const HTTP_PATHS: &[(&str, Access, &[&str])] = &[
     ]),
     // The progress of a restore contains user keys.
     ("/pd/api/v1/", Admin, &["backup"]),
-    // Diagnostics contain the log.
-    ("/", Admin, &["diagnostics"]),
+    // Diagnostics contain the log, and profiles cost CPU time and memory.
+    ("/", Admin, &["diagnostics", "debug"]),
     ("/pd/api/v2/", Any, &["keyspaces"]),
     ("/pd/api/v2/", Metrics, &["affinity-groups", "ms", "tso"]),
     // pd-ctl doubles the slash.

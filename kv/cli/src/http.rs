@@ -1,6 +1,7 @@
 //! HTTP requests to the scheduler's JSON API and the stores' status pages, with the certificates of this process.
 
 use axum::http::{Response, StatusCode};
+use bytes::Bytes;
 pub use skerry_admin::http::{HttpClient, WithJson, decode_json};
 use skerry_admin::http1::{self, HttpError};
 use skerry_net::DialerExt as _;
@@ -19,7 +20,7 @@ pub fn http_client(addresses: Vec<String>) -> HttpClient {
 /// Returns the body of a store's status page. It is empty if the port does not speak HTTP/1.
 pub async fn get_body(address: &str, path: &str) -> std::io::Result<String> {
     match get_response(address, path).await {
-        Ok(response) => Ok(response.into_body()),
+        Ok(response) => Ok(String::from_utf8_lossy(response.body()).into_owned()),
         Err(HttpError::NotHttp) => Ok(String::new()),
         Err(HttpError::Io(error)) => Err(error),
     }
@@ -27,20 +28,28 @@ pub async fn get_body(address: &str, path: &str) -> std::io::Result<String> {
 
 /// Like [`get_body`], but fails unless the status is 200.
 pub(crate) async fn get_ok_body(address: &str, path: &str) -> Result<String> {
+    Ok(String::from_utf8_lossy(&get_ok_bytes(address, path).await?).into_owned())
+}
+
+/// Like [`get_ok_body`], for a binary body.
+pub(crate) async fn get_ok_bytes(address: &str, path: &str) -> Result<Bytes> {
     let response = get_response(address, path).await?;
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
-        status => Err(Error(format!("HTTP {}: {}", status.as_u16(), response.body().trim()))),
+        status => Err(Error(format!(
+            "HTTP {}: {}",
+            status.as_u16(),
+            String::from_utf8_lossy(response.body()).trim()
+        ))),
     }
 }
 
 async fn get_response(
     address: &str,
     path: &str,
-) -> std::result::Result<Response<String>, HttpError> {
+) -> std::result::Result<Response<Bytes>, HttpError> {
     let connection = dialer().connect_http(address).await?;
-    let response = http1::send(connection, "GET", path, None).await?;
-    Ok(response.map(|body| String::from_utf8_lossy(&body).into_owned()))
+    http1::send(connection, "GET", path, None).await
 }
 
 /// Describes what is missing for a healthy group of `count` members, if anything.

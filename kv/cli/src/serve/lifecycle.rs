@@ -20,6 +20,7 @@ use clap::Args;
 use rustix::io::{FdFlags, fcntl_setfd};
 use skerry_admin::store::{RejoinPolicy, RestartCoordinator, StoreLauncher};
 use skerry_net::Dialer;
+use skerry_net::profiling::without_profiling;
 use skerry_server::config::Config;
 use skerry_server::node::{Listeners, Node, PortFlags};
 use skerry_server::server::{listen, probes};
@@ -172,5 +173,6 @@ fn restart_process() -> io::Result<()> {
         }
     }
 
-    Err(Command::new(env::current_exe()?).args(env::args_os().skip(1)).exec())
+    let program = env::current_exe()?;
+    Err(without_profiling(|| Command::new(program).args(env::args_os().skip(1)).exec()))
 }

@@ -1,5 +1,6 @@
 //! A store's HTTP status pages: `/metrics` for Prometheus, `/status` for operators and probes, and `/config`, from
-//! which clients and the scheduler read the region split settings. `/diagnostics` is for bug reports.
+//! which clients and the scheduler read the region split settings. `/diagnostics` and CPU profiles are for
+//! bug reports.
 //!
 //! The pages are read-only. Only GET is served; everything else is 404 or 405 in JSON.
 
@@ -12,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::{Value, json};
-use skerry_net::{HttpServer, Security};
+use skerry_net::{HttpServer, Security, profiling};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::server::with_cross_site_guard;
 use tokio::net::TcpListener;
@@ -88,6 +89,7 @@ fn router(state: StatusState) -> Router {
         .route("/status", get(status))
         .route("/config", get(config))
         .route(paths::DIAGNOSTICS, get(diagnostics))
+        .route(profiling::PATH, get(profiling::serve))
         .fallback(not_found)
         .with_state(state.clone());
     with_cross_site_guard(router, &state.address, &state.allowed_hosts)

@@ -23,7 +23,7 @@ fn unpacked(file: &str) -> String {
     let read = |mode| {
         let output = Command::new("tar").args([mode, file]).output().expect("tar runs");
         assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).expect("text")
+        String::from_utf8_lossy(&output.stdout).into_owned()
     };
     ["-tzf", "-xzOf"].map(read).concat()
 }
@@ -74,6 +74,8 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
         for (port, path) in [
             (at, "/diagnostics/canary"),
             (at, "/diagnostics"),
+            (at, "/debug/pprof/profile"),
+            (process.addresses().status, "/debug/pprof/profile"),
             (process.addresses().status, "/diagnostics"),
         ] {
             let refused = ask(&certs.dialer("metrics"), port, &format!("GET {path}")).await;
@@ -85,7 +87,7 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
             until(path, || canaries(&http(at, "GET", path).1).pop());
         }
 
-        let ended = certs.ctl(at, &format!("diagnose {file}"));
+        let ended = certs.ctl(at, &format!("diagnose {file} --profile-seconds 1"));
         assert!(ended.status.success() && !ended.stdout.contains("missing"), "{ended:?}");
         let all = unpacked(&file);
         assert_eq!(canaries(&all), [""; 0], "with {redact}");
@@ -95,6 +97,7 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
             &all,
             &[
                 "events.json",
+                "cpu.pprof",
                 "skerry_raft_leaders",
                 "\"planted\"",
                 "77MiB",
@@ -103,7 +106,7 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
             ],
         );
         assert_eq!(all.contains("store serves"), redact != "false");
-        certs.ctl(at, &format!("diagnose {file}")).assert_failed(&["exists"]);
+        certs.ctl(at, &format!("diagnose {file} --profile-seconds 0")).assert_failed(&["exists"]);
     }
 }
 

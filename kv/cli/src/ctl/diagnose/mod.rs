@@ -2,7 +2,7 @@
 //!
 //! 1. Each scheduler on the command line lists all processes from its local state, so that no leader is needed.
 //! 2. The version, configuration, log and metrics of each process are fetched, and the cluster's state from the leader.
-//! 3. Everything goes through [`redact`], except the metrics, whose labels contain no user data.
+//! 3. Everything goes through [`redact`], except the metrics and the CPU profiles, which contain no user data.
 //! 4. Files that could not be fetched are listed in `missing.txt`, with the reason.
 //!
 //! **Invariant.** The archive has no key, value or secret, whatever `log.redact` is. Checked by
@@ -15,11 +15,13 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
+use bytes::Bytes;
 use clap::Args;
 use flate2::write::GzEncoder;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use skerry_base::time::{Clock, SystemClock};
+use skerry_net::profiling;
 use skerry_scheduler::api::paths::{self, PREFIX};
 use skerry_scheduler::api::responses::StoreList;
 use skerry_server::config::address::normalize_address;
@@ -28,12 +30,14 @@ use skerry_server::server::diagnostics::{Diagnostics, version};
 use self::redact::{Sensitivity, redact};
 use super::output::CommandOutput;
 use crate::error::{Error, Result};
-use crate::http::{HttpClient, decode_json, get_ok_body, member_address};
+use crate::http::{HttpClient, decode_json, get_ok_body, get_ok_bytes, member_address};
 
 mod redact;
 
 /// The timeout of each request. Requests run concurrently.
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a process may take for a CPU profile beyond its duration. A busy one is slow to resolve function names.
+const PROFILE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The files in the archive's `cluster` directory: the name of each, and the prefix and path of its API endpoint.
 const CLUSTER_FILES: [(&str, &str, &str); 15] = [
@@ -63,6 +67,10 @@ pub(super) struct Arguments {
     /// The status addresses of stores, in case no scheduler can list them
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,...")]
     status_addr: Vec<String>,
+    /// How long to record the CPU profile of each process; 0 records none
+    #[arg(long, default_value_t = 5, value_name = "SECONDS")]
+    #[arg(value_parser = clap::value_parser!(u64).range(..=profiling::SECONDS_MAX))]
+    profile_seconds: u64,
 }
 
 pub(super) async fn run(
@@ -78,11 +86,17 @@ pub(super) async fn run(
     let cluster_requests = CLUSTER_FILES.map(async |(name, prefix, path)| {
         (name, with_timeout(http.get_unprefixed::<Value>(&format!("{prefix}{path}"))).await)
     });
-    let (cluster, processes) = tokio::join!(
+    let (cluster, mut processes) = tokio::join!(
         join_all(cluster_requests),
         fetch_processes(schedulers, &arguments.status_addr, http)
     );
     let cluster: BTreeMap<_, _> = cluster.into_iter().collect();
+
+    // Profiles come last, so that they cover the same time and do not show the requests above.
+    let seconds = arguments.profile_seconds;
+    if seconds > 0 {
+        join_all(processes.iter_mut().map(|process| process.fetch_profile(seconds))).await;
+    }
 
     let sensitivity = text_sensitivity(&cluster, &processes);
     let mut archive = Archive::default();
@@ -177,6 +191,8 @@ struct ProcessReport {
     metrics: Result<String>,
     /// A store's `/status` document. `None` for a scheduler.
     status: Option<Result<Value>>,
+    /// `None` if no CPU profile was requested.
+    profile: Option<Result<Bytes>>,
 }
 
 impl ProcessReport {
@@ -193,7 +209,20 @@ impl ProcessReport {
             diagnostics: diagnostics.and_then(|json| Ok(decode_json(json)?)),
             metrics,
             status,
+            profile: None,
         }
+    }
+
+    /// Fetches a CPU profile, unless the process is unreachable or has refused this certificate.
+    async fn fetch_profile(&mut self, seconds: u64) {
+        if self.diagnostics.is_err() {
+            return;
+        }
+
+        let path = format!("{}?seconds={seconds}", profiling::PATH);
+        let limit = Duration::from_secs(seconds) + PROFILE_TIMEOUT;
+        let response = tokio::time::timeout(limit, get_ok_bytes(&self.address, &path)).await;
+        self.profile = Some(response.unwrap_or_else(|elapsed| Err(elapsed.into())));
     }
 }
 
@@ -235,7 +264,7 @@ async fn fetch_processes(
 #[derive(Default)]
 struct Archive {
     /// The content of each file, by path.
-    files: BTreeMap<String, String>,
+    files: BTreeMap<String, Bytes>,
     /// The names of the files that could not be fetched, grouped by directory and reason.
     missing: BTreeMap<(String, String), Vec<String>>,
 }
@@ -243,6 +272,10 @@ struct Archive {
 impl Archive {
     /// Adds a file without redacting it, or records why it is missing.
     fn add(&mut self, path: String, content: Result<String>) {
+        self.add_bytes(path, content.map(Bytes::from));
+    }
+
+    fn add_bytes(&mut self, path: String, content: Result<Bytes>) {
         match content {
             Ok(content) => {
                 self.files.insert(path, content);
@@ -259,12 +292,15 @@ impl Archive {
     }
 
     fn add_process(&mut self, process: ProcessReport, sensitivity: Sensitivity) {
-        let ProcessReport { address, diagnostics, metrics, status } = process;
+        let ProcessReport { address, diagnostics, metrics, status, profile } = process;
         let kind = if status.is_some() { "store" } else { "scheduler" };
         let address = address.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
         let path = |name| format!("{kind}-{address}/{name}");
 
         self.add(path("metrics.txt"), metrics);
+        if let Some(profile) = profile {
+            self.add_bytes(path("cpu.pprof"), profile);
+        }
         if let Some(status) = status {
             self.add_json(path("status.json"), status, Sensitivity::Harmless);
         }
@@ -300,7 +336,7 @@ impl Archive {
             header.set_size(content.len() as u64);
             header.set_mode(0o644);
             header.set_mtime(time.as_secs());
-            archive.append_data(&mut header, format!("{directory}/{path}"), content.as_bytes())?;
+            archive.append_data(&mut header, format!("{directory}/{path}"), &content[..])?;
         }
 
         archive.into_inner()?.finish()?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::routing::get;
 use serde_json::json;
+use skerry_net::profiling;
 use skerry_proto::metapb::StoreState;
 use skerry_raftstore::engine::Engine;
 use skerry_scheduler::api::paths;
@@ -57,10 +58,14 @@ impl SchedulerMember {
         }
     }
 
-    /// Adds `/diagnostics` to `routes`.
+    /// Adds `/diagnostics` and CPU profiles to `routes`.
     pub(super) fn with_diagnostics(self: Arc<Self>, routes: Routes) -> Routes {
         let handler = move || std::future::ready(Json(block_in_place(|| self.diagnostics())));
-        routes.into_axum_router().route(paths::DIAGNOSTICS, get(handler)).into()
+        routes
+            .into_axum_router()
+            .route(paths::DIAGNOSTICS, get(handler))
+            .route(profiling::PATH, get(profiling::serve))
+            .into()
     }
 
     /// Collects this process's diagnostics, and the addresses at which the other nodes serve theirs.

@@ -1,0 +1,176 @@
+//! CPU profiles of this process, on demand.
+//!
+//! While a profile runs, a timer signal interrupts the thread that is using the CPU, and the handler records its stack.
+//! A process has only one such timer, so concurrent requests share one profile, whichever port they arrive on.
+
+mod format;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::Json;
+use axum::http::{StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use parking_lot::{Condvar, Mutex};
+use pprof::{Frames, ProfilerGuard, ProfilerGuardBuilder, Symbol};
+use skerry_base::metrics::process::cpu_seconds;
+use tokio::sync::watch;
+
+use self::format::StackTime;
+
+/// The path at which schedulers and status ports serve profiles. etcd and TiKV use the same one.
+pub const PATH: &str = "/debug/pprof/profile";
+/// The duration of the longest profile. The memory for its stacks grows with its duration.
+pub const SECONDS_MAX: u64 = 60;
+const DEFAULT_SECONDS: u64 = 10;
+
+/// Samples per second of CPU time. It is not a round number, so that sampling is not in step with periodic work.
+const FREQUENCY: u16 = 99;
+
+/// No stack is recorded while a thread runs in these libraries. It might hold a lock that the unwinder needs, or be in
+/// code without correct unwind tables, so the signal handler could deadlock or crash.
+const UNSAFE_LIBRARIES: [&str; 7] =
+    ["libc.so", "/libc-2.", "libgcc_s", "libpthread", "/ld-linux", "/ld-2.", "vdso"];
+/// The function under which a profile shows the CPU time that has no recorded stack.
+const UNSAMPLED: &str = "[system calls, C library and missed samples]";
+
+/// Receives the result of a profile.
+type ResultReceiver = watch::Receiver<Option<Result<Bytes, ProfileError>>>;
+
+/// The duration and the result of the latest profile, which may still be running.
+static LATEST: Mutex<Option<(Duration, ResultReceiver)>> = Mutex::new(None);
+/// Owns the timer while it runs.
+static SAMPLER: Mutex<Option<ProfilerGuard<'static>>> = Mutex::new(None);
+static CANCELLED: Condvar = Condvar::new();
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum ProfileError {
+    #[error("seconds must be a number from 1 to {}", SECONDS_MAX)]
+    InvalidDuration,
+    #[error("a profile of {0:?} is running in this process; try again when it has finished")]
+    Busy(Duration),
+    #[error("CPU profiles are only available on Linux")]
+    Unsupported,
+    #[error("the profile was interrupted")]
+    Interrupted,
+    #[error("the profiler failed ({0}); it needs a writable temporary directory")]
+    Failed(String),
+}
+
+impl ProfileError {
+    fn failed(cause: impl std::error::Error) -> ProfileError {
+        ProfileError::Failed(cause.to_string())
+    }
+
+    fn status(&self) -> StatusCode {
+        match self {
+            ProfileError::InvalidDuration => StatusCode::BAD_REQUEST,
+            ProfileError::Busy(_) => StatusCode::CONFLICT,
+            ProfileError::Unsupported => StatusCode::NOT_IMPLEMENTED,
+            ProfileError::Interrupted | ProfileError::Failed(_) => {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
+        }
+    }
+}
+
+/// Handles a request for [`PATH`], whose query parameter `seconds` sets the duration.
+pub async fn serve(uri: Uri) -> Response {
+    match profile(uri.query().unwrap_or_default()).await {
+        Ok(bytes) => ([(header::CONTENT_TYPE, "application/octet-stream")], bytes).into_response(),
+        Err(error) => {
+            (error.status(), Json(BTreeMap::from([("error", error.to_string())]))).into_response()
+        }
+    }
+}
+
+/// Cancels any running profile, and starts none until `action` returns. A process must `exec` only in this way: the
+/// timer would survive without its signal handler, and kill the new program.
+pub fn without_profiling<T>(action: impl FnOnce() -> T) -> T {
+    let mut sampler = SAMPLER.lock();
+    *sampler = None;
+    CANCELLED.notify_all();
+    action()
+}
+
+async fn profile(query: &str) -> Result<Bytes, ProfileError> {
+    if !cfg!(target_os = "linux") {
+        return Err(ProfileError::Unsupported);
+    }
+
+    let mut receiver = start_or_join(parse_duration(query)?)?;
+    // If the sender is dropped without a result, the value stays `None`.
+    let _ = receiver.changed().await;
+    let result = receiver.borrow().clone();
+    result.unwrap_or(Err(ProfileError::Interrupted))
+}
+
+fn parse_duration(query: &str) -> Result<Duration, ProfileError> {
+    let seconds = query.split('&').find_map(|parameter| parameter.strip_prefix("seconds="));
+    match seconds.map_or(Ok(DEFAULT_SECONDS), str::parse::<u64>) {
+        Ok(seconds @ 1..=SECONDS_MAX) => Ok(Duration::from_secs(seconds)),
+        _ => Err(ProfileError::InvalidDuration),
+    }
+}
+
+/// Starts a profile, unless one is running. It finishes on its own thread, even if all its callers disconnect.
+fn start_or_join(duration: Duration) -> Result<ResultReceiver, ProfileError> {
+    let mut latest = LATEST.lock();
+    if let Some((running_duration, receiver)) = &*latest
+        && matches!(receiver.has_changed(), Ok(false))
+    {
+        if *running_duration != duration {
+            return Err(ProfileError::Busy(*running_duration));
+        }
+        return Ok(receiver.clone());
+    }
+
+    let (sender, receiver) = watch::channel(None);
+    tokio::task::spawn_blocking(move || sender.send_replace(Some(record(duration))));
+    *latest = Some((duration, receiver.clone()));
+    Ok(receiver)
+}
+
+/// Samples the process for `duration`, and returns the encoded profile. Blocks.
+fn record(duration: Duration) -> Result<Bytes, ProfileError> {
+    let builder =
+        ProfilerGuardBuilder::default().frequency(FREQUENCY.into()).blocklist(&UNSAFE_LIBRARIES);
+    let mut sampler = SAMPLER.lock();
+    *sampler = Some(builder.build().map_err(ProfileError::failed)?);
+
+    let cpu_before = cpu_seconds(None);
+    CANCELLED.wait_for(&mut sampler, duration);
+    let cpu_time = Duration::try_from_secs_f64(cpu_seconds(None) - cpu_before).unwrap_or_default();
+
+    // Stop the timer before names are resolved, which is slow and takes the dynamic loader's lock.
+    let profiler = sampler.take().ok_or(ProfileError::Interrupted)?;
+    let report = profiler.report().build_unresolved().map_err(ProfileError::failed)?;
+    drop(profiler);
+    drop(sampler);
+
+    let mut stacks: Vec<StackTime> = report
+        .data
+        .into_iter()
+        .map(|(frames, count)| stack_time(&Frames::from(frames), count))
+        .collect();
+
+    // Without the remainder, a process that is busy in the kernel would seem idle.
+    let sampled_time: Duration = stacks.iter().map(|stack| stack.time).sum();
+    stacks.push(StackTime {
+        thread: "unknown".to_string(),
+        functions: vec![UNSAMPLED.to_string()],
+        time: cpu_time.saturating_sub(sampled_time),
+    });
+    format::encode(&stacks, duration).map(Bytes::from).map_err(ProfileError::failed)
+}
+
+fn stack_time(stack: &Frames, sample_count: isize) -> StackTime {
+    let names = stack.frames.iter().flatten().map(Symbol::name);
+    StackTime {
+        thread: stack.thread_name_or_id(),
+        // The innermost frames belong to the unwinder.
+        functions: names.skip_while(|name| name.contains("backtrace::")).collect(),
+        time: Duration::from_secs(sample_count.unsigned_abs() as u64) / u32::from(FREQUENCY),
+    }
+}
