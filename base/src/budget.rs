@@ -107,6 +107,11 @@ impl Budget {
         Arc::new(Budget { capacity, state: Mutex::default(), reclaimer: Some(reclaimer) })
     }
 
+    /// The bytes that are reserved now.
+    pub fn used_bytes(&self) -> usize {
+        self.state.lock().used
+    }
+
     /// The size of the largest reservation. A larger request counts as this size, so a group gets only one at a time.
     pub fn bytes_max(&self) -> usize {
         self.capacity / RESERVATION_DIVISOR

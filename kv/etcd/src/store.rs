@@ -75,6 +75,11 @@ impl Etcd {
         })
     }
 
+    /// Returns the memory of the values that are cached for reads.
+    pub fn cached_bytes(&self) -> usize {
+        self.value_cache.bytes()
+    }
+
     /// Validates a client's request, serves or forwards it, and retries refusals. Fills the whole header.
     pub async fn execute(
         &self,

@@ -45,6 +45,11 @@ impl ValueCache {
         ValueCache { shards: std::array::from_fn(shard), shard_bytes_max: bytes_max / SHARDS }
     }
 
+    /// Returns the memory of all cached values.
+    pub(crate) fn bytes(&self) -> usize {
+        self.shards.iter().map(|shard| shard.lock().bytes).sum()
+    }
+
     pub(crate) fn get(&self, replica: ReplicaKey, position: LogPosition) -> Option<Bytes> {
         let mut shard = self.shard(position).lock();
         shard.values.get(&(replica, position)).map(|cached| cached.value.clone())

@@ -223,6 +223,16 @@ impl Admission {
         })
     }
 
+    /// Returns the bytes that are reserved now, by their purpose.
+    pub fn memory_usage(&self) -> [(&'static str, usize); 4] {
+        [
+            ("requests", self.received.used_bytes() + self.decoded.used_bytes()),
+            ("responses", self.responses.used_bytes() + self.keep_alives.responses.used_bytes()),
+            ("watch_responses", self.watches.responses.used_bytes()),
+            ("connection_buffers", self.backlogs.used_bytes()),
+        ]
+    }
+
     /// Returns the shape of the requests at `path`, if it is a gRPC call that needs admission.
     pub fn shape_of(path: &str) -> Option<Shape> {
         Shape::for_method(path)

@@ -36,7 +36,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 
 use futures_channel::mpsc;
@@ -86,6 +86,11 @@ struct WatchedTenant {
 impl Watches {
     pub fn new(host: Arc<Host>) -> Arc<Watches> {
         Arc::new(Watches { host, groups: Mutex::default(), cached_bytes: Arc::default() })
+    }
+
+    /// Returns the memory of the events that are cached for watchers.
+    pub fn cached_bytes(&self) -> usize {
+        self.cached_bytes.load(Ordering::Relaxed)
     }
 
     /// Reports that the tenant's replica has applied entries or was removed. It does not block, and may be

@@ -74,6 +74,7 @@ pub mod limits;
 mod listeners;
 pub mod member;
 pub(crate) mod membership;
+mod memory;
 pub mod multi_store;
 mod oldest_lock;
 mod online_config;

@@ -7,6 +7,7 @@ use skerry_net::admission::Admission;
 use skerry_storage::storage::Storage as _;
 use skerry_storage::storage::etcd::EtcdReplicas;
 
+use super::memory::MemorySources;
 use super::raftstore::RaftstoreRuntime;
 use super::stats::StoreStatsSource;
 use super::{Listeners, Node, leader_check, shutdown_signal};
@@ -34,6 +35,18 @@ impl Node {
         let admission = server::admission(&config.server);
         let etcd_service = self.start_etcd(config, admission.clone());
         self.etcd = Some(Arc::clone(&etcd_service));
+
+        let memory = MemorySources {
+            engine: self.engine.clone(),
+            store: self.raftstore.handle(),
+            admission: admission.clone(),
+            etcd: etcd_service.clone(),
+        };
+        self.metrics.add_source(Box::new({
+            let memory = memory.clone();
+            move || memory.metrics()
+        }));
+
         let services = Services {
             store: self.service(),
             deadlocks,
@@ -43,7 +56,8 @@ impl Node {
             etcd: self.etcd.clone(),
         };
 
-        let status_state = status_state(config, stats_source, &self.metrics, &listeners.security);
+        let status_state =
+            status_state(config, stats_source, memory, &self.metrics, &listeners.security);
         let security = listeners.security;
         self.etcd_server = listeners.etcd.map(|listener| {
             tokio::spawn(etcd::port::serve(
@@ -97,6 +111,7 @@ fn is_detector(raftstore: &RaftstoreRuntime) -> IsDetector {
 fn status_state(
     config: &Config,
     stats_source: &Arc<StoreStatsSource>,
+    memory: MemorySources,
     metrics: &Arc<Metrics>,
     security: &Security,
 ) -> status::StatusState {
@@ -105,7 +120,11 @@ fn status_state(
         metrics: Arc::clone(metrics),
         security: security.clone(),
         config: stats_source.settings.subscribe(),
-        status: Arc::new(move || stats_source.status()),
+        status: Arc::new(move || {
+            let mut status = stats_source.status();
+            status["memory"] = memory.status();
+            status
+        }),
         address: config.server.advertised_status(),
         allowed_hosts: config.scheduler.allowed_hosts.clone(),
     }

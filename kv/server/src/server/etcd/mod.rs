@@ -157,6 +157,16 @@ pub struct EtcdService {
 }
 
 impl EtcdService {
+    /// Returns the bytes that the service holds outside the budgets of admission, by their purpose.
+    pub(crate) fn memory_usage(&self) -> [(&'static str, usize); 4] {
+        [
+            ("etcd_value_cache", self.etcd.cached_bytes()),
+            ("etcd_watch_cache", self.watches.cached_bytes()),
+            ("etcd_streams", self.stream_budget.used_bytes()),
+            ("etcd_buffers", self.buffer_budget.used_bytes()),
+        ]
+    }
+
     /// Starts the service and its background tasks. To shut it down, the owner must call
     /// [`EtcdService::begin_shutdown`] and then [`EtcdService::stop`].
     pub(crate) fn start(deps: EtcdServiceDeps, config: &Config) -> Arc<EtcdService> {
