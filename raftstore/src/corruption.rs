@@ -8,13 +8,14 @@
 //! too, and giving up the store's replicas would not repair those. Checked by `only_a_watched_thread_raises_the_alarm`.
 
 use std::cell::Cell;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use skerry_base::time::fatal;
 
 use crate::{Corruption, Error};
 
-type Alarm = Box<dyn Fn(&Corruption) + Send + Sync>;
+/// A callback for corruption that is about to end the process.
+pub type Alarm = Arc<dyn Fn(&Corruption) + Send + Sync>;
 
 static ALARM: OnceLock<Alarm> = OnceLock::new();
 
@@ -25,7 +26,7 @@ thread_local! {
 
 /// Sets the alarm of this process. The callback returns only if the restart has failed. Later calls have no effect.
 pub fn set_alarm(alarm: impl Fn(&Corruption) + Send + Sync + 'static) {
-    let _ = ALARM.set(Box::new(alarm));
+    let _ = ALARM.set(Arc::new(alarm));
 }
 
 /// Calls the alarm, if there is one and the store's `error` is corruption.

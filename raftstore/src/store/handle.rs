@@ -13,6 +13,7 @@ use super::inbox::Urgency;
 use super::router::{Router, is_control_message, queued_message_bytes};
 use super::{SnapshotPrecheck, raft_worker, snapshot_precheck};
 use crate::config::{RaftConfig, RawBoundaries};
+use crate::corruption::Alarm;
 use crate::message::external::ReadGuard;
 use crate::message::reply::Refusal;
 use crate::message::{
@@ -49,6 +50,17 @@ impl WeakStoreHandle {
 }
 
 impl StoreHandle {
+    /// Sets a callback for fatal corruption in this store's replicas. It is for a process with several stores, where
+    /// the process-wide alarm cannot tell which store is affected. Later calls have no effect.
+    pub fn set_corruption_recorder(&self, recorder: Alarm) {
+        let _ = self.router.corruption_recorder.set(recorder);
+    }
+
+    /// Calls the corruption recorder for an `error` that was detected outside the store's own threads.
+    pub fn record_corruption(&self, error: &crate::Error) {
+        self.router.record_corruption(error);
+    }
+
     pub fn downgrade(&self) -> WeakStoreHandle {
         WeakStoreHandle { router: Arc::downgrade(&self.router) }
     }

@@ -9,8 +9,8 @@
 //! `messages_come_in_order_in_bounded_batches` and
 //! `a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not`.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::Receiver;
 use parking_lot::Mutex;
@@ -20,6 +20,7 @@ use super::inbox::{Capacity, Inbox, Urgency};
 use super::raft_worker;
 use super::run_queue::RunQueue;
 use crate::config::RawBoundaries;
+use crate::corruption::Alarm;
 use crate::message::effects::Effects;
 use crate::message::external::{ReportSink, Transport};
 use crate::message::{
@@ -56,6 +57,8 @@ pub(super) struct Router {
     pub(super) snapshot_builds: Inbox<SnapshotBuildTask>,
     /// See [`super::Store::with_corruption_alarm`].
     pub(super) raises_alarm: AtomicBool,
+    /// See [`super::StoreHandle::set_corruption_recorder`].
+    pub(super) corruption_recorder: OnceLock<Alarm>,
     /// Nothing is ever sent here; it closes when the store stops.
     pub(super) stopping: Receiver<()>,
     pub(super) transport: Arc<dyn Transport>,
@@ -63,6 +66,15 @@ pub(super) struct Router {
 }
 
 impl Router {
+    /// Passes `error` to the store's corruption recorder, if it has one and the error is corruption.
+    pub(super) fn record_corruption(&self, error: &crate::Error) {
+        if let (crate::Error::Corrupted(corruption), Some(record)) =
+            (error, self.corruption_recorder.get())
+        {
+            record(corruption);
+        }
+    }
+
     /// Creates empty queues. `outside` receives the messages for both other stores and the scheduler.
     pub(super) fn new<O: Transport + ReportSink + 'static>(
         store_context: &StoreContext,
@@ -90,6 +102,7 @@ impl Router {
             background_tick_waiting: AtomicBool::new(false),
             snapshot_builds: Inbox::new(Capacity::INTERNAL),
             raises_alarm: AtomicBool::new(false),
+            corruption_recorder: OnceLock::new(),
             stopping,
             transport: outside.clone(),
             scheduler: outside,

@@ -249,6 +249,7 @@ impl Router {
         let mut effects = Effects::default();
         corruption::set_thread_raises_alarm(self.raises_alarm.load(Ordering::Relaxed));
         if let Err(error) = turn(&mut effects) {
+            self.record_corruption(&error);
             corruption::exit_on_error(&error);
         }
         effects

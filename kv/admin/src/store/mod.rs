@@ -23,6 +23,7 @@ use slog::{Logger, warn};
 use tokio::sync::watch;
 
 pub use self::error::{StartError, StopError};
+pub use self::healing::open_stores;
 use self::healing::{Healer, record_unsafe_corruption, restart_on_corruption};
 pub use self::restarts::RestartCoordinator;
 use crate::http::HttpClient;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use skerry_base::time::{cores, run_in_parallel};
+use skerry_raftstore::corruption::Alarm;
 use skerry_raftstore::engine::directory::{DataDirectory, DirectoryPurpose};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::{RawExpiry, RocksEngine};
@@ -18,6 +19,8 @@ use crate::error::Result;
 
 /// A store's open data directory and engines.
 pub struct StoreEngines {
+    /// Is called before corruption in a replica of this store ends the process.
+    pub corruption_recorder: Option<Alarm>,
     pub(super) engine: Arc<RocksEngine>,
     pub(super) log: Arc<dyn LogEngine>,
     pub(super) sources: ReportSources,
@@ -50,7 +53,13 @@ impl StoreEngines {
             Connectivity::Network(_) => engine?.with_exit_on_corruption(),
             Connectivity::InProcess(_) => engine?,
         };
-        Ok(StoreEngines { engine: Arc::new(engine), log: log?, sources, directory })
+        Ok(StoreEngines {
+            corruption_recorder: None,
+            engine: Arc::new(engine),
+            log: log?,
+            sources,
+            directory,
+        })
     }
 
     /// Closes a store that was never started. Blocks on the disk.

@@ -580,7 +580,7 @@ async fn join_cluster(
     requested_version: Option<ApiVersion>,
     logger: &Logger,
 ) -> Result<StoreIdentity> {
-    let StoreEngines { directory, engine, log, sources } = engines;
+    let StoreEngines { directory, engine, log, sources, .. } = engines;
     add_saved_schedulers(directory, scheduler);
 
     let identity =

@@ -64,6 +64,9 @@ impl RaftstoreRuntime {
         let resolver = Arc::new(resolver);
         let store = open_store(engines, identity, config, logger)?;
         let disk_space = store.handle().disk_space().clone();
+        if let Some(recorder) = &engines.corruption_recorder {
+            store.handle().set_corruption_recorder(recorder.clone());
+        }
 
         let transport = RaftTransport::new(
             cluster_id,

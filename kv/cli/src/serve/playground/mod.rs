@@ -9,6 +9,7 @@
 
 use std::path::{Path, PathBuf};
 
+use skerry_admin::store::open_stores;
 use skerry_net::Security;
 use skerry_net::authority::CertDirectory;
 use skerry_server::config::address::local_dial_address;
@@ -125,7 +126,7 @@ async fn run_cluster(mut plan: Plan, files: &PlaygroundFiles, logger: Logger) ->
         };
         move || configs.into_iter().zip(1..).map(open).collect::<skerry_server::Result<Vec<_>>>()
     });
-    let opened_stores = multi_store::open(store_specs).await;
+    let opened_stores = open_stores(store_specs).await;
     // If both fail, only the schedulers' error is reported.
     let opened_schedulers = opening_schedulers
         .await

@@ -106,6 +106,7 @@ impl Scrubber {
                 match self.check_region(&region, &mut pass).await {
                     Ok(()) => {}
                     Err(error @ Error::Corrupted { .. }) => {
+                        self.store.record_corruption(&error);
                         raise_alarm(&error);
                         fatal(&error.to_string());
                     }
