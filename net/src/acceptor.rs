@@ -28,6 +28,7 @@ use crate::connection::{Connection, ServerState};
 use crate::counters::RefusalReason;
 use crate::credentials::{Credentials, PeerTrust};
 use crate::diagnosis::explain_tls_error;
+use crate::isolation::with_switch;
 use crate::limits::ConnectionLimiter;
 use crate::peer::{Peer, PeerInfo};
 use crate::protocol::{Protocol, TLS_REQUIRED};
@@ -247,6 +248,7 @@ async fn admit(
         callers: Default::default(),
         identities: peer_trust.as_ref().map(|peer_trust| peer_trust.identities.clone()),
     }));
+    let io = with_switch(io, security.0.isolation.as_ref());
     Some(Connection::new(io, protocol, peer_trust, ServerState::new(peer, slot, config)))
 }
 

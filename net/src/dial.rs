@@ -30,6 +30,7 @@ use crate::config::SecurityConfig;
 use crate::counters::SecurityCounters;
 use crate::credentials::{Credentials, PeerTrust};
 use crate::diagnosis::explain_tls_error;
+use crate::isolation::{IsolationSwitch, with_switch};
 use crate::protocol::{ALPN_IMPERSONATION, Protocol};
 use crate::tls_context::PresentedChain;
 use crate::validity::ChainValidity;
@@ -48,6 +49,8 @@ pub struct Dialer {
     pub(crate) credentials: Option<Arc<Credentials>>,
     /// Whether the TLS handshake must fail unless the server supports impersonation.
     pub(crate) requires_impersonation: bool,
+    /// `None` except in a playground's store.
+    pub(crate) isolation: Option<IsolationSwitch>,
 }
 
 impl Dialer {
@@ -127,9 +130,18 @@ impl Dialer {
     }
 
     async fn open(&self, address: &str, protocol: Protocol) -> io::Result<ClientConnection> {
+        let isolation = self.isolation.as_ref();
+        if let Some(switch) = isolation {
+            switch.check()?;
+        }
+
         let Some(credentials) = &self.credentials else {
             let socket = connect(address, protocol).await?;
-            return Ok(ClientConnection::new(Box::new(socket), protocol, None));
+            return Ok(ClientConnection::new(
+                with_switch(Box::new(socket), isolation),
+                protocol,
+                None,
+            ));
         };
 
         credentials.ensure_reload_task();
@@ -157,7 +169,11 @@ impl Dialer {
             credentials.counters.record_dial_failure(address.to_string(), message.to_string());
             return Err(io::Error::other(message));
         };
-        Ok(ClientConnection::new(Box::new(stream), protocol, Some(peer_trust)))
+        Ok(ClientConnection::new(
+            with_switch(Box::new(stream), isolation),
+            protocol,
+            Some(peer_trust),
+        ))
     }
 }
 
@@ -191,7 +207,7 @@ impl DialerExt for Dialer {
     fn from_config(config: &SecurityConfig) -> Result<Dialer> {
         let counters = Arc::new(SecurityCounters::without_log());
         let credentials = Credentials::open(config, None, counters)?;
-        Ok(Dialer { credentials: Some(credentials), requires_impersonation: false })
+        Ok(Dialer { credentials: Some(credentials), ..Dialer::default() })
     }
 
     fn generation(&self) -> u64 {

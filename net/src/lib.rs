@@ -35,6 +35,7 @@
 //! | `http2` | limits abusive frames, and paces a connection |
 //! | `ping_monitor` | detects a server that stays silent after a ping |
 //! | `client_connection` | the dialling end of a connection, plain or with TLS |
+//! | `isolation` | cuts a playground's store off from the network |
 //! | `connection` | the server's end of a connection |
 //! | `dial` | opens connections |
 //! | `tenant_ca` | the certificate authorities of etcd tenants |
@@ -76,6 +77,7 @@ mod credentials;
 mod diagnosis;
 mod dial;
 mod error;
+mod isolation;
 mod patterns;
 mod ping_monitor;
 pub mod pool;
@@ -137,6 +139,8 @@ pub use self::admission_layer::AdmissionLayer;
 pub use self::auth_layer::AuthLayer;
 #[cfg(feature = "server")]
 pub use self::connection::Connection;
+#[cfg(feature = "server")]
+pub use self::isolation::IsolationSwitch;
 #[cfg(feature = "server")]
 pub use self::peer::Peer;
 #[cfg(feature = "server")]

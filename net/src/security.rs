@@ -11,6 +11,7 @@ use crate::config::{SecurityConfig, TlsMode};
 use crate::counters::{OpenConnections, SecurityCounters, SecurityEvent};
 use crate::credentials::Credentials;
 use crate::dial::Dialer;
+use crate::isolation::IsolationSwitch;
 use crate::limits::ConnectionLimiter;
 use crate::role_file::{ParseSection, RoleFile};
 
@@ -18,6 +19,7 @@ use crate::role_file::{ParseSection, RoleFile};
 #[derive(Clone)]
 pub struct Security(pub(crate) Arc<SecurityInner>);
 
+#[derive(Clone)]
 pub(crate) struct SecurityInner {
     /// The settings at startup. For the current roles, see [`Security::current_config`].
     pub(crate) config: SecurityConfig,
@@ -27,6 +29,7 @@ pub(crate) struct SecurityInner {
     pub(crate) etcd_limiter: Arc<ConnectionLimiter>,
     pub(crate) counters: Arc<SecurityCounters>,
     pub(crate) logger: Logger,
+    pub(crate) isolation: Option<IsolationSwitch>,
 }
 
 impl Default for Security {
@@ -54,7 +57,16 @@ impl Security {
             etcd_limiter: ConnectionLimiter::for_etcd(config),
             counters,
             logger,
+            isolation: None,
         })))
+    }
+
+    /// Returns a clone whose connections, both accepted and dialled, are controlled by `switch`.
+    pub fn with_isolation(&self, switch: IsolationSwitch) -> Security {
+        Security(Arc::new(SecurityInner {
+            isolation: Some(switch),
+            ..SecurityInner::clone(&self.0)
+        }))
     }
 
     /// Reloads the roles from the configuration file at `path` from now on. Does nothing without TLS.
@@ -96,10 +108,11 @@ impl Security {
 
     /// Returns the dialer for connections to other nodes.
     pub fn dialer(&self) -> Dialer {
+        let plain = Dialer { isolation: self.0.isolation.clone(), ..Dialer::default() };
         if self.tls_mode() == Some(TlsMode::Accept) {
-            return Dialer::default();
+            return plain;
         }
-        Dialer { credentials: self.0.credentials.clone(), requires_impersonation: false }
+        Dialer { credentials: self.0.credentials.clone(), ..plain }
     }
 
     /// Returns the connections, refusals and certificates of the process, as text for `/metrics`.
