@@ -2,6 +2,7 @@
 
 import { byId, h, patch } from "./dom.js";
 import { copy, useCtlFlags } from "./parts.js";
+import { refreshPlayground } from "./playground.js";
 import { activity, chosen } from "./sections/activity.js";
 import { backups } from "./sections/backups.js";
 import { balancers } from "./sections/balancers.js";
@@ -51,7 +52,9 @@ async function get(path) {
 
 async function refresh() {
   try {
-    const [overview, activity] = await Promise.all([get("overview"), get("activity"), strip.load()]);
+    const [overview, activity] = await Promise.all([
+      get("overview"), get("activity"), strip.load(), refreshPlayground(get),
+    ]);
     // During an upgrade, the leader may be of an older release than these files.
     overview.machines ??= [];
     overview.events ??= [];

@@ -144,6 +144,11 @@ impl HttpClient {
         decode_json(self.query(path).await?)
     }
 
+    /// Like [`HttpClient::post`], for a path outside the versioned API.
+    pub async fn post_unprefixed(&self, path: &str, body: &impl Serialize) -> Result<Value> {
+        self.send_write("POST", path, Some(&json!(body))).await
+    }
+
     /// Returns the stores, including tombstones.
     pub async fn all_stores(&self) -> Result<Vec<StoreInfo>> {
         // These are the values of `metapb::StoreState`: Up, Offline and Tombstone.

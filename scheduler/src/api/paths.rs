@@ -75,6 +75,8 @@ pub const KEYSPACE_STATE: &str = "/keyspaces/{name}/state";
 /// The diagnostics of one process. Every scheduler serves this path, and so does the status port of a store.
 pub const DIAGNOSTICS: &str = "/diagnostics";
 pub const FORMAT: &str = "/pd/format";
+/// The status and the controls of a playground. Other clusters have the status `null`, and refuse the controls.
+pub const PLAYGROUND: &str = "/page/playground";
 pub const WEB_UI_OVERVIEW: &str = "/page/overview";
 pub const WEB_UI_ACTIVITY: &str = "/page/activity";
 

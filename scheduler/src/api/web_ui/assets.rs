@@ -28,6 +28,7 @@ const FILES: &[(&str, &str)] = files![
     "dom.js",
     "format.js",
     "parts.js",
+    "playground.js",
     "chart.js",
     "data/api.js",
     "data/bytes.js",

@@ -23,6 +23,7 @@ use crate::security::{self, CERTS_VARIABLE};
 use crate::tls_flags::TlsFiles;
 
 mod completion;
+mod playground;
 mod session;
 mod words;
 

@@ -5,7 +5,7 @@ use serde_json::json;
 use skerry_client::{Options, Transaction};
 use skerry_proto::etcd::DEFAULT_NAME;
 
-use super::words;
+use super::{playground, words};
 use crate::ctl::connection::Connection;
 use crate::ctl::data::{Context, KeyKind, Tenant, Verb};
 use crate::ctl::output::CommandOutput;
@@ -13,6 +13,7 @@ use crate::error::{Error, Result};
 use crate::help;
 use crate::output::text::parse_tenant_name;
 use crate::process::print_stdout;
+use crate::serve::playground::controls::Action;
 
 #[derive(Debug, Parser)]
 #[command(multicall = true, max_term_width = 100, help_template = "{all-args}")]
@@ -28,6 +29,11 @@ pub(super) enum Command {
     /// Choose the keys that later commands work on
     #[command(subcommand)]
     Use(Selection),
+    /// List, stop, start, isolate or add the stores of a playground, or run its sample load
+    Playground {
+        #[command(subcommand)]
+        action: Option<Action>,
+    },
     /// Print how long each command takes, or stop doing so
     Timing { switch: Switch },
     /// Leave the shell; an open transaction is rolled back
@@ -141,6 +147,7 @@ impl Session {
                 Ok(confirmation("rolled back"))
             }
             Command::Use(selection) => self.select(selection).await,
+            Command::Playground { action } => playground::run(self.connection.http(), action).await,
             Command::Timing { switch } => {
                 self.shows_timing = switch == Switch::On;
                 Ok(CommandOutput::NONE)
@@ -158,6 +165,9 @@ impl Session {
             Command::Commit => "cancelled; the transaction may or may not have committed",
             Command::Verb(verb) if verb.is_write() && self.txn.is_none() => {
                 "cancelled; the write may or may not have taken effect"
+            }
+            Command::Playground { action: Some(_) } => {
+                "cancelled; the action may still take effect"
             }
             _ => "cancelled",
         }

@@ -5,25 +5,26 @@
 //!    talk to the schedulers and each other over loopback.
 //! 2. `Ready:` is printed when every region has its replicas and a leader ([`ready`]), with commands that
 //!    can be pasted ([`banner`]).
-//! 3. A signal stops the stores first, then the schedulers, even during startup.
+//! 3. The web UI and the shell can now stop, start, isolate and add [`stores`], and run a [`sample_load`], through the
+//!    [`controls`] on the schedulers' ports.
+//! 4. A signal stops the stores first, then the schedulers, even during startup.
 
 use std::path::{Path, PathBuf};
 
 use skerry_admin::store::open_stores;
-use skerry_net::Security;
 use skerry_net::authority::CertDirectory;
 use skerry_server::config::address::local_dial_address;
 use skerry_server::node::engines::StoreEngines;
-use skerry_server::node::multi_store::{self, StartOptions, StoreSpec};
-use skerry_server::node::{
-    Connectivity, Listeners, Node, PortFlags, bind_scheduler, data_dir, member,
-};
+use skerry_server::node::multi_store::{StartOptions, StoreSpec};
+use skerry_server::node::{Connectivity, PortFlags, bind_scheduler, data_dir, member};
 use slog::Logger;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 
+use self::controls::QueuedAction;
 use self::plan::{Arguments, Plan};
+use self::stores::Stores;
 use crate::error::{Error, Result};
 use crate::process::{StopSignals, print_stdout, serve};
 use crate::security::{self, check_ports};
@@ -31,8 +32,11 @@ use crate::serve::ready_file::{ReadyFile, ReadyInfo};
 use crate::serve::scheduler::{SchedulerTasks, StopMode};
 
 mod banner;
+pub(crate) mod controls;
 pub(crate) mod plan;
 mod ready;
+mod sample_load;
+mod stores;
 
 /// Builds the end of the error for a port that is in use. That error ends with the flag that selects another port, so
 /// the playground passes the flag followed by its own advice wherever a flag name is expected.
@@ -106,8 +110,9 @@ async fn run_cluster(mut plan: Plan, files: &PlaygroundFiles, logger: Logger) ->
         &[plan.first_store().server.advertised()],
         &logger,
     )?;
+    let mut stores = Stores::new(plan.first_store().clone(), &files.data_dir, &security, &logger);
     let (scheduler_listeners, store_specs) =
-        bind(&mut plan, &files.data_dir, &security, &logger).await?;
+        bind(&mut plan, &files.data_dir, &stores, &logger).await?;
 
     // The schedulers open their data while the stores open theirs, to shorten the startup.
     let opening_schedulers = spawn_blocking({
@@ -133,14 +138,24 @@ async fn run_cluster(mut plan: Plan, files: &PlaygroundFiles, logger: Logger) ->
         .map_err(|error| Error(format!("the scheduler failed to open: {error}")))??;
     let opened_stores = opened_stores?;
 
-    let schedulers = SchedulerTasks::start(opened_schedulers.into_iter().zip(scheduler_listeners));
-    let mut nodes = Vec::new();
-    let serve_result =
-        serve_until_signal(&plan, opened_stores, files, &logger, &mut signals, &mut nodes).await;
+    let (handlers, actions) = controls::handlers(stores.subscribe());
+    let opened_schedulers =
+        opened_schedulers.into_iter().map(|opened| opened.with_playground(handlers.clone()));
+    let schedulers = SchedulerTasks::start(opened_schedulers.zip(scheduler_listeners));
+    let serve_result = serve_until_signal(
+        &plan,
+        opened_stores,
+        files,
+        &logger,
+        &mut signals,
+        &mut stores,
+        actions,
+    )
+    .await;
 
     // The stores that have started are stopped cleanly even if the startup has failed.
     let stopping = async {
-        multi_store::stop(nodes).await?;
+        stores.stop().await?;
         schedulers.stop(StopMode::Immediate).await;
         Ok(())
     };
@@ -156,7 +171,7 @@ async fn run_cluster(mut plan: Plan, files: &PlaygroundFiles, logger: Logger) ->
 async fn bind(
     plan: &mut Plan,
     data: &Path,
-    security: &Security,
+    stores: &Stores,
     logger: &Logger,
 ) -> Result<(Vec<TcpListener>, Vec<StoreSpec>)> {
     let mut scheduler_listeners = Vec::new();
@@ -172,21 +187,15 @@ async fn bind(
     }
 
     let first_scheduler = &plan.schedulers[0];
-    let mut stores = Vec::new();
-    for (number, store) in (1..).zip(&mut plan.stores) {
+    let mut specs = Vec::new();
+    for (index, store) in plan.stores.iter_mut().enumerate() {
         store.scheduler = first_scheduler.clone();
         store.server.scheduler_addr = local_dial_address(&first_scheduler.addr);
         let flags = PortFlags { store: STORE_PORT_HINT, status: STATUS_PORT_HINT };
-        let listeners = Listeners::bind(store, flags, security).await?;
-        stores.push(StoreSpec {
-            directory: data.join(plan::store_directory(number)),
-            connectivity: Connectivity::Network(listeners),
-            logger: logger.new(slog::o!("at" => store.server.addr.clone())),
-            config: store.clone(),
-        });
+        specs.push(stores.bind(index, store, flags).await?);
     }
 
-    let store_listeners = stores.iter().flat_map(|store| match &store.connectivity {
+    let store_listeners = specs.iter().flat_map(|store| match &store.connectivity {
         Connectivity::Network(listeners) => listeners.all().collect(),
         Connectivity::InProcess(_) => Vec::new(),
     });
@@ -198,30 +207,28 @@ async fn bind(
         plan.first_store(),
         logger,
     )?;
-    Ok((scheduler_listeners, stores))
+    Ok((scheduler_listeners, specs))
 }
 
-/// Starts the stores, announces readiness, and returns on a signal at any point. Started stores are left in `nodes`.
+/// Starts the stores, announces readiness, and carries out `actions`. Returns on a signal at any point.
 async fn serve_until_signal(
     plan: &Plan,
-    stores: Vec<(StoreSpec, StoreEngines)>,
+    opened_stores: Vec<(StoreSpec, StoreEngines)>,
     files: &PlaygroundFiles,
     logger: &Logger,
     signals: &mut StopSignals,
-    nodes: &mut Vec<Node>,
+    stores: &mut Stores,
+    mut actions: mpsc::Receiver<QueuedAction>,
 ) -> Result<()> {
     let (cancel, cancelled) = watch::channel(false);
     let options = StartOptions { api_version: plan.api_version, cancelled };
-    signals.halt_on_signal(&cancel, multi_store::start(stores, &options, nodes)).await?;
-    for node in nodes.iter() {
-        node.enable_backup_jobs(skerry_admin::worker::start);
-    }
+    signals.halt_on_signal(&cancel, stores.start(opened_stores, &options)).await?;
 
     if *options.cancelled.borrow() {
         return Ok(());
     }
     tokio::select! {
-        ready = ready::wait_until_ready(plan, nodes, &files.data_dir, logger) => ready?,
+        ready = ready::wait_until_ready(plan, &stores.nodes, &files.data_dir, logger) => ready?,
         () = signals.next() => return Ok(()),
     }
 
@@ -240,6 +247,14 @@ async fn serve_until_signal(
         files.certs.as_ref(),
     ));
 
-    signals.next().await;
+    while !*options.cancelled.borrow() {
+        let (action, reply) = tokio::select! {
+            Some(queued) = actions.recv() => queued,
+            () = signals.next() => break,
+        };
+        let result = signals.halt_on_signal(&cancel, stores.apply(action, &options)).await;
+        // The caller may have disconnected.
+        let _ = reply.send(result);
+    }
     Ok(())
 }

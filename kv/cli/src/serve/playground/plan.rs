@@ -109,7 +109,7 @@ fn resolve_count(
 }
 
 /// Derives a store's configuration from the first store's.
-fn store_config(first: &Config, index: u16) -> Result<Config> {
+pub(super) fn store_config(first: &Config, index: u16) -> Result<Config> {
     Ok(Config { scheduler: first.scheduler.clone(), ..shift_ports(first.clone(), index)? })
 }
 

@@ -22,6 +22,9 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use axum::Json;
+use axum::http::StatusCode;
+use axum::routing::{MethodRouter, get};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use skerry_base::config::ByteSize;
@@ -34,6 +37,8 @@ use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::{DataDirectory, DirectoryIdentity, DirectoryPurpose};
 use skerry_raftstore::engine::rocks::RocksEngine;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::responses::ErrorResponse;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::members::clock::MajorityClock;
@@ -115,6 +120,8 @@ enum Stage {
 pub struct OpenedScheduler {
     member: Arc<SchedulerMember>,
     stage: Stage,
+    /// The handlers of [`paths::PLAYGROUND`].
+    playground: MethodRouter,
 }
 
 impl OpenedScheduler {
@@ -155,7 +162,12 @@ impl OpenedScheduler {
         });
 
         let stage = member.initial_stage()?;
-        Ok(OpenedScheduler { member, stage })
+        Ok(OpenedScheduler { member, stage, playground: not_a_playground() })
+    }
+
+    /// Serves the controls of a playground, which a scheduler otherwise refuses.
+    pub fn with_playground(self, playground: MethodRouter) -> OpenedScheduler {
+        OpenedScheduler { playground, ..self }
     }
 
     /// Keeps an empty scheduler from bootstrapping or joining a cluster if that would abandon old data in `data_dir`.
@@ -200,7 +212,7 @@ impl OpenedScheduler {
         stop: BoxFuture<'_, bool>,
     ) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let OpenedScheduler { member, stage } = self;
+            let OpenedScheduler { member, stage, playground } = self;
             info!(member.logger, "scheduler serves"; "advertised" => member.config.advertised_address());
 
             let raft_service =
@@ -212,7 +224,7 @@ impl OpenedScheduler {
                 member.gateway.stopping(),
             );
             member.gateway.set_extra_metrics(http_api.metrics());
-            let routes = Routes::from(http_api.router())
+            let routes = Routes::from(http_api.router().route(paths::PLAYGROUND, playground))
                 .add_service(MembersServer::from_arc(member.clone()))
                 .add_service(raft_service);
             let routes = member.clone().with_diagnostics(routes);
@@ -250,6 +262,15 @@ impl OpenedScheduler {
             Ok(())
         })
     }
+}
+
+/// Returns handlers that report no playground status, and refuse every action.
+fn not_a_playground() -> MethodRouter {
+    let refuse = async || {
+        let error = ErrorResponse { error: "this cluster is not a playground".into() };
+        (StatusCode::FORBIDDEN, Json(error))
+    };
+    get(async || Json(serde_json::Value::Null)).post(refuse)
 }
 
 /// Opens or creates a scheduler's data directory and its engine.
