@@ -15,7 +15,7 @@ const UP: &str = "\x1b[A";
 const CTRL_C: &str = "\x03";
 const CTRL_D: &[u8] = b"\x04";
 
-fn run_script(env: &TestEnv, address: SocketAddr, script: &str) -> ProcessOutput {
+pub(crate) fn run_script(env: &TestEnv, address: SocketAddr, script: &str) -> ProcessOutput {
     let output = Command::new(binary())
         .args(["shell", "--scheduler-addr", &address.to_string()])
         .stdin(File::open(env.write_file("script", script)).expect("the script exists"))
@@ -28,7 +28,7 @@ fn run_script(env: &TestEnv, address: SocketAddr, script: &str) -> ProcessOutput
     }
 }
 
-fn open_shell(env: &TestEnv, address: SocketAddr) -> Terminal {
+pub(crate) fn open_shell(env: &TestEnv, address: SocketAddr) -> Terminal {
     let mut shell =
         Terminal::run(&["shell", "--scheduler-addr", &address.to_string()], 100, 30, &env.path(""));
     shell.wait_for_output("txn> ");
@@ -48,7 +48,7 @@ fn expect_after(shell: &mut Terminal, action: impl FnOnce(&mut Terminal), expect
 }
 
 #[track_caller]
-fn enter(shell: &mut Terminal, line: &str, expected: &str) {
+pub(crate) fn enter(shell: &mut Terminal, line: &str, expected: &str) {
     expect_after(shell, |shell| shell.press(format!("{line}\r").as_bytes()), expected);
 }
 

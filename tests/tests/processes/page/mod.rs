@@ -1,6 +1,6 @@
 //! Opens the web UI of real clusters in a real browser, and compares it with the output of `skerry ctl`.
 //!
-//! * `page/tour.rs` follows `docs/start/tour.md`: regions split, leaders move, a store joins and dies.
+//! * `page/tour.rs` follows `docs/start/tour.md`: transactions conflict, a store joins, another is isolated.
 //! * `page/group.rs` watches through a follower while schedulers die, and attacks it from another site.
 //! * `page/backups.rs` schedules backups, and leaves a restore unfinished.
 //! * `page/data.rs` browses and edits keys in the Data view.

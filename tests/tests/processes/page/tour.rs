@@ -1,4 +1,5 @@
-//! Runs `docs/start/tour.md` in a shell, block by block, and checks that the web UI shows what the text describes.
+//! Runs `docs/start/tour.md` block by block, and checks that the web UI shows what the text describes. Commands run
+//! in bash, the two Skerry shells in pseudo-terminals, and the clicks in Chromium.
 //!
 //! The test differs from a reader in its ports and its [`QUICK`] timeouts. With `PICTURES=1` it takes
 //! the tour's pictures, and the whole page at three widths in light and dark, below the target directory.
@@ -15,14 +16,19 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 use skerry_tests::process::{TestEnv, binary, free_port, free_ports, target_directory};
+use skerry_tests::terminal::Terminal;
 use skerry_tests::text_from_environment;
 use skerry_tests::wait::{sleep_for, until};
 
 use super::{Page, browser, each};
+use crate::shell::{enter, open_shell};
 
 const QUICK: &str = "[scheduler]\nstore-disconnected-ms = 10000\n\
     [server]\nstore-heartbeat-interval-ms = 2000\nregion-heartbeat-interval-ms = 2000\nslow-request-ms = 1\n\
     [storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\n";
+
+/// The store that the tour cuts off.
+const ISOLATED_STORE: u64 = 3;
 
 /// One shell, in which the tour's background jobs live. Dropping it kills them.
 struct Reader<'a> {
@@ -37,14 +43,13 @@ impl<'a> Reader<'a> {
     fn new(ground: &'a TestEnv) -> Reader<'a> {
         let scheduler = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let config = format!("--config '{}'", ground.write_file("quick.toml", QUICK).display());
-        let store = free_ports(3);
-        let status = free_ports(3);
+        let store = free_ports(4);
+        let status = free_ports(4);
         let program = binary();
         let stand_in = format!(
             "#!/bin/sh\ncase $1 in\n\
              playground) set -- \"$@\" {config} --scheduler-addr {scheduler} \
                --store-addr 127.0.0.1:{store} --status-addr 127.0.0.1:{status} ;;\n\
-             server) set -- \"$@\" {config} --status-addr 127.0.0.1:0 ;;\n\
              esac\nexec '{}' \"$@\"\n",
             program.display()
         );
@@ -62,10 +67,39 @@ impl<'a> Reader<'a> {
         let text = std::fs::read_to_string(docs().join("start/tour.md")).expect("the tour exists");
         let text = text
             .replace("127.0.0.1:2379", &scheduler.to_string())
-            .replace("127.0.0.1:20163", &format!("127.0.0.1:{}", free_port()))
             .replace("max-store-down-time 30s", "max-store-down-time 10s");
-        let blocks = text.split("\n\n").filter(|block| block.starts_with("    "));
+        let blocks = text
+            .split("\n\n")
+            .filter(|block| block.starts_with("    ") || block.starts_with("```text"));
         Reader { ground, shell, scheduler, blocks: blocks.map(String::from).collect() }
+    }
+
+    /// Types the next block into the Skerry shell that it names, and checks the output that it shows.
+    fn types_in_shell(&mut self, [first, second]: &mut [Terminal; 2]) {
+        let block = self.blocks.pop_front().expect("the tour has another block");
+        let mut lines = block.lines().filter(|line| !line.starts_with("```")).peekable();
+        let shell = match lines.next() {
+            Some("# First shell") => first,
+            Some("# Second shell") => second,
+            _ => panic!("the next block names no shell:\n{block}"),
+        };
+
+        while let Some(line) = lines.next() {
+            let (_, command) = line.split_once("> ").expect("a command follows a prompt");
+            if command == "exit" {
+                return shell.press(b"exit\r");
+            }
+
+            let shown = lines.next_if(|line| !line.contains("> ")).unwrap_or_default();
+            let expected = match shown.strip_suffix("...") {
+                Some(beginning) => beginning.to_string(),
+                None => format!("\n{shown}\r\n"),
+            };
+            let start = shell.output().len();
+            enter(shell, command, if shown.is_empty() { "" } else { &expected });
+            let output = shell.output().split_off(start);
+            assert_eq!(output.contains("error:"), shown.contains("error:"), "{output}");
+        }
     }
 
     /// Types the next block, which must contain `words`, and returns its output. Every line must succeed.
@@ -105,6 +139,13 @@ fn takes_pictures() -> bool {
 }
 
 impl Page {
+    /// Clicks the playground's button that has these attributes, once it is enabled.
+    fn click_control(&mut self, attributes: &str) {
+        let selector = format!("#playground {attributes}[aria-disabled=false]");
+        self.browser.wait_until(&format!("document.querySelector({selector:?})"));
+        self.browser.click(&selector);
+    }
+
     /// Takes a picture for the tour, from the top of element `from` to the bottom of element `to`.
     fn picture(&mut self, name: &str, from: &str, to: &str) {
         if !takes_pictures() {
@@ -136,10 +177,16 @@ fn each_step_of_the_tour_shows_on_the_page() {
     page.agrees_with_ctl();
 
     split(&mut reader, &mut page);
-    load(&mut reader, &mut page);
-    balance(&mut reader, &mut page);
-    kill(&mut reader, &mut page);
-    transactions(&mut reader, &mut page);
+    let mut shells = conflict(&mut reader);
+    let mut page = browse(&mut reader, &mut shells, page);
+    load(&mut page);
+    balance(&mut page);
+
+    reader.types_in_shell(&mut shells);
+    page.until_says("#verdict", "All is well");
+    isolate(&mut reader, &mut page);
+    collect_garbage(&mut reader, &mut page);
+    remove_store(&mut page);
     crate::boundaries::assert_clients_scan(&ground, reader.scheduler);
 
     assert!(reader.types("ctl top").contains("store  address"));
@@ -162,13 +209,45 @@ fn split(reader: &mut Reader<'_>, page: &mut Page) {
     page.browser.click("#region [data-region]");
 }
 
-fn load(reader: &mut Reader<'_>, page: &mut Page) {
-    reader.types("bench mixed");
-    page.until_says("#totals", "34 regions");
+fn conflict(reader: &mut Reader<'_>) -> [Terminal; 2] {
+    reader.types("skerry shell");
+    let open = || open_shell(reader.ground, reader.scheduler);
+    let mut shells = [open(), open()];
+
+    // The first shell writes, the second commits, and the first fails.
+    for _ in 0..3 {
+        reader.types_in_shell(&mut shells);
+    }
+    shells
 }
 
-fn balance(reader: &mut Reader<'_>, page: &mut Page) {
-    reader.types("skerry server");
+fn browse(reader: &mut Reader<'_>, shells: &mut [Terminal; 2], page: Page) -> Page {
+    let Page { mut browser, scheduler } = page;
+    let has_text = |selector: &str, text: &str| {
+        format!("document.querySelector({selector:?}).textContent.includes({text:?})")
+    };
+
+    browser.open(&format!("http://{scheduler}/data"));
+    browser.click("#show-keys");
+    browser.wait_until(&has_text("#keys", "apple"));
+    browser.click("label:has([name=kind][value=txn])");
+    browser.wait_until(&has_text("#keys", "alice"));
+    browser.click("#keys li");
+    browser.wait_until(&has_text("#detail", "alice"));
+
+    reader.types_in_shell(shells);
+    browser.wait_until(&has_text("#keys", "carol"));
+    Page::open(browser, scheduler)
+}
+
+fn load(page: &mut Page) {
+    page.click_control("[data-action=load]");
+    page.until_says("#totals", "34 regions");
+    page.browser.wait_until(r"/[1-9][\d,]* transactions committed/.test(read.text('#playground'))");
+}
+
+fn balance(page: &mut Page) {
+    page.click_control("[data-action=add]");
     page.browser.wait_until("read.stores()[3]?.[4] > 0");
     page.until_says("#operators", "unevenly spread");
     page.until_says("#hot-keys td", "hidden");
@@ -199,28 +278,27 @@ fn balance(reader: &mut Reader<'_>, page: &mut Page) {
 }
 
 fn one_store(page: &mut Page) {
-    let store = page.ctl("store list")[3]["id"].clone();
-    // The playground is one process, and the new store another.
-    page.browser.wait_until("read.texts('#machines tbody tr').length === 2");
-    page.until_says("#machines", &format!("Store {store}{}", env!("CARGO_PKG_VERSION")));
+    // The playground is one process.
+    page.browser.wait_until("read.texts('#machines tbody tr').length === 1");
+    page.until_says("#machines", env!("CARGO_PKG_VERSION"));
     page.browser.wait_until(
         r"/\n(?!0\.00)[\d.]+ of \d+ cores?\n[\d.]+ [MG]iB of/.test(read.text('#machines td'))",
     );
-    page.browser.evaluate(&format!("read.choose('store', {store})"));
+    page.browser.evaluate(&format!("read.choose('store', {ISOLATED_STORE})"));
     page.browser.wait_until("/replicas [1-9]/.test(read.text('#activity'))");
     page.picture("store", "#activity", "#machines");
     page.is_accessible(1_280, "light");
 }
 
-fn kill(reader: &mut Reader<'_>, page: &mut Page) {
-    let store = page.ctl("store list")[3]["id"].clone();
-    reader.types("kill -9");
+fn isolate(reader: &mut Reader<'_>, page: &mut Page) {
+    let store = ISOLATED_STORE;
+    page.click_control(&format!("[data-action=isolate][data-store='{store}']"));
     page.until_says("#findings", &format!("Store {store} is not responding"));
     page.browser.wait_until("/lacks? a replica/.test(read.text('#findings')) && !/no leader/.test(read.text('#findings'))");
     page.agrees_with_ctl();
 
     page.until_says("#events", &format!("Store {store} is not responding"));
-    page.until_says("#machines", "Not responding");
+    page.until_says("#playground", "Isolated");
     assert_eq!(page.browser.evaluate("read.texts('#activity b').every((it) => it === '–')"), true);
     page.browser.wait_until(&format!(
         "!read.text('#operators .running').includes('leader to store {store}.')"
@@ -246,7 +324,14 @@ fn kill(reader: &mut Reader<'_>, page: &mut Page) {
     reader.types("max-store-down-time");
     page.until_says("#findings", "Its replicas were rebuilt on other stores");
     page.until_says(".finding code", &format!("store offline {store}"));
-    reader.types("store offline");
+    page.click_control("[data-action=reconnect]");
+    page.until_says("#verdict", "All is well");
+}
+
+/// Goes beyond the tour: removes the store whose charts are selected.
+fn remove_store(page: &mut Page) {
+    let store = ISOLATED_STORE;
+    page.ctl(&format!("store offline {store}"));
     page.until_says("#verdict", "All is well");
     page.until_says("#events", &format!("Store {store} was removed"));
     page.until_says("#events", "Setting max-store-down-time was changed");
@@ -256,10 +341,7 @@ fn kill(reader: &mut Reader<'_>, page: &mut Page) {
     page.agrees_with_ctl();
 }
 
-fn transactions(reader: &mut Reader<'_>, page: &mut Page) {
-    let printed = reader.types("txn put");
-    assert!(printed.contains("alice") && printed.contains("70"), "{printed}");
-    reader.types("bench bank");
+fn collect_garbage(reader: &mut Reader<'_>, page: &mut Page) {
     reader.types("gc run");
     page.until_says("#collection", "Barrier tour keeps versions");
     page.agrees_with_ctl();
