@@ -97,6 +97,8 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("etcdctl --endpoints 127.0.0.1:20200 ...", Left("tests/clients/etcd/lock_test.go types it")),
     ("etcdctl snapshot save ...", Left("tests/clients/etcd/migration_test.go runs it")),
     ("skerry ctl etcd set prod ...", Understood("tests/clients/etcd/migration_test.go runs it")),
+    ("go tool pprof ...", Left("tests/tests/processes/diagnosis.rs runs it")),
+    ("grpcurl ...", Left("needs grpcurl; tests/tests/processes/diagnosis.rs tests reflection")),
     ("go get ...", Left("tests/tests/processes/languages/mod.rs builds with that version")),
     ("perf record ...", Left("profiles processes that the user chooses")),
 ];
