@@ -57,6 +57,8 @@
 //!
 //! The simulator has no threads, so it finds no data races. Its disks never lose synced data.
 
+#![cfg_attr(not(feature = "server"), allow(unused))]
+
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -73,6 +75,7 @@ pub mod clients;
 mod clocks;
 mod connection;
 mod convergence;
+#[cfg(feature = "server")]
 mod disaster;
 pub mod disk;
 mod etcd;
@@ -245,12 +248,13 @@ impl fmt::Display for Failure {
 pub fn run(settings: Settings) -> Result<Summary, Failure> {
     let _planted = settings.plant();
     if settings.disaster {
-        disaster::run(&settings)
-    } else if settings.members {
-        members::run(&settings)
-    } else {
-        World::new(settings).run()
+        #[cfg(feature = "server")]
+        return disaster::run(&settings);
+        #[cfg(not(feature = "server"))]
+        panic!("disaster runs need the feature `server`");
     }
+
+    if settings.members { members::run(&settings) } else { World::new(settings).run() }
 }
 
 /// Returns an environment variable, unless it is unset or empty.

@@ -17,7 +17,6 @@ use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::Ts;
-use skerry_server::server::kv_service::KvService;
 use skerry_storage::mvcc::Key;
 
 use super::client::{App, Txn};
@@ -201,7 +200,7 @@ fn random_key(rng: &mut Rng) -> Bytes {
 }
 
 /// Serves a request as if it had come with the hostile client's certificate.
-pub(super) async fn serve(request: Request, service: &KvService) -> tonic::Result<Response> {
+pub(super) async fn serve(request: Request, service: &impl Tikv) -> tonic::Result<Response> {
     let config = SecurityConfig { limited_clients: limits(), ..SecurityConfig::default() };
     macro_rules! by_method {
         ($($name:ident $method:ident),*) => {

@@ -69,6 +69,7 @@ mod observe;
 mod raw_pairs;
 mod resolved_ts;
 pub mod server;
+mod service;
 mod stale_reads;
 mod stores;
 mod transport;

@@ -43,7 +43,6 @@ use skerry_raftstore::engine::{
 use skerry_raftstore::shared::changes::ChangeLog;
 use skerry_raftstore::shared::local_reader::UnconfirmedView;
 use skerry_raftstore::store::Store;
-use skerry_server::server::kv_service::{KvService, StoreContext};
 use skerry_storage::gc::worker::{GcDeps, GcWorker};
 use skerry_storage::mvcc::{Key, MvccReader};
 use skerry_storage::raw::{RawLimits, RawStore};
@@ -62,6 +61,7 @@ use super::deadlocks::{DeadlockState, DetectorOutput};
 use super::gc::{StatusQuery, StatusQueryQueue};
 use super::mailbox::{Delivery, Slot};
 use super::resolved_ts::ResolvedTsRounds;
+use super::service::{self, KvService};
 use super::{dialect, hostile, observe};
 use crate::Settings;
 use crate::trace::{MILLISECOND, Moment, SECOND};
@@ -587,9 +587,7 @@ fn build_service(
 ) -> (KvService, PendingTimers) {
     let sleeps = PendingTimers::default();
     let runtime = Arc::new(ServiceRuntime { clock, sleeps: sleeps.clone() });
-    let context =
-        StoreContext { runtime: Some(runtime), ..StoreContext::standalone(id, engine, storage) };
-    (KvService::new(Arc::new(raw), txn.clone(), context), sleeps)
+    (service::build(id, raw, txn.clone(), engine, storage, runtime), sleeps)
 }
 
 /// Returns the transaction that holds the lock on a key.
