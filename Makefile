@@ -17,7 +17,7 @@ endif
 # The test of one kind of seed, or of all kinds. A single seed is of the kind `raft`, unless KIND says otherwise.
 SEED_TESTS = $(subst -,_,$(or $(KIND),$(if $(SEED),raft)))_seeds_hold
 
-.PHONY: help run install test verify test-all nightly archive dist sim lint fmt golden bench site setup
+.PHONY: help run install test verify test-all nightly archive dist sim lab exercise course lint fmt golden bench site setup
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-8s %s\n", $$1, $$2}' Makefile
@@ -51,6 +51,15 @@ archive: setup ## Build all tests into target/tests.tar.zst, for other machines 
 
 sim: setup ## Run seeds of the simulator (SEEDS=500 KIND=governed), or replay one with its trace (SEED=7)
 	@tests/run sim $(SEED_TESTS)
+
+lab: course ## Run and score the labs of a project (P=2b), or one lab (P=TestBasic2B)
+	@"$(TARGET)/debug/course" lab "$(P)" "$(or $(COPY),.)" $(shell .ci/setup --jobs)
+
+exercise: course ## Make a working copy in exercises/, in which you write a project's functions (P=2b)
+	@"$(TARGET)/debug/course" exercise "$(P)"
+
+course: setup
+	@cargo build --locked --quiet --package skerry-course
 
 lint: setup ## Check formatting, clippy, scripts, workflows and links, without changing anything
 	@tests/run verify lint

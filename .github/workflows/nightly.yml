@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [planted, seeds, drills, alerts, placement, chaos, soak, overload, http, etcd, fuzz, decoders, projects, audit, everything]
+        part: [planted, seeds, drills, alerts, placement, chaos, soak, overload, http, etcd, fuzz, decoders, projects, exercises, audit, everything]
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     steps:

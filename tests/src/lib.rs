@@ -5,7 +5,7 @@
 //! | one module does what its header says | a golden script or a unit test | that crate |
 //! | threads may interleave in any order | a scenario of two to four threads | `tests/quick/tests/interleavings/` |
 //! | two implementations agree | one script for both, and a mirror under random operations | that crate |
-//! | the course's tests hold, by name | a lab: `test_..._1` | `tests/quick/tests/labs/main.rs` |
+//! | the course's tests hold, by name | a lab: `test_..._1` | `tests/labs/main.rs` |
 //! | an engine is durable under power loss | a power cut over its files | `tests/processes/power_loss.rs` |
 //! | so is a store that is killed or has a full disk | a process test | `tests/processes/crashes.rs` |
 //! | a cluster keeps serving when disks are full | a drill | `tests/drills/full_disks.rs` |

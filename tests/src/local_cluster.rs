@@ -20,7 +20,6 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 use skerry_raftstore::config::{RaftConfig, RaftEngineConfig, RocksConfig};
 use skerry_raftstore::engine::log::LogEngine;
-use skerry_raftstore::engine::log::memory::MemoryLog;
 use skerry_raftstore::engine::log::raft_engine::RaftEngineLog;
 use skerry_raftstore::engine::log::rocks::RocksLog;
 use skerry_raftstore::engine::rocks::RocksEngine;
@@ -130,28 +129,6 @@ impl LocalCluster {
         // Break the reference cycle between the stores and the world.
         self.world.stores.write().clear();
     }
-}
-
-/// Starts store 1 over `engine`, and returns once it leads its one region.
-pub fn single_store(engine: Arc<dyn Engine>, snapshots: &Path) -> (RunningStore, metapb::Region) {
-    let region = even_regions(1, 1).remove(0);
-    let log = Arc::new(MemoryLog::new());
-    bootstrap(&*engine, &*log, &region).expect("the engine writes");
-    let parts = StoreOptions {
-        store_id: StoreId::new(1),
-        engine,
-        log,
-        snapshots: snapshots.to_path_buf(),
-        clock: Arc::new(SystemClock),
-        config: RaftConfig::default(),
-        policies: REGION_POLICIES,
-        seed: 1,
-        logger: Logger::root(Discard, o!()),
-    };
-    let world = Arc::new(LocalNetwork::default());
-    let running = Store::open(parts).expect("the store opens").run(world.clone(), world);
-    crate::wait::until("the store leads", || running.handle().local_leader(region.region_id()));
-    (running, region)
 }
 
 /// Returns regions split evenly by the first two bytes of keys, with a replica on every store.

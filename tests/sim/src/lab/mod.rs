@@ -126,7 +126,11 @@ fn run_seed(setup: &Setup, seed: u64, script: impl AsyncFn(Lab)) -> Summary {
 fn unwrap_or_report<T>(outcome: Result<T, Failure>) -> T {
     outcome.unwrap_or_else(|failure| {
         let seed = failure.seed;
-        let replay = format!("LAB_TRACE=1 LAB_SEED={seed} make test FILTER=<this test>");
+        let thread = std::thread::current();
+        let test = thread.name().and_then(|name| name.rsplit("::").next()).unwrap_or_default();
+        // Only the tests of the course have this prefix.
+        let target = if test.starts_with("test_") { "lab P" } else { "test FILTER" };
+        let replay = format!("LAB_TRACE=1 LAB_SEED={seed} make {target}={test}");
         panic!("{failure}\nto replay it with its trace: {replay}")
     })
 }

@@ -1,0 +1,96 @@
+//! Generates the exercises of `docs/learn/labs.md`, and scores their labs. It runs in the root of the repository.
+//!
+//! | arguments | action |
+//! | --- | --- |
+//! | `lab NAME DIRECTORY [CARGO_FLAG...]` | scores a project or one lab on the sources in a directory |
+//! | `exercise PROJECT` | makes a working copy without the bodies of the project's functions |
+//! | `check PREFIX` | tests the exercises whose names have this prefix |
+
+// This program only drives other processes, so it uses the real clock, threads and environment.
+#![allow(clippy::disallowed_methods)]
+
+mod catalog;
+mod exercise;
+mod runner;
+mod sources;
+
+use std::io::{Error, Result};
+use std::path::Path;
+use std::process::ExitCode;
+
+use crate::catalog::PROJECTS;
+use crate::runner::Runner;
+use crate::sources::Sources;
+
+fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let result = match arguments.as_slice() {
+        ["lab" | "exercise", "", ..] => {
+            println!("{}", catalog::overview());
+            Ok(())
+        }
+        ["lab", name, directory, flags @ ..] => score(name, Path::new(directory), flags),
+        ["exercise", name] => exercise::create(Path::new("."), name),
+        ["check", prefix] => check(prefix),
+        _ => Err(Error::other("run this program through make: see docs/learn/labs.md")),
+    };
+
+    if let Err(error) = result {
+        eprintln!("{error}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+/// Runs the labs that `name` selects, and fails unless all pass.
+fn score(name: &str, directory: &Path, cargo_flags: &[&str]) -> Result<()> {
+    let labs = catalog::select_labs(name)?;
+    let failures = Runner::open()?.run(&Sources::read(directory)?, &labs, cargo_flags)?;
+    if let Some(first) = failures.first() {
+        first.explain();
+    }
+
+    if directory == Path::new(".") && Path::new(exercise::DIRECTORY).exists() {
+        println!(
+            "\nThis was Skerry's own code. To score yours, run the command in your copy under exercises/."
+        );
+    }
+    let score = format!("\nScore: {} of {}", labs.len() - failures.len(), labs.len());
+    if !failures.is_empty() {
+        return Err(Error::other(score));
+    }
+    println!("{score}");
+    Ok(())
+}
+
+/// Checks that each exercise compiles, that its labs fail while any function is missing, and that they pass otherwise.
+fn check(prefix: &str) -> Result<()> {
+    let mut projects: Vec<&str> = PROJECTS.iter().map(|(name, _)| *name).collect();
+    projects.retain(|name| name.starts_with(prefix) && !catalog::functions(name).is_empty());
+    if projects.is_empty() {
+        return Err(Error::other(format!("there is no exercise {prefix}")));
+    }
+
+    let runner = Runner::open()?;
+    let original = Sources::read(Path::new("."))?;
+    for project in projects {
+        let labs = catalog::select_labs(project)?;
+        let functions = catalog::functions(project);
+
+        for missing in [functions.as_slice()].into_iter().chain(functions.chunks(1)) {
+            let names: Vec<&str> = missing.iter().map(|function| function.name).collect();
+            println!("\nProject {project} must fail without {names:?}");
+            if runner.run(&exercise::without_bodies(&original, missing)?, &labs, &[])?.is_empty() {
+                return Err(Error::other(format!("no lab of {project} needs {missing:?}")));
+            }
+        }
+
+        println!("\nProject {project} must pass with all bodies restored");
+        if let Some(failure) = runner.run(&original, &labs, &[])?.first() {
+            failure.explain();
+            return Err(Error::other(format!("project {project} fails with Skerry's own code")));
+        }
+    }
+    Ok(())
+}
