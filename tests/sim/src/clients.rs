@@ -186,6 +186,11 @@ impl Client {
         self.current.is_none()
     }
 
+    /// The key of the operation in progress.
+    pub fn current_key(&self) -> Option<&Bytes> {
+        self.current.as_ref().map(|operation| &operation.key)
+    }
+
     /// The number of the current attempt.
     pub fn attempt(&self) -> u64 {
         self.attempts

@@ -45,8 +45,40 @@ impl World {
         self.last_fault_at = self.now;
         self.trace.count(fault.name());
         self.trace.hash_event(self.now, 4, duration);
-        self.trace.log(self.now, "!", || format!("{fault:?} for {} ms", duration / MILLISECOND));
+        self.trace.log(self.now, "!", || {
+            format!("{} for {} ms", self.describe_fault(fault), duration / MILLISECOND)
+        });
         Ok(())
+    }
+
+    /// Describes a fault for the trace, which names stores by id and never by node number.
+    fn describe_fault(&self, fault: Fault) -> String {
+        let name = fault.name().trim_start_matches("fault: ");
+        match fault {
+            Fault::PowerLoss(node)
+            | Fault::Kill(node)
+            | Fault::Pause(node)
+            | Fault::SlowDisk(node)
+            | Fault::FullDisk(node)
+            | Fault::ClockJump(node)
+            | Fault::HangingDisk(node)
+            | Fault::LostTraffic(node, _)
+            | Fault::LateTraffic(node, _)
+            | Fault::HungWorker(node) => format!("{}: {name}", self.nodes[node].id),
+            Fault::PowerLossAtWrite(node, writes) | Fault::FailingDisk(node, writes) => {
+                format!("{}: {name} (after {writes} writes)", self.nodes[node].id)
+            }
+            Fault::Stall(node, actors) => format!("{}: {name} ({actors:?})", self.nodes[node].id),
+            Fault::Partition(kind) => format!("{name} ({kind:?})"),
+            _ => name.to_string(),
+        }
+    }
+
+    /// Lists the stores with these node numbers.
+    pub(super) fn store_names(&self, nodes: &[usize]) -> String {
+        let names: Vec<String> =
+            nodes.iter().map(|node| self.nodes[*node].id.to_string()).collect();
+        names.join(", ")
     }
 
     /// Injects a fault. Returns false if it found no target.
@@ -147,7 +179,7 @@ impl World {
 
     /// Reverts a fault. A hanging disk recovers by itself, so for that fault this only checks the store's reaction.
     pub(super) fn end_fault(&mut self, fault: Fault) -> Result<(), InvariantViolation> {
-        self.trace.log(self.now, "!", || format!("{fault:?} ends"));
+        self.trace.log(self.now, "!", || format!("{} ends", self.describe_fault(fault)));
         if let Fault::HangingDisk(node) = fault {
             // Healing ends the hang early.
             let is_sole_fault = self.is_fault_phase

@@ -9,6 +9,7 @@
 //! # Replaying a seed
 //!
 //! `make sim SEED=7` runs one seed and prints its *trace*, a line per notable event: time, component, event.
+//! It also saves the run as a web page ([`timeline`]).
 //! `make sim SEEDS=500` runs many. A failure prints the command that replays it.
 //!
 //! # How it works
@@ -100,6 +101,7 @@ mod send_queues;
 mod snapshots;
 mod store_events;
 mod targeted_faults;
+pub mod timeline;
 pub mod trace;
 pub mod transactions;
 mod versions;
@@ -114,8 +116,6 @@ pub struct Settings {
     pub clients: usize,
     /// How long faults are injected.
     pub fault_duration: Moment,
-    /// Whether the trace is printed.
-    pub prints_trace: bool,
     /// Whether the scheduler places replicas. Otherwise the random operator does, as long as faults are injected.
     pub scheduler_driven: bool,
     /// Whether the stores are in zones, one of which is lost during a drain. Requires `scheduler_driven`.
@@ -182,7 +182,6 @@ impl Settings {
             stores: 5,
             clients: 8,
             fault_duration: 60 * SECOND,
-            prints_trace: false,
             scheduler_driven: false,
             zones: false,
             transactions: false,

@@ -245,9 +245,20 @@ impl World {
         if is_due { self.check_budgets(&fault) } else { Ok(()) }
     }
 
+    fn describe_long_fault(&self, fault: &LongFault) -> String {
+        let stores = match *fault {
+            LongFault::StoreDown(node)
+            | LongFault::DiskHangs(node)
+            | LongFault::DiskFull(node, _) => self.store_names(&[node]),
+            LongFault::ConnectionBroken(first, second) => self.store_names(&[first, second]),
+            _ => "all stores".to_string(),
+        };
+        format!("{} ({stores})", fault.name())
+    }
+
     fn inject_long_fault(&mut self, fault: &LongFault) {
         self.trace.count(fault.name());
-        self.trace.log(self.now, "!", || format!("{fault:?} begins"));
+        self.trace.log(self.now, "!", || self.describe_long_fault(fault));
 
         let end = self.settings.fault_duration;
         match *fault {
@@ -325,8 +336,8 @@ impl World {
             ensure(latency <= LATENCY_MAX, LATENCY_BOUNDED, || {
                 let cluster = self.describe_cluster();
                 format!(
-                    "client {client} has waited for {latency} us: {operation:?}; {:?}\n{cluster}",
-                    run.fault
+                    "client {client} has waited for {latency} us: {operation:?}; {}\n{cluster}",
+                    self.describe_long_fault(&run.fault)
                 )
             })?;
         }

@@ -16,6 +16,7 @@ use super::invariants::InvariantViolation;
 use super::queue::Event;
 use super::store_events::ENVELOPE_BYTES;
 use super::world::World;
+use crate::timeline::hooks;
 
 const RECEIPT_BYTES: u64 = 8;
 
@@ -102,6 +103,7 @@ impl World {
             connection.reassembler.reassemble(&mut batch).expect("the queue limits the fragments");
             let arrives_at = self.now + delay;
             for message in batch {
+                hooks::store_message(&message, Some(arrives_at));
                 self.queue
                     .schedule(arrives_at, Event::Deliver { node: to, message: Box::new(message) });
             }

@@ -32,6 +32,7 @@ use super::snapshots::{TransferResult, transfer_snapshot};
 use super::trace::{MILLISECOND, Moment};
 use super::world::{PendingResponse, ResponseOutbox, World};
 use crate::checker::Action;
+use crate::timeline::hooks;
 
 /// One in this many turns is late, as on a busy machine.
 const LATE_TURN_ONE_IN: u64 = 2_000;
@@ -215,11 +216,8 @@ impl World {
         let machine = &mut self.nodes[node];
         let Some(store) = &mut machine.store else { return Ok(()) };
         let id = machine.id;
-        let steps = self.steps;
-        self.trace.log(self.now, format_args!("c{}", request.client), || {
-            let action = &request.action;
-            let key = request.key.escape_ascii();
-            format!("step {steps}: {action:?} of {key} at {id} via {:?}", request.path)
+        hooks::request(format_args!("c{}", request.client), &request.key, || {
+            format!("reaches {id} via {:?}", request.path)
         });
 
         let outbox = self.outbox.clone();
@@ -273,7 +271,7 @@ impl World {
         };
         let name = operator_event_name(&step.command);
         let id = self.nodes[node].id;
-        self.trace.log(self.now, "op", || format!("{id} {name} {}", step.region));
+        self.trace.log(self.now, "operator", || format!("{id} {name} {}", step.region));
         self.maybe_disrupt_voter_swap(node, &step);
         self.maybe_disrupt_step(node, &step);
         self.maybe_split_after_add_peer(&step);
@@ -336,7 +334,10 @@ impl World {
 
         self.message_counts.record(&sent);
         for message in sent {
-            self.invariants.check_sent_message(&self.nodes[number], &message)?;
+            // A message that violates an invariant is never sent, but the timeline must show it.
+            self.invariants
+                .check_sent_message(&self.nodes[number], &message)
+                .inspect_err(|_| hooks::store_message(&message, Some(self.now)))?;
             self.maybe_disrupt_merge(number, &message);
             self.maybe_disrupt_transfer(number, &message);
             self.send(number, message);
@@ -404,6 +405,7 @@ impl World {
         let Some(to) = self.node_of(message.to_peer.unwrap_or_default().store_id) else { return };
         if peek_message_type(&message.message) == Some(MessageType::MsgSnapshot) {
             let arrives_at = self.now + self.rng.between(2 * MILLISECOND, 400 * MILLISECOND);
+            hooks::store_message(&message, Some(arrives_at));
             let incarnation = self.nodes[from].incarnation;
             let message = Box::new(message);
             let event = Event::DeliverSnapshot { from, incarnation, node: to, message };
@@ -413,6 +415,7 @@ impl World {
         self.messages_sent += u64::from(message.region_id > 0);
         let Some(filter_delay) = self.filters.apply(from, to, Traffic::of(&message), self.now)
         else {
+            hooks::store_message(&message, None);
             return;
         };
         if let Some(unknown) = self.maybe_unknown_message(from, to, &message) {
@@ -429,6 +432,7 @@ impl World {
         let bytes = message.message.len() as u64 + ENVELOPE_BYTES;
         match self.network.send(from, to, bytes, self.now) {
             [None, None] => {
+                hooks::store_message(&message, None);
                 if self.rng.percent(UNREACHABLE_REPORT_PERCENT)
                     && let Some(store) = &mut self.nodes[from].store
                 {
@@ -439,6 +443,7 @@ impl World {
             delays => {
                 let extra_delay = filter_delay + self.extra_link_delay(from, to);
                 for delay in delays.into_iter().flatten() {
+                    hooks::store_message(&message, Some(self.now + extra_delay + delay));
                     let message = Box::new(message.clone());
                     self.queue.schedule(
                         self.now + extra_delay + delay,

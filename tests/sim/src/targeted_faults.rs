@@ -267,7 +267,13 @@ impl World {
             return;
         }
 
-        self.trace.log(self.now, "!", || format!("links from {senders:?} to {receivers:?} close"));
+        self.trace.log(self.now, "!", || {
+            format!(
+                "links from {} to {} close",
+                self.store_names(senders),
+                self.store_names(receivers)
+            )
+        });
         for from in senders {
             for to in receivers {
                 self.network.close(*from, *to);

@@ -5,6 +5,8 @@ use std::fmt::Display;
 
 use skerry_base::time::splitmix64;
 
+use crate::timeline::{Category, hooks};
+
 /// Simulated microseconds since the start of the run.
 pub type Moment = u64;
 
@@ -65,21 +67,14 @@ fn mix_word(state: u64, word: &[u8; 8]) -> u64 {
     (state ^ u64::from_le_bytes(*word)).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(29)
 }
 
-/// Collects the hash and the event counts of a run, and optionally prints its events.
+/// Collects the hash and the event counts of a run.
 #[derive(Debug, Default)]
 pub struct Trace {
     digest: Digest,
     counts: BTreeMap<&'static str, u64>,
-    /// Whether the trace is printed. Printing costs as much as the run itself.
-    is_printed: bool,
 }
 
 impl Trace {
-    /// Creates an empty trace.
-    pub fn new(is_printed: bool) -> Trace {
-        Trace { is_printed, ..Trace::default() }
-    }
-
     /// Hashes an event, such as a delivery, a response or a disk write. `kind` is an arbitrary tag that distinguishes
     /// the call sites, and `detail` is any number that characterizes the event.
     pub fn hash_event(&mut self, now: Moment, kind: u64, detail: u64) {
@@ -107,12 +102,8 @@ impl Trace {
         &self.counts
     }
 
-    /// Prints a line of the trace: time, component, event.
+    /// Adds a line to the trace and the timeline. `event` is only called if the run is recorded.
     pub fn log(&self, now: Moment, component: impl Display, event: impl FnOnce() -> String) {
-        if self.is_printed {
-            let seconds = now / SECOND;
-            let micros = now % SECOND;
-            println!("{seconds:3}.{micros:06} {component:>4}  {}", event());
-        }
+        hooks::instant(now, Category::Other, component, event);
     }
 }

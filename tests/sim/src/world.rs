@@ -37,6 +37,7 @@ use super::trace::{MILLISECOND, Moment, SECOND, Trace};
 use super::transactions::Transactions;
 use super::{Failure, Settings, Summary};
 use crate::checker::History;
+use crate::timeline::hooks;
 
 /// The number of events between checks of all disks.
 const EVENTS_PER_DISK_CHECK: u64 = 1_000;
@@ -140,6 +141,7 @@ impl World {
             node.has_old_release = settings.upgrade;
         }
         let transactions = if settings.transactions {
+            hooks::use_encoded_keys();
             for node in &mut nodes {
                 node.serve_transactions(&settings);
             }
@@ -168,7 +170,7 @@ impl World {
             history: History::default(),
             invariants: Invariants::new(settings.stores),
             health: HealthChecker::default(),
-            trace: Trace::new(settings.prints_trace),
+            trace: Trace::default(),
             fault_generator: FaultGenerator::new(settings.stores, seed),
             rng: Rng::for_purpose(seed, "world"),
             outbox: ResponseOutbox::default(),
@@ -292,6 +294,10 @@ impl World {
     pub(super) fn run_until(&mut self, end: Moment) -> Result<(), InvariantViolation> {
         while let Some((at, event)) = self.queue.pop_before(end) {
             assert!(at >= self.now, "an event was scheduled in the past");
+            let name = |node: usize| self.nodes[node].id.to_string();
+            hooks::machines(self.now, self.nodes.iter(), &self.network, name);
+            hooks::set_time(at);
+
             self.now = at;
             self.steps += 1;
             self.handle_event(event)?;
@@ -302,6 +308,7 @@ impl World {
             }
         }
         self.now = end;
+        hooks::set_time(end);
         Ok(())
     }
 
@@ -418,9 +425,11 @@ impl World {
             StoreResponse::Unknown => 3,
         };
         self.trace.hash_event(self.now, 2, fingerprint);
-        self.trace.log(self.now, format_args!("c{client}"), || {
-            format!("step {}: response from r{region}: {response:?}", self.steps)
-        });
+        if let StoreResponse::Refused(refusal) = response
+            && let Some(key) = self.clients[client].current_key()
+        {
+            hooks::request(format_args!("c{client}"), key, || format!("refused: {refusal}"));
+        }
 
         let region = region.into();
         let next =

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use parking_lot::Mutex;
 use skerry_base::time::cores;
+use skerry_sim::timeline::{self, Filter};
 use skerry_sim::trace::SECOND;
 use skerry_sim::{Settings, Summary};
 use skerry_tests::{number_from_environment, text_from_environment};
@@ -42,14 +43,27 @@ pub(crate) fn run(settings: Settings) -> Result<Summary, String> {
     }
 }
 
+/// Saves the timeline of a run with a planted bug, if `PLANTED` has selected a single bug.
+pub(crate) fn show_planted_bug(settings: Settings) {
+    if let Some(name) = text_from_environment("PLANTED") {
+        timeline::record(Filter::from_environment(), || skerry_sim::run(settings)).save(&name);
+    }
+}
+
 impl SeedKind {
     /// Runs the seeds that the environment selects. If there are at least `seed_count`, each event in `minimums` must
     /// occur at least the given number of times.
     pub(crate) fn run_and_check(&self, minimums: &[(&str, u64)]) {
         if let Some(seed) = number_from_environment("SEED") {
-            match run(Settings { prints_trace: true, ..(self.settings)(seed) }) {
-                Ok(summary) => println!("{summary:#?}"),
-                Err(failure) => panic!("{failure}"),
+            let filter = Filter::from_environment().unwrap_or_default();
+            let timeline =
+                timeline::record(Some(filter), || skerry_sim::run((self.settings)(seed)));
+            if let Some(summary) = &timeline.summary {
+                println!("{summary:#?}");
+            }
+            timeline.save(&format!("{}-{seed}", self.name));
+            if let Some(failure) = timeline.failure {
+                panic!("seed {seed}: {failure}");
             }
             return;
         }

@@ -13,11 +13,13 @@ use skerry_sim::{Settings, Summary, long_faults};
 use self::kind::SeedKind;
 
 mod bad_links;
+mod classic_bugs;
 mod kind;
 mod lease_model;
 mod message_counts;
 mod planted;
 mod thin_links;
+mod timeline;
 mod watches;
 
 /// Whether a run with single keys was short, or had few faults or acknowledged operations.

@@ -7,18 +7,18 @@ use skerry_sim::Settings;
 use skerry_tests::text_from_environment;
 
 use self::Bug::{Backup, Client, Etcd, Executor, Scheduler, Store};
-use crate::kind::run;
+use crate::kind::{run, show_planted_bug};
 use crate::{
     BACKUP, DISASTER, ETCD, FULL_DISK, GOVERNED, HOSTILE, LASTING, LEASE, MEMBER, RAFT, RECOVERY,
     TRANSACTIONAL, WATCH, ZONES,
 };
 
 /// Each bug must be found within this many seeds.
-const SEEDS_MAX: u64 = 200;
+pub(crate) const SEEDS_MAX: u64 = 200;
 
 /// A planted bug in any component.
 #[derive(Clone, Copy, Debug)]
-enum Bug {
+pub(crate) enum Bug {
     Store(skerry_raftstore::planted::Planted),
     Scheduler(skerry_scheduler::planted::Planted),
     Executor(skerry_storage::planted::Planted),
@@ -38,7 +38,7 @@ const STALE_READS_WITH_MERGES: SettingsForSeed =
     |seed| Settings { merges: true, ..(TRANSACTIONAL.settings)(3 * seed) };
 
 impl Bug {
-    fn planted_in(self, settings: Settings) -> Settings {
+    pub(crate) fn planted_in(self, settings: Settings) -> Settings {
         match self {
             Store(bug) => Settings { planted: Some(bug), ..settings },
             Scheduler(bug) => Settings { planted_scheduler: Some(bug), ..settings },
@@ -80,6 +80,7 @@ fn find_all(bugs: &[(Bug, SettingsForSeed, u64)]) {
         if let Err(failure) = run(settings(seed)) {
             panic!("seed {seed} also fails without {bug:?}: {failure}");
         }
+        show_planted_bug(bug.planted_in(settings(seed)));
         if seed == known_seed {
             println!("{bug:?}: {failure}");
         } else {

@@ -21,6 +21,8 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use crate::timeline::hooks;
+
 pub mod isolation;
 mod search;
 #[cfg(test)]
@@ -105,18 +107,20 @@ impl History {
             ended: u64::MAX,
             result: OperationResult::Unknown,
         };
+        hooks::operation(&key, &operation);
         self.operations.push((key, operation));
         OperationId(self.operations.len() - 1)
     }
 
     /// Records an operation's outcome.
     pub fn end(&mut self, id: OperationId, result: OperationResult, now: u64) {
-        let (_, operation) = &mut self.operations[id.0];
+        let (key, operation) = &mut self.operations[id.0];
         assert_eq!(operation.result, OperationResult::Unknown, "{operation} ends a second time");
         assert!(now >= operation.began, "{operation} ends before it began");
 
         operation.result = result;
         operation.ended = now;
+        hooks::operation(key, operation);
     }
 
     /// Returns the number of operations, including unfinished ones.

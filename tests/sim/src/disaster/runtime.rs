@@ -155,7 +155,7 @@ pub(super) fn run(
 ) -> Result<Summary, Failure> {
     let seed = settings.seed;
     let rng = Some(Rng::for_purpose(seed, "disaster"));
-    RUNTIME.set(Runtime { rng, trace: Trace::new(settings.prints_trace), ..Runtime::default() });
+    RUNTIME.set(Runtime { rng, ..Runtime::default() });
     let _cleanup = CleanupGuard;
     spawn(Box::pin(async {
         main.await;

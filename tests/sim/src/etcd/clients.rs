@@ -20,6 +20,7 @@ use super::permissions::Grant;
 use super::requests::RequestGenerator;
 use super::server::{Effect, Service};
 use crate::invariants::InvariantViolation;
+use crate::timeline::hooks;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
 /// Most pauses end at a multiple of this period, so that requests overlap although there are few of them.
@@ -89,9 +90,9 @@ impl Client {
         host.timeout_at(host.runtime.now() + Duration::from_micros(timeout), future).await
     }
 
-    /// Adds a line to the trace. `event` is only called if the trace is printed.
+    /// Adds a line to the trace. `event` is only called if the run is recorded.
     pub(super) fn trace(&self, event: impl FnOnce() -> String) {
-        if self.service.host.prints_trace {
+        if hooks::is_recording() {
             self.service.host.push(Effect::Trace(format!("{}: {}", self.tenant, event())));
         }
     }

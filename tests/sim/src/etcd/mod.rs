@@ -38,6 +38,7 @@ use self::history::History;
 use self::server::{Effect, ForwardedRequest, Reply, Server};
 use crate::invariants::{InvariantViolation, TENANT_STAYS_WHOLE, apply_state, ensure};
 use crate::queue::Event;
+use crate::timeline::{Category, hooks};
 use crate::trace::{MILLISECOND, Moment};
 use crate::world::World;
 
@@ -265,7 +266,9 @@ impl World {
                 self.move_leader_and_back(tenant, duration);
                 self.schedule_etcd_event(duration - MILLISECOND, EtcdEvent::Probe { node, tenant });
             }
-            Effect::Trace(line) => self.trace.log(self.now, self.nodes[node].id, || line),
+            Effect::Trace(line) => {
+                hooks::instant(self.now, Category::Client, self.nodes[node].id, || line)
+            }
         }
     }
 

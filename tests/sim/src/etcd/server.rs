@@ -100,7 +100,6 @@ pub(super) struct SimHost {
     is_fault_phase: AtomicBool,
     /// Whether the next task that gets a leader's view hangs with it.
     pub(super) hangs_on_next_view: AtomicBool,
-    pub(super) prints_trace: bool,
 }
 
 impl Server {
@@ -128,7 +127,6 @@ impl Server {
             woken: Arc::new(WakeFlag(true.into())),
             is_fault_phase: false.into(),
             hangs_on_next_view: false.into(),
-            prints_trace: settings.prints_trace,
         });
         let host = Arc::new(Host {
             store_id: node.id,

@@ -23,6 +23,7 @@ use skerry_raftstore::peer::PeerStatus;
 
 use super::node::Node;
 use super::trace::{Moment, Trace};
+use crate::timeline::hooks;
 
 pub mod cycles;
 mod disks;
@@ -312,6 +313,7 @@ impl Invariants {
             let before = self.statuses[number].remove(&region_id).expect("a key of the map");
             self.check_destroyed_replica(node, &before)?;
             trace.count("destroy");
+            hooks::replica_destroyed(now, node.id, region_id);
             trace.log(now, node.id, || format!("{} is destroyed", before.region));
         }
 
@@ -326,6 +328,7 @@ impl Invariants {
                 before.is_leader != status.is_leader || before.term != status.term
             });
             let before = before.cloned();
+            hooks::replica(now, node.id, &status);
             self.check_replica(nodes, number, now, before.as_ref(), &status)?;
             replicas::count_events(trace, now, node, before.as_ref(), &status);
             self.statuses[number].insert(status.region.id, status);

@@ -9,6 +9,7 @@ use skerry_raftstore::peer::PeerStatus;
 
 use super::*;
 use crate::node::Node;
+use crate::timeline::{Category, hooks};
 use crate::trace::{Digest, Moment, Trace};
 
 impl Invariants {
@@ -414,6 +415,12 @@ pub(super) fn count_events(
     ];
     for (name, _) in events.iter().filter(|(_, happened)| *happened) {
         trace.count(name);
+        if !matches!(*name, "truncation" | "election" | "sleep" | "waking") {
+            let region = &status.region;
+            hooks::instant(now, Category::Region, node.id, || {
+                format!("{name}: {region} {}", region.bounds())
+            });
+        }
     }
 
     let is_notable = status.is_leader != before.is_leader

@@ -22,6 +22,7 @@
 //! Stores are numbered from 1 as in the course; the simulator's nodes from 0.
 
 use std::cell::{Ref, RefCell};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
 
 use skerry_proto::types::StoreId;
@@ -29,6 +30,7 @@ use skerry_raftstore::config::{RaftConfig, RawBoundaries};
 use skerry_raftstore::planted::Planted;
 
 use crate::number_from_environment;
+use crate::timeline::{self, Filter};
 use crate::trace::Moment;
 use crate::world::World;
 use crate::{Failure, Settings, Summary};
@@ -98,7 +100,33 @@ pub fn run(setup: &Setup, script: impl AsyncFn(Lab)) -> Vec<Summary> {
             seed..=seed
         }
     };
-    seeds.map(|seed| run_seed(setup, seed, &script)).collect()
+    seeds.map(|seed| run_with_timeline(setup, seed, &script)).collect()
+}
+
+/// Runs a script with one seed. Saves its timeline if it fails, or if `LAB_TRACE` is set.
+fn run_with_timeline(setup: &Setup, seed: u64, script: impl AsyncFn(Lab)) -> Summary {
+    let record = |filter: Option<Filter>| {
+        let timeline = timeline::record(filter, || Ok(run_seed(setup, seed, &script)));
+        // The test harness names each thread after its test.
+        let thread = std::thread::current();
+        let test = thread.name().and_then(|path| path.rsplit("::").next()).unwrap_or("lab");
+        timeline.save(&format!("{test}-{seed}"));
+        timeline
+    };
+
+    if number_from_environment("LAB_TRACE").is_some() {
+        let timeline = record(Some(Filter::from_environment().unwrap_or_default()));
+        return match timeline.summary {
+            Some(summary) => summary,
+            None => resume_unwind(Box::new(timeline.failure.unwrap_or_default())),
+        };
+    }
+
+    // A run is deterministic, so only one that fails needs to be repeated with a recorder.
+    catch_unwind(AssertUnwindSafe(|| run_seed(setup, seed, &script))).unwrap_or_else(|panic| {
+        record(None);
+        resume_unwind(panic)
+    })
 }
 
 /// Runs a script with one seed, and then the final checks.
@@ -108,7 +136,6 @@ fn run_seed(setup: &Setup, seed: u64, script: impl AsyncFn(Lab)) -> Summary {
         clients: setup.shared_clients,
         fault_duration: 0,
         transactions: setup.has_client,
-        prints_trace: number_from_environment("LAB_TRACE").is_some(),
         planted: setup.planted,
         ..Settings::from_seed(seed)
     };

@@ -13,6 +13,7 @@ use skerry_raftstore::message::{Consistency, RegionView, RequestContext};
 
 use super::Lab;
 use crate::script::{ScriptCommand, ScriptRequest, ScriptResponse};
+use crate::timeline::hooks;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
 /// How long a client waits for one response.
@@ -106,6 +107,7 @@ impl Lab {
         while self.now() < deadline {
             let route: Option<Route> = suggested_route.take().or_else(|| self.world().look_up(key));
             if let Some(route) = route {
+                hooks::request("lab", key, || format!("sends {command:?}"));
                 match self.request_via_route(&route, command.clone()).await {
                     Some(ScriptResponse::Refused(refusal)) => {
                         last_error = refusal.to_string();
@@ -117,12 +119,16 @@ impl Lab {
                     Some(ScriptResponse::View(view)) if !view.region.contains_key(key) => {
                         last_error = "the view is of another region".to_string();
                     }
-                    Some(response) => return response,
+                    Some(response) => {
+                        hooks::request("lab", key, || "succeeds".to_string());
+                        return response;
+                    }
                     None => last_error = "no response".to_string(),
                 }
             } else {
                 last_error = "the scheduler knows no region for the key".to_string();
             }
+            hooks::request("lab", key, || format!("retries: {last_error}"));
             self.sleep(self.random_between(5, 50) * MILLISECOND).await;
         }
 

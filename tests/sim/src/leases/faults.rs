@@ -28,7 +28,14 @@ const TRANSFER_DISRUPTION_PERCENT: u64 = 20;
 
 impl World {
     pub(super) fn add_filter(&mut self, filter: MessageFilter) {
-        self.trace.log(self.now, "!", || format!("{filter:?}"));
+        self.trace.log(self.now, "!", || {
+            let MessageFilter { traffic, direction, starts_at, ends_at, .. } = filter;
+            let store = self.nodes[filter.node].id;
+            let other = filter.other.map_or("all".to_string(), |node| self.store_names(&[node]));
+            let fate = filter.delay.map_or("lost".to_string(), |delay| format!("{delay} us late"));
+            let period = format!("from {} to {ends_at} us", starts_at.max(self.now));
+            format!("{store}: {traffic:?} traffic with {other} ({direction:?}) is {fate} {period}")
+        });
         self.filters.add(filter);
     }
 

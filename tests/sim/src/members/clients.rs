@@ -24,11 +24,13 @@ use skerry_scheduler::members::group::EPOCH;
 use skerry_scheduler::persist::Change;
 use skerry_scheduler::state::moment::Moment as Reading;
 
+use super::machine_name;
 use crate::clocks::check_time;
 use crate::invariants::{
     BALANCE_AFTER_REPORTS, InvariantViolation, LEADER_INSTRUCTS, STATE_KEPT, UNIQUE_IDS,
     VOTES_HAVE_DATA, ensure,
 };
+use crate::timeline::{Category, hooks};
 use crate::trace::{Moment, Trace};
 
 /// The name of the GC barrier that clients advance.
@@ -192,10 +194,10 @@ fn advance(
 }
 
 impl GroupChecker {
-    pub(super) fn new(prints_trace: bool) -> Rc<GroupChecker> {
+    pub(super) fn new() -> Rc<GroupChecker> {
         Rc::new(GroupChecker {
             now: Arc::default(),
-            trace: RefCell::new(Trace::new(prints_trace)),
+            trace: RefCell::default(),
             served_at: Cell::new(0),
             highest: RefCell::default(),
             allocated: RefCell::default(),
@@ -212,6 +214,7 @@ impl GroupChecker {
 
     pub(super) fn set_time(&self, now: Moment) {
         self.now.store(now, Ordering::Relaxed);
+        hooks::set_time(now);
     }
 
     /// Records a value that was returned to a client.
@@ -220,12 +223,21 @@ impl GroupChecker {
         let highest = highest_values.entry(counter).or_default();
         *highest = value.max(*highest);
         self.trace.borrow_mut().hash_event(self.time(), counter as u64, value);
+        hooks::instant(self.time(), Category::Client, "clients", || {
+            format!("{counter:?} is {value}")
+        });
     }
 
-    /// Counts an event and logs it in the trace.
-    pub(super) fn record_event(&self, name: &'static str, subject: impl std::fmt::Display) {
+    /// Counts an event of a machine and logs it in the trace.
+    pub(super) fn record_event(&self, name: &'static str, machine: usize) {
         self.trace.borrow_mut().count(name);
-        self.trace.borrow().log(self.time(), subject, || name.to_string());
+        self.trace.borrow().log(self.time(), machine_name(machine), || name.to_string());
+    }
+
+    /// Counts an event of the whole group, and logs it with its details.
+    fn record_group_event(&self, name: &'static str, details: impl std::fmt::Display) {
+        self.trace.borrow_mut().count(name);
+        self.trace.borrow().log(self.time(), "group", || format!("{name}: {details}"));
     }
 
     /// Takes the first violation, if any.
@@ -235,7 +247,7 @@ impl GroupChecker {
 
     /// Checks that a new member's id was never assigned before.
     pub(super) fn on_member_joined(&self, member: u64) -> Result<(), InvariantViolation> {
-        self.record_event("member joins", format_args!("m{member}"));
+        self.record_group_event("member joins", format_args!("member {member}"));
         ensure(self.members.borrow_mut().insert(member), UNIQUE_IDS, || format!("member {member}"))
     }
 
@@ -248,7 +260,7 @@ impl GroupChecker {
         let previous_leader = self.leader.replace(member);
         let is_failover = previous_leader != 0 && previous_leader != member;
         let event = if is_failover { "failover" } else { "same leader again" };
-        self.record_event(event, format_args!("m{member}"));
+        self.record_group_event(event, format_args!("member {member}"));
 
         let mut cluster = leader_state.cluster();
         let record = cluster.region_by_key(b"").ok().flatten().expect("the initial rows exist");
@@ -271,10 +283,10 @@ impl GroupChecker {
     /// proposed, because raftstore would reject it and so hide the mistake.
     pub(super) fn check_member_step(&self, report: &RegionReport, step: &Command) {
         let Command::ChangePeerV2(request) = step else {
-            return self.record_event("transfer by the member list", &report.region);
+            return self.record_group_event("transfer by the member list", &report.region);
         };
 
-        self.record_event("change of members", &report.region);
+        self.record_group_event("change of members", &report.region);
         let promotions =
             request.changes.iter().filter(|change| change.change_type() == ConfChangeType::AddNode);
         for peer in promotions.filter_map(|change| change.peer) {

@@ -28,6 +28,7 @@ use super::network::Network;
 use super::snapshots::{TransferResult, transfer_snapshot};
 use super::trace::{MILLISECOND, Moment, SECOND};
 use super::{Failure, Settings, Summary};
+use crate::timeline::hooks;
 
 mod clients;
 mod faults;
@@ -57,10 +58,15 @@ struct GroupWorld {
     rng: Rng,
 }
 
+/// Returns a machine's name in the trace. Like stores, machines count from 1 there.
+fn machine_name(number: usize) -> String {
+    format!("scheduler {}", number + 1)
+}
+
 /// Runs one seed.
 pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
     let seed = settings.seed;
-    let checker = GroupChecker::new(settings.prints_trace);
+    let checker = GroupChecker::new();
     let mut rng = Rng::for_purpose(seed, "members");
 
     let new_machine = |number| {
@@ -167,7 +173,21 @@ impl GroupWorld {
             }
         }
 
+        if hooks::is_recording() {
+            self.record_machines();
+        }
         self.checker.take_violation()
+    }
+
+    /// Adds the state of all machines and their replicas to the timeline.
+    fn record_machines(&self) {
+        let nodes = self.machines.iter().map(|machine| &machine.node);
+        hooks::machines(self.now, nodes.clone(), &self.network, machine_name);
+        for node in nodes {
+            for status in node.store.iter().flat_map(|store| store.peer_statuses()) {
+                hooks::replica(self.now, machine_name(node.number), &status);
+            }
+        }
     }
 
     /// Returns the number of the running machine that has this member id.
@@ -214,6 +234,12 @@ impl GroupWorld {
             Some(to) => self.network.send(from, to, message.message.len() as u64, self.now),
             None => [None, None],
         };
+        if hooks::is_recording()
+            && let Some(to) = self.machine_of(message.to_peer.unwrap_or_default().store_id)
+        {
+            let arrives_at = delays[0].map(|delay| self.now + delay);
+            hooks::message(machine_name(from), machine_name(to), &message, arrives_at);
+        }
         for delay in delays.into_iter().flatten() {
             self.in_flight.entry(self.now + delay).or_default().push((from, message.clone()));
         }

@@ -54,7 +54,7 @@ impl World {
             if self.is_fault_phase {
                 self.trace.count("upgrade: finished under faults");
             }
-            self.trace.log(self.now, "op", || "the format is raised".to_string());
+            self.trace.log(self.now, "operator", || "the format is raised".to_string());
             self.scheduler.install(changes);
 
             let outdated = self.scheduler.stores_with_release(format::OLDEST);

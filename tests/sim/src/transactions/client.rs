@@ -26,6 +26,7 @@ use super::raw_pairs::RawWrite;
 use super::server::{Message, request_context};
 use super::transport::ClientLink;
 use crate::checker::isolation::{self, Read, Write};
+use crate::timeline::hooks;
 use crate::trace::Moment;
 
 /// State shared by all clients of a run.
@@ -119,6 +120,7 @@ impl App {
             writes: Vec::new(),
             commit_ts: None,
         });
+        hooks::transaction(&history[history.len() - 1], None);
         Ok(Txn {
             inner,
             link: self.link.clone(),
@@ -144,7 +146,10 @@ impl App {
             work_result
         };
 
-        link.trace(format!("{start_ts} ends: {result:?}"));
+        if hooks::is_recording() {
+            let outcome = format!("ends: {result:?}");
+            hooks::transaction(&link.shared.history.borrow()[history_index], Some(&outcome));
+        }
         match &result {
             Ok(()) if should_commit => {
                 link.shared.history.borrow_mut()[history_index].ended =

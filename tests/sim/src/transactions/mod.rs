@@ -54,6 +54,7 @@ use super::queue::Event;
 use super::trace::{MILLISECOND, Moment, SECOND};
 use super::world::World;
 use crate::checker::isolation::{CheckStats, check};
+use crate::timeline::{Category, hooks};
 
 mod backup_log;
 mod backups;
@@ -569,7 +570,7 @@ impl World {
             }
             Effect::Send(rpc) => self.send_rpc(client, incarnation, rpc),
             Effect::Trace(line) => {
-                self.trace.log(self.now, format_args!("t{client}"), || line);
+                hooks::instant(self.now, Category::Client, format_args!("t{client}"), || line);
             }
             Effect::Count(event) => self.trace.count(event),
         }
@@ -581,7 +582,9 @@ impl World {
         let context = rpc.message.context();
         let region = context.region_id;
         let store = context.peer.unwrap_or_default().store();
-        self.trace.log(self.now, format_args!("t{client}"), || format!("sends {name} to {store}"));
+        hooks::instant(self.now, Category::Client, format_args!("t{client}"), || {
+            format!("sends {name} to {store} for region {region}")
+        });
 
         let mut delay = self.rng.between(100, MILLISECOND);
         let mut breaks_after = CONNECTION_TIMEOUT + rpc.message.extra_timeout();

@@ -13,6 +13,7 @@ mod backups;
 mod data;
 mod group;
 mod scale;
+mod timeline;
 mod tls;
 mod tour;
 
