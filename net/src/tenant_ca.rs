@@ -26,7 +26,7 @@ use x509_parser::extensions::ParsedExtension;
 use crate::certificates::{issuers_of, parse_certificate, validity_of};
 use crate::counters::{RefusalReason, SecurityCounters};
 use crate::credentials::PeerTrust;
-use crate::diagnosis::unsupported_key;
+use crate::diagnosis::{CertRefusal, unsupported_key};
 use crate::dial::Dialer;
 use crate::tls_context::{PresentedChain, crypto_provider};
 
@@ -75,6 +75,8 @@ pub struct TenantCa {
 struct Root {
     certificate: CertificateDer<'static>,
     subject: Vec<u8>,
+    /// Whether the certificate names another authority as its issuer.
+    is_intermediate: bool,
     key_id: Option<Vec<u8>>,
     public_key: Vec<u8>,
     expiry_s: u64,
@@ -101,9 +103,19 @@ impl TenantCa {
         Ok(TenantCa { roots })
     }
 
-    /// Whether both have an authority with the same key, as a renewed authority does.
-    pub fn shares_key_with(&self, other: &TenantCa) -> bool {
+    /// Whether one certificate could be valid for both: they share a key, or one has signed the other.
+    pub fn overlaps(&self, other: &TenantCa) -> bool {
         other.roots.iter().any(|root| self.has_key(&root.public_key))
+            || self.has_signed(other)
+            || other.has_signed(self)
+    }
+
+    fn has_signed(&self, other: &TenantCa) -> bool {
+        let own: Vec<_> = self.roots.iter().map(|root| root.certificate.clone()).collect();
+        // Skipping the others saves a signature check for each pair of kubeadm's authorities, which share a name.
+        let mut intermediates = other.roots.iter().filter(|root| root.is_intermediate);
+        intermediates
+            .any(|root| !issuers_of(std::slice::from_ref(&root.certificate), &own).is_empty())
     }
 
     /// Fails if one of these authorities is trusted by `cluster`, or is signed by one that is.
@@ -153,6 +165,7 @@ impl Root {
         Ok(Root {
             certificate: certificate.clone(),
             subject: parsed.subject().as_raw().to_vec(),
+            is_intermediate: parsed.issuer().as_raw() != parsed.subject().as_raw(),
             key_id: subject_key_id(&parsed),
             public_key: parsed.public_key().raw.to_vec(),
             expiry_s: validity_of(certificate).expiry_s,
@@ -277,6 +290,9 @@ impl TenantTrust {
 
     /// Finds the authority nearest to `leaf` that has signed the chain. Returns `None` if the chain names none of
     /// the tenants' authorities.
+    ///
+    /// A chain that is valid for two tenants is refused. Intermediate certificates are public, so a tenant could
+    /// otherwise put another's into its CA file, and receive the writes of that tenant's clients.
     fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -306,19 +322,30 @@ impl TenantTrust {
         candidates.sort_by_key(|(depth, _, root)| (*depth, root.key_id.is_none()));
 
         let mut failure = None;
+        let mut issuer: Option<TenantIssuer> = None;
         for (depth, tenant, root) in candidates.into_iter().take(CANDIDATES_MAX) {
+            if issuer.as_ref().is_some_and(|issuer| issuer.tenant_name == tenant.name) {
+                continue;
+            }
             if let Err(error) = root.verifier.verify_client_cert(leaf, &intermediates[..depth], now)
             {
                 failure = Some(Err(error));
                 continue;
             }
-            return Some(Ok(TenantIssuer {
+            if let Some(first) = &issuer {
+                let message = format!(
+                    "the etcd tenants {} and {} both trust this certificate",
+                    first.tenant_name, tenant.name
+                );
+                return Some(Err(CertRefusal { reason: RefusalReason::Authority, message }.into()));
+            }
+            issuer = Some(TenantIssuer {
                 tenant_name: tenant.name.clone(),
                 certificate_id: tenant.id_in_certificates(),
                 public_key: root.public_key.clone(),
-            }));
+            });
         }
-        failure
+        issuer.map(Ok).or(failure)
     }
 }
 
@@ -381,5 +408,56 @@ impl ClientCertVerifier for EtcdVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.cluster.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, Certificate, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+
+    use super::*;
+
+    fn new_authority(
+        name: &str,
+        parent: Option<&Issuer<'_, KeyPair>>,
+    ) -> (Certificate, Issuer<'static, KeyPair>) {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+
+        let key = KeyPair::generate().unwrap();
+        let certificate = match parent {
+            Some(parent) => params.signed_by(&key, parent),
+            None => params.self_signed(&key),
+        };
+        (certificate.unwrap(), Issuer::new(params, key))
+    }
+
+    #[test]
+    fn a_tenant_cannot_capture_clients_with_the_intermediate_of_another() {
+        let (root, root_issuer) = new_authority("root", None);
+        let (namesake, _) = new_authority("root", None);
+        let (intermediate, issuer) = new_authority("intermediate", Some(&root_issuer));
+        let key = KeyPair::generate().unwrap();
+        let leaf = CertificateParams::default().signed_by(&key, &issuer).unwrap();
+
+        let parse = |certificate: &Certificate| TenantCa::parse(&certificate.pem()).unwrap();
+        assert!(parse(&root).overlaps(&parse(&intermediate)));
+        assert!(parse(&intermediate).overlaps(&parse(&root)));
+        assert!(!parse(&namesake).overlaps(&parse(&intermediate)));
+
+        let trust = TenantTrust::default();
+        let add_tenant = |name: &str, ca: &Certificate| {
+            let record = Tenant { name: name.into(), trusted_ca: ca.pem(), ..Tenant::default() };
+            trust.update(name, Some(Arc::new(record)));
+        };
+        let chain = [intermediate.der().clone(), root.der().clone()];
+        let verify = || trust.verify(leaf.der(), &chain, UnixTime::now()).unwrap();
+
+        add_tenant("bank", &root);
+        add_tenant("shop", &namesake);
+        assert_eq!(verify().unwrap().tenant_name, "bank");
+        add_tenant("thief", &intermediate);
+        assert!(verify().is_err());
     }
 }

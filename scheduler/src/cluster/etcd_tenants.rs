@@ -270,9 +270,9 @@ impl Cluster {
         for other in
             self.etcd_tenants.iter().filter(|other| other.id != tenant.id && !other.is_deleted)
         {
-            if TenantCa::parse(&other.trusted_ca).is_ok_and(|theirs| theirs.shares_key_with(&ca)) {
+            if TenantCa::parse(&other.trusted_ca).is_ok_and(|theirs| theirs.overlaps(&ca)) {
                 return Err(invalid(format!(
-                    "the etcd tenant {} trusts this CA already, and a CA belongs to one tenant",
+                    "the etcd tenant {} trusts this CA, its issuer or a CA below it, and a CA belongs to one tenant",
                     other.name
                 )));
             }
