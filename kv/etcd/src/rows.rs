@@ -144,7 +144,7 @@ pub struct TenantState {
     pub auth_stamp: u64,
     /// A copy of the flag in the auth row, so that a tenant without authentication never reads that row.
     #[prost(bool, tag = 17)]
-    pub(crate) is_auth_enabled: bool,
+    pub is_auth_enabled: bool,
 }
 
 impl TenantState {

@@ -319,6 +319,17 @@ impl Cluster {
             )));
         }
 
+        // Clients keep their certificates, and would all get access to every key without anybody noticing.
+        let usage = &self.etcd_tenants.usage;
+        let has_auth =
+            |id: u32| usage.get(&TenantId(id)).is_some_and(|usage| usage.is_auth_enabled);
+        if has_auth(old.id) && !has_auth(new.id) {
+            return Err(invalid(format!(
+                "the etcd tenant {name} has authentication enabled, but its backup does not; restore a later backup, \
+                 restore under another name, or disable authentication first"
+            )));
+        }
+
         // A rollback undoes writes, and not what the operator has configured since.
         let new = Tenant {
             id: new.id,

@@ -299,6 +299,7 @@ impl EtcdTenants {
                     == Err(Error::TENANT_LOADING),
                 is_deleted: reader.state.is_deleted,
                 auth_stamp: reader.state.auth_stamp,
+                is_auth_enabled: reader.state.is_auth_enabled,
             };
             let record = reader.tenant_record()?.or_else(|| cached_record.as_deref().cloned());
             Ok(Report { tenant_id: id.0, record, usage: Some(usage) })

@@ -11,11 +11,12 @@ use skerry_proto::v3lockpb::LockRequest;
 use skerry_proto::v3lockpb::lock_client::LockClient;
 use skerry_tests::etcd::{EtcdTestClient, block_on, next_response};
 use skerry_tests::http::HttpConnection;
-use skerry_tests::process::TestEnv;
+use skerry_tests::process::{TestEnv, ctl};
+use skerry_tests::wait::until;
 use tokio_stream::StreamExt as _;
 use tonic::{Request, Result};
 
-use super::forwarding;
+use super::{forwarding, tenants};
 
 const DENIED: &str = "etcdserver: permission denied";
 const PASSWORD: &str = "secret";
@@ -165,4 +166,30 @@ fn a_json_client_logs_in_with_a_password() {
     // These are the credentials of a trusted caller, which only a relaying store may send.
     assert_eq!(send(&format!("{list}\nskerry-etcd-credentials: KAE="), "{}").status, 400);
     assert_eq!(send("GET /health", "").status, 200);
+}
+
+#[test]
+fn a_restore_in_place_does_not_turn_authentication_off() {
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
+    let scheduler = cluster.addresses().scheduler;
+    let etcd = EtcdTestClient::new(cluster.etcd_address());
+    let backups = env.path("backups").display().to_string();
+    etcd.put("key", "value").unwrap();
+    ctl(scheduler, &format!("backup create {backups}")).assert_success();
+
+    let root = enable(&etcd).unwrap();
+    let put = with_token(&root, PutRequest { key: "key".into(), ..Default::default() });
+    let revision = block_on(etcd.kv().put(put)).unwrap().into_inner().header.unwrap().revision;
+    until("the leader has reported", || {
+        (tenants::json(scheduler, "etcd show default")["revision"] == revision).then_some(())
+    });
+
+    let replace = format!("backup restore {backups} --etcd-tenant default --replace");
+    ctl(scheduler, &replace).assert_failed(&["has authentication enabled"]);
+    assert_eq!(error_of(etcd.get("key")), "etcdserver: user name is empty");
+
+    ctl(scheduler, &format!("backup create {backups}")).assert_success();
+    ctl(scheduler, &replace).assert_success();
+    until("the restored tenant serves", || log_in(&etcd, "root", PASSWORD).ok());
 }
