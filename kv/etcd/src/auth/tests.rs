@@ -165,6 +165,19 @@ fn a_token_expires_only_when_it_is_idle() {
 }
 
 #[test]
+fn forged_tokens_do_not_end_a_token_that_is_in_use() {
+    let token = log_in(&guarded_tenant()).token;
+    let mut expiry = TokenExpiry::default();
+    assert!(expiry.renew(&token, 4 * 60_000));
+
+    for number in 0..super::token::TRACKED_TOKENS_MAX {
+        assert!(expiry.renew(format!("{number:024}").as_bytes(), 5 * 60_000));
+    }
+    assert!(expiry.renew(&token, 8 * 60_000));
+    assert!(expiry.renew(&token, 12 * 60_000));
+}
+
+#[test]
 fn a_change_that_did_not_commit_grants_nothing() {
     let fixture = guarded_tenant();
     let app = log_in(&fixture);

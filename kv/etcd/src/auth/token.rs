@@ -22,7 +22,7 @@ const ID_BYTES: usize = 18;
 /// A token expires if it is not used for this long, which is etcd's default.
 const IDLE_MS_MAX: u64 = 300_000;
 /// The number of tokens of one tenant whose last use a store remembers.
-const TRACKED_TOKENS_MAX: usize = 16_384;
+pub(super) const TRACKED_TOKENS_MAX: usize = 16_384;
 
 pub(super) fn issue(policy: &Policy, user: &User, now_ms: u64) -> String {
     let issued = now_ms.to_be_bytes();
@@ -69,11 +69,13 @@ impl TokenExpiry {
             return false;
         }
 
-        self.last_used_ms.put(id, now_ms);
-        while self.last_used_ms.len() > TRACKED_TOKENS_MAX
-            || self.last_used_ms.peek_lru().is_some_and(|(_, used_ms)| is_expired(*used_ms))
-        {
+        while self.last_used_ms.peek_lru().is_some_and(|(_, used_ms)| is_expired(*used_ms)) {
             self.last_used_ms.pop_lru();
+        }
+
+        // Anybody can present forged tokens, so a new token must not evict one that is in use.
+        if self.last_used_ms.len() < TRACKED_TOKENS_MAX || self.last_used_ms.contains(&id) {
+            self.last_used_ms.put(id, now_ms);
         }
         true
     }
