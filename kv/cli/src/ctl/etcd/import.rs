@@ -19,9 +19,8 @@ use skerry_proto::etcdserverpb::auth_client::AuthClient;
 use skerry_proto::etcdserverpb::kv_client::KvClient;
 use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::{
-    AuthRoleGetRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserGetRequest,
-    AuthUserListRequest, AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
-    RangeRequest, RangeResponse,
+    AuthRoleGetRequest, AuthRoleListRequest, AuthUserGetRequest, AuthUserListRequest,
+    AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest, RangeResponse,
 };
 use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
@@ -93,7 +92,7 @@ async fn copy_running_etcd(
     let login = arguments.user.clone();
     let source = Source::connect(arguments).await?;
     let (revision, key_count) = source.revision_and_key_count().await?;
-    let is_auth_enabled = source.is_auth_enabled().await;
+    let is_auth_enabled = source.is_auth_enabled().await?;
     let auth = source.auth_store(is_auth_enabled, login.as_deref()).await?;
     let drops_permissions = is_auth_enabled && auth.is_none();
     let leases = source.leases().await.map_err(source_error)?;
@@ -204,15 +203,17 @@ impl Source {
 
     /// Returns whether the source has authentication enabled. A token proves that it has. Otherwise the source must be
     /// queried, because a client that authenticates with a certificate has no token.
-    async fn is_auth_enabled(&self) -> bool {
+    async fn is_auth_enabled(&self) -> Result<bool> {
         if self.metadata.contains_key("token") {
-            return true;
+            return Ok(true);
         }
 
-        let mut client = AuthClient::new(self.channel.clone());
-        match with_timeout(client.auth_status(AuthStatusRequest {})).await {
-            Ok(response) => response.get_ref().enabled,
-            Err(status) => status.code() == Code::PermissionDenied,
+        // etcd 3.4 lacks AuthStatus, but every version says why a login without a name fails.
+        let client = || AuthClient::new(self.channel.clone());
+        let log_in = async || client().authenticate(AuthenticateRequest::default()).await;
+        match with_retries(log_in).await {
+            Ok(_) => Ok(true),
+            Err(status) => is_auth_enabled_after(status),
         }
     }
 
@@ -341,6 +342,20 @@ impl Source {
     }
 }
 
+/// Returns whether a failed login shows that authentication is enabled. Fails if it does not show either, because a
+/// guess could open the copy to everybody.
+fn is_auth_enabled_after(refusal: Status) -> Result<bool> {
+    if is_etcd_error(&refusal, skerry_etcd::Error::AUTH_FAILED) {
+        Ok(true)
+    } else if is_etcd_error(&refusal, skerry_etcd::Error::AUTH_NOT_ENABLED)
+        || refusal.code() == Code::Unimplemented
+    {
+        Ok(false)
+    } else {
+        Err(source_error(refusal))
+    }
+}
+
 fn all_keys_request() -> RangeRequest {
     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() }
 }
@@ -351,4 +366,20 @@ fn source_error(status: Status) -> Error {
     } else {
         format!("the source cannot be read: {}", describe_status(&status))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unclear_error_is_not_taken_for_disabled_authentication() {
+        for (message, expected) in [
+            ("etcdserver: authentication failed, invalid user ID or password", Some(true)),
+            ("etcdserver: authentication is not enabled", Some(false)),
+            ("etcdserver: request timed out", None),
+        ] {
+            assert_eq!(is_auth_enabled_after(Status::unknown(message)).ok(), expected);
+        }
+    }
 }
