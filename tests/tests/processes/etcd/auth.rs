@@ -1,6 +1,8 @@
 //! Users, roles and passwords, on every path to a tenant's keys.
 
 use serde_json::json;
+use skerry_client::Dialer;
+use skerry_net::authority::{Authority, CertDirectory, CertSubject};
 use skerry_proto::etcdserverpb::auth_client::AuthClient;
 use skerry_proto::etcdserverpb::watch_client::WatchClient;
 use skerry_proto::etcdserverpb::watch_request::RequestUnion;
@@ -192,4 +194,54 @@ fn a_restore_in_place_does_not_turn_authentication_off() {
     ctl(scheduler, &format!("backup create {backups}")).assert_success();
     ctl(scheduler, &replace).assert_success();
     until("the restored tenant serves", || log_in(&etcd, "root", PASSWORD).ok());
+}
+
+#[test]
+fn a_certificate_has_the_permissions_of_the_user_that_it_names() {
+    let env = TestEnv::new();
+    let certs = CertDirectory::new(&env.path("certs"));
+    Authority::open_or_create(&certs).unwrap().issue_roles(&[], 1).unwrap();
+    let own = CertDirectory::new(&env.path("own"));
+    let authority = Authority::open_or_create(&own).unwrap();
+    authority.issue_roles(&[], 1).unwrap();
+    for name in ["root", "one"] {
+        authority.issue(name, &CertSubject::client(name, 1)).unwrap();
+    }
+
+    let cluster = env.playground().flag("--certs", certs.path()).start();
+    let create = format!(
+        "--certs {} etcd create shop --client-cert-auth false --trusted-ca-file {}",
+        certs.path().display(),
+        own.ca().display()
+    );
+    ctl(cluster.addresses().scheduler, &create).assert_success();
+    let connect =
+        |dialer| EtcdTestClient::with_dialer(cluster.etcd_address(), dialer).tenant("shop");
+    let holder = |issuer: &CertDirectory, name: &str| {
+        connect(Dialer::with_files(certs.ca(), issuer.cert(name), issuer.key(name)).unwrap())
+    };
+
+    let admin = holder(&certs, "admin");
+    enable(&admin).unwrap();
+    add_control_plane(&holder(&own, "root"), "", "one").unwrap();
+    check_all_paths(&holder(&own, "one"), "", "/one/a", "");
+    check_all_paths(&holder(&own, "one"), "", "/two/a", DENIED);
+
+    // Only the cluster's authority can make an admin.
+    check_all_paths(&admin, "", "/two/a", "");
+    check_all_paths(&holder(&own, "admin"), "", "/two/b", DENIED);
+
+    let anonymous = connect(Dialer::with_authority(certs.ca()).unwrap());
+    let token = log_in(&anonymous, "one", PASSWORD).unwrap();
+    check_all_paths(&anonymous, "", "/one/b", "etcdserver: user name is empty");
+    check_all_paths(&anonymous, &token, "/one/b", "");
+
+    // A token overrides the certificate, even if it is invalid.
+    check_all_paths(&admin, &token, "/two/b", DENIED);
+    check_all_paths(&holder(&own, "root"), "forged", "/two/b", "etcdserver: invalid auth token");
+
+    // Without authentication, a client that has no certificate loses all access.
+    block_on(AuthClient::new(admin.channel()).auth_disable(AuthDisableRequest {})).unwrap();
+    let range = RangeRequest { key: "/one/b".into(), ..Default::default() };
+    assert!(block_on(anonymous.kv().range(with_token(&token, range))).is_err());
 }
