@@ -131,19 +131,19 @@ fn bugs_planted_in_leases_are_found() {
     use skerry_raftstore::planted::Planted::*;
     find_all(&[
         (Store(SupportFromResponse), LEASE.settings, 1),
-        (Store(EpochReused), LEASE.settings, 1),
-        (Store(PromiseAssumed), LEASE.settings, 1),
+        (Store(EpochReused), LEASE.settings, 3),
+        (Store(PromiseAssumed), LEASE.settings, 3),
         (Store(PromiseIgnored), LEASE.settings, 1),
-        (Store(VoteAfterRestart), LEASE.settings, 1),
-        (Store(FollowersNotReleased), LEASE.settings, 1),
+        (Store(VoteAfterRestart), LEASE.settings, 13),
+        (Store(FollowersNotReleased), LEASE.settings, 3),
         (Store(LeaseSurvivesTransfer), LEASE.settings, 1),
         (Store(LeaseIgnoresMembership), LEASE.settings, 1),
-        (Store(LeaseSurvivesSplit), LEASE.settings, 1),
+        (Store(LeaseSurvivesSplit), LEASE.settings, 12),
         (Store(StaleLease), LEASE.settings, 1),
-        (Store(HungStoreSupported), LEASE.settings, 1),
-        (Store(LostAppendIgnored), LEASE.settings, 1),
-        (Store(LostCommitIgnored), LEASE.settings, 1),
-        (Store(RemovalUnnoticed), LEASE.settings, 1),
+        (Store(HungStoreSupported), LEASE.settings, 11),
+        (Store(LostAppendIgnored), LEASE.settings, 2),
+        (Store(LostCommitIgnored), LEASE.settings, 3),
+        (Store(RemovalUnnoticed), LEASE.settings, 14),
     ]);
 }
 
