@@ -122,6 +122,11 @@ field pdpb.PutStoreResponse 100 standby_writer uint64
 field pdpb.PutStoreResponse 101 is_replaced bool
 field kvrpcpb.Context 101 standby_writer uint64
 field kvrpcpb.RawCASRequest 100 keep_ttl bool
+field kvrpcpb.MvccGetByKeyRequest 100 limit kvrpcpb.MvccLimit
+field kvrpcpb.MvccInfo 100 has_more bool
+message kvrpcpb.MvccLimit - - -
+field kvrpcpb.MvccLimit 1 versions uint64
+field kvrpcpb.MvccLimit 2 value_bytes uint64
 field pdpb.StoreStats 110 settings nodepb.Settings
 field pdpb.StoreHeartbeatResponse 110 overrides nodepb.Overrides
 field raft_serverpb.RaftMessage 102 is_low_priority bool

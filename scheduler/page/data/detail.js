@@ -2,7 +2,7 @@
 // leaders.
 
 import { h } from "../dom.js";
-import { bytes, count, dateAndTime, seconds } from "../format.js";
+import { bytes, dateAndTime, seconds } from "../format.js";
 import { facts, note, pill } from "../parts.js";
 import { fromJson } from "./bytes.js";
 import { FORMATS, detectFormat, errorNotice, keyName, preview, valueView } from "./values.js";
@@ -91,7 +91,7 @@ export class KeyDetail {
     ];
   }
 
-  #storage({ region, lock, versions, version_count }) {
+  #storage({ region, lock, versions, has_more }) {
     const location = {
       Region: region.id,
       Leader: region.leader ? `Store ${region.leader}` : "unknown",
@@ -104,9 +104,7 @@ export class KeyDetail {
       lock && lockNotice(lock),
       h("div.bar.part",
         h("h3", "Versions"),
-        h("span.quiet.small", versions.length < version_count
-          ? `The newest ${versions.length} of ${count(version_count)}`
-          : `${version_count} stored`)),
+        h("span.quiet.small", has_more ? `The newest ${versions.length}` : `${versions.length} stored`)),
       h("div", { id: "versions", "data-key": "versions" }, versions.map(versionRow)),
     ];
   }

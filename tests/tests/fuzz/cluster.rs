@@ -226,7 +226,7 @@ impl Cluster {
                 let got = ask!(self.kv_get(Transactional, &key, get.clone()));
                 format!("{key:?}: {:?} {:?}", got.value, got.error)
             } else {
-                let get = MvccGetByKeyRequest { key: key.clone(), context: None };
+                let get = MvccGetByKeyRequest { key: key.clone(), ..Default::default() };
                 format!(
                     "{key:?}: {:?}",
                     ask!(self.mvcc_get_by_key(Transactional, &key, get.clone()))

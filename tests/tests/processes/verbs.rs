@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use serde_json::Value;
+use skerry_tests::client::http;
 use skerry_tests::process::{TestEnv, binary, ctl};
 
 const KINDS: [&str; 3] = ["raw", "txn", "etcd kv"];
@@ -77,6 +78,25 @@ fn old_versions_are_inspected_read_and_watched() {
         assert_eq!(changes, ["put\tk\tnew", "delete\tk"]);
     }
     ctl(address, "raw get k --at 1s").assert_failed(&["no history"]);
+}
+
+#[test]
+fn a_history_that_exceeds_a_response_is_inspected() {
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
+    let address = cluster.addresses().scheduler;
+    let file = env.write_file("value", &"v".repeat(1 << 20));
+    for _ in 0..17 {
+        run(address, &format!("txn put k --file {}", file.display()));
+    }
+
+    let from_ctl = run(address, "txn inspect k --limit 1 --json");
+    let (_, from_http) = http(address, "GET", "/kv/inspect/txn?key=k");
+    for (report, version_count) in [(from_ctl, 1), (from_http, 4)] {
+        let report: Value = serde_json::from_str(&report).unwrap();
+        assert_eq!(report["versions"].as_array().map(Vec::len), Some(version_count));
+        assert_eq!(report["has_more"], true);
+    }
 }
 
 #[test]

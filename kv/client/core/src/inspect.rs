@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skerry_proto::kvrpcpb::{MvccGetByKeyRequest, MvccInfo, Op};
+use skerry_proto::kvrpcpb::{MvccGetByKeyRequest, MvccInfo, MvccLimit, Op};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{StoreId, Ts};
 
@@ -21,13 +21,15 @@ pub struct KeyLocation {
     pub leader: Option<StoreId>,
 }
 
-/// Everything that is stored about a transactional key.
+/// The lock and the newest versions of a transactional key.
 #[derive(Clone, Debug)]
 pub struct KeyHistory {
     /// The lock of an unfinished transaction.
     pub lock: Option<KeyLock>,
     /// The versions that garbage collection has not removed, newest first.
     pub versions: Vec<KeyVersion>,
+    /// Whether older versions were omitted.
+    pub has_more: bool,
 }
 
 /// What a finished transaction did to a key.
@@ -62,8 +64,8 @@ pub trait InspectExt {
     /// Asks the scheduler for the region of a user key. This works even if the region is unavailable.
     async fn locate_key(&self, codec: KeyCodec, key: &[u8]) -> Result<KeyLocation>;
 
-    /// Returns the versions and the lock of a transactional key. It neither waits for the lock nor resolves it.
-    async fn key_history(&self, key: &[u8]) -> Result<KeyHistory>;
+    /// Returns the newest versions and the lock of a transactional key. It neither waits for the lock nor resolves it.
+    async fn key_history(&self, key: &[u8], limit: MvccLimit) -> Result<KeyHistory>;
 
     /// Begins a read-only transaction that sees the commits up to and including `ts`.
     async fn snapshot_at(&self, ts: Ts) -> Result<Transaction>;
@@ -80,12 +82,20 @@ impl InspectExt for Client {
         Ok(KeyLocation { region, leader })
     }
 
-    async fn key_history(&self, key: &[u8]) -> Result<KeyHistory> {
+    async fn key_history(&self, key: &[u8], limit: MvccLimit) -> Result<KeyHistory> {
         let codec = self.txn_codec();
-        let request = MvccGetByKeyRequest { context: None, key: codec.to_wire(key) };
+        let request =
+            MvccGetByKeyRequest { context: None, key: codec.to_wire(key), limit: Some(limit) };
         let response = self.call_for_key(codec, &request.key, &request).await?;
         check_raw_error(response.error)?;
-        Ok(history_from_wire(response.info.unwrap_or_default(), codec))
+
+        // A store of release 0.1.0 ignores the limit.
+        let mut info = response.info.unwrap_or_default();
+        if info.writes.len() as u64 > limit.versions {
+            info.writes.truncate(limit.versions as usize);
+            info.has_more = true;
+        }
+        Ok(history_from_wire(info, codec))
     }
 
     async fn snapshot_at(&self, ts: Ts) -> Result<Transaction> {
@@ -120,7 +130,7 @@ fn history_from_wire(info: MvccInfo, codec: KeyCodec) -> KeyHistory {
         primary: codec.to_user(&lock.primary),
         ttl_ms: lock.ttl,
     });
-    KeyHistory { lock, versions }
+    KeyHistory { lock, versions, has_more: info.has_more }
 }
 
 fn operation_name(operation: Op) -> &'static str {

@@ -13,12 +13,13 @@ use skerry_client::Client;
 use skerry_client_core::keys::KeyCodec;
 use skerry_client_core::{InspectExt as _, KeyLock, KeyVersion};
 use skerry_proto::codec::KeyMode;
+use skerry_proto::kvrpcpb::MvccLimit;
 use skerry_proto::region::compare_ends;
 
 use super::reply::{JsonBytes, Reply, Result};
 
-/// How many of a key's versions are returned, starting with the newest.
-const VERSIONS_MAX: usize = 50;
+/// How much of a key's history is read, starting with the newest version.
+const HISTORY_LIMIT: MvccLimit = MvccLimit { versions: 50, value_bytes: 4 << 20 };
 /// How much of each version's value is returned.
 const VALUE_BYTES_MAX: usize = 1 << 10;
 
@@ -35,8 +36,8 @@ struct Inspection {
     region: RegionItem,
     lock: Option<LockItem>,
     versions: Vec<VersionItem>,
-    /// The number of stored versions, including those that are not returned.
-    version_count: usize,
+    /// Whether older versions were omitted.
+    has_more: bool,
 }
 
 #[derive(Serialize)]
@@ -83,13 +84,12 @@ impl Inspect {
         };
 
         let mut inspection =
-            Inspection { region, lock: None, versions: Vec::new(), version_count: 0 };
+            Inspection { region, lock: None, versions: Vec::new(), has_more: false };
         if mode == KeyMode::Transactional {
-            let history = client.key_history(&self.key).await?;
+            let history = client.key_history(&self.key, HISTORY_LIMIT).await?;
             inspection.lock = history.lock.map(|lock| self.lock_item(lock, codec));
-            inspection.version_count = history.versions.len();
-            inspection.versions =
-                history.versions.iter().take(VERSIONS_MAX).map(version_item).collect();
+            inspection.has_more = history.has_more;
+            inspection.versions = history.versions.iter().map(version_item).collect();
         }
         Ok(Reply::serialize(&inspection))
     }

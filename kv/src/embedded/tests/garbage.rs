@@ -47,6 +47,7 @@ fn history(db: &Db, key: &str) -> MvccInfo {
     let request = MvccGetByKeyRequest {
         context: Some(context(db, key.as_bytes())),
         key: key.to_string().into(),
+        limit: None,
     };
     let found = block_on(service(db).mvcc_get_by_key(tonic::Request::new(request)));
     found.unwrap().into_inner().info.expect("the engine can be read")

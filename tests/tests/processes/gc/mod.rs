@@ -91,7 +91,11 @@ impl ByHand {
 
     /// How many records a key has.
     async fn records(&mut self, key: &str) -> usize {
-        let request = MvccGetByKeyRequest { context: self.context(), key: key.to_string().into() };
+        let request = MvccGetByKeyRequest {
+            context: self.context(),
+            key: key.to_string().into(),
+            limit: None,
+        };
         let found = self.0.store.mvcc_get_by_key(request).await.expect("an answer").into_inner();
         assert_eq!(found.region_error, None);
         found.info.expect("an answer").writes.len()

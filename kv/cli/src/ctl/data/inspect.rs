@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use skerry_client_core::{ClientExt as _, InspectExt as _, KeyHistory, KeyLocation};
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdserverpb::KeyValue;
+use skerry_proto::kvrpcpb::MvccLimit;
 use skerry_scheduler::api::format_rfc3339;
 
 use super::{Context, KeyKind};
@@ -31,8 +32,9 @@ impl Context<'_> {
                 value.is_some()
             }
             KeyKind::Txn => {
-                let history = client.key_history(key).await?;
-                report.add_history(&history, limit);
+                let limit = MvccLimit { versions: limit as u64, value_bytes: u64::MAX };
+                let history = client.key_history(key, limit).await?;
+                report.add_history(&history);
                 !history.versions.is_empty()
             }
             KeyKind::Etcd(tenant) => {
@@ -90,7 +92,7 @@ impl Report {
         self.output.json[name] = json;
     }
 
-    fn add_history(&mut self, history: &KeyHistory, limit: usize) {
+    fn add_history(&mut self, history: &KeyHistory) {
         match &history.lock {
             None => self.add("lock", "none", Value::Null),
             Some(lock) => {
@@ -112,7 +114,7 @@ impl Report {
 
         let mut rows = vec![text_row(&["commit ts", "time", "kind", "value"])];
         let mut entries = Vec::new();
-        for version in history.versions.iter().take(limit) {
+        for version in &history.versions {
             rows.push(vec![
                 version.commit_ts.get().to_string(),
                 format_rfc3339(version.commit_ts.physical_ms()),
@@ -126,7 +128,7 @@ impl Report {
                 "value": version.value.as_deref().map(bytes_to_json),
             }));
         }
-        self.add_versions(&rows, entries, history.versions.len() > limit);
+        self.add_versions(&rows, entries, history.has_more);
     }
 
     fn add_revisions(&mut self, versions: &[KeyValue], limit: usize) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skerry_proto::kvrpcpb::{MvccInfo, MvccLock, MvccValue, MvccWrite, Op};
+use skerry_proto::kvrpcpb::{MvccInfo, MvccLimit, MvccLock, MvccValue, MvccWrite, Op};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Cursor};
 
@@ -15,14 +15,7 @@ use crate::txn::range_in_region;
 
 /// Returns everything that the view holds for `key`, newest first. Does not raise `max_ts`.
 pub(crate) fn by_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
-    check_key(&view.region, key.as_bytes())?;
-
-    let mut info = MvccInfo::default();
-    if let Some(bytes) = view.data.get(ColumnFamily::Lock, key.as_bytes())? {
-        account::charge(bytes.len())?;
-        info.lock = Some(lock_to_wire(Lock::decode(&bytes)?));
-    }
-
+    let mut info = with_lock_only(view, key)?;
     for_each_version(view, key, ColumnFamily::Write, |commit_ts, value| {
         info.writes.push(write_to_wire(commit_ts, RecordRef::decode(value)?));
         Ok(())
@@ -32,6 +25,50 @@ pub(crate) fn by_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
         info.values.push(MvccValue { start_ts: start_ts.get(), value });
         Ok(())
     })?;
+    Ok(info)
+}
+
+/// Returns the lock of `key`, and its newest versions with their values. The whole history of a frequently written
+/// key may not fit into a response.
+pub(crate) fn newest_by_key(view: &RegionView, key: &Key, limit: MvccLimit) -> Result<MvccInfo> {
+    let mut info = with_lock_only(view, key)?;
+    let mut value_bytes = 0;
+
+    let mut writes = view.data.cursor(ColumnFamily::Write, &key.versions_range())?;
+    scan_until(&mut *writes, |version, encoded_record| {
+        if info.writes.len() as u64 >= limit.versions || value_bytes >= limit.value_bytes {
+            info.has_more = true;
+            return Ok(true);
+        }
+
+        account::charge(account::PAIR_BYTES + encoded_record.len())?;
+        let record = RecordRef::decode(encoded_record)?;
+        if let Some(value) = record.short_value {
+            value_bytes += value.len() as u64;
+        } else if let Some(value) =
+            view.data.get(ColumnFamily::Default, &key.with_ts(record.start_ts))?
+        {
+            account::charge(account::PAIR_BYTES + value.len())?;
+            value_bytes += value.len() as u64;
+            info.values.push(MvccValue { start_ts: record.start_ts.get(), value });
+        }
+
+        let (_, commit_ts) = split_version(version)?;
+        info.writes.push(write_to_wire(commit_ts, record));
+        Ok(false)
+    })?;
+    Ok(info)
+}
+
+/// Returns the lock of `key`, if it has one, and no versions.
+fn with_lock_only(view: &RegionView, key: &Key) -> Result<MvccInfo> {
+    check_key(&view.region, key.as_bytes())?;
+
+    let mut info = MvccInfo::default();
+    if let Some(bytes) = view.data.get(ColumnFamily::Lock, key.as_bytes())? {
+        account::charge(bytes.len())?;
+        info.lock = Some(lock_to_wire(Lock::decode(&bytes)?));
+    }
     Ok(info)
 }
 

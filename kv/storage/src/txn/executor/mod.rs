@@ -51,7 +51,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_base::key_scope::KeyScopes;
-use skerry_proto::kvrpcpb::MvccInfo;
+use skerry_proto::kvrpcpb::{MvccInfo, MvccLimit};
 use skerry_proto::txn_status::TxnStatusClient;
 use skerry_proto::types::{StoreId, Term, Ts};
 use skerry_raftstore::engine::WriteBatch;
@@ -304,11 +304,20 @@ impl TxnStore {
         self.read_pool.run(read_job(move || read().map(Some))).await?
     }
 
-    /// Returns everything stored about a key.
-    pub async fn mvcc_by_key(&self, context: &RequestContext, key: &Key) -> Result<MvccInfo> {
+    /// Returns everything stored about a key, or with a limit only its lock and newest versions.
+    pub async fn mvcc_by_key(
+        &self,
+        context: &RequestContext,
+        key: &Key,
+        limit: Option<MvccLimit>,
+    ) -> Result<MvccInfo> {
         let view = self.view(context).await?;
         let key = key.clone();
-        self.run_on_read_pool(move || mvcc_info::by_key(&view, &key)).await
+        self.run_on_read_pool(move || match limit {
+            Some(limit) => mvcc_info::newest_by_key(&view, &key, limit),
+            None => mvcc_info::by_key(&view, &key),
+        })
+        .await
     }
 
     /// Returns everything stored about the first key in the region that the transaction touched.

@@ -545,7 +545,7 @@ impl TxnHandler {
         let (call, request) = Call::open(&self.env, request)?;
         let read = async {
             let key = self.store.key_codec().encode_key(&request.key)?;
-            self.store.mvcc_by_key(&call.context, &key).await
+            self.store.mvcc_by_key(&call.context, &key, request.limit).await
         };
 
         finish_encoded(
