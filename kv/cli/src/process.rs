@@ -37,6 +37,7 @@ where
     F: Future<Output = Result<()>>,
 {
     limits::disable_huge_pages();
+    skerry_net::profiling::set_memory_limit(limits::memory_limit());
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     skerry_base::time::spawn("skerry-trim", trim_heap);
 

@@ -4,8 +4,11 @@
 //! A process has only one such timer, so concurrent requests share one profile, whichever port they arrive on.
 
 mod format;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::Json;
@@ -14,7 +17,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use pprof::{Frames, ProfilerGuard, ProfilerGuardBuilder, Symbol};
-use skerry_base::metrics::process::cpu_seconds;
+use skerry_base::metrics::process::{cpu_seconds, resident_bytes};
 use tokio::sync::watch;
 
 use self::format::StackTime;
@@ -27,6 +30,9 @@ const DEFAULT_SECONDS: u64 = 10;
 
 /// Samples per second of CPU time. It is not a round number, so that sampling is not in step with periodic work.
 const FREQUENCY: u16 = 99;
+
+/// The free memory that a profile needs, for two of the profiler's sample tables and the program's symbols.
+const REQUIRED_MIB: u64 = 256;
 
 /// No stack is recorded while a thread runs in these libraries. It might hold a lock that the unwinder needs, or be in
 /// code without correct unwind tables, so the signal handler could deadlock or crash.
@@ -43,6 +49,7 @@ static LATEST: Mutex<Option<(Duration, ResultReceiver)>> = Mutex::new(None);
 /// Owns the timer while it runs.
 static SAMPLER: Mutex<Option<ProfilerGuard<'static>>> = Mutex::new(None);
 static CANCELLED: Condvar = Condvar::new();
+static MEMORY_LIMIT: AtomicU64 = AtomicU64::new(u64::MAX);
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 enum ProfileError {
@@ -50,6 +57,8 @@ enum ProfileError {
     InvalidDuration,
     #[error("a profile of {0:?} is running in this process; try again when it has finished")]
     Busy(Duration),
+    #[error("a profile needs {required_mib} MiB of memory, but only {free_mib} MiB are left")]
+    LowMemory { required_mib: u64, free_mib: u64 },
     #[error("CPU profiles are only available on Linux")]
     Unsupported,
     #[error("the profile was interrupted")]
@@ -67,6 +76,7 @@ impl ProfileError {
         match self {
             ProfileError::InvalidDuration => StatusCode::BAD_REQUEST,
             ProfileError::Busy(_) => StatusCode::CONFLICT,
+            ProfileError::LowMemory { .. } => StatusCode::INSUFFICIENT_STORAGE,
             ProfileError::Unsupported => StatusCode::NOT_IMPLEMENTED,
             ProfileError::Interrupted | ProfileError::Failed(_) => {
                 StatusCode::INTERNAL_SERVER_ERROR
@@ -83,6 +93,11 @@ pub async fn serve(uri: Uri) -> Response {
             (error.status(), Json(BTreeMap::from([("error", error.to_string())]))).into_response()
         }
     }
+}
+
+/// Sets the size at which the operating system would kill this process. A profile that could reach it is refused.
+pub fn set_memory_limit(bytes: u64) {
+    MEMORY_LIMIT.store(bytes, Ordering::Relaxed);
 }
 
 /// Cancels any running profile, and starts none until `action` returns. A process must `exec` only in this way: the
@@ -126,6 +141,12 @@ fn start_or_join(duration: Duration) -> Result<ResultReceiver, ProfileError> {
         return Ok(receiver.clone());
     }
 
+    let limit = MEMORY_LIMIT.load(Ordering::Relaxed);
+    let free_mib = limit.saturating_sub(resident_bytes().unwrap_or(0)) >> 20;
+    if free_mib < REQUIRED_MIB {
+        return Err(ProfileError::LowMemory { required_mib: REQUIRED_MIB, free_mib });
+    }
+
     let (sender, receiver) = watch::channel(None);
     tokio::task::spawn_blocking(move || sender.send_replace(Some(record(duration))));
     *latest = Some((duration, receiver.clone()));
@@ -154,6 +175,8 @@ fn record(duration: Duration) -> Result<Bytes, ProfileError> {
         .into_iter()
         .map(|(frames, count)| stack_time(&Frames::from(frames), count))
         .collect();
+    // Otherwise the parsed symbols would stay in memory until the process ends.
+    backtrace::clear_symbol_cache();
 
     // Without the remainder, a process that is busy in the kernel would seem idle.
     let sampled_time: Duration = stacks.iter().map(|stack| stack.time).sum();
