@@ -71,6 +71,9 @@ fn a_script_stops_at_its_first_error_and_rolls_back() {
     run("begin\nput b 1").assert_failed(&["rolled back"]);
     run("begin\nuse raw").assert_failed(&["a transaction is open"]);
     run("old/delete.txt a").assert_failed(&["unknown command"]);
+    run("raw get a").assert_failed(&["`use raw`"]);
+    run("use etcd\nput e 1\nuse raw\nget e").assert_failed(&["an etcd key of that name"]);
+    assert!(run("BEGIN;\nput b two more words\nROLLBACK;").stdout.contains("ok, 2 keys"));
     run("load -").assert_failed(&["name a file"]);
     assert_eq!(ctl(address, "txn scan").stdout, "a\tx y");
 }

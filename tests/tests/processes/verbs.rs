@@ -36,6 +36,9 @@ fn every_kind_of_key_has_the_same_verbs_and_output() {
         check(r"get a\xff --bytes", "\0");
         check("get a --prefix --keys-only", "a\na\\xff");
         check("get a --json", r#"{"value":"1"}"#);
+        check("scan a b --limit 1 --json", r#"[{"key":"a","value":"1"}]"#);
+        check("get a b --keys-only --json", r#"[{"key":"a"},{"key":"b"}]"#);
+        check("scan z --json", "[]");
         check("count a b", "2");
         check(r"count --end \x00", "0");
 
@@ -78,6 +81,7 @@ fn old_versions_are_inspected_read_and_watched() {
         assert_eq!(changes, ["put\tk\tnew", "delete\tk"]);
     }
     ctl(address, "raw get k --at 1s").assert_failed(&["no history"]);
+    ctl(address, "txn get k --at 30").assert_failed(&["needs a unit"]);
 }
 
 #[test]

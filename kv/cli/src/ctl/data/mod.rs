@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `verbs` | the syntax |
 //! | `tenant` | the requests to an etcd tenant |
+//! | `printer` | the output of many pairs |
 //! | `read` | `get`, `scan`, `count` and `ttl` |
 //! | `write` | `put`, `delete`, `cas` and `load` |
 //! | `watch`, `inspect` | the verbs of those names |
@@ -23,6 +24,7 @@ use crate::error::{Error, Result};
 use crate::output::text::{parse_tenant_name, unescape};
 
 mod inspect;
+mod printer;
 mod read;
 mod tenant;
 mod verbs;

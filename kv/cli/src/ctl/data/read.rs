@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
@@ -10,6 +11,7 @@ use skerry_backup::text::ts_before;
 use skerry_client::{Client, Pair, Scan, Transaction, Ts};
 use skerry_client_core::InspectExt as _;
 
+use super::printer::PairPrinter;
 use super::verbs::{GetArguments, ReadPoint, ScanArguments};
 use super::{Context, KeyKind, Tenant, single_key, unescape_all};
 use crate::ctl::output::CommandOutput;
@@ -20,6 +22,8 @@ use crate::output::text::{bytes_to_json, escape, unescape};
 const DEFAULT_SCAN_LIMIT: usize = 20;
 /// How long the lookup for a hint may take. A hint is not worth a long wait for a lock.
 const HINT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Lower timestamps lie in 1970, so such a number was meant as an age or a Unix time.
+const PLAUSIBLE_TS_MIN: u64 = 1 << 52;
 
 /// The source from which one command reads.
 pub(super) enum Reader<'a> {
@@ -66,14 +70,30 @@ impl<'a> Reader<'a> {
         }
     }
 
-    async fn scan(&self, scan: Scan) -> Result<Vec<Pair>> {
-        let pairs = match self {
+    /// Passes each pair of a range to `visit`, until that breaks.
+    async fn scan(&self, scan: Scan, mut visit: impl FnMut(Pair) -> ControlFlow<()>) -> Result<()> {
+        let mut pairs = match self {
             Reader::Raw(client) => client.raw().stream(scan),
             Reader::OpenTxn(txn) => txn.stream(scan),
             Reader::Snapshot(txn) => txn.stream(scan),
-            Reader::Etcd(tenant, revision) => return tenant.scan(&scan, *revision).await,
+            Reader::Etcd(tenant, revision) => return tenant.scan(&scan, *revision, visit).await,
         };
-        Ok(pairs.try_collect().await?)
+        while let Some(pair) = pairs.try_next().await? {
+            if visit(pair).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn keys(&self, scan: Scan) -> Result<Vec<Vec<u8>>> {
+        let mut keys = Vec::new();
+        let collect = |(key, _): Pair| {
+            keys.push(key);
+            ControlFlow::Continue(())
+        };
+        self.scan(scan.with_keys_only(true), collect).await?;
+        Ok(keys)
     }
 
     pub(super) async fn count(&self, scan: Scan) -> Result<usize> {
@@ -90,6 +110,11 @@ impl<'a> Reader<'a> {
 
 async fn timestamp_of(point: ReadPoint, client: &Client) -> Result<Ts> {
     let ts = match point {
+        ReadPoint::Version(number) if number < PLAUSIBLE_TS_MIN => {
+            return Err(Error(format!(
+                "{number} is not a timestamp; an age needs a unit, as in 30s"
+            )));
+        }
         ReadPoint::Version(ts) => ts,
         ReadPoint::SinceUnixEpoch(time) => {
             ts_before(u64::try_from(time.as_millis())?, Duration::ZERO)
@@ -102,11 +127,12 @@ async fn timestamp_of(point: ReadPoint, client: &Client) -> Result<Ts> {
 impl Context<'_> {
     pub(super) async fn get(&mut self, arguments: GetArguments) -> Result<CommandOutput> {
         let GetArguments { keys, bytes, prefix, keys_only, for_update, past } = arguments;
+        let mut printer = PairPrinter::new(self.is_json, keys_only);
         if prefix {
             let scan =
                 Scan::prefix(unescape(single_key(&keys, "--prefix")?)).with_keys_only(keys_only);
-            let pairs = self.reader(past.at).await?.scan(scan).await?;
-            return Ok(format_pairs(&pairs, keys_only));
+            self.reader(past.at).await?.scan(scan, |pair| printer.print(&pair)).await?;
+            return printer.finish();
         }
         if bytes {
             single_key(&keys, "--bytes")?;
@@ -134,7 +160,14 @@ impl Context<'_> {
                 text: format!("{}\n", escape(value)),
                 json: json!({ "value": bytes_to_json(value) }),
             }),
-            pairs => Ok(format_pairs(pairs, keys_only)),
+            pairs => {
+                for pair in pairs {
+                    if printer.print(pair).is_break() {
+                        break;
+                    }
+                }
+                printer.finish()
+            }
         }
     }
 
@@ -148,15 +181,22 @@ impl Context<'_> {
         };
         let scan =
             range.into_scan().with_limit(pairs_max).with_reverse(reverse).with_keys_only(keys_only);
-        let mut pairs = self.reader(past.at).await?.scan(scan).await?;
 
-        if limit.is_none() && pairs.len() > DEFAULT_SCAN_LIMIT {
-            pairs.truncate(DEFAULT_SCAN_LIMIT);
+        let mut printer = PairPrinter::new(self.is_json, keys_only);
+        let mut is_truncated = false;
+        let print = |pair: Pair| {
+            is_truncated = limit.is_none() && printer.count() == DEFAULT_SCAN_LIMIT;
+            if is_truncated { ControlFlow::Break(()) } else { printer.print(&pair) }
+        };
+        self.reader(past.at).await?.scan(scan, print).await?;
+        let output = printer.finish()?;
+
+        if is_truncated {
             eprintln!(
                 "skerry: only {DEFAULT_SCAN_LIMIT} keys; --limit COUNT prints more, and --limit 0 all"
             );
         }
-        Ok(format_pairs(&pairs, keys_only))
+        Ok(output)
     }
 
     pub(super) async fn count(&self, scan: Scan, at: Option<ReadPoint>) -> Result<CommandOutput> {
@@ -183,14 +223,14 @@ impl Context<'_> {
         limit: usize,
     ) -> Result<Vec<Vec<u8>>> {
         let reader = self.reader(None).await?;
-        let scan = Scan::prefix(prefix).with_keys_only(true);
+        let scan = Scan::prefix(prefix);
 
-        let mut pairs = reader.scan(scan.clone().with_limit(limit)).await?;
-        if pairs.len() == limit {
-            pairs.extend(reader.scan(scan.with_limit(1).with_reverse(true)).await?);
-            pairs.dedup();
+        let mut keys = reader.keys(scan.clone().with_limit(limit)).await?;
+        if keys.len() == limit {
+            keys.extend(reader.keys(scan.with_limit(1).with_reverse(true)).await?);
+            keys.dedup();
         }
-        Ok(pairs.into_iter().map(|(key, _)| key).collect())
+        Ok(keys)
     }
 
     async fn reader(&self, at: Option<ReadPoint>) -> Result<Reader<'_>> {
@@ -200,49 +240,47 @@ impl Context<'_> {
         }
     }
 
-    /// Returns the error for missing keys. It says so if one of them exists as a raw or a transactional key instead.
+    /// Returns the error for missing keys. It says so if one of them exists as another kind of key.
     pub(super) async fn not_found(&self, keys: &[Vec<u8>]) -> Error {
-        for (kind, adjective, word) in
-            [(KeyKind::Raw, "raw", "raw"), (KeyKind::Txn, "transactional", "txn")]
-        {
-            if std::mem::discriminant(&kind) == std::mem::discriminant(self.kind) {
-                continue;
-            }
+        let Ok(Some(kind)) = tokio::time::timeout(HINT_TIMEOUT, self.other_kind_with(keys)).await
+        else {
+            return Error("not found".to_string());
+        };
 
-            let lookup = async {
-                Reader::open(&self.connection.client, &kind, None).await?.get_many(keys).await
-            };
-            if let Ok(Ok(values)) = tokio::time::timeout(HINT_TIMEOUT, lookup).await
-                && !values.is_empty()
-            {
-                let advice = if self.is_shell {
-                    format!("switch with `use {word}`")
-                } else {
-                    format!("use `{word} get`")
-                };
-                return Error(format!(
-                    "not found; a {adjective} key of that name exists: {advice}"
-                ));
-            }
-        }
-        Error("not found".to_string())
-    }
-}
-
-/// Formats one key per line, with its value as `load` reads it.
-fn format_pairs(pairs: &[Pair], keys_only: bool) -> CommandOutput {
-    let mut text = String::new();
-    let mut entries = Vec::new();
-    for (key, value) in pairs {
-        if keys_only {
-            text += &format!("{}\n", escape(key));
-            entries.push(json!({ "key": bytes_to_json(key) }));
+        let (description, selection, command) = match kind {
+            KeyKind::Raw => ("a raw", "raw", "raw"),
+            KeyKind::Txn => ("a transactional", "txn", "txn"),
+            KeyKind::Etcd(_) => ("an etcd", "etcd", "etcd kv"),
+        };
+        let advice = if self.is_shell {
+            format!("switch with `use {selection}`")
         } else {
-            text += &format!("{}\t{}\n", escape(key), escape(value));
-            entries.push(json!({ "key": bytes_to_json(key), "value": bytes_to_json(value) }));
-        }
+            format!("use `{command} get`")
+        };
+        Error(format!("not found; {description} key of that name exists: {advice}"))
     }
-    CommandOutput { text, json: entries.into() }
+
+    /// Looks for any of `keys` among the other kinds of key. Of etcd's tenants, it tries only the default one.
+    async fn other_kind_with(&self, keys: &[Vec<u8>]) -> Option<KeyKind> {
+        for kind in [KeyKind::Raw, KeyKind::Txn] {
+            if self.exists_instead_as(&kind, keys).await {
+                return Some(kind);
+            }
+        }
+
+        let kind = KeyKind::Etcd(Box::new(Tenant::existing_default(self.connection).await.ok()?));
+        self.exists_instead_as(&kind, keys).await.then_some(kind)
+    }
+
+    async fn exists_instead_as(&self, kind: &KeyKind, keys: &[Vec<u8>]) -> bool {
+        if std::mem::discriminant(kind) == std::mem::discriminant(self.kind) {
+            return false;
+        }
+        let Ok(reader) = Reader::open(&self.connection.client, kind, None).await else {
+            return false;
+        };
+        reader.get_many(keys).await.is_ok_and(|values| !values.is_empty())
+    }
 }
 
 /// Writes a value directly to standard output, because it need not be valid UTF-8.

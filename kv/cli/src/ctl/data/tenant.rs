@@ -2,6 +2,7 @@
 //! role, but neither an etcd port nor the tenant's own certificate.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -53,6 +54,13 @@ impl Tenant {
         Ok(Tenant { name: info.name, id: info.id, admin })
     }
 
+    /// Opens the default tenant, but does not create it.
+    pub(super) async fn existing_default(connection: &Connection) -> Result<Tenant> {
+        let admin = EtcdAdmin::new(Arc::clone(&connection.scheduler), connection.http().clone());
+        let info = admin.get(DEFAULT_NAME).await?;
+        Ok(Tenant { name: info.name, id: info.id, admin })
+    }
+
     pub(super) async fn latest_revision(&self) -> Result<i64> {
         let response =
             self.range(RangeRequest { count_only: true, ..key_request(b"\0", None) }).await?;
@@ -74,16 +82,20 @@ impl Tenant {
         Ok(values)
     }
 
-    /// Reads a range in pages, all at the same revision.
-    pub(super) async fn scan(&self, scan: &Scan, mut revision: Option<i64>) -> Result<Vec<Pair>> {
-        let limit = scan.limit.unwrap_or(usize::MAX);
-        let mut page_keys = limit.min(PAGE_KEYS_MAX);
+    /// Reads a range in pages, all at the same revision, and passes each pair to `visit` until that breaks.
+    pub(super) async fn scan(
+        &self,
+        scan: &Scan,
+        mut revision: Option<i64>,
+        mut visit: impl FnMut(Pair) -> ControlFlow<()>,
+    ) -> Result<()> {
+        let mut keys_left = scan.limit.unwrap_or(usize::MAX);
+        let mut page_keys = keys_left.min(PAGE_KEYS_MAX);
         let mut remaining = scan.clone();
-        let mut pairs: Vec<Pair> = Vec::new();
 
-        while pairs.len() < limit {
+        while keys_left > 0 {
             let mut request = range_request(&remaining, revision);
-            request.limit = page_keys.min(limit - pairs.len()) as i64;
+            request.limit = page_keys.min(keys_left) as i64;
             let page = match self.admin.range(self.id, request).await {
                 // etcd's API cannot limit a page by bytes, so a page may be refused as too large.
                 Err(status) if status.code() == Code::ResourceExhausted && page_keys > 1 => {
@@ -93,16 +105,20 @@ impl Tenant {
                 page => page.map_err(read_error)?,
             };
             revision.get_or_insert(page.header.unwrap_or_default().revision);
-            pairs.extend(page.kvs.into_iter().map(into_pair));
+            keys_left = keys_left.saturating_sub(page.kvs.len());
 
-            let Some((last_key, _)) = pairs.last().filter(|_| page.more) else { break };
+            let Some(last_key) = page.kvs.last().map(|kv| kv.key.to_vec()) else { break };
+            let flow = page.kvs.into_iter().map(into_pair).try_for_each(&mut visit);
+            if flow.is_break() || !page.more {
+                break;
+            }
             if scan.reverse {
-                remaining.end = last_key.clone();
+                remaining.end = last_key;
             } else {
                 remaining.start = [&last_key[..], b"\0"].concat();
             }
         }
-        Ok(pairs)
+        Ok(())
     }
 
     pub(super) async fn count(&self, scan: &Scan, revision: Option<i64>) -> Result<usize> {

@@ -1,6 +1,7 @@
 //! The verb `watch`: prints changes until its limit is reached or standard output is closed.
 
 use std::io::{ErrorKind, IsTerminal as _, Write as _};
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use serde_json::json;
@@ -78,7 +79,12 @@ async fn watch_tenant(
 
     let range = arguments.range();
     if arguments.from == "snapshot" {
-        let pairs = tenant.scan(&range, Some(revision)).await?;
+        let mut pairs = Vec::new();
+        let collect = |pair| {
+            pairs.push(pair);
+            ControlFlow::Continue(())
+        };
+        tenant.scan(&range, Some(revision), collect).await?;
         printer.print_revision(
             revision,
             pairs.iter().map(|(key, value)| (&key[..], Some(&value[..]))),

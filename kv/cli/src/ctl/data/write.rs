@@ -29,6 +29,13 @@ impl Context<'_> {
         let mut pairs = BTreeMap::from([self.read_pair(arguments.first)?]);
         pairs.extend(more_pairs.iter().map(|[key, value]| (key.clone(), value.clone())));
 
+        // The count reveals a value with spaces that was not quoted, and so became further pairs. `ctl` keeps
+        // the plain `ok`, which scripts compare.
+        let mut output = ok_output();
+        if self.is_shell && pairs.len() > 1 {
+            output.text = format!("ok, {} keys\n", pairs.len());
+        }
+
         if arguments.ttl.is_some() {
             self.check_ttl_supported()?;
         }
@@ -45,7 +52,7 @@ impl Context<'_> {
             KeyKind::Txn => self.in_transaction(async |txn| txn.put_many(&pairs)).await?,
             KeyKind::Etcd(tenant) => tenant.put_many(&pairs).await?,
         }
-        Ok(ok_output())
+        Ok(output)
     }
 
     /// Writes the pairs in a file. Only transactional keys are written atomically, but a failed load can be repeated.
@@ -203,7 +210,7 @@ fn parse_pairs(lines: &[u8]) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
         .map_err(|_| Error("the input is not valid text; write bytes as \\xNN".to_string()))?;
 
     let mut pairs = BTreeMap::new();
-    for (index, line) in text.lines().enumerate() {
+    for (index, line) in text.lines().enumerate().filter(|(_, line)| !line.is_empty()) {
         let Some((key, value)) = line.split_once('\t') else {
             return Err(Error(format!("line {} is not a key, a tab and a value", index + 1)));
         };
@@ -218,7 +225,7 @@ mod tests {
 
     #[test]
     fn lines_are_what_a_scan_prints() {
-        let pairs = parse_pairs(b"a\t1\nb\\x00\t\na\t2\tx\n").unwrap();
+        let pairs = parse_pairs(b"a\t1\n\nb\\x00\t\na\t2\tx\n").unwrap();
         let expected = [(b"a".to_vec(), b"2\tx".to_vec()), (b"b\0".to_vec(), Vec::new())];
         assert_eq!(pairs, BTreeMap::from(expected));
         for (wrong, line) in [("a\t1\nb", "line 2"), ("a 1", "line 1")] {

@@ -118,12 +118,21 @@ impl Session {
     /// Parses a line. Returns `None` if it is empty, a comment, or a request for help, which is printed.
     pub(super) fn parse(&mut self, line: &str) -> Result<Option<Command>> {
         let words = words::split(line)?;
-        let Some(name) = words.first() else { return Ok(None) };
+        let Some((name, arguments)) = words.split_first() else { return Ok(None) };
+        // Users of SQL and Redis type `BEGIN;` and `GET`.
+        let name = name.trim_end_matches(';').to_lowercase();
+
+        if Selection::has_subcommand(&name) {
+            return Err(Error(format!(
+                "switch with `use {name}`, and then type commands without `{name}`"
+            )));
+        }
         // clap treats the first word as a path, and would take `old/delete.txt` for `delete`.
-        if self.grammar.find_subcommand(name).is_none() {
+        if self.grammar.find_subcommand(&name).is_none() {
             return Err(Error(format!("unknown command {name:?}; `help` lists the commands")));
         }
 
+        let words = [&[name.as_str()][..], arguments].concat();
         match self.grammar.try_get_matches_from_mut(words) {
             Ok(matches) => Ok(Some(Command::from_arg_matches(&matches)?)),
             Err(error) if error.use_stderr() => {

@@ -1,0 +1,83 @@
+//! Prints pairs while they are read, so that a scan of any size needs little memory.
+
+use std::io::{self, ErrorKind, Write as _};
+use std::ops::ControlFlow;
+
+use serde_json::json;
+use skerry_client::Pair;
+
+use crate::ctl::output::CommandOutput;
+use crate::error::{Error, Result};
+use crate::output::text::{bytes_to_json, escape};
+
+/// Output is written in chunks of at least this size. So a short scan that fails prints nothing.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// Prints either one key per line, with its value as `load` reads it, or one JSON array.
+pub(super) struct PairPrinter {
+    is_json: bool,
+    keys_only: bool,
+    count: usize,
+    unwritten: String,
+    write_error: Option<io::Error>,
+}
+
+impl PairPrinter {
+    pub(super) fn new(is_json: bool, keys_only: bool) -> PairPrinter {
+        let unwritten = if is_json { "[".to_string() } else { String::new() };
+        PairPrinter { is_json, keys_only, count: 0, unwritten, write_error: None }
+    }
+
+    /// Returns the number of pairs so far.
+    pub(super) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Prints a pair. Breaks if standard output accepts nothing more.
+    pub(super) fn print(&mut self, (key, value): &Pair) -> ControlFlow<()> {
+        let text = if self.is_json {
+            let mut entry = json!({ "key": bytes_to_json(key) });
+            if !self.keys_only {
+                entry["value"] = bytes_to_json(value);
+            }
+            let separator = if self.count == 0 { "" } else { "," };
+            format!("{separator}{entry}")
+        } else if self.keys_only {
+            format!("{}\n", escape(key))
+        } else {
+            format!("{}\t{}\n", escape(key), escape(value))
+        };
+        self.unwritten.push_str(&text);
+        self.count += 1;
+
+        if self.unwritten.len() >= CHUNK_BYTES {
+            self.flush();
+        }
+        if self.write_error.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    /// Ends the output. A full disk is an error, but a reader that has had enough, such as `head`, is not.
+    pub(super) fn finish(mut self) -> Result<CommandOutput> {
+        if self.is_json {
+            self.unwritten.push_str("]\n");
+        }
+        self.flush();
+
+        match self.write_error {
+            Some(error) if error.kind() != ErrorKind::BrokenPipe => {
+                Err(Error(format!("cannot print the keys: {error}")))
+            }
+            _ => Ok(CommandOutput::NONE),
+        }
+    }
+
+    fn flush(&mut self) {
+        let mut stdout = io::stdout().lock();
+        if let Err(error) =
+            stdout.write_all(self.unwritten.as_bytes()).and_then(|()| stdout.flush())
+        {
+            self.write_error = Some(error);
+        }
+        self.unwritten.clear();
+    }
+}
