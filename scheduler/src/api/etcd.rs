@@ -11,7 +11,7 @@ use axum::http::Uri;
 use serde::{Deserialize, Serialize};
 use skerry_base::time::entropy;
 use skerry_net::tenant_ca::TenantCa;
-use skerry_proto::etcd::{TXN_OPS_DEFAULT, TenantId};
+use skerry_proto::etcd::{DEFAULT_NAME, TXN_OPS_DEFAULT, TenantId};
 use skerry_proto::etcdpb::Tenant;
 use slog::info;
 
@@ -21,7 +21,7 @@ use super::paths;
 use super::routing::{get, post};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
+use crate::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant, RESTORE_IN_PROGRESS};
 
 /// How long a request waits for the stores. After that, the response shows the state that the tenant has reached.
 const WAIT_MAX: Duration = Duration::from_secs(10);
@@ -181,8 +181,12 @@ async fn create(State(api): State<Api>, uri: Uri, body: Bytes) -> ApiResult<Etcd
     let state = &api.leader_state;
 
     api.wait_until(|| state.cluster().knows_all_etcd_tenants()).await;
-    let decision = state.decide(|cluster, _| {
+    let decision = state.decide(|cluster, now| {
         cluster.check_standby_writer(writer)?;
+        // Even a read with `ctl` creates the default tenant, whose name the restore may be about to use.
+        if new_tenant.name == DEFAULT_NAME && !new_tenant.needs_load && cluster.is_restoring(now) {
+            return Err(Error::InvalidValue(RESTORE_IN_PROGRESS.to_string()));
+        }
         cluster.create_etcd_tenant(new_tenant, entropy())
     });
     let tenant = decision.await?;

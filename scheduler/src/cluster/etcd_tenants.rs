@@ -37,6 +37,9 @@ pub const TENANTS_MAX: usize = 10_000;
 /// The error for a requested split inside the tenants' key range.
 pub(super) const TENANT_SPLIT_REFUSAL: &str =
     "the range of etcd's tenants is split only to create one";
+/// The error for creating the default tenant during a restore.
+pub(crate) const RESTORE_IN_PROGRESS: &str =
+    "a backup is being restored; try again when that has ended";
 
 /// The default interval of watch progress notifications, as in etcd.
 const PROGRESS_MS_DEFAULT: u64 = 600_000;

@@ -10,7 +10,7 @@ use skerry_proto::types::StoreId;
 use tonic::Request;
 
 use super::reply::{Reply, check_cluster_id, reply};
-use crate::cluster::etcd_tenants::NewEtcdTenant;
+use crate::cluster::etcd_tenants::{NewEtcdTenant, RESTORE_IN_PROGRESS};
 use crate::leader_state::LeaderState;
 use crate::{Error, Result};
 
@@ -48,7 +48,7 @@ async fn sync(leader_state: &Arc<LeaderState>, request: SyncRequest) -> Result<S
     let now = leader_state.now();
     if wants_default && leader_state.cluster().is_restoring(now) {
         // The restore may be about to create the default tenant, so a health probe must not take its name.
-        default_refusal = "a backup is being restored; try again when that has ended".to_string();
+        default_refusal = RESTORE_IN_PROGRESS.to_string();
     } else if wants_default {
         let tenant = NewEtcdTenant { name: DEFAULT_NAME.to_string(), ..NewEtcdTenant::default() };
         match leader_state.decide(|cluster, _| cluster.create_etcd_tenant(tenant, entropy())).await
