@@ -170,11 +170,24 @@ fn forged_tokens_do_not_end_a_token_that_is_in_use() {
     let mut expiry = TokenExpiry::default();
     assert!(expiry.renew(&token, 4 * 60_000));
 
-    for number in 0..super::token::TRACKED_TOKENS_MAX {
+    for number in 0..super::token::UNVERIFIED_TOKENS_MAX {
         assert!(expiry.renew(format!("{number:024}").as_bytes(), 5 * 60_000));
     }
     assert!(expiry.renew(&token, 8 * 60_000));
     assert!(expiry.renew(&token, 12 * 60_000));
+}
+
+#[test]
+fn forged_tokens_leave_space_for_a_verified_one() {
+    let mut expiry = TokenExpiry::default();
+    for number in 0..2 * super::token::UNVERIFIED_TOKENS_MAX {
+        assert!(expiry.renew(format!("{number:024}").as_bytes(), 4 * 60_000));
+    }
+
+    let token = log_in(&guarded_tenant()).token;
+    assert!(expiry.renew(&token, 4 * 60_000));
+    expiry.confirm(&token, 4 * 60_000);
+    assert!(expiry.renew(&token, 8 * 60_000));
 }
 
 #[test]

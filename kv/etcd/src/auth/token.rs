@@ -22,7 +22,9 @@ const ID_BYTES: usize = 18;
 /// A token expires if it is not used for this long, which is etcd's default.
 const IDLE_MS_MAX: u64 = 300_000;
 /// The number of tokens of one tenant whose last use a store remembers.
-pub(super) const TRACKED_TOKENS_MAX: usize = 16_384;
+const TRACKED_TOKENS_MAX: usize = 32_768;
+/// Anybody can present forged tokens, so the space beyond this number is reserved for verified ones.
+pub(super) const UNVERIFIED_TOKENS_MAX: usize = TRACKED_TOKENS_MAX / 2;
 
 pub(super) fn issue(policy: &Policy, user: &User, now_ms: u64) -> String {
     let issued = now_ms.to_be_bytes();
@@ -63,6 +65,17 @@ impl Default for TokenExpiry {
 impl TokenExpiry {
     /// Records a use of `token`. Returns `false` if it has expired or is malformed. The signature is not checked.
     pub fn renew(&mut self, token: &[u8], now_ms: u64) -> bool {
+        self.record_use(token, now_ms, UNVERIFIED_TOKENS_MAX)
+    }
+
+    /// Tracks a token with which a command has succeeded, in case [`TokenExpiry::renew`] had no space for it.
+    pub fn confirm(&mut self, token: &[u8], now_ms: u64) {
+        if self.last_used_ms.len() >= UNVERIFIED_TOKENS_MAX {
+            self.record_use(token, now_ms, TRACKED_TOKENS_MAX);
+        }
+    }
+
+    fn record_use(&mut self, token: &[u8], now_ms: u64, tokens_max: usize) -> bool {
         let Some((id, issued_ms)) = parse_id(token) else { return false };
         let is_expired = |used_ms: u64| now_ms.saturating_sub(used_ms) > IDLE_MS_MAX;
         if is_expired(self.last_used_ms.peek(&id).copied().unwrap_or(issued_ms)) {
@@ -73,8 +86,8 @@ impl TokenExpiry {
             self.last_used_ms.pop_lru();
         }
 
-        // Anybody can present forged tokens, so a new token must not evict one that is in use.
-        if self.last_used_ms.len() < TRACKED_TOKENS_MAX || self.last_used_ms.contains(&id) {
+        // A new token never evicts one that is in use.
+        if self.last_used_ms.len() < tokens_max || self.last_used_ms.contains(&id) {
             self.last_used_ms.put(id, now_ms);
         }
         true

@@ -193,7 +193,9 @@ impl EtcdCall {
             matches!(request, Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_));
         match self.service.execute(self.tenant, &self.credentials, request).await {
             Err(error) if reports_no_leader => Err(self.explain_timeout(error)),
-            result => result,
+            result => {
+                result.inspect(|_| self.session.logins.confirm_token(&self.credentials.token))
+            }
         }
     }
 

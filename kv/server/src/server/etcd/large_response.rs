@@ -100,6 +100,7 @@ impl EtcdCall {
             return Err(Error::REFUSED);
         }
 
+        self.session.logins.confirm_token(&self.credentials.token);
         match outcome {
             Outcome::Buffered(response) => {
                 Ok(single_message(self.encode_response(&response, memory)))

@@ -83,6 +83,13 @@ impl TenantLogins {
     pub(super) fn renew_token(&self, token: &[u8]) -> bool {
         token.is_empty() || self.expiry.lock().renew(token, SystemClock.wall_ms())
     }
+
+    /// Records that a command has succeeded with `token`, which is therefore not forged.
+    pub(super) fn confirm_token(&self, token: &[u8]) {
+        if !token.is_empty() {
+            self.expiry.lock().confirm(token, SystemClock.wall_ms());
+        }
+    }
 }
 
 /// Returns the bcrypt hash of an etcd user's password. This blocks for tens of milliseconds.
