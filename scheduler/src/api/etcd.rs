@@ -222,10 +222,14 @@ async fn replace(
     let id = TenantId(parse_body::<EtcdReplacement>(&body)?.id);
     let state = &api.leader_state;
 
-    // The leader reports the end of the load with a delay.
+    // The leader reports the end of the load with a delay. A new leader of the schedulers also lacks the report of the
+    // old tenant at first.
     api.wait_until(|| {
         let cluster = state.cluster();
-        cluster.etcd_tenants().get(id).is_none() || cluster.is_etcd_tenant_loaded(id)
+        let tenants = cluster.etcd_tenants();
+        let Some(new) = tenants.get(id) else { return true };
+        let old = tenants.get(TenantId(new.replaces));
+        cluster.is_etcd_tenant_loaded(id) && old.is_none_or(|old| tenants.usage(old).is_some())
     })
     .await;
     let tenant = state.decide(|cluster, _| cluster.replace_etcd_tenant(&name, id)).await?;

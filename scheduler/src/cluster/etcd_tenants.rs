@@ -324,9 +324,15 @@ impl Cluster {
 
         // Clients keep their certificates, and would all get access to every key without anybody noticing.
         let usage = &self.etcd_tenants.usage;
-        let has_auth =
-            |id: u32| usage.get(&TenantId(id)).is_some_and(|usage| usage.is_auth_enabled);
-        if has_auth(old.id) && !has_auth(new.id) {
+        let has_auth = |id: u32| usage.get(&TenantId(id)).map(|usage| usage.is_auth_enabled);
+        let backup_lacks_auth = has_auth(new.id) == Some(false);
+        if backup_lacks_auth && has_auth(old.id).is_none() {
+            return Err(invalid(format!(
+                "the etcd tenant {name} has not reported whether it has authentication enabled; try again when it has \
+                 a leader, or restore under another name"
+            )));
+        }
+        if backup_lacks_auth && has_auth(old.id) == Some(true) {
             return Err(invalid(format!(
                 "the etcd tenant {name} has authentication enabled, but its backup does not; restore a later backup, \
                  restore under another name, or disable authentication first"

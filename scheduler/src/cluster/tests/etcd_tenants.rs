@@ -183,7 +183,11 @@ fn a_tenant_is_replaced_in_one_step_and_only_by_its_loaded_replacement() {
         assert!(world.cluster.replace_etcd_tenant("shop", TenantId(unfit.id)).is_err());
     }
 
+    // Until the old tenant has reported, the switch might turn its authentication off.
     world.leader_reports(&new, false);
+    assert!(world.cluster.replace_etcd_tenant("shop", TenantId(new.id)).is_err());
+
+    world.leader_reports(&old, false);
     for _ in 0..2 {
         world.take(world.cluster.replace_etcd_tenant("shop", TenantId(new.id))).unwrap();
     }
