@@ -29,6 +29,7 @@ use crate::lease::LeaseDeadlines;
 use crate::reader::TenantReader;
 use crate::rows::{HistoryBounds, OVERHEAD_BYTES, RowKind, TenantState, WriteStep};
 use crate::txn::Evaluation;
+use crate::validate::TTL_S_MAX;
 use crate::writer::BatchWriter;
 use crate::{auth, compaction};
 
@@ -328,6 +329,9 @@ impl BatchInput {
         evaluation: &mut Evaluation,
         request: &LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse> {
+        // As in etcd, this is checked only after the caller has been authenticated.
+        require(request.ttl <= TTL_S_MAX, Error::LEASE_TTL_TOO_LARGE)?;
+
         let id = if request.id == 0 {
             // The client leaves the choice to the server, which picks a random positive id.
             (self.host.runtime.random() >> 1).max(1) as i64

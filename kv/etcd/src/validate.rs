@@ -41,9 +41,6 @@ pub(crate) fn validate(
             check_no_duplicate_keys(&request.success)?;
             check_no_duplicate_keys(&request.failure)?;
         }
-        Request::LeaseGrant(request) => {
-            require(request.ttl <= TTL_S_MAX, Error::LEASE_TTL_TOO_LARGE)?
-        }
         Request::Load(request) => {
             check_load(request)?;
             bytes_max = config.load_bytes_max + LOAD_EXTRA_BYTES;

@@ -191,6 +191,14 @@ fn forged_tokens_leave_space_for_a_verified_one() {
 }
 
 #[test]
+fn the_caller_is_checked_before_the_ttl_of_a_lease() {
+    let fixture = guarded_tenant();
+    let lease = || Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: i64::MAX });
+    assert_eq!(error_of(&fixture, &Credentials::default(), lease()), Some(Error::USER_EMPTY));
+    assert_eq!(error_of(&fixture, &TRUSTED, lease()), Some(Error::LEASE_TTL_TOO_LARGE));
+}
+
+#[test]
 fn a_change_that_did_not_commit_grants_nothing() {
     let fixture = guarded_tenant();
     let app = log_in(&fixture);
