@@ -162,9 +162,18 @@ impl EtcdAdmin {
         Ok(EtcdTenantInfo {
             state: EtcdTenantState::Serving,
             revision: Some(revision),
-            stored_bytes: None,
+            stored_bytes: self.stored_bytes(tenant.id).await,
             ..tenant
         })
+    }
+
+    /// Asks a tenant for its size, which the scheduler learns only later. Returns `None` if it does not respond.
+    async fn stored_bytes(&self, tenant_id: u32) -> Option<u64> {
+        let command = Command { request: Some(Request::Status(Default::default())) };
+        match self.execute(tenant_id, command).await.ok()?.response? {
+            Response::Status(status) => Some(status.db_size.unsigned_abs()),
+            _ => None,
+        }
     }
 
     /// Ends the bulk load of data that was read at `revision`. Returns the tenant's first revision.

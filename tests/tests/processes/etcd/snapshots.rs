@@ -59,6 +59,9 @@ fn a_saved_tenant_is_imported_with_its_history_unless_the_file_is_damaged() {
     assert!(save(&copy) == file);
     assert_eq!(copy.put("next", "").unwrap(), revision + 1);
 
+    let small = json(scheduler, &import("small --quota 1MiB", &file));
+    assert!(small["stored_bytes"].as_u64().unwrap() > 8 * 600_000, "{small}");
+
     json(scheduler, &import("bumped --bump-revision --skip-hash-check", unchecked));
     let bumped = source.tenant("bumped");
     assert!(bumped.get("key-1").unwrap() == source.get("key-1").unwrap());

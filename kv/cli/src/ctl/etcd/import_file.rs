@@ -127,7 +127,7 @@ fn file_error(path: &Path, error: SnapshotError) -> Error {
 fn report(summary: SnapshotSummary, flags: FileFlags) -> CommandOutput {
     let SnapshotSummary { revision, compacted, leases, users, roles, is_auth_enabled } = summary;
     let mut text = format!(
-        "Imported revision {revision}, with {leases} leases, {users} users and {roles} roles.\n"
+        "Imported revision {revision} (leases: {leases}, users: {users}, roles: {roles}).\n"
     );
     if flags.bump_revision {
         text += "The history was dropped, so watchers will list their keys again.\n";

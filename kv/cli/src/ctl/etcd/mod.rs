@@ -236,6 +236,17 @@ async fn finish_creation(
     certificate: Option<Certificate>,
     mut text: String,
 ) -> Result<CommandOutput> {
+    if let Some((stored, quota)) = tenant.stored_bytes.zip(tenant.settings.quota_bytes)
+        && stored > quota
+    {
+        text += &format!(
+            "WARNING: the tenant stores {}, which exceeds its quota of {}. Puts fail until you raise the quota or free \
+             some space.\n",
+            format_size(stored),
+            format_size(quota)
+        );
+    }
+
     // A failure is only a warning, because the certificate authority may be external or on another machine.
     if let Some(certificate) = &certificate
         && let Err(error) = certificate.issue(DEFAULT_VALIDITY_DAYS)
