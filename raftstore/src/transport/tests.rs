@@ -171,6 +171,13 @@ fn the_window_fills_a_changing_link_and_keeps_its_queue_short() {
 }
 
 #[test]
+fn the_window_opens_quickly_on_a_long_link() {
+    let (utilization, delay) = SaturatedLink::default().run(60e6, Duration::from_millis(400));
+    assert!(utilization > 0.62, "{utilization}");
+    assert!(delay < Duration::from_secs(1), "{delay:?}");
+}
+
+#[test]
 fn small_batches_rarely_request_a_receipt() {
     let mut window = SendWindow::default();
     let mut receipts = 0;

@@ -17,6 +17,8 @@ const WINDOW_BYTES_INITIAL: usize = 128 << 10;
 const WINDOW_BYTES_MAX: usize = 32 << 20;
 /// The largest factor by which the window grows in one round trip.
 const GROWTH_MAX: f64 = 4.0;
+/// The smallest such factor while the link shows no queue. It matches TCP's slow start.
+const UNQUEUED_GROWTH_MIN: f64 = 2.0;
 /// The queueing delay that a connection may cause is one round trip, within these bounds.
 const QUEUE_DELAY_MIN: Duration = Duration::from_millis(50);
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(150);
@@ -126,7 +128,11 @@ impl SendWindow {
         }
         let queue_delay = self.base_round_trip.clamp(QUEUE_DELAY_MIN, QUEUE_DELAY_MAX);
         let target = self.base_round_trip + queue_delay;
-        let factor = target.div_duration_f64(round_trip).min(GROWTH_MAX);
+        let mut factor = target.div_duration_f64(round_trip).min(GROWTH_MAX);
+        // On a long link the target is close to the round trip, so their ratio alone would open the window slowly.
+        if round_trip < self.base_round_trip + queue_delay / 4 {
+            factor = factor.max(UNQUEUED_GROWTH_MIN);
+        }
         let scale = |bytes: usize| (bytes as f64 * factor) as usize + WINDOW_BYTES_MIN;
 
         // Only bytes that were in flight justify growth. Shrinking starts from the window of that time, so that the
