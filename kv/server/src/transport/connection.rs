@@ -3,6 +3,9 @@
 //! 1. When there is a message, it opens a raft connection ([`crate::transport::framing`]).
 //! 2. When the connection breaks, the address is marked stale, because the store may have moved. Messages are dropped
 //!    and reported as lost during a backoff, and then the task starts over.
+//! 3. After a data connection has timed out, the next one must first carry a large probe. A link with a wrong MTU
+//!    passes heartbeats but no entries, so it would look healthy while its leaders commit nothing. While the probe
+//!    fails, all messages to the store are dropped, and elections and link health treat the link as broken.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -16,7 +19,7 @@ use skerry_net::ClientConnection;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::transport::TrafficClass;
 use slog::{info, warn};
-use tokio::io::{AsyncBufRead, BufReader};
+use tokio::io::{AsyncBufRead, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::time::timeout;
 
 use super::queue::{Features, SendQueue};
@@ -29,6 +32,16 @@ use crate::transport::framing::{self, Ack, IDLE_KEEP_ALIVE, KEEP_ALIVE, Upgrade}
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// The maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// The size of a probe, which exceeds a jumbo frame.
+const PROBE_BYTES: usize = 16 << 10;
+const PROBE_TIMEOUT: Duration = KEEP_ALIVE.saturating_mul(2);
+
+/// A receiver decodes this as an empty batch, because batches have no such field.
+#[derive(prost::Message)]
+struct Probe {
+    #[prost(bytes = "vec", tag = "1000")]
+    padding: Vec<u8>,
+}
 
 /// Why a raft connection to another store could not be opened, or has ended.
 #[derive(Debug, thiserror::Error)]
@@ -44,6 +57,9 @@ pub(super) enum ConnectionError {
 
     #[error("the remote node is not responding")]
     AckTimeout,
+
+    #[error("small packets arrive, but large ones do not; check the MTU of the network")]
+    ProbeTimeout,
 
     #[error("the remote node is stopping")]
     RemoteStopping,
@@ -85,6 +101,20 @@ pub(super) async fn open(
     Ok((connection, Features { has_flow_control: is_upgraded, has_compression }))
 }
 
+/// Checks that a new, upgraded connection carries packets of full size.
+async fn probe(
+    connection: &mut (impl AsyncBufRead + AsyncWrite + Unpin),
+) -> Result<(), ConnectionError> {
+    let mut frame = Vec::new();
+    framing::encode(&Probe { padding: vec![0; PROBE_BYTES] }, &mut frame);
+    framing::request_receipt(&mut frame);
+    connection.write_all(&frame).await.map_err(|_| ConnectionError::Broken)?;
+    connection.flush().await.map_err(|_| ConnectionError::Broken)?;
+
+    while check_ack(Ack::read(connection).await)? != Ack::Receipt {}
+    Ok(())
+}
+
 /// Connects to one store, and reconnects after failures.
 pub(super) struct ConnectionTask {
     shared: Arc<TransportState>,
@@ -94,6 +124,8 @@ pub(super) struct ConnectionTask {
     backoff: Backoff,
     /// Whether the other store has announced its shutdown, so that failures to reconnect are expected.
     is_remote_stopping: bool,
+    /// Whether the previous data connection timed out.
+    needs_probe: bool,
 }
 
 impl ConnectionTask {
@@ -104,7 +136,15 @@ impl ConnectionTask {
         queues: Arc<StoreQueues>,
     ) -> Self {
         let backoff = Backoff::exponential(BACKOFF_MIN, BACKOFF_MAX);
-        ConnectionTask { shared, store_id, class, queues, backoff, is_remote_stopping: false }
+        ConnectionTask {
+            shared,
+            store_id,
+            class,
+            queues,
+            backoff,
+            is_remote_stopping: false,
+            needs_probe: false,
+        }
     }
 
     fn queue(&self) -> &SendQueue {
@@ -114,12 +154,18 @@ impl ConnectionTask {
     /// Runs until it is aborted.
     pub(super) async fn run(mut self) {
         loop {
-            self.queue().wait_for_messages().await;
+            if !self.needs_probe {
+                self.queue().wait_for_messages().await;
+            }
             let Err(reason) = self.connect_and_send().await;
             self.is_remote_stopping |= matches!(reason, ConnectionError::RemoteStopping);
             if self.class == TrafficClass::Control {
                 // An idle data connection has probably broken too, and would not notice by itself.
                 self.queues.data.ping();
+            } else {
+                let is_blocked = matches!(reason, ConnectionError::ProbeTimeout);
+                self.queues.is_blocked.store(is_blocked, Ordering::Relaxed);
+                self.needs_probe = is_blocked || matches!(reason, ConnectionError::AckTimeout);
             }
 
             self.shared.resolver.invalidate(self.store_id);
@@ -156,7 +202,16 @@ impl ConnectionTask {
     /// Connects, and carries messages until the connection breaks. Returns the reason.
     async fn connect_and_send(&mut self) -> Result<Infallible, ConnectionError> {
         let upgrade = (self.class == TrafficClass::Data).then_some(Upgrade::Data);
-        let (connection, features) = open(&self.shared, self.store_id, upgrade).await?;
+        let (mut connection, features) = open(&self.shared, self.store_id, upgrade).await?;
+
+        if self.needs_probe {
+            // Version 0.1.0 sends no receipts.
+            if features.has_flow_control {
+                let probed = timeout(PROBE_TIMEOUT, probe(&mut connection)).await;
+                probed.map_err(|_| ConnectionError::ProbeTimeout)??;
+            }
+            self.queues.is_blocked.store(false, Ordering::Relaxed);
+        }
 
         if self.class == TrafficClass::Control {
             let name = self.shared.resolver.display_name(self.store_id);

@@ -94,6 +94,8 @@ struct StoreConnection {
 struct StoreQueues {
     control: SendQueue,
     data: SendQueue,
+    /// Whether the link loses large packets, and so is not used at all (see `connection`).
+    is_blocked: AtomicBool,
 }
 
 impl StoreQueues {
@@ -200,6 +202,7 @@ impl RaftTransport {
             let queues = Arc::new(StoreQueues {
                 control: SendQueue::new(self.shared.disk_space.clone()),
                 data: SendQueue::new(self.shared.disk_space.clone()),
+                is_blocked: AtomicBool::new(false),
             });
             let tasks = [TrafficClass::Control, TrafficClass::Data].map(|class| {
                 let task =
@@ -237,7 +240,12 @@ impl Transport for RaftTransport {
 
         let mut lost = Vec::new();
         for ((class, store_id), messages) in batches {
-            lost.extend(self.queues(store_id).of(class).enqueue(messages));
+            let queues = self.queues(store_id);
+            if queues.is_blocked.load(Ordering::Relaxed) {
+                lost.extend(messages);
+            } else {
+                lost.extend(queues.of(class).enqueue(messages));
+            }
         }
         self.shared.report_lost(&lost);
     }

@@ -150,3 +150,28 @@ async fn a_refusal_loses_the_messages_and_the_connection_is_opened_again() {
         () = sending => {}
     }
 }
+
+#[tokio::test]
+async fn a_link_that_loses_large_packets_carries_nothing_until_a_probe_arrives() {
+    let (transport, losses) = transport();
+    let (listener, address) = bind_free_port().await;
+    transport.shared.resolver.set_address(OTHER, &address);
+    let time = PausedTime::new();
+    transport.send(append(1, 10));
+
+    // Neither the entry nor the first probe is acknowledged.
+    for expected_messages in [1, 0] {
+        let mut receiver = Receiver::accept(&listener, Ack::Upgraded).await;
+        assert_eq!(receiver.batch().await.msgs.len(), expected_messages);
+        time.advance(Duration::from_millis(5_500)).await;
+    }
+    transport.send(messages(1, 4, 2, 0));
+    assert!(taken(&losses).contains(&(4, 20)));
+
+    let mut receiver = Receiver::accept(&listener, Ack::Upgraded).await;
+    assert!(receiver.frame().await.wants_receipt);
+    receiver.socket.write_all(b"receipt\n").await.expect("it is open");
+    wait_until("the link is used again", || transport.queues(OTHER).data.is_connected()).await;
+    transport.send(append(1, 10));
+    assert_eq!(receiver.batch().await.msgs, append(1, 10));
+}
