@@ -8,7 +8,7 @@
 //!   store, and tries again at the next *sweep*: the raft worker's visit to all its replicas, once per report interval.
 //!
 //! A command, a message, or a result from another actor wakes a replica. So does a change of
-//! [store liveness](crate::shared::liveness) that concerns it.
+//! [store liveness](crate::shared::liveness) that concerns it, when its turn comes (`store/wake_queue.rs`).
 //!
 //! **Invariants.**
 //!
@@ -28,6 +28,7 @@ use skerry_proto::types::StoreId;
 use super::Peer;
 use crate::message::effects::Effects;
 use crate::planted::planted_bug;
+use crate::region::has_quorum;
 use crate::region::size::DataAmount;
 
 /// A hibernating follower checks its membership once in this many sweeps.
@@ -41,8 +42,12 @@ const TIMEOUTS_AFTER_CHANGE: u64 = 3;
 pub(super) struct HibernateState {
     /// The store's tick at which the replica started to hibernate, or `None` if it is awake.
     since: Option<u64>,
-    /// The store that a hibernating replica relies on, and its incarnation. A leader has none.
+    /// The store that a hibernating replica relies on, and its incarnation. A leader needs none.
     relies_on: Option<(StoreId, u64)>,
+    /// The store's tick at which the replica was found to have lost that store.
+    lost_at: Option<u64>,
+    /// Whether it is being woken for an election of its own, and not by a message or a request.
+    has_turn: bool,
     /// Consecutive ticks at which the replica was idle, with its log ending at `last_index`.
     idle_ticks: u64,
     last_index: u64,
@@ -58,13 +63,13 @@ pub(super) struct HibernateState {
     sweeps: u32,
 }
 
-/// How soon a hibernating replica must wake.
+/// Why a hibernating replica must wake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WakeUrgency {
+pub enum WakeReason {
     /// The region may need a new leader.
-    Now,
+    Election,
     /// A member must promise again or catch up, which can wait behind client requests.
-    Paced,
+    CatchUp,
 }
 
 impl Peer {
@@ -91,6 +96,9 @@ impl Peer {
             // The leader has sent nothing all that time. The latest tick may still be on its way to this replica.
             let ticks = self.store_context.liveness.ticks() - since;
             self.advance_election_timer(ticks.saturating_sub(1));
+            if ticks > self.store_context.config.election_ticks as u64 {
+                self.make_up_for_waiting();
+            }
         } else if self.following.promise.term().is_some() && self.role == StateRole::Follower {
             // The epoch has ended, but the leader's store is back. Give the leader time to ask for a new promise.
             self.raft_group.raft.election_elapsed = 0;
@@ -98,22 +106,81 @@ impl Peer {
         self.hibernation = HibernateState::default();
     }
 
-    /// Tells a hibernating replica that the status of some store has changed. Returns whether it must wake.
-    pub fn on_liveness_change(&mut self) -> Option<WakeUrgency> {
+    /// Runs the election timer past the timeout if the replica has had to wait for its turn. If its turn has not come,
+    /// it only becomes ready to vote, because another candidate may have woken it.
+    fn make_up_for_waiting(&mut self) {
+        let Some(lost_at) = self.hibernation.lost_at else { return };
+        let timeout = self.store_context.config.election_ticks;
+        let waited = self.store_context.liveness.ticks() - lost_at;
+        let waited = usize::try_from(waited).unwrap_or(timeout).min(timeout);
+        self.raft_group.raft.election_elapsed += if self.hibernation.has_turn { waited } else { 1 };
+    }
+
+    pub fn on_turn_to_wake(&mut self) {
+        self.hibernation.has_turn = true;
+    }
+
+    /// Orders the replicas that wait to campaign. The members of a region have different election timeouts, so their
+    /// stores begin with different regions. Regions that cannot elect a leader come last.
+    pub fn election_rank(&self) -> usize {
+        let liveness = &self.store_context.liveness;
+        if has_quorum(self.region(), |member| !liveness.status(member.store()).is_unreachable) {
+            self.raft_group.raft.randomized_election_timeout()
+        } else {
+            usize::MAX
+        }
+    }
+
+    /// Whether an awake voter still lacks a leader, or a leader still lacks the promise of a reachable member.
+    pub fn is_restoring_contact(&self) -> bool {
+        if self.is_hibernating() || self.peer.is_learner() {
+            return false;
+        }
         if !self.is_leader() {
-            return self.has_lost_its_store().then_some(WakeUrgency::Now);
+            return !self.is_bound();
+        }
+
+        let mut others = self.region().peers.iter().filter(|member| member.id != self.peer.id);
+        others.any(|member| {
+            let store = self.store_context.liveness.status(member.store());
+            !store.is_unreachable && !self.has_promised(member.peer_id(), &store)
+        })
+    }
+
+    /// Lets a replica that was just loaded from disk hibernate until its leader contacts it, or its turn to campaign.
+    pub fn postpone_start(&mut self) {
+        if self.store_context.config.hibernate_after_ticks > 0
+            && self.raft_group.raft.state == StateRole::Follower
+            && self.needs_no_ticks()
+            && !self.raft_group.has_ready()
+        {
+            self.hibernate(None);
+        }
+    }
+
+    /// Tells a hibernating replica that the status of some store has changed. Returns whether it must wake.
+    pub fn on_liveness_change(&mut self) -> Option<WakeReason> {
+        if !self.is_leader() {
+            let lost_at = self.hibernation.lost_at.unwrap_or(self.store_context.liveness.ticks());
+            self.hibernation.lost_at = self.has_lost_its_store().then_some(lost_at);
+            return self.hibernation.lost_at.map(|_| WakeReason::Election);
         }
 
         self.update_absences();
         if !self.has_present_quorum() {
-            return Some(WakeUrgency::Now);
+            return Some(WakeReason::Election);
         }
-        (!self.are_members_idle()).then_some(WakeUrgency::Paced)
+        (!self.are_members_idle()).then_some(WakeReason::CatchUp)
     }
 
-    /// Whether the store that this replica relies on is silent or has restarted.
+    /// Whether the replica hibernates only because its turn to campaign has not come.
+    pub fn awaits_election(&self) -> bool {
+        self.hibernation.lost_at.is_some()
+    }
+
+    /// Whether a hibernating follower or candidate has no store to rely on, or that store is silent or has restarted.
     fn has_lost_its_store(&self) -> bool {
-        self.hibernation.relies_on.is_some_and(|(store, incarnation)| {
+        self.hibernation.relies_on.is_none_or(|(store, incarnation)| {
             let status = self.store_context.liveness.status(store);
             status.supported.is_none() || status.incarnation != incarnation
         })

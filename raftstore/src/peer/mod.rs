@@ -93,7 +93,7 @@ mod split;
 mod step;
 mod urgent;
 
-pub use self::hibernate::WakeUrgency;
+pub use self::hibernate::WakeReason;
 pub use self::lease::release_for;
 pub use self::step::tombstone_for;
 

@@ -229,6 +229,15 @@ impl StoreLiveness {
         microseconds(round_trip) / 1_000 / self.config.tick_ms
     }
 
+    /// Returns the round trip to the farthest store in whole ticks, without any time that messages spend in queues.
+    pub(crate) fn distance_ticks(&self) -> usize {
+        let links = self.links.read();
+        let live = links.values().filter(|link| link.support.epoch().is_some());
+        let farthest = live.filter_map(|link| link.recent_round_trips.iter().min().copied()).max();
+        let ticks = microseconds(farthest.unwrap_or_default()) / 1_000 / self.config.tick_ms;
+        usize::try_from(ticks).unwrap_or(usize::MAX).min(self.config.election_ticks)
+    }
+
     /// Returns another store's sync latency, or `Duration::MAX` if it is silent or its disk hangs.
     pub(crate) fn sync_latency(&self, store: StoreId) -> Duration {
         match self.links.read().get(&store) {

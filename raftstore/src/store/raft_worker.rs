@@ -31,7 +31,7 @@ use super::deferred_results::DeferredResult;
 use super::peer_table::{Flag, PeerEntry, PeerTable};
 use super::recover::StartRecord;
 use super::report_queue::ReportQueue;
-use super::wake_queue::WakeQueue;
+use super::wake_queue::{ELECTIONS_MAX, WakeQueue};
 use crate::Result;
 use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
@@ -511,7 +511,7 @@ impl RaftWorker {
             && peer.is_hibernating()
         {
             peer.handle_command(command);
-            if peer.has_pending_reads() {
+            if peer.has_pending_reads() || peer.awaits_election() {
                 self.wake(region_id, effects);
             }
             return;
@@ -578,6 +578,10 @@ impl RaftWorker {
             Peer::new(&self.store_context, serial, &new_peer, applied, child_hard_state, effects)?;
         let NewPeer { origin, messages, .. } = new_peer;
         peer.start(origin, messages, effects)?;
+        if origin == PeerOrigin::Disk && self.peers.len() >= ELECTIONS_MAX {
+            peer.postpone_start();
+            self.wake_queue.request_scan();
+        }
 
         self.store_context.liveness.track(self.index, peer.region());
         self.peers.insert(region_id, peer);

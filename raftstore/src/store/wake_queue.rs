@@ -1,65 +1,137 @@
-//! Decides which hibernating replicas wake when [store liveness](crate::shared::liveness) changes.
+//! Paces the hibernating replicas that must wake when [store liveness](crate::shared::liveness) changes.
 //!
-//! Those whose regions may need a new leader wake at once. Leaders that only have to contact a member wake a few per
-//! tick: a store's return concerns thousands of them, and waking all would stall client requests.
+//! A store's failure or return concerns thousands of replicas. If all woke at once, client requests would stall, and
+//! elections would time out behind each other. So only a limited number of elections and of catch-ups are unfinished at
+//! a time, and the rate follows what the stores can do. A request or a message wakes its replica without waiting here.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use skerry_proto::types::RegionId;
 
 use super::peer_table::PeerTable;
-use crate::peer::WakeUrgency;
+use crate::peer::{Peer, WakeReason};
 use crate::shared::store_context::StoreContext;
 
-/// How many leaders a worker wakes per tick.
+/// How many elections a worker may have unfinished.
+pub(super) const ELECTIONS_MAX: usize = 256;
+/// How many of a worker's leaders may be waiting for a member that they have contacted.
+const CATCH_UPS_MAX: usize = 192;
+/// How many of those leaders wake per tick.
 pub(super) const WAKES_PER_TICK: usize = 64;
-/// The same, while the disk or the catch-up of other members is at its limit.
+/// The same, while the worker, the disk or the catch-up of other members is at its limit.
 const WAKES_PER_BUSY_TICK: usize = 8;
+/// After this many election timeouts, a replica that has not finished makes way for the next.
+const TURN_TIMEOUTS: u64 = 2;
 
-/// One raft worker's leaders that wait for their turn to wake.
+/// The replicas that wake for one reason.
+#[derive(Default)]
+struct Queue {
+    waiting: VecDeque<RegionId>,
+    /// The woken replicas that have not finished, each with the ticks that it has left.
+    running: Vec<(RegionId, u64)>,
+}
+
+impl Queue {
+    /// Counts a tick, and returns how many replicas are still unfinished.
+    fn tick(&mut self, peers: &PeerTable) -> usize {
+        self.running.retain_mut(|(region_id, ticks_left)| {
+            *ticks_left -= 1;
+            *ticks_left > 0 && peers.get(region_id).is_some_and(Peer::is_restoring_contact)
+        });
+        self.running.len()
+    }
+
+    /// Takes up to `count` replicas that still have to wake, and gives each a turn of `ticks`.
+    fn start(&mut self, peers: &mut PeerTable, count: usize, ticks: u64) -> Vec<RegionId> {
+        let mut started = Vec::new();
+        while started.len() < count {
+            let Some(region_id) = self.waiting.pop_front() else { break };
+            let Some(peer) = peers.get_mut(&region_id) else { continue };
+            if peer.is_hibernating() && peer.on_liveness_change().is_some() {
+                peer.on_turn_to_wake();
+                self.running.push((region_id, ticks));
+                started.push(region_id);
+            }
+        }
+        started
+    }
+}
+
+/// One raft worker's replicas that wait for their turn to wake.
 #[derive(Default)]
 pub(super) struct WakeQueue {
-    /// The version of store liveness that the hibernating replicas have seen.
-    version: u64,
-    waiting: VecDeque<RegionId>,
+    /// The version of store liveness that all hibernating replicas have seen.
+    version: Option<u64>,
+    /// The store's tick count at the worker's last tick.
+    store_ticks: u64,
+    elections: Queue,
+    catch_ups: Queue,
 }
 
 impl WakeQueue {
+    /// Makes the next tick look for replicas that must wake.
+    pub(super) fn request_scan(&mut self) {
+        self.version = None;
+    }
+
     /// Returns the regions to wake at this tick.
     pub(super) fn tick(
         &mut self,
         peers: &mut PeerTable,
         store_context: &StoreContext,
     ) -> Vec<RegionId> {
-        // The version is read first, so that a change during the scan causes another.
-        let version = store_context.liveness.version();
-        let has_changed = std::mem::replace(&mut self.version, version) != version;
-        let mut due = if has_changed { self.scan(peers) } else { Vec::new() };
+        let StoreContext { liveness, credits, config, .. } = store_context;
 
-        let credits = &store_context.credits;
-        let is_busy = !credits.has_capacity() || !credits.may_catch_up();
-        let count = if is_busy { WAKES_PER_BUSY_TICK } else { WAKES_PER_TICK };
-        due.extend(self.waiting.drain(..count.min(self.waiting.len())));
+        // The version is read first, so that a change during the scan causes another.
+        let version = liveness.version();
+        if self.version.replace(version) != Some(version) {
+            self.scan(peers);
+        }
+
+        let store_ticks = liveness.ticks();
+        let has_missed_ticks =
+            store_ticks > std::mem::replace(&mut self.store_ticks, store_ticks) + 1;
+        let is_busy = has_missed_ticks || !credits.has_capacity() || !credits.may_catch_up();
+        let wakes_max = if is_busy { WAKES_PER_BUSY_TICK } else { WAKES_PER_TICK };
+
+        let running_elections = self.elections.tick(peers);
+        let running_catch_ups = self.catch_ups.tick(peers);
+        if self.elections.waiting.is_empty() && self.catch_ups.waiting.is_empty() {
+            return Vec::new();
+        }
+
+        // Over a long distance, the same rate needs more replicas at a time.
+        let scale = 1 + liveness.distance_ticks();
+        let elections = (ELECTIONS_MAX * scale).saturating_sub(running_elections);
+        let catch_ups = (CATCH_UPS_MAX * scale).saturating_sub(running_catch_ups).min(wakes_max);
+
+        let turn_ticks = TURN_TIMEOUTS * config.election_ticks as u64;
+        let mut due = self.elections.start(peers, elections, turn_ticks);
+        due.extend(self.catch_ups.start(peers, catch_ups, turn_ticks));
         due
     }
 
-    /// Adds to the queue, and returns the regions that cannot wait.
-    fn scan(&mut self, peers: &mut PeerTable) -> Vec<RegionId> {
-        // Regions keep their places, or a store that keeps changing would starve those at the end.
-        let queued: BTreeSet<RegionId> = self.waiting.iter().copied().collect();
-        let mut urgent = Vec::new();
+    /// Queues the hibernating replicas that must wake.
+    fn scan(&mut self, peers: &mut PeerTable) {
+        // Leaders keep their places, or a store that keeps changing would starve those at the end.
+        let catch_ups = &mut self.catch_ups.waiting;
+        let queued: BTreeSet<RegionId> = catch_ups.iter().copied().collect();
+        let mut elections = Vec::new();
         for peer in peers.values_mut().filter(|peer| peer.is_hibernating()) {
+            let region_id = peer.region_id();
             match peer.on_liveness_change() {
-                Some(WakeUrgency::Now) => urgent.push(peer.region_id()),
-                Some(WakeUrgency::Paced) if queued.contains(&peer.region_id()) => {}
+                Some(WakeReason::Election) => elections.push((peer.election_rank(), region_id)),
+                Some(WakeReason::CatchUp) if queued.contains(&region_id) => {}
                 // Clients use the followers of such a region directly.
-                Some(WakeUrgency::Paced) if peer.policy().publishes_replicas => {
-                    self.waiting.push_front(peer.region_id());
+                Some(WakeReason::CatchUp) if peer.policy().publishes_replicas => {
+                    catch_ups.push_front(region_id)
                 }
-                Some(WakeUrgency::Paced) => self.waiting.push_back(peer.region_id()),
+                Some(WakeReason::CatchUp) => catch_ups.push_back(region_id),
                 None => {}
             }
         }
-        urgent
+
+        elections.sort_unstable();
+        self.elections.waiting = elections.into_iter().map(|(_, region_id)| region_id).collect();
     }
 }

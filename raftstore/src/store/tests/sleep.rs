@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::*;
-use crate::store::wake_queue::WAKES_PER_TICK;
+use crate::store::wake_queue::{ELECTIONS_MAX, WAKES_PER_TICK};
 
 const NO_STORES: [u64; 0] = [];
 
@@ -248,6 +248,52 @@ fn regions_wake_a_few_per_tick_when_a_store_returns() {
     assert_eq!(hibernating(&cluster), 0);
     cluster.run(60);
     assert_eq!(cluster.counted_asleep(), [REGIONS; 3]);
+}
+
+#[test]
+fn elections_wait_for_earlier_ones_to_finish() {
+    const REGIONS: u64 = 601;
+    let config = RaftConfig { workers: 1, hibernate_after_ticks: 1, ..config() };
+    let mut cluster = Cluster::led(3, 3);
+    cluster.reopen_all(&config);
+    for first in (100..100 + REGIONS - 1).step_by(10) {
+        let keys = (first..first + 10).map(|number| format!("k{number}").into()).collect();
+        cluster.split_at(1, keys, first);
+    }
+    let (former, [one, other]) = cluster.leader_and_followers();
+    let awake = |cluster: &Cluster, store: u64| {
+        let statuses = cluster.machines[&store].store.peer_statuses();
+        statuses.iter().filter(|status| !status.is_hibernating).count()
+    };
+    let leaders = |cluster: &Cluster, stores: &[u64]| -> u64 {
+        stores
+            .iter()
+            .map(|store| cluster.machines[store].store.handle().leader_count() as u64)
+            .sum()
+    };
+
+    // No election can finish while the other voter's worker is stalled. The sweep wakes one more replica per tick.
+    cluster.cut_off(former, true);
+    cluster.run(8);
+    cluster.hanging = Some((other, 0));
+    cluster.run(6);
+    assert!((ELECTIONS_MAX..ELECTIONS_MAX + 10).contains(&awake(&cluster, one)));
+    cluster.hanging = None;
+    cluster.run(40);
+    assert_eq!(leaders(&cluster, &[one, other]), REGIONS);
+
+    // A store starts its replicas in the same way. Its data engine must not lose the splits.
+    cluster
+        .machine(former)
+        .engine
+        .write(WriteBatch::new(), crate::engine::Durability::Synced)
+        .unwrap();
+    cluster.cut_off(former, false);
+    cluster.reopen(former, config.clone());
+    cluster.settle();
+    assert!(awake(&cluster, former) as u64 <= REGIONS / 2);
+    cluster.reopen_all(&config);
+    assert_eq!(leaders(&cluster, &[1, 2, 3]), REGIONS);
 }
 
 #[test]
