@@ -1,7 +1,7 @@
 //! The patrol sweeps all regions, independently of heartbeats. It finds problems that a timeout or a store change
 //! causes in idle regions, whose leaders have nothing to report.
 //!
-//! 1. At full speed it checks about ten thousand regions per second: [`REGIONS_PER_TICK_MAX`] in each of ten ticks.
+//! 1. At full speed it checks about 2,500 regions per second: [`REGIONS_PER_TICK_MAX`] in each of ten ticks.
 //! 2. After a pass that finds nothing it becomes *idle*, and a pass takes [`IDLE_PASS_TICKS`], or ten seconds. In a
 //!    large cluster it takes longer, so that the cost of idle regions does not grow with their number.
 //! 3. It returns to full speed when a store joins, a store's state or labels change, or the settings change
@@ -33,8 +33,8 @@ use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::Liveness;
 
-/// Regions checked per tick at full speed: a hundred thousand in ten seconds.
-const REGIONS_PER_TICK_MAX: usize = 1_024;
+/// Regions checked per tick at full speed. A check takes several microseconds, and lookups wait for the whole batch.
+const REGIONS_PER_TICK_MAX: usize = 256;
 
 /// The most regions checked per tick while the patrol is idle and finds nothing.
 const IDLE_REGIONS_PER_TICK_MAX: usize = 128;

@@ -55,11 +55,11 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
         return remove_voter(view, record);
     }
 
-    let leaving_voter = || record.voters().find(|peer| view.must_leave(record, peer));
+    let leaving_voter = record.voters().find(|peer| view.must_leave(record, peer));
     let is_catching_up = |peer: &Peer| {
         peer.is_learner() && !record.is_peer_healthy(peer) && !view.is_starved(record, peer)
     };
-    let needs_voter = voter_count < required_count || leaving_voter().is_some();
+    let needs_voter = voter_count < required_count || leaving_voter.is_some();
     if needs_voter && record.region.peers.iter().any(is_catching_up) {
         // A learner is catching up, and will become the missing voter.
         return CheckResult::Healthy;
@@ -68,13 +68,13 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
         return add_voter(view, record);
     }
 
-    // Dead voters go before those on a store that is being emptied, which still count for the quorum.
-    let dead = record.voters().find(|peer| view.is_dead(record, peer));
-    if let Some(peer) = dead {
-        planted_bug!(DeadReplicaDropped, return planted::drop_replica(record, peer));
-        return replace(view, record, peer, REPLACE_DOWN);
-    }
-    if let Some(peer) = leaving_voter() {
+    if let Some(peer) = leaving_voter {
+        // Dead voters go before those on a store that is being emptied, which still count for the quorum.
+        if let Some(dead) = record.voters().find(|voter| view.is_dead(record, voter)) {
+            planted_bug!(DeadReplicaDropped, return planted::drop_replica(record, dead));
+            return replace(view, record, dead, REPLACE_DOWN);
+        }
+
         let is_full = view.must_leave_full_disk(record, peer);
         let name = if is_full { REPLACE_FULL } else { REPLACE_OFFLINE };
         return replace(view, record, peer, name);
