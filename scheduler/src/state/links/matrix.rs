@@ -104,6 +104,11 @@ impl LinkMatrix {
         self.reports.insert(node, Report { links: links.into(), at: now.monotonic });
     }
 
+    /// Returns the number of nodes that have reported.
+    pub(super) fn node_count(&self) -> usize {
+        self.reports.len()
+    }
+
     /// Keeps only the recent reports of working nodes.
     pub(super) fn retain(&mut self, is_working: impl Fn(NodeId) -> bool, now: Moment) {
         self.reports.retain(|node, report| {

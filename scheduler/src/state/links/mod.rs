@@ -31,6 +31,8 @@ pub const GEOGRAPHIC_LABEL: &str = "region";
 
 /// The shortest time between two updates, each of which visits all links.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// Among up to this many nodes, an update is cheap enough to follow the first report of each.
+const PROMPT_UPDATE_NODES_MAX: usize = 100;
 /// How long a link must look bad. Nodes report at different times, so a change of the whole network looks uneven for
 /// one heartbeat interval.
 const CONFIRMATION_PERIOD: Duration = Duration::from_secs(3);
@@ -137,6 +139,8 @@ impl Eviction {
 pub struct LinkMonitor {
     matrix: LinkMatrix,
     updated_at: Moment,
+    /// The number of nodes whose reports the latest update has used.
+    judged_nodes: usize,
     suspicions: BTreeMap<[NodeId; 2], Suspicion>,
     diagnosis: Diagnosis,
     /// The nodes that were recently bad, and when last.
@@ -179,12 +183,17 @@ impl LinkMonitor {
         are_distant: impl Fn([NodeId; 2]) -> bool,
         now: Moment,
     ) {
-        if now.since(self.updated_at) < UPDATE_INTERVAL {
+        // A new scheduler leader gets all reports at once. It must judge them before its balancers return leaders to
+        // the node that its predecessor has just evicted.
+        let nodes = self.matrix.node_count();
+        let has_new_node = nodes > self.judged_nodes && nodes <= PROMPT_UPDATE_NODES_MAX;
+        if !has_new_node && now.since(self.updated_at) < UPDATE_INTERVAL {
             return;
         }
         self.updated_at = now;
 
         self.matrix.retain(is_working, now);
+        self.judged_nodes = self.matrix.node_count();
         let links = self.matrix.links();
         let norm = matrix::Norm::new(&links);
 

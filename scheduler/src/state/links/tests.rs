@@ -86,6 +86,20 @@ fn a_bad_node_is_blamed_and_its_peers_are_not() {
 }
 
 #[test]
+fn a_new_monitor_avoids_a_bad_node_as_soon_as_all_have_reported() {
+    let mut monitor = LinkMonitor::default();
+    let now = Moment { monotonic: Duration::from_secs(60), wall_ms: 0 };
+    let measure = around_node_3(delay(150));
+    for node in 1..=3 {
+        let peers = (1..=3).filter(|peer| *peer != node);
+        let links = peers.map(|peer| LinkStats { peer, ..measure(node, peer) });
+        monitor.record(node, links.collect(), now);
+        monitor.update(|_| true, |_| false, now);
+    }
+    assert_eq!(*monitor.avoided(), BTreeSet::from([3]));
+}
+
+#[test]
 fn leaders_leave_both_ends_of_a_one_way_link() {
     let mut network = Network::new(3);
     network.run(9, |node, peer| if (node, peer) == (1, 2) { silence() } else { delay(1) });
