@@ -32,6 +32,8 @@ use crate::transport::framing::{self, Ack, IDLE_KEEP_ALIVE, KEEP_ALIVE, Upgrade}
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// The maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// How often a failure to connect may recur before it is logged again.
+const SILENT_REPEATS_MAX: u32 = 30;
 /// The size of a probe, which exceeds a jumbo frame.
 const PROBE_BYTES: usize = 16 << 10;
 const PROBE_TIMEOUT: Duration = KEEP_ALIVE.saturating_mul(2);
@@ -122,6 +124,8 @@ pub(super) struct ConnectionTask {
     class: TrafficClass,
     queues: Arc<StoreQueues>,
     backoff: Backoff,
+    /// The reason that was last logged since an acknowledgement, and how often it has recurred.
+    logged_failure: Option<(String, u32)>,
     /// Whether the other store has announced its shutdown, so that failures to reconnect are expected.
     is_remote_stopping: bool,
     /// Whether the previous data connection timed out.
@@ -142,6 +146,7 @@ impl ConnectionTask {
             class,
             queues,
             backoff,
+            logged_failure: None,
             is_remote_stopping: false,
             needs_probe: false,
         }
@@ -183,11 +188,21 @@ impl ConnectionTask {
         }
     }
 
-    fn log_failure(&self, reason: &ConnectionError, delay: Duration) {
+    fn log_failure(&mut self, reason: &ConnectionError, delay: Duration) {
         // If both connections are down, the control connection reports it.
         if self.class == TrafficClass::Data && !self.queues.control.is_connected() {
             return;
         }
+
+        let description = reason.to_string();
+        if let Some((logged, repeats)) = &mut self.logged_failure
+            && *logged == description
+            && *repeats < SILENT_REPEATS_MAX
+        {
+            *repeats += 1;
+            return;
+        }
+        self.logged_failure = Some((description, 0));
 
         let logger = &self.shared.logger;
         let name = self.shared.resolver.display_name(self.store_id);
@@ -244,6 +259,7 @@ impl ConnectionTask {
             // The handshake alone must not reset the backoff: another store at a stale address accepts the handshake,
             // and refuses only the first message.
             self.backoff.reset();
+            self.logged_failure = None;
         }
     }
 }
