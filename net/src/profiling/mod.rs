@@ -12,9 +12,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::Json;
+use axum::body::Body;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use futures_util::stream;
 use parking_lot::{Condvar, Mutex};
 use pprof::{Frames, ProfilerGuard, ProfilerGuardBuilder, Symbol};
 use skerry_base::metrics::process::{cpu_seconds, resident_bytes};
@@ -88,7 +90,7 @@ impl ProfileError {
 /// Handles a request for [`PATH`], whose query parameter `seconds` sets the duration.
 pub async fn serve(uri: Uri) -> Response {
     match profile(uri.query().unwrap_or_default()).await {
-        Ok(bytes) => ([(header::CONTENT_TYPE, "application/octet-stream")], bytes).into_response(),
+        Ok(body) => ([(header::CONTENT_TYPE, "application/octet-stream")], body).into_response(),
         Err(error) => {
             (error.status(), Json(BTreeMap::from([("error", error.to_string())]))).into_response()
         }
@@ -109,12 +111,23 @@ pub fn without_profiling<T>(action: impl FnOnce() -> T) -> T {
     action()
 }
 
-async fn profile(query: &str) -> Result<Bytes, ProfileError> {
+async fn profile(query: &str) -> Result<Body, ProfileError> {
     if !cfg!(target_os = "linux") {
         return Err(ProfileError::Unsupported);
     }
 
-    let mut receiver = start_or_join(parse_duration(query)?)?;
+    let duration = parse_duration(query)?;
+    let receiver = start_or_join(duration)?;
+
+    // `go tool pprof` gives up if the headers come much later than `duration`, and an overloaded process is slow to
+    // resolve names. So the headers wait only long enough to report a failure to start.
+    match tokio::time::timeout(duration, wait_for_result(receiver.clone())).await {
+        Ok(result) => result.map(Body::from),
+        Err(_) => Ok(Body::from_stream(stream::once(wait_for_result(receiver)))),
+    }
+}
+
+async fn wait_for_result(mut receiver: ResultReceiver) -> Result<Bytes, ProfileError> {
     // If the sender is dropped without a result, the value stays `None`.
     let _ = receiver.changed().await;
     let result = receiver.borrow().clone();
