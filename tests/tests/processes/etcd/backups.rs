@@ -277,8 +277,8 @@ fn an_interrupted_restore_in_place_leaves_the_tenant_serving() {
     let etcd = EtcdTestClient::new(cluster.etcd_address());
     let directory = ground.path("backups").display().to_string();
     etcd.put("key", "saved").unwrap();
-    // Enough data that a restore at one byte a second cannot finish.
-    etcd.put("filler", &format!("{:?}", (0..10_000).collect::<Vec<u32>>())).unwrap();
+    // Enough data that a restore at 1 MiB/s can be interrupted.
+    fill(&etcd, 100);
     json(at, &format!("backup create {directory}"));
 
     let replace = format!("backup restore {directory} --etcd-tenant default --replace");
