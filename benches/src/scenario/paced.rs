@@ -20,6 +20,7 @@ pub(super) async fn measure_during<T, F>(
 where
     F: Future<Output = bool> + Send + 'static,
 {
+    eprintln!("measuring {label}");
     let mut event = pin!(event);
     let mut ticks = tokio::time::interval(Duration::from_nanos(1_000_000_000_u64.div_ceil(rate)));
     let mut requests = JoinSet::new();

@@ -200,6 +200,7 @@ async fn measure_all(
 
 /// Reports the cost of the idle cluster, and returns its CPU time in percent of a core.
 async fn measure_idle(scene: &Scene<'_>, report: &mut Report, phase: &str) -> f64 {
+    eprintln!("measuring {phase}: idle");
     let messages_before = sent_messages(scene).await;
     let usage_before = scene.servers.resource_usage();
     let started_at = SystemClock.monotonic();
@@ -223,6 +224,7 @@ async fn measure_workload(
     workload: Workload,
     params: &RunParams,
 ) -> Result<f64> {
+    eprintln!("measuring {label}");
     let never_interrupted = Arc::new(AtomicBool::new(false));
 
     // The warm-up is a separate run, so that its messages are not counted. It has its own seed, because the same keys
