@@ -2,6 +2,7 @@
 //!
 //! A batch request counts as one operation. Keys per second are reported alongside operations per second.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,6 +12,7 @@ use skerry_base::time::{Clock, SystemClock};
 use skerry_client::Pair;
 use skerry_server::metrics::cpu_seconds;
 use tokio::task::JoinSet;
+use tokio::time::MissedTickBehavior;
 
 use super::bank::Bank;
 use super::keys::{Rng, key_bytes, value_bytes};
@@ -27,6 +29,8 @@ const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How many random keys are tried to find one in another region.
 const OTHER_REGION_TRIES: u32 = 200;
+/// The clients share this many windows. More would mean less contention, but every report reads all their histograms.
+const WINDOW_COUNT: usize = 16;
 
 /// The state of one running workload, shared by its clients and the progress reporter.
 pub struct WorkloadRun {
@@ -37,7 +41,7 @@ pub struct WorkloadRun {
     /// Set for the bank workload.
     bank: Option<Bank>,
     generator: OperationGenerator,
-    /// For each client, the operations since the last progress report.
+    /// The operations since the last progress report.
     windows: Vec<ClientWindow>,
     params: RunParams,
     /// The interval between one client's operations, if the rate is fixed.
@@ -72,7 +76,7 @@ impl WorkloadRun {
                 params.read_percent,
                 params.distribution,
             ),
-            windows: (0..params.clients).map(|_| ClientWindow::new(LatencyWindow::new())).collect(),
+            windows: (0..WINDOW_COUNT).map(|_| ClientWindow::new(LatencyWindow::new())).collect(),
             params: params.clone(),
             operation_interval: params.rate.map(interval_for_rate),
             remaining_operations: AtomicU64::new(initial_limit.unwrap_or(u64::MAX)),
@@ -86,7 +90,7 @@ impl WorkloadRun {
         let status_addresses =
             servers.as_deref().map(Servers::status_addresses).unwrap_or_default();
         let mut clients = JoinSet::new();
-        for number in 0..self.windows.len() {
+        for number in 0..self.params.clients {
             clients.spawn(self.clone().run_client(number));
         }
 
@@ -108,11 +112,13 @@ impl WorkloadRun {
         // Report every second until time is up, the clients finish, or the run must stop early.
         let mut total = LatencyWindow::new();
         let mut has_server_exited = false;
+        // One timer for the whole run: a new one is never ready at once, so overdue ticks would always come first.
+        let mut deadline = pin!(tokio::time::sleep(self.params.duration));
         let mut ticks = tokio::time::interval(Duration::from_secs(1));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         // The first tick completes immediately.
         ticks.tick().await;
         loop {
-            let remaining = self.params.duration.saturating_sub(clock.monotonic() - started_at);
             tokio::select! {
                 _ = ticks.tick() => {
                     self.print_progress(&mut total, clock.monotonic() - started_at);
@@ -123,7 +129,7 @@ impl WorkloadRun {
                     }
                 }
                 client = clients.join_next() => if client.is_none() { break },
-                () = tokio::time::sleep(remaining) => break,
+                () = &mut deadline => break,
             }
         }
 
@@ -144,7 +150,7 @@ impl WorkloadRun {
 
         Outcome {
             workload: self.workload.name(),
-            clients: self.windows.len(),
+            clients: self.params.clients,
             elapsed,
             window: total,
             retries: self.target.retries() - retries_before,
@@ -251,10 +257,11 @@ impl WorkloadRun {
 
     /// Records an operation in the client's window, and backs off if it failed.
     async fn record(&self, client: usize, result: Result<()>, latency: Duration) {
+        let window = &self.windows[client % WINDOW_COUNT];
         match result {
-            Ok(()) => self.windows[client].lock().record_success(latency),
+            Ok(()) => window.lock().record_success(latency),
             Err(error) => {
-                self.windows[client].lock().record_failure(error.to_string());
+                window.lock().record_failure(error.to_string());
                 // Without a backoff, immediate failures would hog the CPU.
                 tokio::time::sleep(FAILURE_BACKOFF).await;
             }

@@ -1,6 +1,6 @@
 //! Records and reports operation latencies.
 //!
-//! Each client writes to its own window, and the reporter drains all windows once a second. Latencies are kept in a
+//! Clients write to a few shared windows, and the reporter drains them all once a second. Latencies are kept in a
 //! histogram with three significant digits, up to a minute.
 
 use std::collections::BTreeMap;
@@ -73,7 +73,7 @@ impl LatencyWindow {
     }
 }
 
-/// The window of one client.
+/// A window that several clients write to.
 pub(super) type ClientWindow = Mutex<LatencyWindow>;
 
 /// Drains the windows of all clients into one.
