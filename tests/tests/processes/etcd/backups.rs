@@ -288,7 +288,7 @@ fn an_interrupted_restore_in_place_leaves_the_tenant_serving() {
     drop(running);
     etcd.put("key", "a mistake").unwrap();
 
-    json(at, &replace);
+    json(at, &format!("{replace} --restart"));
     assert_eq!(etcd.get("key").unwrap().unwrap(), "saved");
     assert!(!ctl(at, "etcd list").stdout.contains("restoring"));
 }
