@@ -110,10 +110,14 @@ fn no_write_is_lost_while_links_break() {
     assert_all_stores_have(&cluster, &ledger);
 }
 
-/// Waits until the scheduler's response at `path` contains `text`.
+/// Waits until the leading scheduler's response at `path` contains `text`.
 #[track_caller]
 fn until_reported(cluster: &Cluster, path: &str, text: &str) {
-    until(text, || http(cluster.address(), "GET", path).1.contains(text).then_some(()));
+    until(text, || {
+        // A follower serves its own metrics, not the cluster's.
+        let leader = cluster.scheduler(cluster.scheduler_leader()).scheduler_address();
+        http(leader, "GET", path).1.contains(text).then_some(())
+    });
 }
 
 /// Waits until the leaders of the schedulers and of all regions are on these nodes.
