@@ -297,7 +297,8 @@ const HOSTILE: SeedKind = SeedKind {
     name: "hostile",
     settings: |seed| Settings { hostile: true, ..transactional(seed) },
     seed_count: 10,
-    regression_seeds: &[],
+    // A dismissed candidate hibernated without the last commit index.
+    regression_seeds: &[8_100_009],
     has_low_coverage: |_| false,
     required_events: &[
         "hostile: lock forged",

@@ -37,10 +37,11 @@ impl Invariants {
             };
 
             let last = status.last_index;
-            let is_awake_or_applied =
-                !follower.is_hibernating || (follower.commit, follower.applied) == (last, last);
-            let is_caught_up =
-                follower.term != status.term || follower.last_index == last && is_awake_or_applied;
+            // A dismissed candidate may lack the commit index. Its leader sends that when it renews the promise.
+            let expects_nothing = follower.is_hibernating && follower.leader == status.peer.id;
+            let has_applied = (follower.commit, follower.applied) == (last, last);
+            let is_caught_up = follower.term != status.term
+                || follower.last_index == last && (has_applied || !expects_nothing);
             ensure(is_caught_up, HIBERNATES_WHEN_CAUGHT_UP, || {
                 let leader = describe_replica(&nodes[number], status);
                 format!("{leader}, but {}", describe_replica(node, follower))
