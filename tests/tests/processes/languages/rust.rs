@@ -145,7 +145,13 @@ fn package(selection: &[String]) -> TempDir {
 
 #[test]
 fn the_client_the_library_and_the_program_can_be_packaged() {
-    let directory = package(&[]);
+    let mut selection = vec!["--workspace".to_string()];
+    for unpublished in ["*tests", "benches", "course", "decoders", "labs", "sim", "workspace-hack"]
+    {
+        selection.push(format!("--exclude=skerry-{unpublished}"));
+    }
+
+    let directory = package(&selection);
     for name in ["skerry-client", "skerry-kv", "skerry"] {
         assert!(
             directory.path().join(format!("package/{name}-{VERSION}.crate")).exists(),
