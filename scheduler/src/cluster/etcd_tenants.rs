@@ -366,7 +366,7 @@ impl Cluster {
         let mut seen_names = BTreeSet::new();
         for Report { tenant_id, record, usage } in reports {
             let id = TenantId(tenant_id);
-            let usage = usage.unwrap_or_default();
+            let mut usage = usage.unwrap_or_default();
             let record = record.filter(|record| record.id == tenant_id && !usage.is_deleted);
 
             // A deposed leader may still have the data of a deleted tenant.
@@ -384,6 +384,11 @@ impl Cluster {
             }
             match (self.etcd_tenants.get(id), record) {
                 (Some(_), _) if usage.is_deleted => changes.push(Change::EtcdTenantRemoved(id)),
+                // A store that lacks the record cannot know that the tenant is still loading.
+                (Some(tenant), None) if tenant.replaces != 0 => {
+                    usage.is_loading = true;
+                    self.etcd_tenants.usage.insert(id, usage);
+                }
                 (Some(_), _) => {
                     self.etcd_tenants.usage.insert(id, usage);
                 }
