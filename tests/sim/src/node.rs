@@ -255,7 +255,11 @@ impl Node {
         self.set_rates(now, ClockRate::EXACT, ClockRate::EXACT);
         self.disk_slowdown = 1;
         self.set_disk_usage(DiskUsage::Enough);
-        self.stalled_until.fill(0);
+
+        // The invariants need to know when each stall has ended.
+        for until in &mut self.stalled_until {
+            *until = now.min(*until);
+        }
     }
 
     /// Lets the time up to `now` pass without advancing the clock, as in a frozen virtual machine.
