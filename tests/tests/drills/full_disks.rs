@@ -11,9 +11,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_base::time::splitmix64;
+use skerry_client::Client;
 use skerry_proto::kvrpcpb::UnsafeDestroyRangeRequest;
 use skerry_proto::metapb::Peer;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
+use skerry_proto::types::KeyspaceId;
 use skerry_tests::client::{RequestError, Router};
 use skerry_tests::cluster::Cluster;
 use skerry_tests::etcd::{EtcdTestClient, block_on, next_response};
@@ -339,4 +341,52 @@ fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
     });
     served.stop().assert_success();
     running.stop().assert_success();
+}
+
+/// The transactional keys exceed the budget of one attempt. One follower is sent no entries, so it needs the leaders to
+/// delete the raw keys too, which lie in several keyspaces.
+#[test]
+fn a_range_of_several_keyspaces_is_destroyed_on_exhausted_disks() {
+    if !skerry_tests::root::enter_root_namespaces() {
+        return;
+    }
+    let config = "[storage]\napi-version = 2\ndisk-reserve-size = '0B'\n";
+    let builder = Cluster::builder().separate_processes(1, 3).config(config).small_disks(&[500; 3]);
+    let Some(cluster) = builder.try_start() else { return };
+    cluster.wait_until_replicated(3);
+
+    let client = block_on(Client::connect(&cluster.address().to_string())).unwrap();
+    let keyspaces = [0_u32, 7, 70_000].map(|id| client.in_keyspace(KeyspaceId::try_from(id).ok()));
+    block_on(async {
+        for keyspace in &keyspaces {
+            keyspace.raw().put("apple", "red").await.unwrap();
+            keyspace.raw().put("pear", "green").await.unwrap();
+        }
+        let mut txn = client.begin().await.unwrap();
+        for number in 0..700 {
+            txn.put(format!("{number:01000}"), "value").unwrap();
+        }
+        txn.commit().await.unwrap();
+    });
+    // The scan waits until all keys are committed.
+    cluster.ctl_ok("txn count");
+
+    for store in cluster.stores() {
+        store.small_disk().fill_leaving(1);
+    }
+    wait::until("single deletes are refused", || block_on(client.raw().delete("plum")).err());
+
+    for store in cluster.stores() {
+        let mut store = TikvClient::new(EtcdTestClient::new(store.addresses().store).channel());
+        let start_key = "r\0\0\0b".into();
+        let request = UnsafeDestroyRangeRequest { context: None, start_key, end_key: "y".into() };
+        assert_eq!(block_on(store.unsafe_destroy_range(request)).unwrap().into_inner().error, "");
+    }
+
+    assert_eq!(cluster.ctl("txn count").stdout, "0");
+    assert_eq!(cluster.ctl_ok("raw get apple"), "red");
+    for keyspace in &keyspaces {
+        assert_eq!(block_on(keyspace.raw().get("pear")).unwrap(), None);
+    }
+    cluster.assert_alive();
 }

@@ -538,6 +538,24 @@ fn the_deletion_of_a_destroyed_range_goes_around_a_broken_link() {
     assert_eq!(script.state().proxies, [0, 2, 2]);
 }
 
+#[test]
+fn the_deletion_of_a_destroyed_range_waits_for_disk_space_until_its_timeout() {
+    let delete_after_refusals = |count| {
+        let disk_full =
+            errorpb::Error { disk_full: Some(Default::default()), ..Default::default() };
+        let refusal = DeleteRangeResponse { region_error: Some(disk_full), ..Default::default() };
+        let mut responses = vec![Ok(Response::ScanLock(Box::default()))];
+        responses.extend((0..count).map(|_| Ok(Response::DeleteRange(refusal.clone().into()))));
+        responses.push(Ok(Response::DeleteRange(Box::default())));
+
+        let (client, _) = scripted(responses);
+        block_on(client.delete_transactional_range("a".into(), "b".into()))
+    };
+
+    assert_eq!(delete_after_refusals(3), Ok(()));
+    assert_eq!(delete_after_refusals(1_000).unwrap_err().kind(), crate::ErrorKind::DiskFull);
+}
+
 fn no_pairs() -> Result<Response> {
     Ok(Response::BatchGet(Box::default()))
 }

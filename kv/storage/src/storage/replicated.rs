@@ -210,14 +210,15 @@ pub fn outcome_to_result<T>(outcome: Outcome<T>) -> Result<T> {
     }
 }
 
-/// Whether `batch` is a step of a transactional range deletion: it deletes a range of values, or only removes the data
-/// of versions.
+/// Whether `batch` is a step of a range deletion: it deletes a range of raw pairs or of transactional values, or only
+/// removes the data of versions.
 pub(crate) fn is_deletion_step(batch: &WriteBatch) -> bool {
     let deletes_range = |operation: &Operation| {
         matches!(operation, Operation::DeleteRange(ColumnFamily::Default, _))
     };
     let removes_data = |operation: &Operation| match operation {
-        Operation::Delete(ColumnFamily::Default, _) => true,
+        Operation::Delete(ColumnFamily::Default, _)
+        | Operation::DeleteRange(ColumnFamily::Raw, _) => true,
         Operation::Put(ColumnFamily::Write, _, record) => {
             RecordRef::decode(record).is_ok_and(|record| record.kind == RecordKind::Lock)
         }

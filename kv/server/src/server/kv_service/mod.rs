@@ -16,6 +16,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::Either;
 use skerry_net::Peer;
 use skerry_proto::backuppb::{
     CutRequest, CutResponse, ExportRequest, ExportResponse, JobRequest, JobResponse,
@@ -52,7 +53,7 @@ pub use backup::BackupWorker;
 use call::{Call, CallEnv, finish};
 pub use store::StoreContext;
 use store::StoreHandler;
-use txn::TxnHandler;
+use txn::{TxnHandler, is_skerry_client};
 
 /// Serves client calls. Cheap to clone.
 #[derive(Clone)]
@@ -242,11 +243,23 @@ impl Tikv for KvService {
         request: Request<RawDeleteRangeRequest>,
     ) -> Reply<RawDeleteRangeResponse> {
         let (call, request) = Call::open(&self.env, request)?;
-        let RawDeleteRangeRequest { start_key, end_key, cf, .. } = request;
+        let RawDeleteRangeRequest { context, start_key, end_key, cf } = request;
         let bytes = start_key.len() + end_key.len();
         let range = (&start_key[..], &end_key[..]);
 
-        let write = |permit| self.raw.delete_range(&call.context, &cf, range, permit);
+        // TiKV's clients stay within one keyspace, but another store that serves `UnsafeDestroyRange` may not.
+        let write = |permit| {
+            if is_skerry_client(&context) {
+                Either::Left(self.raw.delete_range_across_keyspaces(
+                    &call.context,
+                    &cf,
+                    range,
+                    permit,
+                ))
+            } else {
+                Either::Right(self.raw.delete_range(&call.context, &cf, range, permit))
+            }
+        };
         finish(
             call.write_raw(&self.raw, bytes, write).await,
             |()| RawDeleteRangeResponse::default(),

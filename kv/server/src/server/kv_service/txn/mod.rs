@@ -625,7 +625,7 @@ pub(super) fn into_storage_error(error: Error) -> skerry_storage::Error {
 }
 
 /// Whether a request comes from Skerry's own client rather than from one of TiKV's.
-fn is_skerry_client(context: &Option<Context>) -> bool {
+pub(super) fn is_skerry_client(context: &Option<Context>) -> bool {
     context.as_ref().is_some_and(|context| context.request_source == REQUEST_SOURCE)
 }
 
