@@ -107,7 +107,7 @@ fn a_lost_majority_is_recovered_from_one_member() {
     let recover = cluster.scheduler(0).launch().arg("--lost-majority");
     let plan = recover.run_to_end().stdout;
     assert!(
-        plan.contains("Nothing was changed")
+        plan.contains("The plan was not carried out")
             && plan.contains(&cluster.scheduler(2).scheduler_address().to_string()),
         "{plan}"
     );

@@ -150,7 +150,8 @@ fn recover_lost_majority(directory: &Path, is_confirmed: bool) -> Result<()> {
     let next_step = if is_confirmed {
         "Done. Start this scheduler as usual. Remove the scheduler data of the others before they join again."
     } else {
-        "Nothing was changed. Make sure that the other members are stopped for good, then repeat with --yes."
+        "The plan was not carried out. This member has only applied its committed log entries, as at any start.\n\
+         Make sure that the other members are stopped for good, then repeat with --yes."
     };
 
     print_stdout(&format!(
