@@ -258,12 +258,13 @@ fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
         store.kill();
     }
     for keys in ["1", "4"] {
-        let hasty = first.clone().flag("--batch-size", keys).flag("--patience", "1");
+        let hasty = first.clone().flag("--batch-size", keys).flag("--timeout", "1");
         let ended = hasty.flag("--seconds", "1").run_to_end();
         ended.assert_failed(&["no put operation succeeded"]);
         assert_eq!(number(&results(&ended), "operations"), 0.0);
     }
     // An interrupt does not wait for the clients to time out.
+    // This is the name that `--timeout` had in 0.1.0.
     let patient = first.flag("--patience", "600").flag("--seconds", "600");
     let patient = patient.flag("--operations", "1000000").start_until_logged("0 ops/s");
     patient.stop().assert_failed(&["interrupted", "partial"]);

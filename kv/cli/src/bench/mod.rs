@@ -170,7 +170,7 @@ pub struct LoadArguments {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
     /// How long an operation is retried before it counts as failed
-    #[arg(long = "patience")]
+    #[arg(long = "timeout", alias = "patience")]
     #[arg(default_value = "10s", value_name = "TIME", value_parser = parse_positive_seconds)]
     timeout_seconds: u32,
     /// Do not load keys; use those of an earlier run
