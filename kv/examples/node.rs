@@ -458,9 +458,9 @@ struct Arguments {
     data_dir: Option<PathBuf>,
 }
 
-fn parse_peer(text: &str) -> std::result::Result<(u64, String), String> {
+fn parse_peer(text: &str) -> Result<(u64, String)> {
     let (id, address) = text.split_once('=').ok_or("expected ID=HOST:PORT")?;
-    Ok((id.parse().map_err(|_| format!("invalid node id {id}"))?, address.to_string()))
+    Ok((id.parse()?, address.to_string()))
 }
 
 fn main() -> Result<()> {
