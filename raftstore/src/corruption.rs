@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use skerry_base::time::fatal;
 
-use crate::{Corruption, Error};
+use crate::{Corruption, Error, out_of_space};
 
 /// A callback for corruption that is about to end the process.
 pub type Alarm = Arc<dyn Fn(&Corruption) + Send + Sync>;
@@ -46,6 +46,7 @@ pub(crate) fn exit_on_error(error: &Error) -> ! {
     if RAISES_ALARM.get() {
         raise_alarm(error);
     }
+    out_of_space::on_fatal_error(error);
     fatal(&error.to_string())
 }
 

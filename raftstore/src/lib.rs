@@ -6,6 +6,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `error`, `planted` | the crate's error type; bugs that tests can enable |
+//! | `out_of_space` | lets the program restart when a write finds the disk full |
 //! | `corruption` | how a store exits when it detects corrupted data |
 //! | `config` | the settings of the engines and of replication |
 //! | `region_map` | a hash map by region id |
@@ -31,6 +32,7 @@ pub mod engine;
 mod error;
 pub mod lease;
 pub mod message;
+pub mod out_of_space;
 pub mod peer;
 pub mod planted;
 pub mod region;

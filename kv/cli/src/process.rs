@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock, cores};
@@ -82,6 +83,13 @@ pub fn build_runtime(threads: u32) -> Result<Runtime> {
         .map_err(|error| Error(format!("cannot start the runtime: {error}")))
 }
 
+static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+
+/// Whether [`StopSignals`] has delivered a signal.
+pub(crate) fn is_stopping() -> bool {
+    IS_STOPPING.load(Ordering::Relaxed)
+}
+
 /// Handles SIGINT and SIGTERM from the start of the process.
 pub struct StopSignals {
     interrupt: Signal,
@@ -104,6 +112,7 @@ impl StopSignals {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
         }
+        IS_STOPPING.store(true, Ordering::Relaxed);
     }
 
     /// Runs `starting`. On a signal, sets `halt` and waits for `starting` to return.

@@ -28,6 +28,7 @@ use parking_lot::{Mutex, MutexGuard};
 use skerry_base::time::{Clock, fatal};
 use skerry_proto::types::{ClusterId, RegionId, StoreId, Term};
 use skerry_raftstore::engine::Durability;
+use skerry_raftstore::out_of_space;
 use slog::{Logger, warn};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;
@@ -418,7 +419,12 @@ impl LeaderState {
             let storage = storage.clone();
             run_blocking(move || match storage.write(&changes, durability) {
                 Ok(()) => on_complete(Ok(changes)),
-                Err(error) => fatal(&format!("the scheduler cannot write its state: {error}")),
+                Err(error) => {
+                    if let Error::Engine(error) = &error {
+                        out_of_space::on_fatal_error(error);
+                    }
+                    fatal(&format!("the scheduler cannot write its state: {error}"))
+                }
             })
             .await;
         }

@@ -276,7 +276,7 @@ fn a_full_and_a_dead_store_of_three_refuse_new_data_and_take_deletes() {
     assert_all_apis_write(&cluster, full);
 }
 
-/// The node may exit if it writes before it has released its reserve. Either way the others go on.
+/// The node restarts itself if it writes before it has released its reserve.
 #[test]
 fn a_leading_node_that_loses_its_last_byte_stops_no_write() {
     let Some((cluster, full)) = nodes_with_one_leader() else { return };
@@ -290,11 +290,20 @@ fn a_leading_node_that_loses_its_last_byte_stops_no_write() {
 
     std::fs::remove_file(filler).expect("it is there");
     wait::until("it has caught up", || {
-        if cluster.store(full).take_exit().is_some() {
-            cluster.store(full).start();
-        }
+        cluster.assert_alive();
         ledger.verify_at_store(&cluster, full)
     });
+}
+
+#[test]
+fn a_node_starts_on_a_disk_without_a_free_byte() {
+    let Some((cluster, full)) = nodes_with_one_leader() else { return };
+    cluster.store(full).kill();
+    cluster.store(full).small_disk().fill();
+
+    cluster.store(full).start();
+    assert_all_apis_write(&cluster, full);
+    cluster.assert_alive();
 }
 
 /// Another program, not a client, takes all the free space, and the stores are killed.

@@ -9,18 +9,12 @@
 //!
 //! This file has the flags, the probes and the signals. The decisions are made in [`skerry_admin::store`].
 
-use std::os::fd::{BorrowedFd, RawFd};
-use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
-use std::{env, fs, io};
 
 use clap::Args;
-use rustix::io::{FdFlags, fcntl_setfd};
 use skerry_admin::store::{RejoinPolicy, RestartCoordinator, StoreLauncher};
 use skerry_net::Dialer;
-use skerry_net::profiling::without_profiling;
 use skerry_server::config::Config;
 use skerry_server::node::{Listeners, Node, PortFlags};
 use skerry_server::server::{listen, probes};
@@ -31,6 +25,7 @@ use tokio::sync::watch;
 use crate::error::Result;
 use crate::process::StopSignals;
 use crate::serve::kubernetes;
+use crate::serve::restart::{restart_process, restart_when_out_of_space};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Under a supervisor, such as Kubernetes")]
@@ -60,12 +55,14 @@ pub(crate) struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// Starts to serve the probes.
+    /// Starts to serve the probes. From now on, a write that finds the disk full restarts the process.
     pub(crate) async fn start(
         mut flags: LifecycleFlags,
         scheduler_address: Option<&str>,
         logger: &Logger,
     ) -> Result<Lifecycle> {
+        restart_when_out_of_space(logger);
+
         let is_ready = watch::Sender::new(false);
         if let Some(address) = &mut flags.probe_addr {
             let listener = listen(address, "--probe-addr").await?;
@@ -153,26 +150,4 @@ impl Lifecycle {
         self.is_ready.send_replace(false);
         Ok(signals.or_force_exit(node.stop()).await?)
     }
-}
-
-/// Replaces this process with a new run of the same command. Returns only if that has failed.
-fn restart_process() -> io::Result<()> {
-    const STDERR_FD: RawFd = 2;
-
-    // The log engine's files would stay open in the new program, and keep their space after they are deleted.
-    for entry in fs::read_dir("/dev/fd").into_iter().flatten().flatten() {
-        let descriptor = entry.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok());
-        if let Some(descriptor) = descriptor
-            && descriptor > STDERR_FD
-        {
-            #[allow(
-                unsafe_code,
-                reason = "setting this flag is harmless even if the file was closed meanwhile"
-            )]
-            let _ = fcntl_setfd(unsafe { BorrowedFd::borrow_raw(descriptor) }, FdFlags::CLOEXEC);
-        }
-    }
-
-    let program = env::current_exe()?;
-    Err(without_profiling(|| Command::new(program).args(env::args_os().skip(1)).exec()))
 }

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use skerry_raftstore::engine::directory::release_reserve_if_full;
 use skerry_server::config::Config;
 use skerry_server::config::address::{host_of, local_dial_address, port_of};
 use skerry_server::config::load::LoadedConfig;
@@ -89,6 +90,11 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         data_dir.check_not_taken()?;
         data_dir.check_start(&config.scheduler.join, config.scheduler.advertised_address())?;
         let data = data_dir.path();
+        // The scheduler opens first, and has no reserve of its own.
+        let directory = data.join(STORE_DIR);
+        if directory.exists() {
+            release_reserve_if_full(&directory)?;
+        }
 
         let security = security::open(
             &config,
@@ -122,7 +128,6 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
 
         let run_store = async {
             let listeners = Listeners::bind(&mut config, PORT_FLAGS, &security).await?;
-            let directory = data.join(STORE_DIR);
             let start = lifecycle.start_store(
                 &mut config,
                 api_version,

@@ -22,6 +22,7 @@ use crate::flags::{
 use crate::process::{StopSignals, print_stdout, serve};
 use crate::security::{self, check_ports};
 use crate::serve::ready_file::{ReadyFile, ReadyInfo};
+use crate::serve::restart::restart_when_out_of_space;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -95,6 +96,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
 
         if arguments.recover.is_empty() {
             data_dir.check_start(&config.scheduler.join, config.scheduler.advertised_address())?;
+            // A command with `--recover` cannot be repeated.
+            restart_when_out_of_space(&logger);
         } else {
             let lost = arguments.lost.iter().copied().collect();
             let reports = recover::query_stores(&arguments.recover, &security.dialer()).await?;

@@ -311,7 +311,7 @@ fn create(path: &Path) -> Result<()> {
 }
 
 /// Releases the reserve if it exceeds the free space, because engines write while opening.
-fn release_reserve_if_full(path: &Path) -> Result<()> {
+pub fn release_reserve_if_full(path: &Path) -> Result<()> {
     let reserve = ReserveFile::new(path);
     let disk = DiskStats::for_path(path).map_err(|error| io_error(path, error))?;
     if disk.free < reserve.size() {
