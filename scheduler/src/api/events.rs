@@ -14,7 +14,7 @@ use crate::cluster::Decision;
 use crate::cluster::overrides::Overrides;
 use crate::health::{Finding, FindingLevel, HealthInputs};
 use crate::leader_state::{LeaderState, run_blocking};
-use crate::state::events::{Event, EventLog, Observation, Observations, Severity};
+use crate::state::events::{Event, EventLog, Observation, Observations, PROBLEM_PREFIX, Severity};
 use crate::state::records::Record;
 use crate::state::stores::Liveness;
 
@@ -22,8 +22,6 @@ use crate::state::stores::Liveness;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Added to the interval for each region, because an observation visits all of them.
 const POLL_INTERVAL_PER_REGION: Duration = Duration::from_micros(200);
-/// The prefix of the event log's subjects that stand for health findings.
-const PROBLEM_PREFIX: &str = "problem";
 
 /// Lists the recorded events, newest first.
 pub(super) async fn list(State(api): State<Api>) -> Json<Vec<Event>> {
@@ -150,7 +148,7 @@ fn info_observation(
 ) -> Option<Observation> {
     Some(Observation {
         state: state.to_string(),
-        event: Event { at_ms, level: Severity::Info, text },
+        event: Event { at_ms, level: Severity::Info, text, ..Event::default() },
         end_message,
     })
 }
@@ -204,7 +202,7 @@ impl ProblemTracker {
             let observation = Observation {
                 state: format!("{level:?} {stable_title}"),
                 end_message: format!("Cleared: {title}"),
-                event: Event { at_ms, level, text: title },
+                event: Event { at_ms, level, text: title, ..Event::default() },
             };
             observations.insert(subject, Some(observation));
         }

@@ -20,6 +20,9 @@ const EVENTS_MAX: usize = 200;
 /// The maximum length of an event's text, which may include names and versions that other machines have sent.
 const TEXT_CHARS_MAX: usize = 200;
 
+/// The prefix of the subjects that stand for health findings. The name of the check follows, after a space.
+pub(crate) const PROBLEM_PREFIX: &str = "problem";
+
 /// How serious an event is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -39,6 +42,9 @@ pub struct Event {
     pub at_ms: u64,
     pub level: Severity,
     pub text: String,
+    /// The health check that found the problem, or `cluster` for other events. Empty if 0.1.0 has saved the event.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub origin: String,
 }
 
 /// The current state of one subject, with the events to record for it.
@@ -74,6 +80,7 @@ impl EventLog {
                     at_ms: now_ms,
                     level: Severity::Info,
                     text: end_message.clone(),
+                    origin: origin_of(subject),
                 });
             }
             exists
@@ -82,15 +89,15 @@ impl EventLog {
         for (subject, observation) in observations {
             let Some(Observation { state, event, end_message }) = observation else { continue };
             if self.subjects.get(&subject).is_none_or(|(known, _)| *known != state) {
+                new_events.push(Event { origin: origin_of(&subject), ..event });
                 self.subjects.insert(subject, (state, end_message));
-                new_events.push(event);
             }
         }
 
         for event in &new_events {
             let text =
                 event.text.chars().filter(|letter| !letter.is_control()).take(TEXT_CHARS_MAX);
-            self.events.push_front(Event { text: text.collect(), ..*event });
+            self.events.push_front(Event { text: text.collect(), ..event.clone() });
         }
         self.events.truncate(EVENTS_MAX);
         !new_events.is_empty()
@@ -109,6 +116,13 @@ impl EventLog {
     }
 }
 
+/// Returns the [`Event::origin`] of a subject's events.
+fn origin_of(subject: &str) -> String {
+    let check =
+        subject.strip_prefix(PROBLEM_PREFIX).and_then(|rest| rest.split_whitespace().next());
+    check.unwrap_or("cluster").to_string()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -116,7 +130,7 @@ mod tests {
     fn seen(state: Option<&str>, at_ms: u64) -> Observations {
         let observation = state.map(|state| Observation {
             state: state.into(),
-            event: Event { at_ms, level: Severity::Info, text: state.into() },
+            event: Event { at_ms, level: Severity::Info, text: state.into(), ..Event::default() },
             end_message: format!("end of {state}"),
         });
         [("subject".to_string(), observation)].into()

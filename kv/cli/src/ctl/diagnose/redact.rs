@@ -9,15 +9,28 @@ const SENSITIVE_FIELDS: [&str; 6] =
 const BACKUP_FIELDS: [&str; 3] = ["backups", "recovery_point", "standby"];
 /// Fields whose values are constants in the source code. The module and line number identify a log message even after
 /// its text is removed.
-const CONSTANT_FIELDS: [&str; 8] =
-    ["level", "module", "method", "check", "kind", "desc", "phase", "state"];
+const CONSTANT_FIELDS: [&str; 9] =
+    ["level", "module", "method", "check", "origin", "kind", "desc", "phase", "state"];
+
+/// Health checks whose findings and events quote the URLs of backups and imports, or the responses of object stores.
+const UNREDACTED_CHECKS: [&str; 2] = ["backups", "alarms"];
+/// Modules, with their children, whose log lines quote the same. The raft library quotes messages with their entries.
+const UNREDACTED_MODULES: [&str; 5] = [
+    "raft",
+    "skerry_backup",
+    "skerry_admin::service",
+    // Logs the alarms that commands raise.
+    "skerry_scheduler::api::health",
+    // The backups of 0.1.0.
+    "skerry_cli::backup",
+];
 
 /// What the strings of a document may contain, outside the fields listed above.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sensitivity {
     /// Only names, addresses and settings.
     Harmless,
-    /// Keys, but only between the markers that `log.redact` adds. [`is_unredacted`] detects the exceptions.
+    /// Keys, but only between the markers that `log.redact` adds. See [`has_unredacted_origin`] for exceptions.
     Redacted,
     /// Anything, so each string is replaced completely.
     Unredacted,
@@ -52,8 +65,7 @@ fn redact_marked_spans(text: &str) -> String {
 
 /// Redacts the fields of an object, each with the sensitivity that its name and its sibling fields call for.
 fn redact_object(fields: Map<String, Value>, sensitivity: Sensitivity) -> Value {
-    let has_unmarked_data = sensitivity == Sensitivity::Redacted
-        && fields.values().filter_map(Value::as_str).any(is_unredacted);
+    let has_unmarked_data = sensitivity == Sensitivity::Redacted && has_unredacted_origin(&fields);
 
     let mut redacted = Map::new();
     for (name, value) in fields {
@@ -72,11 +84,49 @@ fn redact_object(fields: Map<String, Value>, sensitivity: Sensitivity) -> Value 
     Value::Object(redacted)
 }
 
-/// Whether a string marks a log line, finding or event as one that `log.redact` does not cover. Those about backups
-/// quote URLs and the responses of object stores; the modules of the raft library quote messages with their entries.
-///
-/// This has to search text: the lines come from a library and from nodes that may run 0.1.0, and neither marks them.
-fn is_unredacted(text: &str) -> bool {
-    let text = text.to_lowercase();
-    text.contains("backup") || text.contains("import from") || text.starts_with("raft::")
+/// Whether an object is a log line, finding or event from a part of the program that `log.redact` does not cover.
+fn has_unredacted_origin(fields: &Map<String, Value>) -> bool {
+    let field = |name: &str| fields.get(name).and_then(Value::as_str);
+
+    if let Some(module) = field("module") {
+        return UNREDACTED_MODULES.iter().any(|parent| is_within_module(module, parent));
+    }
+    if let Some(check) = field("check").or(field("origin")) {
+        return UNREDACTED_CHECKS.contains(&check);
+    }
+
+    // An event that 0.1.0 has saved may have any origin.
+    fields.contains_key("at_ms") && fields.contains_key("text")
+}
+
+fn is_within_module(module: &str, parent: &str) -> bool {
+    module.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_origin_of_a_message_decides_whether_it_is_kept_and_its_words_do_not() {
+        let cases = [
+            (json!({ "module": "skerry_backup::service" }), false),
+            (json!({ "module": "raft::raw_node" }), false),
+            (json!({ "module": "raft_engine::purge" }), true),
+            (json!({ "check": "backups" }), false),
+            (json!({ "check": "locks" }), true),
+            (json!({ "at_ms": 1, "origin": "alarms" }), false),
+            (json!({ "at_ms": 1, "origin": "cluster" }), true),
+            (json!({ "at_ms": 1 }), false),
+        ];
+        for (mut object, is_kept) in cases {
+            for text in ["s3://secret failed", "the host backup-1 is down"] {
+                object["text"] = text.into();
+                let redacted = redact(object.clone(), Sensitivity::Redacted);
+                assert_eq!(redacted["text"], if is_kept { text } else { "?" }, "{object}");
+            }
+        }
+    }
 }
