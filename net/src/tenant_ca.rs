@@ -172,6 +172,27 @@ impl Root {
             verifier,
         })
     }
+
+    /// Whether a client's `intermediates` prove that this certificate is forged. Anybody can put another authority's
+    /// public key into a certificate, but cannot have it signed by that authority or by its real issuer.
+    ///
+    /// The real issuer is searched in `authorities`. If it is not there, nothing is proven.
+    fn is_forged(
+        &self,
+        intermediates: &[X509Certificate<'_>],
+        authorities: &[X509Certificate<'_>],
+    ) -> bool {
+        let Some(own) = parse_certificate(&self.certificate) else { return false };
+        let original = intermediates.iter().find(|other| other.public_key().raw == self.public_key);
+        let Some(original) = original else { return false };
+
+        let real_issuer = authorities.iter().find(|issuer| is_signed_by(original, issuer));
+        real_issuer.is_some_and(|issuer| !is_signed_by(&own, issuer) && !is_signed_by(&own, &own))
+    }
+}
+
+fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
+    certificate.verify_signature(Some(issuer.public_key())).is_ok()
 }
 
 fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
@@ -288,11 +309,8 @@ impl TenantTrust {
         peer_trust
     }
 
-    /// Finds the authority nearest to `leaf` that has signed the chain. Returns `None` if the chain names none of
-    /// the tenants' authorities.
-    ///
-    /// A chain that is valid for two tenants is refused. Intermediate certificates are public, so a tenant could
-    /// otherwise put another's into its CA file, and receive the writes of that tenant's clients.
+    /// Finds the authority that has signed a client's chain. Returns `None` if the chain names none of the tenants'
+    /// authorities.
     fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -301,6 +319,7 @@ impl TenantTrust {
     ) -> Option<Result<TenantIssuer, rustls::Error>> {
         let tenants = self.tenants.read();
         let mut candidates = Vec::new();
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for depth in 0..CHAIN_LENGTH_MAX.min(intermediates.len() + 1) {
             let last = match intermediates[..depth].last() {
                 Some(intermediate) => parse_certificate(intermediate)?,
@@ -313,40 +332,68 @@ impl TenantTrust {
                     let may_be_issuer = root.subject == last.issuer().as_raw()
                         && (key_id.is_none() || root.key_id.is_none() || key_id == root.key_id);
                     if may_be_issuer && root.expiry_s >= now.as_secs() {
-                        candidates.push((depth, tenant, root));
+                        let count = counts.entry(tenant.name.as_str()).or_default();
+                        *count += 1;
+                        candidates.push((*count, depth, tenant.as_ref(), root));
                     }
                 }
             }
         }
-        // Authorities without a key identifier match by name alone, and must not displace an exact match.
-        candidates.sort_by_key(|(depth, _, root)| (*depth, root.key_id.is_none()));
+        // Authorities without a key identifier match by name alone, and must not displace an exact match. Tenants take
+        // turns, so that a file full of lookalikes displaces no other tenant.
+        candidates.sort_by_key(|(turn, _, _, root)| (root.key_id.is_none(), *turn));
 
         let mut failure = None;
-        let mut issuer: Option<TenantIssuer> = None;
-        for (depth, tenant, root) in candidates.into_iter().take(CANDIDATES_MAX) {
-            if issuer.as_ref().is_some_and(|issuer| issuer.tenant_name == tenant.name) {
-                continue;
-            }
-            if let Err(error) = root.verifier.verify_client_cert(leaf, &intermediates[..depth], now)
-            {
-                failure = Some(Err(error));
-                continue;
-            }
-            if let Some(first) = &issuer {
-                let message = format!(
-                    "the etcd tenants {} and {} both trust this certificate",
-                    first.tenant_name, tenant.name
-                );
-                return Some(Err(CertRefusal { reason: RefusalReason::Authority, message }.into()));
-            }
-            issuer = Some(TenantIssuer {
-                tenant_name: tenant.name.clone(),
-                certificate_id: tenant.id_in_certificates(),
-                public_key: root.public_key.clone(),
+        let mut signers: Vec<(&Tenant, &Root)> = Vec::new();
+        for (_, depth, tenant, root) in candidates.into_iter().take(CANDIDATES_MAX) {
+            let is_known = signers.iter().any(|(owner, known)| {
+                owner.name == tenant.name && known.public_key == root.public_key
             });
+            if is_known {
+                continue;
+            }
+            match root.verifier.verify_client_cert(leaf, &intermediates[..depth], now) {
+                Ok(_) => signers.push((tenant, root)),
+                Err(error) => failure = Some(Err(error)),
+            }
         }
-        issuer.map(Ok).or(failure)
+        select_issuer(signers, intermediates).or(failure)
     }
+}
+
+/// Selects the tenant of a chain that is valid for all of `signers`. Returns `None` if there is none.
+///
+/// A chain that is valid for two tenants is refused. Intermediate certificates are public, so a tenant could otherwise
+/// put another's into its CA file, and receive the writes of that tenant's clients. A forged authority does not count,
+/// because the scheduler cannot recognize it, and it would lock those clients out.
+fn select_issuer(
+    mut signers: Vec<(&Tenant, &Root)>,
+    intermediates: &[CertificateDer<'_>],
+) -> Option<Result<TenantIssuer, rustls::Error>> {
+    let (first, _) = *signers.first()?;
+    if signers.iter().any(|(tenant, _)| tenant.name != first.name) {
+        let presented: Vec<_> =
+            intermediates.iter().take(CHAIN_LENGTH_MAX).filter_map(parse_certificate).collect();
+        let mut authorities = presented.clone();
+        for &(_, root) in &signers {
+            authorities.extend(parse_certificate(&root.certificate));
+        }
+        signers.retain(|(_, root)| !root.is_forged(&presented, &authorities));
+    }
+
+    let (tenant, root) = *signers.first()?;
+    if let Some((other, _)) = signers.iter().find(|(other, _)| other.name != tenant.name) {
+        let message = format!(
+            "the etcd tenants {} and {} both trust this certificate",
+            tenant.name, other.name
+        );
+        return Some(Err(CertRefusal { reason: RefusalReason::Authority, message }.into()));
+    }
+    Some(Ok(TenantIssuer {
+        tenant_name: tenant.name.clone(),
+        certificate_id: tenant.id_in_certificates(),
+        public_key: root.public_key.clone(),
+    }))
 }
 
 /// Verifies the client of one handshake on the etcd port.
@@ -417,14 +464,23 @@ mod tests {
 
     use super::*;
 
+    fn authority_params(name: &str) -> CertificateParams {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params
+    }
+
+    fn set_ca(trust: &TenantTrust, name: &str, trusted_ca: String) {
+        let record = Tenant { name: name.into(), trusted_ca, ..Tenant::default() };
+        trust.update(name, Some(Arc::new(record)));
+    }
+
     fn new_authority(
         name: &str,
         parent: Option<&Issuer<'_, KeyPair>>,
     ) -> (Certificate, Issuer<'static, KeyPair>) {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-
+        let params = authority_params(name);
         let key = KeyPair::generate().unwrap();
         let certificate = match parent {
             Some(parent) => params.signed_by(&key, parent),
@@ -447,10 +503,7 @@ mod tests {
         assert!(!parse(&namesake).overlaps(&parse(&intermediate)));
 
         let trust = TenantTrust::default();
-        let add_tenant = |name: &str, ca: &Certificate| {
-            let record = Tenant { name: name.into(), trusted_ca: ca.pem(), ..Tenant::default() };
-            trust.update(name, Some(Arc::new(record)));
-        };
+        let add_tenant = |name: &str, ca: &Certificate| set_ca(&trust, name, ca.pem());
         let chain = [intermediate.der().clone(), root.der().clone()];
         let verify = || trust.verify(leaf.der(), &chain, UnixTime::now()).unwrap();
 
@@ -458,6 +511,39 @@ mod tests {
         add_tenant("shop", &namesake);
         assert_eq!(verify().unwrap().tenant_name, "bank");
         add_tenant("thief", &intermediate);
+        assert!(verify().is_err());
+    }
+
+    #[test]
+    fn a_forged_intermediate_does_not_lock_another_tenant_out() {
+        let (root, root_issuer) = new_authority("root", None);
+        let (intermediate, issuer) = new_authority("intermediate", Some(&root_issuer));
+        let key = KeyPair::generate().unwrap();
+        let leaf = CertificateParams::default().signed_by(&key, &issuer).unwrap();
+
+        let trust = TenantTrust::default();
+        let chain = [intermediate.der().clone()];
+        let verify = || trust.verify(leaf.der(), &chain, UnixTime::now()).unwrap();
+        set_ca(&trust, "bank", root.pem());
+
+        // A forgery can name any issuer, including itself.
+        for issuer_name in ["root", "intermediate", "other"] {
+            let (_, forger) = new_authority(issuer_name, None);
+            let forged = authority_params("intermediate").signed_by(issuer.key(), &forger).unwrap();
+            set_ca(&trust, "thief", forged.pem());
+            assert_eq!(verify().unwrap().tenant_name, "bank");
+        }
+
+        for name in ["a", "b", "c", "d"] {
+            let (lookalike, _) = new_authority("intermediate", None);
+            set_ca(&trust, name, lookalike.pem().repeat(CANDIDATES_MAX / 4));
+        }
+        assert_eq!(verify().unwrap().tenant_name, "bank");
+
+        // A renewed certificate is genuine, so its tenant's clients must not be sent to another tenant.
+        let mut params = authority_params("intermediate");
+        params.serial_number = Some(2_u64.into());
+        set_ca(&trust, "shop", params.signed_by(issuer.key(), &root_issuer).unwrap().pem());
         assert!(verify().is_err());
     }
 }
