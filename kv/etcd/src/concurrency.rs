@@ -68,17 +68,24 @@ pub struct ConcurrencyService {
     pub memory: Arc<dyn StreamMemory>,
 }
 
-type CampaignSender = oneshot::Sender<Result<CampaignResponse>>;
+/// The outcome of a successful campaign.
+struct Victory {
+    leader: LeaderKey,
+    /// The header from the start of the wait, which etcd returns for a campaign.
+    queued_header: Option<ResponseHeader>,
+    /// The header from the end of the wait, which etcd returns for a lock.
+    won_header: Option<ResponseHeader>,
+}
+
+type CampaignSender = oneshot::Sender<Result<Victory>>;
 /// A stream of watch events. It ends with [`Error::COMPACTED`] if it falls behind a compaction.
 type Events = BoxStream<'static, Result<Event>>;
 
 impl ConcurrencyService {
     /// Waits until the caller holds the lock. A lock is an election without a value.
     pub async fn lock(self, LockRequest { name, lease }: LockRequest) -> Result<LockResponse> {
-        match self.campaign(CampaignRequest { name, lease, value: Bytes::new() }).await {
-            Ok(CampaignResponse { header, leader }) => {
-                Ok(LockResponse { header, key: leader.unwrap_or_default().key })
-            }
+        match self.acquire(CampaignRequest { name, lease, value: Bytes::new() }).await {
+            Ok(victory) => Ok(LockResponse { header: victory.won_header, key: victory.leader.key }),
             Err(error) if error == NOT_LEADER => Err(SESSION_EXPIRED),
             Err(error) => Err(error),
         }
@@ -92,6 +99,12 @@ impl ConcurrencyService {
 
     /// Waits until the candidate is the leader. Fails as soon as its key is gone. Dropping the future removes the key.
     pub async fn campaign(self, request: CampaignRequest) -> Result<CampaignResponse> {
+        let victory = self.acquire(request).await?;
+        Ok(CampaignResponse { header: victory.queued_header, leader: Some(victory.leader) })
+    }
+
+    /// Runs a campaign, and removes the candidate's key unless the caller learns that it has won.
+    async fn acquire(self, request: CampaignRequest) -> Result<Victory> {
         let (mut caller, outcome) = oneshot::channel();
 
         // The campaign runs in its own task, so that the removal of the key cannot overtake a put that is in flight.
@@ -125,7 +138,7 @@ impl ConcurrencyService {
         CampaignRequest { name, mut lease, value }: CampaignRequest,
         caller: &mut CampaignSender,
         to_remove: &mut Option<(Bytes, i64)>,
-    ) -> Result<CampaignResponse> {
+    ) -> Result<Victory> {
         if lease == 0 {
             lease = execute!(self, LeaseGrant(LeaseGrantRequest { ttl: TTL_DEFAULT_S, id: 0 })).id;
         }
@@ -164,8 +177,12 @@ impl ConcurrencyService {
                 return Err(NOT_LEADER);
             };
             let Some(predecessor) = older.kvs.pop() else {
-                let leader = Some(LeaderKey { name, key, rev: create_revision, lease });
-                return Ok(CampaignResponse { header: response.header, leader });
+                let leader = LeaderKey { name, key, rev: create_revision, lease };
+                return Ok(Victory {
+                    leader,
+                    queued_header: put.header,
+                    won_header: response.header,
+                });
             };
 
             // The key has a predecessor, so no earlier call has won with it. Check again when either key changes.
@@ -447,6 +464,25 @@ mod tests {
         // This call wins after its caller has gone.
         assert_eq!(lock(10).now_or_never(), None);
         assert!(fixture.at_once(lock(11)).unwrap().is_ok());
+    }
+
+    #[test]
+    fn a_campaign_returns_the_revision_before_its_wait_and_a_lock_the_one_after() {
+        let (fixture, call) = start();
+        let lock = |lease| call.clone().lock(LockRequest { name: "l".into(), lease }).boxed();
+        let revoke = |id| fixture.execute(Request::LeaseRevoke(LeaseRevokeRequest { id })).unwrap();
+        let first = revision_of(fixture.run(lock(10)).unwrap().header);
+
+        let request = CampaignRequest { name: "l".into(), lease: 11, value: Bytes::new() };
+        let mut campaign = call.clone().campaign(request).boxed();
+        assert_eq!(fixture.at_once(&mut campaign), None);
+        let mut waiter = lock(12);
+        assert_eq!(fixture.at_once(&mut waiter), None);
+
+        revoke(10);
+        assert_eq!(revision_of(fixture.run(campaign).unwrap().header), first + 1);
+        revoke(11);
+        assert_eq!(revision_of(fixture.run(waiter).unwrap().header), first + 4);
     }
 
     #[test]
