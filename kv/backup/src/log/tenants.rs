@@ -18,7 +18,7 @@
 //! with its last key. Leases do not run before the tenant is opened. A lease that never had a key is not copied.
 //!
 //! Users and roles are not in a tenant's log either. Leaders report a stamp that changes with them, and the next entry
-//! then carries all of them.
+//! then carries all of them, with the revision at which they last changed.
 //!
 //! **Invariant.** Every entry takes a tenant from one whole revision to another, and a restore applies only those that
 //! continue the revision it has. Checked by `a_tenant_takes_only_the_revisions_that_continue_it`.
@@ -220,6 +220,9 @@ pub struct TenantFilter {
     pub tenants: BTreeMap<String, (u32, i64)>,
     /// Changes after this revision are dropped.
     revision_max: Option<i64>,
+    /// Changes of users and roles may be missing from this revision on. An entry has only their last state, so if that
+    /// is too new, the states before it are dropped too.
+    pub(crate) auth_incomplete_from: Option<i64>,
 }
 
 impl TenantFilter {
@@ -228,7 +231,7 @@ impl TenantFilter {
             .iter()
             .map(|tenant| (tenant.name.clone(), (tenant.id, tenant.revision)))
             .collect();
-        TenantFilter { tenants, revision_max }
+        TenantFilter { tenants, revision_max, auth_incomplete_from: None }
     }
 
     /// Returns the part of `entry` that is to be applied.
@@ -254,6 +257,10 @@ impl TenantFilter {
                 load.changes.retain(|kv| {
                     current_revision < kv.mod_revision && kv.mod_revision <= revision_max
                 });
+                let later_auth = load.auth.take_if(|auth| auth.key_revision > revision_max);
+                if later_auth.is_some() && entry.previous <= revision_max {
+                    self.auth_incomplete_from.get_or_insert(current_revision);
+                }
                 entry.revision.min(revision_max).max(current_revision)
             }
             _ => return None,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use pollster::block_on;
 use skerry_proto::backuppb::{Record, Space};
-use skerry_proto::etcdpb::Load;
+use skerry_proto::etcdpb::{AuthStore, Load};
 use skerry_proto::etcdserverpb::KeyValue;
 use skerry_proto::region::KeyBounds;
 
@@ -264,4 +264,19 @@ fn a_tenant_takes_only_the_revisions_that_continue_it() {
     let admitted = [admit(1, 5, 6), admit(2, 6, 7), admit(2, 3, 6), admit(2, 6, 9)];
     assert_eq!(admitted, [None, None, Some(vec![6]), Some(vec![7, 8])]);
     assert_eq!(admit(3, 0, 2), Some(vec![1, 2]), "a later tenant has taken the name");
+}
+
+#[test]
+fn a_restore_to_a_revision_takes_no_later_users() {
+    let admit = |key_revision| {
+        let tenant = EtcdTenant { id: 2, revision: 5, ..EtcdTenant::default() };
+        let mut filter = TenantFilter::new(&[tenant], Some(8));
+        let auth = Some(AuthStore { key_revision, ..AuthStore::default() });
+        let change = Some(TenantChange::Revisions(Load { auth, ..Load::default() }));
+        let entry = TenantEntry { id: 2, name: String::new(), previous: 5, revision: 9, change };
+        let TenantChange::Revisions(load) = filter.admit(entry)?.change? else { return None };
+        Some((load.auth.is_some(), filter.auth_incomplete_from))
+    };
+    assert_eq!(admit(8), Some((true, None)));
+    assert_eq!(admit(9), Some((false, Some(5))));
 }

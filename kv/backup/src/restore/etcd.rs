@@ -53,6 +53,8 @@ pub(super) struct EtcdRestore {
     log: Option<(Replay, TenantFilter)>,
     /// The ids of the tenants that an interrupted restore has left in the cluster.
     unfinished_ids: Vec<u32>,
+    /// The revision from which the log may lack changes of the selected tenant's users and roles.
+    auth_incomplete_from: Option<i64>,
     /// A message for each selected tenant that the backup could not read.
     pub(super) unread: Vec<String>,
 }
@@ -151,6 +153,7 @@ impl EtcdRestore {
             Ok(())
         };
         replay.run(repository, REPLAY_MEMORY_BYTES, &ProgressMeter::silent(), check).await?;
+        self.auth_incomplete_from = filter.auth_incomplete_from;
 
         // The log has no deletion for a tenant that lived only between two of its listings.
         let backup_end_ts = backup.origin().ts;
@@ -412,6 +415,12 @@ impl EtcdRestore {
             "The etcd tenant {} is as of backup {}{and_log}, revision {}.",
             tenant.name, self.backup, tenant.revision
         ));
+        if let Some(revision) = self.auth_incomplete_from {
+            report.notes.push(format!(
+                "Its users or roles changed at about that time. Changes from revision {revision} on may be missing, \
+                 so check them, and whether authentication is enabled."
+            ));
+        }
         Ok(())
     }
 

@@ -230,11 +230,12 @@ async fn find_revision(
     let end = end.ok_or_else(missing)?;
     let (id, _) = end.tenants.iter().find(|(_, tenant)| tenant.name == name).ok_or_else(missing)?;
 
-    let has_revision = |header: &SegmentHeader| {
+    // Users and roles can change until the next revision begins.
+    let is_past_revision = |header: &SegmentHeader| {
         header.number >= end.number
-            || header.tenants.get(id).is_some_and(|tenant| tenant.revision >= revision)
+            || header.tenants.get(id).is_some_and(|tenant| tenant.revision > revision)
     };
-    let [_, header] = repository.search_log(has_revision).await?;
+    let [_, header] = repository.search_log(is_past_revision).await?;
     let header = header.ok_or_else(missing)?;
 
     // Search backwards for the newest backup that has not yet passed the revision.

@@ -86,6 +86,7 @@ pub(crate) fn change(host: &Host, reader: &mut TenantReader, command: &AuthComma
     if !matches!(action, Action::Enable(_)) {
         row.store.revision = row.store.revision.saturating_add(1);
     }
+    row.store.key_revision = reader.state.revision;
     storage::write_row(host, reader, row)
 }
 

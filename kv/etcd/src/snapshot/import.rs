@@ -255,7 +255,7 @@ fn read_auth(database: &mut Database<impl Read + Seek>) -> Result<AuthStore> {
 
     let users = read_messages(database, USERS_BUCKET)?;
     let roles = read_messages(database, ROLES_BUCKET)?;
-    Ok(AuthStore { is_enabled, revision, users, roles })
+    Ok(AuthStore { is_enabled, revision, users, roles, key_revision: 0 })
 }
 
 /// Decodes all values of a bucket.

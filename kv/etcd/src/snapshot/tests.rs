@@ -162,7 +162,13 @@ fn users_roles_and_the_remaining_time_of_leases_are_saved() {
         options: None,
     };
     let role = Role { name: "root".into(), ..Role::default() };
-    let auth = AuthStore { is_enabled: true, revision: 9, users: vec![user], roles: vec![role] };
+    let auth = AuthStore {
+        is_enabled: true,
+        revision: 9,
+        users: vec![user],
+        roles: vec![role],
+        key_revision: 0,
+    };
     let loads = vec![
         Load { auth: Some(auth), ..Load::default() },
         Load { leases: vec![Lease { id: -7, ttl_s: 900, remaining_s: 300 }], ..Load::default() },

@@ -1,7 +1,9 @@
 //! The users and roles of etcd tenants in backups, in the log and on a standby.
 
+use skerry_proto::etcdserverpb::AuthUserListRequest;
+use skerry_proto::etcdserverpb::auth_client::AuthClient;
 use skerry_tests::client::http_with_body;
-use skerry_tests::etcd::EtcdTestClient;
+use skerry_tests::etcd::{EtcdTestClient, block_on};
 use skerry_tests::wait::until;
 
 use super::log::{follow, now, reach};
@@ -48,4 +50,40 @@ fn every_copy_of_a_tenant_needs_its_password() {
         assert_eq!(error.message(), "etcdserver: user name is empty");
         call_auth(copy, "authenticate", ROOT_LOGIN);
     }
+}
+
+#[test]
+fn a_restore_to_a_revision_has_the_users_from_before_the_next_write() {
+    let ground = TestEnv::new();
+    let (source, at) = cluster(&ground, "source");
+    let location = place(&ground, "continuous");
+    let etcd = EtcdTestClient::new(source.etcd_address());
+    etcd.put("a", "0").unwrap();
+    run(at, &format!("backup every 1h {location} --log"));
+    reach(at, "log", 0);
+
+    let add_user = |name: &str| {
+        let stamp = || json(at, "etcd show default")["auth_stamp"].as_u64();
+        let old_stamp = stamp();
+        call_auth(&source, "user/add", &format!(r#"{{"name": "{name}", "password": "secret"}}"#));
+        until("the user is reported", || (stamp() != old_stamp).then_some(()));
+        reach(at, "log", now(at));
+    };
+    let first = etcd.put("a", "1").unwrap();
+    add_user("early");
+    let second = etcd.put("a", "2").unwrap();
+    let third = etcd.put("a", "3").unwrap();
+    add_user("late");
+
+    let users_at = |revision: i64| {
+        let name = format!("at-{revision}");
+        let selection =
+            format!("--etcd-tenant default --revision {revision} --into-etcd-tenant {name}");
+        run(at, &format!("backup restore {location} {selection}"));
+        let mut auth = AuthClient::new(etcd.tenant(&name).channel());
+        block_on(auth.user_list(AuthUserListRequest {})).unwrap().into_inner().users
+    };
+    assert_eq!(users_at(first), ["early"]);
+    assert_eq!(users_at(second), ["early"]);
+    assert_eq!(users_at(third), ["early", "late"]);
 }
