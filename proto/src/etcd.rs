@@ -3,8 +3,8 @@
 
 use std::fmt;
 
-use crate::etcdpb::Tenant;
 use crate::etcdpb::reply::Response;
+use crate::etcdpb::{AuthStore, Tenant};
 use crate::etcdserverpb::ResponseHeader;
 use crate::metapb;
 use crate::region::KeyBounds;
@@ -119,6 +119,32 @@ impl Tenant {
     /// Returns the most operations that a transaction may have.
     pub fn txn_ops_limit(&self) -> u32 {
         if self.txn_ops_max == 0 { TXN_OPS_DEFAULT } else { self.txn_ops_max }
+    }
+}
+
+/// Rises with every change of a tenant's users and roles. etcd's auth revision does not count enabling authentication,
+/// so the lowest bit holds that flag. The default is the version of a tenant that has never had users.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AuthVersion(u64);
+
+impl AuthVersion {
+    pub fn of(store: &AuthStore) -> AuthVersion {
+        AuthVersion((store.revision << 1) | u64::from(store.is_enabled))
+    }
+
+    /// Extracts the version from the result of [`AuthVersion::to_stamp`].
+    pub fn from_stamp(stamp: u64) -> AuthVersion {
+        AuthVersion(stamp >> 32)
+    }
+
+    /// Returns an auth stamp, which is never 0. `random` distinguishes different changes that got the same version.
+    pub fn to_stamp(self, random: u32) -> u64 {
+        (self.0 << 32) | u64::from(random.max(1))
+    }
+
+    /// Whether authentication is enabled.
+    pub fn is_enabled(self) -> bool {
+        self.0 & 1 == 1
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use prost::Message as _;
+use skerry_proto::etcd::AuthVersion;
 use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, Lease, Load};
 use skerry_proto::etcdserverpb::KeyValue;
 
@@ -36,11 +37,13 @@ impl TenantReader {
             return needs_export;
         }
 
-        // The upper half of the stamp rises with each change of users and roles, unless a forced recovery has undone
+        // The version in the stamp rises with each change of users and roles, unless a forced recovery has undone
         // some. A replay would then keep the undone ones.
         let auth_stamp = self.state.auth_stamp;
         let has_auth_changed = auth_stamp != request.auth_stamp;
-        if has_auth_changed && auth_stamp >> 32 <= request.auth_stamp >> 32 {
+        if has_auth_changed
+            && AuthVersion::from_stamp(auth_stamp) <= AuthVersion::from_stamp(request.auth_stamp)
+        {
             return needs_export;
         }
 

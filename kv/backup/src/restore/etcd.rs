@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skerry_proto::etcd::AuthVersion;
 use skerry_proto::etcdpb::Load;
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::pdpb::StoreStats;
@@ -53,6 +54,8 @@ pub(super) struct EtcdRestore {
     log: Option<(Replay, TenantFilter)>,
     /// The ids of the tenants that an interrupted restore has left in the cluster.
     unfinished_ids: Vec<u32>,
+    /// The version of each tenant's users and roles after the restore, by its id in the backup.
+    auth_versions: BTreeMap<u32, AuthVersion>,
     /// The revision from which the log may lack changes of the selected tenant's users and roles.
     auth_incomplete_from: Option<i64>,
     /// A message for each selected tenant that the backup could not read.
@@ -89,6 +92,10 @@ impl EtcdRestore {
             unread,
             ..EtcdRestore::default()
         };
+
+        for tenant in &manifest.etcd_tenants {
+            restore.auth_versions.insert(tenant.id, AuthVersion::from_stamp(tenant.auth_stamp));
+        }
 
         if let Some(replay) = replay.filter(|replay| replay.etcd_last > replay.from.last) {
             let result = restore.add_log(repository, manifest, replay, selection).await;
@@ -139,16 +146,15 @@ impl EtcdRestore {
         let mut filter =
             TenantFilter::new(&self.tenants, selection.and_then(|selection| selection.revision));
         self.log = Some((replay, filter.clone()));
+        let auth_versions = &mut self.auth_versions;
         let check = async |write| {
             if let ReplayWrite::Tenant(entry) = write
                 && selection.is_none_or(|selection| selection.name == entry.name)
-                && let Some(TenantChange::Export(json)) =
-                    filter.admit(entry).and_then(|entry| entry.change)
+                && let Some(entry) = filter.admit(entry)
+                && let Some(change) = entry.change
             {
-                // Read the parts only to verify them, so that damage is found before anything is written.
-                for part in parse_parts(&json)? {
-                    read_part(repository, &part).await?;
-                }
+                check_change(repository, change, auth_versions.entry(entry.id).or_default())
+                    .await?;
             }
             Ok(())
         };
@@ -191,6 +197,7 @@ impl EtcdRestore {
             let name = &existing.name;
             if self.has_tenant(name) && self.may_replace {
                 self.check_replacement(name, cluster.id(), &stores)?;
+                self.check_keeps_auth(&existing)?;
                 self.replaced = Some(existing);
                 continue;
             }
@@ -234,6 +241,28 @@ impl EtcdRestore {
             )));
         }
         Ok(())
+    }
+
+    /// Refuses a replacement that would turn authentication off. The scheduler checks this again when it switches over.
+    fn check_keeps_auth(&self, existing: &EtcdTenantInfo) -> Result<()> {
+        let has_auth = AuthVersion::from_stamp(existing.auth_stamp.unwrap_or(0)).is_enabled();
+        let backup_has_auth = self.tenants.iter().all(|tenant| {
+            self.auth_versions.get(&tenant.id).is_some_and(|version| version.is_enabled())
+        });
+
+        if has_auth && !backup_has_auth {
+            return Err(Error::Refused(format!(
+                "the etcd tenant {} has authentication enabled, but its backup does not. Nothing was written; restore \
+                 a later backup, restore under another name, or disable authentication first",
+                existing.name
+            )));
+        }
+        Ok(())
+    }
+
+    /// Whether the restore replaces an existing tenant.
+    pub(super) fn is_replacement(&self) -> bool {
+        self.replaced.is_some()
     }
 
     /// Verifies the data files. Skips each tenant that has a corrupted one, and returns a message for it.
@@ -459,6 +488,30 @@ async fn wait_for_deletions(cluster: &dyn Admin, is_needed: impl Fn(&str) -> boo
             break;
         }
         sleep(cluster, Duration::from_secs(1)).await;
+    }
+    Ok(())
+}
+
+/// Verifies the files of a change, so that damage is found before anything is written. Updates `auth` to the version
+/// that [`load_change`] will leave.
+async fn check_change(
+    repository: &Repository,
+    change: TenantChange,
+    auth: &mut AuthVersion,
+) -> Result<()> {
+    match change {
+        TenantChange::Revisions(Load { auth: Some(store), .. }) => {
+            *auth = AuthVersion::of(&store).max(*auth);
+        }
+        TenantChange::Export(json) => {
+            *auth = AuthVersion::default();
+            for part in parse_parts(&json)? {
+                if let Some(store) = read_part(repository, &part).await?.auth {
+                    *auth = AuthVersion::of(&store);
+                }
+            }
+        }
+        TenantChange::Revisions(_) | TenantChange::Deleted(()) => {}
     }
     Ok(())
 }

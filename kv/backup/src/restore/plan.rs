@@ -134,6 +134,10 @@ impl<'a> RestorePlan<'a> {
 
         let write = etcd.run(self.cluster, self.moment.repository, report, self.meter);
         let result = self.tracker.track(write).await;
+        if etcd.is_replacement() {
+            // A replacement keeps nothing to resume, and --resume would tie the next attempt to this backup.
+            return result.map_err(|error| error.with_advice("Add --restart to the next attempt"));
+        }
         result.map_err(|error| self.tracker.with_resume_advice(error, "--restart"))
     }
 

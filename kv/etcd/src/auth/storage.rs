@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use ring::hmac;
+use skerry_proto::etcd::AuthVersion;
 use skerry_proto::etcdpb::AuthStore;
 use skerry_proto::etcdserverpb::permission::Type;
 
@@ -54,8 +55,7 @@ pub(super) fn write_row(host: &Host, reader: &mut TenantReader, mut row: AuthRow
             (0..TOKEN_KEY_WORDS).flat_map(|_| host.runtime.random().to_be_bytes()).collect();
     }
 
-    let random = (host.runtime.random() as u32).max(1);
-    reader.state.auth_stamp = (version(&row.store) << 32) | u64::from(random);
+    reader.state.auth_stamp = AuthVersion::of(&row.store).to_stamp(host.runtime.random() as u32);
     reader.state.is_auth_enabled = row.store.is_enabled;
     reader.rows.put(RowKind::Auth, &[], &row);
     cache_policy(host, reader, row);
@@ -65,7 +65,8 @@ pub(super) fn write_row(host: &Host, reader: &mut TenantReader, mut row: AuthRow
 /// Replaces the users and roles of a tenant that is being restored or imported.
 pub(crate) fn load(host: &Host, reader: &mut TenantReader, store: &AuthStore) -> Result<()> {
     // A request may arrive twice, and a backup may be newer than the first changes in its log.
-    if reader.auth_store()?.is_some_and(|loaded| version(&loaded) >= version(store)) {
+    if reader.auth_store()?.is_some_and(|loaded| AuthVersion::of(&loaded) >= AuthVersion::of(store))
+    {
         return Ok(());
     }
 
@@ -84,11 +85,6 @@ pub(crate) fn load(host: &Host, reader: &mut TenantReader, store: &AuthStore) ->
         role.key_permission.sort_by(|left, right| left.key.cmp(&right.key));
     }
     write_row(host, reader, AuthRow { store, token_key: Vec::new() })
-}
-
-/// Returns a number that rises with every change. etcd's auth revision does not count enabling authentication.
-fn version(store: &AuthStore) -> u64 {
-    (store.revision << 1) | u64::from(store.is_enabled)
 }
 
 /// Indexes the permissions in `row`, and caches the result under the stamp of `reader`.

@@ -45,6 +45,8 @@ fn every_copy_of_a_tenant_needs_its_password() {
     run(from_backup.1, &format!("backup restore {single}"));
     run(from_log.1, &format!("backup restore {continuous}"));
     run(standby.1, "backup promote");
+    // Only the log shows that this replacement keeps authentication enabled.
+    run(from, &format!("backup restore {continuous} --etcd-tenant default --replace"));
     for (copy, _) in [&from_backup, &from_log, &standby] {
         let error = EtcdTestClient::new(copy.etcd_address()).get("a").unwrap_err();
         assert_eq!(error.message(), "etcdserver: user name is empty");

@@ -188,11 +188,11 @@ fn a_restore_in_place_does_not_turn_authentication_off() {
     });
 
     let replace = format!("backup restore {backups} --etcd-tenant default --replace");
-    ctl(scheduler, &replace).assert_failed(&["has authentication enabled"]);
+    ctl(scheduler, &replace).assert_failed(&["has authentication enabled", "Nothing was written"]);
     assert_eq!(error_of(etcd.get("key")), "etcdserver: user name is empty");
 
     ctl(scheduler, &format!("backup create {backups}")).assert_success();
-    ctl(scheduler, &format!("{replace} --restart")).assert_success();
+    ctl(scheduler, &replace).assert_success();
     until("the restored tenant serves", || log_in(&etcd, "root", PASSWORD).ok());
 }
 
