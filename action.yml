@@ -4,7 +4,7 @@ description: Gives a job a TiKV to test against. A whole cluster in one process,
 inputs:
   version:
     description: The release to download
-    default: '0.1.0'
+    default: '0.2.0'
   download:
     description: Where the release's files are, an address or a folder; the release of this repository if empty
     default: ''

@@ -1,6 +1,6 @@
 # Every night runs each part of `make nightly` in a job of its own, cargo without make, and the tests of the packages.
 #
-# The part `upgrade` is left out. It needs a release with an older data format, and 0.1.0 has the current one.
+# The part `upgrade` is left out, and `everything` skips its upgrade: both need the binary of the previous release.
 name: nightly
 
 on:

@@ -2,7 +2,7 @@
 name: skerry
 
 x-image: &image
-  image: ${SKERRY_IMAGE:-skerry:0.1.0}
+  image: ${SKERRY_IMAGE:-skerry:0.2.0}
   # No image is published, so one of this name in a registry would be a stranger's.
   pull_policy: never
   read_only: true

@@ -74,7 +74,7 @@ fn each_nightly_part_has_a_job() {
     let (_, rest) = tiers.split_once("NIGHTLY=(").expect("tests/run lists the parts");
     let (parts, _) = rest.split_once(')').expect("the list ends");
 
-    // No release has an older data format to upgrade from.
+    // The workflow has no binary of the previous release to upgrade from.
     let jobs: Vec<&str> = parts.split_whitespace().filter(|part| *part != "upgrade").collect();
     let matrix = format!("part: [{}]", jobs.join(", "));
     assert!(text(".github/workflows/nightly.yml").contains(&matrix), "nightly.yml lacks {matrix}");
