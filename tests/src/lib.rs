@@ -54,6 +54,7 @@ pub mod link_shape;
 pub mod local_cluster;
 pub mod machine;
 pub mod network;
+mod packet_relay;
 pub mod power_loss;
 pub mod preload;
 pub mod process;

@@ -1,4 +1,5 @@
-//! Delay, bandwidth and loss for the [proxies](crate::proxy). This module only computes when bytes arrive.
+//! Delay, bandwidth and loss for [proxies](crate::proxy) and [networks](crate::network). This module only computes
+//! when bytes arrive.
 //!
 //! A proxy carries a byte stream, so it cannot drop a packet. It imitates what an application sees when TCP recovers
 //! from a loss: the lost bytes, and all later ones of that connection, arrive late. It imitates no congestion control.
@@ -12,6 +13,8 @@ const PACKET_BYTES: usize = 1_500;
 const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(200);
 /// How many times in a row a packet can be lost.
 const RETRANSMISSIONS_MAX: u32 = 6;
+/// A packet that would wait longer than this for bandwidth is dropped, as by a router whose buffer is full.
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// The properties of a link. The default is a perfect link.
 #[derive(Clone, Copy, Debug, Default)]
@@ -61,11 +64,24 @@ impl ShapedLink {
 
     /// Queues `bytes` behind those that the link is already sending.
     pub(crate) fn transmit(&mut self, bytes: usize, now: Duration) -> Transmission {
+        let sent_at = self.enqueue(bytes, now);
+        let delay = self.shape.round_trip / 2 + self.recovery_time(bytes);
+        Transmission { sent_at, arrives_at: sent_at + delay }
+    }
+
+    /// Queues one IP packet. Returns when it arrives, or `None` if it is lost.
+    pub(crate) fn transmit_packet(&mut self, bytes: usize, now: Duration) -> Option<Duration> {
+        if self.idle_at > now + QUEUE_DELAY_MAX || self.rng.percent(self.shape.loss_percent) {
+            return None;
+        }
+        Some(self.enqueue(bytes, now) + self.shape.round_trip / 2)
+    }
+
+    /// Reserves bandwidth for `bytes`, and returns when they will have been sent.
+    fn enqueue(&mut self, bytes: usize, now: Duration) -> Duration {
         let nanos = self.shape.megabits_per_second.map_or(0, |rate| bytes as u64 * 8_000 / rate);
         self.idle_at = self.idle_at.max(now) + Duration::from_nanos(nanos);
-
-        let delay = self.shape.round_trip / 2 + self.recovery_time(bytes);
-        Transmission { sent_at: self.idle_at, arrives_at: self.idle_at + delay }
+        self.idle_at
     }
 
     /// Chooses which packets are lost, and returns the time until all of them have been retransmitted.
@@ -98,6 +114,17 @@ mod tests {
         for (now, sent_at) in [(0, 10), (0, 20), (500, 510)] {
             let expected = Transmission { sent_at: ms(sent_at), arrives_at: ms(sent_at + 50) };
             assert_eq!(link.transmit(10_000, ms(now)), expected);
+        }
+    }
+
+    #[test]
+    fn a_full_queue_drops_packets() {
+        let shape = LinkShape::default().round_trip_ms(100).megabits_per_second(1);
+        let mut link = ShapedLink::new(shape, 1);
+
+        for (now, arrival) in [(0, Some(90)), (0, Some(130)), (0, None), (40, Some(170))] {
+            let arrives_at = link.transmit_packet(5_000, Duration::from_millis(now));
+            assert_eq!(arrives_at, arrival.map(Duration::from_millis));
         }
     }
 

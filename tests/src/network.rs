@@ -5,6 +5,7 @@
 //! 3. [`Network::block_link`] blackholes the route from one member to another: packets in this direction are silently
 //!    dropped. Clients still reach every member.
 //! 4. [`Network::heal_partitions`] restores all routes. TCP retransmits lost packets in its own time.
+//! 5. [`Network::shape_link`] routes one direction through a relay that delays, limits and drops its packets.
 //!
 //! Unlike the proxies of `proxy.rs`, this can lose acknowledgements and leave connections half open.
 //!
@@ -15,9 +16,14 @@ use std::process::Command;
 
 use parking_lot::Mutex;
 
+use crate::link_shape::LinkShape;
+use crate::packet_relay::{MTU, PacketRelay, create_tun_device};
+
 const BRIDGE: &str = "br0";
 /// The end of the veth pair inside the namespace.
 const INNER_INTERFACE: &str = "eth0";
+/// The device inside the namespace that leads to the relay.
+const RELAY_INTERFACE: &str = "relay0";
 /// The last number of the bridge's address; members count from one.
 const BRIDGE_HOST: u8 = 254;
 
@@ -25,6 +31,8 @@ pub struct Network {
     members: Mutex<u8>,
     /// The blocked directions, as (sender, receiver).
     blocked_links: Mutex<Vec<(usize, usize)>>,
+    /// Started when the first link is shaped.
+    relay: Mutex<Option<PacketRelay>>,
 }
 
 impl Network {
@@ -34,7 +42,11 @@ impl Network {
         ip(&format!("link add name {BRIDGE} type bridge"))?;
         ip(&format!("addr add {}/24 dev {BRIDGE}", address(BRIDGE_HOST)))?;
         ip(&format!("link set dev {BRIDGE} up"))?;
-        Ok(Network { members: Mutex::default(), blocked_links: Mutex::default() })
+        Ok(Network {
+            members: Mutex::default(),
+            blocked_links: Mutex::default(),
+            relay: Mutex::default(),
+        })
     }
 
     /// Adds a member. Returns its namespace and its address.
@@ -50,7 +62,7 @@ impl Network {
         ip(&format!("-n {namespace} addr add {address}/24 dev {INNER_INTERFACE}"))?;
         ip(&format!("-n {namespace} link set {INNER_INTERFACE} up"))?;
         ip(&format!("-n {namespace} link set lo up"))?;
-        Ok((namespace, address))
+        Ok((namespace, address.into()))
     }
 
     /// Drops everything that one member sends to another. Members count from zero here, like a cluster's stores.
@@ -62,7 +74,35 @@ impl Network {
         }
     }
 
-    /// Restores all routes.
+    /// Sets the delay, bandwidth and loss of one direction. This needs access to `/dev/net/tun`.
+    pub fn shape_link(&self, from: usize, to: usize, shape: LinkShape) {
+        let [from, to] = [from, to].map(member);
+        let configure = |words: String| ip(&words).expect("a link can be shaped");
+
+        let mut relay = self.relay.lock();
+        let relay = relay.get_or_insert_with(PacketRelay::new);
+        for end in [from, to] {
+            if !relay.has_device(address(end)) {
+                let namespace = namespace(end);
+                let device =
+                    create_tun_device(RELAY_INTERFACE).expect("a TUN device can be created");
+                configure(format!("link set {RELAY_INTERFACE} netns {namespace}"));
+                configure(format!("-n {namespace} link set {RELAY_INTERFACE} mtu {MTU} up"));
+                relay.add_device(address(end), device);
+            }
+        }
+        relay.shape_link(address(from), address(to), shape);
+
+        // The route of a blocked link has the metric 0, and so takes precedence.
+        configure(format!(
+            "-n {} route replace {}/32 dev {RELAY_INTERFACE} src {} metric 1",
+            namespace(from),
+            address(to),
+            address(from)
+        ));
+    }
+
+    /// Unblocks all links. They keep their shapes.
     pub fn heal_partitions(&self) {
         let cuts = std::mem::take(&mut *self.blocked_links.lock());
         for (from, to) in cuts {
@@ -72,15 +112,19 @@ impl Network {
 }
 
 fn route(verb: &str, from: usize, to: usize) {
-    let member = |number: usize| u8::try_from(number + 1).expect("few members");
     let namespace = namespace(member(from));
     let address = address(member(to));
     ip(&format!("-n {namespace} route {verb} blackhole {address}/32"))
         .unwrap_or_else(|reason| panic!("a route cannot be changed: {reason}"));
 }
 
-fn address(member: u8) -> IpAddr {
-    IpAddr::V4(Ipv4Addr::new(10, 213, 0, member))
+/// Converts the number of an instance, which counts from zero, to that of its member.
+fn member(number: usize) -> u8 {
+    u8::try_from(number + 1).expect("few members")
+}
+
+fn address(member: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, 213, 0, member)
 }
 
 fn namespace(member: u8) -> String {

@@ -221,8 +221,13 @@ impl Cluster {
 
     /// Shapes both directions between two stores or nodes. [`LinkShape::default`] restores the link.
     pub fn shape_link(&self, one: usize, other: usize, shape: LinkShape) {
-        self.proxies().shape_link(Some(one), Some(other), shape);
-        self.proxies().shape_link(Some(other), Some(one), shape);
+        for (from, to) in [(one, other), (other, one)] {
+            if let Links::Namespaces(network) = &self.links {
+                network.shape_link(self.store(from).index, self.store(to).index, shape);
+            } else {
+                self.proxies().shape_link(Some(from), Some(to), shape);
+            }
+        }
     }
 
     /// Shapes the links between one store or node and all others. Its clients are not affected.
