@@ -1,11 +1,11 @@
-//! Six machines, each with a network namespace, a disk and a clock. Five run a node, and one is spare.
+//! Six machines in three zones, each with a network namespace, a disk and a clock. Five run a node, and one is spare.
 //! Other programs run beside them, and the logs of all are saved and checked.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::Write as _;
+use std::fs;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -17,26 +17,35 @@ use skerry_client_core::blocking::block_on;
 use skerry_client_core::grpc::SchedulerClient;
 use skerry_tests::cluster::{Cluster, Instance};
 use skerry_tests::http::HttpConnection;
+use skerry_tests::link_shape::LinkShape;
 use skerry_tests::process::{Launcher, Process, ProcessOutput};
-use skerry_tests::text_from_environment;
 
 use crate::SETTINGS;
-use crate::record::{record, within};
+use crate::record::{append_to_log, record, within};
 
 pub(crate) const NODES: usize = 5;
+/// The zone of each machine at first. The only node of zone `a` is the one that is never wiped or drained.
+const ZONES: [char; NODES + 1] = ['a', 'b', 'b', 'c', 'c', 'c'];
+const ETCD_PORT: u16 = 20200;
 /// The smallest budget of a store.
 pub(crate) const BUDGET_MIB: u64 = 512;
 /// For any step that moves a node's data.
 pub(crate) const REPAIR_SECONDS: f64 = 300.0;
 pub(crate) const MET_CORRUPTION: &str = "healing-started";
 /// Sizes and intervals are small, so that regions are many, and logs and garbage reach their limits within minutes.
-/// Timeouts are the defaults.
+/// Timeouts are the defaults. The idle regions are not merged for a day. The previous release must know every name.
 const CONFIGURATION: &str = r#"
 security.limited-clients = [{ name = "hostile", start = "m", end = "n" }]
 raftstore = { split-size = "24MiB", region-size-max = "36MiB", log-gc-size-max = "18MiB" }
 raft-engine = { purge-threshold = "64MiB", target-file-size = "8MiB" }
 rocksdb.wal-total-size-max = "64MiB"
-scheduler = { gc-life-time-ms = 90000, gc-interval-ms = 30000, max-merge-region-size = 8 }
+
+[scheduler]
+gc-life-time-ms = 90000
+gc-interval-ms = 30000
+max-merge-region-size = 8
+split-merge-interval-ms = 86400000
+location-labels = ["zone"]
 "#;
 
 pub(crate) struct Deployment {
@@ -45,22 +54,24 @@ pub(crate) struct Deployment {
     pub(crate) contact: AtomicUsize,
     /// The other programs that must keep running, by name.
     processes: Mutex<BTreeMap<String, Process>>,
+    zones: Mutex<[char; NODES + 1]>,
+    /// The release that the operator's commands use.
+    program: Mutex<PathBuf>,
     admin: Dialer,
 }
 
 impl Deployment {
     pub(crate) fn new() -> Deployment {
-        let mut builder = Cluster::builder()
+        let program = SETTINGS.previous_program.as_ref().unwrap_or(&SETTINGS.program);
+        let nodes = Cluster::builder()
+            .program(program)
             .nodes(NODES + 1)
             .config(&configuration())
             .namespaces()
             .ext4_disks(2_048 + 3 * SETTINGS.data_mib)
             .slow_disks()
-            .skewed_clocks();
-        if let Some(program) = text_from_environment("SKERRY_PROGRAM") {
-            builder = builder.program(program.as_ref());
-        }
-        let nodes = builder.build();
+            .skewed_clocks()
+            .build();
         for node in nodes.stores() {
             node.set_flag("--name", node.name());
         }
@@ -70,7 +81,13 @@ impl Deployment {
             nodes,
             contact: AtomicUsize::default(),
             processes: Mutex::default(),
+            zones: Mutex::new(ZONES),
+            program: Mutex::new(program.clone()),
         };
+        for (node, zone) in ZONES.into_iter().enumerate() {
+            deployment.set_zone(node, zone);
+        }
+        deployment.restore_links();
         deployment.cert("issue hostile");
         deployment
     }
@@ -85,6 +102,53 @@ impl Deployment {
             node.set_flag("--join", &self.nodes.endpoints());
         }
         self.until_repaired();
+    }
+
+    pub(crate) fn zone(&self, node: usize) -> char {
+        self.zones.lock()[node]
+    }
+
+    /// Moves a stopped machine. Its links change with the next call of [`Self::restore_links`].
+    pub(crate) fn set_zone(&self, node: usize, zone: char) {
+        self.zones.lock()[node] = zone;
+        self.nodes.store(node).set_flag("--labels", &format!("zone={zone}"));
+    }
+
+    /// Gives all links their normal shape.
+    pub(crate) fn restore_links(&self) {
+        self.shape_links_between_zones(
+            LinkShape::default().round_trip_ms(4).megabits_per_second(200),
+        );
+    }
+
+    /// Shapes each link between two zones, and makes the links within a zone perfect.
+    pub(crate) fn shape_links_between_zones(&self, shape: LinkShape) {
+        for one in 0..=NODES {
+            for other in 0..one {
+                let is_local = self.zone(one) == self.zone(other);
+                self.nodes.shape_link(
+                    one,
+                    other,
+                    if is_local { LinkShape::default() } else { shape },
+                );
+            }
+        }
+    }
+
+    /// Uses this release for all later commands, and for all later starts of nodes.
+    pub(crate) fn use_program(&self, program: &Path) {
+        *self.program.lock() = program.to_path_buf();
+        for node in self.nodes.stores() {
+            node.set_launch(node.launch().program(program));
+        }
+    }
+
+    fn launch(&self, verb: &str) -> Launcher {
+        Launcher::new(verb).program(&self.program.lock())
+    }
+
+    pub(crate) fn etcd_address(&self, node: usize) -> SocketAddr {
+        SocketAddr::new(self.nodes.store(node).host(), ETCD_PORT)
     }
 
     pub(crate) fn path(&self, name: &str) -> String {
@@ -128,14 +192,39 @@ impl Deployment {
         machine.log().matches(words).count()
     }
 
-    /// Also judges the text.
+    /// Returns the name and the log of each process that runs.
+    fn current_logs(&self) -> Vec<(String, String)> {
+        let mut logs: Vec<_> =
+            self.nodes.stores().map(|node| (node.name().to_string(), node.log())).collect();
+        logs.extend(
+            self.processes().iter().map(|(name, process)| (name.clone(), process.stderr())),
+        );
+        logs
+    }
+
+    /// Saves and judges the logs at the end of the run.
     pub(crate) fn save_logs(&self) {
-        for node in self.nodes.stores() {
-            save_log(node.name(), &node.log());
+        for (name, text) in self.current_logs() {
+            save_log(&name, &text);
         }
-        for (name, process) in self.processes().iter() {
-            save_log(name, &process.stderr());
+    }
+
+    /// Copies the logs of the running processes, so that a run that hangs or is killed can be examined too.
+    pub(crate) fn copy_current_logs(&self) {
+        let directory = SETTINGS.folder.join("running");
+        fs::create_dir_all(&directory).expect("the folder is ours");
+        for (name, text) in self.current_logs() {
+            fs::write(directory.join(format!("{name}.log")), text).expect("the folder is ours");
         }
+    }
+
+    /// Saves the archive of `ctl diagnose`, with as much as the cluster can still tell.
+    pub(crate) fn diagnose(&self, name: &str) {
+        // A CPU profile would add to the nodes' memory.
+        let launch = self.ctl("diagnose --profile-seconds 0").program(&SETTINGS.program);
+        let mut process = launch.arg(SETTINGS.folder.join(format!("{name}.tar.gz"))).spawn();
+        within(REPAIR_SECONDS, || !process.is_running());
+        append_to_log("diagnose", &process.stderr());
     }
 
     /// Returns the numbers of the machines that run a node.
@@ -144,7 +233,7 @@ impl Deployment {
     }
 
     pub(crate) fn cert(&self, words: &str) {
-        finish(&self.nodes.env().launch("cert").args(words).flag("--dir", self.path("certs")));
+        finish(&self.launch("cert").args(words).flag("--dir", self.path("certs")));
     }
 
     pub(crate) fn client(&self) -> Client {
@@ -163,9 +252,7 @@ impl Deployment {
     }
 
     pub(crate) fn ctl_at(&self, schedulers: impl ToString) -> Launcher {
-        self.nodes
-            .env()
-            .launch("ctl")
+        self.launch("ctl")
             .flag("--certs", self.path("certs"))
             .flag("--scheduler-addr", schedulers.to_string())
     }
@@ -198,6 +285,17 @@ impl Deployment {
         };
         let page = block_on(async { tokio::time::timeout(Duration::from_secs(1), get).await });
         page.ok().flatten().unwrap_or_default()
+    }
+
+    /// Returns a metric without labels, if the node reports it within a second.
+    pub(crate) fn metric(&self, machine: &Instance, name: &str) -> Option<f64> {
+        let get = async {
+            let mut http = HttpConnection::open(&self.admin, machine.addresses().status).await?;
+            http.request("GET /metrics", b"").await
+        };
+        let response = block_on(async { tokio::time::timeout(Duration::from_secs(1), get).await });
+        let text = String::from_utf8(response.ok()?.ok()?.body).ok()?;
+        text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
     }
 
     /// Waits until the cluster is healthy, consists of the running nodes, and may lose any of them.
@@ -244,9 +342,7 @@ pub(crate) fn finish(launch: &Launcher) -> ProcessOutput {
 }
 
 pub(crate) fn save_log(name: &str, text: &str) {
-    let path = SETTINGS.folder.join(format!("{name}.log"));
-    let file = File::options().create(true).append(true).open(path);
-    file.and_then(|mut file| file.write_all(text.as_bytes())).expect("the folder is ours");
+    append_to_log(name, text);
     // A store heals a replica that has diverged, and so would hide the bug.
     for line in text.lines().filter(|line| line.contains(MET_CORRUPTION)) {
         if !record().flipped.iter().any(|(node, file)| node == name && line.contains(file)) {

@@ -1,7 +1,7 @@
-//! The injected faults, and what `health` must report for each. A fault affects one node, and the next fault starts
-//! only after the cluster has recovered.
+//! The injected faults, and what `health` must report for each. A fault affects at most one zone, and the next one
+//! starts only after the cluster has recovered.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,13 +12,14 @@ use skerry_base::random::Rng;
 use skerry_client_core::blocking::block_on;
 use skerry_proto::codec::encode_bytes;
 use skerry_tests::cluster::Instance;
+use skerry_tests::link_shape::LinkShape;
 use skerry_tests::wait::{poll, until};
 use skerry_tests::{report_measurement, text_from_environment};
 
 use crate::SETTINGS;
 use crate::deployment::{Deployment, MET_CORRUPTION, NODES, REPAIR_SECONDS, finish, save_log};
 use crate::monitor::files;
-use crate::record::{Episode, now, record, sleep, within};
+use crate::record::{Episode, now, progress, record, sleep, within};
 use crate::verdicts::PAUSE_SECONDS_MAX;
 
 /// This machine's process lives through all faults, since a restart would hide a leak.
@@ -32,11 +33,14 @@ const REDIAL_SECONDS: f64 = 144.0;
 /// A name, whether it ends its victim's process, and its steps.
 type Fault = (&'static str, bool, fn(&mut Scene));
 
-pub(crate) const FAULTS: [Fault; 12] = [
+pub(crate) const FAULTS: [Fault; 15] = [
     ("kill", true, kill),
     ("pause", false, pause),
     ("partition", false, partition),
     ("cut-link", false, cut_link),
+    ("zone-outage", false, isolate_zone),
+    ("slow-network", false, slow_network),
+    ("thin-links", false, thin_links),
     ("slow-disk", false, slow_disk),
     ("full-disk", false, full_disk),
     ("flipped-bits", true, flip_bits),
@@ -77,9 +81,11 @@ pub(crate) fn inflict_until(cluster: &'static Deployment, end: f64) {
         }
         let &(name, ends_process, inflict) = due.pop().expect("DRILL_FAULTS names a fault");
         let mut scene = Scene::new(cluster, name, ends_process, Rng::new(rng.next_u64()));
-        println!("{:6.0} s  {}", now(), scene.episode.title);
+        progress(&scene.episode.title);
         inflict(&mut scene);
+        let ended = now();
         cluster.until_repaired();
+        progress(format!("  repaired {:.0} s after the fault has ended", now() - ended));
         until_served();
     }
     record().judge(
@@ -90,7 +96,7 @@ pub(crate) fn inflict_until(cluster: &'static Deployment, end: f64) {
 }
 
 /// Waits until each load has had a success. The verdict on pauses judges one that has none.
-fn until_served() {
+pub(crate) fn until_served() {
     let since = now() + 1.0;
     within(PAUSE_SECONDS_MAX + 1.0, || {
         record().loads.values().all(|load| load.done.last().is_some_and(|&(time, _)| time > since))
@@ -120,7 +126,7 @@ impl Scene {
         let contact = if ends_process {
             Some(LONG_LIVED)
         } else {
-            nodes.into_iter().find(|node| *node != victim)
+            nodes.into_iter().find(|node| cluster.zone(*node) != cluster.zone(victim))
         };
         cluster.contact.store(contact.expect("five run"), Relaxed);
         let machine = cluster.nodes.store(victim);
@@ -256,6 +262,40 @@ fn cut_link(scene: &mut Scene) {
     cluster.nodes.heal_partitions();
 }
 
+/// Drops all packets between the victim's zone and the others. Clients still reach it.
+fn isolate_zone(scene: &mut Scene) {
+    let Scene { cluster, victim, .. } = *scene;
+    let (inside, outside): (Vec<_>, Vec<_>) =
+        (0..=NODES).partition(|node| cluster.zone(*node) == cluster.zone(victim));
+    for one in inside {
+        for &other in &outside {
+            cluster.nodes.block_link(one, other);
+            cluster.nodes.block_link(other, one);
+        }
+    }
+    scene.must_be_missed(10.0);
+    scene.hold();
+    cluster.nodes.heal_partitions();
+}
+
+fn slow_network(scene: &mut Scene) {
+    let shape = LinkShape::default().round_trip_ms(scene.rng.between(100, 200));
+    scene.cluster.nodes.shape_links_of(scene.victim, shape);
+    scene.must_be_named(13.0, &[&format!("The network of store {} ", scene.store_id)]);
+    scene.hold();
+    scene.cluster.restore_links();
+}
+
+/// Makes all links between zones long, thin and lossy. They are equally bad, so `health` need not name any.
+fn thin_links(scene: &mut Scene) {
+    let rate = scene.rng.between(10, 30);
+    scene.episode.title = format!("thin-links: {rate} Mbit/s");
+    let shape = LinkShape::default().round_trip_ms(30).megabits_per_second(rate).loss_percent(1);
+    scene.cluster.shape_links_between_zones(shape);
+    scene.hold();
+    scene.cluster.restore_links();
+}
+
 fn slow_disk(scene: &mut Scene) {
     scene.machine.slow_disk().set_sync_delay(Duration::from_millis(scene.rng.between(600, 1_500)));
     scene.store_must_be_named(10.0, "is slow");
@@ -364,6 +404,23 @@ pub(crate) fn compare_replicas(cluster: &Deployment) {
     );
 }
 
+/// Checks that all repairs and moves have left every region with a replica in each zone.
+pub(crate) fn check_zones(cluster: &Deployment) {
+    let zones: BTreeMap<u64, char> = cluster
+        .running()
+        .into_iter()
+        .map(|node| (cluster.nodes.store_id(node), cluster.zone(node)))
+        .collect();
+    let routes = cluster.nodes.regions().expect("the cluster serves");
+    for region in routes.iter().filter_map(|route| route.region.as_ref()) {
+        let used: BTreeSet<_> =
+            region.peers.iter().filter_map(|peer| zones.get(&peer.store_id)).collect();
+        assert_eq!(used.len(), 3, "region {} is only in the zones {used:?}", region.id);
+    }
+    let reason = format!("each of {} regions has a replica in every zone", routes.len());
+    record().judge("zones", routes.len() as u64 > SETTINGS.idle_regions, reason);
+}
+
 /// The clock stays within the validity of the certificates.
 fn wrong_clock(scene: &mut Scene) {
     let hours = if scene.rng.percent(50) { -1 } else { scene.rng.between(1, 2_000) as i64 };
@@ -373,11 +430,13 @@ fn wrong_clock(scene: &mut Scene) {
     scene.machine.clock().set_offset_hours(0);
 }
 
-/// The spare machine joins, and the victim becomes the spare.
+/// The spare machine joins the victim's zone, and the victim becomes the spare.
 fn add_and_drain(scene: &mut Scene) {
     let Scene { cluster, machine, .. } = *scene;
     let spare =
         (0..=NODES).find(|node| !cluster.running().contains(node)).expect("five of six run");
+    cluster.set_zone(spare, cluster.zone(scene.victim));
+    cluster.restore_links();
     cluster.nodes.store(spare).spawn();
     let joined = now();
     cluster.until_repaired();
@@ -427,7 +486,7 @@ fn restart_in_turn(scene: &mut Scene) {
 }
 
 pub(crate) fn kill_all(cluster: &Deployment) {
-    println!("{:6.0} s  all nodes are killed, and everything is read back", now());
+    progress("all nodes are killed, and everything is read back");
     let machines: Vec<_> =
         cluster.running().into_iter().map(|node| cluster.nodes.store(node)).collect();
     for machine in machines.iter() {
@@ -444,13 +503,15 @@ pub(crate) fn kill_all(cluster: &Deployment) {
 }
 
 /// Splits regions amid the keys of the loads, and merges them again, whatever fault there is. Any request may fail.
-pub(crate) fn split_and_merge(cluster: &Deployment, end: f64) {
+pub(crate) fn split_and_merge(cluster: &Deployment) {
     const CUTS_MAX: usize = 8;
     let mut rng = Rng::for_purpose(SETTINGS.seed, "regions");
     let scheduler = cluster.scheduler_client("client");
     let mut cuts = BTreeSet::<Vec<u8>>::new();
     let mut splits = 0;
-    while now() < end {
+    // A short run may end before the first merge.
+    let merge_deadline = now() + REPAIR_SECONDS;
+    while !record().are_faults_over || (splits == cuts.len() && now() < merge_deadline) {
         sleep(5.0);
         let Ok(regions) = block_on(scheduler.scan_regions(b"", 10_000)) else { continue };
         let regions: Vec<_> = regions.into_iter().filter_map(|route| route.region).collect();

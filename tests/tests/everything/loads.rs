@@ -10,8 +10,8 @@ use skerry_tests::workload::BankMirror;
 
 use crate::deployment::{Deployment, REPAIR_SECONDS, finish, save_log};
 use crate::monitor::age_seconds;
-use crate::record::{background, now, record, within};
-use crate::{SETTINGS, hostile, registers};
+use crate::record::{background, now, progress, record, within};
+use crate::{SETTINGS, hostile, idle, registers};
 
 /// The lines after which the mirror's consumer is killed at the latest: a minute or two.
 const CONSUMER_LIFE_MAX: u64 = 3_000;
@@ -121,7 +121,7 @@ fn start_go(cluster: &Deployment) -> JoinHandle<Option<()>> {
 fn mirror(cluster: &Deployment) {
     let reached = |ts| record().count("mirror", true, age_seconds(ts));
     let mirror = BankMirror::follow(
-        cluster.ctl_at(cluster.nodes.endpoints()),
+        cluster.ctl_at(cluster.nodes.endpoints()).program(&SETTINGS.program),
         SETTINGS.seed,
         CONSUMER_LIFE_MAX,
         reached,
@@ -134,15 +134,20 @@ fn mirror(cluster: &Deployment) {
 impl Loads {
     /// Returns once all have their data.
     pub(crate) fn start(cluster: &'static Deployment) -> Loads {
-        println!("{:6.0} s  the loads write {} MiB", now(), SETTINGS.data_mib);
+        progress(format!("the loads write {} MiB", SETTINGS.data_mib));
         mount_juicefs(cluster);
         start_apiserver(cluster);
         Loads(vec![
             start_go(cluster),
             background("mirror", || mirror(cluster)),
             background("registers", || registers::run(cluster)),
-            background("hostile", || hostile::run(cluster)),
+            background("idle", || idle::run(cluster)),
         ])
+    }
+
+    /// Starts the hostile client. It comes after the upgrade, so that it does not find bugs that are already fixed.
+    pub(crate) fn add_hostile(&mut self, cluster: &'static Deployment) {
+        self.0.push(background("hostile", || hostile::run(cluster)));
     }
 
     /// Returns once each has given its verdict.

@@ -2,10 +2,11 @@
 //!
 //! 1. The test runs itself again as the first process of new namespaces. However it ends, the kernel then removes all
 //!    its processes, mounts and networks.
-//! 2. It starts the `deployment`, the `loads` with their data, and the `standby`.
-//! 3. The `faults` follow each other until the time is over, while the `monitor` measures. All goes into the `record`.
-//! 4. All nodes are killed at once. The loads read everything back, and replicas and the standby are compared.
-//! 5. The `verdicts` and the `report` are made from the record, also if a step has failed.
+//! 2. It starts the `deployment` on the previous release, the `loads` with their data, and the `standby`.
+//! 3. The `upgrade` is begun, rolled back, and then completed. The tenant with `passwords` is added.
+//! 4. The `faults` follow each other until the time is over, while the `monitor` measures. All goes into the `record`.
+//! 5. All nodes are killed at once. The loads read everything back, and all copies of the data are compared.
+//! 6. The `verdicts` and the `report` are made from the record, also if a step has failed.
 //!
 //! A seed reproduces the random choices but not their timing, so each bug found here needs its own regression test.
 #![cfg(target_os = "linux")]
@@ -15,17 +16,20 @@ mod faults;
 #[path = "../fuzz/generator.rs"]
 mod generator;
 mod hostile;
+mod idle;
 #[allow(dead_code)] // The fuzzer also has keyspaces.
 #[path = "../fuzz/keys.rs"]
 mod keys;
 mod loads;
 mod monitor;
+mod passwords;
 mod record;
 mod registers;
 mod report;
 #[path = "../fuzz/schema.rs"]
 mod schema;
 mod standby;
+mod upgrade;
 mod verdicts;
 #[path = "../fuzz/wire.rs"]
 mod wire;
@@ -36,18 +40,23 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 use skerry_base::time::{SystemClock, now_seconds};
-use skerry_tests::process::{install_lock, target_directory};
-use skerry_tests::{number_from_environment, report_skipped, root};
+use skerry_tests::process::{binary, install_lock, target_directory};
+use skerry_tests::{number_from_environment, report_skipped, root, text_from_environment};
 
 use crate::deployment::Deployment;
 use crate::loads::Loads;
-use crate::record::{attempt, background, now, record};
+use crate::record::{Verdict, attempt, background, begin_phase, now, progress, record};
 use crate::standby::Standby;
 
 struct Settings {
     seed: u64,
     minutes: u64,
     data_mib: u64,
+    idle_regions: u64,
+    /// The build under test.
+    program: PathBuf,
+    /// The release that the cluster begins with. Without it, there is no upgrade.
+    previous_program: Option<PathBuf>,
     /// For the report and the logs.
     folder: PathBuf,
 }
@@ -57,8 +66,11 @@ static SETTINGS: LazyLock<Settings> = LazyLock::new(|| {
     Settings {
         seed,
         minutes: number_from_environment("DRILL_MINUTES").unwrap_or(30),
-        // Three fifths of it are more than a machine's memory.
+        // Each node has about half of it or more, which exceeds its memory budget.
         data_mib: number_from_environment("DRILL_DATA_MIB").unwrap_or(1_200),
+        idle_regions: number_from_environment("DRILL_REGIONS").unwrap_or(1_000),
+        program: text_from_environment("SKERRY_PROGRAM").map_or_else(binary, PathBuf::from),
+        previous_program: text_from_environment("SKERRY_BEFORE").map(PathBuf::from),
         folder: target_directory().join(format!("everything/{seed}")),
     }
 });
@@ -74,37 +86,69 @@ fn one_cluster_bears_all_loads_under_all_faults() {
     // Never dropped: its threads and processes end with the namespaces.
     let cluster = Box::leak(Box::new(Deployment::new()));
     attempt("the drill", || drill(cluster));
+    let is_good = record().is_good();
+    if !is_good {
+        cluster.diagnose("end");
+    }
     cluster.save_logs();
+
     let mut record = record();
     verdicts::add(&mut record);
     fs::write(folder.join("report.html"), report::page(&record)).unwrap();
     for (name, verdict) in &record.verdicts {
-        println!("drill: {}: {name}: {}", verdict.word(), verdict.reasons.join("; "));
+        progress(format!("{}: {name}: {}", verdict.word(), verdict.reasons.join("; ")));
     }
     println!("drill: the report is {}/report.html", folder.display());
     assert!(record.is_good(), "a verdict is bad");
 }
 
 fn drill(cluster: &'static Deployment) {
+    begin_phase("start");
+    background("monitor", || monitor::report_progress(cluster));
     cluster.found();
     background("monitor", || monitor::measure(cluster));
     background("health", || monitor::follow_health(cluster));
-    let loads = Loads::start(cluster);
-    let standby = Standby::start(cluster);
+    idle::create_regions(cluster);
+    let mut loads = Loads::start(cluster);
+    let mut standby = Standby::start(cluster);
     cluster.until_repaired();
 
+    record().span.start = now();
+    let reshaping = background("regions", || faults::split_and_merge(cluster));
+    if let Some(previous) = &SETTINGS.previous_program {
+        run_or_give_up("upgrade", || upgrade::run(cluster, &mut standby, previous));
+    } else {
+        let reasons = vec!["SKERRY_BEFORE does not name an older binary".into()];
+        record().verdicts.insert("upgrade".into(), Verdict { holds: None, reasons });
+    }
+
+    loads.add_hostile(cluster);
+    passwords::create_tenant(cluster);
+    let passwords = background("passwords", || passwords::run(cluster));
+
+    begin_phase("faults");
+    record().faults_began = Some(now());
     let end = now() + 60.0 * SETTINGS.minutes as f64;
-    record().span = now()..end;
-    let reshaping = background("regions", move || faults::split_and_merge(cluster, end));
-    let has_ended = attempt("repair", || faults::inflict_until(cluster, end)).is_some();
-    record().span.end = now();
-    assert!(has_ended, "it was given up");
+    run_or_give_up("repair", || faults::inflict_until(cluster, end));
+    record().are_faults_over = true;
     reshaping.join().expect("its panics are caught");
 
     faults::kill_all(cluster);
     loads.stop(cluster);
+    let acknowledged = passwords.join().expect("its panics are caught");
+    attempt("zones", || faults::check_zones(cluster));
     attempt("replicas", || faults::compare_replicas(cluster));
     attempt("standby", || standby.promote_and_compare(cluster));
+    if let Some(acknowledged) = acknowledged {
+        attempt("passwords", || acknowledged.check_all_copies(cluster, standby.etcd));
+    }
+}
+
+/// Runs a step without which the drill cannot go on. The report covers its time even if it fails.
+fn run_or_give_up(verdict: &str, step: impl FnOnce()) {
+    let outcome = attempt(verdict, step);
+    record().span.end = now();
+    assert!(outcome.is_some(), "it was given up");
 }
 
 fn renew(folder: &Path) {
@@ -113,8 +157,9 @@ fn renew(folder: &Path) {
 }
 
 fn run_in_namespaces() {
-    if let Some(device) =
-        ["/dev/fuse", "/dev/loop-control"].iter().find(|device| fs::File::open(device).is_err())
+    if let Some(device) = ["/dev/fuse", "/dev/loop-control", "/dev/net/tun"]
+        .iter()
+        .find(|device| fs::File::open(device).is_err())
     {
         return report_skipped("everything at once", &format!("it needs root, and {device}"));
     }
@@ -131,7 +176,7 @@ fn run_in_namespaces() {
         }
         built => built.expect("the loads compile"),
     }
-    // Always the same place, so that the gigabytes of an interrupted run go with the next.
+    // Always the same place, so that the gigabytes of a failed run go with the next.
     let data = target_directory().join("everything/data");
     renew(&data);
     renew(&SETTINGS.folder);
@@ -141,8 +186,12 @@ fn run_in_namespaces() {
         .env("TMPDIR", &data)
         .env("DRILL_SEED", SETTINGS.seed.to_string())
         .status();
+    assert!(
+        status.expect("util-linux is installed").success(),
+        "the disks and backups stay in {} until the next run",
+        data.display()
+    );
     renew(&data);
-    assert!(status.expect("util-linux is installed").success());
     // A test binary also succeeds if it has run no test.
     assert!(SETTINGS.folder.join("report.html").exists(), "the drill has not run");
 }

@@ -10,15 +10,18 @@ use skerry_tests::process::ProcessOutput;
 
 use crate::SETTINGS;
 use crate::deployment::{Deployment, save_log};
-use crate::record::{now, record, sleep};
+use crate::faults::LONG_LIVED;
+use crate::record::{during, now, progress, quantile, record, sleep};
 
 pub(crate) const MEMORY: &str = "memory, MiB";
 pub(crate) const OPEN_FILES: &str = "open files";
 pub(crate) const DISK: &str = "disk per live byte";
 pub(crate) const CORES: &str = "cores";
+pub(crate) const HIBERNATING: &str = "hibernating regions";
 /// The curve of a figure that is not about one node.
 pub(crate) const ALL: &str = "all";
 const INTERVAL_SECONDS: f64 = 3.0;
+const PROGRESS_SECONDS: f64 = 30.0;
 
 /// Returns all files below a directory, with their sizes.
 pub(crate) fn files(directory: &Path) -> Vec<(PathBuf, u64)> {
@@ -60,6 +63,11 @@ pub(crate) fn measure(cluster: &Deployment) {
         sleep(INTERVAL_SECONDS);
         notice_exits(cluster);
         measure_nodes(cluster);
+        // This node is alone in its zone, so it has a replica of every region.
+        let machine = cluster.nodes.store(LONG_LIVED);
+        if let Some(count) = cluster.metric(machine, "skerry_raft_sleeping_replicas") {
+            record().measure(HIBERNATING, ALL, count);
+        }
         if let Some(ts) = cluster.get("/gc/status")["gc_safe_point"].as_u64().filter(|ts| *ts > 0) {
             record().measure("lag, s", "GC safe point", age_seconds(ts));
         }
@@ -69,6 +77,40 @@ pub(crate) fn measure(cluster: &Deployment) {
             record().measure(CORES, of, (after - before).max(0.0) / (now() - began));
         }
     }
+}
+
+/// Prints a summary at intervals, and saves the state of the cluster soon after the first bad verdict.
+pub(crate) fn report_progress(cluster: &Deployment) {
+    let mut is_diagnosed = false;
+    loop {
+        sleep(PROGRESS_SECONDS);
+        progress(summary());
+        cluster.copy_current_logs();
+
+        let is_good = record().is_good();
+        if !is_good && !is_diagnosed {
+            cluster.diagnose("first-failure");
+            is_diagnosed = true;
+        }
+    }
+}
+
+fn summary() -> String {
+    let record = record();
+    let span = now() - PROGRESS_SECONDS..now();
+    let done: usize = record.loads.values().map(|load| during(&load.done, &span).len()).sum();
+    let median = |figure: &str, of: &str| {
+        let curve = record.figures.get(figure).and_then(|curves| curves.get(of));
+        curve.and_then(|curve| quantile(curve, &span, 0.5)).unwrap_or_default()
+    };
+    format!(
+        "  {:.0} operations/s, {:.0} regions hibernate, standby lag {:.0} s, {:.2} cores used, {:.2} idle",
+        done as f64 / PROGRESS_SECONDS,
+        median(HIBERNATING, ALL),
+        median("lag, s", "standby"),
+        median(CORES, "the drill"),
+        median(CORES, "idle")
+    )
 }
 
 fn notice_exits(cluster: &Deployment) {
@@ -152,9 +194,11 @@ pub(crate) fn follow_health(cluster: &Deployment) {
             // A log that lags without an error shows only that the machine is slow.
             let is_lag = title.ends_with("is behind")
                 && !finding["advice"].to_string().contains("The error");
+            // A backup may fail while a scheduler of the previous release leads (`docs/operate/upgrades.md`).
+            let is_upgraded = SETTINGS.previous_program.is_none() || record.faults_began.is_some();
             match ["check", "level"].map(|field| finding[field].as_str().expect("text")) {
                 ["alarms" | "corruption", "fault"] => record.judge("replicas", false, &*title),
-                ["backups", _] if !is_lag && !last.contains(title) => {
+                ["backups", _] if is_upgraded && !is_lag && !last.contains(title) => {
                     record.judge("backups", false, format!("{title}. {}", finding["advice"]))
                 }
                 _ => {}

@@ -1,6 +1,9 @@
 //! The observations of all threads of the drill. Times are in seconds since the drill started.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::fs::File;
+use std::io::Write as _;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::LazyLock;
@@ -8,8 +11,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use skerry_base::time::spawn;
+use skerry_base::time::{SystemClock, now_seconds, spawn};
 use skerry_tests::wait::{Stopwatch, sleep_for};
+
+use crate::SETTINGS;
 
 /// Of a bad verdict.
 const REASONS_MAX: usize = 8;
@@ -19,8 +24,11 @@ pub(crate) type Curve = Vec<(f64, f64)>;
 
 #[derive(Default)]
 pub(crate) struct Record {
-    /// The time of the faults.
+    /// The time of the upgrade and the faults.
     pub(crate) span: Range<f64>,
+    pub(crate) faults_began: Option<f64>,
+    /// The phases so far. The last is the current one.
+    pub(crate) phases: Vec<&'static str>,
     pub(crate) loads: BTreeMap<String, Operations>,
     /// By figure, and then by what was measured.
     pub(crate) figures: BTreeMap<&'static str, BTreeMap<String, Curve>>,
@@ -30,11 +38,14 @@ pub(crate) struct Record {
     pub(crate) verdicts: BTreeMap<String, Verdict>,
     /// The tables in which the drill has flipped a bit: the names of the node and of the file.
     pub(crate) flipped: Vec<(String, String)>,
+    pub(crate) are_faults_over: bool,
     pub(crate) are_loads_over: bool,
 }
 
 #[derive(Default)]
 pub(crate) struct Operations {
+    /// When the first was sent. Some loads begin only after the upgrade.
+    pub(crate) began: f64,
     /// When each has ended, and its milliseconds.
     pub(crate) done: Curve,
     pub(crate) failed: Vec<f64>,
@@ -67,7 +78,10 @@ impl Operations {
     pub(crate) fn pause(&self, span: &Range<f64>) -> f64 {
         let ends = self.done.iter().map(|&(time, _)| time).filter(|at| span.contains(at));
         let ends = ends.chain([span.end]);
-        ends.fold((span.start, 0.0), |(last, most), at| (at, f64::max(most, at - last))).1
+        ends.fold((span.start.max(self.began), 0.0), |(last, most), at| {
+            (at, f64::max(most, at - last))
+        })
+        .1
     }
 }
 
@@ -83,9 +97,13 @@ impl Record {
             return;
         }
         if !holds {
-            println!("{:6.0} s  BAD: {name}: {reason}", now());
+            progress(format!("BAD: {name}: {reason}"));
         }
         verdict.reasons.push(reason);
+    }
+
+    pub(crate) fn phase(&self) -> &'static str {
+        self.phases.last().expect("the drill has begun")
     }
 
     pub(crate) fn is_good(&self) -> bool {
@@ -93,7 +111,10 @@ impl Record {
     }
 
     pub(crate) fn count(&mut self, load: &str, is_done: bool, seconds: f64) {
-        let operations = self.loads.entry(load.into()).or_default();
+        let operations = self
+            .loads
+            .entry(load.into())
+            .or_insert_with(|| Operations { began: now() - seconds, ..Operations::default() });
         if is_done {
             operations.done.push((now(), seconds * 1e3))
         } else {
@@ -109,6 +130,26 @@ impl Record {
 pub(crate) fn record() -> MutexGuard<'static, Record> {
     static RECORD: LazyLock<Mutex<Record>> = LazyLock::new(Mutex::default);
     RECORD.lock()
+}
+
+pub(crate) fn begin_phase(name: &'static str) {
+    progress(format!("phase: {name}"));
+    record().phases.push(name);
+}
+
+/// Prints a line, and adds it to `drill.log`. It has the time of day in UTC, like the logs of the nodes.
+pub(crate) fn progress(text: impl Display) {
+    let seconds = now_seconds(&SystemClock);
+    let time = format!("{:02}:{:02}:{:02}", seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60);
+    let line = format!("{time} {:5.0} s  {text}\n", now());
+    print!("{line}");
+    append_to_log("drill", &line);
+}
+
+pub(crate) fn append_to_log(name: &str, text: &str) {
+    let path = SETTINGS.folder.join(format!("{name}.log"));
+    let file = File::options().create(true).append(true).open(path);
+    file.and_then(|mut file| file.write_all(text.as_bytes())).expect("the folder is ours");
 }
 
 pub(crate) fn now() -> f64 {
@@ -143,10 +184,10 @@ pub(crate) fn attempt<T>(verdict: &str, step: impl FnOnce() -> T) -> Option<T> {
     outcome.ok()
 }
 
-pub(crate) fn background(
+pub(crate) fn background<T: Send + 'static>(
     verdict: &'static str,
-    step: impl FnOnce() + Send + 'static,
-) -> JoinHandle<Option<()>> {
+    step: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<Option<T>> {
     spawn(verdict, move || attempt(verdict, step))
 }
 

@@ -12,8 +12,10 @@ const STYLE: &str = "body { font: 15px/1.4 system-ui; max-width: 1060px; margin:
     td, th { padding: 3px 12px 3px 0; border-bottom: 1px solid #ddd; vertical-align: top; min-width: 6em }
     .good { color: #17753a } .BAD { color: #c01818 } .unjudged { color: #666 } small { margin-left: 1em }
     text { font-size: 11px; fill: #555 } rect { fill: #0000000e } path { fill: none; stroke-width: 1.3 }";
-const COLOURS: [&str; 9] =
-    ["#0072b2", "#d55e00", "#009e73", "#cc79a7", "#b8860b", "#56b4e9", "#7b3294", "#222", "#888"];
+const COLOURS: [&str; 12] = [
+    "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#b8860b", "#56b4e9", "#7b3294", "#222", "#888",
+    "#8c510a", "#e7298a", "#66a61e",
+];
 /// The size of a chart's area, in pixels.
 const WIDTH: f64 = 1_000.0;
 const HEIGHT: f64 = 140.0;

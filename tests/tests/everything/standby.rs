@@ -6,23 +6,26 @@ use serde_json::Value;
 use skerry_client::blocking::Client;
 use skerry_client::{Result, Scan};
 use skerry_tests::etcd::{EtcdTestClient, all_keys_request};
+use skerry_tests::process::Launcher;
 
+use crate::SETTINGS;
 use crate::deployment::{Deployment, REPAIR_SECONDS, configuration, finish, save_log};
 use crate::faults::LONG_LIVED;
 use crate::loads::{TENANT, juicefs};
 use crate::monitor::age_seconds;
-use crate::record::{background, now, record, sleep, within};
+use crate::record::{background, now, progress, record, sleep, within};
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(crate) struct Standby {
     scheduler: SocketAddr,
-    etcd: SocketAddr,
+    pub(crate) etcd: SocketAddr,
+    launch: Launcher,
 }
 
 impl Standby {
     /// Returns once it has caught up.
     pub(crate) fn start(cluster: &'static Deployment) -> Standby {
-        println!("{:6.0} s  the first backup is made, and restored at the standby", now());
+        progress("the first backup is made, and restored at the standby");
         let folder = cluster.path("backups");
         finish(&cluster.ctl(&format!("backup every 2m {folder} --keep 6m --log")));
         let launch = cluster
@@ -32,25 +35,46 @@ impl Standby {
             .flag("--certs", cluster.path("certs"))
             .flag("--config", cluster.nodes.env().write_file("standby.toml", &configuration()));
         let process = launch.start();
-        let standby =
-            Standby { scheduler: process.addresses().scheduler, etcd: process.etcd_address() };
+        let standby = Standby {
+            scheduler: process.addresses().scheduler,
+            etcd: process.etcd_address(),
+            launch,
+        };
         cluster.keep("standby", process);
         let status = || cluster.ctl("backup status").run_to_end().stdout;
         assert!(within(REPAIR_SECONDS, || status().contains("taken")), "{}", status());
-        let follow =
-            cluster.ctl_at(standby.scheduler).args(&format!("backup restore {folder} --follow"));
-        cluster.keep("follower", follow.spawn());
+        cluster.keep("follower", standby.follower(cluster).spawn());
         standby.catch_up(cluster);
+
+        let observed = standby.clone();
         background("standby", move || {
             while !record().are_loads_over {
-                standby.lag(cluster).inspect(|lag| record().measure("lag, s", "standby", *lag));
+                observed.lag(cluster).inspect(|lag| record().measure("lag, s", "standby", *lag));
                 sleep(3.0);
             }
         });
         standby
     }
 
-    fn lag(self, cluster: &Deployment) -> Option<f64> {
+    fn follower(&self, cluster: &Deployment) -> Launcher {
+        cluster.ctl_at(self.scheduler).args("backup restore --follow").arg(cluster.path("backups"))
+    }
+
+    /// Restarts the standby and its restore command with the current release, and finishes its upgrade.
+    pub(crate) fn upgrade(&mut self, cluster: &Deployment) {
+        progress("the standby is upgraded");
+        let program = &SETTINGS.program;
+        cluster.kill("follower");
+        cluster.stop("standby");
+
+        let process = self.launch.clone().program(program).start();
+        self.etcd = process.etcd_address();
+        cluster.keep("standby", process);
+        cluster.keep("follower", self.follower(cluster).program(program).spawn());
+        finish(&cluster.ctl_at(self.scheduler).args("upgrade finish").program(program));
+    }
+
+    fn lag(&self, cluster: &Deployment) -> Option<f64> {
         let status = cluster.ctl_at(self.scheduler).args("--json backup status").run_to_end();
         serde_json::from_str::<Value>(&status.stdout).ok()?["standby"]["ts"]
             .as_u64()
@@ -58,7 +82,7 @@ impl Standby {
     }
 
     /// Waits as `docs/operate/standby.md` says for a planned move.
-    fn catch_up(self, cluster: &Deployment) {
+    fn catch_up(&self, cluster: &Deployment) {
         let goal = now() + 5.0;
         let has_reached = || self.lag(cluster).is_some_and(|lag| now() - lag > goal);
         assert!(
@@ -68,8 +92,8 @@ impl Standby {
         );
     }
 
-    pub(crate) fn promote_and_compare(self, cluster: &Deployment) {
-        println!("{:6.0} s  the standby is promoted and compared", now());
+    pub(crate) fn promote_and_compare(&self, cluster: &Deployment) {
+        progress("the standby is promoted and compared");
         self.catch_up(cluster);
         finish(&cluster.ctl("backup stop"));
         let follower = cluster.take("follower");
@@ -87,15 +111,13 @@ impl Standby {
             let txns = clients.each_ref().map(|client| client.begin().expect("it serves"));
             count += compare(txns.each_ref().map(|txn| txn.iter(&scan)));
         }
-        let objects = compare(
-            [(cluster.nodes.store(LONG_LIVED).host(), 20200).into(), self.etcd].map(|at| {
-                let all = EtcdTestClient::with_dialer(at, cluster.nodes.dialer(TENANT))
-                    .range(all_keys_request())
-                    .expect("the tenant serves");
-                let lasting = all.kvs.into_iter().filter(|pair| pair.lease == 0);
-                lasting.map(|pair| Ok((pair.key.to_vec(), (pair.value, pair.mod_revision))))
-            }),
-        );
+        let objects = compare([cluster.etcd_address(LONG_LIVED), self.etcd].map(|at| {
+            let all = EtcdTestClient::with_dialer(at, cluster.nodes.dialer(TENANT))
+                .range(all_keys_request())
+                .expect("the tenant serves");
+            let lasting = all.kvs.into_iter().filter(|pair| pair.lease == 0);
+            lasting.map(|pair| Ok((pair.key.to_vec(), (pair.value, pair.mod_revision))))
+        }));
         for words in ["fsck URL", "fsck URL --path / --recursive"] {
             let log = finish(&juicefs(cluster, &address, words)).stderr;
             assert!(!log.contains("<ERROR>"), "{log}");

@@ -4,9 +4,10 @@ use std::ops::Range;
 
 use skerry_tests::report_measurement;
 
+use crate::SETTINGS;
 use crate::deployment::BUDGET_MIB;
 use crate::faults::{FAULTS, LONG_LIVED};
-use crate::monitor::{ALL, CORES, DISK, MEMORY, OPEN_FILES};
+use crate::monitor::{ALL, CORES, DISK, HIBERNATING, MEMORY, OPEN_FILES};
 use crate::record::{Curve, Record, Verdict, quantile};
 
 /// A load without a success for this long counts as stuck.
@@ -60,11 +61,27 @@ pub(crate) fn add(record: &mut Record) {
         .verdicts
         .insert("faults".into(), Verdict { holds: missing.is_empty().then_some(true), reasons });
 
+    if let Some(began) = record.faults_began {
+        add_for_current_release(record, &(began..span.end));
+    }
+}
+
+/// Adds the verdicts that leave out the time of the upgrade.
+fn add_for_current_release(record: &mut Record, span: &Range<f64>) {
+    let curves = record.figures.get(HIBERNATING);
+    let hibernating =
+        curves.and_then(|curves| quantile(&curves[ALL], span, 0.5)).unwrap_or_default();
+    record.judge(
+        "hibernation",
+        hibernating >= SETTINGS.idle_regions as f64 / 2.0,
+        format!("the median number of hibernating regions was {hibernating}"),
+    );
+
     let node = &format!("node-{}", LONG_LIVED + 1)[..];
     for (figure, of) in [(MEMORY, node), (OPEN_FILES, node), (DISK, ALL)] {
         record
             .verdicts
-            .insert(format!("trend of {figure}"), trend(&record.figures[figure][of], &span));
+            .insert(format!("trend of {figure}"), trend(&record.figures[figure][of], span));
     }
 }
 
