@@ -56,6 +56,7 @@ field raft_serverpb.Liveness 3 support_epoch uint64
 field raft_serverpb.Liveness 4 acknowledged_incarnation uint64
 field raft_serverpb.Liveness 5 acknowledged_sent_at_us uint64
 field raft_serverpb.Liveness 6 acknowledgement_delay_us uint64
+field raft_serverpb.Liveness 7 snapshot_bytes_max optional uint64
 message raft_serverpb.SleepPoint - - -
 field raft_serverpb.SleepPoint 1 term uint64
 field raft_serverpb.SleepPoint 2 index uint64

@@ -84,6 +84,7 @@ impl Peer {
                 .push(ApplyMessage::Remove { region_id: self.region_id(), serial: self.serial });
         }
         self.lifecycle = Lifecycle::Stopping { applier_stopped };
+        self.recheck_snapshot_space();
         self.continue_destroy(effects);
     }
 

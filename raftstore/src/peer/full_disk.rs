@@ -24,7 +24,7 @@
 //! [`crate::shared::disk_space`] describes the states of a disk: *enough*, *short*, *full* and *exhausted*.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raft::eraftpb::Message;
@@ -110,6 +110,8 @@ pub(super) struct FullDiskState {
     shrinking: BTreeMap<u64, u64>,
     /// Leader: by peer id, the followers that have dropped an append (step 6).
     dropped: BTreeMap<u64, DroppedAppend>,
+    /// Leader: the peer ids of the followers whose snapshots do not fit ([`super::snapshot_space`]).
+    pub(super) without_snapshot_space: BTreeSet<u64>,
     /// Follower: the applied index at which its copy of the region was last measured.
     measured_index: u64,
 }
@@ -199,8 +201,9 @@ impl Peer {
 
     /// Pauses and resumes followers (steps 2 to 6).
     pub(super) fn update_paused_followers(&mut self) {
-        let is_relevant =
-            self.full_disks.has_paused || self.store_context.disk_space.is_any_other_full();
+        let is_relevant = self.full_disks.has_paused
+            || !self.full_disks.without_snapshot_space.is_empty()
+            || self.store_context.disk_space.is_any_other_full();
         if !is_relevant || !self.is_leader() {
             return;
         }
@@ -240,7 +243,10 @@ impl Peer {
     fn quorum_with_most_space(&self) -> Vec<u64> {
         let region = self.region();
         let is_candidate = |peer: &&metapb::Peer| {
-            peer.id != self.peer.id && !peer.is_learner() && self.is_recently_active(peer.peer_id())
+            peer.id != self.peer.id
+                && !peer.is_learner()
+                && self.is_recently_active(peer.peer_id())
+                && !self.lacks_snapshot_space(peer.id)
         };
         let mut candidates: Vec<_> = region.peers.iter().filter(is_candidate).collect();
 
@@ -269,6 +275,7 @@ impl Peer {
         let would_grow = needs_snapshot || progress.next_idx <= self.full_disks.last_put_index;
 
         match self.disk_usage_rank(follower) {
+            _ if self.lacks_snapshot_space(follower.id) => false,
             DiskUsage::Enough | DiskUsage::Short => true,
             _ if self.is_backing_off(follower.id) => false,
             DiskUsage::Full => {
@@ -365,7 +372,7 @@ impl Peer {
         let raft = &self.raft_group.raft;
         let Some(progress) = raft.prs().get(follower.id) else { return false };
         if self.disk_usage_rank(follower) < DiskUsage::Full {
-            return false;
+            return self.lacks_snapshot_space(follower.id);
         }
 
         // Only the follower knows whether a snapshot or a repeated append fits, so neither counts before it succeeds.
@@ -384,6 +391,12 @@ impl Peer {
         if !self.is_leader() || !self.ticks.is_multiple_of(self.store_context.config.log_gc_ticks) {
             return;
         }
+
+        if self.full_disks.has_paused {
+            // Deletes would otherwise go unnoticed until the next periodic report.
+            self.measure_if_due(effects);
+        }
+        self.recheck_snapshot_space();
 
         let followers = self.raft_group.raft.prs();
         self.full_disks.shrinking.retain(|id, index| {

@@ -55,8 +55,8 @@ impl Peer {
             || self.policy().is_sized_by_engine
     }
 
-    /// Makes a leader measure its region if the estimate may be out of date. Called once per report interval, and after
-    /// a merge.
+    /// Makes a leader measure its region if the estimate may be out of date. Called once per report interval, after a
+    /// merge, and more often while a follower waits for the region to shrink.
     pub(super) fn measure_if_due(&mut self, effects: &mut Effects) {
         let now = self.store_context.clock.monotonic();
         let is_old = now.saturating_sub(self.measurement.requested_at) > AGE_MAX;

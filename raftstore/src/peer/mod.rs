@@ -10,7 +10,7 @@
 //! 4. [`Peer::applied`] runs after the apply worker has replied to the clients. It adopts any region changes.
 //!
 //! Lagging followers catch up in bounded batches (`catch_up`). An overloaded disk delays neither heartbeats nor votes
-//! (`urgent`). A follower on a full disk lags until it has space (`full_disk`).
+//! (`urgent`). A follower on a full disk lags until it has space (`full_disk`, `snapshot_space`).
 //!
 //! Followers promise not to vote (`promise`), which gives the leader its lease (`lease`) and saves most heartbeats
 //! (`followers`). Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate
@@ -89,6 +89,7 @@ mod ready;
 mod replace;
 mod report;
 mod snapshot;
+mod snapshot_space;
 mod split;
 mod step;
 mod urgent;
@@ -540,6 +541,7 @@ impl Peer {
         self.refuse_unproposed_writes();
         self.reset_reads_on_role_change();
         self.stop_catch_up();
+        self.recheck_snapshot_space();
         self.absent.clear();
         planted_bug!(AnswersAtStepDown if role != StateRole::Leader, planted::refuse_proposals(self));
 

@@ -70,6 +70,9 @@ fn is_consistent(message: &Message, region: &metapb::Region) -> bool {
 impl Peer {
     /// Requests a snapshot if raft wants one. The request queues after all entries handed to the apply worker.
     pub(super) fn request_snapshot_build(&mut self, effects: &mut Effects) {
+        if self.raft_group.store().outgoing.is_requested() {
+            self.check_snapshot_space();
+        }
         if self.raft_group.store().outgoing.start_build() {
             self.log_retention.snapshot_requested_at = self.ticks;
             effects

@@ -10,7 +10,8 @@
 //! 2. Stores send their state with every batch of raft messages ([`DiskSpace::on_report`]), several times a second even
 //!    while all regions hibernate.
 //! 3. The leader rejects a write before proposing it if it could not commit without a store that lacks space. Learners
-//!    and silent stores do not count, and a joint configuration needs both of its majorities.
+//!    and silent stores do not count, and a joint configuration needs both of its majorities. A follower whose
+//!    snapshot does not fit counts as full.
 //! 4. Whatever leaders send, a full store appends entries only within a budget ([`DiskSpace::charge_append`]).
 //!
 //! **Invariant.** A rejected write has certainly not happened. Checked by
@@ -20,7 +21,7 @@
 //!
 //! This module does not keep admitted writes away from the full stores. Leaders do (`peer/full_disk.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -28,7 +29,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 use skerry_proto::metapb::{DiskUsage, Peer, Region};
-use skerry_proto::types::{RegionId, StoreId};
+use skerry_proto::types::{PeerId, RegionId, StoreId};
 
 use crate::config::RaftConfig;
 use crate::message::reply::Refusal;
@@ -124,6 +125,8 @@ pub struct DiskSpace {
     /// Whether any of `reports` is full or exhausted. Lets almost all writes skip the mutex.
     is_any_other_full: AtomicBool,
     reports: Mutex<BTreeMap<StoreId, Report>>,
+    /// The followers of this store's leaders that cannot catch up, because their snapshots do not fit.
+    without_snapshot_space: Mutex<BTreeSet<PeerId>>,
     /// The time without a report after which a store counts as silent.
     silent_after: Duration,
     refused_writes: AtomicU64,
@@ -149,6 +152,7 @@ impl DiskSpace {
             append_budget: Mutex::default(),
             is_any_other_full: AtomicBool::new(false),
             reports: Mutex::default(),
+            without_snapshot_space: Mutex::default(),
             silent_after: Duration::from_millis(SILENT_AFTER_TIMEOUTS * config.election_ms()),
             refused_writes: AtomicU64::new(0),
             clock,
@@ -172,6 +176,23 @@ impl DiskSpace {
 
     pub fn set_snapshot_bytes_max(&self, bytes: u64) {
         self.snapshot_bytes_max.store(bytes, Ordering::Relaxed);
+    }
+
+    /// How large a snapshot this store can build. Replicas must be able to leave a nearly exhausted disk, so a build
+    /// may also borrow the space that is kept for deletes.
+    pub(crate) fn build_bytes_max(&self) -> u64 {
+        let borrowed = self.append_budget.lock().limits.map_or(0, |limits| limits.caught_up);
+        self.snapshot_bytes_max().saturating_add(borrowed)
+    }
+
+    /// Records whether a follower waits for a snapshot that does not fit on its disk or on this one.
+    pub(crate) fn set_lacks_snapshot_space(&self, follower: PeerId, lacks_space: bool) {
+        let mut followers = self.without_snapshot_space.lock();
+        if lacks_space {
+            followers.insert(follower);
+        } else {
+            followers.remove(&follower);
+        }
     }
 
     /// Records the result of a disk check. Recent appends stay charged.
@@ -302,7 +323,12 @@ impl DiskSpace {
         let mut full = Vec::new();
         let mut silent = Vec::new();
         for voter in region.peers.iter().filter(|peer| !peer.is_learner()) {
-            match self.recent_usage_of(voter.store()) {
+            let mut usage = self.recent_usage_of(voter.store());
+            if self.without_snapshot_space.lock().contains(&voter.peer_id()) {
+                usage = usage.map(|usage| usage.max(DiskUsage::Full));
+            }
+
+            match usage {
                 None => silent.push(voter.store_id),
                 Some(usage) if lacks_space(voter, usage) => full.push(voter.store_id),
                 Some(_) => {}

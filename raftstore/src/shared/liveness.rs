@@ -100,6 +100,8 @@ struct Link {
     election_ms: u64,
     /// Its sync latency in microseconds, or [`HUNG_DISK_SYNC_US`].
     sync_us: u64,
+    /// The largest snapshot for which it has space, if it has said so.
+    snapshot_bytes_max: Option<u64>,
 }
 
 impl Link {
@@ -248,6 +250,11 @@ impl StoreLiveness {
         }
     }
 
+    /// Returns the largest snapshot for which another store has space, or `u64::MAX` if that is not known.
+    pub(crate) fn snapshot_bytes_max(&self, store: StoreId) -> u64 {
+        self.links.read().get(&store).and_then(|link| link.snapshot_bytes_max).unwrap_or(u64::MAX)
+    }
+
     /// Starts exchanging heartbeats with the other stores of a region that `worker` owns.
     pub(crate) fn track(&self, worker: usize, region: &metapb::Region) {
         let mut links = self.links.write();
@@ -333,6 +340,7 @@ impl StoreLiveness {
         link.is_requested = !liveness.is_response_only;
         link.election_ms = extra.election_ms;
         link.sync_us = extra.sync_us;
+        link.snapshot_bytes_max = liveness.snapshot_bytes_max;
 
         if extra.liveness.is_none() {
             link.protocol = Protocol::Legacy;
@@ -363,7 +371,12 @@ impl StoreLiveness {
     }
 
     /// Ends the support for silent stores, and returns the heartbeats to send at this tick.
-    pub(crate) fn tick(&self, now: MonotonicTime, disk: &DiskHealth) -> Vec<RaftMessage> {
+    pub(crate) fn tick(
+        &self,
+        now: MonotonicTime,
+        disk: &DiskHealth,
+        snapshot_bytes_max: u64,
+    ) -> Vec<RaftMessage> {
         let ticks = 1 + self.ticks.fetch_add(1, Ordering::SeqCst);
 
         // Like support, the wait ends only when both the clock and the ticks say so. The clock may jump ahead.
@@ -387,7 +400,7 @@ impl StoreLiveness {
             // A lease must outlast a round trip and a heartbeat interval at each end, so shorten those on a slow link.
             let is_slow = link.round_trip > Some(self.support_duration() / SLOW_LINK_DIVISOR);
             if link.is_in_use() && !is_silent && (is_due || is_slow) {
-                heartbeats.push(self.heartbeat_to(*store, link, now, sync_us));
+                heartbeats.push(self.heartbeat_to(*store, link, now, sync_us, snapshot_bytes_max));
             }
         }
         heartbeats
@@ -421,10 +434,12 @@ impl StoreLiveness {
         link: &Link,
         now: MonotonicTime,
         sync_us: u64,
+        snapshot_bytes_max: u64,
     ) -> RaftMessage {
         let mut liveness = Liveness {
             sent_at_us: microseconds(now),
             is_response_only: link.workers.is_empty(),
+            snapshot_bytes_max: Some(snapshot_bytes_max),
             ..Liveness::default()
         };
         if let Some(Acknowledgement { heartbeat, epoch, .. }) = link.support.acknowledgement() {
@@ -484,6 +499,7 @@ impl StoreLiveness {
             recent_round_trips: VecDeque::new(),
             election_ms: 0,
             sync_us: 0,
+            snapshot_bytes_max: None,
         }
     }
 

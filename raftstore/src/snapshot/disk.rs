@@ -16,6 +16,11 @@ const READ_BYTES: usize = 256 << 10;
 /// A snapshot below this size needs no space check, because it fits in the space that a store keeps free.
 const CHECKED_BYTES_MIN: u64 = 256 << 20;
 
+/// Returns the free space that a large snapshot of `total_bytes` needs before it is written ([`check_space`]).
+pub(crate) fn required_space(total_bytes: u64) -> u64 {
+    if total_bytes < CHECKED_BYTES_MIN { total_bytes } else { total_bytes.saturating_mul(2) }
+}
+
 /// Checks that the disk has space for the unwritten rest of a large snapshot, plus its total size once more. The extra
 /// space is for the raft log, which grows meanwhile, and for the receiver's compactions.
 pub(crate) fn check_space(
@@ -27,8 +32,7 @@ pub(crate) fn check_space(
         return Ok(());
     }
 
-    let remaining_bytes = total_bytes.saturating_sub(written_bytes);
-    let needed = total_bytes.saturating_add(remaining_bytes);
+    let needed = required_space(total_bytes) - written_bytes.min(total_bytes);
     match DiskStats::for_path(directory) {
         Ok(DiskStats { free, .. }) if free < needed => {
             Err(InsufficientSpace { needed_mib: needed >> 20, free_mib: free >> 20 })

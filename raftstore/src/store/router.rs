@@ -225,8 +225,9 @@ impl Router {
 
     /// Sends the liveness heartbeats, and queues a tick for each actor that is due one and has taken the previous.
     pub(super) fn tick(&self) {
-        let StoreContext { liveness, clock, disk_health, .. } = &self.store_context;
-        let heartbeats = liveness.tick(clock.monotonic(), disk_health);
+        let StoreContext { liveness, clock, disk_health, disk_space, .. } = &self.store_context;
+        let heartbeats =
+            liveness.tick(clock.monotonic(), disk_health, disk_space.snapshot_bytes_max());
         if !heartbeats.is_empty() {
             self.transport.send(heartbeats);
         }

@@ -1,6 +1,6 @@
 //! The checks behind the [verdict](super), and the advice that goes with each finding.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skerry_net::validity::{RenewalStatus, describe_time_left};
@@ -21,6 +21,7 @@ use crate::cluster::watches::named_watches;
 use crate::gc::GcPhase;
 use crate::health::backups;
 use crate::state::backup::SCHEDULED_BARRIER_PREFIX;
+use crate::state::region_tree::RegionRecord;
 use crate::state::stores::{Liveness, SLOW_SCORE_MIN};
 
 /// The maximum number of regions that a finding lists, and of [quota scopes](crate::cluster::quotas) that get a
@@ -532,32 +533,53 @@ fn leaderless(inputs: &HealthInputs) -> Option<Finding> {
     )
 }
 
-/// Reports the regions whose responding stores form a majority only if those with a full disk are counted.
+/// Reports the regions whose responding stores form a majority only if those without space are counted.
 fn out_of_space(inputs: &HealthInputs) -> Option<Finding> {
     let mut full = BTreeSet::new();
-    let mut writable = BTreeSet::new();
+    let mut free_bytes = BTreeMap::new();
     for store in inputs.stores.iter().filter(|store| !inputs.is_silent(store)) {
-        let stores = if store.record.has_full_disk() { &mut full } else { &mut writable };
-        stores.insert(store.record.id());
+        let id = store.record.id().get();
+        if store.record.has_full_disk() {
+            full.insert(id);
+        }
+        let heartbeat = store.record.heartbeat.as_ref();
+        free_bytes.insert(id, heartbeat.map_or(u64::MAX, |heartbeat| heartbeat.stats.available));
     }
     if full.is_empty() {
         return None;
     }
 
-    let is_writable = |peer: &Peer| writable.contains(&peer.store());
-    let is_responding = |peer: &Peer| is_writable(peer) || full.contains(&peer.store());
-    let refusing: Vec<u64> = inputs
-        .regions
-        .iter()
-        .map(|(record, _)| &record.region)
-        .filter(|region| !has_quorum(region, is_writable) && has_quorum(region, is_responding))
-        .map(|region| region.id)
-        .collect();
+    let is_responding = |peer: &Peer| free_bytes.contains_key(&peer.store_id);
+    let mut refusing = Vec::new();
+    for (record, _) in &inputs.regions {
+        let is_writable = |peer: &Peer| {
+            is_responding(peer)
+                && !full.contains(&peer.store_id)
+                && !lacks_snapshot_space(record, peer, &free_bytes)
+        };
+        if !has_quorum(&record.region, is_writable) && has_quorum(&record.region, is_responding) {
+            refusing.push(record.region.id);
+        }
+    }
 
     let title = count_phrase(refusing.len(), "region refuses new data", "regions refuse new data")?;
     let advice = "No majority of their stores responds and has disk space. Free space, delete data, start the stores \
         that have stopped, or add a store.";
     Some(Finding::fault(title, advice).with_regions("no-space", refusing.into_iter()))
+}
+
+/// Whether a replica lags, and its store or the leader's has too few `free_bytes` for a snapshot. A snapshot needs up
+/// to twice the region's size.
+fn lacks_snapshot_space(
+    record: &RegionRecord,
+    peer: &Peer,
+    free_bytes: &BTreeMap<u64, u64>,
+) -> bool {
+    let required_bytes = record.size_mib.saturating_mul(2 << 20);
+    let is_too_small =
+        |peer: &Peer| free_bytes.get(&peer.store_id).is_some_and(|free| *free < required_bytes);
+    !record.is_peer_healthy(peer)
+        && (is_too_small(peer) || record.leader.as_ref().is_some_and(is_too_small))
 }
 
 /// Reports regions that lack a replica. That is only a warning if the cluster has too few stores for all replicas.

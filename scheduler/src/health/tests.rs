@@ -126,6 +126,31 @@ fn a_region_without_a_majority_that_has_space_is_named() {
 }
 
 #[test]
+fn a_lagging_replica_without_space_for_a_snapshot_counts_as_full() {
+    for (available, is_refusing) in [(50 << 20, true), (500 << 20, false)] {
+        let mut cluster = cluster("");
+        after(&mut cluster, 1, leading());
+        let mut inputs = inputs(&cluster, 1);
+        let template = inputs.stores.remove(0);
+        for (id, usage) in [(1, DiskUsage::Short), (2, DiskUsage::Short), (3, DiskUsage::Full)] {
+            let mut store = template.clone();
+            store.record.store.id = id;
+            let stats = &mut store.record.heartbeat.as_mut().unwrap().stats;
+            stats.available = available;
+            stats.disk_usage = usage.into();
+            inputs.stores.push(store);
+        }
+
+        let record = std::sync::Arc::make_mut(&mut inputs.regions[0].0);
+        let peer = |store_id| Peer { id: 2 + store_id, store_id, ..Peer::default() };
+        record.region.peers = vec![peer(1), peer(2), peer(3)];
+        record.pending_peers = vec![peer(2)];
+        record.size_mib = 100;
+        assert_eq!(titles(&inputs).contains("1 region refuses new data"), is_refusing);
+    }
+}
+
+#[test]
 fn an_old_lock_is_named_for_as_long_as_its_store_reports_it() {
     let cluster = &mut cluster("");
     let lock =

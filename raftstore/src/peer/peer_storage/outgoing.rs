@@ -45,9 +45,14 @@ impl OutgoingSnapshot {
         None
     }
 
+    /// Whether raft has asked for a snapshot whose build has not started.
+    pub(crate) fn is_requested(&self) -> bool {
+        matches!(*self.build.borrow(), BuildState::Requested)
+    }
+
     /// Returns true if the caller must request a build, and marks the build as started.
     pub(crate) fn start_build(&self) -> bool {
-        let is_requested = matches!(*self.build.borrow(), BuildState::Requested);
+        let is_requested = self.is_requested();
         if is_requested {
             self.build.replace(BuildState::Building);
         }

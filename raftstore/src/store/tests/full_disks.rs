@@ -3,7 +3,7 @@
 use skerry_proto::metapb::DiskUsage::{self, Enough, Exhausted, Full};
 
 use super::*;
-use crate::shared::disk_space::AppendLimits;
+use crate::shared::disk_space::{AppendLimits, NoSpace};
 
 impl Cluster {
     /// A cluster in which store 1 leads, and regions are measured soon after deletes.
@@ -270,4 +270,62 @@ fn a_leader_backs_off_after_a_dropped_append() {
     cluster.run(config().election_ticks);
     assert!(cluster.value_on(3, "a").is_some());
     assert_eq!(cluster.stores_with("a"), Vec::<u64>::new());
+}
+
+/// Returns a cluster whose store 3 needs a snapshot with the key `large`. No disk is full, but that of `small_store`
+/// has no space for the snapshot.
+fn cluster_with_oversized_snapshot(small_store: u64) -> Cluster {
+    let mut cluster = Cluster::led_by_first(3, 3);
+    cluster.set_disk(3, Full);
+    done(cluster.put(1, "large", &"v".repeat(100_000)));
+    cluster.put_twenty("k");
+    cluster.cut_log(1);
+
+    cluster.machine(small_store).store.handle().disk_space().set_snapshot_bytes_max(50_000);
+    cluster.run(5);
+    cluster.set_disk(3, Enough);
+    cluster
+}
+
+#[test]
+fn a_snapshot_is_not_built_until_it_fits_on_both_disks() {
+    for small_store in [1, 3] {
+        let mut cluster = cluster_with_oversized_snapshot(small_store);
+        for _ in 0..100 {
+            cluster.run(1);
+            assert_eq!(cluster.snapshots(1), Vec::<String>::new());
+        }
+        assert_eq!(cluster.stores_with("large"), [1, 2]);
+
+        cluster.machine(small_store).store.handle().disk_space().set_snapshot_bytes_max(200_000);
+        assert_eq!(cluster.stores_with("large"), [1, 2, 3]);
+    }
+}
+
+#[test]
+fn a_follower_without_space_for_its_snapshot_counts_as_full() {
+    let mut cluster = cluster_with_oversized_snapshot(3);
+    cluster.set_disk(2, Full);
+    let space = cluster.machine(1).store.handle().disk_space().clone();
+    let region = cluster.leader(1).1.region;
+    let admit_put = || space.admit(Full, || Some(region.clone()));
+    assert_eq!(admit_put(), Err(NoSpace::InMajority { full: vec![2, 3], silent: vec![] }));
+
+    // A put that was admitted earlier must not block the delete behind it.
+    done(cluster.put(1, "admitted", "v"));
+    done(cluster.try_delete_key(1, "large"));
+    assert_eq!(cluster.stores_with("admitted"), [1, 2, 3]);
+    assert_eq!(admit_put(), Ok(()));
+}
+
+#[test]
+fn a_paused_follower_does_not_wait_for_the_periodic_report_after_deletes() {
+    let mut cluster = Cluster::led(3, 3);
+    let (_, [follower, _]) = cluster.leader_and_followers();
+    done(cluster.put(1, "old", &"v".repeat(10_000)));
+    cluster.set_disk(follower, Full);
+    done(cluster.put(1, "new", "v"));
+
+    cluster.delete_key(1, "old");
+    assert_eq!(cluster.stores_with("new"), [1, 2, 3]);
 }

@@ -191,7 +191,10 @@ fn a_lease_has_no_gaps_on_a_slow_link() {
         assert!(tick < 30 || stores[0].lease_expiry(&lease, &region, PeerId::new(11)) > Some(now));
 
         in_flight.push_back(
-            stores.iter().flat_map(|store| store.tick(now, &DiskHealth::new(1))).collect(),
+            stores
+                .iter()
+                .flat_map(|store| store.tick(now, &DiskHealth::new(1), u64::MAX))
+                .collect(),
         );
         for heartbeat in in_flight.pop_front().unwrap() {
             for store in &stores {

@@ -1,0 +1,106 @@
+//! Snapshots that do not fit on a disk. A snapshot is a second copy of its region on both the leader's disk and the
+//! follower's, so it may be too large for a disk that is not full.
+//!
+//! 1. Each store says in its liveness heartbeats how large a snapshot it can receive.
+//! 2. A leader compares sizes before it builds a snapshot. A follower whose snapshot does not fit is
+//!    [paused](super::full_disk), and the region's writes are admitted as if that follower's disk were full.
+//! 3. The leader compares again periodically, until the region has shrunk or the disk has space.
+//!
+//! **Invariant.** No write waits for a follower whose snapshot does not fit while a full one could commit it. Checked
+//! by `a_follower_without_space_for_its_snapshot_counts_as_full`.
+
+use skerry_proto::metapb;
+use skerry_proto::types::PeerId;
+use slog::warn;
+
+use super::Peer;
+use super::full_disk::is_receiving_snapshot;
+use crate::engine::keys::DataSpace;
+use crate::engine::{ColumnFamily, KeyRange};
+use crate::{Result, snapshot};
+
+/// One part in this many is added to a region's size in table files, for its data in write buffers.
+const MARGIN_DIVISOR: u64 = 8;
+
+impl Peer {
+    /// Whether a follower is paused because its snapshot does not fit.
+    pub(super) fn lacks_snapshot_space(&self, peer_id: u64) -> bool {
+        self.full_disks.without_snapshot_space.contains(&peer_id)
+    }
+
+    /// Pauses the followers for which a snapshot would be built in vain. That cancels the build if no other needs it.
+    pub(super) fn check_snapshot_space(&mut self) {
+        let region = self.region().clone();
+        for member in &region.peers {
+            if self.is_follower_paused(member.id) || !self.needs_oversized_snapshot(member) {
+                continue;
+            }
+
+            warn!(self.store_context.logger, "a snapshot has to wait for disk space on its sender or receiver";
+                "region" => region.id, "store" => member.store_id);
+            self.full_disks.without_snapshot_space.insert(member.id);
+            self.store_context.disk_space.set_lacks_snapshot_space(member.peer_id(), true);
+            self.update_paused_followers();
+        }
+    }
+
+    /// Lets the followers resume whose snapshots fit by now. Forgets all followers if this replica no longer leads.
+    pub(super) fn recheck_snapshot_space(&mut self) {
+        for id in self.full_disks.without_snapshot_space.clone() {
+            let member = self.region().peer_by_id(PeerId::new(id));
+            if !member.is_some_and(|member| self.needs_oversized_snapshot(member)) {
+                self.full_disks.without_snapshot_space.remove(&id);
+                self.store_context.disk_space.set_lacks_snapshot_space(PeerId::new(id), false);
+            }
+        }
+    }
+
+    /// Whether a follower waits for a snapshot from this replica that does not fit on one of their disks.
+    fn needs_oversized_snapshot(&self, member: &metapb::Peer) -> bool {
+        if !self.is_active() || !self.is_leader() || !self.is_recently_active(member.peer_id()) {
+            return false;
+        }
+        let Some(progress) = self.raft_group.raft.prs().get(member.id) else { return false };
+        let is_in_log = progress.next_idx > self.raft_group.store().log.truncated().index;
+        if is_in_log || is_receiving_snapshot(progress) {
+            return false;
+        }
+
+        let local_bytes = self.store_context.disk_space.build_bytes_max();
+        let remote_bytes = self.store_context.liveness.snapshot_bytes_max(member.store());
+        !self.snapshot_fits(local_bytes.min(remote_bytes))
+    }
+
+    /// Whether a snapshot of the region fits in `free_bytes`. The region's size ignores compression, and its table
+    /// files include deleted data, so it is enough if either fits.
+    fn snapshot_fits(&self, free_bytes: u64) -> bool {
+        let is_large = self.policy().has_large_snapshots;
+        let fits = |bytes: u64| {
+            let required = if is_large { snapshot::required_space(bytes) } else { bytes };
+            required <= free_bytes
+        };
+        let is_unlimited = free_bytes == u64::MAX;
+        if is_unlimited || (self.size.is_upper_bound && fits(self.size.region_size.bytes)) {
+            return true;
+        }
+
+        match self.table_bytes() {
+            Ok(bytes) => fits(bytes + bytes / MARGIN_DIVISOR),
+            // The build reads the same files, and reports the error.
+            Err(_) => true,
+        }
+    }
+
+    /// Returns the region's size in table files. This reads only their indexes.
+    fn table_bytes(&self) -> Result<u64> {
+        let region = self.region();
+        let mut bytes = 0;
+        for family in ColumnFamily::DATA {
+            for space in DataSpace::ALL {
+                let (start, end) = space.range(&region.start_key, &region.end_key);
+                bytes += self.store_context.engine.table_size(family, &KeyRange { start, end })?;
+            }
+        }
+        Ok(bytes)
+    }
+}
