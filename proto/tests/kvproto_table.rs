@@ -57,6 +57,12 @@ field raft_serverpb.Liveness 4 acknowledged_incarnation uint64
 field raft_serverpb.Liveness 5 acknowledged_sent_at_us uint64
 field raft_serverpb.Liveness 6 acknowledgement_delay_us uint64
 field raft_serverpb.Liveness 7 snapshot_bytes_max optional uint64
+field raft_serverpb.Liveness 8 releases repeated raft_serverpb.Release
+message raft_serverpb.Release - - -
+field raft_serverpb.Release 1 region_id uint64
+field raft_serverpb.Release 2 from_peer_id uint64
+field raft_serverpb.Release 3 to_peer_id uint64
+field raft_serverpb.Release 4 term uint64
 message raft_serverpb.SleepPoint - - -
 field raft_serverpb.SleepPoint 1 term uint64
 field raft_serverpb.SleepPoint 2 index uint64

@@ -14,19 +14,22 @@ use raft::INVALID_ID;
 use raft::eraftpb::{Message, MessageType};
 use skerry_base::time::MonotonicTime;
 use skerry_proto::metapb;
-use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
+use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage, Release};
 use skerry_proto::types::PeerId;
-use slog::warn;
 
 use super::Peer;
 use crate::lease::Epoch;
 use crate::message::effects::Effects;
-use crate::region::has_quorum;
 use crate::shared::local_reader::ReadDelegate;
 use crate::shared::replica_table::ReplicaRole;
 
-/// For how many election timeouts a former leader waits for a sign that its followers were released.
-const RELEASE_TIMEOUTS: u64 = 3;
+/// A term that a replica has stopped leading in, and whose followers may not know that.
+#[derive(Debug)]
+pub(super) struct UnconfirmedRelease {
+    term: u64,
+    /// The ticks since the replica stepped down.
+    ticks: u64,
+}
 
 impl Peer {
     /// Whether a split is committed but not applied here, so that part of the range may soon have another leader. Uses
@@ -96,6 +99,8 @@ impl Peer {
     /// Releases the followers after this replica has stopped leading in `term`, unless another leader does that.
     pub(super) fn release_followers(&mut self, term: u64, effects: &mut Effects) {
         assert!(self.delegate.is_none(), "lease reads must stop before followers are released");
+        self.following.unconfirmed_release = Some(UnconfirmedRelease { term, ticks: 0 });
+
         let raft = &self.raft_group.raft;
         let has_successor =
             raft.leader_id != INVALID_ID || (raft.term > term && raft.vote != INVALID_ID);
@@ -106,31 +111,33 @@ impl Peer {
         for member in self.region().peers.clone() {
             if self.lease.promise_of(member.peer_id()).is_some() {
                 self.send_extra_message(member, release(term), effects);
-                self.following.unconfirmed_release_ticks = (!self.peer.is_learner()).then_some(0);
             }
         }
     }
 
-    /// Silences the whole store for a while if no raft messages reach the followers of a former leader, although
-    /// the liveness heartbeats do. Nothing else could end their promises.
+    /// Repeats a former leader's release once per election timeout until it knows a successor. The repetitions travel
+    /// in liveness heartbeats: if those are lost too, the promises end anyway.
     pub(super) fn tick_release(&mut self) {
-        let Some(ticks) = self.following.unconfirmed_release_ticks.take() else { return };
         if self.raft_group.raft.leader_id != INVALID_ID {
+            self.following.unconfirmed_release = None;
+        }
+        let Some(unconfirmed) = &mut self.following.unconfirmed_release else { return };
+        unconfirmed.ticks += 1;
+        if !unconfirmed.ticks.is_multiple_of(self.store_context.config.election_ticks as u64) {
             return;
         }
 
-        let liveness = &self.store_context.liveness;
-        let timeout = RELEASE_TIMEOUTS * self.store_context.config.election_ticks as u64;
-        let is_responsive = |member: &metapb::Peer| {
-            member.id == self.peer.id || liveness.has_replica_responded(member.store(), timeout)
-        };
-        if !has_quorum(self.region(), |member| !liveness.status(member.store()).is_unreachable) {
-            self.following.unconfirmed_release_ticks = Some(0);
-        } else if ticks < timeout || has_quorum(self.region(), is_responsive) {
-            self.following.unconfirmed_release_ticks = Some(ticks + 1);
-        } else if liveness.suspend_heartbeats() {
-            warn!(self.store_context.logger, "replicas on live stores do not respond; pausing liveness \
-                heartbeats so that they can elect other leaders"; "region" => self.region().id);
+        // This must not be the current term, which the replica may yet win.
+        let term = unconfirmed.term;
+        let region = self.region();
+        for member in region.peers.iter().filter(|member| member.id != self.peer.id) {
+            let release = Release {
+                region_id: region.id,
+                from_peer_id: self.peer.id,
+                to_peer_id: member.id,
+                term,
+            };
+            self.store_context.liveness.queue_release(member.store(), release);
         }
     }
 

@@ -14,6 +14,7 @@ use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 
 use super::Peer;
+use super::lease::UnconfirmedRelease;
 use crate::lease::{Epoch, Promise};
 use crate::message::counts::peek_message_type;
 use crate::message::effects::Effects;
@@ -34,8 +35,8 @@ pub(super) struct Following {
     silent_ticks: u64,
     /// The tick at which a read last made this replica look for its leader.
     searched_at: Option<u64>,
-    /// Former leader: the ticks since it released its followers, until it learns of a new leader.
-    pub(super) unconfirmed_release_ticks: Option<u64>,
+    /// Former leader: the release of its followers, until it learns of a new leader.
+    pub(super) unconfirmed_release: Option<UnconfirmedRelease>,
 }
 
 impl Peer {

@@ -105,16 +105,12 @@ impl Peer {
                 }
             }
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
-                self.store_context.liveness.record_replica_response(from.store());
                 self.on_response(from.peer_id(), term, promise);
             }
             MessageType::MsgRequestPreVote => {
                 self.hibernation.dismissed_by = None;
                 // If this is the leader, the sender has missed that.
                 self.raft_group.ping();
-            }
-            MessageType::MsgRequestPreVoteResponse => {
-                self.store_context.liveness.record_replica_response(from.store());
             }
             _ => {}
         }
@@ -220,8 +216,7 @@ impl Peer {
             }
             ExtraMessageType::MsgLeaderAlive if self.role == StateRole::PreCandidate => {
                 self.hibernation.dismissed_by = Some(from.store());
-                self.store_context.liveness.record_replica_response(from.store());
-                self.following.unconfirmed_release_ticks = None;
+                self.following.unconfirmed_release = None;
             }
             ExtraMessageType::MsgHibernateRequest => {
                 self.hibernation.legacy_request =

@@ -4,6 +4,8 @@
 //! direction. Heartbeats are sent by the tick thread and handled on the thread that receives them, so they never wait
 //! for a raft worker, and wake none. Workers check [`StoreLiveness::version`] at their ticks.
 //!
+//! Heartbeats keep followers bound, so they also carry the releases that may not have arrived by themselves.
+//!
 //! Silence is counted in ticks, so that a process that was paused does not take all other stores for dead.
 //!
 //! **Invariant.** A store sends no heartbeats while one of its raft workers or its disk hangs. Otherwise the followers
@@ -16,7 +18,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use skerry_base::time::MonotonicTime;
 use skerry_proto::metapb;
-use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, Liveness, RaftMessage};
+use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, Liveness, RaftMessage, Release};
 use skerry_proto::types::{PeerId, StoreId};
 
 use crate::config::RaftConfig;
@@ -32,8 +34,8 @@ const SMOOTHING_DIVISOR: u32 = 8;
 const RECENT_ROUND_TRIPS: usize = 75;
 /// A link is slow if a round trip takes more than the election timeout divided by this number.
 const SLOW_LINK_DIVISOR: u32 = 8;
-/// For how many election timeouts heartbeats are suspended: one for support to end, and one for elections.
-const SUSPENSION_TIMEOUTS: u64 = 2;
+/// The most releases in one heartbeat, which must stay small.
+const RELEASES_MAX: usize = 64;
 /// With this many stores known, heartbeats from unknown ones are ignored. No cluster has that many.
 const STORES_MAX: usize = 65_536;
 
@@ -91,8 +93,6 @@ struct Link {
     /// When its newest heartbeat arrived.
     received_at: MonotonicTime,
     ticks_since_heartbeat: u64,
-    /// The tick at which any of its replicas last responded to a raft message.
-    replica_responded_at: AtomicU64,
     ticks_since_acknowledgement: u64,
     round_trip: Option<Duration>,
     recent_round_trips: VecDeque<Duration>,
@@ -102,11 +102,22 @@ struct Link {
     sync_us: u64,
     /// The largest snapshot for which it has space, if it has said so.
     snapshot_bytes_max: Option<u64>,
+    /// The releases for the next heartbeats, by region id.
+    releases: BTreeMap<u64, Release>,
+    /// The keys of `releases`, oldest first.
+    release_order: VecDeque<u64>,
 }
 
 impl Link {
     fn is_in_use(&self) -> bool {
         !self.workers.is_empty() || (self.is_requested && self.support.epoch().is_some())
+    }
+
+    /// Takes the releases for one heartbeat.
+    fn take_releases(&mut self) -> Vec<Release> {
+        let count = self.release_order.len().min(RELEASES_MAX);
+        let region_ids = self.release_order.drain(..count);
+        region_ids.filter_map(|region_id| self.releases.remove(&region_id)).collect()
     }
 
     fn record_round_trip(&mut self, sample: Duration) {
@@ -134,8 +145,6 @@ pub struct StoreLiveness {
     ticks: AtomicU64,
     restart_wait: RestartWait,
     is_restart_wait_over: AtomicBool,
-    /// The tick before which no heartbeats are sent.
-    suspended_until: AtomicU64,
     /// For each raft worker, the ticks since it last began a round.
     stalled_ticks: Vec<AtomicU64>,
 }
@@ -160,7 +169,6 @@ impl StoreLiveness {
             ticks: AtomicU64::new(0),
             restart_wait,
             is_restart_wait_over: AtomicBool::new(restart_wait.is_over(started_at)),
-            suspended_until: AtomicU64::new(0),
             stalled_ticks: (0..config.workers).map(|_| AtomicU64::new(0)).collect(),
         }
     }
@@ -195,17 +203,6 @@ impl StoreLiveness {
     /// Whether all promises from before the store started have ended.
     pub(crate) fn is_restart_wait_over(&self) -> bool {
         self.is_restart_wait_over.load(Ordering::SeqCst)
-    }
-
-    /// Stops sending heartbeats until all support for this store has ended. Returns `false` if they are suspended
-    /// already.
-    pub(crate) fn suspend_heartbeats(&self) -> bool {
-        let now = self.ticks();
-        let end = now + SUSPENSION_TIMEOUTS * self.timeout_ticks();
-        let unless_suspended = |until| (until <= now).then_some(end);
-        self.suspended_until
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, unless_suspended)
-            .is_ok()
     }
 
     pub(crate) fn status(&self, store: StoreId) -> StoreStatus {
@@ -278,19 +275,13 @@ impl StoreLiveness {
         }
     }
 
-    /// Records that a replica on `store` has responded, which shows that raft messages get through both ways.
-    pub(crate) fn record_replica_response(&self, store: StoreId) {
-        if let Some(link) = self.links.read().get(&store) {
-            link.replica_responded_at.store(self.ticks(), Ordering::Relaxed);
+    /// Sends `release` with one of the next heartbeats to `store`.
+    pub(crate) fn queue_release(&self, store: StoreId, release: Release) {
+        if let Some(link) = self.links.write().get_mut(&store)
+            && link.releases.insert(release.region_id, release).is_none()
+        {
+            link.release_order.push_back(release.region_id);
         }
-    }
-
-    /// Whether any replica on `store` has responded within the last `ticks`.
-    pub(crate) fn has_replica_responded(&self, store: StoreId, ticks: u64) -> bool {
-        let links = self.links.read();
-        links.get(&store).is_some_and(|link| {
-            link.replica_responded_at.load(Ordering::Relaxed) + ticks > self.ticks()
-        })
     }
 
     /// Lets the current support for a store run out, and with it all promises to its leaders.
@@ -329,7 +320,7 @@ impl StoreLiveness {
     }
 
     fn on_heartbeat(&self, link: &mut Link, extra: &ExtraMessage, now: MonotonicTime) {
-        let liveness = extra.liveness.as_deref().copied().unwrap_or_default();
+        let liveness = extra.liveness.as_deref().cloned().unwrap_or_default();
         let sent_at = Duration::from_micros(liveness.sent_at_us);
         if !link.support.on_heartbeat(Heartbeat { incarnation: extra.incarnation, sent_at }, now) {
             return;
@@ -384,8 +375,7 @@ impl StoreLiveness {
             self.is_restart_wait_over.store(true, Ordering::SeqCst);
         }
 
-        let is_silent =
-            self.tick_hang_check(disk) || ticks < self.suspended_until.load(Ordering::SeqCst);
+        let is_silent = self.tick_hang_check(disk);
         let is_due = ticks.is_multiple_of(self.config.heartbeat_ticks as u64);
         let sync_us = if disk.stalled_ticks() >= self.config.hang_ticks {
             HUNG_DISK_SYNC_US
@@ -431,7 +421,7 @@ impl StoreLiveness {
     fn heartbeat_to(
         &self,
         store: StoreId,
-        link: &Link,
+        link: &mut Link,
         now: MonotonicTime,
         sync_us: u64,
         snapshot_bytes_max: u64,
@@ -440,6 +430,7 @@ impl StoreLiveness {
             sent_at_us: microseconds(now),
             is_response_only: link.workers.is_empty(),
             snapshot_bytes_max: Some(snapshot_bytes_max),
+            releases: link.take_releases(),
             ..Liveness::default()
         };
         if let Some(Acknowledgement { heartbeat, epoch, .. }) = link.support.acknowledgement() {
@@ -493,13 +484,14 @@ impl StoreLiveness {
             is_requested: false,
             received_at: Duration::ZERO,
             ticks_since_heartbeat: 0,
-            replica_responded_at: AtomicU64::new(0),
             ticks_since_acknowledgement: 0,
             round_trip: None,
             recent_round_trips: VecDeque::new(),
             election_ms: 0,
             sync_us: 0,
             snapshot_bytes_max: None,
+            releases: BTreeMap::new(),
+            release_order: VecDeque::new(),
         }
     }
 
@@ -520,6 +512,27 @@ impl StoreLiveness {
 pub fn is_liveness_heartbeat(message: &RaftMessage) -> bool {
     let kind = message.extra_msg.as_ref().map(ExtraMessage::r#type);
     message.region_id == 0 && kind == Some(ExtraMessageType::MsgStoreAlive)
+}
+
+/// Returns the releases in a liveness heartbeat as the messages that they stand for.
+pub(crate) fn releases_in(heartbeat: &RaftMessage) -> Vec<RaftMessage> {
+    let liveness = heartbeat.extra_msg.as_ref().and_then(|extra| extra.liveness.as_deref());
+    let Some(liveness) = liveness else { return Vec::new() };
+
+    let to_message = |release: &Release| RaftMessage {
+        region_id: release.region_id,
+        from_peer: heartbeat
+            .from_peer
+            .map(|peer| metapb::Peer { id: release.from_peer_id, ..peer }),
+        to_peer: heartbeat.to_peer.map(|peer| metapb::Peer { id: release.to_peer_id, ..peer }),
+        extra_msg: Some(ExtraMessage {
+            r#type: ExtraMessageType::MsgRelease.into(),
+            term: release.term,
+            ..ExtraMessage::default()
+        }),
+        ..RaftMessage::default()
+    };
+    liveness.releases.iter().take(RELEASES_MAX).map(to_message).collect()
 }
 
 fn microseconds(duration: Duration) -> u64 {

@@ -23,7 +23,7 @@ use crate::region::policy::RangeId;
 use crate::region::size::{DataAmount, SizeEstimate};
 use crate::shared::disk_space::DiskSpace;
 use crate::shared::lag::LagTracker;
-use crate::shared::liveness::{LinkStats, is_liveness_heartbeat};
+use crate::shared::liveness::{LinkStats, is_liveness_heartbeat, releases_in};
 use crate::shared::local_reader::LocalReader;
 use crate::shared::published::PublishedReplicas;
 use crate::shared::store_context::{StoreContext, StoreCounters};
@@ -87,15 +87,21 @@ impl StoreHandle {
     pub fn receive(&self, messages: impl IntoIterator<Item = RaftMessage>) {
         let Router { store_context, workers, .. } = &*self.router;
         let mut batches: Vec<Vec<_>> = workers.iter().map(|_| Vec::new()).collect();
-        for message in messages {
-            if is_liveness_heartbeat(&message) {
-                self.receive_liveness_heartbeat(&message);
-                continue;
-            }
-
+        let mut add_to_batch = |message: RaftMessage| {
             let owner = store_context.worker_of(RegionId::new(message.region_id));
             let bytes = queued_message_bytes(&message);
             batches[owner].push((WorkerMessage::Raft(Box::new(message)), bytes));
+        };
+
+        for message in messages {
+            if is_liveness_heartbeat(&message) {
+                self.receive_liveness_heartbeat(&message);
+                for release in releases_in(&message) {
+                    add_to_batch(release);
+                }
+            } else {
+                add_to_batch(message);
+            }
         }
 
         self.router.raft_run_queue.wake_once(|| {

@@ -12,11 +12,17 @@ use super::trace::Moment;
 pub enum Traffic {
     Liveness,
     Regions,
+    /// The messages of the region with this id.
+    Region(u64),
 }
 
 impl Traffic {
     pub(super) fn of(message: &RaftMessage) -> Traffic {
-        if message.region_id == 0 { Traffic::Liveness } else { Traffic::Regions }
+        if message.region_id == 0 { Traffic::Liveness } else { Traffic::Region(message.region_id) }
+    }
+
+    fn includes(self, other: Traffic) -> bool {
+        self == other || matches!((self, other), (Traffic::Regions, Traffic::Region(_)))
     }
 }
 
@@ -99,7 +105,9 @@ impl MessageFilters {
 
         let mut delay = 0;
         for filter in &self.filters {
-            if filter.starts_at <= now && filter.traffic == traffic && filter.covers_link(from, to)
+            if filter.starts_at <= now
+                && filter.traffic.includes(traffic)
+                && filter.covers_link(from, to)
             {
                 delay = delay.max(filter.delay?);
             }

@@ -106,10 +106,19 @@ fn a_bound_follower_does_not_vote_even_after_it_has_learned_of_a_later_term() {
 
 #[test]
 fn a_leader_is_replaced_if_only_its_liveness_heartbeats_arrive() {
-    let (mut cluster, leader, _) = Cluster::idle();
+    let mut cluster = Cluster::led(3, 3);
+    let leader = cluster.leader(1).0;
+    cluster.split(1, "b", 2);
+    cluster.run(30);
     cluster.muted = Some(1);
     let _write = cluster.begin_put(1, "k", "v");
-    cluster.run(90);
+
+    // Another region on the same stores works all the time, and must keep its leader.
+    let other_term = cluster.leader(2).1.term;
+    for _ in 0..60 {
+        done(cluster.put(2, "a", "v"));
+    }
+    assert_eq!(cluster.leader(2).1.term, other_term);
     assert!(cluster.sleepers().is_empty(), "the followers are no longer bound");
 
     cluster.muted = None;
@@ -141,6 +150,22 @@ fn a_cut_link_keeps_no_replica_awake() {
     assert!(cluster.region_messages() + cluster.region_messages() <= 4);
     assert_eq!(cluster.region_messages(), 0);
     assert_eq!((cluster.leader(1).0, cluster.sleepers()), (leader, vec![1, 2, 3]));
+}
+
+#[test]
+fn a_dismissed_candidate_gets_the_commit_index_when_its_link_heals() {
+    let (mut cluster, leader, [follower, _]) = Cluster::idle();
+    let _write = cluster.begin_put(1, "k", "v");
+    cluster.settle();
+    cluster.broken_link = Some((leader, follower));
+    cluster.run(40);
+    let status = cluster.machine(follower).store.peer_statuses().remove(0);
+    assert_eq!((status.leader, status.commit + 1), (0, status.last_index));
+    assert_eq!(cluster.sleepers(), [1, 2, 3]);
+
+    cluster.broken_link = None;
+    cluster.run(8);
+    assert_eq!(cluster.value_on(follower, "k").as_deref(), Some("v"));
 }
 
 #[test]

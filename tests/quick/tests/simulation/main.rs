@@ -133,6 +133,7 @@ const LEASE: SeedKind = SeedKind {
         "outage: partitioned",
         "outage: liveness lost",
         "outage: region messages lost",
+        "outage: messages of one region lost",
         "outage: worker hangs",
         "outage: disk hangs",
         "upgrade: store rolled back",

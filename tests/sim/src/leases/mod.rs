@@ -54,16 +54,19 @@ enum Outage {
     Partitioned,
     /// One class of messages is lost in one or both directions.
     TrafficLost(Traffic),
+    /// The same, but only for one of the regions that the store leads.
+    OneRegionLost,
     WorkerHangs,
     DiskHangs,
 }
 
 /// The outages, with the names of their counters.
-const OUTAGES: [(Outage, &str); 6] = [
+const OUTAGES: [(Outage, &str); 7] = [
     (Outage::Killed, "outage: killed"),
     (Outage::Partitioned, "outage: partitioned"),
     (Outage::TrafficLost(Traffic::Liveness), "outage: liveness lost"),
     (Outage::TrafficLost(Traffic::Regions), "outage: region messages lost"),
+    (Outage::OneRegionLost, "outage: messages of one region lost"),
     (Outage::WorkerHangs, "outage: worker hangs"),
     (Outage::DiskHangs, "outage: disk hangs"),
 ];
@@ -176,6 +179,11 @@ impl World {
                 self.add_filter(filter(Traffic::Regions));
             }
             Outage::TrafficLost(traffic) => self.add_filter(filter(traffic)),
+            Outage::OneRegionLost => {
+                let leader = self.invariants.statuses(node).find(|status| status.is_leader);
+                let region_id = leader.expect("the store leads a region").region.id;
+                self.add_filter(filter(Traffic::Region(region_id)));
+            }
             Outage::WorkerHangs => {
                 self.hang_worker(node, end);
             }
