@@ -125,7 +125,7 @@ enum Command {
 
 /// Returns all commands with their flags, help and examples.
 pub fn clap_command() -> clap::Command {
-    help::with_examples(<CommandLine as clap::CommandFactory>::command(), "skerry")
+    help::with_examples(<CommandLine as clap::CommandFactory>::command())
 }
 
 /// Runs the command that the process was started with.

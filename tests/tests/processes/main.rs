@@ -27,6 +27,7 @@ mod gc;
 mod habits;
 mod harness;
 mod healing;
+mod help;
 mod hosts;
 mod http_api;
 mod keyspaces;

@@ -1,12 +1,10 @@
-//! The verbs of `ctl` for raw keys, transactional keys and etcd tenants, and the examples in the help.
+//! The verbs of `ctl` for raw keys, transactional keys and etcd tenants.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::process::Command;
 
 use serde_json::Value;
 use skerry_tests::client::http;
-use skerry_tests::process::{TestEnv, binary, ctl};
+use skerry_tests::process::{TestEnv, ctl};
 
 const KINDS: [&str; 3] = ["raw", "txn", "etcd kv"];
 
@@ -115,45 +113,5 @@ fn a_new_keyspace_has_its_own_keys() {
         run(address, &format!("{kind} put k {kind} --keyspace shop"));
         assert_eq!(run(address, &format!("{kind} --keyspace shop get k")), kind);
         assert_eq!(run(address, &format!("{kind} count")), "0");
-    }
-}
-
-#[test]
-fn every_example_in_the_help_works() {
-    let env = TestEnv::new();
-    let cluster = env.playground().flag("--api-version", "2").start();
-    let address = cluster.addresses().scheduler;
-    env.write_file("photo.jpg", "pixels");
-    env.write_file("keys.tsv", "a\t1\n");
-    env.write_file("script.txt", "count\n");
-    for kind in KINDS {
-        run(address, &format!("{kind} put user/ann red"));
-    }
-
-    let mut examples = BTreeSet::new();
-    let mut commands = vec![skerry_cli::clap_command()];
-    while let Some(command) = commands.pop() {
-        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-        examples.extend(
-            help.lines().filter_map(|line| line.strip_prefix("  skerry ")).map(String::from),
-        );
-        commands.extend(command.get_subcommands().cloned());
-    }
-    assert!(examples.len() > 50, "{examples:?}");
-
-    for example in examples {
-        let output = Command::new("sh")
-            .args(["-c", &format!("'{}' {example}", binary().display())])
-            .env("SKERRY_SCHEDULER_ADDR", address.to_string())
-            .current_dir(env.path(""))
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{example}: {output:?}");
-    }
-
-    let help = run(address, "txn scan --help");
-    assert!(help.lines().all(|line| line.len() <= 100), "{help}");
-    for heading in ["Options:", "Global options:", "TLS:", "Examples:"] {
-        assert!(help.contains(heading), "{help}");
     }
 }

@@ -1,4 +1,4 @@
-//! The examples in the help pages. `every_example_in_the_help_works` runs all of them against a cluster.
+//! The examples in the help pages. `tests/tests/processes/help.rs` checks them.
 
 use clap::Command;
 
@@ -26,35 +26,14 @@ const VERB_EXAMPLES: &[&str] = &[
     "inspect user/ann",
 ];
 
-/// Each of these is shown on the page of its command, and on those of its parents below `skerry ctl`.
-const EXAMPLES: &[&str] = &[
-    "skerry shell",
-    "skerry shell --json < script.txt",
-    "skerry config default > skerry.toml",
-    "skerry config explain raftstore.split-size",
-    "skerry completions bash > skerry.bash",
-    "skerry ctl raw put session/1 ann --ttl 10m",
-    "skerry ctl raw ttl user/ann",
-    "skerry ctl raw scan --limit 0 > keys.tsv",
-    "skerry ctl txn put alice 70 bob 30",
-    "skerry ctl txn scan --at 1s",
-    "skerry ctl txn locks --prefix user/",
-    "skerry ctl txn waits",
-    "skerry ctl txn waits --history",
-    "skerry ctl watch user/ --prefix --from snapshot --limit 1",
-    "skerry ctl store list",
-    "skerry ctl region list",
-    "skerry ctl region key user/ann",
-    "skerry ctl config set max-replicas 3",
-    "skerry ctl keyspace create shop",
-    "skerry ctl keyspace list",
-    "skerry ctl etcd create staging --quota 2GiB",
-    "skerry ctl etcd show default",
-    "skerry ctl etcd kv count --tenant default",
-];
+/// Adds the examples to all subcommands of the program.
+pub(crate) fn with_examples(program: Command) -> Command {
+    let examples: Vec<&str> = include_str!("examples.txt").lines().collect();
+    add_to_subcommands(program, "skerry", &examples)
+}
 
-/// Adds the examples to the subcommands of `command`, whose full name is `path`.
-pub(crate) fn with_examples(command: Command, path: &str) -> Command {
+/// Distributes `examples` among the subcommands of `command`, whose full name is `path`.
+fn add_to_subcommands(command: Command, path: &str, examples: &[&str]) -> Command {
     let key_kind = KEY_KINDS.iter().find(|(name, _)| *name == path);
     command.mut_subcommands(|mut subcommand| {
         if let Some((_, unsupported)) = key_kind {
@@ -62,12 +41,14 @@ pub(crate) fn with_examples(command: Command, path: &str) -> Command {
         }
 
         let path = format!("{path} {}", subcommand.get_name());
+        let examples: Vec<&str> =
+            examples.iter().copied().filter(|example| is_example_of(example, &path)).collect();
         if path != "skerry ctl" {
-            for example in EXAMPLES.iter().filter(|example| is_example_of(example, &path)) {
+            for example in &examples {
                 subcommand = add_example(subcommand, example);
             }
         }
-        with_examples(subcommand, &path)
+        add_to_subcommands(subcommand, &path, &examples)
     })
 }
 
