@@ -106,7 +106,7 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
             ],
         );
         assert_eq!(all.contains("store serves"), redact != "false");
-        certs.ctl(at, &format!("diagnose {file} --profile-seconds 0")).assert_failed(&["exists"]);
+        certs.ctl(at, &format!("diagnose {file}")).assert_failed(&["exists"]);
     }
 }
 
@@ -135,6 +135,7 @@ fn an_archive_has_what_is_left_of_a_cluster() {
         ],
     );
     assert_has(&unpacked(&first), &["store serves", "scheduler serves", "Connection refused"]);
+    assert!(!unpacked(&first).contains("cpu.pprof"), "no profile was requested");
 
     cluster.scheduler(0).kill();
     ctl(at, &format!("diagnose {second}")).assert_failed(&["--status-addr"]);

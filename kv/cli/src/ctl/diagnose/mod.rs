@@ -67,8 +67,8 @@ pub(super) struct Arguments {
     /// The status addresses of stores, in case no scheduler can list them
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,...")]
     status_addr: Vec<String>,
-    /// How long to record the CPU profile of each process; 0 records none
-    #[arg(long, default_value_t = 5, value_name = "SECONDS")]
+    /// Record a CPU profile of each process for this long; the profiler keeps about 90 MB until the process restarts
+    #[arg(long, default_value_t = 0, value_name = "SECONDS")]
     #[arg(value_parser = clap::value_parser!(u64).range(..=profiling::SECONDS_MAX))]
     profile_seconds: u64,
 }
@@ -127,6 +127,9 @@ pub(super) async fn run(
     let count = archive.files.len();
     let mut text = format!("wrote {file}: {count} files, without keys, values or secrets\n");
     text.extend(missing.iter().map(|line| format!("missing: {line}\n")));
+    if seconds == 0 {
+        text += "If the cluster is slow, add --profile-seconds 10 to include CPU profiles.\n";
+    }
     if sensitivity == Sensitivity::Unredacted {
         text += "Messages are left out: a process has log.redact = false, or the leader could not be asked.\n";
     }
