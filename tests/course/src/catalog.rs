@@ -27,7 +27,7 @@ pub(crate) struct Lab {
 }
 
 impl Lab {
-    /// Returns the feature of `skerry-labs` that compiles this lab, if it needs one.
+    /// Returns the feature of `skerry-course-project` that compiles this lab, if it needs one.
     pub(crate) fn feature(&self) -> Option<&'static str> {
         match self.project {
             "1" | "4A" | "4B" | "4C" | "kv-txn" => Some("storage"),

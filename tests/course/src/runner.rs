@@ -127,7 +127,7 @@ impl Runner {
         // Cargo runs in the clone. In the mirror it would add up the flags of both, and compile all dependencies again.
         let features: BTreeSet<&str> = labs.iter().filter_map(Lab::feature).collect();
         let output = Command::new("cargo")
-            .args(["test", "--locked", "--no-run", "--test=labs", "--no-default-features"])
+            .args(["test", "--locked", "--no-run", "--test=project"])
             .args(features.iter().map(|feature| format!("--features={feature}")))
             .args([
                 "--config=tests/course/profile.toml",
@@ -135,7 +135,7 @@ impl Runner {
             ])
             .args(cargo_flags)
             .arg("--manifest-path")
-            .arg(mirror.join("tests/labs/Cargo.toml"))
+            .arg(mirror.join("tests/course/project/Cargo.toml"))
             .arg("--target-dir")
             .arg(&self.target)
             .stderr(Stdio::inherit())

@@ -133,7 +133,8 @@ fn the_library_runs_in_another_project() {
     checked_output(Command::new(project.build(&code)).env_clear().current_dir(&project.directory));
 }
 
-/// Packages the selected crates without compiling them. The archives are in `package/` of the returned directory.
+/// Packages the selected crates, or else the default members, without compiling them.
+/// The archives are in `package/` of the returned directory.
 fn package(selection: &[String]) -> TempDir {
     let directory = tempfile::tempdir().expect("a directory");
     let mut cargo = Command::new("cargo");
@@ -145,13 +146,7 @@ fn package(selection: &[String]) -> TempDir {
 
 #[test]
 fn the_client_the_library_and_the_program_can_be_packaged() {
-    let mut selection = vec!["--workspace".to_string()];
-    for unpublished in ["*tests", "benches", "course", "decoders", "labs", "sim", "workspace-hack"]
-    {
-        selection.push(format!("--exclude=skerry-{unpublished}"));
-    }
-
-    let directory = package(&selection);
+    let directory = package(&[]);
     for name in ["skerry-client", "skerry-kv", "skerry"] {
         assert!(
             directory.path().join(format!("package/{name}-{VERSION}.crate")).exists(),
