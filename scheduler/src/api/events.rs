@@ -155,13 +155,15 @@ fn info_observation(
 
 /// Observes a node's process id, which changes with every restart. Returns `None` if the node has not reported.
 fn observe_process(
-    NodeStatus { name, host, report, .. }: NodeStatus,
+    NodeStatus { name, host, report, store_started_s, .. }: NodeStatus,
     now_ms: u64,
 ) -> Option<Observation> {
     let report = report?;
     let stats = report.stats?;
 
-    let started_ms = now_ms.saturating_sub(stats.uptime_ms);
+    // A store that was added to a playground is younger than its process. The bounds guard against a wrong clock.
+    let process_started_ms = now_ms.saturating_sub(stats.uptime_ms);
+    let started_ms = store_started_s.saturating_mul(1_000).clamp(process_started_ms, now_ms);
     let text = format!("{name} started on {host}, version {}", stats.version);
     info_observation(report.process, started_ms, text, format!("{name} was removed"))
 }

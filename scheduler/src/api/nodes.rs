@@ -15,6 +15,8 @@ pub(super) struct NodeStatus {
     pub(super) is_responding: bool,
     /// `None` if the node is not responding, or has not reported to this scheduler yet.
     pub(super) report: Option<NodeReport>,
+    /// When a store last started, in Unix seconds by its own clock. 0 for a scheduler.
+    pub(super) store_started_s: u64,
 }
 
 impl Api {
@@ -26,7 +28,10 @@ impl Api {
         for summary in &inputs.stores {
             let store = &summary.record.store;
             let name = format!("Store {}", store.id);
-            nodes.push(self.node_status(name, &store.address, !inputs.is_silent(summary)));
+            nodes.push(NodeStatus {
+                store_started_s: u64::try_from(store.start_timestamp).unwrap_or(0),
+                ..self.node_status(name, &store.address, !inputs.is_silent(summary))
+            });
         }
         for status in members {
             let name = format!("Scheduler {}", status.member.name);
@@ -41,6 +46,7 @@ impl Api {
             host: host_name(address).unwrap_or("localhost").into(),
             is_responding,
             report: if is_responding { self.node_report(address) } else { None },
+            store_started_s: 0,
         }
     }
 

@@ -71,6 +71,32 @@ fn the_sample_load_survives_each_control() {
 }
 
 #[test]
+fn the_events_date_an_added_store_by_its_own_start() {
+    let env = TestEnv::new();
+    let scheduler = SocketAddr::from(([127, 0, 0, 1], free_port()));
+    let _process = env
+        .launch("playground")
+        .arg("--any-port")
+        .flag("--scheduler-addr", scheduler.to_string())
+        .flag("--data-dir", env.path("data"))
+        .start();
+    let second_of = |text: &str| {
+        until(text, || {
+            let events: Vec<Value> =
+                serde_json::from_str(&ctl(scheduler, "events --json").stdout).ok()?;
+            let event = events.iter().find(|event| event["text"].to_string().contains(text))?;
+            Some(event["at_ms"].as_u64()? / 1_000)
+        })
+    };
+
+    ctl(scheduler, "config set max-store-down-time 20m").assert_success();
+    let changed_at = second_of("max-store-down-time was changed");
+    run_script(&env, scheduler, "playground add").assert_success();
+    let added = format!("Store {} started", status(scheduler)["stores"][3]["id"]);
+    assert!(second_of(&added) >= changed_at);
+}
+
+#[test]
 fn a_node_refuses_the_controls() {
     let env = TestEnv::new();
     let address = SocketAddr::from(([127, 0, 0, 1], free_port()));

@@ -103,7 +103,8 @@ pub(super) fn store_record(
         status_address: config.advertised_status(),
         etcd_address: config.advertised_etcd().unwrap_or_default(),
         git_hash: format!("skerry-{}", env!("CARGO_PKG_VERSION")),
-        start_timestamp: i64::try_from(metrics::start_time_seconds()).unwrap_or(i64::MAX),
+        // In a playground or an application, a store may start long after its process.
+        start_timestamp: i64::try_from(SystemClock.wall_ms() / 1_000).unwrap_or(i64::MAX),
         // The path is absolute, because its readers have other working directories.
         deploy_path: absolute(directory).as_deref().unwrap_or(directory).display().to_string(),
         labels: [version_label].into_iter().chain(labels).collect(),

@@ -159,7 +159,7 @@ enum MachineKey {
 /// Returns a row for each process. Nodes without a report are grouped by their host.
 fn machine_rows(nodes: Vec<NodeStatus>) -> Vec<MachineRow> {
     let mut rows: Vec<(MachineKey, MachineRow)> = Vec::new();
-    for NodeStatus { name, host, is_responding, report } in nodes {
+    for NodeStatus { name, host, is_responding, report, .. } in nodes {
         let key = match &report {
             Some(report) => MachineKey::Process(report.process),
             None => MachineKey::Host { host: host.clone(), is_responding },
