@@ -74,6 +74,9 @@ fn a_script_stops_at_its_first_error_and_rolls_back() {
     run("raw get a").assert_failed(&["`use raw`"]);
     run("use etcd\nput e 1\nuse raw\nget e").assert_failed(&["an etcd key of that name"]);
     assert!(run("BEGIN;\nput b two more words\nROLLBACK;").stdout.contains("ok, 2 keys"));
+    run("comit").assert_failed(&["did you mean commit?"]);
+    run("delete b; get a").assert_failed(&["one command on each line"]);
+    assert_eq!(run("use raw;\nput j [1, 2, 3];\nget j").stdout, "ok\n[1, 2, 3]\n");
     run("load -").assert_failed(&["name a file"]);
     assert_eq!(ctl(address, "txn scan").stdout, "a\tx y");
 }

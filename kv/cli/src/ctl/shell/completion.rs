@@ -127,13 +127,16 @@ fn expected_after(earlier_words: &[&str], partial: &str) -> Expected {
 /// Escapes a key so that it is exactly one word and not a flag, whatever bytes another client has put into it.
 fn key_to_word(key: &[u8]) -> String {
     let text = escape(key);
-    if !text.contains(char::is_whitespace) && !text.starts_with(['-', '"', '\'']) {
+    if !text.contains(char::is_whitespace)
+        && !text.contains(';')
+        && !text.starts_with(['-', '"', '\''])
+    {
         return text;
     }
 
     let mut word = String::new();
     for (index, byte) in key.iter().enumerate() {
-        let is_special = *byte == b'\\' || (index == 0 && b"-\"'".contains(byte));
+        let is_special = b"\\;".contains(byte) || (index == 0 && b"-\"'".contains(byte));
         if byte.is_ascii_graphic() && !is_special {
             word.push(char::from(*byte));
         } else {
@@ -163,7 +166,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_completed_key_is_one_word_that_means_that_key(key in r#"[-\\x41 "'\nü]{1,8}"#) {
+        fn a_completed_key_is_one_word_that_means_that_key(key in r#"[-\\x41; "'\nü]{1,8}"#) {
             let word = key_to_word(key.as_bytes());
             prop_assert_eq!(words::split(&word).unwrap(), [word.as_str()]);
             prop_assert_eq!(unescape(&word), key.as_bytes());

@@ -2,6 +2,7 @@
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
 use serde_json::json;
+use skerry_base::config::spelling::nearest;
 use skerry_client::{Options, Transaction};
 use skerry_proto::etcd::DEFAULT_NAME;
 
@@ -119,8 +120,8 @@ impl Session {
     pub(super) fn parse(&mut self, line: &str) -> Result<Option<Command>> {
         let words = words::split(line)?;
         let Some((name, arguments)) = words.split_first() else { return Ok(None) };
-        // Users of SQL and Redis type `BEGIN;` and `GET`.
-        let name = name.trim_end_matches(';').to_lowercase();
+        // Users of SQL and Redis type `BEGIN` and `GET`.
+        let name = name.to_lowercase();
 
         if Selection::has_subcommand(&name) {
             return Err(Error(format!(
@@ -129,7 +130,13 @@ impl Session {
         }
         // clap treats the first word as a path, and would take `old/delete.txt` for `delete`.
         if self.grammar.find_subcommand(&name).is_none() {
-            return Err(Error(format!("unknown command {name:?}; `help` lists the commands")));
+            let commands = self.grammar.get_subcommands().map(clap::Command::get_name);
+            let guess = nearest(&name, commands)
+                .map(|command| format!(" (did you mean {command}?)"))
+                .unwrap_or_default();
+            return Err(Error(format!(
+                "unknown command {name:?}{guess}; `help` lists the commands"
+            )));
         }
 
         let words = [&[name.as_str()][..], arguments].concat();

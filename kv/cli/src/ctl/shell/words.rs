@@ -1,28 +1,60 @@
 //! Splits a line of the shell into words.
 
+use serde::de::IgnoredAny;
+
 use crate::error::{Error, Result};
 
 /// Splits at white space. A line that begins with `#` is a comment, and has no words.
 ///
-/// A quote is special only at the start of a word, so JSON without spaces needs no quoting. Backslashes are left alone,
-/// because the verbs interpret them.
+/// A quote is special only at the start of a word, and a JSON object or array is one word, so JSON needs no quoting.
+/// Backslashes are left alone, because the verbs interpret them. As in SQL, a semicolon may end the line.
 pub(super) fn split(line: &str) -> Result<Vec<&str>> {
     let mut words = Vec::new();
-    let mut rest = line.trim_start();
+    let mut rest = line.trim();
     if rest.starts_with('#') {
         return Ok(words);
     }
+    rest = rest.strip_suffix(';').unwrap_or(rest);
 
     while let Some(first) = rest.chars().next() {
         let (word, tail) = if matches!(first, '"' | '\'') {
             split_quoted(&rest[1..], first)?
         } else {
-            rest.split_once(char::is_whitespace).unwrap_or((rest, ""))
+            split_unquoted(rest)?
         };
         words.push(word);
         rest = tail.trim_start();
     }
     Ok(words)
+}
+
+/// Returns the first word, and the text after it.
+fn split_unquoted(text: &str) -> Result<(&str, &str)> {
+    let json_end = json_length(text);
+    let end =
+        text[json_end..].find(char::is_whitespace).map_or(text.len(), |offset| json_end + offset);
+    let (word, tail) = text.split_at(end);
+
+    // Otherwise `delete a; get b` would delete `b`.
+    if word.ends_with(';') {
+        return Err(Error(
+            "write one command on each line, or quote a word that ends in a semicolon".to_string(),
+        ));
+    }
+    Ok((word, tail))
+}
+
+/// Returns the length of the JSON object or array with which `text` begins, or 0 if there is none.
+fn json_length(text: &str) -> usize {
+    if !text.starts_with(['{', '[']) {
+        return 0;
+    }
+
+    let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
+    match values.next() {
+        Some(Ok(_)) => values.byte_offset(),
+        _ => 0,
+    }
 }
 
 /// Returns the text before and after the closing `quote`.
@@ -50,5 +82,18 @@ mod tests {
         assert!(split("  # it's a comment").unwrap().is_empty());
         assert!(split("put 'a").is_err());
         assert!(split("put 'a'b").is_err());
+    }
+
+    #[test]
+    fn json_is_one_word() {
+        let words = split(r#"put {user}:1 {"a": "ü; b"} [1]x [1, 2, 3]"#).unwrap();
+        assert_eq!(words, ["put", "{user}:1", r#"{"a": "ü; b"}"#, "[1]x", "[1, 2, 3]"]);
+    }
+
+    #[test]
+    fn a_semicolon_ends_the_line_unless_it_is_quoted() {
+        assert_eq!(split("put a;b 1; ").unwrap(), ["put", "a;b", "1"]);
+        assert_eq!(split("put 'a;' '1;';").unwrap(), ["put", "a;", "1;"]);
+        assert!(split("delete a; get b").is_err());
     }
 }
