@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use serde_json::Value;
 use skerry_tests::client::http;
 use skerry_tests::process::{TestEnv, ctl};
+use skerry_tests::terminal::Terminal;
+use skerry_tests::wait::until;
 
 const KINDS: [&str; 3] = ["raw", "txn", "etcd kv"];
 
@@ -52,6 +54,32 @@ fn every_kind_of_key_has_the_same_verbs_and_output() {
         check("scan n --limit 0", &lines.join("\n"));
         check("scan n --limit 0 --reverse", &reversed.join("\n"));
     }
+}
+
+#[test]
+fn a_command_that_matches_no_key_names_the_likely_mistake() {
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
+    let address = cluster.addresses().scheduler;
+    run(address, "raw put user/ann red");
+
+    for (words, hint) in [
+        ("txn scan", "a raw key exists in that range"),
+        ("txn count", "a raw key exists in that range"),
+        ("txn get user/ --prefix", "a raw key exists in that range"),
+        ("raw scan z a --reverse", "START must be less than END"),
+        ("raw get user/*", "not a wildcard"),
+        ("raw delete user/*", "not a wildcard"),
+    ] {
+        let line = format!("ctl --scheduler-addr {address} {words}");
+        let arguments: Vec<&str> = line.split(' ').collect();
+        // A hint is left out if its lookup is slow.
+        until(words, || {
+            let (_, output) = Terminal::run(&arguments, 100, 30, &env.path("")).wait_for_exit();
+            output.contains(hint).then_some(())
+        });
+    }
+    assert_eq!(ctl(address, "txn scan").stderr, "", "scripts get no hint");
 }
 
 #[test]

@@ -7,6 +7,7 @@
 //! | `tenant` | the requests to an etcd tenant |
 //! | `printer` | the output of many pairs |
 //! | `read` | `get`, `scan`, `count` and `ttl` |
+//! | `miss` | hints for reads that find nothing |
 //! | `write` | `put`, `delete`, `cas` and `load` |
 //! | `watch`, `inspect` | the verbs of those names |
 
@@ -24,6 +25,7 @@ use crate::error::{Error, Result};
 use crate::output::text::{parse_tenant_name, unescape};
 
 mod inspect;
+mod miss;
 mod printer;
 mod read;
 mod tenant;
@@ -170,6 +172,9 @@ impl Context<'_> {
     fn check_ttl_supported(&self) -> Result<()> {
         match self.kind {
             KeyKind::Raw => Ok(()),
+            KeyKind::Txn if self.is_shell => {
+                Err(Error("only raw keys can expire; switch with `use raw`".to_string()))
+            }
             KeyKind::Txn => {
                 Err(Error("only raw keys can expire; use `raw put` with --ttl".to_string()))
             }

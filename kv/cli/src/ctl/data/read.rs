@@ -12,7 +12,7 @@ use skerry_client::{Client, Pair, Scan, Transaction, Ts};
 use skerry_client_core::InspectExt as _;
 
 use super::printer::PairPrinter;
-use super::verbs::{GetArguments, ReadPoint, ScanArguments};
+use super::verbs::{GetArguments, ReadPoint, ScanArguments, warn_about_wildcards};
 use super::{Context, KeyKind, Tenant, single_key, unescape_all};
 use crate::ctl::output::CommandOutput;
 use crate::error::{Error, Result};
@@ -20,8 +20,6 @@ use crate::output::text::{bytes_to_json, escape, unescape};
 
 /// The number of keys that a scan prints by default.
 const DEFAULT_SCAN_LIMIT: usize = 20;
-/// How long the lookup for a hint may take. A hint is not worth a long wait for a lock.
-const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Lower timestamps lie in 1970, so such a number was meant as an age or a Unix time.
 const PLAUSIBLE_TS_MIN: u64 = 1 << 52;
 
@@ -36,7 +34,7 @@ pub(super) enum Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    async fn open(
+    pub(super) async fn open(
         client: &'a Client,
         kind: &'a KeyKind,
         at: Option<ReadPoint>,
@@ -61,7 +59,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    async fn get_many(&self, keys: &[Vec<u8>]) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+    pub(super) async fn get_many(&self, keys: &[Vec<u8>]) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
         match self {
             Reader::Raw(client) => Ok(client.raw().get_many(keys).await?),
             Reader::OpenTxn(txn) => Ok(txn.get_many(keys).await?),
@@ -86,7 +84,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    async fn keys(&self, scan: Scan) -> Result<Vec<Vec<u8>>> {
+    pub(super) async fn keys(&self, scan: Scan) -> Result<Vec<Vec<u8>>> {
         let mut keys = Vec::new();
         let collect = |(key, _): Pair| {
             keys.push(key);
@@ -127,11 +125,15 @@ async fn timestamp_of(point: ReadPoint, client: &Client) -> Result<Ts> {
 impl Context<'_> {
     pub(super) async fn get(&mut self, arguments: GetArguments) -> Result<CommandOutput> {
         let GetArguments { keys, bytes, prefix, keys_only, for_update, past } = arguments;
+        warn_about_wildcards(&keys);
         let mut printer = PairPrinter::new(self.is_json, keys_only);
         if prefix {
             let scan =
                 Scan::prefix(unescape(single_key(&keys, "--prefix")?)).with_keys_only(keys_only);
-            self.reader(past.at).await?.scan(scan, |pair| printer.print(&pair)).await?;
+            self.reader(past.at).await?.scan(scan.clone(), |pair| printer.print(&pair)).await?;
+            if printer.count() == 0 {
+                self.explain_empty_range(&scan).await;
+            }
             return printer.finish();
         }
         if bytes {
@@ -188,7 +190,10 @@ impl Context<'_> {
             is_truncated = limit.is_none() && printer.count() == DEFAULT_SCAN_LIMIT;
             if is_truncated { ControlFlow::Break(()) } else { printer.print(&pair) }
         };
-        self.reader(past.at).await?.scan(scan, print).await?;
+        self.reader(past.at).await?.scan(scan.clone(), print).await?;
+        if printer.count() == 0 {
+            self.explain_empty_range(&scan).await;
+        }
         let output = printer.finish()?;
 
         if is_truncated {
@@ -200,7 +205,10 @@ impl Context<'_> {
     }
 
     pub(super) async fn count(&self, scan: Scan, at: Option<ReadPoint>) -> Result<CommandOutput> {
-        let count = self.reader(at).await?.count(scan).await?;
+        let count = self.reader(at).await?.count(scan.clone()).await?;
+        if count == 0 {
+            self.explain_empty_range(&scan).await;
+        }
         Ok(CommandOutput { text: format!("{count}\n"), json: json!({ "count": count }) })
     }
 
@@ -238,48 +246,6 @@ impl Context<'_> {
             (Some(txn), None) => Ok(Reader::OpenTxn(txn)),
             _ => Reader::open(&self.connection.client, self.kind, at).await,
         }
-    }
-
-    /// Returns the error for missing keys. It says so if one of them exists as another kind of key.
-    pub(super) async fn not_found(&self, keys: &[Vec<u8>]) -> Error {
-        let Ok(Some(kind)) = tokio::time::timeout(HINT_TIMEOUT, self.other_kind_with(keys)).await
-        else {
-            return Error("not found".to_string());
-        };
-
-        let (description, selection, command) = match kind {
-            KeyKind::Raw => ("a raw", "raw", "raw"),
-            KeyKind::Txn => ("a transactional", "txn", "txn"),
-            KeyKind::Etcd(_) => ("an etcd", "etcd", "etcd kv"),
-        };
-        let advice = if self.is_shell {
-            format!("switch with `use {selection}`")
-        } else {
-            format!("use `{command} get`")
-        };
-        Error(format!("not found; {description} key of that name exists: {advice}"))
-    }
-
-    /// Looks for any of `keys` among the other kinds of key. Of etcd's tenants, it tries only the default one.
-    async fn other_kind_with(&self, keys: &[Vec<u8>]) -> Option<KeyKind> {
-        for kind in [KeyKind::Raw, KeyKind::Txn] {
-            if self.exists_instead_as(&kind, keys).await {
-                return Some(kind);
-            }
-        }
-
-        let kind = KeyKind::Etcd(Box::new(Tenant::existing_default(self.connection).await.ok()?));
-        self.exists_instead_as(&kind, keys).await.then_some(kind)
-    }
-
-    async fn exists_instead_as(&self, kind: &KeyKind, keys: &[Vec<u8>]) -> bool {
-        if std::mem::discriminant(kind) == std::mem::discriminant(self.kind) {
-            return false;
-        }
-        let Ok(reader) = Reader::open(&self.connection.client, kind, None).await else {
-            return false;
-        };
-        reader.get_many(keys).await.is_ok_and(|values| !values.is_empty())
     }
 }
 

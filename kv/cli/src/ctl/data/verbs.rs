@@ -89,7 +89,8 @@ pub(in crate::ctl) struct GetArguments {
     /// Print the keys without their values
     #[arg(long)]
     pub(super) keys_only: bool,
-    /// Lock the keys until the open transaction ends, and read their latest values
+    /// Lock the keys until the open transaction ends, and read their latest values; keys that it has already written
+    /// are not locked
     #[arg(long, conflicts_with_all = ["prefix", "at"])]
     pub(super) for_update: bool,
     #[command(flatten)]
@@ -138,18 +139,22 @@ pub(in crate::ctl) struct RangeArguments {
 
 impl RangeArguments {
     pub(super) fn into_scan(self) -> Scan {
+        warn_about_wildcards(self.start.as_slice());
         let start = self.start.unwrap_or_default();
-        if start.ends_with('*') {
-            eprintln!(
-                "skerry: * is not a wildcard here; to match a prefix, leave it out and add --prefix"
-            );
-        }
-
         if self.prefix {
             Scan::prefix(unescape(&start))
         } else {
             Scan::range(unescape(&start), unescape(&self.end.or(self.until).unwrap_or_default()))
         }
+    }
+}
+
+/// Warns if a key looks like a pattern. The command still runs, because a key may really end in `*`.
+pub(super) fn warn_about_wildcards(keys: &[String]) {
+    if keys.iter().any(|key| key.ends_with('*')) {
+        eprintln!(
+            "skerry: * is not a wildcard here; to match a prefix, leave it out and add --prefix"
+        );
     }
 }
 
@@ -193,6 +198,7 @@ pub(in crate::ctl) struct WatchArguments {
 
 impl WatchArguments {
     pub(super) fn range(&self) -> Scan {
+        warn_about_wildcards(std::slice::from_ref(&self.key));
         let key = unescape(&self.key);
         match &self.end {
             Some(end) => Scan::range(key, unescape(end)),

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
+use std::path::PathBuf;
 
 use futures_util::TryStreamExt as _;
 use serde_json::json;
 use skerry_client::{Pair, Scan, Swapped, Transaction};
 
 use super::read::Reader;
-use super::verbs::{PairArguments, PutArguments};
+use super::verbs::{PairArguments, PutArguments, warn_about_wildcards};
 use super::{Context, KeyKind, unescape_all};
 use crate::ctl::output::{CommandOutput, ok_output};
 use crate::error::{Error, Result};
@@ -71,6 +72,7 @@ impl Context<'_> {
     }
 
     pub(super) async fn delete(&mut self, keys: &[String]) -> Result<CommandOutput> {
+        warn_about_wildcards(keys);
         let keys = unescape_all(keys);
         match self.kind {
             KeyKind::Raw => self.connection.client.raw().delete_many(keys).await?,
@@ -172,9 +174,17 @@ impl Context<'_> {
                 ));
             }
             "-" => std::io::stdin().read_to_end(&mut bytes).map(|_| bytes),
-            path => std::fs::read(path),
+            path => std::fs::read(expand_home(path)),
         };
         result.map_err(|error| Error(format!("{file} cannot be read: {error}")))
+    }
+}
+
+/// Replaces a leading `~/` with the home directory. For a line of our own shell, no other shell has done so.
+fn expand_home(path: &str) -> PathBuf {
+    match (path.strip_prefix("~/"), std::env::home_dir()) {
+        (Some(relative), Some(home)) => home.join(relative),
+        _ => PathBuf::from(path),
     }
 }
 
