@@ -180,6 +180,7 @@ fn each_step_of_the_tour_shows_on_the_page() {
     let mut shells = conflict(&mut reader);
     let mut page = browse(&mut reader, &mut shells, page);
     load(&mut page);
+    let mut page = browse_sample(page);
     balance(&mut page);
 
     reader.types_in_shell(&mut shells);
@@ -246,6 +247,21 @@ fn load(page: &mut Page) {
     page.browser.wait_until(r"/[1-9][\d,]* transactions committed/.test(read.text('#playground'))");
 }
 
+fn browse_sample(Page { browser, scheduler }: Page) -> Page {
+    let mut page = Page::load(browser, &format!("http://{scheduler}/data"), scheduler);
+    page.browser.click("#show-keys");
+    page.browser.click("label:has([name=kind][value=txn])");
+    page.until_says("#keys", "sample/");
+    page.until_says("#live", "Live");
+
+    // The busiest account follows alice, bob and carol.
+    page.browser.click("#keys li:nth-child(4)");
+    page.until_says("#detail", "balance");
+    page.browser.wait_until("read.texts('#versions summary').length > 5");
+    page.picture("data", "body", "#browser");
+    Page::open(page.browser, scheduler)
+}
+
 fn balance(page: &mut Page) {
     page.click_control("[data-action=add]");
     page.browser.wait_until("read.stores()[3]?.[4] > 0");
@@ -299,7 +315,7 @@ fn isolate(reader: &mut Reader<'_>, page: &mut Page) {
 
     page.until_says("#events", &format!("Store {store} is not responding"));
     page.until_says("#playground", "Isolated");
-    assert_eq!(page.browser.evaluate("read.texts('#activity b').every((it) => it === '–')"), true);
+    page.browser.wait_until("read.texts('#activity b').every((value) => value === '–')");
     page.browser.wait_until(&format!(
         "!read.text('#operators .running').includes('leader to store {store}.')"
     ));
