@@ -3,9 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use serde_json::{Value, json};
 use skerry_raftstore::engine::format;
 use skerry_tests::cluster::{Cluster, Placement, split_evenly};
-use skerry_tests::etcd::EtcdTestClient;
+use skerry_tests::etcd::{EtcdTestClient, block_on};
+use skerry_tests::http::HttpConnection;
 use skerry_tests::process::{Process, TestEnv, binary, ctl};
 use skerry_tests::wait::{self};
 use skerry_tests::workload::{KeyPattern, Workload};
@@ -35,6 +37,32 @@ fn assert_has_the_pairs(process: &Process) {
     }
 }
 
+/// Checks what data format 6 has added: the tenant `shop` has its own CA, and a user who may only read the key `a`.
+fn assert_has_the_users_and_the_ca(process: &Process, release: &TestEnv) {
+    let shown = ctl(process.addresses().scheduler, "--json etcd show shop").stdout;
+    let tenant: Value = serde_json::from_str(&shown).expect("the tenant exists");
+    let ca = std::fs::read_to_string(release.path("shop-ca.crt")).expect("it is in the archive");
+    assert_eq!(tenant["trusted_ca"], ca);
+
+    let error = EtcdTestClient::new(process.etcd_address())
+        .tenant("shop")
+        .get("a")
+        .expect_err("it needs a user");
+    assert_eq!(error.message(), "etcdserver: user name is empty");
+
+    let mut http = block_on(HttpConnection::open_plaintext(process.etcd_address()));
+    let mut post = |path: &str, headers: &str, body: Value| {
+        let head = format!("POST /v3/{path}\nHost: shop.localhost{headers}");
+        block_on(http.request(&head, body.to_string().as_bytes())).expect("the tenant serves")
+    };
+    let login =
+        post("auth/authenticate", "", json!({"name": "reader", "password": "secret"})).json();
+    let token =
+        format!("\nAuthorization: {}", login["token"].as_str().expect("the password is right"));
+    assert_eq!(post("kv/range", &token, json!({"key": "YQ=="})).json()["kvs"][0]["value"], "YQ==");
+    assert_eq!(post("kv/put", &token, json!({"key": "YQ=="})).status, 403);
+}
+
 /// The promise of `docs/reference/compatibility.md`.
 #[test]
 fn the_data_and_the_backup_of_every_release_are_read() {
@@ -45,11 +73,17 @@ fn the_data_and_the_backup_of_every_release_are_read() {
     for version in versions {
         let ground = unpack(&version);
         let other = TestEnv::new();
-        assert_has_the_pairs(&ground.playground().start());
+        let opened = ground.playground().start();
+        assert_has_the_pairs(&opened);
         let empty = other.playground().start();
         let restore = format!("backup restore {}", ground.path("backups").display());
         assert!(ctl(empty.addresses().scheduler, &restore).status.success());
         assert_has_the_pairs(&empty);
+
+        if version != "0.1.0" {
+            assert_has_the_users_and_the_ca(&opened, &ground);
+            assert_has_the_users_and_the_ca(&empty, &ground);
+        }
     }
 }
 
