@@ -12,9 +12,10 @@ use super::MetricSample;
 use crate::time::{Clock, MonotonicTime, SystemClock};
 
 /// Maps thread name prefixes to kinds. The process's first thread is `main`; unlisted threads are `other`.
-const THREAD_KINDS: [(&str, &str); 10] = [
+const THREAD_KINDS: [(&str, &str); 11] = [
     ("skerry-edge", "edge"),
     ("skerry-http", "http"),
+    ("skerry-schedule", "scheduling"),
     ("raft-", "raft"),
     ("log-writer", "log"),
     ("apply-", "apply"),

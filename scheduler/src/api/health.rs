@@ -126,7 +126,7 @@ impl Api {
                 return Ok(RegionSurvey::default());
             }
 
-            // The cluster is locked only to copy its stores, and the pointers to one chunk of regions at a time.
+            // The cluster is locked only to copy its stores.
             let classifier = RegionClassifier::new(&leader_state.cluster(), leader_state.now())?;
             let regions = leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
             let mut inputs = self.health_inputs();

@@ -41,6 +41,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{self, NodeState, Region};
@@ -68,13 +69,12 @@ use crate::state::keyspace::{Keyspaces, default_keyspace};
 use crate::state::member_list::MemberList;
 use crate::state::moment::Moment;
 use crate::state::records::{Record, Records};
-use crate::state::region_tree::{RegionRecord, RegionTree, StoreTotals};
+use crate::state::region_tree::{RegionRecord, RegionTree, RouteTable, StoreTotals};
 use crate::state::stores::{Liveness, StoreRecord, StoreTimeouts, Stores};
 use crate::{Error, Result};
 
 pub mod alarms;
 pub mod backups;
-mod batch_scan;
 pub(crate) mod control;
 pub mod corruption;
 mod etcd_access;
@@ -281,7 +281,12 @@ impl Cluster {
 
     /// Replaces all regions, and returns the previous ones. This lets a large tree be built or freed without a lock.
     pub(crate) fn replace_regions(&mut self, regions: RegionTree) -> RegionTree {
-        std::mem::replace(&mut self.regions, regions)
+        self.regions.replace(regions)
+    }
+
+    /// Returns a table in which regions can be looked up without access to the cluster.
+    pub(crate) fn routes(&self) -> Arc<RwLock<RouteTable>> {
+        Arc::clone(self.regions.routes())
     }
 
     /// Adds saved regions that a lookup needs before all of them are loaded.

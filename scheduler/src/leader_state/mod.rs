@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use skerry_base::time::{Clock, fatal};
 use skerry_proto::types::{ClusterId, RegionId, StoreId, Term};
 use skerry_raftstore::engine::Durability;
@@ -44,6 +44,7 @@ use crate::persist::{self, Change, Layout, Storage};
 use crate::planted::planted_bug;
 use crate::state::activity::ActivityHistory;
 use crate::state::moment::Moment;
+use crate::state::region_tree::RouteTable;
 use crate::tso::Oracle;
 use crate::{Error, Result};
 
@@ -98,9 +99,11 @@ pub struct LeaderState {
     clock: Arc<dyn Clock>,
     /// The same clock as `clock`, if other nodes vote on the time. They do not in the embedded library.
     pub(crate) majority_clock: Option<Arc<MajorityClock>>,
-    /// Guards the whole state. Held for a lookup or an insertion, never across an await, a write or a
+    /// Guards the whole state. Held for one event or tick, never across an await, a write or a
     /// conversion of many regions.
     cluster: PoisoningMutex<Cluster>,
+    /// The regions of `cluster`, for lookups that must not wait for its mutex.
+    routes: Arc<RwLock<RouteTable>>,
     /// The regions that `cluster` still lacks. `None` once they are loaded.
     unloaded_regions: watch::Sender<Option<SavedRegions>>,
     /// The recent requests that stores have reported in their heartbeats.
@@ -160,6 +163,7 @@ impl LeaderState {
             tick_requested: Notify::new(),
             majority_clock: None,
             clock,
+            routes: cluster.routes(),
             cluster: PoisoningMutex::new(cluster),
             unloaded_regions: watch::Sender::new(None),
             write_permit: Arc::new(Semaphore::new(1)),

@@ -1,6 +1,6 @@
-//! Reads many regions in chunks, for the HTTP API and other large scans.
+//! Looks up regions for clients and the HTTP API.
 //!
-//! The cluster's mutex is released between chunks, so that heartbeats and key lookups can proceed. The result is
+//! A large scan releases its lock between chunks, so that heartbeats and key lookups can proceed. The result is
 //! therefore not a consistent view: a region that splits meanwhile may appear whole or in parts.
 
 use std::sync::Arc;
@@ -11,12 +11,22 @@ use skerry_proto::types::{RegionId, StoreId};
 
 use super::LeaderState;
 use crate::Result;
-use crate::state::region_tree::RegionRecord;
+use crate::state::region_tree::{RegionRecord, RouteTable};
 
 /// Regions per chunk: a few hundred microseconds of work.
 const REGIONS_PER_CHUNK: usize = 2_048;
 
 impl LeaderState {
+    /// Runs `look_up` on the route table, without waiting for scheduling. Fails before bootstrap.
+    pub(crate) fn with_routes<T>(&self, look_up: impl FnOnce(&RouteTable) -> T) -> Result<T> {
+        // Release the table before locking the cluster: writers take the two in the other order.
+        let is_empty = self.routes.read().is_empty();
+        if is_empty {
+            self.cluster().check_bootstrapped()?;
+        }
+        Ok(look_up(&self.routes.read()))
+    }
+
     /// Returns at most `limit` regions of `range`, in key order.
     pub(crate) fn regions_in(
         &self,
@@ -27,7 +37,9 @@ impl LeaderState {
         let mut start = Bytes::copy_from_slice(range.start);
         loop {
             let chunk_limit = (limit - regions.len()).min(REGIONS_PER_CHUNK);
-            let chunk = self.cluster().scan(KeyBounds::new(&start, range.end), chunk_limit)?;
+            let chunk = self.with_routes(|routes| {
+                routes.scan(KeyBounds::new(&start, range.end), chunk_limit)
+            })?;
             let is_last = chunk.len() < chunk_limit || regions.len() + chunk.len() == limit;
             start = chunk.last().map(|last| last.region.end_key.clone()).unwrap_or_default();
             regions.extend(chunk);

@@ -56,7 +56,7 @@ use super::leader::{
     FORWARDED_HEADER, Leader, LeaderTracker, RETRY_DELAY, no_leader, outcome_unknown,
 };
 use super::relay::Relay;
-use super::{etcd_compat, gc, keyspaces, pd_service};
+use super::{etcd_compat, gc, keyspaces, pd_service, scheduling_thread};
 use crate::api::responses::ErrorResponse;
 use crate::api::{self, is_grpc, paths};
 use crate::config::SchedulerConfig;
@@ -84,17 +84,21 @@ const REGION_HEARTBEAT_PATH: &str = "/pdpb.PD/RegionHeartbeat";
 const REPEATABLE_PATH_PREFIXES: [&str; 4] =
     ["/pdpb.", "/gcpb.", "/etcdpb.", "/etcdserverpb.KV/Range"];
 
-/// Calls that are served while the regions are loading. They include all that a store needs to confirm the clock, and
-/// all that a client needs to get a timestamp and a route.
-const PATHS_WHILE_LOADING: [&str; 15] = [
+/// Calls for routes and timestamps. They wait neither for the scheduling thread nor for the regions to load.
+const LOOKUP_PATHS: [&str; 6] = [
     "/pdpb.PD/GetRegion",
     "/pdpb.PD/GetPrevRegion",
     "/pdpb.PD/GetRegionByID",
     "/pdpb.PD/ScanRegions",
     "/pdpb.PD/BatchScanRegions",
+    "/pdpb.PD/GetMinTS",
+];
+
+/// The other calls that are served while the regions are loading. They include all that a store needs to confirm the
+/// clock, and all that a client needs to connect.
+const PATHS_WHILE_LOADING: [&str; 9] = [
     "/pdpb.PD/GetMembers",
     "/pdpb.PD/GetClusterInfo",
-    "/pdpb.PD/GetMinTS",
     "/pdpb.PD/GetGCSafePoint",
     "/pdpb.PD/IsBootstrapped",
     "/pdpb.PD/PutStore",
@@ -148,8 +152,10 @@ impl Gateway {
         let routes = routes(leader_state, &self.address, &self.security);
         self.tracker.leader.send_replace(Some(Leader::Local(Arc::clone(leader_state), routes)));
 
+        let task_state = Arc::clone(leader_state);
+        let periodic_work = async move { task_state.run().await };
         tokio::select! {
-            () = leader_state.run() => {}
+            () = scheduling_thread::run(leader_state, periodic_work) => {}
             () = api::record_events(Arc::clone(leader_state), &self.address, self.security.dialer()) => {}
             () = until => {}
         }
@@ -405,11 +411,14 @@ async fn call(
     routes: Routes,
     request: Request,
 ) -> Result<Response, Status> {
-    if !PATHS_WHILE_LOADING.contains(&request.uri().path()) {
+    let is_lookup = LOOKUP_PATHS.contains(&request.uri().path());
+    if !is_lookup && !PATHS_WHILE_LOADING.contains(&request.uri().path()) {
         leader_state.wait_for_regions().await.map_err(|_| no_leader())?;
     }
 
-    let Ok(response) = routes.oneshot(request).await;
+    let serve = routes.oneshot(request);
+    let Ok(response) =
+        if is_lookup { serve.await } else { scheduling_thread::run(leader_state, serve).await };
     Ok(response.map(Body::new))
 }
 

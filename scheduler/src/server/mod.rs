@@ -8,9 +8,9 @@
 //! 2. [`Scheduler::serve`] takes a bound listener. Connections that speak HTTP/2 with gRPC reach the
 //!    services; HTTP/1.1 reaches [`crate::api`]; anything else gets 400 and is closed, and an unknown
 //!    gRPC method gets UNIMPLEMENTED. Requests that a browser sends for a foreign site get 403 (`cross_site.rs`).
-//! 3. Queries and heartbeats hold the cluster's mutex for microseconds; large scans take it once per chunk
-//!    (`leader_state/regions.rs`). A decision also waits for the write permit, and is written before its response is
-//!    sent ([`LeaderState`]).
+//! 3. Lookups read a route table with its own lock (`leader_state/regions.rs`). Other requests need the cluster's
+//!    mutex, and run on a thread of their own (`scheduling_thread.rs`). A decision also waits for the write permit, and
+//!    is written before its response is sent ([`LeaderState`]).
 //! 4. Timestamps have a mutex of their own; one task keeps their window ahead (`leader_state/timestamps.rs`).
 //! 5. A second task writes changed regions once a second.
 //! 6. A third ticks the cluster ten times a second; the resulting instructions go out on the heartbeat streams.
@@ -42,6 +42,7 @@ mod leader;
 mod pd_service;
 mod relay;
 mod reply;
+mod scheduling_thread;
 mod streams;
 #[cfg(test)]
 mod tests;

@@ -17,10 +17,9 @@ use super::gc;
 use super::reply::{BatchResult, Reply, check_cluster_id, header, reply, to_status};
 use super::streams::serve_heartbeats;
 use crate::Error;
-use crate::cluster::Cluster;
 use crate::leader_state::loading::Lookup;
 use crate::leader_state::{LeaderState, region_admin};
-use crate::state::region_tree::RegionRecord;
+use crate::state::region_tree::{RegionRecord, RouteTable};
 use crate::tso::LOGICAL_MAX;
 
 pub(super) struct PdService {
@@ -38,10 +37,10 @@ impl PdService {
     fn region(
         &self,
         header: Option<&RequestHeader>,
-        find: impl FnOnce(&Cluster) -> crate::Result<Option<Arc<RegionRecord>>>,
+        find: impl FnOnce(&RouteTable) -> Option<Arc<RegionRecord>>,
     ) -> Reply<GetRegionResponse> {
         check_cluster_id(&self.leader_state, header)?;
-        let result = find(&self.leader_state.cluster());
+        let result = self.leader_state.with_routes(find);
         reply(&self.leader_state, result, |header, record| match record.flatten() {
             Some(record) => GetRegionResponse {
                 header,
@@ -304,7 +303,7 @@ impl Pd for PdService {
         let request = request.into_inner();
         prepare_lookups(&self.leader_state, || vec![Lookup::Key(request.region_key.clone())])
             .await?;
-        self.region(request.header.as_ref(), |cluster| cluster.region_by_key(&request.region_key))
+        self.region(request.header.as_ref(), |routes| routes.by_key(&request.region_key).cloned())
     }
 
     async fn get_prev_region(
@@ -314,9 +313,7 @@ impl Pd for PdService {
         let request = request.into_inner();
         let lookups = || vec![Lookup::PreviousOf(request.region_key.clone())];
         prepare_lookups(&self.leader_state, lookups).await?;
-        self.region(request.header.as_ref(), |cluster| {
-            cluster.region_before_key(&request.region_key)
-        })
+        self.region(request.header.as_ref(), |routes| routes.previous(&request.region_key).cloned())
     }
 
     async fn get_region_by_id(
@@ -326,7 +323,7 @@ impl Pd for PdService {
         let request = request.into_inner();
         let id = RegionId::new(request.region_id);
         prepare_lookups(&self.leader_state, || vec![Lookup::Id(id)]).await?;
-        self.region(request.header.as_ref(), |cluster| cluster.region_by_id(id))
+        self.region(request.header.as_ref(), |routes| routes.get(id).cloned())
     }
 
     async fn scan_regions(
@@ -364,8 +361,10 @@ impl Pd for PdService {
         let lookups = || ranges.iter().map(|range| Lookup::range(*range, limit)).collect();
         prepare_lookups(&self.leader_state, lookups).await?;
 
-        let result =
-            self.leader_state.cluster().batch_scan(&ranges, limit, request.contain_all_key_range);
+        let result = self
+            .leader_state
+            .with_routes(|routes| routes.batch_scan(&ranges, limit, request.contain_all_key_range))
+            .flatten();
         reply(&self.leader_state, result, |header, records| BatchScanRegionsResponse {
             header,
             regions: regions_to_wire(records.unwrap_or_default()),
@@ -698,7 +697,7 @@ pub(super) fn query_regions(
     request: &QueryRegionRequest,
 ) -> Result<QueryRegionResponse, Status> {
     check_cluster_id(leader_state, request.header.as_ref())?;
-    let result = find_regions(&leader_state.cluster(), request);
+    let result = leader_state.with_routes(|routes| find_regions(routes, request));
     let response = reply(leader_state, result, |header, response| QueryRegionResponse {
         header,
         ..response.unwrap_or_default()
@@ -707,15 +706,9 @@ pub(super) fn query_regions(
 }
 
 /// Runs all lookups of a QueryRegion request. Region id 0 means not found.
-fn find_regions(
-    cluster: &Cluster,
-    request: &QueryRegionRequest,
-) -> crate::Result<QueryRegionResponse> {
-    // Fail before bootstrap, even if the request has no lookups.
-    cluster.check_bootstrapped()?;
-
+fn find_regions(routes: &RouteTable, request: &QueryRegionRequest) -> QueryRegionResponse {
     let mut response = QueryRegionResponse::default();
-    let mut add_region = |record: Option<Arc<RegionRecord>>| -> u64 {
+    let mut add_region = |record: Option<&Arc<RegionRecord>>| -> u64 {
         let Some(record) = record else { return 0 };
         let id = record.region.id;
         response.regions_by_id.entry(id).or_insert_with(|| RegionResponse {
@@ -729,17 +722,17 @@ fn find_regions(
 
     let mut key_ids = Vec::with_capacity(request.keys.len());
     for key in &request.keys {
-        key_ids.push(add_region(cluster.region_by_key(key)?));
+        key_ids.push(add_region(routes.by_key(key)));
     }
     let mut previous_ids = Vec::with_capacity(request.prev_keys.len());
     for key in &request.prev_keys {
-        previous_ids.push(add_region(cluster.region_before_key(key)?));
+        previous_ids.push(add_region(routes.previous(key)));
     }
     for id in &request.ids {
-        add_region(cluster.region_by_id(RegionId::new(*id))?);
+        add_region(routes.get(RegionId::new(*id)));
     }
 
-    Ok(QueryRegionResponse { key_id_map: key_ids, prev_key_id_map: previous_ids, ..response })
+    QueryRegionResponse { key_id_map: key_ids, prev_key_id_map: previous_ids, ..response }
 }
 
 /// Converts records for a scan response. An unknown leader is `None` here, but an empty peer in the legacy field.

@@ -404,7 +404,10 @@ impl Runner {
             }
             Command::BatchScan { limit, whole, ranges } => {
                 let ranges: Vec<_> = ranges.iter().map(|range| parse_range(range)).collect();
-                many(self.cluster.batch_scan(&ranges, limit.unwrap_or(usize::MAX), *whole))
+                let routes = self.cluster.routes();
+                let records =
+                    routes.read().batch_scan(&ranges, limit.unwrap_or(usize::MAX), *whole);
+                many(self.cluster.check_bootstrapped().and(records))
             }
             Command::SafePoint => {
                 Ok(format!("{}\n", self.cluster.gc_safe_point().map_err(described)?))

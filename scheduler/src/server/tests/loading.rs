@@ -1,4 +1,4 @@
-//! What a scheduler with many regions serves while it loads them.
+//! What a scheduler with many regions serves while it loads or schedules them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use super::harness::{region, store};
 use super::*;
 use crate::leader_state::loading::{INLINE_REGIONS_MAX, SavedRegions};
 use crate::persist::{Change, Layout, Storage};
+use crate::server::pd_service::query_regions;
 use crate::state::region_tree::RegionTree;
 
 /// Starts a scheduler whose disk has too many regions to load inline. Region 100 + n starts at key n.
@@ -92,4 +93,20 @@ async fn timestamps_are_served_before_the_regions_are_loaded() {
 
     served.leader_state.finish_loading().await;
     assert_eq!(lookup.await.region.expect("it was loaded").id, 107);
+}
+
+#[test]
+fn routes_are_served_while_the_cluster_is_locked() {
+    let runtime = tokio::runtime::Runtime::new().expect("threads");
+    let served = runtime.block_on(start_with_many_regions(format::NEWEST));
+    runtime.block_on(served.leader_state.wait_for_regions()).expect("it leads");
+
+    let _cluster = served.leader_state.cluster();
+    let request = QueryRegionRequest {
+        header: served.header(),
+        keys: vec!["00007a".into()],
+        ..QueryRegionRequest::default()
+    };
+    let response = query_regions(&served.leader_state, &request).expect("the request is valid");
+    assert_eq!(response.key_id_map, [107]);
 }

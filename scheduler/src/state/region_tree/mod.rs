@@ -9,9 +9,9 @@
 //!    record wins if its leader has reported to this scheduler, and loses if it came only from disk or bootstrap.
 //! 3. An accepted region replaces its own older record and every region it overlaps, in one step.
 //!
-//! A heartbeat that repeats the known range, epoch and peers, as nearly all do, costs only two lookups.
+//! A heartbeat that repeats the known range, epoch and peers, as nearly all do, costs only a few lookups.
 //!
-//! **Invariant.** Regions in the tree never overlap, both maps hold the same regions, and the totals of stores
+//! **Invariant.** Regions in the tree never overlap, all maps hold the same regions, and the totals of stores
 //! ([`totals`]) match them. Checked by `every_key_has_at_most_one_region_and_its_version_never_falls`.
 //!
 //! The tree never invents a region to fill a hole, and it knows nothing about stores. The versions of holes
@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::pdpb::{PeerStats, RegionHeartbeatRequest, TimeInterval};
@@ -33,11 +34,14 @@ use crate::planted::planted_bug;
 use crate::state::moment::Moment;
 use crate::{Error, Result};
 
+mod batch_scan;
 mod load;
+mod routes;
 pub(crate) mod totals;
 
 pub use self::load::Flow;
 use self::load::Load;
+pub use self::routes::RouteTable;
 use self::totals::TotalsByStore;
 pub use self::totals::{HOT_RATE, RegionSet, StoreTotals};
 
@@ -260,9 +264,9 @@ impl RegionRecord {
 #[derive(Debug, Default)]
 pub struct RegionTree {
     by_id: BTreeMap<RegionId, Arc<RegionRecord>>,
-    /// The regions by start key. Ranges do not overlap, so this is enough to find the region of any key.
-    by_start: BTreeMap<Bytes, RegionId>,
-    /// The keys at which `by_start` may differ from its copy on disk.
+    /// The same records, also indexed by key, and shared with the threads that serve lookups.
+    routes: Arc<RwLock<RouteTable>>,
+    /// The keys at which the index by key may differ from its copy on disk.
     unsaved_starts: BTreeSet<Bytes>,
     /// The latest version of every key: an entry covers the keys from its own up to the next entry's. Entries outlast
     /// the records, so that a late heartbeat cannot bring a merged region back into the hole left by a later split.
@@ -299,9 +303,13 @@ impl RegionTree {
             by_id.push((record.id(), record));
         }
 
-        let mut tree = RegionTree {
+        let routes = RouteTable {
             by_id: by_id.into_iter().collect(),
             by_start: by_start.into_iter().collect(),
+        };
+        let mut tree = RegionTree {
+            by_id: routes.by_id.clone(),
+            routes: Arc::new(RwLock::new(routes)),
             versions: versions.into_iter().collect(),
             ..RegionTree::default()
         };
@@ -328,23 +336,29 @@ impl RegionTree {
         self.check_epoch(&record)?;
 
         let id = record.id();
-        let mut replaced = Vec::new();
-        for other in self.overlapping(record.region.bounds()) {
-            self.remove(other.id());
-            if other.id() != id {
-                replaced.push(other.id());
-            }
-        }
-        // The loop misses the region's own record if its old range does not overlap the new one.
-        self.remove(id);
+        let record = Arc::new(record);
+        let overlapping = self.overlapping(record.region.bounds());
+        let replaced: Vec<RegionId> =
+            overlapping.iter().map(|other| other.id()).filter(|other| *other != id).collect();
+        // The region's own record goes too, even if its old range does not overlap the new one.
+        let outdated = || replaced.iter().copied().chain([id]);
 
+        // One lock covers the removals and the insertion, so that no lookup finds a hole between them.
+        let mut routes = self.routes.write();
+        for old_id in outdated() {
+            routes.remove(old_id);
+        }
+        routes.insert(Arc::clone(&record));
+        drop(routes);
+
+        for old_id in outdated() {
+            self.remove_record(old_id);
+        }
         self.set_version(&record.region);
         self.totals.add(&record);
         self.reported_count += usize::from(record.has_leader());
-        self.by_start.insert(record.region.start_key.clone(), id);
         self.unsaved_starts.insert(Bytes::copy_from_slice(&record.region.start_key));
-        self.by_id.insert(id, Arc::new(record));
-        assert_eq!(self.by_id.len(), self.by_start.len(), "two regions begin at one key");
+        self.by_id.insert(id, record);
         Ok(replaced)
     }
 
@@ -366,20 +380,31 @@ impl RegionTree {
             self.totals.add(&record);
         }
         *known = Arc::new(record);
+        self.routes.write().by_id.insert(known.id(), Arc::clone(known));
     }
 
     /// Records the store on which the previous scheduler knew a region's leader.
     pub fn set_last_leader(&mut self, id: RegionId, store: Option<StoreId>) {
-        let Some(record) = self.by_id.get_mut(&id).map(Arc::make_mut) else { return };
+        let Some(known) = self.by_id.get_mut(&id) else { return };
+
+        // Without the table's reference, the record is changed in place rather than copied.
+        let mut routes = self.routes.write();
+        routes.by_id.remove(&id);
+        let record = Arc::make_mut(known);
         record.last_leader = store.and_then(|store| record.region.peer_on_store(store)).copied();
         planted_bug!(HintCountsAsReport, record.leader = record.last_leader);
+        routes.by_id.insert(id, Arc::clone(known));
     }
 
     /// Removes a region, if it is known.
     pub fn remove(&mut self, id: RegionId) {
+        self.routes.write().remove(id);
+        self.remove_record(id);
+    }
+
+    /// Removes a region from everything but the route table.
+    fn remove_record(&mut self, id: RegionId) {
         if let Some(record) = self.by_id.remove(&id) {
-            let removed = self.by_start.remove(&record.region.start_key);
-            assert_eq!(removed, Some(id), "the indexes by id and by key disagree about {id}");
             self.unsaved_starts.insert(Bytes::copy_from_slice(&record.region.start_key));
             self.totals.remove(&record);
             self.reported_count -= usize::from(record.has_leader());
@@ -389,7 +414,7 @@ impl RegionTree {
     /// Marks the start keys at which the index on disk is wrong or incomplete, so that they are saved again.
     pub(crate) fn compare_with_saved_starts(&mut self, saved: &BTreeSet<(Bytes, RegionId)>) {
         let actual: BTreeSet<_> =
-            self.by_start.iter().map(|(key, id)| (key.clone(), *id)).collect();
+            self.routes.read().by_start.iter().map(|(key, id)| (key.clone(), *id)).collect();
         self.unsaved_starts =
             actual.symmetric_difference(saved).map(|(key, _)| key.clone()).collect();
     }
@@ -397,7 +422,7 @@ impl RegionTree {
     /// Takes a key whose entry in the index on disk is out of date. Returns it with the region that starts there.
     pub(crate) fn take_unsaved_start(&mut self) -> Option<(Bytes, Option<RegionId>)> {
         let key = self.unsaved_starts.pop_first()?;
-        let id = self.by_start.get(&key).copied();
+        let id = self.routes.read().by_start.get(&key).copied();
         Some((key, id))
     }
 
@@ -437,31 +462,31 @@ impl RegionTree {
         self.by_id.get(&id)
     }
 
+    /// Returns the table for lookups, which follows all later changes of this tree.
+    pub(crate) fn routes(&self) -> &Arc<RwLock<RouteTable>> {
+        &self.routes
+    }
+
+    /// Replaces all regions, and returns the previous ones. Holders of [`RegionTree::routes`] see the new ones.
+    pub(crate) fn replace(&mut self, mut other: RegionTree) -> RegionTree {
+        std::mem::swap(&mut *self.routes.write(), &mut *other.routes.write());
+        std::mem::swap(&mut self.routes, &mut other.routes);
+        std::mem::replace(self, other)
+    }
+
     /// The region that contains `key`.
     pub fn by_key(&self, key: &[u8]) -> Option<&Arc<RegionRecord>> {
-        let (_, id) = self.by_start.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
-        Some(&self.by_id[id]).filter(|record| record.region.contains_key(key))
+        self.get(self.routes.read().by_key(key)?.id())
     }
 
     /// The region that ends where the one containing `key` begins.
     pub fn previous(&self, key: &[u8]) -> Option<&Arc<RegionRecord>> {
-        let start = &self.by_key(key)?.region.start_key;
-        let before = (Unbounded, Excluded(&start[..]));
-        let (_, id) = self.by_start.range::<[u8], _>(before).next_back()?;
-        Some(&self.by_id[id]).filter(|record| record.region.end_key == start)
+        self.get(self.routes.read().previous(key)?.id())
     }
 
     /// The regions that overlap `range`, in the order of their keys, at most `limit`. Holes are skipped.
     pub fn scan(&self, range: KeyBounds<'_>, limit: usize) -> Vec<Arc<RegionRecord>> {
-        if range.is_empty() {
-            return Vec::new();
-        }
-
-        // The first region may start before the range.
-        let first = self.by_key(range.start).into_iter();
-        let later = self.by_start.range::<[u8], _>((Excluded(range.start), Unbounded));
-        let later = later.take_while(|(start, _)| is_before_end(start, range.end));
-        first.chain(later.map(|(_, id)| &self.by_id[id])).take(limit).cloned().collect()
+        self.routes.read().scan(range, limit)
     }
 
     fn overlapping(&self, range: KeyBounds<'_>) -> Vec<Arc<RegionRecord>> {

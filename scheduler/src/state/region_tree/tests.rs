@@ -236,7 +236,7 @@ fn a_tree_built_in_bulk_equals_one_built_by_single_records() {
 
     let tree = RegionTree::from_records(records.map(Arc::new).into());
     assert_eq!(tree.by_id, expected.by_id);
-    assert_eq!(tree.by_start, expected.by_start);
+    assert_eq!(*tree.routes.read(), *expected.routes.read());
     assert_eq!(tree.versions, expected.versions);
     assert_eq!(tree.replica_count(StoreId::new(1)), 4);
 }

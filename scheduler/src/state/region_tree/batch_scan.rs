@@ -6,11 +6,10 @@ use skerry_base::hex::to_hex;
 use skerry_proto::redaction::Redacted;
 use skerry_proto::region::KeyBounds;
 
-use super::{Cluster, invalid};
-use crate::state::region_tree::RegionRecord;
+use super::{RegionRecord, RouteTable};
 use crate::{Error, Result};
 
-impl Cluster {
+impl RouteTable {
     /// Returns up to `limit` regions that overlap `ranges`, each region once. The ranges must be sorted and disjoint,
     /// and those after an unbounded one are ignored. With `require_coverage`, a hole before the limit is an error.
     pub fn batch_scan(
@@ -19,7 +18,6 @@ impl Cluster {
         limit: usize,
         require_coverage: bool,
     ) -> Result<Vec<Arc<RegionRecord>>> {
-        self.check_bootstrapped()?;
         check_ranges(ranges)?;
 
         let mut regions: Vec<Arc<RegionRecord>> = Vec::new();
@@ -29,7 +27,7 @@ impl Cluster {
                 regions.last().is_some_and(|last| last.region.contains_key(range.start));
             // That region is dropped from the result below, so it must not use up the limit.
             let remaining = (limit - regions.len()).saturating_add(usize::from(repeats_last));
-            let records = self.regions.scan(*range, remaining);
+            let records = self.scan(*range, remaining);
             if require_coverage {
                 check_no_hole(*range, &records, records.len() == remaining)?;
             }
@@ -47,12 +45,12 @@ impl Cluster {
 fn check_ranges(ranges: &[KeyBounds<'_>]) -> Result<()> {
     let is_inverted = |range: &&KeyBounds<'_>| !range.end.is_empty() && range.end < range.start;
     if let Some(inverted) = ranges.iter().find(is_inverted) {
-        return Err(invalid(format!("range {inverted} ends before it begins")));
+        return Err(Error::InvalidValue(format!("range {inverted} ends before it begins")));
     }
 
     let is_ordered = |pair: &[KeyBounds<'_>]| pair[0].start.max(pair[0].end) <= pair[1].start;
     if !ranges.windows(2).all(is_ordered) {
-        return Err(invalid("the ranges are out of order or overlap"));
+        return Err(Error::InvalidValue("the ranges are out of order or overlap".to_string()));
     }
     Ok(())
 }
