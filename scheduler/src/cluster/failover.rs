@@ -6,6 +6,7 @@
 //! | the last leader of each region | clients would use up their retries until the stores report |
 //! | since when a store is silent | with frequent failovers, a dead store would never be replaced |
 //! | temporary settings and paused balancers | a rolling restart would end them |
+//! | network faults (`leader_state/links.rs`) | a leader that leaves a bad node would make the cluster look healthy |
 
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 use skerry_proto::types::StoreId;
 
 use super::Cluster;
-use crate::state::links::LinkMonitor;
+use crate::state::links::{LinkMonitor, SavedFaults};
 use crate::state::moment::Moment;
 
 impl Cluster {
@@ -15,6 +15,21 @@ impl Cluster {
     /// Whether leaders are moved off nodes with a bad network. An operator can turn that off.
     pub(crate) fn evicts_for_network(&self, now: Moment) -> bool {
         self.balancers.evicts_slow_stores(now)
+    }
+
+    /// Returns the faults between stores that the next leader would inherit.
+    pub(crate) fn saved_store_faults(&self) -> &SavedFaults {
+        &self.records.store_link_faults
+    }
+
+    /// Returns the faults between schedulers that the next leader would inherit.
+    pub(crate) fn saved_member_faults(&self) -> &SavedFaults {
+        &self.records.member_link_faults
+    }
+
+    /// Adopts the faults between stores that the previous leader has saved.
+    pub(crate) fn inherit_link_faults(&mut self, now: Moment) {
+        self.stores.links_mut().inherit(&self.records.store_link_faults, now);
     }
 
     /// Judges the links, after a store has reported them.

@@ -4,9 +4,14 @@
 //! leader across a broken link. Schedulers on machines of their own are judged by the links between the members.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::LeaderState;
+use crate::Result;
+use crate::cluster::Decision;
+use crate::members::SchedulerGroup;
 use crate::state::links::{Diagnosis, GEOGRAPHIC_LABEL};
+use crate::state::records::Record;
 
 /// The state of the members' network, by member id.
 #[derive(Default)]
@@ -20,6 +25,33 @@ pub(crate) struct MemberLinks {
 }
 
 impl LeaderState {
+    /// Continues with the network faults that the previous leader has found.
+    pub(super) fn inherit_link_faults(&self, group: &SchedulerGroup) {
+        self.cluster().inherit_link_faults(self.now());
+        let saved = self.cluster().saved_member_faults().clone();
+        group.link_monitor().inherit(&saved, self.now());
+    }
+
+    /// In a group, saves the network faults for the next leader if they have changed.
+    pub(super) async fn save_link_faults(self: &Arc<Self>) -> Result<()> {
+        for record in self.unsaved_link_faults() {
+            self.decide(move |_, _| Ok(Decision::from_record(record))).await?;
+        }
+        Ok(())
+    }
+
+    fn unsaved_link_faults(&self) -> Vec<Record> {
+        let Some((group, _)) = self.group() else { return Vec::new() };
+        let cluster = self.cluster();
+        let stores = cluster.links().unsaved_faults(cluster.saved_store_faults());
+        let members = group.link_monitor().unsaved_faults(cluster.saved_member_faults());
+        stores
+            .map(Record::StoreLinkFaults)
+            .into_iter()
+            .chain(members.map(Record::MemberLinkFaults))
+            .collect()
+    }
+
     /// Judges the network of each member.
     pub(crate) fn member_links(&self) -> MemberLinks {
         let Some((group, _)) = self.group() else { return MemberLinks::default() };
@@ -31,7 +63,9 @@ impl LeaderState {
             let members = colocated.iter().filter(|(_, own)| !own.is_disjoint(stores));
             members.map(|(id, _)| *id).collect()
         };
-        let mut evicted = members_beside(cluster.links().evicted());
+        // The leader leaves only for a fault that is saved, so that its successor knows it.
+        let mut evicted = members_beside(&cluster.saved_store_faults().evicted());
+        let evicted_members = cluster.saved_member_faults().evicted();
         let mut avoided = members_beside(cluster.links().avoided());
         let is_enabled = cluster.evicts_for_network(now);
         // Schedulers have no labels, so any two may be as far apart as the stores are.
@@ -45,7 +79,7 @@ impl LeaderState {
         monitor.update(|id| colocated.contains_key(&id), |_| is_multi_region, now);
 
         let is_alone = |id: &u64| colocated.get(id).is_some_and(BTreeSet::is_empty);
-        evicted.extend(monitor.evicted().iter().copied().filter(is_alone));
+        evicted.extend(evicted_members.into_iter().filter(is_alone));
         avoided.extend(monitor.avoided().iter().copied().filter(is_alone));
         let mut diagnosis = monitor.diagnosis().clone();
         diagnosis.bad_nodes.retain(|(id, _)| is_alone(id));

@@ -128,6 +128,7 @@ impl LeaderState {
         let mut leader_state =
             LeaderState::new(config.clone(), id, rows, backend, clock.clone(), logger.clone());
         leader_state.begin_loading(SavedRegions { layout: Layout::Group, view })?;
+        leader_state.inherit_link_faults(group);
 
         clock.on_become_leader(leader_state.cluster().saved_time_ms());
         leader_state.majority_clock = Some(clock.clone());
@@ -328,7 +329,8 @@ impl LeaderState {
             // Each step runs even if an earlier one has failed. Only the first error is logged.
             let gc_result = self.tick_gc().await;
             let save_result = self.save_time().await;
-            if let Err(error) = has_instructions.and(gc_result).and(save_result)
+            let links_result = self.save_link_faults().await;
+            if let Err(error) = has_instructions.and(gc_result).and(save_result).and(links_result)
                 && !self.has_ended()
             {
                 warn!(self.logger, "periodic scheduling failed: {}", error);

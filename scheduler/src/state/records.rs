@@ -14,6 +14,7 @@ use super::backup::{
 };
 use super::events::EventLog;
 use super::history::{Ownership, Timeline};
+use super::links::SavedFaults;
 
 /// A problem that health reports as a fault until an operator disarms it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +64,8 @@ pub enum Record {
     ReadyStores(BTreeMap<String, i64>),
     ManualLearners(BTreeSet<ManualLearner>),
     SavedTime(u64),
+    StoreLinkFaults(SavedFaults),
+    MemberLinkFaults(SavedFaults),
     Timelines(Vec<Timeline>),
     Ownership(Ownership),
     BackupSchedule(Option<BackupSchedule>),
@@ -88,6 +91,9 @@ pub(crate) struct Records {
     pub(crate) manual_learners: BTreeSet<ManualLearner>,
     /// A recent reading of the cluster's time, in Unix milliseconds.
     pub(crate) saved_time_ms: Option<u64>,
+    /// The network faults between stores, and between schedulers. Only a group saves them.
+    pub(crate) store_link_faults: SavedFaults,
+    pub(crate) member_link_faults: SavedFaults,
     /// The cluster's timelines, oldest first.
     pub(crate) timelines: Vec<Timeline>,
     pub(crate) ownership: Ownership,
@@ -112,6 +118,8 @@ impl Record {
             Record::ReadyStores(stores) => ("ready-stores".into(), json!(stores)),
             Record::ManualLearners(learners) => ("manual-learners".into(), json!(learners)),
             Record::SavedTime(time_ms) => ("time".into(), json!(time_ms)),
+            Record::StoreLinkFaults(faults) => ("links/stores".into(), json!(faults)),
+            Record::MemberLinkFaults(faults) => ("links/members".into(), json!(faults)),
             Record::Timelines(timelines) => ("timelines".into(), json!(timelines)),
             Record::Ownership(ownership) => ("backup/ownership".into(), json!(ownership)),
             Record::BackupSchedule(schedule) => ("backup/schedule".into(), json!(schedule)),
@@ -134,6 +142,8 @@ impl Record {
             "ready-stores" => Record::ReadyStores(from_slice(json)?),
             "manual-learners" => Record::ManualLearners(from_slice(json)?),
             "time" => Record::SavedTime(from_slice(json)?),
+            "links/stores" => Record::StoreLinkFaults(from_slice(json)?),
+            "links/members" => Record::MemberLinkFaults(from_slice(json)?),
             "timelines" => Record::Timelines(from_slice(json)?),
             "backup/ownership" => Record::Ownership(from_slice(json)?),
             // Version 0.1.0 ends a schedule by writing null.
@@ -165,6 +175,8 @@ impl Records {
             Record::ReadyStores(stores) => self.ready_stores = stores,
             Record::ManualLearners(learners) => self.manual_learners = learners,
             Record::SavedTime(time_ms) => self.saved_time_ms = Some(time_ms),
+            Record::StoreLinkFaults(faults) => self.store_link_faults = faults,
+            Record::MemberLinkFaults(faults) => self.member_link_faults = faults,
             Record::Timelines(timelines) => self.timelines = timelines,
             Record::Ownership(ownership) => self.ownership = ownership,
             Record::BackupSchedule(schedule) => self.backup_schedule = schedule,

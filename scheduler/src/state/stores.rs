@@ -434,6 +434,10 @@ impl Stores {
         &self.links
     }
 
+    pub fn links_mut(&mut self) -> &mut LinkMonitor {
+        &mut self.links
+    }
+
     /// Judges the links between the stores. A store that is dead, or whose disk hangs, falls silent without any fault
     /// of the network.
     pub fn update_links(&mut self, now: Moment, timeouts: StoreTimeouts) {

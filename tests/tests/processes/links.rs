@@ -159,6 +159,12 @@ fn a_node_with_a_slow_network_is_named_and_loses_its_leaders() {
 
     cluster.shape_links_of(slow, LinkShape::default().round_trip_ms(150));
     until_all_leaders_on(&cluster, &[(slow + 1) % 3, (slow + 2) % 3]);
+
+    // The new scheduler leader knows the fault before it has confirmed it itself.
+    let leader = cluster.scheduler(cluster.scheduler_leader()).scheduler_address();
+    let (_, verdict) = http(leader, "GET", "/pd/api/v1/verdict");
+    assert!(verdict.contains(&format!("The network of store {id} is")), "{verdict}");
+
     until_reported(&cluster, "/pd/api/v1/verdict", &format!("The network of store {id} is slow"));
     until_reported(&cluster, "/metrics", &format!("store_bad_network{{store=\"{id}\"}} 1"));
     until_reported(&cluster, "/page/overview", r#""fault":"slow""#);

@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use skerry_base::time::MonotonicTime;
 use skerry_proto::nodepb::LinkStats;
 
 use crate::state::moment::Moment;
 
 /// An older report is dropped.
-const REPORT_AGE_MAX: Duration = Duration::from_secs(15);
+pub(super) const REPORT_AGE_MAX: Duration = Duration::from_secs(15);
 /// A direction is broken if nothing has arrived for this long, although the sender was running.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
@@ -28,7 +29,7 @@ const LATE_PERCENT_MARGIN: u32 = 4;
 pub type NodeId = u64;
 
 /// What is wrong with a link, from the mildest to the worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum LinkFault {
     Lossy,
     Slow,
@@ -57,7 +58,7 @@ impl LinkFault {
 }
 
 /// The combined measurements of both ends of a link.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
     /// The lower id comes first.
     pub ends: [NodeId; 2],
@@ -68,6 +69,7 @@ pub struct Link {
     /// For each end, whether its messages fail to reach the other.
     is_unheard: [bool; 2],
     /// When the older of the two reports arrived.
+    #[serde(skip)]
     pub(super) reported_at: MonotonicTime,
 }
 

@@ -12,6 +12,7 @@
 //! Checked by `random_faults_never_evict_too_many_nodes`.
 
 mod matrix;
+mod saved;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -20,9 +21,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use skerry_proto::nodepb::LinkStats;
 
 pub use self::matrix::{Link, LinkFault, LinkMatrix, NodeId, percentile};
+pub use self::saved::SavedFaults;
 pub use self::summary::summarise_link;
 use crate::state::moment::Moment;
 
@@ -51,7 +54,7 @@ const RELAPSE_PERIOD: Duration = Duration::from_secs(3_600);
 const FEW_LINKS: usize = 4;
 
 /// What is wrong with the network.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Diagnosis {
     /// The nodes with mostly bad links, each with those links. The worst node comes first.
     pub bad_nodes: Vec<(NodeId, Vec<(Link, LinkFault)>)>,
@@ -134,13 +137,15 @@ impl Eviction {
     }
 }
 
-/// Follows the links among a set of nodes over time. Nothing is persisted: the next reports show a fault again.
+/// Follows the links among a set of nodes over time. A group saves its conclusions as [`SavedFaults`].
 #[derive(Clone, Debug, Default)]
 pub struct LinkMonitor {
     matrix: LinkMatrix,
     updated_at: Moment,
     /// The number of nodes whose reports the latest update has used.
     judged_nodes: usize,
+    /// When the conclusions of a previous leader were adopted, if there were any.
+    inherited_at: Option<Moment>,
     suspicions: BTreeMap<[NodeId; 2], Suspicion>,
     diagnosis: Diagnosis,
     /// The nodes that were recently bad, and when last.
@@ -169,8 +174,7 @@ impl LinkMonitor {
         &self.evicted
     }
 
-    /// Returns the nodes that should get no new leaders: the evicted and the suspected ones. This keeps a new scheduler
-    /// leader from undoing an eviction before it has confirmed the fault itself.
+    /// Returns the nodes that should get no new leaders: the evicted and the suspected ones.
     pub fn avoided(&self) -> &BTreeSet<NodeId> {
         &self.avoided
     }
@@ -183,8 +187,8 @@ impl LinkMonitor {
         are_distant: impl Fn([NodeId; 2]) -> bool,
         now: Moment,
     ) {
-        // A new scheduler leader gets all reports at once. It must judge them before its balancers return leaders to
-        // the node that its predecessor has just evicted.
+        // A new scheduler leader gets all reports at once. It must judge them before its balancers move leaders to a
+        // node whose fault is not confirmed yet.
         let nodes = self.matrix.node_count();
         let has_new_node = nodes > self.judged_nodes && nodes <= PROMPT_UPDATE_NODES_MAX;
         if !has_new_node && now.since(self.updated_at) < UPDATE_INTERVAL {
@@ -193,6 +197,10 @@ impl LinkMonitor {
         self.updated_at = now;
 
         self.matrix.retain(is_working, now);
+        if self.awaits_reports(now) {
+            return;
+        }
+
         self.judged_nodes = self.matrix.node_count();
         let links = self.matrix.links();
         let norm = matrix::Norm::new(&links);
@@ -267,7 +275,8 @@ fn follow(
     };
 
     let since = previous.map_or(now, |suspicion| suspicion.since);
-    let is_confirmed = link.reported_at >= since.monotonic + CONFIRMATION_PERIOD;
+    let is_confirmed = previous.is_some_and(|suspicion| suspicion.is_confirmed)
+        || link.reported_at >= since.monotonic + CONFIRMATION_PERIOD;
     Some(Suspicion { fault, since, last_seen: now, is_confirmed })
 }
 

@@ -187,3 +187,39 @@ fn random_faults_never_evict_too_many_nodes() {
         }
     }
 }
+
+/// Returns a network in which node 3 was found to be slow, just after a change of the scheduler leader.
+fn after_a_failover() -> Network {
+    let mut network = Network::new(3);
+    network.run(9, around_node_3(delay(150)));
+    let saved = network.monitor.unsaved_faults(&SavedFaults::default()).unwrap();
+    let saved: SavedFaults = serde_json::from_str(&serde_json::json!(saved).to_string()).unwrap();
+
+    network.monitor = LinkMonitor::default();
+    let now = Moment { monotonic: Duration::from_secs(network.seconds), wall_ms: 0 };
+    network.monitor.inherit(&saved, now);
+    assert_eq!(network.monitor.unsaved_faults(&saved), None);
+    network
+}
+
+#[test]
+fn a_fault_is_reported_without_a_gap_after_a_failover() {
+    let mut network = after_a_failover();
+    for _ in 0..20 {
+        assert_eq!(network.monitor.diagnosis().bad_nodes.len(), 1);
+        assert_eq!(*network.monitor.evicted(), BTreeSet::from([3]));
+        network.run(1, around_node_3(delay(150)));
+    }
+}
+
+#[test]
+fn an_inherited_fault_ends_if_its_node_has_recovered_or_died() {
+    for (dead, seconds) in [(None, 3), (Some(3), 15)] {
+        let mut network = Network { dead, ..after_a_failover() };
+        network.run(seconds, |_, _| delay(1));
+        assert_eq!(*network.monitor.diagnosis(), Diagnosis::default());
+
+        network.run(30, |_, _| delay(1));
+        assert!(network.monitor.avoided().is_empty());
+    }
+}
