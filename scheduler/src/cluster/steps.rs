@@ -36,7 +36,7 @@ use crate::schedule::operator::{
     EndStatus, OperatorKind, OperatorTask, Plan, Priority, StepCommand,
 };
 use crate::schedule::repair_queue::Slot;
-use crate::schedule::spread::{order_swaps, use_nearer_sender};
+use crate::schedule::spread::{check_nearer_sender, order_swaps, use_nearer_sender};
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 
@@ -201,7 +201,17 @@ impl Cluster {
         let verdict = checkers::check(view, record);
         let CheckResult::Schedule(plan) = &verdict else { return verdict };
         // Leaving a joint configuration is never put off: the region can do nothing else.
-        if !matches!(plan.task, OperatorTask::Placement(_)) || has_slot(view, plan, record) {
+        let OperatorTask::Placement(goal) = &plan.task else { return verdict };
+
+        if plan.priority == Priority::Repair
+            && let Err(refusal) = check_nearer_sender(view, record, goal)
+        {
+            return CheckResult::Blocked(BlockedRepair::new(
+                "copy the region from its nearest replica",
+                vec![refusal],
+            ));
+        }
+        if has_slot(view, plan, record) {
             verdict
         } else {
             CheckResult::Blocked(BlockedRepair::by_operator_limit(
@@ -222,20 +232,8 @@ impl Cluster {
             &mut plan.task
         {
             placement.swaps = order_swaps(&self.view(now), record, placement);
-            let may_transfer_leader = match plan.priority {
-                Priority::Balance => true,
-                // A drain can wait for a leader transfer. A region that lacks a working voter must not depend on one.
-                Priority::Repair => {
-                    let view = self.view(now);
-                    placement.voters.len() == record.voters().count()
-                        && record.voters().all(|peer| {
-                            record.is_peer_healthy(peer) && view.is_working(record, peer)
-                        })
-                }
-                // A manual move does only what was requested.
-                Priority::Admin => false,
-            };
-            if may_transfer_leader {
+            // A manual move does only what was requested.
+            if plan.priority != Priority::Admin {
                 use_nearer_sender(&self.view(now), record, placement);
             }
         }

@@ -19,7 +19,7 @@ use crate::schedule::cluster_view::{ClusterView, crowding};
 use crate::schedule::location::{Crowding, isolation_violation};
 use crate::schedule::operator::limits::StoreLimitKind;
 use crate::schedule::repair_queue::Slot;
-use crate::schedule::rules::{LeaderPreference, RegionFit};
+use crate::schedule::rules::{FitReplica, LeaderPreference, RegionFit};
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::{Liveness, SLOW_SCORE_MIN, StoreRecord};
 
@@ -337,6 +337,30 @@ pub(crate) fn check_leader_target(
         return Err(FilterReason::Unhealthy);
     }
     view.stores.get(store).map_or(Ok(()), |store| check_responsive(view, store))
+}
+
+/// Whether the voter `peer` is on a store that is being drained, but is otherwise fit to lead while it sends a
+/// snapshot.
+pub(crate) fn may_lead_while_draining(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    peer: &Peer,
+) -> bool {
+    let id = peer.store();
+    let (Some(store), Some(leader)) = (view.stores.get(id), record.leader) else { return false };
+    let rules_allow = |fit: RegionFit<'_>| {
+        // A fit omits the replicas that must leave.
+        let fit = fit.with_replica(FitReplica { store, is_voter: true });
+        fit.leader_preference(id) >= fit.leader_preference(leader.store())
+    };
+
+    view.liveness(id) == Liveness::Offline
+        && !view.is_silent(id)
+        && !view.evicted_stores.contains(&id)
+        && !store.has_full_disk()
+        && record.is_peer_healthy(peer)
+        && check_responsive(view, store).is_ok()
+        && view.fit(record).is_none_or(rules_allow)
 }
 
 /// Checks that the rules rank `store` at least as high as the current leader's store. An eviction overrides a leader

@@ -4,7 +4,7 @@
 //!    location are throttled, busy or briefly silent, it waits.
 //! 2. A balancer, a scatter or a merge makes no move that ends with the voters closer together ([`crowding`]).
 //! 3. An operator that moves several voters swaps them in an order that keeps them apart ([`order_swaps`]).
-//! 4. A move that is not urgent takes its snapshot from the nearest voter that may lead ([`nearer_sender`]).
+//! 4. A move or a repair takes its snapshot from the nearest voter that may lead ([`nearer_sender`]).
 //!
 //! **Invariant.** No operator puts a voter into the zone of another while a zone without one has a usable store.
 //! Checked by `zones_seeds_hold`.
@@ -18,7 +18,7 @@ use crate::planted::planted_bug;
 use crate::schedule::budget::SCORES_PER_UNIT;
 use crate::schedule::cluster_view::{ClusterView, crowding};
 use crate::schedule::filter::{
-    FilterReason, StoreRefusal, check_leader_target, check_snapshot_sender,
+    FilterReason, StoreRefusal, check_leader_target, check_snapshot_sender, may_lead_while_draining,
 };
 use crate::schedule::operator::{TargetPlacement, VoterSwap};
 use crate::state::region_tree::RegionRecord;
@@ -112,30 +112,67 @@ pub(crate) fn nearer_sender(
     let may_lead = |peer: &Peer| check_leader_target(view, record, peer).is_ok();
     let nearness = |peer: &Peer| crowding(view, record, [peer.store(), target]);
 
-    // Leadership returns to the present leader afterwards.
-    let leader = record.leader.filter(may_lead)?;
-    let nearest = record.voters().copied().filter(may_lead).max_by_key(nearness)?;
+    // With one replica in each zone, the one that is being drained is the only one near its replacement. It may lead
+    // only if it can hand leadership back.
+    let leader = record.leader?;
+    let may_send = |peer: &Peer| {
+        may_lead(peer) || (may_lead(&leader) && may_lead_while_draining(view, record, peer))
+    };
+    let nearest = record
+        .voters()
+        .copied()
+        .filter(may_send)
+        .max_by_key(|peer| (nearness(peer), may_lead(peer)))?;
     (nearness(&nearest) > nearness(&leader)).then_some(nearest.store())
 }
 
-/// Lets the [`nearer_sender`] send the snapshot, if `goal` adds one replica and keeps the leader's.
+/// Returns the [`nearer_sender`] for `goal`, if that adds exactly one replica.
+fn sender_for_goal(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    goal: &TargetPlacement,
+) -> Option<StoreId> {
+    let stores = goal.voters.iter().chain(&goal.learners).copied();
+    let targets: Vec<StoreId> =
+        stores.filter(|store| record.region.peer_on_store(*store).is_none()).collect();
+    let [target] = targets[..] else { return None };
+    nearer_sender(view, record, target)
+}
+
+/// Fails if a drain should wait for its [`nearer_sender`]. A region that lacks a working voter never waits.
+pub(crate) fn check_nearer_sender(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    goal: &TargetPlacement,
+) -> Result<(), StoreRefusal> {
+    let is_working = |peer: &&Peer| record.is_peer_healthy(peer) && view.is_working(record, peer);
+    if record.voters().filter(is_working).count() < view.rules.voters_at(&record.region.start_key) {
+        return Ok(());
+    }
+
+    let Some(store) = sender_for_goal(view, record, goal) else { return Ok(()) };
+    check_snapshot_sender(view, record, store).map_err(|reason| StoreRefusal { store, reason })
+}
+
+/// Lets the [`nearer_sender`] send the snapshot of `goal`, unless it is at its limit.
 pub(crate) fn use_nearer_sender(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     goal: &mut TargetPlacement,
 ) {
-    let stores = goal.voters.iter().chain(&goal.learners).copied();
-    let targets: Vec<StoreId> =
-        stores.filter(|store| record.region.peer_on_store(*store).is_none()).collect();
+    let Some(sender) = sender_for_goal(view, record, goal) else { return };
+    if check_snapshot_sender(view, record, sender).is_err() {
+        return;
+    }
 
-    if let [target] = targets[..]
-        && let Some(leader) = record.leader
-        && goal.voters.contains(&leader.store())
-        && let Some(sender) = nearer_sender(view, record, target)
-        && check_snapshot_sender(view, record, sender).is_ok()
-    {
+    // Leadership returns to the present leader afterwards. If it cannot, the sender must be able to keep it.
+    let stays = |store: StoreId| goal.voters.contains(&store);
+    let returns_to = record.leader.filter(|leader| {
+        stays(leader.store()) && check_leader_target(view, record, leader).is_ok()
+    });
+    if returns_to.is_some() || (stays(sender) && view.is_up(sender)) {
         goal.snapshot_sender = Some(sender);
-        goal.leader.get_or_insert(leader.store());
+        goal.leader = goal.leader.or(returns_to.map(|leader| leader.store()));
     }
 }
 

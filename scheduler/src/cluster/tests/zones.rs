@@ -11,7 +11,7 @@ use super::*;
 use crate::health::{HealthInputs, RegionClassifier};
 use crate::schedule::balance::BalancerName;
 use crate::schedule::checkers::merge;
-use crate::schedule::operator::Step;
+use crate::schedule::operator::{Step, StepCommand};
 
 /// The zones of stores 1 to 7. Pairing stores by their order would mix the zones.
 const ZONES: [&str; 7] = ["a", "b", "c", "c", "a", "b", "b"];
@@ -302,6 +302,71 @@ fn a_drain_takes_its_snapshots_from_a_voter_in_the_zone_of_the_target() {
         panic!("unexpected steps: {:?}", operator.steps);
     };
     assert_eq!(zone(sender.store_id), zone(learner.store_id));
+}
+
+/// Runs for two minutes. Returns the number of snapshots within a zone, and the number between zones.
+fn count_snapshots(world: &mut World, can_transfer_leaders: bool) -> [u64; 2] {
+    let zone = |peer: &Peer| ZONES[peer.store_id as usize - 1];
+    let mut counts = [0; 2];
+    for _ in 0..120 {
+        world.clock.advance_ms(1_000);
+        world.stores_speak();
+        for instruction in world.tick() {
+            if can_transfer_leaders
+                || !matches!(instruction.command, StepCommand::TransferLeader(_))
+            {
+                world.carry_out(instruction);
+            }
+        }
+
+        for truth in world.regions.values_mut() {
+            for learner in std::mem::take(&mut truth.report.pending_peers) {
+                counts[usize::from(zone(&learner) != zone(&truth.report.leader.unwrap()))] += 1;
+            }
+        }
+        let regions: Vec<RegionId> = world.regions.keys().copied().collect();
+        for id in regions {
+            let has_arrived =
+                !std::mem::take(&mut world.regions.get_mut(&id).unwrap().empty).is_empty();
+            if has_arrived && let Some(instruction) = world.report(id) {
+                world.carry_out(instruction);
+            }
+        }
+    }
+    counts
+}
+
+#[test]
+fn a_drained_store_sends_its_own_replicas_unless_it_must_not_lead() {
+    for rule in RULES {
+        for (is_evicted, expected) in [(false, [REGIONS, 0]), (true, [0, REGIONS])] {
+            let mut world = cluster("1 2 3", rule);
+            world.set("max-snapshot-count", json!(1));
+            if is_evicted {
+                let decision =
+                    world.cluster.add_balancer(BalancerName::EvictLeader, Some(StoreId::new(2)));
+                world.take(decision).unwrap();
+            }
+
+            world.drain(2);
+            assert_eq!(count_snapshots(&mut world, true), expected, "{rule:?}");
+            assert_eq!(world.replicas_on(2), 0);
+        }
+    }
+}
+
+#[test]
+fn a_repair_prefers_a_sender_in_the_zone_but_does_not_depend_on_it() {
+    for (can_transfer_leaders, expected) in [(true, [REGIONS, 0]), (false, [0, REGIONS])] {
+        // Only zone b has spare stores left, and the leaders are in zone a.
+        let mut world = cluster("1 2 3", None);
+        for store in [3, 4, 5] {
+            world.silence(store);
+        }
+
+        assert_eq!(count_snapshots(&mut world, can_transfer_leaders), expected);
+        assert_eq!(world.replicas_on(3), 0);
+    }
 }
 
 #[test]

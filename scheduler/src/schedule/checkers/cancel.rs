@@ -59,6 +59,9 @@ impl ClusterView<'_> {
                 return Some(format!("{store} is not responding"));
             }
             Liveness::Up => {}
+            // A store that is being drained may lead while it sends the snapshot for its replacement.
+            Liveness::Offline
+                if operator.temporary_leader() == Some(store) && !self.is_silent(store) => {}
             // The store may come back, and keeps the data it has received.
             Liveness::Disconnected if has_begun => {}
             Liveness::Disconnected => return Some(format!("{store} is not responding")),

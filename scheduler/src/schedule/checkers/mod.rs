@@ -120,7 +120,7 @@ impl BlockedRepair {
     /// The slots that the repair is waiting for. Empty unless it is throttled.
     pub fn awaited_slots(&self, record: &RegionRecord) -> Vec<Slot> {
         let slot = |refusal: &StoreRefusal| {
-            if record.has_leader_on(refusal.store) {
+            if record.voters().any(|voter| voter.store() == refusal.store) {
                 Slot::Sender(refusal.store)
             } else {
                 Slot::Receiver(refusal.store)

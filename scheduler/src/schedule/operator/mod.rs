@@ -45,6 +45,9 @@ pub use self::step::{Step, StepCommand, sorted_peers};
 /// meanwhile.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long a [temporary leader](Operator::temporary_leader) may take to become the leader.
+const TEMPORARY_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The base timeout for a new replica to receive its data.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -286,6 +289,17 @@ impl Operator {
                 Some(sender.store())
             }
             _ => None,
+        }
+    }
+
+    /// Lets the present leader send the snapshot if the temporary one does not take over. That transfer only saves
+    /// traffic, and must not hold up a repair.
+    fn skip_overdue_transfer(&mut self, now: Moment) {
+        let is_transferring = self.steps_done == 0 && self.temporary_leader().is_some();
+        if is_transferring && now.since(self.step_started_at) > TEMPORARY_LEADER_TIMEOUT {
+            self.steps.remove(0);
+            self.step_started_at = now;
+            self.sent_at = None;
         }
     }
 

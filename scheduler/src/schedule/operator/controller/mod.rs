@@ -176,7 +176,8 @@ impl OperatorController {
         self.failed_merges.retain(|_, time| now.since(*time) < COOLDOWN);
 
         let mut finished = Vec::new();
-        for (id, operator) in &self.by_region {
+        for (id, operator) in &mut self.by_region {
+            operator.skip_overdue_transfer(now);
             let Some(record) = regions.get(*id) else {
                 finished.push((*id, EndStatus::Cancelled("the region is gone".to_string())));
                 continue;
