@@ -39,6 +39,9 @@ pub trait StoredReplicas: Send + Sync {
     /// Returns the in-memory state of all replicas.
     fn table(&self) -> &ReplicaTable;
 
+    /// Whether this store leads `region` in this epoch and `term`, and no other leader can have been elected.
+    fn has_lease(&self, region: &metapb::Region, term: u64) -> bool;
+
     /// Records that a watch is active, so that the store retains logs and caches applied entries for a while.
     fn mark_watched(&self);
 
@@ -57,6 +60,13 @@ impl StoredReplicas for StoreContext {
 
     fn table(&self) -> &ReplicaTable {
         &self.replicas
+    }
+
+    fn has_lease(&self, region: &metapb::Region, term: u64) -> bool {
+        let Some(delegate) = self.read_delegates.get(region.region_id()) else { return false };
+        delegate.term == term
+            && delegate.region.epoch() == region.epoch()
+            && delegate.can_serve(self.clock.monotonic(), delegate.applied())
     }
 
     fn mark_watched(&self) {

@@ -5,7 +5,7 @@
 //! with the write rate: a single write is delivered within milliseconds, while many writes share a round.
 //!
 //! Only one round per interval contacts all stores and is reported to the scheduler. The extra rounds of watches
-//! contact just enough stores for a quorum.
+//! contact just enough stores for a quorum, or none if leases confirm the leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -72,7 +72,8 @@ enum Recipients {
 /// The result of one `CheckLeader` request.
 struct CheckOutcome {
     store: StoreId,
-    has_responded: bool,
+    /// How long the response took, or `None` if the request has failed.
+    round_trip: Option<Duration>,
 }
 
 /// The `CheckLeader` requests in flight, at most one per store. A round ends as soon as it has a quorum, so a request
@@ -85,12 +86,15 @@ struct LeaderChecks {
     /// The stores whose last request failed. No round waits for them, or a region without a quorum would slow down all
     /// other regions.
     failed: BTreeMap<StoreId, Backoff>,
+    /// How long the latest response took.
+    round_trip: Duration,
 }
 
 impl LeaderChecks {
-    fn on_finished(&mut self, CheckOutcome { store, has_responded }: CheckOutcome) {
+    fn on_finished(&mut self, CheckOutcome { store, round_trip }: CheckOutcome) {
         self.running.remove(&store);
-        if has_responded {
+        if let Some(round_trip) = round_trip {
+            self.round_trip = round_trip;
             self.failed.remove(&store);
         } else {
             let initial = Backoff::exponential(FIRST_INTERVAL, BACKOFF_MAX);
@@ -184,12 +188,15 @@ impl ResolvedTsAdvancer {
         checks: &mut LeaderChecks,
     ) -> Result<Duration> {
         let leader = Arc::clone(resolved);
-        let mut round =
-            self.txn.read_pool().run_uncached(move || leader.begin_round(now)).await??;
+        let round_trip = checks.round_trip;
+        let begin =
+            move || leader.begin_round(now).inspect(|_| leader.confirm_by_leases(round_trip));
+        let mut round = self.txn.read_pool().run_uncached(begin).await??;
 
         let mut spare_requests = BTreeMap::new();
         if recipients == Recipients::Quorum {
-            let quorum = resolved.quorum_stores();
+            let quorum =
+                if resolved.is_confirmed() { BTreeSet::new() } else { resolved.quorum_stores() };
             spare_requests
                 .extend(round.requests.extract_if(.., |store, _| !quorum.contains(store)));
         }
@@ -250,6 +257,7 @@ impl ResolvedTsAdvancer {
         let request = CheckLeaderRequest { cluster_id: self.cluster_id, ..request };
 
         async move {
+            let sent_at = SystemClock.monotonic();
             let call = async {
                 let mut connection =
                     stores.store_client(store).await.map_err(|error| error.to_string())?;
@@ -261,7 +269,8 @@ impl ResolvedTsAdvancer {
             let reason = match timeout(limit, call).await {
                 Ok(Ok(response)) => {
                     resolved.on_response(&request, response.into_inner());
-                    return CheckOutcome { store, has_responded: true };
+                    let round_trip = Some(SystemClock.monotonic().saturating_sub(sent_at));
+                    return CheckOutcome { store, round_trip };
                 }
                 Ok(Err(reason)) => reason,
                 Err(_) => "the request timed out".to_string(),
@@ -271,7 +280,7 @@ impl ResolvedTsAdvancer {
             // The store may have moved, or the connection may be open at this end only.
             stores.disconnect(store);
             sleep(backoff).await;
-            CheckOutcome { store, has_responded: false }
+            CheckOutcome { store, round_trip: None }
         }
     }
 
@@ -298,7 +307,10 @@ mod tests {
         let mut checks = LeaderChecks::default();
         let store = StoreId::new(1);
         let backoffs = [false, false, false, false, false, true].map(|has_responded| {
-            checks.on_finished(CheckOutcome { store, has_responded });
+            checks.on_finished(CheckOutcome {
+                store,
+                round_trip: has_responded.then_some(Duration::ZERO),
+            });
             checks.backoff(store).as_millis()
         });
         assert_eq!(backoffs, [100, 200, 400, 500, 500, 50]);

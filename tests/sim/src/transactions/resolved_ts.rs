@@ -5,6 +5,7 @@
 //! [stale reads](super::stale_reads). Its requests to other stores are sometimes late, and are lost on a closed link.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use skerry_proto::kvrpcpb::{CheckLeaderRequest, CheckLeaderResponse};
@@ -144,6 +145,10 @@ impl World {
         };
 
         let round = server.resolved().begin_round(ts).expect("in-memory reads do not fail");
+        // Half of the rounds may use leases, so that seeds cover both kinds of confirmation.
+        if ts.physical_ms().is_multiple_of(2) {
+            server.resolved().confirm_by_leases(Duration::MAX);
+        }
         server.rounds.running = Some(round);
         server.rounds.ts = Some(ts);
         server.rounds.started_at = now;

@@ -6,7 +6,7 @@
 //! | has a lock in memory or in the table | the timestamp is kept below that lock |
 //! | locks later, in two phases | it fetches its commit timestamp after `round_ts` |
 //! | locks later, with async or one-phase commit | `max_ts` was raised to `round_ts` |
-//! | locks at a newer leader | a majority confirms that there is none yet, and a new one refreshes its `max_ts` |
+//! | locks at a newer leader | a majority or a lease shows there is none yet, and a new one refreshes its `max_ts` |
 //!
 //! Every change has a sequence number, so that followers and watches can request only the changes they have not seen.
 //!
@@ -69,6 +69,8 @@ pub(super) struct Leaders {
     /// The regions whose read state the next confirmation replaces, with the limits of the latest round.
     pending: BTreeMap<RegionId, Limits>,
     responses: BTreeMap<StoreId, StoreResponse>,
+    /// The sequence number of the latest round in which every region had a lease.
+    leased_sequence: Option<u64>,
     /// The number of responses so far.
     response_count: u64,
     /// The regions that have stored locks, or whose locks are unknown.
@@ -383,13 +385,30 @@ impl Leaders {
         );
     }
 
+    pub(super) fn region_count(&self) -> usize {
+        self.regions.len()
+    }
+
+    /// Confirms the latest round without responses, if every region `has_lease` in the term of that round.
+    pub(super) fn confirm_by_leases(&mut self, has_lease: impl Fn(&Region, u64) -> bool) {
+        if self.regions.values().all(|led| has_lease(led.region(), led.latest.term)) {
+            self.leased_sequence = Some(self.sequence);
+        }
+    }
+
     /// Returns a store's response to the latest round, if it has arrived.
     fn current_response(&self, store: StoreId) -> Option<&StoreResponse> {
         self.responses.get(&store).filter(|response| response.sequence == self.sequence)
     }
 
-    /// Returns the regions that have no majority in the latest round, some of them twice.
+    /// Returns the regions whose leadership the latest round has not confirmed, some of them twice.
     pub(super) fn unconfirmed(&self, local_store: StoreId) -> impl Iterator<Item = RegionId> {
+        let needs_responses = self.leased_sequence != Some(self.sequence);
+        needs_responses.then(|| self.without_majority(local_store)).into_iter().flatten()
+    }
+
+    /// Returns the regions that have no majority in the latest round, some of them twice.
+    fn without_majority(&self, local_store: StoreId) -> impl Iterator<Item = RegionId> {
         // Whole groups of regions lack a majority if too few of their stores have responded.
         let has_responded =
             move |store| store == local_store || self.current_response(store).is_some();

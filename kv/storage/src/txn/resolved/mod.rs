@@ -3,7 +3,7 @@
 //! 1. A store begins a [`Round`] once a second, and whenever a watch waits for one. For each region that it leads it
 //!    has a *read state*: a replica that has applied this index has all commits at or below this timestamp.
 //! 2. It asks the other stores to confirm its leadership ([`ResolvedTs::check_leader`]). A majority validates the read
-//!    state.
+//!    state. If a watch is waiting, leases can do so sooner ([`ResolvedTs::confirm_by_leases`]).
 //! 3. The next round's request carries the read state to the followers. Each adopts it once it has applied the index.
 //!    Watches get it at once ([`ResolvedTs::region_states`]).
 //! 4. Any replica serves a stale read at once if its timestamp is resolved ([`ResolvedTs::view_at`]), ignoring all
@@ -31,6 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
 use std::task::{Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
@@ -64,6 +65,10 @@ mod waiters;
 
 /// How far a replica that lags behind its leader can hold back the timestamp that is reported to the scheduler.
 const REPORTED_LAG_MS_MAX: u64 = 20_000;
+
+/// A generous estimate of the time to check one lease, and the most that a round spends on such checks.
+const LEASE_CHECK_TIME: Duration = Duration::from_micros(1);
+const LEASE_CHECKS_TIME_MAX: Duration = Duration::from_millis(5);
 
 /// The resolved timestamps of all replicas on a store.
 pub struct ResolvedTs {
@@ -227,6 +232,16 @@ impl ResolvedTs {
     /// need not contact the others, because watches get read states from leaders.
     pub fn quorum_stores(&self) -> BTreeSet<StoreId> {
         self.state.lock().leaders.quorum_stores(self.store_id)
+    }
+
+    /// Confirms the latest round at once if every leader has a lease, as it would serve any other read. This visits all
+    /// leaders, so it is done only for a waiting watch, and only if it is faster than the `round_trip` to other stores.
+    pub fn confirm_by_leases(&self, round_trip: Duration) {
+        let State { leaders, waiters, .. } = &mut *self.state.lock();
+        let cost = LEASE_CHECK_TIME.mul_f64(leaders.region_count() as f64);
+        if !waiters.is_empty() && cost <= round_trip.min(LEASE_CHECKS_TIME_MAX) {
+            leaders.confirm_by_leases(|region, term| self.replicas.has_lease(region, term));
+        }
     }
 
     /// Whether the latest round needs no further responses.

@@ -333,3 +333,21 @@ fn a_lagging_replica_does_not_stop_the_timestamp_that_the_scheduler_gets() {
     assert_eq!(cluster.at(2).for_range(b"", b"").get(), 30);
     assert!(!cluster.serves(2, 31));
 }
+
+#[test]
+fn a_lease_of_the_same_term_confirms_one_round_for_a_waiting_watch() {
+    let cluster = Cluster::new(&[Voter, Voter, Voter]);
+    let leader = cluster.at(1);
+    let request = RegionsRequest { wanted_ts: u64::MAX, ..Default::default() };
+
+    for (now, lease_term, expected) in
+        [(10_u64, Some(6), 10), (20, None, 10), (30, Some(7), 10), (40, Some(6), 40)]
+    {
+        *cluster.replica(1).lease_term.lock() = lease_term;
+        let _waiting = leader.region_states(Space::Raw, KeyBounds::ALL, &request, true);
+        let round = leader.begin_round(Ts::from(now)).unwrap();
+        leader.confirm_by_leases(Duration::from_millis(1));
+        leader.finish_round(round);
+        assert_eq!(leader.for_range(b"", b"").get(), expected);
+    }
+}

@@ -65,6 +65,10 @@ impl Waiters {
         receiver
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
     /// Polls for a waiting request. The result says whether any request is urgent.
     pub(super) fn poll_demand(&mut self, context: &Context<'_>) -> Poll<bool> {
         self.waker = Some(context.waker().clone());
