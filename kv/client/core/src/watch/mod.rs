@@ -30,8 +30,9 @@ use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::watchpb::log_request::Read;
+use skerry_proto::watchpb::log_response::Batch;
 use skerry_proto::watchpb::{
-    Cursor, LogResponse, PageRequest, PageResponse, RegionState, RegionsResponse, Token,
+    Cursor, PageRequest, PageResponse, RegionState, RegionsResponse, Token,
 };
 
 use self::barrier::WatchBarrier;
@@ -457,7 +458,7 @@ impl Watch {
         for (id, store) in &self.spans.stores {
             // A store that leads no part of the range holds back no pending change.
             let target_ts = if store.regions.is_empty() { self.opened_at } else { pending_ts };
-            self.requests.poll_regions(*id, store, target_ts);
+            self.requests.poll_regions(*id, &self.spans, target_ts, self.sorter.delivered_ts);
         }
 
         if self.requests.is_free(RequestSlot::Lookup)
@@ -598,8 +599,8 @@ impl Watch {
         let ReadInFlight { ranges, is_wanted } =
             self.reads_in_flight.remove(&slot).unwrap_or_default();
         match (slot, reply) {
-            (_, Ok(Reply::Regions(store, since, response))) => {
-                self.receive_regions(store, since, response)?;
+            (_, Ok(Reply::Regions(store, since, reads, response))) => {
+                self.receive_regions(store, since, &reads, response)?;
             }
             (_, Ok(Reply::Timeline(current))) => self.history.finish_check(current),
             (_, Ok(Reply::Diverged(current, now))) => self.restart_from_snapshot(current, now),
@@ -608,7 +609,7 @@ impl Watch {
                 self.sorter.on_reload_page(page.cursor.unwrap_or_default(), page.changes);
             }
             (_, Ok(Reply::Log(_) | Reply::Page(_))) if !is_wanted => {}
-            (_, Ok(Reply::Log(response))) => self.receive_log(response),
+            (_, Ok(Reply::Log(response))) => self.receive_log(response.batches),
             (_, Ok(Reply::Page(page))) => self.receive_page(page),
             (_, Ok(Reply::Resolved(cursor, ts))) => {
                 self.spans.update(cursor.bounds(), |span| {
@@ -641,12 +642,14 @@ impl Watch {
         Ok(())
     }
 
-    /// Applies a store's read states. `since` is the sequence number that the request carried.
+    /// Applies a store's read states, and the changes that came with them. The request carried the sequence number
+    /// `since`, and `reads`.
     fn receive_regions(
         &mut self,
         store: StoreId,
         since: u64,
-        response: RegionsResponse,
+        reads: &[Read],
+        mut response: RegionsResponse,
     ) -> Result<()> {
         if self.cluster_id != 0 && self.cluster_id != response.cluster_id {
             return Err(Error::Invalid(
@@ -656,18 +659,25 @@ impl Watch {
         self.cluster_id = response.cluster_id;
 
         let ts = Ts::from(response.ts);
+        let batches = std::mem::take(&mut response.batches);
         let may_have_lost_data = self.spans.receive(store, since, response);
         if may_have_lost_data {
             self.sorter.mark_unverified(None);
             self.history.invalidate();
         }
         self.history.observe(ts);
+
+        for (read, batch) in reads.iter().zip(batches) {
+            if !may_have_lost_data && self.spans.needs_read(store, read) {
+                self.receive_log([batch]);
+            }
+        }
         Ok(())
     }
 
     /// Passes the changes of a log read to the sorter, and moves the spans past them.
-    fn receive_log(&mut self, response: LogResponse) {
-        for batch in response.batches {
+    fn receive_log(&mut self, batches: impl IntoIterator<Item = Batch>) {
+        for batch in batches {
             for change in batch.changes {
                 self.sorter.add(change);
             }

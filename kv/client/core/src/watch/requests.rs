@@ -22,7 +22,7 @@ use skerry_proto::watchpb::*;
 
 use super::history::TimelinePoint;
 use super::sorter::CHANGE_BYTES;
-use super::spans::StoreState;
+use super::spans::Spans;
 use super::subject::WatchSubject;
 use super::window::{BorrowMemory, ResponseWindow};
 use crate::backup::BackupExt as _;
@@ -76,8 +76,8 @@ pub(super) enum RequestSlot {
 
 /// The result of a successful request.
 pub(super) enum Reply {
-    /// The read states of a store, with the sequence number that the request carried.
-    Regions(StoreId, u64, RegionsResponse),
+    /// The read states of a store, with the sequence number and the log reads that the request carried.
+    Regions(StoreId, u64, Vec<Read>, RegionsResponse),
     Log(LogResponse),
     Page(PageResponse),
     /// Old locks were resolved: the log up to the cursor's position has all commits of its range up to the timestamp.
@@ -228,8 +228,10 @@ impl InFlightRequests {
     }
 
     /// Polls a store for its read states. If the store is below `target_ts`, it tries to advance at once. Otherwise the
-    /// poll waits for a change.
-    pub(super) fn poll_regions(&mut self, id: StoreId, store: &StoreState, target_ts: Ts) {
+    /// poll waits for a change. Either may bring changes from the log; the values of commits up to `after` are not
+    /// needed.
+    pub(super) fn poll_regions(&mut self, id: StoreId, spans: &Spans, target_ts: Ts, after: Ts) {
+        let store = &spans.stores[&id];
         // A `wanted_ts` of 0 makes the store wait for a change.
         let (slot, wanted_ts, pause) = if store.ts < target_ts {
             (RequestSlot::Round(id), target_ts, None)
@@ -238,6 +240,11 @@ impl InFlightRequests {
         } else {
             (RequestSlot::Changes(id), Ts::ZERO, None)
         };
+        if !self.is_free(slot) {
+            return;
+        }
+
+        let reads = if self.subject.options.is_bulk { Vec::new() } else { spans.next_reads(id) };
         let (context, subject) = self.header();
         let request = RegionsRequest {
             context,
@@ -245,6 +252,8 @@ impl InFlightRequests {
             session: store.session,
             sequence: store.sequence,
             wanted_ts: wanted_ts.get(),
+            reads: reads.clone(),
+            after_ts: after.get(),
         };
 
         self.start(slot, move |client| async move {
@@ -257,7 +266,7 @@ impl InFlightRequests {
             let since = request.sequence;
             let mut response = client.call_store(id, request).await?;
             check_key_error(response.error.take())?;
-            Ok(Reply::Regions(id, since, response))
+            Ok(Reply::Regions(id, since, reads, response))
         });
     }
 

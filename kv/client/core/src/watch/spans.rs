@@ -17,9 +17,13 @@ use bytes::Bytes;
 use skerry_proto::etcd::RESERVED_RANGE;
 use skerry_proto::region::{KeyBounds, is_before_end};
 use skerry_proto::types::{StoreId, Ts};
+use skerry_proto::watchpb::log_request::Read;
 use skerry_proto::watchpb::{Cursor, Position, RegionState, RegionsResponse};
 
 use crate::planted::planted_bug;
+
+/// A watch with more spans sends no cursors with its polls, because idle regions would no longer be free.
+const POLLED_SPANS_MAX: usize = 16;
 
 /// All spans of a watch, and the stores that report on them.
 #[derive(Default)]
@@ -82,6 +86,18 @@ impl Span {
     /// Whether the span has no known leader, or only one whose resolved timestamp no longer advances.
     pub(super) fn is_leaderless(&self) -> bool {
         self.leader.as_ref().is_none_or(|(_, state)| state.ts_max.is_some())
+    }
+
+    /// Returns the read that continues the span at `store`, unless it has another leader or needs another request.
+    fn next_read(&self, start: &Bytes, store: StoreId) -> Option<Read> {
+        let (leader, state) = self.leader.as_ref()?;
+        if *leader != store || self.position.is_none() || self.is_reading || self.has_new_leader {
+            return None;
+        }
+
+        let cursor =
+            Cursor { start: start.clone(), end: self.end.clone(), position: self.position };
+        Some(Read { cursor: Some(cursor), region_id: state.position?.region_id })
     }
 
     /// Forgets the span's progress, so that it is scanned again.
@@ -153,6 +169,24 @@ impl Spans {
 
     pub(super) fn get_mut(&mut self, start: &[u8]) -> Option<&mut Span> {
         self.all.get_mut(start)
+    }
+
+    /// Returns the log reads to send along with a poll of `store`.
+    pub(super) fn next_reads(&self, store: StoreId) -> Vec<Read> {
+        if self.all.len() > POLLED_SPANS_MAX {
+            return Vec::new();
+        }
+        self.iter().filter_map(|(start, span)| span.next_read(start, store)).collect()
+    }
+
+    /// Whether the watch would send exactly this read to `store` now. A poll does not reserve its spans, so they may
+    /// have moved on since, and their changes would be delivered twice.
+    pub(super) fn needs_read(&self, store: StoreId, read: &Read) -> bool {
+        let Some(cursor) = &read.cursor else { return false };
+        let Some(span) = self.all.get(&cursor.start) else { return false };
+        let is_behind =
+            span.leader.as_ref().is_some_and(|(_, state)| span.position < state.position);
+        is_behind && span.next_read(&cursor.start, store).as_ref() == Some(read)
     }
 
     /// Returns the position of each span, for a resume token. The cursors have no ends.

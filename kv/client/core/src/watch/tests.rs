@@ -44,6 +44,30 @@ fn one_region() -> Spans {
 }
 
 #[test]
+fn changes_that_come_with_a_poll_count_only_for_a_span_that_has_not_moved() {
+    let changes: [fn(&mut Span); 4] = [
+        |span| span.position.as_mut().unwrap().index += 1,
+        |span| span.is_reading = true,
+        |span| span.has_new_leader = true,
+        Span::rewind,
+    ];
+    for change in changes {
+        let mut spans = one_region();
+        let read = spans.next_reads(STORE).pop().unwrap();
+        assert!(!spans.needs_read(STORE, &read));
+
+        let mut written = state(1, 1, "a", "z");
+        written.position.as_mut().unwrap().index = 9;
+        written.written_index = 9;
+        spans.receive(STORE, 10, response(20, &[], &[written]));
+        assert!(spans.needs_read(STORE, &read));
+
+        spans.update(KeyBounds::ALL, change);
+        assert!(!spans.needs_read(STORE, &read));
+    }
+}
+
+#[test]
 fn the_frontier_waits_for_the_other_half_of_a_split() {
     let mut spans = one_region();
     spans.receive(STORE, 10, response(20, &[1], &[state(1, 2, "m", "z")]));

@@ -20,6 +20,9 @@ use super::{KvService, Reply};
 /// How long `WatchRegions` waits for a change. It is shorter than the timeout after which a client retries.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The size at which the changes in a `WatchRegions` response end. The client reads the rest with `WatchLog`.
+const ATTACHED_BYTES_MAX: u64 = 8 << 10;
+
 /// Builds a reply of type `$response` from a result, and charges its memory to the request.
 macro_rules! reply {
     ($response:ident, $result:expr) => {
@@ -83,9 +86,37 @@ pub(super) async fn regions(
             let may_wait = false;
             (response, _) = region_states(may_wait);
         }
+
+        if !response.regions.is_empty() && !request.reads.is_empty() {
+            response.batches = read_attached(service, range, resolved, &request).await;
+        }
         Ok(RegionsResponse { cluster_id: service.env.cluster_id, ..response })
     };
     reply!(RegionsResponse, read.await)
+}
+
+/// Serves the log reads of a `WatchRegions` request. Returns nothing after a failure or for a large value, which the
+/// client then meets in a `WatchLog` call, under that call's limits.
+async fn read_attached(
+    service: &KvService,
+    range: WatchRange,
+    resolved: Arc<ResolvedTs>,
+    request: &RegionsRequest,
+) -> Vec<log_response::Batch> {
+    let request = LogRequest {
+        reads: request.reads.clone(),
+        after_ts: request.after_ts,
+        bytes_max: ATTACHED_BYTES_MAX,
+        ..LogRequest::default()
+    };
+    let engine = service.store.engine.clone();
+    let read = move || watch::log::read(&**resolved.replicas(), &*engine, &range, &request);
+
+    match service.store.txn.run_on_read_pool(read).await {
+        // The last change may exceed the limit by any amount.
+        Ok(log) if log.encoded_len() as u64 <= 2 * ATTACHED_BYTES_MAX => log.batches,
+        _ => Vec::new(),
+    }
 }
 
 /// Handles `WatchLog`: reads the changes to the watched range from the raft log.
