@@ -20,6 +20,9 @@ use crate::region::size::{DataAmount, SizeEstimate};
 /// The age at which a measurement is repeated.
 const AGE_MAX: Duration = Duration::from_secs(3_600);
 
+/// The scheduler treats smaller regions as empty, so their exact size is not urgent.
+const URGENT_BYTES_MIN: u64 = 2 << 20;
+
 /// A replica's latest request to measure its region.
 #[derive(Debug, Default)]
 pub(super) struct MeasurementState {
@@ -41,6 +44,14 @@ impl Peer {
 
         if !self.size.is_known || self.policy().scales_log_limits {
             self.size.is_upper_bound = false;
+            self.measure_if_due(effects);
+        }
+        self.measure_if_assumed(effects);
+    }
+
+    /// Makes a leader measure a part of a split at once. The scheduler does not balance it by its assumed size.
+    pub(super) fn measure_if_assumed(&mut self, effects: &mut Effects) {
+        if !self.size.is_upper_bound && self.size.region_size.bytes >= URGENT_BYTES_MIN {
             self.measure_if_due(effects);
         }
     }

@@ -158,6 +158,7 @@ impl Peer {
         self.written_since_split_check = DataAmount::default();
         if self.is_active() {
             self.check_split_if_large(effects);
+            self.measure_if_assumed(effects);
             self.update_delegate();
             self.report(effects);
         }

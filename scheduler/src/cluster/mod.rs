@@ -699,13 +699,14 @@ impl Cluster {
         let parent_leader = previous_records.iter().flatten().find_map(|record| record.leader);
 
         for (region, previous) in regions.into_iter().zip(previous_records) {
-            let record = match previous {
+            let mut record = match previous {
                 Some(previous) => previous.with_region(region),
                 None => RegionRecord::with_assumed_leader(
                     region,
                     parent_leader.map(|peer| peer.store()),
                 ),
             };
+            record.is_size_assumed = true;
             match self.accept_region(record, now) {
                 Ok(()) | Err(Error::StaleRegion(_)) => {}
                 Err(error) => return Err(error),

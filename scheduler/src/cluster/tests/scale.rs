@@ -74,3 +74,38 @@ fn empty_regions_do_not_move_for_size() {
     }
     assert_eq!([1, 2, 3, 4].map(|store| world.replicas_on(store)), [30; 4]);
 }
+
+#[test]
+fn the_parts_of_a_split_move_only_once_they_are_measured() {
+    let mut world = World::new();
+    world.begin(4, 12, "1 2 3", 96, [true, false]).unwrap();
+    let parts = world.regions.values().filter_map(|truth| truth.report.region.clone()).collect();
+    world.cluster.report_split(parts, world.now()).unwrap();
+
+    for is_measured in [false, true] {
+        for truth in world.regions.values_mut() {
+            truth.report.is_size_bound = is_measured;
+        }
+        world.all_report();
+        for _ in 0..5 {
+            world.pass_second();
+        }
+        assert_eq!(world.replicas_on(4) > 0, is_measured);
+    }
+}
+
+#[test]
+fn a_new_store_gets_a_share_of_many_empty_regions_beside_a_few_large_ones() {
+    let mut world = World::new();
+    world.begin(4, 1_000, "1 2 3", 1, [true, false]).unwrap();
+    for truth in world.regions.values_mut().take(8) {
+        truth.report.approximate_size = 96 << 20;
+    }
+    world.all_report();
+
+    for _ in 0..200 {
+        world.pass_second();
+    }
+    // An even share is 750. Each large replica beyond the store's share takes the place of 96 empty ones.
+    assert!(world.replicas_on(4) > 500, "{}", world.replicas_on(4));
+}

@@ -17,6 +17,8 @@
 //! **It never undoes the work of [`super::hot`].** In a region that stays hot it does not move the leader's replica,
 //! and moves another only if that does not widen the gap in write load.
 
+use std::time::Duration;
+
 use skerry_base::random::Rng;
 use skerry_proto::types::{RegionId, StoreId};
 
@@ -42,6 +44,9 @@ const SMALL_REGION_DIVISOR: u64 = 4;
 
 /// Balancing stops at this fraction of the tolerance.
 const STOP_RATIO: f64 = 0.2;
+
+/// How long the parts of a split wait for their sizes to be measured. Measuring may be turned off.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state of a search that ran out of [budget](crate::schedule::budget), and continues in the next tick. If it
 /// started over, the fullest stores could use up every budget with replicas that have nowhere to go.
@@ -131,7 +136,7 @@ fn plan_from_source(
     for id in candidates(view, source, scores.average_mib, rng) {
         let Some(record) = view.regions.get(id) else { continue };
         view.budget.spend(targets.len().div_ceil(SCORES_PER_UNIT));
-        if record.size_mib == 0 {
+        if awaits_measurement(view, record) {
             report.add_reason(|| format!("{id} has not been measured yet"));
             search.may_move_later = true;
             continue;
@@ -151,6 +156,13 @@ fn plan_from_source(
         }
     }
     None
+}
+
+/// Whether the region's size is unknown, or only assumed after a split, which may have left it empty.
+fn awaits_measurement(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
+    let is_assumed =
+        record.is_size_assumed && view.now.since(record.split_at) < MEASUREMENT_TIMEOUT;
+    record.size_mib == 0 || (is_assumed && !record.is_nearly_empty())
 }
 
 /// Returns the `targets` to which a move of the replica on `source` would improve the balance.

@@ -71,6 +71,8 @@ pub struct RegionRecord {
     pub keys: u64,
     /// An upper bound on the region's size in bytes, if its leader has measured it.
     pub size_bound: Option<u64>,
+    /// Whether the region has not been measured since it was split. Its leader assumes parts of equal size until then.
+    pub is_size_assumed: bool,
     /// When the region last lost keys, or became known to this process.
     pub split_at: Moment,
     /// Reads and writes during the last heartbeat's interval.
@@ -151,6 +153,8 @@ impl RegionRecord {
             size_mib,
             keys,
             size_bound: report.is_size_bound.then_some(report.approximate_size),
+            is_size_assumed: !report.is_size_bound
+                && previous.is_some_and(|previous| previous.is_size_assumed),
             split_at: now,
         }
     }
