@@ -2,9 +2,9 @@
 //!
 //! | case | cluster | measures |
 //! | --- | --- | --- |
-//! | `idle` | 75 stores, 186,000 regions | CPU time, and the latency of timestamps |
+//! | `idle` | 75 stores, 186,000 regions | CPU time, and the latency of timestamps and routes |
 //! | `failover` | the same, with three schedulers | elections and the pause after a kill, on half a core |
-//! | `start` | 300 stores, 1,000,000 regions | the time to the first timestamp and the first route |
+//! | `start` | 300 stores, 1,000,000 regions | the first timestamp and route, and then the same as `idle` |
 //! | `balance` | 24 stores, of which 12 have only empty regions | which regions move, and from where |
 //!
 //! The scheduler's data is written directly, which is much faster than building it from reports.
@@ -87,6 +87,22 @@ async fn probe_timestamps(client: &mut PdClient, seconds: u64) -> Vec<Duration> 
     latencies
 }
 
+/// Looks up regions for some seconds. Returns the latencies in ascending order.
+async fn probe_routes(client: &mut PdClient, seconds: u64) -> Vec<Duration> {
+    let stopwatch = Stopwatch::start();
+    let mut latencies = Vec::new();
+    while stopwatch.elapsed().as_secs() < seconds {
+        let request =
+            GetRegionRequest { header: header(), region_key: key(1 + latencies.len() as u64) };
+        let lookup = Stopwatch::start();
+        client.get_region(request).await.expect("GetRegion");
+        latencies.push(lookup.elapsed());
+        sleep(PROBE_INTERVAL).await;
+    }
+    latencies.sort_unstable();
+    latencies
+}
+
 fn percentile(sorted: &[Duration], percent: usize) -> Duration {
     sorted[(sorted.len() - 1) * percent / 100]
 }
@@ -119,16 +135,24 @@ async fn measure_idle(store_count: u64, region_count: u64) {
     let _tasks = stores.start(&[address]);
     let mut client = connect(address).await;
     wait_for_reports(&mut client, store_count, region_count).await;
+    probe_idle_scheduler(&scheduler, &mut client, region_count).await;
+}
+
+/// Measures a scheduler to which all regions have reported.
+async fn probe_idle_scheduler(scheduler: &Process, client: &mut PdClient, region_count: u64) {
     sleep(Duration::from_secs(2)).await;
 
+    let mut route_client = connect(scheduler.addresses().scheduler).await;
     let stopwatch = Stopwatch::start();
     let cpu_before = cpu_seconds(Some(scheduler.id()));
-    let latencies = probe_timestamps(&mut client, 6).await;
+    let (latencies, route_latencies) =
+        tokio::join!(probe_timestamps(client, 10), probe_routes(&mut route_client, 10));
     let share =
         (cpu_seconds(Some(scheduler.id())) - cpu_before) / stopwatch.elapsed().as_secs_f64();
 
     println!("| idle, {region_count} regions: share of a core | {:.1} % |", 100.0 * share);
     println!("| idle: timestamp p99 | {:.1?} |", percentile(&latencies, 99));
+    println!("| idle: route p99 | {:.1?} |", percentile(&route_latencies, 99));
 }
 
 /// Confines the processes to one core, and stops them for half of the time. Never returns.
@@ -203,7 +227,7 @@ async fn measure_start(store_count: u64, region_count: u64) {
     let _tasks = stores.start(&[address]);
 
     let stopwatch = Stopwatch::start();
-    let _scheduler = launcher.start();
+    let scheduler = launcher.start();
     let mut client = connect(address).await;
     time_timestamp(&mut client).await;
     println!("| start, {region_count} regions: first timestamp | {:.2?} |", stopwatch.elapsed());
@@ -214,6 +238,10 @@ async fn measure_start(store_count: u64, region_count: u64) {
 
     let latencies = probe_timestamps(&mut client, 10).await;
     println!("| start: slowest timestamp in the next 10 s | {:.1?} |", percentile(&latencies, 100));
+
+    wait_for_reports(&mut client, store_count, region_count).await;
+    println!("| start: all regions have reported | {:.1?} |", stopwatch.elapsed());
+    probe_idle_scheduler(&scheduler, &mut client, region_count).await;
 }
 
 async fn measure_balance() {

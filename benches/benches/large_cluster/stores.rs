@@ -1,6 +1,7 @@
 //! Synthetic stores. They hold no data, but send heartbeats and execute the scheduler's instructions at once. Unlike
 //! real stores, they report all their regions to a new leader as fast as it reads them.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use skerry_base::time::splitmix64;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{self, Peer, Region, RegionEpoch, StoreLabel};
+use skerry_proto::nodepb::{LinkStats, StoreReport};
 use skerry_proto::pdpb::pd_client::PdClient;
 use skerry_proto::pdpb::{
     GetMembersRequest, RegionHeartbeatRequest, RegionHeartbeatResponse, RequestHeader,
@@ -71,6 +73,8 @@ pub(crate) struct SyntheticStores {
     regions: Mutex<Vec<SyntheticRegion>>,
     /// For each store, the numbers of the regions that it leads at first.
     initial_leaders: Vec<Vec<usize>>,
+    /// For each store, the ids of the regions that it leads now.
+    led_regions: Mutex<Vec<BTreeSet<u64>>>,
     /// For each connected store, the queue of the regions that it is to report.
     queues: Mutex<Vec<Option<mpsc::Sender<usize>>>>,
     pub(crate) moves: Mutex<Moves>,
@@ -89,6 +93,7 @@ impl SyntheticStores {
         };
         let mut regions = Vec::new();
         let mut initial_leaders = vec![Vec::new(); store_count as usize];
+        let mut led_regions = vec![BTreeSet::new(); store_count as usize];
         for number in 0..region_count {
             let (size_mib, used_stores) = shape(number);
             let stores_per_zone = used_stores / ZONES;
@@ -110,12 +115,14 @@ impl SyntheticStores {
 
             let leader = peer(round % ZONES);
             initial_leaders[leader.store_id as usize - 1].push(regions.len());
+            led_regions[leader.store_id as usize - 1].insert(region.id);
             regions.push(SyntheticRegion { region, leader, term: 9, size_mib });
         }
 
         Arc::new(SyntheticStores {
             regions: Mutex::new(regions),
             initial_leaders,
+            led_regions: Mutex::new(led_regions),
             queues: Mutex::new(vec![None; store_count as usize]),
             moves: Mutex::default(),
         })
@@ -193,7 +200,7 @@ impl SyntheticStores {
             tokio::select! {
                 instruction = instructions.message() => self.execute(&instruction.ok()??),
                 _ = ticks.tick() => {
-                    let stats = Some(StoreStats { store_id, ..StoreStats::default() });
+                    let stats = Some(self.store_stats(store_id));
                     client.store_heartbeat(StoreHeartbeatRequest { header: header(), stats }).await.ok()?;
                     for number in idle_regions.by_ref().take(led.len() / HEARTBEATS_PER_REPORT) {
                         self.queue_report(*number, store_id);
@@ -201,6 +208,20 @@ impl SyntheticStores {
                 }
             }
         }
+    }
+
+    /// Returns a store's heartbeat. Like a real one, it lists the store's leaders and its links to the other zones.
+    fn store_stats(&self, store_id: u64) -> StoreStats {
+        let peers =
+            (1..=self.initial_leaders.len() as u64).filter(|peer| zone(*peer) != zone(store_id));
+        let report = StoreReport {
+            led_regions: self.led_regions.lock()[store_id as usize - 1].iter().copied().collect(),
+            links: peers
+                .map(|peer| LinkStats { peer, round_trip_us: Some(1_000), ..LinkStats::default() })
+                .collect(),
+            ..StoreReport::default()
+        };
+        StoreStats { store_id, report: Some(report), ..StoreStats::default() }
     }
 
     fn queue_report(&self, number: usize, store_id: u64) {
@@ -242,6 +263,9 @@ impl SyntheticStores {
         }
 
         if let Step::TransferLeader(transferee) = step {
+            let mut led_regions = self.led_regions.lock();
+            led_regions[state.leader.store_id as usize - 1].remove(&state.region.id);
+            led_regions[transferee.store_id as usize - 1].insert(state.region.id);
             state.leader = transferee;
             state.term += 1;
         } else {

@@ -1,8 +1,9 @@
-//! Tests the web UI with very many regions. A real scheduler receives the heartbeats of ten fake stores.
+//! Tests the web UI with very many regions. A real scheduler receives the heartbeats of fake stores.
 //!
 //! The test checks that the page can be used. `make bench WHAT=browser` also prints the browser's processor time for an
-//! update and for a step of zoom, which includes parsing, layout and painting.
+//! update and for a step of zoom, which includes parsing, layout and painting. `REGIONS` and `STORES` set the size.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -22,21 +23,20 @@ use tokio_stream::StreamExt;
 
 use super::{Page, browser, each};
 
-const STORES: u64 = 10;
 /// Far above the ids that the scheduler allocates.
 const FIRST_ID: u64 = 1_000_000;
 /// The imaginary stores obey no instruction, and send only one heartbeat.
 const STILL: &str = "[scheduler]\nleader-schedule-limit = 0\nregion-schedule-limit = 0\nhot-region-schedule-limit = 0\n\
     store-disconnected-ms = 600000\n";
 
-fn report(number: u64, count: u64) -> RegionHeartbeatRequest {
+fn report(number: u64, count: u64, store_count: u64) -> RegionHeartbeatRequest {
     let key = |number: u64| {
         if number.is_multiple_of(count) { String::new() } else { format!("{number:09}") }
     };
     let chance = splitmix64(number);
     let peer = |step: u64| Peer {
         id: (FIRST_ID + number) * 10 + step,
-        store_id: 1 + (chance % STORES + step) % STORES,
+        store_id: 1 + (chance % store_count + step) % store_count,
         ..Peer::default()
     };
     let region = Region {
@@ -59,11 +59,12 @@ fn report(number: u64, count: u64) -> RegionHeartbeatRequest {
 
 /// Registers the stores and reports `count` regions.
 async fn populate(address: SocketAddr, count: u64) {
+    let store_count = number_from_environment("STORES").unwrap_or(10);
     let mut client = scheduler(address);
     let cluster_id = cluster_id(&mut client).await.expect("it runs");
     let header = || Some(RequestHeader { cluster_id, ..RequestHeader::default() });
-    let store = |id| {
-        let address = format!("10.0.0.{id}:20160");
+    let store = |id: u64| {
+        let address = format!("10.0.{}.{}:20160", id / 256, id % 256);
         let version = "8.5.5".to_string();
         Some(Store { id, address, version, ..Store::default() })
     };
@@ -75,7 +76,7 @@ async fn populate(address: SocketAddr, count: u64) {
     };
     let first = BootstrapRequest { header: header(), store: store(1), region: Some(region) };
     client.bootstrap(first).await.expect("bootstrap");
-    for id in 1..=STORES {
+    for id in 1..=store_count {
         client
             .put_store(PutStoreRequest { header: header(), store: store(id) })
             .await
@@ -86,13 +87,15 @@ async fn populate(address: SocketAddr, count: u64) {
             .await
             .expect("beat");
     }
+
     // A stream belongs to one store.
-    for id in 1..=STORES {
-        let all = (0..count)
-            .map(|number| RegionHeartbeatRequest { header: header(), ..report(number, count) });
-        let led: Vec<_> = all
-            .filter(|region| region.leader.is_some_and(|leader| leader.store_id == id))
-            .collect();
+    let mut by_leader: BTreeMap<u64, Vec<RegionHeartbeatRequest>> = BTreeMap::new();
+    for number in 0..count {
+        let report =
+            RegionHeartbeatRequest { header: header(), ..report(number, count, store_count) };
+        by_leader.entry(report.leader.unwrap_or_default().store_id).or_default().push(report);
+    }
+    for led in by_leader.into_values() {
         let answers = client.region_heartbeat(tokio_stream::iter(led)).await.expect("a stream");
         answers.into_inner().all(|_| true).await;
     }
@@ -127,11 +130,7 @@ fn measure(page: &mut Page, count: u64) {
         let (_, body) = http(page.scheduler, "GET", path);
         println!("  {path}: {} bytes in {:.1?}", body.len(), watch.elapsed());
     }
-    browser.screenshot(
-        "body",
-        "#key-space",
-        &target_directory().join(format!("pictures/{count}.png")),
-    );
+    browser.screenshot("body", "body", &target_directory().join(format!("pictures/{count}.png")));
 }
 
 #[test]
