@@ -21,7 +21,7 @@
 //! Checked by `member_seeds_hold`.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -99,6 +99,8 @@ pub struct LeaderState {
     clock: Arc<dyn Clock>,
     /// The same clock as `clock`, if other nodes vote on the time. They do not in the embedded library.
     pub(crate) majority_clock: Option<Arc<MajorityClock>>,
+    /// Caches that no node votes on the time, so that timestamps need not lock the cluster. Written under that lock.
+    has_no_clock_voters: AtomicBool,
     /// Guards the whole state. Held for one event or tick, never across an await, a write or a
     /// conversion of many regions.
     cluster: PoisoningMutex<Cluster>,
@@ -163,6 +165,7 @@ impl LeaderState {
             instructions_ready: watch::Sender::new(()),
             tick_requested: Notify::new(),
             majority_clock: None,
+            has_no_clock_voters: AtomicBool::new(false),
             clock,
             routes: cluster.routes(),
             cluster: PoisoningMutex::new(cluster),
@@ -392,7 +395,11 @@ impl LeaderState {
 
     /// Applies changes that have been written to the cluster in memory.
     pub(crate) fn install(&self, changes: Vec<Change>) {
-        self.cluster().install(changes, self.now());
+        let mut cluster = self.cluster();
+        if changes.iter().any(|change| matches!(change, Change::Store(_) | Change::MemberList(_))) {
+            self.has_no_clock_voters.store(false, Ordering::Relaxed);
+        }
+        cluster.install(changes, self.now());
     }
 
     /// Writes `changes`, passes them to `on_written`, and returns the permit. The write and `on_written` complete under

@@ -2,6 +2,7 @@
 //! ([`crate::cluster::stale_copy`]). Heartbeats bring the evidence on both, so timestamps and ids wait for them.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use skerry_proto::metapb::StoreState;
@@ -21,9 +22,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 impl LeaderState {
     /// Whether the cluster's time is reliable enough for timestamps. Tries to settle it first if it is not.
     pub fn is_time_settled(&self) -> bool {
-        self.majority_clock
-            .as_ref()
-            .is_none_or(|clock| clock.is_settled() || self.settle_time(clock))
+        self.majority_clock.as_ref().is_none_or(|clock| {
+            clock.is_settled()
+                || self.has_no_clock_voters.load(Ordering::Relaxed)
+                || self.settle_time(clock)
+        })
     }
 
     /// Returns why the clocks cannot establish the cluster's time, if they are in conflict.
@@ -79,6 +82,7 @@ impl LeaderState {
         let voters: Vec<_> = stores.map(|store| &store.address[..]).chain(members).collect();
         if voters.is_empty() {
             // Allow timestamps, but leave the clock unsettled, so that the first store still gets a vote.
+            self.has_no_clock_voters.store(true, Ordering::Relaxed);
             return true;
         }
 
