@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use skerry_base::time::splitmix64;
+use skerry_base::time::{Clock as _, SystemClock, splitmix64};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{self, Peer, Region, RegionEpoch, StoreLabel};
-use skerry_proto::nodepb::{LinkStats, StoreReport};
+use skerry_proto::nodepb::{LinkStats, NodeReport, StoreReport};
 use skerry_proto::pdpb::pd_client::PdClient;
 use skerry_proto::pdpb::{
     GetMembersRequest, RegionHeartbeatRequest, RegionHeartbeatResponse, RequestHeader,
@@ -144,6 +144,7 @@ impl SyntheticStores {
                 id,
                 address: format!("127.1.{}.{}:20160", id / 250, 1 + id % 250),
                 version: "8.5.5".to_string(),
+                newest_format: format::NEWEST,
                 labels: vec![label("zone", zone(id)), label("host", id)],
                 ..metapb::Store::default()
             })]);
@@ -214,7 +215,14 @@ impl SyntheticStores {
     fn store_stats(&self, store_id: u64) -> StoreStats {
         let peers =
             (1..=self.initial_leaders.len() as u64).filter(|peer| zone(*peer) != zone(store_id));
+        let wall_ms = SystemClock.wall_ms();
         let report = StoreReport {
+            node: Some(NodeReport {
+                process: store_id,
+                wall_ms,
+                steady_ms: wall_ms,
+                ..NodeReport::default()
+            }),
             led_regions: self.led_regions.lock()[store_id as usize - 1].iter().copied().collect(),
             links: peers
                 .map(|peer| LinkStats { peer, round_trip_us: Some(1_000), ..LinkStats::default() })
