@@ -4,6 +4,9 @@ import { byId, h } from "./dom.js";
 
 const HUES = 8;
 
+/** A longer list of stores or machines would push the other sections out of reach. */
+const UNFOLDED_MAX = 12;
+
 /** Returns the name of a store's colour, which is both a class and a variable in theme.css. */
 export function hueOf(stores, id) {
   const index = stores.findIndex((store) => store.id === id);
@@ -37,6 +40,15 @@ export const table = (label, headings, rows) =>
       h("tbody", rows.map((row) => h("tr", row.map((cell) => h("td", cell)))))));
 
 export const details = (label, ...content) => h("details", h("summary", label), h("div.stack", content));
+
+/** Renders `items` with `render`. Of a long list, it shows the notable ones first, and folds most of the others away. */
+export function folded(items, isNotable, render) {
+  if (items.length <= UNFOLDED_MAX) return render(items);
+  const sorted = [...items.filter(isNotable), ...items.filter((item) => !isNotable(item))];
+  return h("div.stack",
+    render(sorted.slice(0, UNFOLDED_MAX)),
+    details(`${sorted.length - UNFOLDED_MAX} more`, render(sorted.slice(UNFOLDED_MAX))));
+}
 
 /** How `skerry ctl page` reaches the cluster, if it serves this page. */
 let ctlFlags = null;

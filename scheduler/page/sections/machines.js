@@ -2,14 +2,15 @@
 
 import { h } from "../dom.js";
 import { bytes, plural, seconds } from "../format.js";
-import { meter, pill, table } from "../parts.js";
+import { folded, meter, pill, table } from "../parts.js";
 
 export const machines = {
   id: "machines",
   title: "Machines",
   isWide: true,
   render: ({ overview }) => h("div.card",
-    table("Machines", ["Host", "Runs", "Version", "Uptime", "CPU", "Memory"], overview.machines.map(row))),
+    folded(overview.machines, (machine) => !machine.is_responding, (part) =>
+      table("Machines", ["Host", "Runs", "Version", "Uptime", "CPU", "Memory"], part.map(row)))),
 };
 
 function row({ host, runs, is_responding, usage }) {

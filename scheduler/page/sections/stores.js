@@ -2,7 +2,7 @@
 
 import { h } from "../dom.js";
 import { byteRate, bytes, count, seconds } from "../format.js";
-import { command, details, dot, facts, hueOf, meter, note, pill, storeName } from "../parts.js";
+import { command, details, dot, facts, folded, hueOf, meter, note, pill, storeName } from "../parts.js";
 
 export const stores = {
   id: "stores",
@@ -10,8 +10,10 @@ export const stores = {
   isWide: true,
   render: ({ overview: { stores } }) => stores.length === 0
     ? note("There are no stores yet.")
-    : h("ul.cards", stores.map((store) => card(store, hueOf(stores, store.id)))),
+    : folded(stores, needsAttention, (part) => h("ul.cards", part.map((store) => card(store, hueOf(stores, store.id))))),
 };
+
+const needsAttention = (store) => store.state !== "Up" || store.silent_seconds !== null || store.is_short;
 
 const card = (store, hue) =>
   h("li.card.store.stack", { "data-key": store.id },

@@ -59,7 +59,7 @@ fn report(number: u64, count: u64, store_count: u64) -> RegionHeartbeatRequest {
 
 /// Registers the stores and reports `count` regions.
 async fn populate(address: SocketAddr, count: u64) {
-    let store_count = number_from_environment("STORES").unwrap_or(10);
+    let store_count = number_from_environment("STORES").unwrap_or(15);
     let mut client = scheduler(address);
     let cluster_id = cluster_id(&mut client).await.expect("it runs");
     let header = || Some(RequestHeader { cluster_id, ..RequestHeader::default() });
@@ -148,6 +148,7 @@ fn one_of_very_many_regions_can_be_reached() {
     page.browser.wait_until(&format!("document.querySelector('#strip').ariaValueMax == {count}"));
     page.until_says("#verdict", "All is well");
     page.until_says(".store h3", "Store 2 on 10.0.0.2");
+    page.browser.wait_until("document.querySelectorAll('.store:not(details *)').length <= 12");
     page.browser.evaluate("document.querySelector('#strip').focus()");
     if wanted.is_some() {
         measure(&mut page, count);
