@@ -272,10 +272,15 @@ impl Lease {
             planted_bug!(PromiseAssumed, return grant.lasts_until(grant.epoch()?));
             grant.lasts_until(self.promise_of(peer.peer_id())?)
         };
+        let deadlines: Vec<(u64, MonotonicTime)> =
+            region.peers.iter().filter_map(|peer| Some((peer.id, bound_until(peer)?))).collect();
+
         let is_quorum_bound = |time: &MonotonicTime| {
             planted_bug!(LeaseIgnoresMembership if *time < Duration::MAX, return true);
-            has_quorum(region, |peer| bound_until(peer) >= Some(*time))
+            has_quorum(region, |peer| {
+                deadlines.iter().any(|(id, until)| *id == peer.id && until >= time)
+            })
         };
-        region.peers.iter().filter_map(bound_until).filter(is_quorum_bound).max()
+        deadlines.iter().map(|(_, until)| *until).filter(is_quorum_bound).max()
     }
 }

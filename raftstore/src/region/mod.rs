@@ -251,15 +251,24 @@ fn add_peer(region: &mut metapb::Region, mut peer: metapb::Peer, role: PeerRole)
 
 /// Whether the peers that `is_counted` are a majority of the voters, in both halves of a joint configuration.
 pub fn has_quorum(region: &metapb::Region, is_counted: impl Fn(&metapb::Peer) -> bool) -> bool {
-    let has_majority_without = |excluded: PeerRole| {
-        let voters =
-            region.peers.iter().filter(|peer| !peer.is_learner() && peer.role() != excluded);
-        let votes = voters.clone().filter(|peer| is_counted(peer)).count();
-        2 * votes > voters.count()
-    };
+    // By how many the counted voters outnumber the other voters, in each configuration.
+    let mut old_margin = 0;
+    let mut new_margin = 0;
+    for peer in &region.peers {
+        let role = peer.role();
+        if role == PeerRole::Learner {
+            continue;
+        }
 
-    // The old configuration lacks the incoming voters, and the new one lacks the demoted voters.
-    has_majority_without(PeerRole::IncomingVoter) && has_majority_without(PeerRole::DemotingVoter)
+        let vote = if is_counted(peer) { 1 } else { -1 };
+        if role != PeerRole::IncomingVoter {
+            old_margin += vote;
+        }
+        if role != PeerRole::DemotingVoter {
+            new_margin += vote;
+        }
+    }
+    old_margin > 0 && new_margin > 0
 }
 
 #[cfg(test)]
