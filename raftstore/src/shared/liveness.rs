@@ -140,6 +140,7 @@ pub struct StoreLiveness {
     /// A link is never removed, because its epochs must not be used again.
     links: RwLock<BTreeMap<StoreId, Link>>,
     version: AtomicU64,
+    heartbeats_received: AtomicU64,
     started_at: MonotonicTime,
     /// Ticks since the store started.
     ticks: AtomicU64,
@@ -165,6 +166,7 @@ impl StoreLiveness {
             config: config.clone(),
             links: RwLock::default(),
             version: AtomicU64::new(0),
+            heartbeats_received: AtomicU64::new(0),
             started_at,
             ticks: AtomicU64::new(0),
             restart_wait,
@@ -193,6 +195,11 @@ impl StoreLiveness {
     /// A number that changes whenever the status of any store does.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::SeqCst)
+    }
+
+    /// How many liveness heartbeats have arrived. Nothing else changes the support that leases rest on.
+    pub(crate) fn heartbeats_received(&self) -> u64 {
+        self.heartbeats_received.load(Ordering::Relaxed)
     }
 
     /// Ticks since the store started.
@@ -316,6 +323,7 @@ impl StoreLiveness {
         let link = links.entry(sender).or_insert_with(|| self.new_link());
         let former_election_ms = link.election_ms;
         self.update(link, |link| self.on_heartbeat(link, extra, now));
+        self.heartbeats_received.fetch_add(1, Ordering::Relaxed);
         (link.election_ms != former_election_ms).then_some(link.election_ms)
     }
 

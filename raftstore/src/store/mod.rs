@@ -106,6 +106,8 @@ pub struct Store {
     background: BackgroundWorker,
     /// Dropped to stop the tick thread, if threads are started.
     stop_ticking: Sender<()>,
+    /// How many liveness heartbeats had arrived at the last call of [`Store::take_changed_statuses`].
+    heartbeats_seen: u64,
 }
 
 impl Store {
@@ -170,6 +172,7 @@ impl Store {
             handle: StoreHandle { router },
             outbox,
             stop_ticking,
+            heartbeats_seen: 0,
         };
 
         // Each replica starts when its raft worker runs.
@@ -334,6 +337,25 @@ impl Store {
             self.workers.iter().flat_map(RaftWorker::peer_statuses).collect();
         statuses.sort_by_key(|status| status.region.id);
         statuses
+    }
+
+    /// Like [`Store::peer_statuses`], but leaves out the replicas that cannot have changed since the last call.
+    pub fn take_changed_statuses(&mut self) -> Vec<PeerStatus> {
+        let heartbeats = self.handle.router.store_context.liveness.heartbeats_received();
+        let has_new_support =
+            std::mem::replace(&mut self.heartbeats_seen, heartbeats) != heartbeats;
+
+        let mut statuses = Vec::new();
+        for worker in &mut self.workers {
+            worker.take_changed_statuses(has_new_support, &mut statuses);
+        }
+        statuses.sort_unstable_by_key(|status| status.region.id);
+        statuses
+    }
+
+    /// The number of replicas, including uninitialised ones.
+    pub fn peer_count(&self) -> usize {
+        self.workers.iter().map(RaftWorker::peer_count).sum()
     }
 
     /// Stops the store, replying to pending requests and refusing queued ones.

@@ -9,7 +9,7 @@
 use skerry_proto::types::RegionId;
 
 use super::deferred_results::DeferredResult;
-use crate::peer::Peer;
+use crate::peer::{Peer, PeerStatus};
 use crate::region_map::RegionMap;
 
 /// A property by which the worker finds replicas without looking at all of them.
@@ -23,9 +23,12 @@ pub(super) enum Flag {
     AwaitsResults,
     /// Results are waiting for the replica's next visit.
     HasDeferredResults,
+    /// The replica's status may have changed since it was last taken. The table sets this whenever it lends the replica
+    /// mutably, so no change can go unnoticed.
+    Changed,
 }
 
-const FLAG_COUNT: usize = Flag::HasDeferredResults as usize + 1;
+const FLAG_COUNT: usize = Flag::Changed as usize + 1;
 const WORD_BITS: usize = u64::BITS as usize;
 
 /// One raft worker's replicas, by region.
@@ -85,7 +88,7 @@ impl PeerTable {
         self.slots[position] =
             Some(Slot { region_id, peer: Box::new(peer), deferred_results: Vec::new() });
         self.positions.insert(region_id, position);
-        for flag in [Flag::Awake, Flag::Dirty] {
+        for flag in [Flag::Awake, Flag::Dirty, Flag::Changed] {
             self.flags[flag as usize].set(position, true);
         }
     }
@@ -112,6 +115,7 @@ impl PeerTable {
     pub(super) fn entry(&mut self, region_id: RegionId) -> Option<PeerEntry<'_>> {
         let position = *self.positions.get(&region_id)?;
         let slot = self.slots[position].as_mut()?;
+        self.flags[Flag::Changed as usize].set(position, true);
         Some(PeerEntry {
             peer: &mut slot.peer,
             flags: Flags { position, sets: &mut self.flags },
@@ -126,13 +130,40 @@ impl PeerTable {
 
     /// Returns all replicas in the order of their positions.
     pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Peer> {
+        self.mark_changed(|_| true);
         self.slots.iter_mut().flatten().map(|slot| &mut *slot.peer)
     }
 
     /// Returns the first replica at or after the position `start`, and its position.
     pub(super) fn next_from(&mut self, start: usize) -> Option<(usize, &mut Peer)> {
         let mut slots = self.slots.iter_mut().enumerate().skip(start);
-        slots.find_map(|(position, slot)| Some((position, &mut *slot.as_mut()?.peer)))
+        let (position, slot) =
+            slots.find_map(|(position, slot)| Some((position, slot.as_mut()?)))?;
+        self.flags[Flag::Changed as usize].set(position, true);
+        Some((position, &mut *slot.peer))
+    }
+
+    /// Sets [`Flag::Changed`] for the replicas that satisfy `predicate`.
+    pub(super) fn mark_changed(&mut self, predicate: impl Fn(&Peer) -> bool) {
+        for (position, slot) in self.slots.iter().enumerate() {
+            if slot.as_ref().is_some_and(|slot| predicate(&slot.peer)) {
+                self.flags[Flag::Changed as usize].set(position, true);
+            }
+        }
+    }
+
+    /// Appends the statuses of the replicas with [`Flag::Changed`] to `statuses`, and clears that flag.
+    pub(super) fn take_changed_statuses(&mut self, statuses: &mut Vec<PeerStatus>) {
+        if !self.has_any(Flag::Changed) {
+            return;
+        }
+
+        let changed = &mut self.flags[Flag::Changed as usize];
+        for position in changed.to_vec() {
+            changed.set(position, false);
+            let slot = self.slots[position].as_ref().expect("an empty slot has no flags");
+            statuses.push(slot.peer.status());
+        }
     }
 
     /// Returns the regions whose replicas are awake and satisfy `predicate`. Visits no hibernating replica.

@@ -636,6 +636,22 @@ impl RaftWorker {
         self.peers.values().map(Peer::status)
     }
 
+    pub(super) fn peer_count(&self) -> usize {
+        self.peers.len()
+    }
+
+    /// Appends the statuses that may have changed since the last call. New support changes the leases of all leaders.
+    pub(super) fn take_changed_statuses(
+        &mut self,
+        has_new_support: bool,
+        statuses: &mut Vec<PeerStatus>,
+    ) {
+        if has_new_support {
+            self.peers.mark_changed(Peer::is_leader);
+        }
+        self.peers.take_changed_statuses(statuses);
+    }
+
     /// Replies to all pending requests when the store stops.
     pub(super) fn stop(&mut self) {
         for peer in self.peers.values_mut() {

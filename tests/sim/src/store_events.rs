@@ -311,6 +311,7 @@ impl World {
         }
 
         let Some(store) = &mut node.store else { return Ok(()) };
+        let changed = store.take_changed_statuses();
         let sent = store.take_sent();
         let reports = store.take_reports();
         let split_requests = store.take_split_requests();
@@ -325,7 +326,7 @@ impl World {
         }
 
         // This also refreshes the replica statuses, which the steps below read.
-        self.invariants.check_store(&self.nodes, number, self.now, &mut self.trace)?;
+        self.invariants.check_store(&self.nodes, number, changed, self.now, &mut self.trace)?;
         self.invariants.check_former_leaders(&mut self.nodes, self.now)?;
         self.check_records(number)?;
         self.check_tenants(number)?;

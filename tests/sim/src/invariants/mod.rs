@@ -2,8 +2,8 @@
 //!
 //! # How
 //!
-//! 1. After each actor turn, [`Invariants::check_store`] compares every replica of that store with its previous state,
-//!    and checks those that changed (`replicas`). No former leader on any store may have a lease (`leases`).
+//! 1. After each actor turn, [`Invariants::check_store`] compares the replicas that may have changed with their
+//!    previous state (`replicas`). No former leader on any store may have a lease (`leases`).
 //! 2. Every message that a store sends goes through [`Invariants::check_sent_message`]: votes and acknowledged entries
 //!    must be durable (`messages`).
 //! 3. Periodically, [`Invariants::check_disks`] checks all disks, and `hibernation` checks hibernating replicas.
@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use skerry_proto::metapb::Region;
 use skerry_raftstore::peer::PeerStatus;
+use skerry_raftstore::store::Store;
 
 use super::node::Node;
 use super::trace::{Moment, Trace};
@@ -37,6 +38,9 @@ pub(crate) mod zones;
 
 pub(super) use self::disks::{apply_state, region_digests};
 pub(super) use self::replicas::describe_replica;
+
+/// One in this many checks of a store compares all of its replicas, to verify that it reports every change.
+const CHECKS_PER_COMPARISON: u64 = 200;
 
 /// A violated invariant.
 #[derive(Clone, Debug)]
@@ -250,6 +254,8 @@ pub struct Invariants {
     unapplied_since: Vec<Option<Moment>>,
     /// When a store last heard from another, by the receiver's number and the sender's id.
     last_heard: BTreeMap<(usize, u64), Moment>,
+    /// The number of calls of [`Invariants::check_store`].
+    store_checks: u64,
 }
 
 impl Invariants {
@@ -284,11 +290,12 @@ impl Invariants {
         self.former_leaders.retain(|former| former.node != number);
     }
 
-    /// Checks the replicas of a store that have changed since the last call.
+    /// Checks a store after an event. `changed` is the result of its `take_changed_statuses`.
     pub fn check_store(
         &mut self,
         nodes: &[Node],
         number: usize,
+        changed: Vec<PeerStatus>,
         now: Moment,
         trace: &mut Trace,
     ) -> Result<(), InvariantViolation> {
@@ -299,31 +306,61 @@ impl Invariants {
             format!("{} dropped {dropped} replies", node.id)
         })?;
 
-        let statuses = store.peer_statuses();
-        let has_unapplied_entries =
-            statuses.iter().any(|status| status.last_index > status.applied);
-        let since = self.unapplied_since[number].unwrap_or(now);
-        self.unapplied_since[number] = has_unapplied_entries.then_some(since);
+        let destroyed_ids = self.destroyed_regions(number, store, &changed);
+        if !changed.is_empty() || !destroyed_ids.is_empty() {
+            self.check_changes(nodes, number, &destroyed_ids, changed, now, trace)?;
+        }
 
-        let region_ids: BTreeSet<u64> = statuses.iter().map(|status| status.region.id).collect();
-        let destroyed_ids: Vec<u64> =
-            self.statuses[number].keys().filter(|id| !region_ids.contains(id)).copied().collect();
-        let mut has_new_role = !destroyed_ids.is_empty();
+        self.store_checks += 1;
+        if self.store_checks.is_multiple_of(CHECKS_PER_COMPARISON) {
+            let recorded: Vec<PeerStatus> = self.statuses(number).cloned().collect();
+            assert_eq!(recorded, store.peer_statuses(), "{} has not reported a change", node.id);
+        }
+        Ok(())
+    }
+
+    /// Returns the regions whose replicas have disappeared from a store since its last check.
+    fn destroyed_regions(&self, number: usize, store: &Store, changed: &[PeerStatus]) -> Vec<u64> {
+        let known = &self.statuses[number];
+        let created =
+            changed.iter().filter(|status| !known.contains_key(&status.region.id)).count();
+        if known.len() + created == store.peer_count() {
+            return Vec::new();
+        }
+
+        let present: BTreeSet<u64> =
+            store.peer_statuses().iter().map(|status| status.region.id).collect();
+        known.keys().filter(|id| !present.contains(id)).copied().collect()
+    }
+
+    /// Checks and records the destroyed and the changed replicas of a store.
+    fn check_changes(
+        &mut self,
+        nodes: &[Node],
+        number: usize,
+        destroyed_ids: &[u64],
+        changed: Vec<PeerStatus>,
+        now: Moment,
+        trace: &mut Trace,
+    ) -> Result<(), InvariantViolation> {
+        let node = &nodes[number];
         for region_id in destroyed_ids {
-            let before = self.statuses[number].remove(&region_id).expect("a key of the map");
+            let before = self.statuses[number].remove(region_id).expect("a key of the map");
             self.check_destroyed_replica(node, &before)?;
             trace.count("destroy");
-            hooks::replica_destroyed(now, node.id, region_id);
+            hooks::replica_destroyed(now, node.id, *region_id);
             trace.log(now, node.id, || format!("{} is destroyed", before.region));
         }
 
+        let mut has_new_role = !destroyed_ids.is_empty();
         let mut has_new_range = false;
-        for status in statuses {
+        for status in changed {
             let before = self.statuses[number].get(&status.region.id);
             if before == Some(&status) {
                 continue;
             }
-            has_new_range |= before.is_none_or(|before| before.region != status.region);
+            has_new_range |=
+                before.is_none_or(|before| !replicas::has_same_region(before, &status));
             has_new_role |= before.is_none_or(|before| {
                 before.is_leader != status.is_leader || before.term != status.term
             });
@@ -333,6 +370,11 @@ impl Invariants {
             replicas::count_events(trace, now, node, before.as_ref(), &status);
             self.statuses[number].insert(status.region.id, status);
         }
+
+        let has_unapplied_entries =
+            self.statuses(number).any(|status| status.last_index > status.applied);
+        let since = self.unapplied_since[number].unwrap_or(now);
+        self.unapplied_since[number] = has_unapplied_entries.then_some(since);
 
         if has_new_role || has_new_range {
             self.find_former_leaders();

@@ -42,7 +42,7 @@ impl Invariants {
         ensure(indexes_ascend, INDEXES_ASCEND, || describe_replica(node, status))?;
 
         let is_initialised = !status.region.peers.is_empty();
-        if is_initialised && before.is_none_or(|before| before.region != status.region) {
+        if is_initialised && before.is_none_or(|before| !has_same_region(before, status)) {
             self.check_region(node, status)?;
         }
         let had_data = before.is_some_and(has_region_data);
@@ -251,8 +251,9 @@ impl Invariants {
         // Skip this store: the other statuses recorded for it may predate this turn.
         for other in nodes.iter().filter(|other| other.number != number) {
             for other_status in self.statuses[other.number].values() {
-                let overlaps = other_status.region.bounds().overlaps(&status.region.bounds());
-                ensure(!overlaps || !holds_lease(other, other_status, now), ONE_LEASE, || {
+                let conflicts = holds_lease(other, other_status, now)
+                    && other_status.region.bounds().overlaps(&status.region.bounds());
+                ensure(!conflicts, ONE_LEASE, || {
                     format!(
                         "{} and {}",
                         describe_replica(node, status),
@@ -263,6 +264,11 @@ impl Invariants {
         }
         Ok(())
     }
+}
+
+/// Whether two statuses have equal region metadata. Usually they share it, which is much faster to detect.
+pub(super) fn has_same_region(before: &PeerStatus, status: &PeerStatus) -> bool {
+    Arc::ptr_eq(&before.region, &status.region) || before.region == status.region
 }
 
 /// Whether a replica has its region's data and may act for it.
@@ -389,10 +395,11 @@ pub(super) fn count_events(
     let new_range = status.region.bounds();
     let is_frozen =
         |status: &PeerStatus| status.merge.as_ref().is_some_and(|step| step.target().is_some());
-    let has_grown = was_initialised && !old_range.encloses(&new_range);
+    let is_modified = was_initialised && !has_same_region(before, status);
+    let has_grown = is_modified && !old_range.encloses(&new_range);
 
     let events = [
-        ("split", was_initialised && !new_range.encloses(&old_range) && !before.is_installing),
+        ("split", is_modified && !new_range.encloses(&old_range) && !before.is_installing),
         ("merge", has_grown && !status.is_installing),
         ("merge by snapshot", has_grown && status.is_installing),
         ("freeze by snapshot", before.is_installing && !is_frozen(before) && is_frozen(status)),
