@@ -198,14 +198,18 @@ impl Disk {
         }
     }
 
-    /// Returns a hash of everything written, and the number of writes.
-    pub fn write_digest(&self) -> (u64, u64) {
-        (self.shared.digest.lock().value(), self.shared.writes.load(Ordering::Relaxed))
+    /// Returns a hash of everything written.
+    pub fn write_digest(&self) -> u64 {
+        self.shared.digest.lock().value()
+    }
+
+    pub fn write_count(&self) -> u64 {
+        self.shared.writes.load(Ordering::Relaxed)
     }
 
     /// Returns the value of a key in the data engine if all unsynced writes were lost now.
     pub fn get_durable(&self, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
-        self.engine.inner.crash(0).get(family, key).expect("in-memory reads succeed")
+        self.engine.inner.get_durable(family, key)
     }
 
     /// Returns the payload size of a region's log.

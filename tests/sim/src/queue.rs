@@ -1,6 +1,6 @@
 //! The simulator's event queue, ordered by time and then by order of insertion.
 
-use std::cmp::{Ordering, Reverse};
+use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use skerry_proto::raft_serverpb::RaftMessage;
@@ -78,58 +78,42 @@ pub(super) enum Event {
 /// All future events, earliest first.
 #[derive(Debug, Default)]
 pub(super) struct EventQueue {
-    events: BinaryHeap<Reverse<ScheduledEvent>>,
+    /// When each event is due, with its index in `slots`. Events are large, so the heap does not move them.
+    heap: BinaryHeap<Reverse<(Due, usize)>>,
+    slots: Vec<Option<Event>>,
+    free_slots: Vec<usize>,
     last_sequence: u64,
 }
 
-#[derive(Debug)]
-struct ScheduledEvent {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Due {
     at: Moment,
     /// Breaks ties, so that simultaneous events run in the order in which they were scheduled.
     sequence: u64,
-    event: Event,
 }
 
 impl EventQueue {
     pub(super) fn schedule(&mut self, at: Moment, event: Event) {
+        let slot = self.free_slots.pop().unwrap_or(self.slots.len());
+        if slot == self.slots.len() {
+            self.slots.push(None);
+        }
+        self.slots[slot] = Some(event);
+
         self.last_sequence += 1;
-        self.events.push(Reverse(ScheduledEvent { at, sequence: self.last_sequence, event }));
+        self.heap.push(Reverse((Due { at, sequence: self.last_sequence }, slot)));
     }
 
     /// Removes and returns the earliest event, if it is due before `end`.
     pub(super) fn pop_before(&mut self, end: Moment) -> Option<(Moment, Event)> {
-        let Reverse(next) = self.events.peek()?;
-        if next.at >= end {
+        let Reverse((due, slot)) = *self.heap.peek()?;
+        if due.at >= end {
             return None;
         }
-        let Reverse(ScheduledEvent { at, event, .. }) = self.events.pop()?;
-        Some((at, event))
-    }
-}
 
-impl ScheduledEvent {
-    fn order(&self) -> (Moment, u64) {
-        (self.at, self.sequence)
-    }
-}
-
-impl PartialEq for ScheduledEvent {
-    fn eq(&self, other: &ScheduledEvent) -> bool {
-        self.order() == other.order()
-    }
-}
-
-impl Eq for ScheduledEvent {}
-
-impl PartialOrd for ScheduledEvent {
-    fn partial_cmp(&self, other: &ScheduledEvent) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for ScheduledEvent {
-    fn cmp(&self, other: &ScheduledEvent) -> Ordering {
-        self.order().cmp(&other.order())
+        self.heap.pop();
+        self.free_slots.push(slot);
+        Some((due.at, self.slots[slot].take().expect("the heap names only occupied slots")))
     }
 }
 

@@ -300,11 +300,11 @@ impl World {
     /// Runs after every event at a store: schedules turns, checks invariants and sends the store's output.
     pub(super) fn after_store_event(&mut self, number: usize) -> Result<(), InvariantViolation> {
         let node = &mut self.nodes[number];
-        let (digest, writes) = node.disk().write_digest();
+        let writes = node.disk().write_count();
         if writes != node.traced_writes {
             node.traced_writes = writes;
             self.last_write = (self.now, node.id);
-            self.trace.hash_event(self.now, 3, digest);
+            self.trace.hash_event(self.now, 3, node.disk().write_digest());
         }
         for _ in 0..node.disk().take_no_space_errors() {
             self.trace.count("snapshot without space");
@@ -317,7 +317,7 @@ impl World {
         let split_requests = store.take_split_requests();
 
         for actor in 0..store.actor_count() {
-            if store.has_work(actor) && !node.scheduled[actor] {
+            if !node.scheduled[actor] && store.has_work(actor) {
                 node.scheduled[actor] = true;
                 let delay = turn_delay(&mut self.rng, &self.config, actor, node.disk_slowdown);
                 let turn = Event::RunActor { node: number, incarnation: node.incarnation, actor };
@@ -443,9 +443,11 @@ impl World {
             }
             delays => {
                 let extra_delay = filter_delay + self.extra_link_delay(from, to);
-                for delay in delays.into_iter().flatten() {
+                let delays = delays.into_iter().flatten();
+                // This clones the message only if the network duplicates it.
+                let copies = std::iter::repeat_n(Box::new(message), delays.clone().count());
+                for (delay, message) in delays.zip(copies) {
                     hooks::store_message(&message, Some(self.now + extra_delay + delay));
-                    let message = Box::new(message.clone());
                     self.queue.schedule(
                         self.now + extra_delay + delay,
                         Event::Deliver { node: to, message },
@@ -469,11 +471,10 @@ impl World {
                         self.invariants.check_acknowledged_write(region, index, term)?;
                     }
 
-                    let is_leader = self
-                        .invariants
-                        .statuses(number)
-                        .any(|status| status.region.id == region && status.is_leader);
-                    if is_replica_read && !is_leader && matches!(response, StoreResponse::Found(_))
+                    let mut statuses = self.invariants.statuses(number);
+                    if is_replica_read
+                        && matches!(response, StoreResponse::Found(_))
+                        && !statuses.any(|status| status.region.id == region && status.is_leader)
                     {
                         self.trace.count("follower read");
                     }

@@ -93,6 +93,11 @@ impl MemoryEngine {
         self.state.read().unsynced.len()
     }
 
+    /// Returns the value that a key would have if all unsynced batches were lost.
+    pub fn get_durable(&self, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
+        self.state.read().durable.get(family, key)
+    }
+
     /// Returns the engine as it would be after a power loss that kept the first `surviving` unsynced batches. A torn
     /// batch fails its checksum and counts as lost, so no other outcomes exist. `self` is unchanged.
     ///

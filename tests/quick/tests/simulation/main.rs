@@ -7,6 +7,7 @@
 //! `make sim SEED=7 KIND=governed` replays one with its trace.
 
 use skerry_base::time::splitmix64;
+use skerry_quick_tests as _;
 use skerry_sim::trace::SECOND;
 use skerry_sim::{Settings, Summary, long_faults};
 

@@ -277,7 +277,7 @@ impl World {
     pub(crate) fn check_tenants(&mut self, node_index: usize) -> Result<(), InvariantViolation> {
         let Some(Tenants { shared, regions, .. }) = &mut self.tenants else { return Ok(()) };
         let node = &mut self.nodes[node_index];
-        let (_, writes) = node.disk().write_digest();
+        let writes = node.disk().write_count();
         let Some(server) = &mut node.etcd else { return Ok(()) };
         if server.observed_writes == writes {
             return Ok(());

@@ -61,10 +61,11 @@ impl Invariants {
             _ => {
                 let last_index = durable_log.last.unwrap_or(0).max(state.last_index);
                 // The initial index after a split or a snapshot is in no log: it is synced in the data engine.
-                let last_index = last_index.max(truncated_index(node, message.region_id));
+                let has_entries = last_index >= response.index
+                    || truncated_index(node, message.region_id) >= response.index;
                 // A later leader may have overwritten the entries by the time the acknowledgement is sent.
                 let is_durable = hard_state.term > response.term
-                    || hard_state.term == response.term && last_index >= response.index;
+                    || hard_state.term == response.term && has_entries;
                 ensure(is_durable, APPEND_DURABLE, || {
                     evidence(&format!(
                         "acknowledges index {} in term {}",
@@ -127,6 +128,11 @@ fn check_previous_change_committed(
     };
     let low = bounds.first.max(committed + 1);
     let high = bounds.last.min(acknowledged) + 1;
+    if high < low + 2 {
+        // There is no room for two changes.
+        return Ok(());
+    }
+
     let entries = log.entries(region_id, low, high, usize::MAX).expect("in-memory reads succeed");
     let is_change = |entry: &&Entry| entry.get_entry_type() != EntryType::EntryNormal;
     let changes: Vec<u64> = entries.iter().filter(is_change).map(|entry| entry.index).collect();

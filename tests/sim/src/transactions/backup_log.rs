@@ -60,7 +60,7 @@ pub(super) async fn record_for_a_while(app: &mut App, profile: &WorkloadProfile)
     let timer = link.outbox.sleep(app.rng.between(SECOND, 6 * SECOND));
 
     let on_segment = async |header: &SegmentHeader, _| {
-        link.trace(format!("segment {} reaches {}", header.number, header.ts));
+        link.trace(|| format!("segment {} reaches {}", header.number, header.ts));
         if header.number > 1 && header.opened_ts == header.since {
             link.count("log: begun anew");
         }

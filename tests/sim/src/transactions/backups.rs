@@ -168,9 +168,11 @@ async fn back_up_once(app: &mut App, profile: &WorkloadProfile) -> bool {
     let result = create_and_check(app, profile).await;
     match &result {
         Ok(manifest) => {
-            app.link.trace(format!("backup {} at {}", manifest.number, Ts::from(manifest.ts)));
+            app.link.trace(|| format!("backup {} at {}", manifest.number, Ts::from(manifest.ts)));
         }
-        Err(error) if error.is_temporary() => app.link.trace(format!("a backup failed: {error}")),
+        Err(error) if error.is_temporary() => {
+            app.link.trace(|| format!("a backup failed: {error}"))
+        }
         Err(Error::Cluster(skerry_client::Error::TooOld(_))) => app.link.count("backup: overtaken"),
         Err(error) => app.link.report_violation(format!("a backup failed: {error}")),
     }
@@ -267,7 +269,7 @@ async fn lose_file(app: &mut App, repository: &Repository) -> Result<()> {
     let newest = repository.newest_manifest().await?;
     let files: Vec<_> = newest.iter().flat_map(Manifest::files).collect();
     let Some(file) = app.rng.choose(&files) else { return Ok(()) };
-    app.link.trace(format!("the file {} is lost", file.name));
+    app.link.trace(|| format!("the file {} is lost", file.name));
     repository.delete_data_file(&file.name).await
 }
 

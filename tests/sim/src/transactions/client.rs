@@ -207,9 +207,11 @@ impl ClientLink {
         self.outbox.push(Effect::Count(event));
     }
 
-    /// Adds a line to the run's trace.
-    pub(super) fn trace(&self, line: String) {
-        self.outbox.push(Effect::Trace(line));
+    /// Adds a line to the run's trace. `line` is only called if the run is recorded.
+    pub(super) fn trace(&self, line: impl FnOnce() -> String) {
+        if hooks::is_recording() {
+            self.outbox.push(Effect::Trace(line()));
+        }
     }
 
     /// Fails the run. Only the first violation is kept.

@@ -267,8 +267,9 @@ async fn begin(app: &mut App, profile: &WorkloadProfile, workload: Workload) -> 
     txn.is_pessimistic = is_pessimistic;
     let start_ts = txn.start_ts();
     let mode = options.commit;
-    app.link
-        .trace(format!("{start_ts} begins: {workload:?}, {mode:?}, pessimistic: {is_pessimistic}"));
+    app.link.trace(|| {
+        format!("{start_ts} begins: {workload:?}, {mode:?}, pessimistic: {is_pessimistic}")
+    });
     Ok(txn)
 }
 

@@ -69,7 +69,7 @@ pub(super) async fn run(mut app: App, profile: WorkloadProfile) {
             Err(error) => Err(error),
         };
 
-        app.link.trace(format!("its watch ends: {outcome:?}"));
+        app.link.trace(|| format!("its watch ends: {outcome:?}"));
         let may_be_too_old =
             !consumer.options.is_raw() && consumer.checkpoint < shared.requested_safe_point.get();
         match outcome {
@@ -152,7 +152,7 @@ impl Consumer {
 
     /// Opens the watch. If it starts at the present, the consumer expects no events for earlier writes.
     async fn open(&mut self, app: &App) -> skerry_client::Result<Watch> {
-        app.link.trace(format!("watches {:?} after {}", self.options, self.checkpoint));
+        app.link.trace(|| format!("watches {:?} after {}", self.options, self.checkpoint));
         let watch = app.client.watch(self.options.clone()).await?;
         app.link.count(match self.options.from {
             Start::Now => "watch: from now",
@@ -190,7 +190,7 @@ impl Consumer {
                 Either::Right(_) => continue,
             };
 
-            link.trace(format!("gets {}", describe(&event)));
+            link.trace(|| format!("gets {}", describe(&event)));
             link.count(self.event_name(&event));
             // Every event counts as progress: a watch that keeps scanning has no checkpoints while ranges are deleted
             // ahead of it.
