@@ -104,39 +104,33 @@ pub struct ClientProfile {
     pause_max: Moment,
     /// Values are padded to a random length of up to this many bytes.
     value_max: u64,
+    has_deletes: bool,
+    has_follower_reads: bool,
+    has_lease_reads: bool,
 }
 
 impl ClientProfile {
     /// Returns the profile for a kind of run.
     pub fn new(settings: &Settings) -> ClientProfile {
-        if settings.long_fault {
-            ClientProfile::for_long_run(settings.seed)
+        let (keys, pause_max) = if settings.long_fault {
+            // Longer pauses make up for the long values.
+            (KEYS, 400 * MILLISECOND)
         } else if settings.leases {
             // Long pauses leave most regions idle.
-            ClientProfile { keys: KEYS, pause_max: 800 * MILLISECOND, value_max: 0 }
+            (KEYS, 800 * MILLISECOND)
         } else {
-            ClientProfile::from_seed(settings.seed)
-        }
-    }
+            let mut rng = Rng::for_purpose(settings.seed, "clients");
+            let keys = rng.choose(&[3, 8, KEYS, KEYS]).expect("the list is not empty");
+            (keys, rng.choose(&[20, 100, 150]).expect("the list is not empty") * MILLISECOND)
+        };
 
-    /// Draws a profile with short values, and a random number of keys and request rate.
-    pub fn from_seed(seed: u64) -> ClientProfile {
-        let mut rng = Rng::for_purpose(seed, "clients");
-        let keys = rng.choose(&[3, 8, KEYS, KEYS]).expect("the list is not empty");
-        let pauses = [20 * MILLISECOND, 100 * MILLISECOND, 150 * MILLISECOND];
         ClientProfile {
             keys,
-            pause_max: rng.choose(&pauses).expect("the list is not empty"),
-            value_max: 0,
-        }
-    }
-
-    /// Returns the profile for a run with a long fault: all keys, long values, and longer pauses to make up for them.
-    pub fn for_long_run(seed: u64) -> ClientProfile {
-        ClientProfile {
-            keys: KEYS,
-            pause_max: 400 * MILLISECOND,
-            value_max: long_faults::value_max(seed),
+            pause_max,
+            value_max: if settings.long_fault { long_faults::value_max(settings.seed) } else { 0 },
+            has_deletes: settings.is_enabled("workload: delete"),
+            has_follower_reads: settings.is_enabled("follower read"),
+            has_lease_reads: settings.is_enabled("lease read"),
         }
     }
 }
@@ -283,9 +277,9 @@ impl Client {
                 value.resize(value.len().max(length), b'.');
                 (Action::Put(Bytes::from(value)), RequestPath::Write)
             }
-            45..50 => (Action::Delete, RequestPath::Write),
-            50..68 => (Action::Get, RequestPath::Replica),
-            68..86 => (Action::Get, RequestPath::Lease),
+            45..50 if self.profile.has_deletes => (Action::Delete, RequestPath::Write),
+            50..68 if self.profile.has_follower_reads => (Action::Get, RequestPath::Replica),
+            68..86 if self.profile.has_lease_reads => (Action::Get, RequestPath::Lease),
             _ => (Action::Get, RequestPath::Leader),
         };
 

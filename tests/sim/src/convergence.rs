@@ -116,6 +116,11 @@ impl World {
         outcome
     }
 
+    /// Whether idle regions stop their heartbeats.
+    pub(super) fn may_hibernate(&self) -> bool {
+        self.config.hibernate_after_ticks > 0
+    }
+
     /// Runs for [`IDLE_DURATION`], and checks that there were no disk writes and few messages.
     fn check_idle(&mut self) -> Result<(), InvariantViolation> {
         let since = self.now;
@@ -131,7 +136,7 @@ impl World {
             (0..self.nodes.len()).map(|node| self.invariants.statuses(node).count()).sum();
         let sent = self.messages_sent;
         let limit = IDLE_MESSAGES_MAX * replicas as u64;
-        ensure(sent <= limit, IDLE_CLUSTER_IS_QUIET, || {
+        ensure(sent <= limit || !self.may_hibernate(), IDLE_CLUSTER_IS_QUIET, || {
             format!(
                 "{sent} messages were sent, but the limit is {limit}\n{}",
                 self.describe_cluster()

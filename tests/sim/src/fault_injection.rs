@@ -21,6 +21,9 @@ const SLOW_DISK_FACTOR: u64 = 40;
 /// The percentage of starts that a power loss interrupts.
 const INTERRUPTED_START_PERCENT: u64 = 10;
 
+/// Enough draws to get even the rarest fault.
+const DRAWS_MAX: usize = 2_000;
+
 impl World {
     /// Injects a fault and schedules the next.
     pub(super) fn inject_next_fault(&mut self) -> Result<(), InvariantViolation> {
@@ -28,11 +31,7 @@ impl World {
             return Ok(());
         }
 
-        let (fault, duration) = if self.settings.leases {
-            self.fault_generator.next_lease_fault()
-        } else {
-            self.fault_generator.next_fault()
-        };
+        let Some((fault, duration)) = self.draw_enabled_fault() else { return Ok(()) };
         // No other fault starts while a disk hangs, so that the store's reaction can be checked in isolation.
         let exclusive_duration = if matches!(fault, Fault::HangingDisk(_)) { duration } else { 0 };
         let pause = exclusive_duration + self.fault_generator.next_interval();
@@ -49,6 +48,18 @@ impl World {
             format!("{} for {} ms", self.describe_fault(fault), duration / MILLISECOND)
         });
         Ok(())
+    }
+
+    /// Draws a fault and its duration. Returns `None` if the run has disabled all that it could draw.
+    fn draw_enabled_fault(&mut self) -> Option<(Fault, Moment)> {
+        let draws = std::iter::repeat_with(|| {
+            if self.settings.leases {
+                self.fault_generator.next_lease_fault()
+            } else {
+                self.fault_generator.next_fault()
+            }
+        });
+        draws.take(DRAWS_MAX).find(|(fault, _)| self.settings.is_enabled(fault.name()))
     }
 
     /// Describes a fault for the trace, which names stores by id and never by node number.
@@ -297,7 +308,10 @@ impl World {
         }
 
         let seed = self.settings.seed;
-        if self.is_operator_active() && self.rng.percent(INTERRUPTED_START_PERCENT) {
+        if self.is_operator_active()
+            && self.rng.percent(INTERRUPTED_START_PERCENT)
+            && self.count_if_enabled("fault: interrupted start")
+        {
             let writes = self.rng.below(4);
             self.nodes[node].disk().fail_after_writes(writes);
         }

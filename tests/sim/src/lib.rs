@@ -54,16 +54,19 @@
 //! * The nodes are schedulers that form a group ([`members`]).
 //! * Several clusters back up, restore and follow each other through an object store (`disaster`).
 //!
+//! [`swarm`] draws a combination of variations from the seed, and turns some faults and workloads off.
+//!
 //! A test may also choose the requests and faults itself ([`script`]), as the labs do.
 //!
 //! The simulator has no threads, so it finds no data races. Its disks never lose synced data.
 
 #![cfg_attr(not(feature = "server"), allow(unused))]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use skerry_base::planted::plant;
+use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::planted::Planted;
 use skerry_storage::planted::Planted as TxnPlanted;
 
@@ -100,12 +103,17 @@ pub mod script;
 mod send_queues;
 mod snapshots;
 mod store_events;
+pub mod swarm;
 mod targeted_faults;
 pub mod timeline;
 pub mod trace;
 pub mod transactions;
 mod versions;
 pub mod world;
+
+/// From this seed on, every second seed uses the empty key. Lower seeds do not, so that the regression seeds among
+/// them still reproduce their bugs.
+const EMPTY_KEY_SEEDS_FROM: u64 = 2_000_000;
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
@@ -120,22 +128,36 @@ pub struct Settings {
     pub scheduler_driven: bool,
     /// Whether the stores are in zones, one of which is lost during a drain. Requires `scheduler_driven`.
     pub zones: bool,
+    /// Whether one store leaves the cluster and another joins. Applies only with `scheduler_driven`.
+    pub store_replacement: bool,
+    /// Whether the scheduler also moves replicas and leaders at random. Applies only with `scheduler_driven`.
+    pub shuffling: bool,
     /// Whether clients run transactions. Otherwise they read and write single keys.
     pub transactions: bool,
+    /// Whether transactions also use stale reads, pipelining and shared locks.
+    pub extended_transactions: bool,
+    /// Whether transactions use the empty key.
+    pub empty_key: bool,
     /// Whether one transactional client also makes backups and reads them back.
     pub backups: bool,
+    /// Whether a run with `backups` also records a log. Its watches raise `max_ts`, which hides some bugs.
+    pub backup_log: bool,
     /// Whether one transactional client has limited permissions and attacks the others.
     pub hostile: bool,
     /// Whether some transactional clients watch key ranges.
     pub watches: bool,
     /// Whether regions are also merged. With `scheduler_driven`, replicas are corrupted too.
     pub merges: bool,
+    /// Whether a run with `merges` keeps logs so short that a store that misses a merge gets it as a snapshot.
+    pub merges_by_snapshot: bool,
     /// Whether the faults end with the loss of a majority, which is then recovered.
     pub majority_loss: bool,
     /// Whether there is one long fault instead of many short ones.
     pub long_fault: bool,
     /// Whether most regions are idle, and the faults are aimed at their leases.
     pub leases: bool,
+    /// Whether members miss the ends of transfers, splits and membership changes. `leases` implies this.
+    pub disrupted_changes: bool,
     /// Whether the cluster begins at the oldest format, and is upgraded during the faults.
     pub upgrade: bool,
     /// Whether disks fill up, and their stores know it.
@@ -146,6 +168,10 @@ pub struct Settings {
     pub etcd: bool,
     /// Whether the run has several clusters of one store each, which share backup locations.
     pub disaster: bool,
+    /// The faults and workloads that do not occur, by the names of their counters ([`swarm::optional_events`]).
+    pub disabled: BTreeSet<&'static str>,
+    /// Changes to the raft settings that the seed has drawn.
+    pub config_changes: Vec<fn(&mut RaftConfig)>,
     /// A bug to plant in every raftstore, to show that the checks find it.
     pub planted: Option<Planted>,
     /// A bug to plant in the scheduler.
@@ -175,6 +201,11 @@ impl Settings {
         )
     }
 
+    /// Whether the fault or workload with this counter may occur.
+    pub(crate) fn is_enabled(&self, name: &str) -> bool {
+        !self.disabled.contains(name)
+    }
+
     /// Returns the default settings: five stores, eight single-key clients and one minute of faults.
     pub fn from_seed(seed: u64) -> Settings {
         Settings {
@@ -184,19 +215,28 @@ impl Settings {
             fault_duration: 60 * SECOND,
             scheduler_driven: false,
             zones: false,
+            store_replacement: seed.is_multiple_of(2),
+            shuffling: seed.is_multiple_of(3),
             transactions: false,
+            extended_transactions: seed.is_multiple_of(3),
+            empty_key: seed >= EMPTY_KEY_SEEDS_FROM && seed.is_multiple_of(2),
             backups: false,
+            backup_log: matches!(seed % 4, 0 | 3),
             hostile: false,
             watches: false,
             merges: false,
+            merges_by_snapshot: !seed.is_multiple_of(3),
             majority_loss: false,
             long_fault: false,
             leases: false,
+            disrupted_changes: false,
             upgrade: false,
             full_disks: false,
             members: false,
             etcd: false,
             disaster: false,
+            disabled: BTreeSet::new(),
+            config_changes: Vec::new(),
             planted: None,
             planted_scheduler: None,
             planted_txn: None,

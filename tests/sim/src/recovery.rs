@@ -250,7 +250,7 @@ impl World {
 
         let seed = self.settings.seed;
         for client in 0..self.clients.len() {
-            self.clients[client] = Client::new(client, ClientProfile::from_seed(seed), !seed);
+            self.clients[client] = Client::new(client, ClientProfile::new(&self.settings), !seed);
             self.queue.schedule(self.now + MILLISECOND, Event::ClientSend { client });
         }
         self.has_active_clients = true;

@@ -147,7 +147,8 @@ impl World {
         let region_id = RegionId::new(message.region_id);
         let to_peer = PeerId::new(message.to_peer.unwrap_or_default().id);
         let is_open = self.nodes[node].store.is_some() && self.network.is_open(from, node);
-        let may_lose_power = self.is_operator_active();
+        let may_lose_power = self.is_operator_active()
+            && self.settings.is_enabled("snapshot torn by a loss of power");
         let transfer = if is_open {
             transfer_snapshot(
                 self.nodes[from].disk(),

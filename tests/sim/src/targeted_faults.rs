@@ -188,7 +188,10 @@ impl World {
         let Some(new_voter) = self.node_of(promotion.peer.unwrap_or_default().store_id) else {
             return;
         };
-        if !self.is_operator_active() || !self.rng.percent(SWAP_PARTITION_PERCENT) {
+        if !self.is_operator_active()
+            || !self.rng.percent(SWAP_PARTITION_PERCENT)
+            || !self.count_if_enabled("fault: partitioned voter swap")
+        {
             return;
         }
 
@@ -197,7 +200,6 @@ impl World {
         // By then the others usually have the change, but do not know yet that it is committed.
         let starts_at = self.now + self.rng.between(MILLISECOND, 5 * MILLISECOND);
         self.queue.schedule(starts_at, Event::CloseLinks { senders, receivers });
-        self.trace.count("fault: partitioned voter swap");
         self.schedule_partition_heal();
     }
 
@@ -210,7 +212,11 @@ impl World {
                 && step.region.peer_on_store(store).is_none()
         });
 
-        if adds_replica && self.is_operator_active() && self.rng.percent(SPLIT_AFTER_ADD_PERCENT) {
+        if adds_replica
+            && self.is_operator_active()
+            && self.rng.percent(SPLIT_AFTER_ADD_PERCENT)
+            && self.count_if_enabled("workload: split")
+        {
             let split_at = self.now + self.rng.between(5 * MILLISECOND, 200 * MILLISECOND);
             self.queue.schedule(split_at, Event::Split { region: step.region.id });
         }
@@ -226,11 +232,13 @@ impl World {
         }
 
         let is_new = self.seen_merges.insert((node, message.region_id, message.merge_version));
-        if !is_new || !self.rng.percent(MERGE_FAULT_PERCENT) {
+        if !is_new
+            || !self.rng.percent(MERGE_FAULT_PERCENT)
+            || !self.count_if_enabled("fault: disrupted merge")
+        {
             return;
         }
 
-        self.trace.count("fault: disrupted merge");
         self.last_fault_at = self.now + 6 * SECOND;
         let end = self.now + self.rng.between(SECOND, 6 * SECOND);
         let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();

@@ -36,7 +36,7 @@ use super::targeted_faults::DelayedLink;
 use super::trace::{MILLISECOND, Moment, SECOND, Trace};
 use super::transactions::Transactions;
 use super::{Failure, Settings, Summary};
-use crate::checker::History;
+use crate::checker::{Action, History};
 use crate::timeline::hooks;
 
 /// The number of events between checks of all disks.
@@ -145,7 +145,7 @@ impl World {
             for node in &mut nodes {
                 node.serve_transactions(&settings);
             }
-            Some(Transactions::new(settings.clients, settings.stores, seed))
+            Some(Transactions::new(&settings))
         } else {
             None
         };
@@ -244,6 +244,10 @@ impl World {
 
     /// Checks the history and returns the run's statistics.
     pub(super) fn summary(&self) -> Result<Summary, Failure> {
+        for name in self.trace.counts().keys() {
+            assert!(self.settings.is_enabled(name), "`{name}` occurred although it is disabled");
+        }
+
         let linearizability = self.history.check().map_err(|violation| self.failure(&violation))?;
         let isolation = self.transactions.as_ref().map(Transactions::check).transpose();
         let isolation = isolation.map_err(|violation| self.failure(&violation))?;
@@ -288,6 +292,15 @@ impl World {
 
         self.read_all_keys();
         Ok(())
+    }
+
+    /// Returns whether a fault or workload is enabled in this run, and if so counts one occurrence.
+    pub(super) fn count_if_enabled(&mut self, name: &'static str) -> bool {
+        let is_enabled = self.settings.is_enabled(name);
+        if is_enabled {
+            self.trace.count(name);
+        }
+        is_enabled
     }
 
     /// Handles all events scheduled before `end`.
@@ -395,6 +408,9 @@ impl World {
             return;
         };
 
+        if request.action == Action::Delete {
+            self.trace.count("workload: delete");
+        }
         self.maybe_redirect_to_former_leader(&mut request);
         self.record_client_attempt(&request);
         let attempt = request.attempt;
@@ -461,7 +477,9 @@ impl World {
         if self.scheduler.is_unavailable(self.now) {
             return;
         }
-        if let Some(step) = self.scheduler.next_step(self.is_operator_active(), self.now) {
+        let is_random = self.is_operator_active();
+        let Some(step) = self.scheduler.next_step(is_random, self.now) else { return };
+        if !is_random || step.workload().is_none_or(|name| self.count_if_enabled(name)) {
             self.schedule_step(step);
         }
     }
@@ -489,8 +507,9 @@ impl World {
 
     /// Handles a store's request to split a region that has grown.
     fn on_split_request(&mut self, request: &AskSplit) {
-        if let Some(step) = self.scheduler.allow_split(request) {
-            self.trace.count("split requested by a store");
+        if let Some(step) = self.scheduler.allow_split(request)
+            && self.count_if_enabled("split requested by a store")
+        {
             self.schedule_step(step);
         }
     }
@@ -524,8 +543,7 @@ fn adapt_config(config: RaftConfig, settings: &Settings) -> RaftConfig {
     let mut config = config.for_cores(4);
     if !settings.merges {
         config.measure_bytes_per_second = ByteSize(0);
-    } else if !settings.majority_loss && !settings.seed.is_multiple_of(3) {
-        // With so short a log, a store that misses a merge gets it as a snapshot.
+    } else if !settings.majority_loss && settings.merges_by_snapshot {
         config.log_gc_ticks = 2;
         config.log_gc_threshold = 4;
         config.log_gc_count_max = 8;
@@ -533,6 +551,10 @@ fn adapt_config(config: RaftConfig, settings: &Settings) -> RaftConfig {
     if settings.etcd {
         // A tenant's snapshot is then built and installed in many steps.
         config.snapshot_table_size = ByteSize(1_000);
+    }
+
+    for change in &settings.config_changes {
+        change(&mut config);
     }
     config
 }

@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use parking_lot::Mutex;
+use skerry_base::metrics::process::cpu_seconds;
 use skerry_base::time::cores;
 use skerry_sim::timeline::{self, Filter};
-use skerry_sim::trace::SECOND;
+use skerry_sim::trace::{Moment, SECOND};
 use skerry_sim::{Settings, Summary};
 use skerry_tests::{number_from_environment, text_from_environment};
+
+use crate::{SWARM, swarm_selection};
 
 /// The seeds of each kind in `make test`.
 const QUICK_SEEDS: u64 = 1;
@@ -18,6 +21,7 @@ const VERIFY_SEEDS: u64 = 3;
 const NIGHTLY_MULTIPLIER: u64 = 15;
 
 /// A family of simulator runs, with the coverage that it must reach.
+#[derive(Clone, Copy)]
 pub(crate) struct SeedKind {
     /// The name that selects this kind in `make sim KIND=...`.
     pub(crate) name: &'static str,
@@ -50,7 +54,66 @@ pub(crate) fn show_planted_bug(settings: Settings) {
     }
 }
 
+/// Runs `work` once on each core.
+pub(crate) fn on_all_cores(work: impl Fn() + Sync) {
+    std::thread::scope(|scope| {
+        for _ in 0..cores() {
+            scope.spawn(&work);
+        }
+    });
+}
+
+/// Measures the simulator's speed by the CPU time of the process, so no other test may run in it meanwhile.
+pub(crate) struct Speedometer {
+    cpu_seconds_before: f64,
+}
+
+impl Speedometer {
+    pub(crate) fn start() -> Speedometer {
+        Speedometer { cpu_seconds_before: cpu_seconds(None) }
+    }
+
+    /// Describes how much was simulated since the start and, if the system reports CPU times, how fast.
+    pub(crate) fn report(&self, simulated_time: Moment) -> String {
+        let seconds = simulated_time / SECOND;
+        let used = cpu_seconds(None) - self.cpu_seconds_before;
+        if used > 0.0 {
+            format!("{seconds} simulated seconds, {:.0} per CPU second", seconds as f64 / used)
+        } else {
+            format!("{seconds} simulated seconds")
+        }
+    }
+}
+
 impl SeedKind {
+    /// Runs a seed. The message of a failure ends with the command that replays it.
+    pub(crate) fn run_seed(&self, seed: u64) -> Result<Summary, String> {
+        run((self.settings)(seed)).map_err(|failure| {
+            format!(
+                "{failure}\n{}to replay it: {}",
+                self.describe_seed(seed),
+                self.replay_command(seed)
+            )
+        })
+    }
+
+    /// Returns the lines that list a seed's options, if this kind draws them.
+    fn describe_seed(&self, seed: u64) -> String {
+        if self.name == SWARM.name { format!("{}\n", swarm_selection(seed)) } else { String::new() }
+    }
+
+    pub(crate) fn replay_command(&self, seed: u64) -> String {
+        format!("make sim KIND={} SEED={seed}{}", self.name, self.overrides())
+    }
+
+    /// Returns the variables that override what seeds draw, as arguments for make.
+    fn overrides(&self) -> String {
+        let variables = ["WITH", "WITHOUT"].into_iter().filter(|_| self.name == SWARM.name);
+        variables
+            .filter_map(|name| Some(format!(" {name}=\"{}\"", text_from_environment(name)?)))
+            .collect()
+    }
+
     /// Runs the seeds that the environment selects. If there are at least `seed_count`, each event in `minimums` must
     /// occur at least the given number of times.
     pub(crate) fn run_and_check(&self, minimums: &[(&str, u64)]) {
@@ -61,6 +124,7 @@ impl SeedKind {
             if let Some(summary) = &timeline.summary {
                 println!("{summary:#?}");
             }
+            print!("{}", self.describe_seed(seed));
             timeline.save(&format!("{}-{seed}", self.name));
             if let Some(failure) = timeline.failure {
                 panic!("seed {seed}: {failure}");
@@ -77,7 +141,10 @@ impl SeedKind {
             Some(_) => self.seed_count,
         };
         let count = number_from_environment("SEEDS").unwrap_or(default_count);
+        let speedometer = Speedometer::start();
         let summaries = self.run_all(first..first + count);
+        let speed =
+            speedometer.report(summaries.values().map(|summary| summary.simulated_time).sum());
 
         // In the quick tier, `a_seed_is_a_run` alone checks that runs are deterministic.
         if count > QUICK_SEEDS {
@@ -94,10 +161,9 @@ impl SeedKind {
         for (name, count) in &counts {
             println!("{count:9} {name}");
         }
-        let seconds: u64 = summaries.values().map(|summary| summary.simulated_time / SECOND).sum();
         let last = (first + count).saturating_sub(1);
         let name = self.name;
-        println!("{count} {name} seeds passed ({first} to {last}) in {seconds} simulated seconds");
+        println!("{count} {name} seeds passed ({first} to {last}): {speed}");
 
         let low_coverage: Vec<u64> = summaries
             .values()
@@ -108,7 +174,7 @@ impl SeedKind {
             low_coverage.len() as u64 <= count / 100,
             "too many seeds have low coverage: {low_coverage:?}"
         );
-        if count >= self.seed_count {
+        if count >= self.seed_count && self.overrides().is_empty() {
             let required =
                 self.required_events.iter().map(|name| (*name, 1)).chain(minimums.iter().copied());
             let is_rare = |(name, minimum): &(&str, u64)| counts.get(name).unwrap_or(&0) < minimum;
@@ -130,15 +196,10 @@ impl SeedKind {
 
         // A closure, so that the lock is released before the body of the `while let` runs.
         let next_seed = || seeds.lock().next();
-        let work = || {
+        on_all_cores(|| {
             while let Some(seed) = next_seed() {
-                let outcome = run((self.settings)(seed));
+                let outcome = self.run_seed(seed);
                 outcomes.lock().insert(seed, outcome);
-            }
-        };
-        std::thread::scope(|scope| {
-            for _ in 0..cores() {
-                scope.spawn(work);
             }
         });
 
@@ -149,12 +210,7 @@ impl SeedKind {
                 Ok(summary) => {
                     summaries.insert(seed, summary);
                 }
-                Err(failure) => {
-                    failures += &format!(
-                        "\n{failure}\nto replay it: make sim KIND={} SEED={seed}",
-                        self.name
-                    );
-                }
+                Err(failure) => failures += &format!("\n{failure}"),
             }
         }
         assert!(failures.is_empty(), "{failures}");

@@ -8,6 +8,7 @@
 
 use skerry_base::time::splitmix64;
 use skerry_quick_tests as _;
+use skerry_sim::swarm::{self, Overrides, Selection};
 use skerry_sim::trace::SECOND;
 use skerry_sim::{Settings, Summary, long_faults};
 
@@ -20,6 +21,7 @@ mod lease_model;
 mod message_counts;
 mod planted;
 mod thin_links;
+mod timed;
 mod timeline;
 mod watches;
 
@@ -695,6 +697,26 @@ const FULL_DISK: SeedKind = SeedKind {
 #[test]
 fn full_disk_seeds_hold() {
     FULL_DISK.run_and_check(&[]);
+}
+
+const SWARM: SeedKind = SeedKind {
+    name: "swarm",
+    settings: |seed| swarm_selection(seed).settings(),
+    seed_count: 150,
+    regression_seeds: &[],
+    has_low_coverage: |_| false,
+    required_events: &[],
+};
+
+fn swarm_selection(seed: u64) -> Selection {
+    Selection::draw(seed, &Overrides::from_environment())
+}
+
+/// All checks hold under any combination of features, raft settings, faults and workloads.
+#[test]
+fn swarm_seeds_hold() {
+    let minimums: Vec<_> = swarm::optional_events().map(|name| (name, 1)).collect();
+    SWARM.run_and_check(&minimums);
 }
 
 /// The same seed always produces the same run, and different seeds produce different runs.

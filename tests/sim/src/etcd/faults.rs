@@ -20,7 +20,6 @@ use skerry_storage::txn::commands::delete_range::UnsafeDestroyRange;
 use super::history::History;
 use super::requests::{LONG_TTL_SECONDS, lease_ttl_seconds};
 use super::{EtcdEvent, TENANTS};
-use crate::clients::{KEYS, split_key_before};
 use crate::faults::ActorKind;
 use crate::invariants::{InvariantViolation, NO_ROW_LEFT, ensure};
 use crate::scheduler::Step;
@@ -60,26 +59,28 @@ impl World {
         }
 
         match choice {
-            0..70 => {
+            0..70 if !self.settings.scheduler_driven => {
                 let step = self.scheduler.step_for((*leader.region).clone(), leader.peer, false);
-                if let Some(step) = step {
+                if let Some(step) = step
+                    && step.workload().is_none_or(|name| self.count_if_enabled(name))
+                {
                     self.schedule_step(step);
                 }
             }
-            70..74 => {
-                self.trace.count("etcd: split tried");
+            70..74 if self.count_if_enabled("etcd: split tried") => {
                 let inner_key = [&tenant.start_key()[..], b"l"].concat();
                 self.request_tenant_split(&leader, vec![inner_key.into()]);
             }
-            74..78 => self.destroy_range(node),
-            78 => {
-                self.trace.count("fault: tenant's leader stalls");
+            74..78 if self.count_if_enabled("etcd: range destroyed around tenants") => {
+                self.destroy_range(node)
+            }
+            78 if self.count_if_enabled("fault: tenant's leader stalls") => {
                 self.last_fault_at = self.now + self.rng.between(2 * SECOND, 4 * SECOND);
                 self.stall(node, ActorKind::Workers, self.last_fault_at);
             }
             // Hang a read-only batch. It proposes nothing, so no check of the term protects it from a change of
             // leader.
-            80..100 => {
+            80..100 if self.count_if_enabled("etcd: read-only batch hangs") => {
                 self.etcd_server(node).service.host.hangs_on_next_view.store(true, Relaxed);
                 self.call_etcd(node, tenant, Request::LeaseLeases(Default::default()));
             }
@@ -107,9 +108,8 @@ impl World {
     /// Destroys a range that covers all tenants on one store. The range starts after the keys of the TiKV clients,
     /// whose history is checked too.
     fn destroy_range(&mut self, node: usize) {
-        self.trace.count("etcd: range destroyed around tenants");
         let command =
-            UnsafeDestroyRange { start: split_key_before(KEYS), end: vec![0xff; 32].into() };
+            UnsafeDestroyRange { start: Bytes::from_static(b"zz"), end: vec![0xff; 32].into() };
         for range in command.raw_ranges(ApiVersion::V1).expect("the range has both bounds") {
             // If this fails because the disk has lost power, the store notices when it next runs.
             let _ = self.nodes[node].disk().engine().destroy_range(ColumnFamily::Raw, &range);
@@ -185,7 +185,9 @@ impl World {
             state.removed == state.revision
         })?;
         self.run_until_tenants("tenants hibernate", |world, history| {
-            world.tenant_leader(history.id()).is_some_and(|(_, leader)| leader.is_hibernating)
+            world
+                .tenant_leader(history.id())
+                .is_some_and(|(_, leader)| leader.is_hibernating || !world.may_hibernate())
         })?;
 
         for history in &shared.histories {

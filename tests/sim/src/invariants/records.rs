@@ -343,6 +343,11 @@ impl TxnInvariants {
         })
     }
 
+    /// Starts tracking a store that has joined the cluster.
+    pub fn add_store(&mut self) {
+        self.max_ts.push((0, Ts::ZERO));
+    }
+
     /// Checks that a store's `max_ts` has not decreased since it started.
     pub fn check_max_ts(
         &mut self,

@@ -26,6 +26,8 @@ const STEP_DISRUPTION_PERCENT: u64 = 10;
 /// The percentage of leader transfers that are disrupted at their last message.
 const TRANSFER_DISRUPTION_PERCENT: u64 = 20;
 
+const DISRUPTION_DURATION_MAX: Moment = 4 * SECOND;
+
 impl World {
     pub(super) fn add_filter(&mut self, filter: MessageFilter) {
         self.trace.log(self.now, "!", || {
@@ -105,16 +107,22 @@ impl World {
         true
     }
 
-    fn should_disrupt(&mut self, percent: u64) -> bool {
-        self.settings.leases && self.is_fault_phase && self.rng.percent(percent)
+    /// Decides whether to inject the fault with the counter `name`, and records it if so.
+    fn should_disrupt(&mut self, name: &'static str, percent: u64) -> bool {
+        let is_possible =
+            self.is_fault_phase && (self.settings.leases || self.settings.disrupted_changes);
+        if !is_possible || !self.rng.percent(percent) || !self.count_if_enabled(name) {
+            return false;
+        }
+        self.last_fault_at = self.last_fault_at.max(self.now + DISRUPTION_DURATION_MAX);
+        true
     }
 
     /// Sometimes makes the leader or another member miss the end of the change that `step` begins.
     pub(crate) fn maybe_disrupt_step(&mut self, leader: usize, step: &Step) {
-        if !self.should_disrupt(STEP_DISRUPTION_PERCENT) {
+        if !self.should_disrupt("fault: disrupted change", STEP_DISRUPTION_PERCENT) {
             return;
         }
-        self.trace.count("fault: disrupted change");
 
         let end = self.now + self.rng.between(SECOND / 2, 3 * SECOND);
         if self.rng.percent(25) {
@@ -140,11 +148,10 @@ impl World {
     /// message until the leader has given up the transfer.
     pub(crate) fn maybe_disrupt_transfer(&mut self, leader: usize, message: &RaftMessage) {
         if peek_message_type(&message.message) != Some(MessageType::MsgTimeoutNow)
-            || !self.should_disrupt(TRANSFER_DISRUPTION_PERCENT)
+            || !self.should_disrupt("fault: disrupted transfer", TRANSFER_DISRUPTION_PERCENT)
         {
             return;
         }
-        self.trace.count("fault: disrupted transfer");
 
         let delay = if self.rng.percent(50) { self.rng.between(SECOND, 3 * SECOND) } else { 0 };
         let this_message = MessageFilter::isolate(leader, Traffic::Regions, self.now + 1);

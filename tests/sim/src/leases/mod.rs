@@ -98,7 +98,10 @@ impl World {
 
     /// Sometimes turns a read into a lease read at a replica that does not know yet that it has a successor.
     pub(crate) fn maybe_redirect_to_former_leader(&mut self, request: &mut Request) {
-        if !self.settings.leases || request.action != Action::Get {
+        if !self.settings.leases
+            || !self.settings.is_enabled("lease read")
+            || request.action != Action::Get
+        {
             return;
         }
 

@@ -45,7 +45,9 @@ impl World {
         let region_ids: Vec<u64> =
             self.invariants.statuses(node).map(|status| status.region.id).collect();
         let Some(region_id) = self.rng.choose(&region_ids) else { return };
-        if !self.nodes[node].is_active(self.now) {
+        if !self.nodes[node].is_active(self.now)
+            || !self.count_if_enabled("fault: corrupted replica")
+        {
             return;
         }
 

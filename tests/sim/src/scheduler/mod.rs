@@ -80,6 +80,21 @@ pub struct Step {
     pub command: Command,
 }
 
+impl Step {
+    /// Returns the optional workload that a step of the random operator belongs to. A move that has begun must be
+    /// completed, so only its first step is optional.
+    pub(super) fn workload(&self) -> Option<&'static str> {
+        match self.command {
+            Command::Splits(_) => Some("workload: split"),
+            Command::TransferLeader(_) => Some("workload: leader transfer"),
+            Command::ChangePeerV2(_) if has_three_voters(&self.region) => {
+                Some("workload: replica move")
+            }
+            _ => None,
+        }
+    }
+}
+
 /// The production scheduler's state, with a simulated disk and clock, and the random operator.
 pub struct Scheduler {
     cluster: Cluster,

@@ -71,9 +71,10 @@ pub(super) fn config(controls_placement: bool, merges: bool) -> SchedulerConfig 
 
 impl Scheduler {
     /// Plans a store replacement and adds the shuffling balancers, in the seeds that have them.
-    fn start_scheduling(&mut self, seed: u64) {
-        self.replacement = StoreReplacement::from_seed(seed);
-        if seed.is_multiple_of(3) {
+    fn start_scheduling(&mut self, settings: &Settings) {
+        self.replacement =
+            settings.store_replacement.then(|| StoreReplacement::from_seed(settings.seed));
+        if settings.shuffling {
             for name in [BalancerName::ShuffleLeader, BalancerName::ShuffleRegion] {
                 self.decide(|cluster| cluster.add_balancer(name, None));
             }
@@ -234,7 +235,7 @@ impl Scheduler {
 impl World {
     /// Sets up a scheduler-driven run, and schedules the first tick.
     pub(crate) fn start_scheduling(&mut self) {
-        self.scheduler.start_scheduling(self.settings.seed);
+        self.scheduler.start_scheduling(&self.settings);
         if self.settings.zones {
             self.assign_zones();
         }
@@ -289,24 +290,30 @@ impl World {
 
     /// Sometimes crashes or deposes the scheduler, or stops a store for long enough that it counts as down.
     fn inject_scheduling_faults(&mut self) {
-        if self.rng.below(1_000) < CRASH_PER_MILLE && !self.scheduler.is_unavailable(self.now) {
+        if self.rng.below(1_000) < CRASH_PER_MILLE
+            && !self.scheduler.is_unavailable(self.now)
+            && self.count_if_enabled("fault: scheduler crash")
+        {
             let downtime = self.rng.between(100 * MILLISECOND, 3 * SECOND);
             self.scheduler.crash(self.now, downtime);
-            self.trace.count("fault: scheduler crash");
             self.trace.log(self.now, "scheduler", || "loses power".to_string());
         }
 
-        if self.rng.below(1_000) < FAILOVER_PER_MILLE && !self.scheduler.is_unavailable(self.now) {
+        if self.rng.below(1_000) < FAILOVER_PER_MILLE
+            && !self.scheduler.is_unavailable(self.now)
+            && self.count_if_enabled("fault: scheduler deposed")
+        {
             self.scheduler.depose(self.now, self.now + self.rng.between(SECOND, 2 * SECOND));
-            self.trace.count("fault: scheduler deposed");
         }
 
         let all_active = self.nodes.iter().all(|node| node.is_active(self.now));
-        if self.rng.below(1_000) < STORE_OUTAGE_PER_MILLE && all_active {
+        if self.rng.below(1_000) < STORE_OUTAGE_PER_MILLE
+            && all_active
+            && self.count_if_enabled("fault: store loss")
+        {
             let node = self.rng.index(self.nodes.len());
             let downtime = self.rng.between(8 * SECOND, 15 * SECOND);
             self.lose_power_until(node, self.now + downtime);
-            self.trace.count("fault: store loss");
         }
     }
 

@@ -3,7 +3,7 @@
 //!
 //! * The clock of the scheduler's machine jumps by hours or years, and may still be wrong at the next start.
 //! * The scheduler starts from an old copy of its disk. This happens at most once, and only in scheduler-driven runs
-//!   without merges, an upgrade or a store replacement.
+//!   without transactions, merges, an upgrade or a store replacement.
 //!
 //! After a start, the scheduler is unavailable until the clock readings in heartbeats have established the time.
 //!
@@ -236,6 +236,8 @@ impl World {
     fn inject_startup_faults(&mut self) {
         let Scheduler { startup, engine, cluster, replacement, .. } = &mut self.scheduler;
         let may_roll_back = self.settings.scheduler_driven
+            && self.settings.is_enabled("fault: old copy of the scheduler")
+            && !self.settings.transactions
             && !self.settings.merges
             && !self.settings.upgrade
             && replacement.is_none();
@@ -244,7 +246,10 @@ impl World {
         }
 
         let draw = startup.rng.below(1_000);
-        let event = if draw < CLOCK_JUMP_PER_MILLE {
+        let event = if draw < CLOCK_JUMP_PER_MILLE
+            && self.settings.is_enabled("fault: wrong scheduler clock")
+        {
+            self.trace.count("fault: wrong scheduler clock");
             startup.wall_clock.jump(&mut startup.rng)
         } else if draw < CLOCK_JUMP_PER_MILLE + ROLLBACK_PER_MILLE
             && self.scheduler.roll_back(self.now)

@@ -25,21 +25,17 @@ pub(super) struct StoreReplacement {
 }
 
 impl StoreReplacement {
-    /// Plans a replacement at random times. Returns `None` for odd seeds, which have no replacement.
-    pub(super) fn from_seed(seed: u64) -> Option<StoreReplacement> {
-        if !seed.is_multiple_of(2) {
-            return None;
-        }
-
+    /// Plans a replacement at random times.
+    pub(super) fn from_seed(seed: u64) -> StoreReplacement {
         let mut rng = Rng::for_purpose(seed, "turnover");
-        Some(StoreReplacement {
+        StoreReplacement {
             leaves_at: rng.between(8 * SECOND, 35 * SECOND),
             joins_at: rng.between(8 * SECOND, 35 * SECOND),
             leaving_store: None,
             has_joined: false,
             is_tombstone: false,
             rng,
-        })
+        }
     }
 }
 
@@ -128,6 +124,7 @@ impl World {
             self.nodes.push(Node::new(node, store));
             self.network.add_store();
             self.invariants.add_store();
+            self.add_txn_store(node);
             self.queue.schedule(self.now, Event::Start { node });
         }
     }

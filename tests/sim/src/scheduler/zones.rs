@@ -135,13 +135,13 @@ impl World {
 
         if self.rng.below(1_000) < ZONE_LOSS_PER_MILLE
             && self.nodes.iter().all(|node| node.is_active(self.now))
+            && self.count_if_enabled("fault: zone loss")
         {
             let store = self.nodes[self.rng.index(self.nodes.len())].id;
             let end = self.now + self.rng.between(2 * SECOND, 12 * SECOND);
             for node in self.nodes_in_zone_of(store) {
                 self.lose_power_until(node, end);
             }
-            self.trace.count("fault: zone loss");
         }
     }
 

@@ -57,27 +57,31 @@ impl World {
 
         if self.rng.below(1_000) < SCHEDULER_CRASH_PER_MILLE
             && !self.scheduler.is_unavailable(self.now)
+            && self.count_if_enabled("fault: scheduler crash")
         {
             let duration = self.rng.between(50 * MILLISECOND, 2 * SECOND);
             self.scheduler.crash(self.now, duration);
-            self.trace.count("fault: scheduler crash");
             self.trace.log(self.now, "scheduler", || "loses power".to_string());
         }
 
-        if self.rng.below(1_000) < CLOCK_JUMP_PER_MILLE {
+        if self.rng.below(1_000) < CLOCK_JUMP_PER_MILLE
+            && self.count_if_enabled("fault: wrong scheduler clock")
+        {
             self.scheduler.jump_clock();
         }
-        if self.rng.below(1_000) < HANG_PER_MILLE {
+        if self.rng.below(1_000) < HANG_PER_MILLE
+            && self.settings.is_enabled("fault: executor hangs")
+        {
             self.hang_executor();
         }
 
         if self.settings.watches
             && self.txns().profile.has_extended_features
             && self.rng.below(1_000) < STALL_PER_MILLE
+            && self.count_if_enabled("fault: leaders deposed unawares")
         {
             let node = self.rng.index(self.nodes.len());
             let end = self.now + 4 * SECOND;
-            self.trace.count("fault: leaders deposed unawares");
             self.last_fault_at = self.last_fault_at.max(end);
             self.stall(node, ActorKind::Workers, end);
         }

@@ -153,7 +153,10 @@ impl World {
             return Ok(());
         }
 
-        if self.is_fault_phase && self.rng.below(1_000) < RAISE_PER_MILLE {
+        if self.is_fault_phase
+            && self.rng.below(1_000) < RAISE_PER_MILLE
+            && self.count_if_enabled("workload: garbage collection")
+        {
             // Runs with watches usually keep versions longer, so that most watches can resume after a fault.
             let factor = if self.settings.watches && !self.rng.percent(10) { 6 } else { 1 };
             let lifetime = factor * self.rng.between(GC_LIFETIME_MIN, GC_LIFETIME_MAX);

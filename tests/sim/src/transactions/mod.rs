@@ -53,6 +53,7 @@ use super::invariants::{
 use super::queue::Event;
 use super::trace::{MILLISECOND, Moment, SECOND};
 use super::world::World;
+use crate::Settings;
 use crate::checker::isolation::{CheckStats, check};
 use crate::timeline::{Category, hooks};
 
@@ -179,7 +180,8 @@ struct ClientHandle {
 }
 
 impl Transactions {
-    pub(super) fn new(clients: usize, stores: usize, seed: u64) -> Transactions {
+    pub(super) fn new(settings: &Settings) -> Transactions {
+        let Settings { clients, stores, seed, .. } = *settings;
         let new_client = |_| ClientHandle {
             incarnation: 0,
             future: None,
@@ -190,7 +192,7 @@ impl Transactions {
             // One extra client does the final cleanup and reads.
             clients: (0..=clients).map(new_client).collect(),
             shared: Rc::default(),
-            profile: WorkloadProfile::from_seed(seed),
+            profile: WorkloadProfile::new(settings),
             records: TxnInvariants::new(stores),
             cycles: DeadlockInvariants::default(),
             rng: Rng::for_purpose(seed, "happenings"),
@@ -273,6 +275,14 @@ impl World {
         for node in 0..self.nodes.len() {
             self.schedule_txn_event(SECOND / 2, TxnEvent::GcReport { node });
         }
+    }
+
+    /// Makes a store that has joined the cluster serve transactions, if the run has them.
+    pub(super) fn add_txn_store(&mut self, node: usize) {
+        let Some(txns) = &mut self.transactions else { return };
+        txns.records.add_store();
+        self.nodes[node].serve_transactions(&self.settings);
+        self.schedule_txn_event(self.now, TxnEvent::GcReport { node });
     }
 
     pub(super) fn handle_txn_event(&mut self, event: TxnEvent) -> Result<(), InvariantViolation> {
@@ -386,13 +396,12 @@ impl World {
 
     /// Starts a new incarnation of a client. Its number and the kind of run determine its role.
     fn start_txn_client(&mut self, number: usize) -> Result<(), InvariantViolation> {
-        let crate::Settings { seed, backups, hostile, watches, .. } = self.settings;
+        let Settings { seed, backups, backup_log, hostile, watches, .. } = self.settings;
         let txns = self.txns();
         let is_final_client = number + 1 == txns.clients.len();
         let shared = txns.shared.clone();
         let profile = txns.profile.clone();
-        // Only half of the seeds record a backup log: its watches raise `max_ts`, which hides other bugs.
-        shared.backup_log.borrow_mut().is_enabled = matches!(seed % 4, 0 | 3);
+        shared.backup_log.borrow_mut().is_enabled = backup_log;
 
         let handle = &mut txns.clients[number];
         handle.incarnation += 1;
@@ -456,7 +465,7 @@ impl World {
         incarnation: u64,
         delivery: Delivery,
     ) -> Result<(), InvariantViolation> {
-        let is_fault_phase = self.is_fault_phase;
+        let may_crash = self.is_fault_phase && self.settings.is_enabled("txn: client died");
         let now = self.now;
         // The consumer of a watch gets far more deliveries than other clients, so each is less likely to crash it.
         let draw_range =
@@ -467,7 +476,7 @@ impl World {
             return Ok(());
         }
 
-        if is_fault_phase && txns.rng.below(draw_range) < CLIENT_CRASH_PER_MILLE {
+        if may_crash && txns.rng.below(draw_range) < CLIENT_CRASH_PER_MILLE {
             client.future = None;
             let start_ts = client.progress.current_start_ts.get();
             txns.shared.abandoned_txns.borrow_mut().insert(start_ts);
@@ -590,11 +599,12 @@ impl World {
         let mut breaks_after = CONNECTION_TIMEOUT + rpc.message.extra_timeout();
         if self.is_fault_phase && matches!(name, "prewrite" | "flush") {
             match self.rng.below(1_000) {
-                0..STRAGGLER_PER_MILLE => {
-                    self.trace.count("txn: prewrite straggles");
+                0..STRAGGLER_PER_MILLE if self.count_if_enabled("txn: prewrite straggles") => {
                     delay += self.rng.below(CONNECTION_TIMEOUT - 100 * MILLISECOND);
                 }
-                STRAGGLER_PER_MILLE..LEADER_CHANGE_THRESHOLD => {
+                STRAGGLER_PER_MILLE..LEADER_CHANGE_THRESHOLD
+                    if self.settings.is_enabled("fault: ignorant heir") =>
+                {
                     self.transfer_to_lowest_max_ts(region);
                     delay += self.rng.below(100 * MILLISECOND);
                 }
@@ -602,12 +612,16 @@ impl World {
             }
         }
 
-        if self.is_fault_phase && self.rng.below(1_000) < DELAY_PER_MILLE {
-            self.trace.count("txn: request late");
+        if self.is_fault_phase
+            && self.rng.below(1_000) < DELAY_PER_MILLE
+            && self.count_if_enabled("txn: request late")
+        {
             delay += self.rng.below(2 * SECOND);
         }
-        if self.is_fault_phase && self.rng.below(1_000) < DISCONNECT_PER_MILLE {
-            self.trace.count("txn: request outlives its connection");
+        if self.is_fault_phase
+            && self.rng.below(1_000) < DISCONNECT_PER_MILLE
+            && self.count_if_enabled("txn: request outlives its connection")
+        {
             breaks_after = delay;
             delay = self.rng.between(100, SECOND);
         }

@@ -18,6 +18,7 @@
 //! Every value has a unique part, so a read identifies the write it saw. Keys start with different letters, so that
 //! regions are split between them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,7 +28,9 @@ use skerry_client::{CommitMode, Error, ErrorKind, Options, Result};
 
 use super::client::{App, Txn};
 use super::dialect::Dialect;
+use super::transport::ClientLink;
 use super::{backup_log, backups, deletions, hostile, raw_pairs};
+use crate::Settings;
 use crate::clients::KEYS;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
@@ -60,10 +63,6 @@ const DEADLOCK_WAIT_MS_MAX: u64 = 3_900;
 /// The size at which a list starts over. Long values are stored apart from short ones.
 const LIST_BYTES_MAX: usize = 330;
 
-/// From this seed on, every second seed uses the empty key. Lower seeds do not, so that the regression seeds among
-/// them still reproduce their bugs.
-const EMPTY_KEY_SEEDS_FROM: u64 = 2_000_000;
-
 /// The keys and the workload mix of one run.
 #[derive(Clone, Debug)]
 pub(super) struct WorkloadProfile {
@@ -81,18 +80,20 @@ pub(super) struct WorkloadProfile {
     pessimistic_percent: u64,
     /// Whether the run uses pipelining, shared locks and stale reads.
     pub(super) has_extended_features: bool,
+    /// The counters of the workloads and modes that the run does without.
+    disabled: BTreeSet<&'static str>,
 }
 
 impl WorkloadProfile {
-    pub(super) fn from_seed(seed: u64) -> WorkloadProfile {
-        let mut rng = Rng::for_purpose(seed, "errands");
+    pub(super) fn new(settings: &Settings) -> WorkloadProfile {
+        let mut rng = Rng::for_purpose(settings.seed, "errands");
         let account_count = rng.between(3, 6);
         let list_count = rng.between(2, 8);
         let key_count = account_count + list_count + INDEX_ENTRIES + LOCK_KEYS;
         let step = KEYS / key_count;
         let mut keys: Vec<Bytes> =
             (0..key_count).map(|number| crate::clients::key(number * step)).collect();
-        if seed >= EMPTY_KEY_SEEDS_FROM && seed.is_multiple_of(2) {
+        if settings.empty_key {
             keys[0] = Bytes::new();
         }
 
@@ -105,12 +106,22 @@ impl WorkloadProfile {
             lists,
             index_entries,
             lock_keys,
-            has_extended_features: seed.is_multiple_of(3),
+            has_extended_features: settings.extended_transactions,
+            disabled: settings.disabled.clone(),
             deadlock_percent: rng.choose(&[3, 10, 30]).expect("the list is not empty"),
             index_percent: rng.choose(&[5, 20, 50]).expect("the list is not empty"),
             pause_max: rng.choose(&[5, 40, 120]).expect("the list is not empty") * MILLISECOND,
             pessimistic_percent: rng.choose(&[20, 50, 80]).expect("the list is not empty"),
         }
+    }
+
+    /// Returns whether a workload or mode is enabled in this run, and if so counts one occurrence.
+    fn count_if_enabled(&self, link: &ClientLink, name: &'static str) -> bool {
+        let is_enabled = !self.disabled.contains(name);
+        if is_enabled {
+            link.count(name);
+        }
+        is_enabled
     }
 
     /// Returns all keys that the workloads use.
@@ -138,6 +149,27 @@ enum Workload {
     SharedLock,
 }
 
+impl Workload {
+    /// Returns the name of the workload's counter.
+    fn name(self) -> &'static str {
+        match self {
+            Workload::OpenAccounts => "workload: open accounts",
+            Workload::Transfer => "workload: transfer",
+            Workload::Audit => "workload: audit",
+            Workload::Scan => "workload: scan",
+            Workload::Append => "workload: append",
+            Workload::BlindWrite => "workload: blind write",
+            Workload::WriteSkew => "workload: write skew",
+            Workload::Removal => "workload: removal",
+            Workload::Drain => "workload: drain",
+            Workload::Index => "workload: index",
+            Workload::FutureRead => "workload: future read",
+            Workload::Deadlock => "workload: deadlock",
+            Workload::SharedLock => "workload: shared lock",
+        }
+    }
+}
+
 /// Returns the random number generator for one incarnation of a client.
 pub(super) fn client_rng(seed: u64, number: usize, incarnation: u64) -> Rng {
     Rng::for_purpose(splitmix64(seed ^ incarnation << 32) ^ number as u64, "transactions")
@@ -163,7 +195,7 @@ pub(super) async fn run_client(
         let workload = if retries_deadlock {
             Workload::Deadlock
         } else {
-            choose_workload(&mut app.rng, &profile)
+            choose_enabled_workload(&mut app, &profile)
         };
         let Ok(mut txn) = begin(&mut app, &profile, workload).await else { continue };
         if has_hostile {
@@ -213,6 +245,16 @@ async fn try_transaction(app: &mut App, work: impl AsyncFnOnce(&mut Txn) -> Resu
     app.finish(txn, work_result).await.is_ok()
 }
 
+/// Picks a random workload that is enabled. `OpenAccounts` always is.
+fn choose_enabled_workload(app: &mut App, profile: &WorkloadProfile) -> Workload {
+    loop {
+        let workload = choose_workload(&mut app.rng, profile);
+        if profile.count_if_enabled(&app.link, workload.name()) {
+            return workload;
+        }
+    }
+}
+
 /// Picks a random workload. Those with a percentage of their own take precedence over the fixed mix.
 fn choose_workload(rng: &mut Rng, profile: &WorkloadProfile) -> Workload {
     match rng.below(100) {
@@ -235,13 +277,18 @@ fn choose_workload(rng: &mut Rng, profile: &WorkloadProfile) -> Workload {
 
 /// Begins a transaction with random options and a random dialect.
 async fn begin(app: &mut App, profile: &WorkloadProfile, workload: Workload) -> Result<Txn> {
+    let is_enabled = |name| profile.count_if_enabled(&app.link, name);
     let rng = &mut app.rng;
     let is_pessimistic = matches!(workload, Workload::Deadlock | Workload::SharedLock)
-        || rng.percent(profile.pessimistic_percent);
+        || (rng.percent(profile.pessimistic_percent)
+            && is_enabled("workload: pessimistic locking"));
     let modes = [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async];
-    let mut options = Options::default()
-        .with_commit(rng.choose(&modes).expect("the list is not empty"))
-        .with_timeout(Duration::from_secs(5));
+    let mode = match rng.choose(&modes).expect("the list is not empty") {
+        CommitMode::OnePhase if is_enabled("workload: one-phase commit") => CommitMode::OnePhase,
+        CommitMode::Async if is_enabled("workload: async commit") => CommitMode::Async,
+        _ => CommitMode::TwoPhase,
+    };
+    let mut options = Options::default().with_commit(mode).with_timeout(Duration::from_secs(5));
 
     let mut dialect = Dialect::default();
     if !rng.percent(NO_DIALECT_PERCENT) {

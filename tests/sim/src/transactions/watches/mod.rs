@@ -167,7 +167,9 @@ impl World {
 
     /// Checks that watches keep advancing while all regions hibernate, and that their mirrors equal the stores' data.
     pub(crate) fn check_watches_settle(&mut self) -> Result<(), InvariantViolation> {
-        self.check_watched_regions_hibernate()?;
+        if self.may_hibernate() {
+            self.check_watched_regions_hibernate()?;
+        }
         self.check_checkpoints_catch_up()?;
 
         let consumers = self.txns().shared.watches.borrow().current.clone();
