@@ -172,7 +172,9 @@ fn apply(regions: &mut BTreeMap<u64, RegionLog>, batch: &[LogOperation]) {
         match operation {
             LogOperation::Append(region, entries) => {
                 let log = regions.entry(*region).or_default();
-                if let Some(first) = entries.first() {
+                if let Some(first) = entries.first()
+                    && log.bounds().is_some_and(|bounds| first.index <= bounds.last)
+                {
                     let overwritten = log.entries.split_off(&first.index);
                     drop(overwritten);
                 }

@@ -83,7 +83,7 @@ use self::deadlocks::DetectorEvent;
 use self::gc::StatusQuery;
 use self::mailbox::{Delivery, Effect, Outbox, Rpc, Slot};
 use self::resolved_ts::RoundEvent;
-use self::server::TimestampRequest;
+use self::server::{Timer, TimestampRequest};
 use self::transport::{ClientLink, SimTransport};
 use self::workloads::WorkloadProfile;
 
@@ -127,7 +127,7 @@ pub(super) enum TxnEvent {
     /// An executor's tasks are polled.
     Poll { node: usize, incarnation: u64 },
     /// A timer of an executor expires.
-    TimerFires { node: usize, incarnation: u64, timer: Slot<()> },
+    TimerFires { node: usize, timer: Timer },
     /// A request's deadline passes.
     Deadline { node: usize, incarnation: u64, task: u64 },
     /// A fault may be injected.
@@ -306,11 +306,9 @@ impl World {
                 self.deliver_txn_request(client, incarnation, rpc)?;
             }
             TxnEvent::Poll { node, incarnation } => self.poll_executor(node, incarnation)?,
-            TxnEvent::TimerFires { node, incarnation, timer } => {
-                if let Some(server) = self.txn_server(node, incarnation) {
-                    server.fire_timer(timer);
-                    self.wake_executor(node);
-                }
+            TxnEvent::TimerFires { node, timer } => {
+                drop(timer);
+                self.wake_executor(node);
             }
             TxnEvent::Deadline { node, incarnation, task } => {
                 if let Some(server) = self.txn_server(node, incarnation) {

@@ -15,7 +15,7 @@
 //! A task is dropped when its deadline passes, as in the gRPC service. Power loss drops all tasks.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -59,7 +59,7 @@ use tokio::sync::oneshot;
 
 use super::deadlocks::{DeadlockState, DetectorOutput};
 use super::gc::{StatusQuery, StatusQueryQueue};
-use super::mailbox::{Delivery, Slot};
+use super::mailbox::Delivery;
 use super::resolved_ts::ResolvedTsRounds;
 use super::service::{self, KvService};
 use super::{dialect, hostile, observe};
@@ -86,7 +86,7 @@ const GC_STEP_DELAY: Moment = MILLISECOND / 2;
 pub(super) type TaskFuture = Pin<Box<dyn Future<Output = Delivery>>>;
 
 /// Timers that the service has set, and that the world has not scheduled yet.
-type PendingTimers = Arc<Mutex<Vec<(Moment, oneshot::Sender<()>)>>>;
+type PendingTimers = Arc<Mutex<Vec<(Moment, Timer)>>>;
 
 /// A request to a store. `Get` and `Flush` come from a [dialect](super::dialect).
 #[derive(Clone)]
@@ -158,6 +158,7 @@ pub struct Server {
     led_regions: Arc<Mutex<Vec<Arc<Region>>>>,
     is_gc_running: Rc<Cell<bool>>,
     tasks: BTreeMap<u64, Task>,
+    woken: WokenTasks,
     /// The last task id that was assigned. Ids are never reused.
     next_task: u64,
     side_channel: Rc<RefCell<SideChannel>>,
@@ -174,9 +175,26 @@ pub struct Server {
 
 struct Task {
     future: TaskFuture,
-    woken: Arc<WakeFlag>,
+    waker: Waker,
     owner: TaskOwner,
 }
+
+/// The ids of the tasks that have been woken since their last poll.
+type WokenTasks = Arc<Mutex<BTreeSet<u64>>>;
+
+struct TaskWaker {
+    id: u64,
+    woken: WokenTasks,
+}
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        self.woken.lock().insert(self.id);
+    }
+}
+
+/// Ends a sleep when it is dropped.
+pub(crate) type Timer = oneshot::Sender<()>;
 
 /// The number and incarnation of the client that a task serves; `None` for internal tasks.
 pub(super) type TaskOwner = Option<(usize, u64)>;
@@ -184,7 +202,7 @@ pub(super) type TaskOwner = Option<(usize, u64)>;
 /// The tasks' side channel to the world: timers and observations.
 #[derive(Default)]
 pub(super) struct SideChannel {
-    pub(super) timers: Vec<(Moment, Slot<()>)>,
+    pub(super) timers: Vec<(Moment, Timer)>,
     pub(super) observations: Vec<Observation>,
     /// Whether this poll has delivered a view that a hang had held.
     hang_has_ended: bool,
@@ -217,7 +235,7 @@ pub(super) enum Observation {
 /// The output of a poll.
 pub(super) struct PollOutput {
     pub(super) finished: Vec<(TaskOwner, Delivery)>,
-    pub(super) timers: Vec<(Moment, Slot<()>)>,
+    pub(super) timers: Vec<(Moment, Timer)>,
     pub(super) observations: Vec<Observation>,
     pub(super) timestamp_requests: Vec<TimestampRequest>,
     pub(super) status_queries: Vec<StatusQuery>,
@@ -291,6 +309,7 @@ impl Server {
             led_regions,
             is_gc_running: Rc::default(),
             tasks: BTreeMap::new(),
+            woken: WokenTasks::default(),
             next_task: 0,
             side_channel: Rc::default(),
             lock_waits: BTreeMap::new(),
@@ -422,8 +441,10 @@ impl Server {
     /// Spawns a task and returns its id.
     pub(super) fn spawn(&mut self, owner: TaskOwner, future: TaskFuture) -> u64 {
         self.next_task += 1;
-        let woken = Arc::new(WakeFlag(AtomicBool::new(true)));
-        self.tasks.insert(self.next_task, Task { future, woken, owner });
+        let waker =
+            Waker::from(Arc::new(TaskWaker { id: self.next_task, woken: self.woken.clone() }));
+        waker.wake_by_ref();
+        self.tasks.insert(self.next_task, Task { future, waker, owner });
         self.next_task
     }
 
@@ -435,10 +456,9 @@ impl Server {
 
     /// Whether a poll has work to do.
     pub(super) fn has_runnable_tasks(&self) -> bool {
-        let is_woken = |task: &Task| task.woken.0.load(Ordering::Relaxed);
         !self.delayed_storage.held.lock().is_empty()
             || self.deadlocks.has_messages()
-            || self.tasks.values().any(is_woken)
+            || !self.woken.lock().is_empty()
     }
 
     /// Returns the earliest time at which tasks can run.
@@ -450,29 +470,13 @@ impl Server {
     pub(super) fn poll(&mut self, mut draw_view_delay: impl FnMut() -> Moment) -> PollOutput {
         let mut finished = Vec::new();
         loop {
-            // Production code must be `Send`, so it can only queue its views and timers. Each becomes a task here.
+            // Production code must be `Send`, so it can only queue its views. Each becomes a task here.
             let held_views = std::mem::take(&mut *self.delayed_storage.held.lock());
             for (pending_view, reply) in held_views {
                 self.delay_view(pending_view, reply, draw_view_delay());
             }
 
-            let sleeps = std::mem::take(&mut *self.sleeps.lock());
-            for (duration, sender) in sleeps {
-                let side_channel = self.side_channel.clone();
-                let task = async move {
-                    sleep(&side_channel, duration).await;
-                    let _ = sender.send(());
-                    Box::new(|| {}) as Delivery
-                };
-                self.spawn(None, Box::pin(task));
-            }
-
-            let mut woken_ids = Vec::new();
-            for (&id, task) in &self.tasks {
-                if task.woken.0.swap(false, Ordering::Relaxed) {
-                    woken_ids.push(id);
-                }
-            }
+            let woken_ids = std::mem::take(&mut *self.woken.lock());
             // The read pool has no threads. It runs when all tasks are blocked, and may wake some of them.
             if woken_ids.is_empty() && !self.read_pool.run_next_slice() {
                 break;
@@ -480,8 +484,7 @@ impl Server {
 
             for id in woken_ids {
                 let Some(task) = self.tasks.get_mut(&id) else { continue };
-                let waker = Waker::from(task.woken.clone());
-                let poll = task.future.as_mut().poll(&mut Context::from_waker(&waker));
+                let poll = task.future.as_mut().poll(&mut Context::from_waker(&task.waker));
                 if let Poll::Ready(delivery) = poll {
                     finished.push((task.owner, delivery));
                     self.tasks.remove(&id);
@@ -491,6 +494,7 @@ impl Server {
 
         self.track_waits();
         let mut side_channel = self.side_channel.borrow_mut();
+        side_channel.timers.append(&mut self.sleeps.lock());
         PollOutput {
             finished,
             timers: std::mem::take(&mut side_channel.timers),
@@ -498,15 +502,6 @@ impl Server {
             timestamp_requests: std::mem::take(&mut *self.timestamps.pending.lock()),
             status_queries: self.status_queries.take(),
             outgoing: self.deadlocks.take_outgoing(),
-        }
-    }
-
-    /// Fires a timer. Its task resumes at the next poll.
-    pub(super) fn fire_timer(&mut self, timer: Slot<()>) {
-        timer.fill(());
-        // Slots have no wakers, so wake every task.
-        for task in self.tasks.values() {
-            task.woken.0.store(true, Ordering::Relaxed);
         }
     }
 
@@ -561,7 +556,7 @@ impl Runtime for ServiceRuntime {
         }
 
         self.sleeps.lock().push((duration, sender));
-        Box::pin(async { receiver.await.expect("timers are dropped only with their store") })
+        Box::pin(receiver.map(drop))
     }
 
     fn spawn(&self, _: BoxFuture<'static, ()>) {
@@ -601,9 +596,9 @@ pub(super) fn lock_holder(view: &dyn View, key: &Key) -> Option<Ts> {
 
 /// Suspends a task for a `duration` of simulated time.
 async fn sleep(side_channel: &Rc<RefCell<SideChannel>>, duration: Moment) {
-    let slot = Slot::new();
-    side_channel.borrow_mut().timers.push((duration, slot.clone()));
-    slot.take().await;
+    let (timer, expiry) = oneshot::channel();
+    side_channel.borrow_mut().timers.push((duration, timer));
+    let _ = expiry.await;
 }
 
 /// A waker that marks its task as runnable.

@@ -110,10 +110,7 @@ impl World {
         } = output;
 
         for (duration, timer) in timers {
-            self.schedule_txn_event(
-                self.now + duration,
-                TxnEvent::TimerFires { node, incarnation, timer },
-            );
+            self.schedule_txn_event(self.now + duration, TxnEvent::TimerFires { node, timer });
         }
         for request in timestamp_requests {
             self.trace.count("txn: fresh timestamp for a store");

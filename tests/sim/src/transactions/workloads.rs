@@ -189,7 +189,8 @@ pub(super) async fn run_client(
             run_backup_role(&mut app, &profile).await;
         }
         if !app.link.shared.has_active_clients.get() {
-            continue;
+            // Keep the client, whose last transaction may still be finishing in the background.
+            return std::future::pending().await;
         }
 
         let workload = if retries_deadlock {
