@@ -49,7 +49,7 @@ archive: setup ## Build all tests into target/tests.tar.zst, for other machines 
 	@.ci/setup --nextest
 	@tests/run archive
 
-sim: setup ## Run simulator seeds (SEEDS=500 KIND=governed), or show one (SEED=7) or a bug (PLANTED=StaleLease)
+sim: setup ## Run simulator seeds (SEEDS=500 KIND=swarm), or show one (SEED=7) or a bug (PLANTED=StaleLease)
 	@tests/run sim $(SEED_TESTS)
 
 lab: course ## Run and score the labs of a project (P=2b), or one lab (P=TestBasic2B)

@@ -37,6 +37,9 @@ jobs:
           echo "ADVISORY_DB=$RUNNER_TEMP/advisory-db" >>"$GITHUB_ENV"
       - if: matrix.part == 'decoders'
         run: sudo apt-get update -qq && sudo apt-get install -y -qq libclang-rt-dev
+      # Besides the seeds that check each kind's coverage, explore for a fixed time.
+      - if: matrix.part == 'seeds'
+        run: make nightly PART=seeds MINUTES=45 ARCHIVE="$RUNNER_TEMP/tests.tar.zst"
       - if: matrix.part != 'everything'
         run: make nightly PART=${{ matrix.part }} ARCHIVE="$RUNNER_TEMP/tests.tar.zst"
       # FUSE and loop devices need the real root.

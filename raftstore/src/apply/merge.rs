@@ -3,7 +3,7 @@
 //! **Invariants.** Every step raises the region's version, and is refused at any epoch but the one that it was proposed
 //! at. An absorb writes the target's new range and the source's tombstone in one batch. It moves no data: the frozen
 //! source on this store already has all of it. Checked by `a_merge_without_its_frozen_source_stops_the_store` and
-//! `merge_seeds_hold`.
+//! `swarm_seeds_hold`.
 //!
 //! The *source* region is *frozen*, so that it serves nothing. Then either the *target* region *absorbs* its range, or
 //! the source *thaws* and serves again.

@@ -19,7 +19,7 @@
 //! response, so a paused follower is in that state, waiting for a snapshot whose index it can never reach.
 //!
 //! **Invariant.** While a majority has space, the log of a replica on an exhausted disk does not grow. Checked by
-//! `full_disk_seeds_hold`.
+//! `swarm_seeds_hold`.
 //!
 //! [`crate::shared::disk_space`] describes the states of a disk: *enough*, *short*, *full* and *exhausted*.
 

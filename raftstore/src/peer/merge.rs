@@ -19,7 +19,7 @@
 //! 2. An absorbed source never thaws. A store may see a later target without having seen the absorb, and propose a
 //!    thaw. But the target does not change again until a majority has destroyed the source, so that thaw cannot commit.
 //!
-//! Checked by `a_merge_without_its_frozen_source_stops_the_store` and `merge_seeds_hold`.
+//! Checked by `a_merge_without_its_frozen_source_stops_the_store` and `swarm_seeds_hold`.
 //!
 //! The scheduler chooses the regions to merge, and moves them to the same stores beforehand.
 

@@ -17,7 +17,7 @@
 //! **Invariant.** A rejected write has certainly not happened. Checked by
 //! `a_leader_with_a_full_disk_refuses_new_data_without_proposing_it`.
 //!
-//! **Invariant.** A minority of full disks never stops writes. Checked by `full_disk_seeds_hold`.
+//! **Invariant.** A minority of full disks never stops writes. Checked by `swarm_seeds_hold`.
 //!
 //! This module does not keep admitted writes away from the full stores. Leaders do (`peer/full_disk.rs`).
 

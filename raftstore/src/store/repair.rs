@@ -7,7 +7,7 @@
 //!   ([`tombstone_replicas`]).
 //!
 //! **Invariant.** A replica that loses its data here leaves a tombstone, so it never votes under its old id again.
-//! Checked by `the_background_check_finds_a_broken_table_and_only_its_replicas_are_replaced` and `merge_seeds_hold`.
+//! Checked by `the_background_check_finds_a_broken_table_and_only_its_replicas_are_replaced` and `swarm_seeds_hold`.
 
 use std::sync::Arc;
 

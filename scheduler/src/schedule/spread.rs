@@ -7,7 +7,7 @@
 //! 4. A move or a repair takes its snapshot from the nearest voter that may lead ([`nearer_sender`]).
 //!
 //! **Invariant.** No operator puts a voter into the zone of another while a zone without one has a usable store.
-//! Checked by `zones_seeds_hold`.
+//! Checked by `swarm_seeds_hold`.
 //!
 //! Manual moves may bring voters closer together, as far as the isolation level allows.
 

@@ -20,13 +20,15 @@ const VERIFY_SEEDS: u64 = 3;
 /// `make nightly` runs this many times [`SeedKind::seed_count`] seeds.
 const NIGHTLY_MULTIPLIER: u64 = 15;
 
+/// Returns the settings for a seed.
+pub(crate) type SettingsForSeed = fn(u64) -> Settings;
+
 /// A family of simulator runs, with the coverage that it must reach.
 #[derive(Clone, Copy)]
 pub(crate) struct SeedKind {
     /// The name that selects this kind in `make sim KIND=...`.
     pub(crate) name: &'static str,
-    /// Returns the settings for a seed.
-    pub(crate) settings: fn(u64) -> Settings,
+    pub(crate) settings: SettingsForSeed,
     /// How many seeds `make test-all` runs.
     pub(crate) seed_count: u64,
     /// Seeds that once failed. They run in `make verify`, and whenever at least `seed_count` seeds run.
@@ -114,22 +116,25 @@ impl SeedKind {
             .collect()
     }
 
+    /// Runs one seed with its trace, and saves its timeline.
+    pub(crate) fn replay(&self, seed: u64) {
+        let filter = Filter::from_environment().unwrap_or_default();
+        let timeline = timeline::record(Some(filter), || skerry_sim::run((self.settings)(seed)));
+        if let Some(summary) = &timeline.summary {
+            println!("{summary:#?}");
+        }
+        print!("{}", self.describe_seed(seed));
+        timeline.save(&format!("{}-{seed}", self.name));
+        if let Some(failure) = timeline.failure {
+            panic!("seed {seed}: {failure}");
+        }
+    }
+
     /// Runs the seeds that the environment selects. If there are at least `seed_count`, each event in `minimums` must
     /// occur at least the given number of times.
     pub(crate) fn run_and_check(&self, minimums: &[(&str, u64)]) {
         if let Some(seed) = number_from_environment("SEED") {
-            let filter = Filter::from_environment().unwrap_or_default();
-            let timeline =
-                timeline::record(Some(filter), || skerry_sim::run((self.settings)(seed)));
-            if let Some(summary) = &timeline.summary {
-                println!("{summary:#?}");
-            }
-            print!("{}", self.describe_seed(seed));
-            timeline.save(&format!("{}-{seed}", self.name));
-            if let Some(failure) = timeline.failure {
-                panic!("seed {seed}: {failure}");
-            }
-            return;
+            return self.replay(seed);
         }
 
         let first = number_from_environment("FIRST_SEED").unwrap_or(1);
@@ -190,7 +195,10 @@ impl SeedKind {
     }
 
     /// Runs seeds on all cores. If any fail, panics with all failures and the commands that replay them.
-    fn run_all(&self, seeds: impl Iterator<Item = u64> + Send) -> BTreeMap<u64, Summary> {
+    pub(crate) fn run_all(
+        &self,
+        seeds: impl Iterator<Item = u64> + Send,
+    ) -> BTreeMap<u64, Summary> {
         let seeds = Mutex::new(seeds);
         let outcomes = Mutex::new(BTreeMap::new());
 

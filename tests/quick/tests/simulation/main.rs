@@ -20,6 +20,7 @@ mod kind;
 mod lease_model;
 mod message_counts;
 mod planted;
+mod presets;
 mod thin_links;
 mod timed;
 mod timeline;
@@ -191,38 +192,6 @@ fn governed_seeds_hold() {
     GOVERNED.run_and_check(&[]);
 }
 
-const ZONES: SeedKind = SeedKind {
-    name: "zones",
-    settings: |seed| Settings {
-        scheduler_driven: true,
-        zones: true,
-        merges: seed.is_multiple_of(5),
-        full_disks: seed % 4 == 3,
-        stores: 6,
-        clients: 4,
-        ..Settings::from_seed(seed)
-    },
-    seed_count: 15,
-    // 11 and 7,900,032: a rule replaced a voter of a region that had too few.
-    // 7,900,230: a region was merged into one that lacked a voter.
-    regression_seeds: &[11, 7_900_032, 7_900_230],
-    has_low_coverage: |summary| did_too_little(300, summary),
-    required_events: &[
-        "fault: zone loss",
-        "fault: store loss",
-        "store leaves",
-        "store buried",
-        "zones: placement rule",
-        "zones: lost during a drain",
-    ],
-};
-
-/// Voters stay as far apart as the zones allow, and every region survives the loss of a zone during a drain.
-#[test]
-fn zones_seeds_hold() {
-    ZONES.run_and_check(&[]);
-}
-
 const TRANSACTIONAL: SeedKind = SeedKind {
     name: "transactional",
     settings: transactional,
@@ -295,30 +264,6 @@ const TRANSACTIONAL: SeedKind = SeedKind {
 #[test]
 fn transactional_seeds_hold() {
     TRANSACTIONAL.run_and_check(&[]);
-}
-
-const HOSTILE: SeedKind = SeedKind {
-    name: "hostile",
-    settings: |seed| Settings { hostile: true, ..transactional(seed) },
-    seed_count: 10,
-    // A dismissed candidate hibernated without the last commit index.
-    regression_seeds: &[8_100_009],
-    has_low_coverage: |_| false,
-    required_events: &[
-        "hostile: lock forged",
-        "hostile: commit forged",
-        "hostile: key read by another client",
-        "txn: committed",
-        "txn: deadlock",
-        "txn: reader pushed a lock",
-        "txn: safe point raised",
-    ],
-};
-
-/// Transactions keep all their guarantees while a client with limited permissions misuses their timestamps.
-#[test]
-fn hostile_seeds_hold() {
-    HOSTILE.run_and_check(&[]);
 }
 
 const BACKUP: SeedKind = SeedKind {
@@ -533,49 +478,6 @@ fn etcd_seeds_hold() {
     ETCD.run_and_check(&[]);
 }
 
-const MERGE: SeedKind = SeedKind {
-    name: "merge",
-    settings: |seed| match seed % 4 {
-        0 => Settings { merges: true, scheduler_driven: true, ..Settings::from_seed(seed) },
-        1 => Settings { merges: true, ..transactional(seed) },
-        _ => Settings { merges: true, ..Settings::from_seed(seed) },
-    },
-    seed_count: 32,
-    // These seeds found:
-    // * false alarms for a hang that a restart had ended, and for replicas absorbed or counted right after a restart;
-    // * a target that, after a restart, applied its merge before the source had started;
-    // * a false alarm when a merge lowered the share of reported regions;
-    // * a region that lost its majority to learners that were added twice;
-    // * a store that became a tombstone because of an outdated heartbeat;
-    // * a late heartbeat that brought a merged region back.
-    regression_seeds: &[
-        64,
-        427,
-        1_227_256,
-        17_985_966_770_011,
-        17_986_554_230_208,
-        17_986_554_230_388,
-        17_987_424_590_004,
-        17_987_424_590_292,
-    ],
-    has_low_coverage: |_| false,
-    required_events: &[
-        "merge",
-        "merge by snapshot",
-        "thaw",
-        "frozen replica told of its end",
-        "corrupted replica given up",
-        "healthy verdict checked",
-        "txn: stale read at a follower",
-    ],
-};
-
-/// Regions are merged under all faults, including stores that fail right after reporting that they are ready.
-#[test]
-fn merge_seeds_hold() {
-    MERGE.run_and_check(&[]);
-}
-
 const RECOVERY: SeedKind = SeedKind {
     name: "recovery",
     settings: |seed| {
@@ -667,45 +569,34 @@ fn lasting_seeds_hold() {
     LASTING.run_and_check(&[]);
 }
 
-const FULL_DISK: SeedKind = SeedKind {
-    name: "full-disk",
-    settings: |seed| {
-        let settings = match seed % 5 {
-            1 | 2 => Settings {
-                long_fault: true,
-                fault_duration: 90 * SECOND,
-                ..Settings::from_seed(seed)
-            },
-            3 => Settings { merges: true, ..Settings::from_seed(seed) },
-            4 => Settings { merges: true, scheduler_driven: true, ..Settings::from_seed(seed) },
-            _ => (ETCD.settings)(seed),
-        };
-        Settings { full_disks: true, ..settings }
-    },
-    seed_count: 20,
-    regression_seeds: &[],
-    has_low_coverage: |_| false,
-    required_events: &[
-        "lasting: disk full",
-        "lasting: disk exhausted",
-        "write refused for full disks",
-        "snapshot install",
-    ],
-};
-
-/// A minority of full disks never stops writes, and their stores catch up once they have space.
-#[test]
-fn full_disk_seeds_hold() {
-    FULL_DISK.run_and_check(&[]);
-}
-
 const SWARM: SeedKind = SeedKind {
     name: "swarm",
     settings: |seed| swarm_selection(seed).settings(),
     seed_count: 150,
     regression_seeds: &[],
     has_low_coverage: |_| false,
-    required_events: &[],
+    required_events: &[
+        "store leaves",
+        "store buried",
+        "zones: placement rule",
+        "zones: lost during a drain",
+        "hostile: lock forged",
+        "hostile: commit forged",
+        "hostile: key read by another client",
+        "txn: committed",
+        "txn: deadlock",
+        "txn: reader pushed a lock",
+        "txn: safe point raised",
+        "merge",
+        "merge by snapshot",
+        "thaw",
+        "frozen replica told of its end",
+        "corrupted replica given up",
+        "healthy verdict checked",
+        "txn: stale read at a follower",
+        "write refused for full disks",
+        "snapshot install",
+    ],
 };
 
 fn swarm_selection(seed: u64) -> Selection {

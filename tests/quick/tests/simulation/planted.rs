@@ -7,10 +7,10 @@ use skerry_sim::Settings;
 use skerry_tests::text_from_environment;
 
 use self::Bug::{Backup, Client, Etcd, Executor, Scheduler, Store};
-use crate::kind::{run, show_planted_bug};
+use crate::kind::{SettingsForSeed, run, show_planted_bug};
 use crate::{
-    BACKUP, DISASTER, ETCD, FULL_DISK, GOVERNED, HOSTILE, LASTING, LEASE, MEMBER, RAFT, RECOVERY,
-    TRANSACTIONAL, WATCH, ZONES,
+    BACKUP, DISASTER, ETCD, GOVERNED, LASTING, LEASE, MEMBER, RAFT, RECOVERY, TRANSACTIONAL, WATCH,
+    presets,
 };
 
 /// Each bug must be found within this many seeds.
@@ -26,9 +26,6 @@ pub(crate) enum Bug {
     Client(skerry_client_core::planted::Planted),
     Etcd(skerry_etcd::planted::Planted),
 }
-
-/// Returns the settings for a seed.
-type SettingsForSeed = fn(u64) -> Settings;
 
 const RAFT_WITH_MERGES: SettingsForSeed = |seed| Settings { merges: true, ..(RAFT.settings)(seed) };
 /// Only every third seed has stale reads. Additional clients produce more commits that a faulty read could miss.
@@ -152,9 +149,9 @@ fn bugs_planted_in_leases_are_found() {
 fn bugs_planted_in_the_handling_of_full_disks_are_found() {
     use skerry_raftstore::planted::Planted::*;
     find_all(&[
-        (Store(OneFullDiskRefuses), FULL_DISK.settings, 1),
-        (Store(FullFollowerReplicated), FULL_DISK.settings, 1),
-        (Store(FullLeaderStays), FULL_DISK.settings, 2),
+        (Store(OneFullDiskRefuses), presets::full_disks, 1),
+        (Store(FullFollowerReplicated), presets::full_disks, 1),
+        (Store(FullLeaderStays), presets::full_disks, 2),
     ]);
 }
 
@@ -188,7 +185,7 @@ fn bugs_planted_in_the_scheduler_are_found() {
         (Scheduler(PromoteBeforeData), GOVERNED.settings, 1),
         (Scheduler(LearnerPromotedUnseen), GOVERNED.settings, 1),
         (Scheduler(DeadReplicaDropped), GOVERNED.settings, 1),
-        (Scheduler(ThrottledZoneSkipped), ZONES.settings, 1),
+        (Scheduler(ThrottledZoneSkipped), presets::zones, 1),
         (Scheduler(TwoRemovals), GOVERNED.settings, 12),
         (Scheduler(ForeignChangeIgnored), GOVERNED.settings, 2),
         (Scheduler(LearnerAddedTwice), GOVERNED.settings, 25),
@@ -301,9 +298,9 @@ fn bugs_planted_in_executors_are_found() {
         (Executor(NewerVersionSkipped), BACKUP.settings, 2),
         (Executor(CutTakesLateView), BACKUP.settings, 29),
         (Executor(ResolvedAcrossMerge), STALE_READS_WITH_MERGES, 1),
-        (Executor(FaultyLockStays), HOSTILE.settings, 6),
-        (Executor(OutcomeBelieved), HOSTILE.settings, 4),
-        (Executor(ReadAheadAllowed), HOSTILE.settings, 1),
+        (Executor(FaultyLockStays), presets::hostile, 6),
+        (Executor(OutcomeBelieved), presets::hostile, 4),
+        (Executor(ReadAheadAllowed), presets::hostile, 1),
     ]);
 }
 
