@@ -115,11 +115,13 @@ impl EndKey {
 }
 
 impl Region {
+    #[inline]
     pub fn region_id(&self) -> RegionId {
         RegionId::new(self.id)
     }
 
     /// The epoch; zero if the message has none.
+    #[inline]
     pub fn epoch(&self) -> RegionEpoch {
         self.region_epoch.unwrap_or_default()
     }
@@ -196,16 +198,19 @@ impl fmt::Display for RegionEpoch {
 }
 
 impl Peer {
+    #[inline]
     pub fn peer_id(&self) -> PeerId {
         PeerId::new(self.id)
     }
 
+    #[inline]
     pub fn store(&self) -> StoreId {
         StoreId::new(self.store_id)
     }
 
     /// Whether the replica only receives the log and has no vote in any configuration. An unknown role counts as a
     /// voter, the generated getter's default.
+    #[inline]
     pub fn is_learner(&self) -> bool {
         self.role() == PeerRole::Learner
     }
