@@ -69,14 +69,14 @@ impl Peer {
     pub(super) fn tick_followers(&mut self, effects: &mut Effects) {
         self.update_absences();
 
-        let needs_all = self.needs_responses_from_all();
+        let needs_all_responses = self.needs_responses_from_all();
         let region = self.region().clone();
         let own_id = self.peer.id;
         for member in region.peers.iter().filter(|member| member.id != own_id) {
             let id = member.peer_id();
             let status = self.store_context.liveness.status(member.store());
             let is_stalled = self.tick_stall_check(member);
-            let is_covered = !needs_all && !is_stalled && self.has_promised(id, &status);
+            let is_covered = !needs_all_responses && !is_stalled && self.has_promised(id, &status);
             if is_covered && let Some(progress) = self.raft_group.raft.mut_prs().get_mut(member.id)
             {
                 // Stand in for the response to a heartbeat.
@@ -84,7 +84,8 @@ impl Peer {
                 self.last_heard.insert(id, self.ticks);
             }
 
-            let skips_heartbeats = is_covered || (!needs_all && self.may_hibernate_without(id));
+            let skips_heartbeats =
+                is_covered || (!needs_all_responses && self.may_hibernate_without(id));
             self.followers.activity.entry(id).or_default().skips_heartbeats = skips_heartbeats;
         }
 
@@ -97,7 +98,7 @@ impl Peer {
     /// Ticks a leader's raft state machine, and drops the periodic heartbeats that are not needed.
     pub(super) fn tick_raft_as_leader(&mut self) {
         if self.is_quorum_blocked() {
-            // Raft would go on leading on the strength of heartbeat responses, and commit nothing.
+            // Raft would keep leading because heartbeats are acknowledged, and commit nothing.
             let term = self.raft_group.raft.term;
             return self.raft_group.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -159,7 +160,9 @@ impl Peer {
         let raft = &self.raft_group.raft;
         let matched = raft.prs().get(member.id).map_or(0, |progress| progress.matched);
         let activity = self.followers.activity.entry(member.peer_id()).or_default();
-        let has_advanced = std::mem::replace(&mut activity.matched, matched) < matched;
+        let has_advanced = matched > activity.matched;
+        activity.matched = matched;
+
         let is_absent = self.absent.contains_key(&member.peer_id());
         if has_advanced || is_absent || matched == raft.raft_log.last_index() {
             activity.stalled_ticks = 0;

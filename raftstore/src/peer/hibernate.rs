@@ -300,7 +300,9 @@ impl Peer {
     fn may_hibernate(&self) -> bool {
         match self.raft_group.raft.state {
             StateRole::Leader => self.is_quiescent() && self.is_group_quiescent(),
-            StateRole::Follower => self.is_quiescent() && !self.has_doubts() && self.is_bound(),
+            StateRole::Follower => {
+                self.is_quiescent() && !self.needs_leader_check() && self.is_bound()
+            }
             StateRole::PreCandidate => {
                 self.hibernation.dismissed_by.is_some() && self.needs_no_ticks()
             }

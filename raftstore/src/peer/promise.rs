@@ -1,7 +1,7 @@
 //! A follower's [promise](crate::lease::Promise) to its leader, which takes the place of its election timer.
 //!
 //! A follower is *bound* while its promise holds. It hears nothing from an idle leader, so it asks with
-//! `MsgCheckLeader` if it has a reason for doubt, such as entries that stay uncommitted. It repeats the question until
+//! `MsgCheckLeader` if it may have missed a message, for example if entries stay uncommitted. It asks again until
 //! it gets the commit index, a release or a tombstone.
 //!
 //! **Invariant.** A bound follower neither votes nor campaigns, whatever becomes of its term. Checked by
@@ -84,7 +84,7 @@ impl Peer {
         }
     }
 
-    /// Handles the news that peer `from` leads neither in `term` nor in an earlier one.
+    /// Handles a message which shows that peer `from` leads neither in `term` nor in an earlier one.
     pub(super) fn on_release(&mut self, from: u64, term: u64) {
         planted_bug!(FollowersNotReleased, return);
         let Some(promised_term) = self.following.promise.term() else { return };
@@ -118,7 +118,7 @@ impl Peer {
         }
     }
 
-    /// Notes a message from `sender`, which ends all doubts if that is the leader.
+    /// Records a message from `sender`. If that is the leader, a requested leader check is no longer needed.
     pub(super) fn record_leader_contact(&mut self, sender: u64) {
         if sender == self.raft_group.raft.leader_id {
             self.following.silent_ticks = 0;
@@ -126,13 +126,13 @@ impl Peer {
         }
     }
 
-    /// Keeps a follower awake until its leader has confirmed that both are still what it takes them for.
+    /// Keeps a follower awake until its leader has confirmed that it still leads, and that this replica is a member.
     pub fn check_leader_soon(&mut self) {
         self.following.must_check = true;
     }
 
     /// Whether a bound follower has a reason to ask its leader.
-    pub(super) fn has_doubts(&self) -> bool {
+    pub(super) fn needs_leader_check(&self) -> bool {
         let raft = &self.raft_group.raft;
         let leader = self.region().peer_by_id(self.following.leader.peer_id());
         let awaits_commit = raft.raft_log.committed < raft.raft_log.last_index();
@@ -175,7 +175,7 @@ impl Peer {
         let Some(leader) = leader else { return };
         if is_bound {
             self.last_heard.insert(leader.peer_id(), self.ticks);
-            if !self.has_doubts() {
+            if !self.needs_leader_check() {
                 return;
             }
         }

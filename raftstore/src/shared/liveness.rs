@@ -333,6 +333,7 @@ impl StoreLiveness {
         if !link.support.on_heartbeat(Heartbeat { incarnation: extra.incarnation, sent_at }, now) {
             return;
         }
+
         link.incarnation = extra.incarnation;
         link.received_at = now;
         link.ticks_since_heartbeat = 0;

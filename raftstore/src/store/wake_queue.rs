@@ -89,8 +89,9 @@ impl WakeQueue {
         }
 
         let store_ticks = liveness.ticks();
-        let has_missed_ticks =
-            store_ticks > std::mem::replace(&mut self.store_ticks, store_ticks) + 1;
+        let has_missed_ticks = store_ticks > self.store_ticks + 1;
+        self.store_ticks = store_ticks;
+
         let is_busy = has_missed_ticks || !credits.has_capacity() || !credits.may_catch_up();
         let wakes_max = if is_busy { WAKES_PER_BUSY_TICK } else { WAKES_PER_TICK };
 

@@ -126,6 +126,7 @@ impl SendWindow {
         if receipt.is_probe || round_trip < self.base_round_trip {
             self.base_round_trip = round_trip;
         }
+
         let queue_delay = self.base_round_trip.clamp(QUEUE_DELAY_MIN, QUEUE_DELAY_MAX);
         let target = self.base_round_trip + queue_delay;
         let mut factor = target.div_duration_f64(round_trip).min(GROWTH_MAX);
