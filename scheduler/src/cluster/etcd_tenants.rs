@@ -117,6 +117,7 @@ impl EtcdSettings {
         {
             cluster.check_extended_records("this setting")?;
         }
+
         if let Some(pem) = self.trusted_ca {
             cluster.check_tenant_ca(&tenant, &pem)?;
             tenant.trusted_ca = pem;

@@ -32,7 +32,7 @@ impl Cluster {
         self.stores.links_mut().inherit(&self.records.store_link_faults, now);
     }
 
-    /// Judges the links, after a store has reported them.
+    /// Evaluates the links, after a store has reported them.
     pub(super) fn update_links(&mut self, now: Moment) {
         let timeouts = self.store_timeouts();
         self.stores.update_links(now, timeouts);

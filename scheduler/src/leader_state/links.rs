@@ -52,7 +52,7 @@ impl LeaderState {
             .collect()
     }
 
-    /// Judges the network of each member.
+    /// Evaluates the network of each member.
     pub(crate) fn member_links(&self) -> MemberLinks {
         let Some((group, _)) = self.group() else { return MemberLinks::default() };
         let now = self.now();
@@ -68,6 +68,7 @@ impl LeaderState {
         let evicted_members = cluster.saved_member_faults().evicted();
         let mut avoided = members_beside(cluster.links().avoided());
         let is_enabled = cluster.evicts_for_network(now);
+
         // Schedulers have no labels, so any two may be as far apart as the stores are.
         let stores = cluster.stores().into_iter().flatten();
         let sites = stores.filter_map(|store| store.label(GEOGRAPHIC_LABEL));

@@ -110,7 +110,7 @@ pub(crate) fn nearer_sender(
     }
 
     let may_lead = |peer: &Peer| check_leader_target(view, record, peer).is_ok();
-    let nearness = |peer: &Peer| crowding(view, record, [peer.store(), target]);
+    let proximity = |peer: &Peer| crowding(view, record, [peer.store(), target]);
 
     // With one replica in each zone, the one that is being drained is the only one near its replacement. It may lead
     // only if it can hand leadership back.
@@ -122,8 +122,8 @@ pub(crate) fn nearer_sender(
         .voters()
         .copied()
         .filter(may_send)
-        .max_by_key(|peer| (nearness(peer), may_lead(peer)))?;
-    (nearness(&nearest) > nearness(&leader)).then_some(nearest.store())
+        .max_by_key(|peer| (proximity(peer), may_lead(peer)))?;
+    (proximity(&nearest) > proximity(&leader)).then_some(nearest.store())
 }
 
 /// Returns the [`nearer_sender`] for `goal`, if that adds exactly one replica.

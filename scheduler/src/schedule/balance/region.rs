@@ -364,6 +364,7 @@ pub(super) fn plan_move(
             report.add_reason(|| format!("{id} would be less isolated on {target}"));
             continue;
         }
+
         // Wait for a sender in the target's zone, rather than send the snapshot from another.
         if let Some(sender) = nearer_sender(view, record, target)
             && let Err(reason) = check_snapshot_sender(view, record, sender)

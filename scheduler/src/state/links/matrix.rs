@@ -1,6 +1,6 @@
 //! The latest measurements of all links, and which of them look bad.
 //!
-//! Delay and loss are judged against the rest of the cluster. So neither a cluster whose nodes are all far apart, nor
+//! Delay and loss are compared with the rest of the cluster. So neither a cluster whose nodes are all far apart, nor
 //! one whose machines are all overloaded, has a bad link.
 
 use std::collections::BTreeMap;
@@ -88,8 +88,8 @@ impl Report {
 
     /// Whether `stats` of this report show a silence during which the peer was running, as its own report proves.
     fn misses(&self, stats: &LinkStats, peer: &Report) -> bool {
-        let unproven = self.at.saturating_sub(peer.at);
-        Duration::from_millis(stats.silent_ms.into()) >= SILENCE_MAX + unproven
+        let since_peer_report = self.at.saturating_sub(peer.at);
+        Duration::from_millis(stats.silent_ms.into()) >= SILENCE_MAX + since_peer_report
     }
 }
 
@@ -141,16 +141,16 @@ impl LinkMatrix {
     }
 }
 
-/// What is normal in a cluster.
-pub(super) struct Norm {
+/// The typical delay and loss in a cluster, with which each link is compared.
+pub(super) struct Baseline {
     round_trip: Duration,
     late_percent: u32,
     /// The number of links of each node that has any.
     pub(super) link_counts: BTreeMap<NodeId, usize>,
 }
 
-impl Norm {
-    pub(super) fn new(links: &[Link]) -> Norm {
+impl Baseline {
+    pub(super) fn new(links: &[Link]) -> Baseline {
         let mut by_node: BTreeMap<NodeId, Vec<&Link>> = BTreeMap::new();
         for link in links {
             for node in link.ends {
@@ -158,7 +158,7 @@ impl Norm {
             }
         }
 
-        Norm {
+        Baseline {
             round_trip: typical(&by_node, |link| link.round_trip).unwrap_or_default(),
             late_percent: typical(&by_node, |link| Some(link.late_percent)).unwrap_or_default(),
             link_counts: by_node.iter().map(|(node, links)| (*node, links.len())).collect(),
@@ -166,7 +166,7 @@ impl Norm {
     }
 
     /// Returns the worst fault that `link` shows.
-    pub(super) fn judge(&self, link: &Link, is_distant: impl Fn() -> bool) -> Option<LinkFault> {
+    pub(super) fn classify(&self, link: &Link, is_distant: impl Fn() -> bool) -> Option<LinkFault> {
         match link.is_unheard {
             [true, true] => return Some(LinkFault::Broken),
             [true, false] => return Some(LinkFault::OneWay { unheard: link.ends[0] }),
@@ -189,11 +189,11 @@ fn typical<T: Copy + Ord>(
     by_node: &BTreeMap<NodeId, Vec<&Link>>,
     value: impl Fn(&Link) -> Option<T>,
 ) -> Option<T> {
-    let mut of_nodes = Vec::new();
+    let mut per_node = Vec::new();
     for links in by_node.values() {
-        of_nodes.extend(percentile(links.iter().copied().filter_map(&value).collect(), 40));
+        per_node.extend(percentile(links.iter().copied().filter_map(&value).collect(), 40));
     }
-    percentile(of_nodes, 50)
+    percentile(per_node, 50)
 }
 
 /// Returns the value that `percent` of `values` precede. `percent` must be below 100.

@@ -6,7 +6,7 @@
 //!    has a bad link.
 //! 3. A node with mostly bad links is a *bad node*, and explains those links ([`Diagnosis`]).
 //! 4. Leaders are *evicted* from bad nodes, and from both ends of the other bad links. They return after a recovery
-//!    period, which doubles with each relapse.
+//!    period, which doubles each time that a node is evicted again.
 //!
 //! **Invariant.** Leaders avoid at most two nodes, or fewer than half if that is more, and never all.
 //! Checked by `random_faults_never_evict_too_many_nodes`.
@@ -47,8 +47,8 @@ const BLAME_PERIOD: Duration = Duration::from_secs(15);
 /// How long a node's network must be good before it leads again: after its first eviction, and at most.
 const RECOVERY_PERIOD_MIN: Duration = Duration::from_secs(30);
 const RECOVERY_PERIOD_MAX: Duration = Duration::from_secs(960);
-/// An eviction this long after the previous one is not a relapse.
-const RELAPSE_PERIOD: Duration = Duration::from_secs(3_600);
+/// An eviction this long after the previous one gets the shortest recovery period again.
+const BACKOFF_RESET_PERIOD: Duration = Duration::from_secs(3_600);
 
 /// If a node has more links than this, one that is only slow or lossy is not worth moving all its leaders.
 const FEW_LINKS: usize = 4;
@@ -101,7 +101,11 @@ impl Diagnosis {
     }
 
     /// Returns at most `limit` nodes that should not lead.
-    fn unfit_nodes(&self, link_counts: &BTreeMap<NodeId, usize>, limit: usize) -> BTreeSet<NodeId> {
+    fn nodes_to_evict(
+        &self,
+        link_counts: &BTreeMap<NodeId, usize>,
+        limit: usize,
+    ) -> BTreeSet<NodeId> {
         let bad_nodes: BTreeSet<NodeId> =
             self.bad_nodes.iter().map(|(node, _)| *node).take(limit).collect();
 
@@ -127,13 +131,13 @@ struct Suspicion {
 /// A node's current or latest eviction.
 #[derive(Clone, Copy, Debug)]
 struct Eviction {
-    last_unfit: Moment,
+    last_unhealthy_at: Moment,
     recovery_period: Duration,
 }
 
 impl Eviction {
     fn is_over(&self, now: Moment) -> bool {
-        now.since(self.last_unfit) >= self.recovery_period
+        now.since(self.last_unhealthy_at) >= self.recovery_period
     }
 }
 
@@ -143,7 +147,7 @@ pub struct LinkMonitor {
     matrix: LinkMatrix,
     updated_at: Moment,
     /// The number of nodes whose reports the latest update has used.
-    judged_nodes: usize,
+    evaluated_nodes: usize,
     /// When the conclusions of a previous leader were adopted, if there were any.
     inherited_at: Option<Moment>,
     suspicions: BTreeMap<[NodeId; 2], Suspicion>,
@@ -179,7 +183,7 @@ impl LinkMonitor {
         &self.avoided
     }
 
-    /// Judges the links among the working nodes, unless that was done just now. `are_distant` tells whether two nodes
+    /// Evaluates the links among the working nodes, unless that was just done. `are_distant` tells whether two nodes
     /// are expected to be far apart.
     pub fn update(
         &mut self,
@@ -187,10 +191,10 @@ impl LinkMonitor {
         are_distant: impl Fn([NodeId; 2]) -> bool,
         now: Moment,
     ) {
-        // A new scheduler leader gets all reports at once. It must judge them before its balancers move leaders to a
+        // A new scheduler leader gets all reports at once. It must evaluate them before its balancers move leaders to a
         // node whose fault is not confirmed yet.
         let nodes = self.matrix.node_count();
-        let has_new_node = nodes > self.judged_nodes && nodes <= PROMPT_UPDATE_NODES_MAX;
+        let has_new_node = nodes > self.evaluated_nodes && nodes <= PROMPT_UPDATE_NODES_MAX;
         if !has_new_node && now.since(self.updated_at) < UPDATE_INTERVAL {
             return;
         }
@@ -201,16 +205,17 @@ impl LinkMonitor {
             return;
         }
 
-        self.judged_nodes = self.matrix.node_count();
+        self.evaluated_nodes = self.matrix.node_count();
         let links = self.matrix.links();
-        let norm = matrix::Norm::new(&links);
+        let baseline = matrix::Baseline::new(&links);
 
         let previous = std::mem::take(&mut self.suspicions);
         let mut suspected = Vec::new();
         let mut confirmed = Vec::new();
         for link in links {
-            let fault = norm.judge(&link, || are_distant(link.ends));
-            let Some(suspicion) = follow(previous.get(&link.ends), &link, fault, now) else {
+            let fault = baseline.classify(&link, || are_distant(link.ends));
+            let Some(suspicion) = update_suspicion(previous.get(&link.ends), &link, fault, now)
+            else {
                 continue;
             };
             self.suspicions.insert(link.ends, suspicion);
@@ -220,7 +225,7 @@ impl LinkMonitor {
             }
         }
 
-        let counts = &norm.link_counts;
+        let counts = &baseline.link_counts;
         let limit = eviction_limit(counts.len());
         let mut suspected = Diagnosis::new(&suspected, counts);
         self.diagnosis = Diagnosis::new(&confirmed, counts);
@@ -234,17 +239,18 @@ impl LinkMonitor {
         }
 
         // While a widespread fault is only partly confirmed, it looks as if evicting a few nodes would help.
-        let suspects = suspected.unfit_nodes(counts, limit);
-        let unfit = &self.diagnosis.unfit_nodes(counts, limit) & &suspects;
-        self.update_evictions(unfit, limit, now);
-        self.avoided = filled(self.evicted.clone(), suspects, limit);
+        let suspects = suspected.nodes_to_evict(counts, limit);
+        let unhealthy = &self.diagnosis.nodes_to_evict(counts, limit) & &suspects;
+        self.update_evictions(unhealthy, limit, now);
+        self.avoided = extend_to_limit(self.evicted.clone(), suspects, limit);
         assert!(self.avoided.len() <= limit, "leaders avoid too many nodes: {:?}", self.avoided);
     }
 
-    /// Evicts the `unfit` nodes, and as many of the recovering ones as `limit` allows.
-    fn update_evictions(&mut self, unfit: BTreeSet<NodeId>, limit: usize, now: Moment) {
-        self.evictions.retain(|_, eviction| now.since(eviction.last_unfit) < RELAPSE_PERIOD);
-        for node in &unfit {
+    /// Evicts the `unhealthy` nodes, and as many of the recovering ones as `limit` allows.
+    fn update_evictions(&mut self, unhealthy: BTreeSet<NodeId>, limit: usize, now: Moment) {
+        self.evictions
+            .retain(|_, eviction| now.since(eviction.last_unhealthy_at) < BACKOFF_RESET_PERIOD);
+        for node in &unhealthy {
             let recovery_period = match self.evictions.get(node) {
                 None => RECOVERY_PERIOD_MIN,
                 Some(last) if last.is_over(now) => {
@@ -252,16 +258,16 @@ impl LinkMonitor {
                 }
                 Some(current) => current.recovery_period,
             };
-            self.evictions.insert(*node, Eviction { last_unfit: now, recovery_period });
+            self.evictions.insert(*node, Eviction { last_unhealthy_at: now, recovery_period });
         }
 
         let recovering = self.evictions.iter().filter(|(_, eviction)| !eviction.is_over(now));
-        self.evicted = filled(unfit, recovering.map(|(node, _)| *node), limit);
+        self.evicted = extend_to_limit(unhealthy, recovering.map(|(node, _)| *node), limit);
     }
 }
 
 /// Returns the next state of a link, given the `fault` that it shows now.
-fn follow(
+fn update_suspicion(
     previous: Option<&Suspicion>,
     link: &Link,
     fault: Option<LinkFault>,
@@ -287,7 +293,7 @@ fn eviction_limit(nodes: usize) -> usize {
 }
 
 /// Adds `more` to `nodes` until there are `limit`.
-fn filled(
+fn extend_to_limit(
     mut nodes: BTreeSet<NodeId>,
     more: impl IntoIterator<Item = NodeId>,
     limit: usize,

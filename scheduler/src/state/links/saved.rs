@@ -23,7 +23,7 @@ pub struct SavedFaults {
     /// The evicted nodes, with their recovery periods.
     evictions: BTreeMap<NodeId, Duration>,
     /// The number of nodes whose reports have led to these conclusions.
-    judged_nodes: usize,
+    evaluated_nodes: usize,
 }
 
 impl SavedFaults {
@@ -46,7 +46,7 @@ impl LinkMonitor {
         let current = SavedFaults {
             diagnosis: Diagnosis { bad_nodes, other_links },
             evictions: evictions.collect(),
-            judged_nodes: self.judged_nodes,
+            evaluated_nodes: self.evaluated_nodes,
         };
         let has_changed = current.evictions != saved.evictions
             || current.diagnosis.faults() != saved.diagnosis.faults();
@@ -64,20 +64,20 @@ impl LinkMonitor {
 
         self.evictions.clear();
         for (&node, &recovery_period) in &saved.evictions {
-            self.evictions.insert(node, Eviction { last_unfit: now, recovery_period });
+            self.evictions.insert(node, Eviction { last_unhealthy_at: now, recovery_period });
         }
         self.evicted = saved.evicted();
         self.avoided = self.evicted.clone();
 
         if !self.suspicions.is_empty() || !self.evicted.is_empty() {
-            self.judged_nodes = saved.judged_nodes;
+            self.evaluated_nodes = saved.evaluated_nodes;
             self.inherited_at = Some(now);
         }
     }
 
     /// Whether inherited conclusions still stand, because some of the nodes that they rest on have yet to report.
     pub(super) fn awaits_reports(&self, now: Moment) -> bool {
-        self.matrix.node_count() < self.judged_nodes
+        self.matrix.node_count() < self.evaluated_nodes
             && self.inherited_at.is_some_and(|at| now.since(at) < REPORT_AGE_MAX)
     }
 }

@@ -9,7 +9,7 @@ use skerry_raftstore::shared::liveness;
 const DELAY_SAMPLES: usize = 15;
 /// A round trip is late if it exceeds the one before by this much. TCP waits about 200 ms to retransmit a lone packet.
 const LATE_BY: Duration = Duration::from_millis(150);
-/// Missing samples up to this number count as good, so that one late round trip does not condemn a new link.
+/// Missing samples up to this number count as good, so that one late round trip does not make a new link lossy.
 const LOSS_SAMPLES_MIN: usize = 50;
 
 /// Returns what a node reports about one link.
