@@ -26,7 +26,7 @@ pub use skerry_client_core::{
     WatchOptions,
 };
 
-/// The same client for code that is not async. Each method waits for its namesake in [`crate::Client`].
+/// The same client for code that is not async. Each method waits for the one of the same name in [`crate::Client`].
 ///
 /// ```no_run
 /// # fn main() -> skerry_client::Result<()> {

@@ -103,8 +103,8 @@ impl Client {
     /// ```no_run
     /// # use skerry_client_core::{blocking::Client, *};
     /// # fn example(client: Client) -> Result<()> {
-    /// let hurried = client.with_deadline(std::time::Duration::from_secs(1));
-    /// let color = hurried.raw().get("apple")?;
+    /// let with_deadline = client.with_deadline(std::time::Duration::from_secs(1));
+    /// let color = with_deadline.raw().get("apple")?;
     /// # Ok(()) }
     /// ```
     pub fn with_deadline(&self, time: Duration) -> Client {

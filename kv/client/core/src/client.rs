@@ -193,8 +193,8 @@ impl Client {
     /// ```no_run
     /// # use skerry_client_core::*;
     /// # async fn example(client: Client) -> Result<()> {
-    /// let hurried = client.with_deadline(std::time::Duration::from_secs(1));
-    /// let color = hurried.raw().get("apple").await?;
+    /// let with_deadline = client.with_deadline(std::time::Duration::from_secs(1));
+    /// let color = with_deadline.raw().get("apple").await?;
     /// # Ok(()) }
     /// ```
     pub fn with_deadline(&self, time: Duration) -> Client {

@@ -77,6 +77,7 @@ pub(crate) fn load(host: &Host, reader: &mut TenantReader, store: &AuthStore) ->
     store.users.dedup_by(|left, right| left.name == right.name);
     store.roles.sort_by(|left, right| left.name.cmp(&right.name));
     store.roles.dedup_by(|left, right| left.name == right.name);
+
     for user in &mut store.users {
         user.roles.sort();
         user.roles.dedup();
@@ -84,6 +85,7 @@ pub(crate) fn load(host: &Host, reader: &mut TenantReader, store: &AuthStore) ->
     for role in &mut store.roles {
         role.key_permission.sort_by(|left, right| left.key.cmp(&right.key));
     }
+
     write_row(host, reader, AuthRow { store, token_key: Vec::new() })
 }
 

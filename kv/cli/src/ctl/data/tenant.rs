@@ -161,6 +161,7 @@ impl Tenant {
                 batch.clear();
                 batch_bytes = 0;
             }
+
             batch.insert(key, value);
             batch_bytes += bytes;
         }

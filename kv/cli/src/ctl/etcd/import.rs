@@ -127,6 +127,7 @@ async fn copy_running_etcd(
             "WARNING: the source was written meanwhile. The copy lacks its last {missed_revisions} revisions.\n"
         );
     }
+
     let users = auth.iter().flat_map(|store| &store.users);
     let without_password: Vec<_> =
         users.filter(|user| user.password.is_empty()).map(|user| user.name.as_str()).collect();
@@ -137,6 +138,7 @@ async fn copy_running_etcd(
             without_password.join(", ")
         );
     }
+
     if drops_permissions {
         text += "WARNING: the source's users, roles and permissions were not copied. Every client of this tenant can \
                  read and write all of its keys.\n";

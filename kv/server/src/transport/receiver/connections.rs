@@ -175,6 +175,7 @@ async fn read_chunks(
                 }
             }
         };
+
         let next = tokio::select! {
             next = next_frame => Some(next?),
             _ = ack_timer.tick() => None,
