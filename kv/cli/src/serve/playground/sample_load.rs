@@ -82,11 +82,11 @@ fn split_keys(client: &Client) -> Vec<String> {
 async fn keep_transferring(client: &Client, status: &watch::Sender<Status>) {
     let mut rng = Rng::new(entropy());
     loop {
-        // The first accounts pay most often, so that the web UI has hot keys and regions to show.
-        let from = (rng.fraction().powi(4) * ACCOUNTS as f64) as u64;
-        let to = (from + 1 + rng.below(ACCOUNTS - 1)) % ACCOUNTS;
+        // The first accounts take part most often, so that the web UI has hot keys and regions to show.
+        let popular = (rng.fraction().powi(4) * ACCOUNTS as f64) as u64;
+        let other = (popular + 1 + rng.below(ACCOUNTS - 1)) % ACCOUNTS;
 
-        match transfer(client, from, to).await {
+        match transfer(client, [popular, other]).await {
             // Losing to another transfer says nothing about the cluster's health.
             Err(skerry_client::Error::Conflict(_)) => {}
             result => record(status, result.map_err(Into::into)),
@@ -95,15 +95,21 @@ async fn keep_transferring(client: &Client, status: &watch::Sender<Status>) {
     }
 }
 
-/// Moves one unit of money. An account may be overdrawn.
-async fn transfer(client: &Client, from: u64, to: u64) -> skerry_client::Result<()> {
+/// Moves one unit of money from the richer of two accounts to the other, so that neither is ever overdrawn.
+async fn transfer(client: &Client, accounts: [u64; 2]) -> skerry_client::Result<()> {
     let mut txn = client.begin().await?;
-    for (number, change) in [(from, -1), (to, 1)] {
-        let value = txn.get(account_key(number)).await?.unwrap_or_default();
+    let mut balances = Vec::new();
+    for key in accounts.map(account_key) {
+        let value = txn.get(&key).await?.unwrap_or_default();
         // The user may have deleted the account, or written anything to it.
         let balance =
             serde_json::from_slice::<Account>(&value).map_or(0, |account| account.balance);
-        txn.put(account_key(number), account_value(balance.saturating_add(change)))?;
+        balances.push((balance, key));
+    }
+
+    balances.sort();
+    for ((balance, key), change) in balances.into_iter().zip([1, -1]) {
+        txn.put(key, account_value(balance.saturating_add(change)))?;
     }
     txn.commit().await
 }
