@@ -65,8 +65,9 @@ function render() {
     h("div.bar",
       h("h2", "Playground"),
       load && h("span.quiet.small", `${plural(load.committed, "transaction")} committed, ${count(load.failed)} failed`),
-      button("load", load ? "Stop sample load" : "Start sample load", { "data-switch": load ? "off" : "on" }),
-      button("add", "Add a store")),
+      h("span.bar", { "data-key": "actions" },
+        button("load", load ? "Stop sample load" : "Start sample load", { "data-switch": load ? "off" : "on" }),
+        button("add", "Add a store"))),
     h("ul", stores.map(storeControls)),
     load?.error && h("p.small", { "data-key": "load" }, `The sample load is failing: ${load.error}`),
     failure && h("p.small", { role: "alert" }, failure));

@@ -121,7 +121,7 @@ export class KeyList {
     // A deleted or locked key may not be listed, but it can still be inspected.
     const prefix = parseKey(byId("prefix").value);
     const isUnlisted = prefix !== "" && !this.page?.pairs.has(prefix);
-    const inspect = isUnlisted && h("button.link", { id: "inspect" }, "Inspect exactly this key");
+    const inspect = isUnlisted && h("button.link", { id: "inspect" }, "Look up the prefix as a key");
     if (this.#error) return [errorNotice(this.#error), inspect];
     if (!this.page) return h("div.empty", note("Loading…"));
     if (this.page.pairs.size > 0) return inspect;
