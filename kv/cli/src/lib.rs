@@ -136,7 +136,7 @@ pub fn main() -> ExitCode {
         .try_get_matches()
         .and_then(|matches| CommandLine::from_arg_matches(&matches));
     let line = parsed.unwrap_or_else(|error| with_suggestion(error).exit());
-    match run(line.command) {
+    match run(line.command).and_then(|()| process::check_stdout()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("skerry: {error}");

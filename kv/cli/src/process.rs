@@ -1,6 +1,6 @@
 //! This process: its runtime, its standard output, and the signals that stop it.
 
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -26,10 +26,25 @@ const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Signals within this time count as one: `timeout` sends two, and Ctrl-C can be pressed twice by accident.
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(400);
 
-/// Prints to stdout. Ignores errors, such as a closed pipe.
+/// Whether some output did not fit into the file to which stdout is redirected.
+static IS_STDOUT_FULL: AtomicBool = AtomicBool::new(false);
+
+/// Prints to stdout. A closed pipe or terminal is ignored, and a full disk is left to [`check_stdout`].
 pub fn print_stdout(text: &str) {
     let mut output = std::io::stdout().lock();
-    let _ = output.write_all(text.as_bytes()).and_then(|()| output.flush());
+    if let Err(error) = output.write_all(text.as_bytes()).and_then(|()| output.flush())
+        && matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+    {
+        IS_STDOUT_FULL.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Fails if output was lost to a full disk, so that a script does not go on with a truncated file.
+pub(crate) fn check_stdout() -> Result<()> {
+    if IS_STDOUT_FULL.load(Ordering::Relaxed) {
+        return Err(Error("the output is incomplete, because its disk is full".to_string()));
+    }
+    Ok(())
 }
 
 /// Runs `serving` on a new runtime with logging; returns when it has stopped.

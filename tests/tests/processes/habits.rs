@@ -40,6 +40,15 @@ fn a_closed_pipe_does_not_change_the_exit_code() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn output_to_a_full_disk_is_an_error() {
+    let full = std::fs::File::create("/dev/full").expect("Linux has this device");
+    let mut command = std::process::Command::new(binary());
+    let output = command.args(["config", "default"]).stdout(full).output().expect("it runs");
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+}
+
+#[test]
 fn an_operator_ignores_none_of_its_arguments() {
     let ground = TestEnv::new();
     let process = ground.playground().start();
