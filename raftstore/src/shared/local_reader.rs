@@ -171,6 +171,13 @@ impl ReadDelegates {
         self.delegates.len()
     }
 
+    /// The ids of the regions that are led from this store, in ascending order.
+    pub fn region_ids(&self) -> Vec<RegionId> {
+        let mut ids: Vec<RegionId> = self.delegates.iter().map(|entry| *entry.key()).collect();
+        ids.sort_unstable();
+        ids
+    }
+
     /// Installs a delegate, and invalidates the previous one.
     pub fn set(&self, delegate: Arc<ReadDelegate>) {
         if let Some(former) = self.delegates.insert(delegate.region.region_id(), delegate) {

@@ -45,6 +45,8 @@ pub struct StoreMeta {
     frozen: BTreeMap<RegionId, RegionId>,
     /// Messages for replicas that do not exist yet, oldest first.
     parked: VecDeque<RaftMessage>,
+    /// See [`StoreMeta::id_max`].
+    id_max: u64,
 }
 
 impl StoreMeta {
@@ -61,6 +63,11 @@ impl StoreMeta {
     /// The number of initialised regions.
     pub fn region_count(&self) -> usize {
         self.regions.len()
+    }
+
+    /// The highest region or peer id in any region that this store has had since it started.
+    pub fn id_max(&self) -> u64 {
+        self.id_max
     }
 
     /// The id of the region's replica on this store, initialised or not.
@@ -85,6 +92,9 @@ impl StoreMeta {
         if let Some(other) = self.overlapping(&region.bounds()) {
             panic!("{region} overlaps {other}");
         }
+
+        let peer_ids = region.peers.iter().map(|member| member.id);
+        self.id_max = peer_ids.fold(self.id_max.max(region.id), u64::max);
 
         self.ranges.insert(EndKey::from_wire(&region.end_key), region_id);
         self.peers.insert(region_id, peer);

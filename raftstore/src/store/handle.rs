@@ -277,6 +277,21 @@ impl StoreHandle {
         self.router.store_context.read_delegates.count()
     }
 
+    /// The ids of the regions that are led from this store, in ascending order.
+    pub fn led_region_ids(&self) -> Vec<RegionId> {
+        self.router.store_context.read_delegates.region_ids()
+    }
+
+    /// The highest region or peer id in any region that this store has had since it started.
+    pub fn id_max(&self) -> u64 {
+        self.router.store_context.meta.lock().id_max()
+    }
+
+    /// Returns a region, if it has an initialised replica on this store.
+    pub fn region(&self, region_id: RegionId) -> Option<Arc<metapb::Region>> {
+        self.router.store_context.meta.lock().region(region_id).cloned()
+    }
+
     /// The number of regions with a replica on this store.
     pub fn region_count(&self) -> usize {
         self.router.store_context.meta.lock().region_count()

@@ -11,6 +11,7 @@ use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock, co
 use skerry_net::Dialer;
 use skerry_proto::nodepb::{ProcessStats, StoreReport};
 use skerry_proto::pdpb::StoreHeartbeatResponse;
+use skerry_proto::types::RegionId;
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_scheduler::members::clock::node_report;
 use skerry_scheduler::state::links::summarise_link;
@@ -93,22 +94,19 @@ impl ReportSources {
 
     /// Builds the report for the next heartbeat. `safe_point` is the GC safe point that the store enforces.
     pub(super) fn report(&self, store: &StoreHandle, safe_point: u64) -> StoreReport {
-        let regions = store.regions();
         let GenerationState { generation, watermark } = self.generation.get();
-        let region_ids = || regions.iter().map(|region| region.id);
-        let peer_ids = regions.iter().flat_map(|region| &region.peers).map(|peer| peer.id);
-        let led_regions =
-            regions.iter().filter(|region| store.local_leader(region.region_id()).is_some());
-        let inconsistent = self.inconsistent_regions.lock();
+        let mut inconsistent_regions: Vec<u64> =
+            self.inconsistent_regions.lock().iter().copied().collect();
+        inconsistent_regions.retain(|id| store.region(RegionId::new(*id)).is_some());
 
         StoreReport {
             node: Some(node_report(*PROCESS_ID, &self.clock, &self.dialer, Some(process_stats()))),
             generation,
             watermark: Some(watermark),
-            id_max: region_ids().chain(peer_ids).max().unwrap_or(0),
+            id_max: store.id_max(),
             safe_point,
-            led_regions: led_regions.map(|region| region.id).collect(),
-            inconsistent_regions: region_ids().filter(|id| inconsistent.contains(id)).collect(),
+            led_regions: store.led_region_ids().iter().map(|id| id.get()).collect(),
+            inconsistent_regions,
             oldest_lock: self.oldest_lock.lock().clone(),
             links: store.link_stats().iter().map(summarise_link).collect(),
         }

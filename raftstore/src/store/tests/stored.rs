@@ -53,3 +53,17 @@ fn the_newest_commit_survives_a_split_a_snapshot_and_a_restart() {
     let replica = cluster.machine(2).store.store_context().replicas.get(RegionId::new(2));
     assert_eq!(replica.unwrap().0.newest_commit, Some(70));
 }
+
+#[test]
+fn a_store_knows_its_highest_id_and_its_leaders_after_a_split_and_a_restart() {
+    let mut cluster = Cluster::led(1, 1);
+    cluster.split(1, "m", 7);
+    for _ in 0..2 {
+        let handle = cluster.machine(1).store.handle();
+        assert_eq!(handle.id_max(), 71);
+        assert_eq!(handle.led_region_ids(), [1, 7].map(RegionId::new));
+
+        cluster.restart(1);
+        cluster.run(40);
+    }
+}

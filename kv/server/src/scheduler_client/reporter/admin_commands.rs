@@ -269,7 +269,7 @@ impl Reporter {
         split: pdpb::SplitRegion,
     ) {
         let Some(store) = self.store() else { return };
-        let local_region = store.regions().into_iter().find(|region| region.id == target.id);
+        let local_region = store.region(target.region_id());
         let Some(region) = local_region.filter(|region| region.epoch() == target.epoch()) else {
             return;
         };

@@ -211,8 +211,7 @@ impl Reporter {
         replica: &OrphanedPeer,
         stores: &[metapb::Store],
     ) -> Option<RaftMessage> {
-        let mut local_regions = self.store()?.regions().into_iter();
-        let local_region = local_regions.find(|region| region.region_id() == replica.region_id)?;
+        let local_region = self.store()?.region(replica.region_id)?;
 
         let entries =
             self.scheduler.scan_regions(&local_region.start_key, SUCCESSORS_MAX).await.ok()?;
