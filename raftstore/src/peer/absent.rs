@@ -18,6 +18,9 @@ use super::Peer;
 use crate::region::has_quorum;
 use crate::shared::liveness::Protocol;
 
+/// An absence is reported again when one part in this many of its duration is news.
+const REPORT_GROWTH_DIVISOR: u64 = 3;
+
 /// What a leader knows about an absent member.
 #[derive(Debug)]
 pub(super) struct Absence {
@@ -78,6 +81,17 @@ impl Peer {
         !self.absent.is_empty()
     }
 
+    /// Whether a member's absence is new, or has grown considerably since the last report. A store that stays down
+    /// would otherwise make all its regions report at every request.
+    pub fn has_absence_to_report(&self) -> bool {
+        let ticks_since_report = self.ticks_since(self.reported_at);
+        self.absent.keys().any(|member| {
+            let absent_ticks = self.absent_ticks(*member).unwrap_or(0);
+            !self.reported_unhealthy.contains(member)
+                || ticks_since_report >= absent_ticks / REPORT_GROWTH_DIVISOR
+        })
+    }
+
     /// Whether the members that are not absent form a quorum.
     pub fn has_present_quorum(&self) -> bool {
         has_quorum(self.region(), |peer| !self.is_absent(peer.peer_id()))
@@ -91,8 +105,13 @@ impl Peer {
     /// Returns for how many ticks an absent member has been silent, including the time spent in hibernation.
     pub(super) fn absent_ticks(&self, member: PeerId) -> Option<u64> {
         let absence = self.absent.get(&member)?;
-        let elapsed = self.store_context.clock.monotonic().saturating_sub(absence.noticed_at);
+        Some(absence.earlier_ticks + self.ticks_since(absence.noticed_at))
+    }
+
+    /// Returns the time since `start` in ticks, whether or not the replica was ticked.
+    fn ticks_since(&self, start: MonotonicTime) -> u64 {
+        let elapsed = self.store_context.clock.monotonic().saturating_sub(start);
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-        Some(absence.earlier_ticks + elapsed_ms / self.store_context.config.tick_ms)
+        elapsed_ms / self.store_context.config.tick_ms
     }
 }

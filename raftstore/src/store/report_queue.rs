@@ -36,8 +36,7 @@ impl ReportQueue {
     ) {
         for peer in peers.filter(|peer| peer.is_leader()) {
             // A region in steady use may hibernate between two requests, but its size and load still change.
-            // The scheduler replaces a down member only in response to a report.
-            if include_hibernating || peer.was_recently_awake() || peer.has_absent_members() {
+            if include_hibernating || peer.was_recently_awake() || peer.has_absence_to_report() {
                 self.add(peer.region(), peer.state_changed_at());
             }
         }

@@ -158,6 +158,20 @@ fn a_hibernating_leader_reports_for_how_long_a_member_has_been_down() {
 }
 
 #[test]
+fn a_long_absence_is_reported_about_once_per_report_interval() {
+    let (mut cluster, leader, _) = Cluster::with_absent_member();
+    cluster.run(3_000);
+    cluster.machine(leader).store.take_reports();
+
+    // Two report intervals, with a request every ten seconds.
+    for _ in 0..12 {
+        cluster.machine(leader).store.handle().report_regions(false);
+        cluster.run(100);
+    }
+    assert_eq!(cluster.machine(leader).store.take_reports().len(), 2);
+}
+
+#[test]
 fn an_idle_region_sends_no_messages_while_a_store_is_down() {
     let (mut cluster, leader, lost) = Cluster::with_absent_member();
     assert_eq!(cluster.reported_down(leader).len(), 1);
