@@ -123,12 +123,21 @@ impl Peer {
     /// Orders the replicas that wait to campaign. The members of a region have different election timeouts, so their
     /// stores begin with different regions. Regions that cannot elect a leader come last.
     pub fn election_rank(&self) -> usize {
-        let liveness = &self.store_context.liveness;
-        if has_quorum(self.region(), |member| !liveness.status(member.store()).is_unreachable) {
+        if self.has_reachable_quorum() {
             self.raft_group.raft.randomized_election_timeout()
         } else {
             usize::MAX
         }
+    }
+
+    fn has_reachable_quorum(&self) -> bool {
+        let liveness = &self.store_context.liveness;
+        has_quorum(self.region(), |member| !liveness.status(member.store()).is_unreachable)
+    }
+
+    /// Whether the replica campaigns although most of its region's voters are on unreachable stores.
+    pub fn is_campaigning_without_quorum(&self) -> bool {
+        self.role == StateRole::PreCandidate && !self.has_reachable_quorum()
     }
 
     /// Whether an awake voter still lacks a leader, or a leader still lacks the promise of a reachable member.
@@ -147,10 +156,10 @@ impl Peer {
         })
     }
 
-    /// Lets a replica that was just loaded from disk hibernate until its leader contacts it, or its turn to campaign.
-    pub fn postpone_start(&mut self) {
+    /// Lets a replica without a leader hibernate until a member contacts it, or its turn to campaign.
+    pub fn postpone_election(&mut self) {
         if self.store_context.config.hibernate_after_ticks > 0
-            && self.raft_group.raft.state == StateRole::Follower
+            && matches!(self.raft_group.raft.state, StateRole::Follower | StateRole::PreCandidate)
             && self.needs_no_ticks()
             && !self.raft_group.has_ready()
         {
@@ -226,6 +235,11 @@ impl Peer {
             if is_due {
                 self.send_leader_check(effects);
             }
+            return false;
+        }
+
+        if self.awaits_election() {
+            // Waking it before its turn would defeat the limit on elections.
             return false;
         }
 

@@ -31,7 +31,7 @@ use super::deferred_results::DeferredResult;
 use super::peer_table::{Flag, PeerEntry, PeerTable};
 use super::recover::StartRecord;
 use super::report_queue::ReportQueue;
-use super::wake_queue::{ELECTIONS_MAX, WakeQueue};
+use super::wake_queue::{ELECTIONS_MAX, WakeQueue, postpone_elections_without_quorum};
 use crate::Result;
 use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
@@ -352,6 +352,9 @@ impl RaftWorker {
             peer.tick(effects);
             flags.set(Flag::Dirty, true);
         }
+        if self.ticks.is_multiple_of(self.store_context.config.election_ticks as u64) {
+            postpone_elections_without_quorum(&mut self.peers);
+        }
         self.sweep(effects);
         self.send_due_reports(effects);
     }
@@ -579,7 +582,7 @@ impl RaftWorker {
         let NewPeer { origin, messages, .. } = new_peer;
         peer.start(origin, messages, effects)?;
         if origin == PeerOrigin::Disk && self.peers.len() >= ELECTIONS_MAX {
-            peer.postpone_start();
+            peer.postpone_election();
             self.wake_queue.request_scan();
         }
 

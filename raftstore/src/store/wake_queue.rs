@@ -136,3 +136,12 @@ impl WakeQueue {
         self.elections.waiting = elections.into_iter().map(|(_, region_id)| region_id).collect();
     }
 }
+
+/// Limits the candidates that stay awake while their quorums are unreachable. Otherwise they would all campaign at once
+/// when the other stores return. That return changes store liveness, and so queues the postponed replicas again.
+pub(super) fn postpone_elections_without_quorum(peers: &mut PeerTable) {
+    let candidates = peers.awake_regions_where(Peer::is_campaigning_without_quorum);
+    for region_id in candidates.iter().skip(ELECTIONS_MAX) {
+        peers.get_mut(region_id).expect("an awake replica is in the table").postpone_election();
+    }
+}

@@ -286,12 +286,12 @@ fn elections_wait_for_earlier_ones_to_finish() {
             .sum()
     };
 
-    // No election can finish while the other voter's worker is stalled. The sweep wakes one more replica per tick.
+    // No election can finish while the other voter's worker is stalled.
     cluster.cut_off(former, true);
     cluster.run(8);
     cluster.hanging = Some((other, 0));
     cluster.run(6);
-    assert!((ELECTIONS_MAX..ELECTIONS_MAX + 10).contains(&awake(&cluster, one)));
+    assert_eq!(awake(&cluster, one), ELECTIONS_MAX);
     cluster.hanging = None;
     cluster.run(40);
     assert_eq!(leaders(&cluster, &[one, other]), REGIONS);
@@ -308,6 +308,15 @@ fn elections_wait_for_earlier_ones_to_finish() {
     assert!(awake(&cluster, former) as u64 <= REGIONS / 2);
     cluster.reopen_all(&config);
     assert_eq!(leaders(&cluster, &[1, 2, 3]), REGIONS);
+
+    // Candidates do not pile up while there is no majority, and the elections resume when it returns.
+    cluster.cut_off(former, true);
+    cluster.cut_off(other, true);
+    cluster.run(150);
+    assert!(awake(&cluster, one) < ELECTIONS_MAX + 50, "only the sweep wakes a few more");
+    cluster.cut_off(other, false);
+    cluster.run(80);
+    assert_eq!(leaders(&cluster, &[one, other]), REGIONS);
 }
 
 #[test]
