@@ -57,15 +57,10 @@ fn makefile(project: &str) -> String {
 pub(crate) fn without_bodies(original: &Sources, functions: &[Function]) -> Result<Sources> {
     let mut sources = original.clone();
     let mut crate_roots = BTreeSet::new();
-    for Function { file, name } in functions {
-        sources.edit(file, |text| {
-            remove_body(text, name).ok_or_else(|| {
-                Error::other(format!(
-                    "{file} must have exactly one documented function {name}: see tests/course/exercises.txt"
-                ))
-            })
-        })?;
-        let (directory, _) = file.split_once("/src/").expect("the file belongs to a library");
+    for function in functions {
+        edit_body(&mut sources, function, |_| format!("todo!(\"{}\")", function.name))?;
+        let (directory, _) =
+            function.file.split_once("/src/").expect("the file belongs to a library");
         crate_roots.insert(format!("{directory}/src/lib.rs"));
     }
 
@@ -75,9 +70,45 @@ pub(crate) fn without_bodies(original: &Sources, functions: &[Function]) -> Resu
     Ok(sources)
 }
 
-/// Replaces the body of the only documented function `name` with a panic. Relies on rustfmt's layout, in which the
-/// closing brace has the indentation of the signature.
-fn remove_body(text: &str, name: &str) -> Option<String> {
+/// Returns the sources in which each of these functions prints its [`call_message`] when it is first called.
+pub(crate) fn with_logged_calls(original: &Sources, functions: &[Function]) -> Result<Sources> {
+    let mut sources = original.clone();
+    for function in functions {
+        let message = call_message(function);
+        edit_body(&mut sources, function, |body| {
+            format!(
+                "static CALLED: std::sync::Once = std::sync::Once::new(); \
+                 CALLED.call_once(|| eprintln!({message:?})); {body}"
+            )
+        })?;
+    }
+    Ok(sources)
+}
+
+/// Returns the line that shows in a lab's output that it has called a function.
+pub(crate) fn call_message(function: &Function) -> String {
+    format!("called {} in {}", function.name, function.file)
+}
+
+/// Replaces the body of a listed function with what `change` makes of it.
+fn edit_body(
+    sources: &mut Sources,
+    function: &Function,
+    change: impl Fn(&str) -> String,
+) -> Result<()> {
+    let Function { file, name } = function;
+    sources.edit(file, |text| {
+        replace_body(text, name, &change).ok_or_else(|| {
+            Error::other(format!(
+                "{file} must have exactly one documented function {name}: see tests/course/exercises.txt"
+            ))
+        })
+    })
+}
+
+/// Replaces the body of the only documented function `name`. Relies on rustfmt's layout, in which the closing brace
+/// has the indentation of the signature.
+fn replace_body(text: &str, name: &str, change: impl Fn(&str) -> String) -> Option<String> {
     let mut lines: Vec<&str> = text.lines().collect();
     let starts: Vec<usize> = (1..lines.len())
         .filter(|index| defines(lines[*index], name) && ends_with_documentation(&lines[..*index]))
@@ -92,7 +123,7 @@ fn remove_body(text: &str, name: &str) -> Option<String> {
     let close =
         (open..lines.len()).find(|index| lines[*index].strip_prefix(indentation) == Some("}"))?;
 
-    let body = format!("{indentation}    todo!(\"{name}\")");
+    let body = format!("{indentation}    {}", change(lines[open + 1..close].join("\n").trim()));
     lines.splice(open + 1..close, [body.as_str()]);
     Some(lines.join("\n") + "\n")
 }
@@ -137,7 +168,10 @@ mod tests {
             format!("/// Doc.\nfn get(\n) {{\n    {body}\n}}\n/// Doc.\nfn get_all() {{}}\n")
         };
         let text = file("loop {\n    }");
-        assert_eq!(remove_body(&text, "get"), Some(file("todo!(\"get\")")));
+        assert_eq!(replace_body(&text, "get", str::to_string), Some(text.clone()));
+
+        let remove_body = |text: &str, name| replace_body(text, name, |_| "todo!()".to_string());
+        assert_eq!(remove_body(&text, "get"), Some(file("todo!()")));
         assert_eq!(remove_body(&text, "put"), None);
         assert_eq!(remove_body(&text.repeat(2), "get"), None);
         assert_eq!(remove_body(&text.replace("///", "//"), "get"), None);

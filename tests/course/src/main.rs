@@ -14,6 +14,7 @@ mod exercise;
 mod runner;
 mod sources;
 
+use std::fs;
 use std::io::{Error, Result};
 use std::path::Path;
 use std::process::ExitCode;
@@ -64,7 +65,7 @@ fn score(name: &str, directory: &Path, cargo_flags: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Checks that each exercise compiles, that its labs fail while any function is missing, and that they pass otherwise.
+/// Checks that each exercise compiles and fails its labs, and that they pass with the bodies restored.
 fn check(prefix: &str) -> Result<()> {
     let mut projects: Vec<&str> = PROJECTS.iter().map(|(name, _)| *name).collect();
     projects.retain(|name| name.starts_with(prefix) && !catalog::functions(name).is_empty());
@@ -74,22 +75,31 @@ fn check(prefix: &str) -> Result<()> {
 
     let runner = Runner::open()?;
     let original = Sources::read(Path::new("."))?;
-    for project in projects {
-        let labs = catalog::select_labs(project)?;
-        let functions = catalog::functions(project);
-
-        for missing in [functions.as_slice()].into_iter().chain(functions.chunks(1)) {
-            let names: Vec<&str> = missing.iter().map(|function| function.name).collect();
-            println!("\nProject {project} must fail without {names:?}");
-            if runner.run(&exercise::without_bodies(&original, missing)?, &labs, &[])?.is_empty() {
-                return Err(Error::other(format!("no lab of {project} needs {missing:?}")));
-            }
+    for project in &projects {
+        println!("\nProject {project} must fail without the bodies");
+        let copy = exercise::without_bodies(&original, &catalog::functions(project))?;
+        if runner.run(&copy, &catalog::select_labs(project)?, &[])?.is_empty() {
+            return Err(Error::other(format!("project {project} passes without the bodies")));
         }
+    }
 
-        println!("\nProject {project} must pass with all bodies restored");
-        if let Some(failure) = runner.run(&original, &labs, &[])?.first() {
+    // A learner could skip a function that no lab calls. Logging the calls finds it without a build for each function.
+    let functions: Vec<_> = projects.iter().copied().flat_map(catalog::functions).collect();
+    let restored = exercise::with_logged_calls(&original, &functions)?;
+    for project in projects {
+        println!("\nProject {project} must pass with the bodies restored");
+        let labs = catalog::select_labs(project)?;
+        if let Some(failure) = runner.run(&restored, &labs, &[])?.first() {
             failure.explain();
             return Err(Error::other(format!("project {project} fails with Skerry's own code")));
+        }
+
+        let output: String =
+            labs.iter().map(|lab| fs::read_to_string(runner.log(lab))).collect::<Result<_>>()?;
+        let mut uncalled = catalog::functions(project);
+        uncalled.retain(|function| !output.contains(&exercise::call_message(function)));
+        if !uncalled.is_empty() {
+            return Err(Error::other(format!("no lab of project {project} calls {uncalled:?}")));
         }
     }
     Ok(())

@@ -119,6 +119,11 @@ impl Runner {
         })
     }
 
+    /// Returns the file with the output of a lab's last run.
+    pub(crate) fn log(&self, lab: &Lab) -> PathBuf {
+        self.target.join(format!("labs/logs/{}.log", lab.name))
+    }
+
     /// Compiles what these labs need, and returns the test binary.
     fn compile(&self, sources: &Sources, labs: &[Lab], cargo_flags: &[&str]) -> Result<PathBuf> {
         let mirror = self.target.join("labs/source");
@@ -151,7 +156,7 @@ impl Runner {
 
     /// Runs one lab, and prints its result.
     fn run_lab(&self, binary: &Path, lab: Lab, test: &str) -> Result<Option<Failure>> {
-        let log = self.target.join(format!("labs/logs/{}.log", lab.name));
+        let log = self.log(&lab);
         let output = run_test(binary, test, &log)?;
         if variable("LAB_TRACE").is_some() {
             println!("{output}");
