@@ -124,7 +124,13 @@ pub(crate) fn replica(at: Moment, lane: impl Display, status: &PeerStatus) {
         }
         let region = Some(newest.clone());
 
-        let role = if status.is_leader { "leads" } else { "follows" };
+        let role = if status.is_leader {
+            "leads"
+        } else if status.leader == 0 {
+            "knows no leader"
+        } else {
+            "follows"
+        };
         timeline.set_state(Event {
             at,
             category: Category::Leader,
@@ -276,8 +282,7 @@ impl Timeline {
             self.operations.insert(subject, self.events.len());
             self.add(event);
         } else if let Some(index) = self.operations.remove(&subject) {
-            event.text += " (done)";
-            self.print(&event);
+            self.print(&Event { text: format!("{} (done)", event.text), ..event.clone() });
             shorten(&mut event.text);
             self.events[index] = Event { at: self.events[index].at, end: Some(self.now), ..event };
         }

@@ -60,7 +60,7 @@ impl Category {
 }
 
 /// Something that happened at one moment, or that lasted for a while.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Event {
     at: Moment,
     /// `None` for an instant or a lost message, and `Moment::MAX` for a state that still holds.

@@ -65,7 +65,8 @@ impl Timeline {
         let mut table = StringTable::default();
         let mut rows = Vec::new();
         for event in self.events.iter().chain(&self.messages) {
-            let duration = event.end.map(|end| end.min(self.now).saturating_sub(event.at));
+            // The viewer draws beyond the end of a run, so that the last states and messages are visible.
+            let duration = event.end.map(|end| end.saturating_sub(event.at));
             let region = event.region.clone().unwrap_or_default();
             let keys: Vec<String> =
                 event.keys.iter().map(|key| key.escape_ascii().to_string()).collect();

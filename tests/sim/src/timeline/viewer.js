@@ -5,11 +5,18 @@
 const GUTTER = 104;
 const AXIS_HEIGHT = 26;
 const ROW_HEIGHT = 20;
-const MESSAGES_DRAWN_MAX = 600;
+const MESSAGES_DRAWN_MAX = 300;
 const MESSAGES_LABELED_MAX = 40;
 const LISTED_MAX = 150;
 const OVERVIEW_BUCKETS = 300;
 const SPAN_MIN = 100;
+const LABEL_HEIGHT = 12;
+// Where labels would overlap, the one whose category comes first is drawn.
+const LABEL_ORDER = ['failure', 'fault', 'leader', 'client', 'message', 'other'];
+// A failure opens at the last burst of its region's events, which begins after a pause of this length.
+const BURST = { pause: 10_000, eventsMin: 6, eventsMax: 30 };
+// A failure that names neither an operation nor a region opens with this much of its past.
+const FAILURE_SPAN = 4_000_000;
 
 const element = (id) => document.getElementById(id);
 const clamp = (value, low, high) => Math.max(low, Math.min(high, value));
@@ -18,11 +25,12 @@ const isMachine = (lane) => /^(store|scheduler) \d+$/.test(lane);
 const laneName = (lane) => (lane === '!' ? 'faults' : lane.replace(/^[ct](\d+)$/, 'client $1'));
 
 const run = JSON.parse(element('run').textContent);
+const limit = Math.max(run.end * (run.failure ? 1.25 : 1.01), SPAN_MIN);
 const events = run.events.map(decodeEvent).sort((a, b) => a.at - b.at);
 const violating = events.filter((event) => event.isViolating);
 const regions = [...new Set(events.map((event) => event.region))].filter(Boolean).sort((a, b) => a - b);
-const regionColors = new Map(regions.map((id, index) => [id, `hsl(${(215 + index * 137.5) % 360} 52% 44%)`]));
-const limit = Math.max(run.end * 1.03, SPAN_MIN);
+// Red and orange are left for failures and faults.
+const regionColors = new Map(regions.map((id, index) => [id, `hsl(${70 + ((145 + index * 92) % 240)} 52% 40%)`]));
 const chart = element('chart');
 const view = { from: 0, span: limit, width: 1, focus: null };
 const hiddenCategories = new Set();
@@ -32,13 +40,14 @@ let selectedWithoutMessages = [];
 let activity = [];
 let lanes = new Map();
 let hitBoxes = [];
+let labels = [];
 let isFramePending = false;
 
 function decodeEvent([at, duration, category, lane, receiver, text, region, startKey, endKey, keys, isViolating]) {
   const { strings } = run;
   return {
     at, region, isViolating,
-    end: at + (duration ?? 0),
+    end: Math.min(at + (duration ?? 0), limit),
     hasDuration: duration !== null,
     category: run.categories[category],
     lane: strings[lane],
@@ -115,10 +124,13 @@ function layOut() {
   const rank = ({ name }) => [name === '!', isMachine(name), /^[ct]\d+$/.test(name), true].indexOf(true);
   const sorted = [...found.values()];
   sorted.sort((a, b) => rank(a) - rank(b) || a.name.localeCompare(b.name, 'en', { numeric: true }));
+
+  // With few lanes, there is room for the labels of the messages between them.
+  const padding = clamp(88 - 6 * sorted.length, 10, 64);
   const rowHeight = clamp(80 / Math.max(1, ...sorted.map((lane) => lane.rows.size)), 3, ROW_HEIGHT);
   let top = AXIS_HEIGHT;
   for (const lane of sorted) {
-    const height = ROW_HEIGHT + (isMachine(lane.name) ? Math.max(1, lane.rows.size) * rowHeight + 12 : 0);
+    const height = ROW_HEIGHT + (isMachine(lane.name) ? Math.max(1, lane.rows.size) * rowHeight + padding : 0);
     Object.assign(lane, { top, height, rowHeight });
     top += height;
   }
@@ -152,12 +164,39 @@ function box(context, color, x, y, width, height, opacity = 1) {
   context.globalAlpha = 1;
 }
 
-/** Writes as much of a text as fits into `width`. */
-function label(context, color, text, x, y, width) {
+/** Returns as much of a text as fits into `width`, or nothing if that would be too little to understand. */
+function fit(text, width) {
   const length = Math.floor(width / 6);
-  if (length < 5) return;
+  if (text.length <= length) return text;
+  return length < 10 ? '' : `${text.slice(0, length - 1)}…`;
+}
+
+function label(context, color, text, x, y, width) {
   context.fillStyle = color;
-  context.fillText(text.length > length ? `${text.slice(0, length - 1)}…` : text, x, y, width);
+  context.fillText(fit(text, width), x, y, width);
+}
+
+/** Draws each collected label above all marks, at the first of its places where it overlaps no other label. */
+function drawLabels(context) {
+  const drawn = [];
+  context.strokeStyle = colors.card;
+  context.lineWidth = 3;
+  context.lineJoin = 'round';
+
+  labels.sort((a, b) => LABEL_ORDER.indexOf(a.category) - LABEL_ORDER.indexOf(b.category));
+  for (const { color, text, places, room, isOnBar } of labels) {
+    const width = Math.min(context.measureText(text).width, room);
+    const isFree = ([x, y]) => x >= GUTTER && drawn.every((other) =>
+      Math.abs(y - other.y) >= LABEL_HEIGHT || x > other.x + other.width + 4 || other.x > x + width + 4);
+    const place = places.find(isFree);
+    if (!place) continue;
+
+    const [x, y] = place;
+    drawn.push({ x, y, width });
+    context.fillStyle = color;
+    if (!isOnBar) context.strokeText(text, x, y, width);
+    context.fillText(text, x, y, width);
+  }
 }
 
 function drawGrid(context, height) {
@@ -171,40 +210,58 @@ function drawGrid(context, height) {
   }
   for (const { name, top, height: laneHeight } of lanes.values()) {
     box(context, colors.line, 0, top, GUTTER + view.width, 1);
-    label(context, colors.text, laneName(name), 12, top + laneHeight / 2 + 1, GUTTER - 14);
+    label(context, colors.text, laneName(name), 12, top + Math.min(laneHeight / 2, 1.5 * ROW_HEIGHT), GUTTER - 14);
   }
+}
+
+function drawDiamond(context, color, x, y, radius) {
+  const path = new Path2D(`M${x - radius} ${y}L${x} ${y - radius}L${x + radius} ${y}L${x} ${y + radius}Z`);
+  context.fillStyle = color;
+  context.strokeStyle = colors.card;
+  context.stroke(path);
+  context.fill(path);
 }
 
 /** Draws an event other than a message. `room` is the distance to the next mark of its category in its row. */
 function drawEvent(context, event, x, y, width, room) {
   const lane = lanes.get(event.lane);
   const color = event.isViolating ? colors.failure : colors[event.category];
+  const category = event.isViolating ? 'failure' : event.category;
+  const addLabel = (fullText, space, options) => {
+    const text = fit(fullText, space - 8);
+    if (text) labels.push({ category, color, text, places: [[x + 5, y]], room: space - 8, ...options });
+  };
+  const hasTallRows = lane.rowHeight >= LABEL_HEIGHT;
   let height = 14;
 
   if (event.category === 'leader') {
     const leads = event.text.startsWith('leads');
-    const text = `r${event.region} ${event.text}`;
+    const fullText = `r${event.region} ${event.text}`;
+    const text = fit(fullText, width - 8) === fullText ? fullText : fullText.slice(fullText.indexOf('term'));
     height = leads ? lane.rowHeight - 1 : 1.5;
     box(context, regionColors.get(event.region), x, y - height / 2, Math.max(1, width - 1), height, leads ? 1 : 0.5);
-    if (leads && height >= 11) label(context, '#fff', text, x + 5, y, width - 8);
-    if (!leads && lane.rowHeight === ROW_HEIGHT) label(context, colors.other, text, x + 5, y - 6, width - 8);
+    if (leads && hasTallRows) addLabel(text, width, { color: '#fff', isOnBar: true });
+    else if (lane.rowHeight === ROW_HEIGHT) addLabel(text, width, { color: colors.other, places: [[x + 5, y - 7]] });
   } else if (event.category === 'fault' && event.hasDuration) {
     const shade = event.text === 'down' ? colors.other : color;
-    box(context, shade, x, lane.top + 1, width, lane.height - 1, 0.16);
-    label(context, shade, event.text, x + 5, y, width - 8);
+    box(context, shade, x, lane.top + 1, width, lane.height - 1, 0.13);
+    addLabel(event.text, width, { color: shade, isOnBar: true });
   } else if (event.category === 'region') {
-    label(context, color, '◆', x - 4, y, 30);
+    drawDiamond(context, color, x, y, clamp(lane.rowHeight / 2, 3, 6));
   } else if (event.hasDuration) {
     box(context, color, x, y - 7, width, height, event.isViolating || width < 4 ? 0.9 : 0.25);
-    if (event.isViolating && width < 100) label(context, color, event.text, x + width + 4, y, room - width - 8);
-    else label(context, event.isViolating ? colors.card : colors.text, event.text, x + 4, y, width - 6);
+    if (event.isViolating && width < 120) addLabel(event.text, 240, { places: [[x + width + 4, y]] });
+    else addLabel(event.text, width, { color: event.isViolating ? colors.card : colors.text, isOnBar: true });
   } else if (event.category === 'fault' || event.isViolating) {
     box(context, color, x, y - 7, 2, height);
-    label(context, color, event.text, x + 5, y, room - 8);
+    addLabel(event.text.replace(/^fault: /, ''), event.isViolating ? 240 : room);
+  } else if (isMachine(event.lane) && !hasTallRows) {
+    // Among many regions, such details would hide who leads.
+    return;
   } else {
     // A client's attempts stay below the text of their operation.
     box(context, color, x, event.category === 'client' ? y + 4 : y - 2, 1.5, 4, 0.5);
-    if (!isMachine(event.lane) && event.category === 'other') label(context, color, event.text, x + 5, y, room - 8);
+    if (!isMachine(event.lane) && event.category === 'other') addLabel(event.text, room);
   }
   hitBoxes.push({ event, x, y, width, height });
 }
@@ -233,7 +290,7 @@ function drawMessage(context, event, isLabeled) {
   const x = xOf(event.at);
   const y = yOf(event.lane, event.region);
   const isLost = !event.hasDuration;
-  const dx = isLost ? 12 : xOf(event.end) - x;
+  const dx = isLost ? 16 : xOf(event.end) - x;
   const dy = (yOf(event.receiver, event.region) - y) * (isLost ? 0.5 : 1);
   const length = Math.hypot(dx, dy);
   const color = isLost ? colors.fault : colors[event.text.includes('Vote') ? 'region' : 'message'];
@@ -242,12 +299,18 @@ function drawMessage(context, event, isLabeled) {
   context.translate(x, y);
   context.rotate(Math.atan2(dy, dx));
   context.strokeStyle = color;
-  context.globalAlpha = isLabeled ? 1 : 0.5;
+  context.globalAlpha = isLabeled ? 0.9 : 0.3;
   context.setLineDash(isLost ? [3, 3] : []);
   context.stroke(new Path2D(`M0 0H${length}m-6 -3l6 3l-6 3`));
-  context.textAlign = 'center';
-  if (isLabeled) label(context, color, event.text.split(' ')[0].replace('Msg', ''), length / 2, -7, length - 12);
   context.restore();
+
+  // Next to a vertical arrow there are usually others, and a label could belong to any of them.
+  if (isLabeled && dx >= 8) {
+    const text = event.text.split(' ')[0].replace('Msg', '');
+    const width = context.measureText(text).width;
+    const places = [0.5, 0.7, 0.3, 0.85].map((part) => [x + dx * part - width / 2, y + dy * part]);
+    labels.push({ category: 'message', color, text, places, room: Infinity });
+  }
   for (const part of [0.25, 0.5, 0.75, 1]) {
     hitBoxes.push({ event, x: x + dx * part, y: y + dy * part, width: 1, height: 12 });
   }
@@ -263,6 +326,7 @@ function drawOverview() {
     if (fault) box(context, colors.fault, GUTTER + index * step, 3, step * 0.7, 4);
   }
   box(context, colors.leader, GUTTER + view.from * scale, 0, Math.max(3, view.span * scale), 40, 0.2);
+  if (run.failure) box(context, colors.failure, GUTTER + run.end * scale, 0, 2, 40);
   label(context, colors.other, 'whole run', 12, 20, GUTTER);
 }
 
@@ -275,7 +339,8 @@ function listEvents(visible, note) {
   const listed = visible.filter((event, index) => event.isViolating || (index >= first && index < first + LISTED_MAX));
   const buttons = listed.map((event) => {
     const button = document.createElement('button');
-    button.textContent = describe(event);
+    button.appendChild(document.createElement('span')).textContent = describe(event);
+    button.title = event.text;
     button.className = event.isViolating ? 'violating' : event.category;
     button.style.borderLeftColor = colors[event.category];
     button.onclick = () => zoomTo(event);
@@ -309,6 +374,7 @@ function draw() {
   const context = prepare(chart, height);
   view.width = Math.max(1, chart.clientWidth - GUTTER);
   hitBoxes = [];
+  labels = [];
 
   const others = inView(selectedWithoutMessages, Infinity);
   const visible = inView(selected, others.length + MESSAGES_DRAWN_MAX + 1);
@@ -326,7 +392,8 @@ function draw() {
   } else {
     listEvents(others, 'Zoom in to see messages.');
   }
-  if (run.failure) box(context, colors.failure, xOf(run.end), 0, 2, height);
+  if (run.failure) box(context, colors.failure, xOf(run.end), AXIS_HEIGHT, 2, height);
+  drawLabels(context);
   drawOverview();
 }
 
@@ -355,19 +422,33 @@ function zoomTo(event) {
   show(event.at - span / 2, span, event.at);
 }
 
-/** Shows the operations that the failure names, or else the last events of its region. */
+/** Returns the time at which the last burst of the selected events began. */
+function lastBurstStart() {
+  const recent = selected.slice(-BURST.eventsMax);
+  const beginsBurst = (event, index) => index > 0 && event.at - recent[index - 1].at > BURST.pause;
+  return (recent.slice(0, -BURST.eventsMin + 1).findLast(beginsBurst) ?? recent[0])?.at ?? 0;
+}
+
+/** Returns the period with the operations that the failure names, or else with the last events before it. */
+function failurePeriod() {
+  // An operation that never got a response may have begun long before the others.
+  const finished = violating.filter((event) => event.hasDuration);
+  if (finished.length) return [finished[0].at, Math.max(...violating.map((event) => event.end))];
+  if (violating.length) return [violating[0].at, run.end];
+  return [element('region').value ? lastBurstStart() : Math.max(0, run.end - FAILURE_SPAN), run.end];
+}
+
+/** Selects the key or region that the failure names, and zooms in on it. */
 function showFailure() {
-  const keys = new Set(violating.map((event) => event.keys));
-  const [key] = keys;
-  element('key').value = keys.size === 1 && !key.includes('\n') ? key : '';
+  const keys = violating.flatMap((event) => event.keys.split('\n'));
+  const namedKeys = [...new Set(keys)].filter((key) => run.failure.includes(`"${key}"`));
+  element('key').value = namedKeys.length === 1 ? namedKeys[0] : '';
   element('region').value = !violating.length && regions.includes(run.failedRegion) ? run.failedRegion : '';
   applyFilters();
 
-  const from = (violating[0] ?? selected.at(-MESSAGES_LABELED_MAX))?.at ?? 0;
-  const isFinished = violating.some((event) => event.hasDuration);
-  const to = isFinished ? Math.max(...violating.map((event) => event.end)) : run.end;
+  const [from, to] = failurePeriod();
   const span = Math.max(to - from, 1000);
-  show(from - span * 0.1, span * 1.3, violating.at(-1)?.at ?? run.end);
+  show(from - span * 0.1, span * 1.4, violating.at(-1)?.at ?? run.end);
 }
 
 function eventAt({ offsetX, offsetY }) {
