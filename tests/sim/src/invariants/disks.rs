@@ -40,7 +40,12 @@ impl Invariants {
 fn check_log(node: &Node, status: &PeerStatus) -> Result<(), InvariantViolation> {
     let region_id = status.region.id;
     let bounds = node.disk().log().bounds(region_id).expect("in-memory reads succeed");
-    let evidence = || format!("{}; its log has {bounds:?}", describe_replica(node, status));
+    let evidence = || {
+        let entries = bounds.map_or("no entries".into(), |bounds| {
+            format!("entries {} to {}", bounds.first, bounds.last)
+        });
+        format!("{}; its log has {entries}", describe_replica(node, status))
+    };
     let state = apply_state(node.disk().engine().view().as_ref(), region_id);
 
     let has_no_gap = match bounds {

@@ -44,9 +44,14 @@ impl Invariants {
         let mut hard_state = HardState::default();
         hard_state.merge_from_bytes(&state.hard_state).expect("stores write valid data");
         let evidence = |action: &str| {
+            let HardState { term, vote, .. } = hard_state;
+            let vote = if vote == 0 { "no vote".into() } else { format!("a vote for peer {vote}") };
+            let entries = durable_log
+                .last
+                .map_or("no entries".into(), |last| format!("entries up to {last}"));
             format!(
-                "{} r{}: {action}, but its disk has {hard_state:?} and entries up to {:?}",
-                node.id, message.region_id, durable_log.last
+                "{} {action} in region {}, but its disk has term {term}, {vote} and {entries}",
+                node.id, message.region_id
             )
         };
 
@@ -55,7 +60,7 @@ impl Invariants {
                 let is_durable = hard_state.term > response.term
                     || hard_state.term == response.term && hard_state.vote == response.to;
                 ensure(is_durable, VOTE_DURABLE, || {
-                    evidence(&format!("votes for {} in term {}", response.to, response.term))
+                    evidence(&format!("votes for peer {} in term {}", response.to, response.term))
                 })
             }
             _ => {

@@ -53,7 +53,7 @@ pub struct InvariantViolation {
 
 impl std::fmt::Display for InvariantViolation {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "{}: {}", self.invariant, self.details)
+        write!(formatter, "broken invariant `{}`: {}", self.invariant, self.details)
     }
 }
 

@@ -205,7 +205,8 @@ impl TxnInvariants {
         if record.kind.changes_data() {
             let read = history.reads.range(ts..).next();
             ensure(read.is_none(), NO_COMMIT_BELOW_READ, || {
-                format!("{start_ts} commits {key:?} at {ts}, which was read at {read:?}")
+                let read = read.expect("the check has failed");
+                format!("transaction {start_ts} commits {key:?} at {ts}, but it was read at {read}")
             })?;
         }
 

@@ -1,6 +1,8 @@
 //! Replica invariants: a replica is compared with its previous state, with the other replicas of its region and with
 //! the other regions of its store.
 
+use std::time::Duration;
+
 use prost::Message as _;
 use skerry_proto::metapb::{Peer, PeerRole, Region};
 use skerry_proto::raft_serverpb::{PeerState, RegionLocalState};
@@ -443,17 +445,21 @@ pub(super) fn count_events(
 /// Formats a replica's status as one line.
 pub(crate) fn describe_replica(node: &Node, status: &PeerStatus) -> String {
     let role = if status.is_leader { "leads" } else { "follows" };
-    let lease = status.lease.map_or(String::new(), |lease| format!(" lease {}", lease.as_micros()));
-    let installing = if status.is_installing { " installing" } else { "" };
-    let hibernating = if status.is_hibernating { " hibernating" } else { "" };
-    let destroying = if status.is_destroying { " destroying" } else { "" };
+    let lease = match status.lease {
+        None => String::new(),
+        Some(Duration::MAX) => ", unlimited lease".to_string(),
+        Some(end) => format!(", lease until {end:.6?} on its clock"),
+    };
+    let installing = if status.is_installing { ", installing" } else { "" };
+    let hibernating = if status.is_hibernating { ", hibernating" } else { "" };
+    let destroying = if status.is_destroying { ", destroying" } else { "" };
     let merge = status.merge.as_ref().map_or(String::new(), |step| {
-        format!(" {:?} {}", step.kind(), step.other.clone().unwrap_or_default().region_id())
+        format!(", {:?} {}", step.kind(), step.other.clone().unwrap_or_default().region_id())
     });
     let flags = format!("{lease}{hibernating}{installing}{destroying}{merge}");
 
     format!(
-        "{} {} {} t{} vote {} {role} truncated {} applied {} commit {} last {}{flags}",
+        "{} {} {} {role}: term {}, vote {}, truncated {}, applied {}, commit {}, last {}{flags}",
         node.id,
         status.region,
         status.region.bounds(),

@@ -245,7 +245,7 @@ impl SchedulerInvariants {
     /// Checks an allocation of `count` timestamps that ends at `last`.
     pub fn check_timestamps(&mut self, last: Ts, count: u32) {
         let first = last.get() + 1 - u64::from(count);
-        let evidence = || format!("{first} after {}", self.newest_ts.get());
+        let evidence = || format!("{} was issued after {}", Ts::from(first), self.newest_ts);
         let outcome = ensure(first > self.newest_ts.get(), TIMESTAMPS_GROW, evidence);
         self.record_result(outcome);
         self.newest_ts = self.newest_ts.max(last);

@@ -296,7 +296,7 @@ impl World {
         {
             let downtime = self.rng.between(100 * MILLISECOND, 3 * SECOND);
             self.scheduler.crash(self.now, downtime);
-            self.trace.log(self.now, "scheduler", || "loses power".to_string());
+            self.trace.log(self.now, "scheduler", || "fault: power loss".to_string());
         }
 
         if self.rng.below(1_000) < FAILOVER_PER_MILLE

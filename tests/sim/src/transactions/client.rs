@@ -147,7 +147,10 @@ impl App {
         };
 
         if hooks::is_recording() {
-            let outcome = format!("ends: {result:?}");
+            let outcome = match &result {
+                Ok(()) => "succeeds".to_string(),
+                Err(error) => format!("fails: {error}"),
+            };
             hooks::transaction(&link.shared.history.borrow()[history_index], Some(&outcome));
         }
         match &result {

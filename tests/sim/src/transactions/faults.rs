@@ -61,7 +61,7 @@ impl World {
         {
             let duration = self.rng.between(50 * MILLISECOND, 2 * SECOND);
             self.scheduler.crash(self.now, duration);
-            self.trace.log(self.now, "scheduler", || "loses power".to_string());
+            self.trace.log(self.now, "scheduler", || "fault: power loss".to_string());
         }
 
         if self.rng.below(1_000) < CLOCK_JUMP_PER_MILLE
