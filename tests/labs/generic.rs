@@ -294,8 +294,14 @@ impl Appender {
         let expected: Vec<_> = (0..self.length.get())
             .map(|position| (self.key(position), self.value(position)))
             .collect();
-        let same = found == expected;
-        assert!(same, "client {} has put {expected:?} and finds {found:?}", self.number);
+        for position in 0..found.len().max(expected.len()) {
+            assert_eq!(
+                found.get(position),
+                expected.get(position),
+                "a scan must return the {} pairs that its client has put, but differs at position {position}",
+                expected.len()
+            );
+        }
         lab.count("lab: scan");
     }
 

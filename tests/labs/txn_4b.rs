@@ -50,8 +50,10 @@ fn commit(lab: &TxnLab, start: u64, commit: u64, users: &[&[u8]]) -> Result<Ts, 
     lab.write(&Commit { keys, start_ts: Ts::from(start), commit_ts: Ts::from(commit) })
 }
 
-fn is_done(answer: Result<PrewriteResult, Error>) -> bool {
-    matches!(answer, Ok(PrewriteResult::Done { .. }))
+#[track_caller]
+fn assert_prewritten(result: Result<PrewriteResult, Error>) {
+    let is_done = matches!(result, Ok(PrewriteResult::Done { .. }));
+    assert!(is_done, "expected the prewrite to succeed, but got {result:?}");
 }
 
 fn one_lock() -> Contents {
@@ -136,21 +138,21 @@ fn test_get_locked_4b() {
 #[test]
 fn test_empty_prewrite_4b() {
     let lab = TxnLab::new();
-    assert!(is_done(lab.write(&prewrite(100, &[]))));
+    assert_prewritten(lab.write(&prewrite(100, &[])));
     assert_eq!(lab.contents(), Contents::default());
 }
 
 #[test]
 fn test_single_prewrite_4b() {
     let lab = TxnLab::new();
-    assert!(is_done(lab.write(&prewrite(100, &[(&[3], put_of(&[42]))]))));
+    assert_prewritten(lab.write(&prewrite(100, &[(&[3], put_of(&[42]))])));
     assert_eq!(lab.contents(), one_lock());
 }
 
 #[test]
 fn test_prewrite_locked_4b() {
     let lab = TxnLab::new();
-    assert!(is_done(lab.write(&prewrite(100, &[(&[3], put_of(&[42]))]))));
+    assert_prewritten(lab.write(&prewrite(100, &[(&[3], put_of(&[42]))])));
     match lab.write(&prewrite(101, &[(&[3], put_of(&[53]))])) {
         Ok(PrewriteResult::Locked(errors)) => assert_eq!(errors.len(), 1),
         other => panic!("the key is locked: {other:?}"),
@@ -174,7 +176,7 @@ fn test_prewrite_written_4b() {
 fn test_prewrite_written_no_conflict_4b() {
     let lab = TxnLab::new();
     lab.committed(&[3], &[5], 80, 90);
-    assert!(is_done(lab.write(&prewrite(100, &[(&[3], put_of(&[42]))]))));
+    assert_prewritten(lab.write(&prewrite(100, &[(&[3], put_of(&[42]))])));
     let writes = vec![(vec![3], 90, put(80, &[5]))];
     assert_eq!(lab.contents(), Contents { writes, ..one_lock() });
 }
@@ -182,8 +184,8 @@ fn test_prewrite_written_no_conflict_4b() {
 #[test]
 fn test_multiple_prewrites_4b() {
     let lab = TxnLab::new();
-    assert!(is_done(lab.write(&prewrite(100, &[(&[3], put_of(&[42]))]))));
-    assert!(is_done(lab.write(&prewrite(101, &[(&[4], put_of(&[53]))]))));
+    assert_prewritten(lab.write(&prewrite(100, &[(&[3], put_of(&[42]))])));
+    assert_prewritten(lab.write(&prewrite(101, &[(&[4], put_of(&[53]))])));
     let locks = vec![(vec![3], lock(100, &[42])), (vec![4], lock(101, &[53]))];
     assert_eq!(lab.contents(), Contents { locks, ..Contents::default() });
 }
@@ -192,7 +194,7 @@ fn test_multiple_prewrites_4b() {
 fn test_prewrite_overwrite_4b() {
     let lab = TxnLab::new();
     let changes: [(&[u8], _); 2] = [(&[3], put_of(&[41])), (&[3], put_of(&[42]))];
-    assert!(is_done(lab.write(&prewrite(100, &changes))));
+    assert_prewritten(lab.write(&prewrite(100, &changes)));
     assert_eq!(lab.contents(), one_lock());
 }
 
@@ -207,7 +209,7 @@ fn test_prewrite_multiple_4b() {
         (&[4], put_of(&[1, 3, 5])),
         (&[255], put_of(&[45])),
     ];
-    assert!(is_done(lab.write(&prewrite(100, &changes))));
+    assert_prewritten(lab.write(&prewrite(100, &changes)));
     let locks = vec![
         (vec![3], lock(100, &[42])),
         (vec![4], lock(100, &[1, 3, 5])),
@@ -220,7 +222,7 @@ fn test_prewrite_multiple_4b() {
 #[test]
 fn test_empty_commit_4b() {
     let lab = TxnLab::new();
-    assert!(commit(&lab, 100, 110, &[]).is_ok());
+    commit(&lab, 100, 110, &[]).expect("the commit should succeed");
     assert_eq!(lab.contents(), Contents::default());
 }
 
@@ -228,7 +230,7 @@ fn test_empty_commit_4b() {
 fn test_single_commit_4b() {
     let lab = TxnLab::new();
     lab.locked(&[3], &[42], 100);
-    assert!(commit(&lab, 100, 110, &[&[3]]).is_ok());
+    commit(&lab, 100, 110, &[&[3]]).expect("the commit should succeed");
     let writes = vec![(vec![3], 110, put(100, &[42]))];
     assert_eq!(lab.contents(), Contents { writes, ..Contents::default() });
 }
@@ -238,7 +240,7 @@ fn test_commit_overwrite_4b() {
     let lab = TxnLab::new();
     lab.committed(&[3], &[15], 80, 84);
     lab.locked(&[3], &[42], 100);
-    assert!(commit(&lab, 100, 110, &[&[3]]).is_ok());
+    commit(&lab, 100, 110, &[&[3]]).expect("the commit should succeed");
     let writes = vec![(vec![3], 110, put(100, &[42])), (vec![3], 84, put(80, &[15]))];
     assert_eq!(lab.contents(), Contents { writes, ..Contents::default() });
 }
@@ -251,7 +253,7 @@ fn test_commit_multiple_keys_4b() {
     }
     lab.locked(&[4], b"other", 110);
     lab.committed(b"abcd", b"before", 80, 81);
-    assert!(commit(&lab, 100, 120, &[&[3], &[12, 4, 0], b"abc"]).is_ok());
+    commit(&lab, 100, 120, &[&[3], &[12, 4, 0], b"abc"]).expect("the commit should succeed");
     let writes = vec![
         (vec![3], 120, put(100, &[42])),
         (vec![12, 4, 0], 120, put(100, b"x")),
@@ -266,7 +268,7 @@ fn test_commit_multiple_keys_4b() {
 fn test_recommit_key_4b() {
     let lab = TxnLab::new();
     lab.locked(&[3], &[42], 100);
-    assert!(commit(&lab, 100, 110, &[&[3], &[3]]).is_ok());
+    commit(&lab, 100, 110, &[&[3], &[3]]).expect("the commit should succeed");
     let writes = vec![(vec![3], 110, put(100, &[42]))];
     assert_eq!(lab.contents(), Contents { writes, ..Contents::default() });
 }
@@ -296,7 +298,7 @@ fn test_commit_conflict_repeat_4b() {
     let lab = TxnLab::new();
     lab.committed(&[3], &[42], 100, 110);
     let before = lab.contents();
-    assert!(commit(&lab, 100, 110, &[&[3]]).is_ok());
+    commit(&lab, 100, 110, &[&[3]]).expect("the commit should succeed");
     assert_eq!(lab.contents(), before);
 }
 

@@ -25,7 +25,7 @@ fn rolled_back(user: u8, start: u64) -> (Vec<u8>, u64, WriteRecord) {
 #[test]
 fn test_empty_rollback_4c() {
     let lab = TxnLab::new();
-    assert!(roll_back(&lab, 100, &[]).is_ok());
+    roll_back(&lab, 100, &[]).expect("the rollback should succeed");
     assert_eq!(lab.contents(), Contents::default());
 }
 
@@ -33,7 +33,7 @@ fn test_empty_rollback_4c() {
 fn test_rollback_4c() {
     let lab = TxnLab::new();
     lab.locked(&[3], &[42], 100);
-    assert!(roll_back(&lab, 100, &[3]).is_ok());
+    roll_back(&lab, 100, &[3]).expect("the rollback should succeed");
     let writes = vec![rolled_back(3, 100)];
     assert_eq!(lab.contents(), Contents { writes, ..Contents::default() });
 }
@@ -43,7 +43,7 @@ fn test_rollback_duplicate_keys_4c() {
     let lab = TxnLab::new();
     lab.locked(&[3], &[42], 100);
     lab.locked(&[15], &[0], 100);
-    assert!(roll_back(&lab, 100, &[3, 15, 3]).is_ok());
+    roll_back(&lab, 100, &[3, 15, 3]).expect("the rollback should succeed");
     let writes = vec![rolled_back(3, 100), rolled_back(15, 100)];
     assert_eq!(lab.contents(), Contents { writes, ..Contents::default() });
 }
@@ -51,7 +51,7 @@ fn test_rollback_duplicate_keys_4c() {
 #[test]
 fn test_rollback_missing_prewrite_4c() {
     let lab = TxnLab::new();
-    assert!(roll_back(&lab, 100, &[3]).is_ok());
+    roll_back(&lab, 100, &[3]).expect("the rollback should succeed");
     let writes = vec![rolled_back(3, 100)];
     assert_eq!(lab.contents(), Contents { writes, ..Contents::default() });
 }
@@ -71,7 +71,7 @@ fn test_rollback_duplicate_4c() {
     let lab = TxnLab::new();
     lab.record(&[3], RecordKind::Rollback, 100, 100);
     let before = lab.contents();
-    assert!(roll_back(&lab, 100, &[3]).is_ok());
+    roll_back(&lab, 100, &[3]).expect("the rollback should succeed");
     assert_eq!(lab.contents(), before);
 }
 
@@ -79,7 +79,7 @@ fn test_rollback_duplicate_4c() {
 fn test_rollback_other_txn_4c() {
     let lab = TxnLab::new();
     lab.locked(&[3], &[42], 80);
-    assert!(roll_back(&lab, 100, &[3]).is_ok());
+    roll_back(&lab, 100, &[3]).expect("the rollback should succeed");
     let locks = vec![(vec![3], lock(80, &[42]))];
     let writes = vec![rolled_back(3, 100)];
     assert_eq!(lab.contents(), Contents { locks, writes, ..Contents::default() });

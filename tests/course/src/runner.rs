@@ -19,6 +19,8 @@ use crate::sources::Sources;
 const TIMEOUT: Duration = Duration::from_secs(180);
 /// How much of a failure's message is printed. Its log has the rest.
 const MESSAGE_LINES_MAX: usize = 25;
+/// What can follow the message of a panic. A simulated lab panics a second time while its timeline is recorded.
+const MESSAGE_ENDS: [&str; 4] = ["\nnote: run with", "\nthread '", "\ntimeline: ", "\nfailures:"];
 
 /// A lab that has failed.
 pub(crate) struct Failure {
@@ -32,10 +34,11 @@ pub(crate) struct Failure {
 impl Failure {
     /// Returns the location and message of the first panic, or else the last line of output.
     fn message(&self) -> &str {
-        match self.output.split_once("panicked at ") {
-            Some((_, panic)) => panic.split("\nfailures:").next().unwrap_or(panic),
-            None => self.output.lines().last().unwrap_or_default(),
-        }
+        let Some((_, panic)) = self.output.split_once("panicked at ") else {
+            return self.output.lines().last().unwrap_or_default();
+        };
+        let end = MESSAGE_ENDS.iter().filter_map(|end| panic.find(end)).min();
+        panic[..end.unwrap_or(panic.len())].trim_end()
     }
 
     /// Returns one line about the cause.
@@ -47,8 +50,7 @@ impl Failure {
     pub(crate) fn explain(&self) {
         let Lab { course_name, name, .. } = self.lab;
         println!("\n{course_name} failed:");
-        let is_message = |line: &&str| !line.starts_with("timeline: ") && !line.ends_with("FAILED");
-        for line in self.message().lines().filter(is_message).take(MESSAGE_LINES_MAX) {
+        for line in self.message().lines().take(MESSAGE_LINES_MAX) {
             println!("    {line:.500}");
         }
         if self.message().contains("`left == right`") {
@@ -200,10 +202,33 @@ fn run_test(binary: &Path, test: &str, log: &Path) -> Result<String> {
         }
         thread::sleep(Duration::from_millis(10));
     }
-    Ok(String::from_utf8_lossy(&fs::read(log)?).into_owned() + timeout_note)
+
+    // The compiler names the files of the labs by their path from the manifest.
+    let output = String::from_utf8_lossy(&fs::read(log)?).replace("course/project/../../", "");
+    Ok(output + timeout_note)
 }
 
 /// Returns an environment variable, unless it is unset or empty.
 fn variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::select_labs;
+
+    #[test]
+    fn a_repeated_panic_is_explained_once() -> Result<()> {
+        let panic = "\nthread 'lab' panicked at ready.rs:1:1:\nno leader\n";
+        let failure = Failure {
+            lab: select_labs("2b")?[0],
+            test: String::new(),
+            log: PathBuf::new(),
+            output: format!("{panic}{panic}timeline: lab.html\n\nfailures:\n"),
+        };
+        assert_eq!(failure.message(), "ready.rs:1:1:\nno leader");
+        assert_eq!(failure.summary(), "no leader");
+        Ok(())
+    }
 }
