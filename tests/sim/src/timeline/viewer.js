@@ -286,14 +286,24 @@ function drawEvents(context, visible) {
   for (const mark of marks.sort((a, b) => layer(a) - layer(b))) drawEvent(context, ...mark);
 }
 
+/** Whether a message broke an invariant. The run ends before the network gives it a delay. */
+const breaksInvariant = (event) => run.failure && event.hasDuration && event.at === run.end && event.end === run.end;
+
+function messageColor(event) {
+  if (breaksInvariant(event)) return colors.failure;
+  if (!event.hasDuration) return colors.fault;
+  return event.text.includes('Vote') ? colors.region : colors.message;
+}
+
 function drawMessage(context, event, isLabeled) {
   const x = xOf(event.at);
   const y = yOf(event.lane, event.region);
   const isLost = !event.hasDuration;
-  const dx = isLost ? 16 : xOf(event.end) - x;
+  // A message that does not arrive still needs a slope.
+  const dx = Math.max(xOf(event.end) - x, isLost ? 16 : 0, breaksInvariant(event) ? 120 : 0);
   const dy = (yOf(event.receiver, event.region) - y) * (isLost ? 0.5 : 1);
   const length = Math.hypot(dx, dy);
-  const color = isLost ? colors.fault : colors[event.text.includes('Vote') ? 'region' : 'message'];
+  const color = messageColor(event);
 
   context.save();
   context.translate(x, y);
@@ -308,7 +318,7 @@ function drawMessage(context, event, isLabeled) {
   if (isLabeled && dx >= 8) {
     const text = event.text.split(' ')[0].replace('Msg', '');
     const width = context.measureText(text).width;
-    const places = [0.5, 0.7, 0.3, 0.85].map((part) => [x + dx * part - width / 2, y + dy * part]);
+    const places = [0.3, 0.7, 0.45, 0.85].map((part) => [x + dx * part - width / 2, y + dy * part]);
     labels.push({ category: 'message', color, text, places, room: Infinity });
   }
   for (const part of [0.25, 0.5, 0.75, 1]) {

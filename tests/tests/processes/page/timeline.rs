@@ -1,6 +1,7 @@
 //! Opens the simulator's timelines in Chromium.
 
 use bytes::Bytes;
+use skerry_raftstore::planted::Planted;
 use skerry_sim::checker::{Action, History, OperationResult};
 use skerry_sim::timeline::{Timeline, record};
 use skerry_sim::trace::SECOND;
@@ -58,5 +59,17 @@ fn a_failure_opens_at_the_violating_operations() {
     assert_eq!(browser.evaluate("document.querySelectorAll('#events .violating').length"), 2);
     assert_eq!(browser.evaluate("element('events').textContent.includes('unrelated')"), false);
     assert_eq!(browser.evaluate("view.from + view.span < 1e6"), true);
+    assert!(browser.errors.is_empty(), "{:?}", browser.errors);
+}
+
+#[test]
+fn a_failure_shows_the_message_that_breaks_an_invariant() {
+    let planted = Some(Planted::AcknowledgeBeforePersist);
+    let timeline = record(None, || skerry_sim::run(Settings { planted, ..Settings::from_seed(1) }));
+
+    let env = TestEnv::new();
+    let Some(mut browser) = open(&env, &timeline) else { return };
+    let red_label = "labels.find((label) => label.color === colors.failure).text";
+    assert_eq!(browser.evaluate(red_label), "AppendResponse");
     assert!(browser.errors.is_empty(), "{:?}", browser.errors);
 }
