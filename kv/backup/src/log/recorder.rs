@@ -42,8 +42,9 @@ const LIST_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_HEADER_BYTES: usize = 16 << 10;
 /// The most flush intervals that an idle log waits between two segments.
 const IDLE_INTERVALS_MAX: usize = 8;
-/// After taking a large token, the recorder ignores the checkpoints of its watch for this long per region.
-const CHECKPOINT_PAUSE_PER_REGION: Duration = Duration::from_micros(2);
+/// After taking a large token, the recorder ignores the checkpoints of its watch for this long per region. Three
+/// watches take tokens, and together they must leave most of the time for changes.
+const CHECKPOINT_PAUSE_PER_REGION: Duration = Duration::from_micros(10);
 
 /// Decides when the buffered changes are written as a segment.
 #[derive(Clone, Copy, Debug)]
