@@ -26,15 +26,26 @@ func TestSnapshot(t *testing.T) {
 	tenant := c.Create(t, "original")
 	client := tenant.Client(tenant.Endpoints...)
 
-	var filled int64
-	value := make([]byte, valueKiB<<10)
-	for i := range count {
-		// The rest compresses, which keeps six replicas small on disk.
-		rand.Read(value[:len(value)/4])
-		response, err := client.Put(t.Context(), nameOf(i), string(value))
-		require.NoError(t, err)
-		filled = response.Header.Revision
+	start := time.Now()
+	finished := func(step string) {
+		fmt.Printf("%s %d MiB took %.0f s\n", step, sizeMiB, time.Since(start).Seconds())
+		start = time.Now()
 	}
+
+	var fillers errgroup.Group
+	fillers.SetLimit(16)
+	for i := range count {
+		fillers.Go(func() error {
+			// The rest compresses, which keeps six replicas small on disk.
+			value := make([]byte, valueKiB<<10)
+			rand.Read(value[:len(value)/4])
+			_, err := client.Put(t.Context(), nameOf(i), string(value))
+			return err
+		})
+	}
+	require.NoError(t, fillers.Wait())
+	filled := int64(1 + count)
+	finished("writing")
 
 	writing, stop := context.WithCancel(t.Context())
 	defer stop()
@@ -51,7 +62,9 @@ func TestSnapshot(t *testing.T) {
 
 	file := filepath.Join(t.TempDir(), "snapshot.db")
 	succeeds(t)(snapshot.SaveWithVersion(t.Context(), zap.NewNop(), tenant.Config(tenant.Endpoints[0]), file))
+	finished("saving")
 	succeeds(t)(c.Ctl("etcd", "import", "copy", file))
+	finished("importing")
 	stop()
 	require.NoError(t, writer.Wait())
 	// This runs bbolt's own consistency check.
