@@ -1,6 +1,7 @@
 package etcd
 
 import (
+	"bytes"
 	"fmt"
 	"math"
 	"math/rand/v2"
@@ -13,6 +14,12 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
+var (
+	longKey       = strings.Repeat("k", 300)
+	longValue     = strings.Repeat("v", 6000)
+	abbreviations = strings.NewReplacer(longKey, "kkk...", longValue, "vvv...")
+)
+
 // A generator makes random requests from few keys, leases and names, so that they often collide.
 type generator struct {
 	*rand.Rand
@@ -22,6 +29,7 @@ type generator struct {
 	leader *v3electionpb.LeaderKey
 	// The key of the last lock that was acquired.
 	lockKey []byte
+	hasAuth bool
 }
 
 func oneOf[T any](g *generator, choices ...T) T { return choices[g.IntN(len(choices))] }
@@ -29,12 +37,21 @@ func oneOf[T any](g *generator, choices ...T) T { return choices[g.IntN(len(choi
 func (g *generator) rarely() bool { return g.IntN(8) == 0 }
 
 func (g *generator) key() []byte {
-	return []byte(oneOf(g, "a", "a\x00", "a/", "a/1", "a/2", "b", "c", "\x00", "\xff", strings.Repeat("k", 300)))
+	return []byte(oneOf(g, "a", "a\x00", "a/", "a/1", "a/2", "b", "c", "\x00", "\xff", longKey))
 }
 
-func (g *generator) end() []byte { return oneOf(g, nil, nil, nil, []byte{0}, []byte("z"), g.key()) }
+// end returns the end of a range that starts at key. With auth the range is never empty, because whether etcd permits
+// an empty range depends on the shape of its tree of permissions.
+func (g *generator) end(key []byte) []byte {
+	unbounded := []byte{0}
+	end := oneOf(g, nil, nil, nil, unbounded, []byte("z"), g.key())
+	if g.hasAuth && !bytes.Equal(end, unbounded) && bytes.Compare(end, key) <= 0 {
+		return nil
+	}
+	return end
+}
 
-func (g *generator) value() []byte { return []byte(oneOf(g, "", "1", "2", strings.Repeat("v", 6000))) }
+func (g *generator) value() []byte { return []byte(oneOf(g, "", "1", "2", longValue)) }
 
 func (g *generator) lease() int64 { return oneOf[int64](g, 1, 2, 3, math.MaxInt64) }
 
@@ -42,8 +59,9 @@ func (g *generator) lease() int64 { return oneOf[int64](g, 1, 2, 3, math.MaxInt6
 func (g *generator) anyRevision() int64 { return g.compacted - 1 + g.Int64N(g.revision-g.compacted+3) }
 
 func (g *generator) get() *pb.RangeRequest {
+	key := g.key()
 	request := &pb.RangeRequest{
-		Key: g.key(), RangeEnd: g.end(), Limit: oneOf[int64](g, 0, 0, 1, 3), Revision: oneOf(g, 0, 0, g.anyRevision()),
+		Key: key, RangeEnd: g.end(key), Limit: oneOf[int64](g, 0, 0, 1, 3), Revision: oneOf(g, 0, 0, g.anyRevision()),
 		KeysOnly: g.rarely(), CountOnly: g.rarely(),
 	}
 	if g.rarely() {
@@ -64,7 +82,8 @@ func (g *generator) put() *pb.PutRequest {
 }
 
 func (g *generator) delete() *pb.DeleteRangeRequest {
-	return &pb.DeleteRangeRequest{Key: g.key(), RangeEnd: oneOf(g, nil, g.end()), PrevKv: g.rarely()}
+	key := g.key()
+	return &pb.DeleteRangeRequest{Key: key, RangeEnd: oneOf(g, nil, g.end(key)), PrevKv: g.rarely()}
 }
 
 func (g *generator) txn(depth int) *pb.TxnRequest {
@@ -75,7 +94,8 @@ func (g *generator) txn(depth int) *pb.TxnRequest {
 			&pb.Compare{Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: g.anyRevision()}},
 			&pb.Compare{Target: pb.Compare_VALUE, TargetUnion: &pb.Compare_Value{Value: g.value()}},
 			&pb.Compare{Target: pb.Compare_LEASE, TargetUnion: &pb.Compare_Lease{Lease: g.lease()}})
-		compare.Key, compare.RangeEnd, compare.Result = g.key(), g.end(), pb.Compare_CompareResult(g.IntN(4))
+		compare.Key = g.key()
+		compare.RangeEnd, compare.Result = g.end(compare.Key), pb.Compare_CompareResult(g.IntN(4))
 		request.Compare = append(request.Compare, compare)
 	}
 	return request

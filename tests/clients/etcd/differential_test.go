@@ -47,14 +47,14 @@ func TestDifferential(t *testing.T) {
 		skerry: newSide(t, c.Nodes[0].EtcdAddress(), c.Nodes[1].EtcdAddress(), c.Nodes[2].EtcdAddress()),
 	}
 	for round := range rounds {
-		hasAuth := round >= rounds/2
-		if hasAuth {
+		d.hasAuth = round >= rounds/2
+		if d.hasAuth {
 			d.enableAuth()
 		}
 
 		start := d.revision + 1
 		for range requestsPerRound {
-			if hasAuth && d.IntN(4) == 0 {
+			if d.hasAuth && d.IntN(4) == 0 {
 				d.compare(oneOf(d.generator, "root", "root", "root", "alice"), d.authRequest())
 			} else {
 				d.compare(oneOf(d.generator, "root", "root", "alice", "alice", "bob", "nobody"), d.dataRequest())
@@ -69,7 +69,7 @@ func TestDifferential(t *testing.T) {
 		if revision := d.anyRevision(); d.compare("root", &pb.CompactionRequest{Revision: revision}) {
 			d.compacted = revision
 		}
-		if hasAuth {
+		if d.hasAuth {
 			require.True(t, d.compare("root", &pb.AuthDisableRequest{}))
 			clear(d.etcd.tokens)
 			clear(d.skerry.tokens)
@@ -165,7 +165,7 @@ type differential struct {
 func (d *differential) compare(user string, request proto.Message) bool {
 	expected, expectedErr := d.etcd.send(0, user, request)
 	actual, actualErr := d.skerry.send(d.Int(), user, request)
-	what := fmt.Sprintf("%s sends %T %.2000v", user, request, request)
+	what := abbreviations.Replace(fmt.Sprintf("%s sends %T %v", user, request, request))
 	require.Equal(d.t, fmt.Sprint(expected), fmt.Sprint(actual), "%s: errors %v and %v", what, expectedErr, actualErr)
 	// Both sides still have the same data after different errors, so the test can continue.
 	assert.Equal(d.t, fmt.Sprint(expectedErr), fmt.Sprint(actualErr), what)
