@@ -42,20 +42,24 @@ pub(crate) fn authorize(
         Some(token::verify(&policy, &credentials.token).ok_or(Error::INVALID_TOKEN)?)
     };
 
+    let is_anonymous = credentials.token.is_empty() && credentials.common_name.is_empty();
+    let caller = Caller { policy: &policy, reader, user };
     match request {
         Request::Auth(AuthCommand { action: Some(Action::Status(_)) }) => Ok(()),
         Request::Auth(AuthCommand { action: Some(Action::Login(_)) }) => {
             Err(Error::PERMISSION_DENIED)
         }
-        _ if credentials.token.is_empty() && credentials.common_name.is_empty() => {
-            Err(Error::USER_EMPTY)
+        // As in etcd, a transaction that names no key needs no user.
+        Request::Txn(txn) if is_anonymous => {
+            Caller { user: None, ..caller }.check_txn(txn).or(Err(Error::USER_EMPTY))
         }
+        _ if is_anonymous => Err(Error::USER_EMPTY),
         _ if user.is_some_and(|user| has_role(user, ROOT)) => Ok(()),
-        _ => Caller { policy: &policy, reader, user }.check(request),
+        _ => caller.check(request),
     }
 }
 
-/// An authenticated caller without the root role.
+/// A caller without the root role.
 struct Caller<'a> {
     policy: &'a Policy,
     reader: &'a TenantReader,

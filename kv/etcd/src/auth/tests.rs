@@ -102,6 +102,9 @@ fn a_request_needs_permission_for_all_that_it_could_touch() {
     ] {
         assert_eq!(error_of(&fixture, &app, denied.clone()), DENIED, "{denied:?}");
     }
+
+    let without_keys = Request::Txn(otherwise(Op::RequestTxn(TxnRequest::default())));
+    assert_eq!(error_of(&fixture, &Credentials::default(), without_keys), None);
 }
 
 #[test]
