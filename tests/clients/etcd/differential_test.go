@@ -215,10 +215,6 @@ func (d *differential) contend(acquire func(lease int64) proto.Message) {
 		node := d.Int()
 		go func() {
 			response, err := s.send(node, "root", acquire(waiter))
-			if campaign, ok := response.(*v3electionpb.CampaignResponse); ok {
-				// etcd reports the revision at which the wait began, and Skerry the one at which it ended.
-				campaign.Header = nil
-			}
 			outcomes <- fmt.Sprint(response, err)
 		}()
 		cluster.Until(d.t, "the waiter has written its key", func() error {
