@@ -13,6 +13,7 @@ use tonic::Code;
 
 /// The number of the store without a replica.
 pub(super) const OUTSIDER: usize = 3;
+const LARGE_REQUESTS: &str = "entry-size-max = '32MiB'\n[server]\netcd-request-size-max = '6MiB'";
 
 pub(super) fn client(store: &Instance) -> EtcdTestClient {
     EtcdTestClient::new(store.etcd_address())
@@ -34,7 +35,7 @@ fn members(etcd: &EtcdTestClient) -> Option<Vec<Member>> {
 
 /// Starts three stores with the replicas of `default`, and one without. Nothing is balanced.
 pub(super) fn start() -> Cluster {
-    start_with("entry-size-max = '32MiB'\n[server]\netcd-request-size-max = '6MiB'")
+    start_with(LARGE_REQUESTS)
 }
 
 /// Like [`start`]. The `settings` begin in the section `storage`.
@@ -106,7 +107,8 @@ fn pause(store: &Instance) {
 
 #[test]
 fn a_store_without_a_replica_serves_everything_also_without_schedulers() {
-    let cluster = start();
+    // No write is retried here, and an election leaves its outcome unknown. So a slow leader must not be replaced.
+    let cluster = start_with(&format!("{LARGE_REQUESTS}\n[raftstore]\nelection-ticks = 50"));
     let etcd = client(cluster.store(OUTSIDER));
     let url = |store: &Instance| vec![format!("http://{}", store.etcd_address())];
     let expected: Vec<_> = cluster.stores().take(3).map(|store| (id(store), url(store))).collect();
@@ -159,7 +161,7 @@ fn a_store_without_a_replica_serves_everything_also_without_schedulers() {
     cluster.store(to).kill();
     assert_eq!(next_response(&mut watch).unwrap_err().code(), Code::Unavailable);
     assert_eq!(until("a new leader is found", || etcd.get("a").ok()?), "2");
-    assert_eq!(listed(), Some(expected));
+    assert_eq!(until("the members are listed", listed), expected);
     let mut watch = etcd.watch("a").unwrap();
     cluster.store(OUTSIDER).stop();
     assert_eq!(next_response(&mut watch).unwrap_err().message(), "etcdserver: server stopped");
