@@ -351,6 +351,15 @@ impl Peer {
         self.update_paused_followers();
     }
 
+    /// Whether a follower has dropped an append, and has stored nothing since.
+    fn needs_dropped_append(&self, peer_id: u64) -> bool {
+        let raft = &self.raft_group.raft;
+        let Some(progress) = raft.prs().get(peer_id) else { return false };
+        let dropped = self.full_disks.dropped.get(&peer_id);
+        progress.matched < raft.raft_log.last_index()
+            && dropped.is_some_and(|dropped| progress.matched <= dropped.matched)
+    }
+
     fn is_backing_off(&self, peer_id: u64) -> bool {
         let dropped = self.full_disks.dropped.get(&peer_id);
         dropped.is_some_and(|dropped| self.store_context.clock.monotonic() < dropped.backoff_until)
@@ -377,11 +386,10 @@ impl Peer {
 
         // Only the follower knows whether a snapshot or a repeated append fits, so neither counts before it succeeds.
         let needs_snapshot = progress.next_idx <= self.raft_group.store().log.truncated().index;
-        let dropped = self.full_disks.dropped.get(&follower.id);
-        let needs_dropped_append = progress.matched < raft.raft_log.last_index()
-            && dropped.is_some_and(|dropped| progress.matched <= dropped.matched);
         let is_needed = true;
-        needs_snapshot || needs_dropped_append || !self.may_replicate_to(follower, is_needed)
+        needs_snapshot
+            || self.needs_dropped_append(follower.id)
+            || !self.may_replicate_to(follower, is_needed)
     }
 
     // ---- Catching up to free space (step 5) ---------------------------------------------------------
@@ -426,7 +434,7 @@ impl Peer {
 
         // The snapshot must also fit in the free space, because the old copy stays until it is installed.
         let local_bytes = self.size.region_size.bytes;
-        let free_bytes = self.store_context.disk_space.snapshot_bytes_max();
+        let free_bytes = self.store_context.disk_space.receive_bytes_max();
         let bytes_max = (local_bytes - local_bytes / SAVING_DIVISOR).min(free_bytes);
         self.send_extra_message(leader, SpaceReport::CatchUpLimit(bytes_max).encode(), effects);
     }
@@ -450,11 +458,13 @@ impl Peer {
         }
 
         let is_in_log = next_index > self.raft_group.store().log.truncated().index;
-        if version == self.region().epoch().version || !is_in_log {
+        let may_use_log =
+            version == self.region().epoch().version && !self.needs_dropped_append(peer_id);
+        if may_use_log || !is_in_log {
             let last_index = self.raft_group.raft.raft_log.last_index();
             self.full_disks.shrinking.entry(peer_id).or_insert(last_index);
         } else if self.is_follower_paused(peer_id) {
-            // The log also has the data of ranges that were split off since. Only a snapshot is sure to be smaller.
+            // The log also has data that was deleted or split off since. Only a snapshot is sure to be smaller.
             self.propose_compaction(next_index, None);
         }
     }

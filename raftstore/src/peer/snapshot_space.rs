@@ -66,26 +66,24 @@ impl Peer {
             return false;
         }
 
-        let local_bytes = self.store_context.disk_space.build_bytes_max();
+        let mut local_bytes = self.store_context.disk_space.build_bytes_max();
+        if self.policy().has_large_snapshots && local_bytes < u64::MAX {
+            local_bytes = snapshot::large_bytes_max(local_bytes);
+        }
         let remote_bytes = self.store_context.liveness.snapshot_bytes_max(member.store());
         !self.snapshot_fits(local_bytes.min(remote_bytes))
     }
 
-    /// Whether a snapshot of the region fits in `free_bytes`. The region's size ignores compression, and its table
+    /// Whether a snapshot of the region is within `bytes_max`. The region's size ignores compression, and its table
     /// files include deleted data, so it is enough if either fits.
-    fn snapshot_fits(&self, free_bytes: u64) -> bool {
-        let is_large = self.policy().has_large_snapshots;
-        let fits = |bytes: u64| {
-            let required = if is_large { snapshot::required_space(bytes) } else { bytes };
-            required <= free_bytes
-        };
-        let is_unlimited = free_bytes == u64::MAX;
-        if is_unlimited || (self.size.is_upper_bound && fits(self.size.region_size.bytes)) {
+    fn snapshot_fits(&self, bytes_max: u64) -> bool {
+        let is_unlimited = bytes_max == u64::MAX;
+        if is_unlimited || (self.size.is_upper_bound && self.size.region_size.bytes <= bytes_max) {
             return true;
         }
 
         match self.table_bytes() {
-            Ok(bytes) => fits(bytes + bytes / MARGIN_DIVISOR),
+            Ok(bytes) => bytes + bytes / MARGIN_DIVISOR <= bytes_max,
             // The build reads the same files, and reports the error.
             Err(_) => true,
         }

@@ -174,6 +174,15 @@ impl DiskSpace {
         self.snapshot_bytes_max.load(Ordering::Relaxed)
     }
 
+    /// The size of the largest snapshot that this store should accept. It must fit twice: only a compaction that
+    /// rewrites the ingested tables frees the data that they replace, or anything that is later deleted from them.
+    pub fn receive_bytes_max(&self) -> u64 {
+        match self.snapshot_bytes_max() {
+            u64::MAX => u64::MAX,
+            bytes => bytes / 2,
+        }
+    }
+
     pub fn set_snapshot_bytes_max(&self, bytes: u64) {
         self.snapshot_bytes_max.store(bytes, Ordering::Relaxed);
     }

@@ -16,9 +16,9 @@ const READ_BYTES: usize = 256 << 10;
 /// A snapshot below this size needs no space check, because it fits in the space that a store keeps free.
 const CHECKED_BYTES_MIN: u64 = 256 << 20;
 
-/// Returns the free space that a large snapshot of `total_bytes` needs before it is written ([`check_space`]).
-pub(crate) fn required_space(total_bytes: u64) -> u64 {
-    if total_bytes < CHECKED_BYTES_MIN { total_bytes } else { total_bytes.saturating_mul(2) }
+/// Returns the size of the largest snapshot that fits in `free_bytes` and passes [`check_space`].
+pub(crate) fn large_bytes_max(free_bytes: u64) -> u64 {
+    (free_bytes / 2).max(free_bytes.min(CHECKED_BYTES_MIN - 1))
 }
 
 /// Checks that the disk has space for the unwritten rest of a large snapshot, plus its total size once more. The extra
@@ -32,7 +32,8 @@ pub(crate) fn check_space(
         return Ok(());
     }
 
-    let needed = required_space(total_bytes) - written_bytes.min(total_bytes);
+    let remaining_bytes = total_bytes.saturating_sub(written_bytes);
+    let needed = total_bytes.saturating_add(remaining_bytes);
     match DiskStats::for_path(directory) {
         Ok(DiskStats { free, .. }) if free < needed => {
             Err(InsufficientSpace { needed_mib: needed >> 20, free_mib: free >> 20 })

@@ -40,7 +40,7 @@
 use std::fmt;
 
 pub use self::build::{SnapshotBuild, build};
-pub(crate) use self::disk::{check_space, required_space};
+pub(crate) use self::disk::{check_space, large_bytes_max};
 pub use self::error::{BuildError, InsufficientSpace};
 pub use self::format::VERSION;
 pub use self::install::{install, install_step};

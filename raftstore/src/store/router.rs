@@ -227,7 +227,7 @@ impl Router {
     pub(super) fn tick(&self) {
         let StoreContext { liveness, clock, disk_health, disk_space, .. } = &self.store_context;
         let heartbeats =
-            liveness.tick(clock.monotonic(), disk_health, disk_space.snapshot_bytes_max());
+            liveness.tick(clock.monotonic(), disk_health, disk_space.receive_bytes_max());
         if !heartbeats.is_empty() {
             self.transport.send(heartbeats);
         }

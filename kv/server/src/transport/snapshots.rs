@@ -256,7 +256,7 @@ pub(super) async fn receive(
         }
     }
 
-    check_space(store, data.file_size)?;
+    check_space(data.file_size, store.disk_space().receive_bytes_max())?;
     let manager = store.snapshots();
     let registration = manager
         .register(id, Activity::Receiving)
@@ -279,7 +279,7 @@ pub(super) async fn receive(
         timeout(STALL_TIMEOUT, stream.try_next()).await.map_err(|_| stalled())??
     {
         // Other snapshots, or another program, may have taken the space since. The writer removes the partial files.
-        check_space(store, chunk.data.len() as u64)?;
+        check_space(chunk.data.len() as u64, store.disk_space().snapshot_bytes_max())?;
         if chunk_sender.send(chunk.data).await.is_err() {
             // The writer has exited; its result is handled below.
             break;
@@ -302,8 +302,8 @@ pub(super) async fn receive(
 }
 
 /// Fails if the disk cannot take `bytes` more of a snapshot.
-fn check_space(store: &StoreHandle, bytes: u64) -> Result<(), Status> {
-    if bytes > store.disk_space().snapshot_bytes_max() {
+fn check_space(bytes: u64, bytes_max: u64) -> Result<(), Status> {
+    if bytes > bytes_max {
         return Err(Status::resource_exhausted("there is no space for the snapshot"));
     }
     Ok(())
@@ -655,11 +655,11 @@ mod tests {
             TikvClient::connect(format!("http://{address}")).await.expect("it listens");
         let first = SnapshotChunk { message: Some(offered(&data)), data: Bytes::new() };
 
-        space.set_snapshot_bytes_max(data.file_size - 1);
+        space.set_snapshot_bytes_max(2 * data.file_size - 1);
         let refused = client.snapshot(tokio_stream::once(first.clone())).await;
         assert_eq!(refused.expect_err("it does not fit").code(), Code::ResourceExhausted);
 
-        space.set_snapshot_bytes_max(data.file_size);
+        space.set_snapshot_bytes_max(2 * data.file_size);
         let (chunks, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
         chunks.send(first).await.expect("it is open");
         let answer =

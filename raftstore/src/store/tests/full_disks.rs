@@ -281,7 +281,9 @@ fn cluster_with_oversized_snapshot(small_store: u64) -> Cluster {
     cluster.put_twenty("k");
     cluster.cut_log(1);
 
-    cluster.machine(small_store).store.handle().disk_space().set_snapshot_bytes_max(50_000);
+    // The receiver needs space for two copies.
+    let free_bytes = if small_store == 3 { 150_000 } else { 50_000 };
+    cluster.machine(small_store).store.handle().disk_space().set_snapshot_bytes_max(free_bytes);
     cluster.run(5);
     cluster.set_disk(3, Enough);
     cluster
@@ -297,7 +299,7 @@ fn a_snapshot_is_not_built_until_it_fits_on_both_disks() {
         }
         assert_eq!(cluster.stores_with("large"), [1, 2]);
 
-        cluster.machine(small_store).store.handle().disk_space().set_snapshot_bytes_max(200_000);
+        cluster.machine(small_store).store.handle().disk_space().set_snapshot_bytes_max(300_000);
         assert_eq!(cluster.stores_with("large"), [1, 2, 3]);
     }
 }
@@ -328,4 +330,19 @@ fn a_paused_follower_does_not_wait_for_the_periodic_report_after_deletes() {
 
     cluster.delete_key(1, "old");
     assert_eq!(cluster.stores_with("new"), [1, 2, 3]);
+}
+
+#[test]
+fn a_follower_whose_backlog_does_not_fit_gets_a_snapshot_of_the_emptied_region() {
+    let mut cluster = Cluster::led_by_first(3, 3);
+    done(cluster.put(1, "old", &"v".repeat(10_000)));
+    let limits = AppendLimits { general: 0, caught_up: 10_000 };
+    cluster.machine(3).store.handle().disk_space().set_append_limits(Some(limits));
+    cluster.set_disk(3, Full);
+    done(cluster.put(1, "large", &"v".repeat(100_000)));
+
+    cluster.delete_key(1, "large");
+    cluster.delete_key(1, "old");
+    cluster.run(200);
+    assert_eq!(cluster.stores_with("old"), Vec::<u64>::new());
 }
