@@ -78,8 +78,8 @@ pub(super) enum Event {
 /// All future events, earliest first.
 #[derive(Debug, Default)]
 pub(super) struct EventQueue {
-    /// When each event is due, with its index in `slots`. Events are large, so the heap does not move them.
-    heap: BinaryHeap<Reverse<(Due, usize)>>,
+    /// When each event is due. Events are large, so the heap does not move them.
+    heap: BinaryHeap<Reverse<Due>>,
     slots: Vec<Option<Event>>,
     free_slots: Vec<usize>,
     last_sequence: u64,
@@ -90,6 +90,8 @@ struct Due {
     at: Moment,
     /// Breaks ties, so that simultaneous events run in the order in which they were scheduled.
     sequence: u64,
+    /// The index of the event in `slots`.
+    slot: usize,
 }
 
 impl EventQueue {
@@ -101,19 +103,19 @@ impl EventQueue {
         self.slots[slot] = Some(event);
 
         self.last_sequence += 1;
-        self.heap.push(Reverse((Due { at, sequence: self.last_sequence }, slot)));
+        self.heap.push(Reverse(Due { at, sequence: self.last_sequence, slot }));
     }
 
     /// Removes and returns the earliest event, if it is due before `end`.
     pub(super) fn pop_before(&mut self, end: Moment) -> Option<(Moment, Event)> {
-        let Reverse((due, slot)) = *self.heap.peek()?;
-        if due.at >= end {
+        let Reverse(Due { at, slot, .. }) = *self.heap.peek()?;
+        if at >= end {
             return None;
         }
 
         self.heap.pop();
         self.free_slots.push(slot);
-        Some((due.at, self.slots[slot].take().expect("the heap names only occupied slots")))
+        Some((at, self.slots[slot].take().expect("the heap names only occupied slots")))
     }
 }
 

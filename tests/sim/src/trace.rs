@@ -40,8 +40,9 @@ impl Digest {
         if !blocks.is_empty() {
             let mut lanes = [self.0; LANES];
             for block in blocks {
-                for (lane, word) in lanes.iter_mut().zip(block) {
-                    *lane = mix_word(*lane, word);
+                // Development builds do not inline `zip`.
+                for index in 0..LANES {
+                    lanes[index] = mix_word(lanes[index], &block[index]);
                 }
             }
             for lane in lanes {
