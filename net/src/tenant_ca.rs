@@ -172,27 +172,6 @@ impl Root {
             verifier,
         })
     }
-
-    /// Whether a client's `intermediates` prove that this certificate is forged. Anybody can put another authority's
-    /// public key into a certificate, but cannot have it signed by that authority or by its real issuer.
-    ///
-    /// The real issuer is searched in `authorities`. If it is not there, nothing is proven.
-    fn is_forged(
-        &self,
-        intermediates: &[X509Certificate<'_>],
-        authorities: &[X509Certificate<'_>],
-    ) -> bool {
-        let Some(own) = parse_certificate(&self.certificate) else { return false };
-        let original = intermediates.iter().find(|other| other.public_key().raw == self.public_key);
-        let Some(original) = original else { return false };
-
-        let real_issuer = authorities.iter().find(|issuer| is_signed_by(original, issuer));
-        real_issuer.is_some_and(|issuer| !is_signed_by(&own, issuer) && !is_signed_by(&own, &own))
-    }
-}
-
-fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
-    certificate.verify_signature(Some(issuer.public_key())).is_ok()
 }
 
 fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
@@ -346,10 +325,7 @@ impl TenantTrust {
         let mut failure = None;
         let mut signers: Vec<(&Tenant, &Root)> = Vec::new();
         for (_, depth, tenant, root) in candidates.into_iter().take(CANDIDATES_MAX) {
-            let is_known = signers.iter().any(|(owner, known)| {
-                owner.name == tenant.name && known.public_key == root.public_key
-            });
-            if is_known {
+            if signers.iter().any(|(owner, _)| owner.name == tenant.name) {
                 continue;
             }
             match root.verifier.verify_client_cert(leaf, &intermediates[..depth], now) {
@@ -357,30 +333,16 @@ impl TenantTrust {
                 Err(error) => failure = Some(Err(error)),
             }
         }
-        select_issuer(signers, intermediates).or(failure)
+        select_issuer(&signers).or(failure)
     }
 }
 
 /// Selects the tenant of a chain that is valid for all of `signers`. Returns `None` if there is none.
 ///
 /// A chain that is valid for two tenants is refused. Intermediate certificates are public, so a tenant could otherwise
-/// put another's into its CA file, and receive the writes of that tenant's clients. A forged authority does not count,
-/// because the scheduler cannot recognize it, and it would lock those clients out.
-fn select_issuer(
-    mut signers: Vec<(&Tenant, &Root)>,
-    intermediates: &[CertificateDer<'_>],
-) -> Option<Result<TenantIssuer, rustls::Error>> {
-    let (first, _) = *signers.first()?;
-    if signers.iter().any(|(tenant, _)| tenant.name != first.name) {
-        let presented: Vec<_> =
-            intermediates.iter().take(CHAIN_LENGTH_MAX).filter_map(parse_certificate).collect();
-        let mut authorities = presented.clone();
-        for &(_, root) in &signers {
-            authorities.extend(parse_certificate(&root.certificate));
-        }
-        signers.retain(|(_, root)| !root.is_forged(&presented, &authorities));
-    }
-
+/// put another's into its CA file, and receive the writes of that tenant's clients. The chain cannot show which tenant
+/// is right: a certificate that borrows an intermediate's key looks like one from that intermediate's previous issuer.
+fn select_issuer(signers: &[(&Tenant, &Root)]) -> Option<Result<TenantIssuer, rustls::Error>> {
     let (tenant, root) = *signers.first()?;
     if let Some((other, _)) = signers.iter().find(|(other, _)| other.name != tenant.name) {
         let message = format!(
@@ -515,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forged_intermediate_does_not_lock_another_tenant_out() {
+    fn lookalike_authorities_do_not_lock_another_tenant_out() {
         let (root, root_issuer) = new_authority("root", None);
         let (intermediate, issuer) = new_authority("intermediate", Some(&root_issuer));
         let key = KeyPair::generate().unwrap();
@@ -526,24 +488,30 @@ mod tests {
         let verify = || trust.verify(leaf.der(), &chain, UnixTime::now()).unwrap();
         set_ca(&trust, "bank", root.pem());
 
-        // A forgery can name any issuer, including itself.
-        for issuer_name in ["root", "intermediate", "other"] {
-            let (_, forger) = new_authority(issuer_name, None);
-            let forged = authority_params("intermediate").signed_by(issuer.key(), &forger).unwrap();
-            set_ca(&trust, "thief", forged.pem());
-            assert_eq!(verify().unwrap().tenant_name, "bank");
-        }
-
         for name in ["a", "b", "c", "d"] {
             let (lookalike, _) = new_authority("intermediate", None);
             set_ca(&trust, name, lookalike.pem().repeat(CANDIDATES_MAX / 4));
         }
         assert_eq!(verify().unwrap().tenant_name, "bank");
+    }
 
-        // A renewed certificate is genuine, so its tenant's clients must not be sent to another tenant.
-        let mut params = authority_params("intermediate");
-        params.serial_number = Some(2_u64.into());
-        set_ca(&trust, "shop", params.signed_by(issuer.key(), &root_issuer).unwrap().pem());
+    #[test]
+    fn a_tenant_cannot_take_the_clients_of_a_cross_signed_intermediate() {
+        let (_, old_issuer) = new_authority("old root", None);
+        let (new_root, new_issuer) = new_authority("new root", None);
+        let (intermediate, issuer) = new_authority("intermediate", Some(&old_issuer));
+        let cross_signed =
+            authority_params("intermediate").signed_by(issuer.key(), &new_issuer).unwrap();
+        let key = KeyPair::generate().unwrap();
+        let leaf = CertificateParams::default().signed_by(&key, &issuer).unwrap();
+
+        let trust = TenantTrust::default();
+        let chain = [cross_signed.der().clone()];
+        let verify = || trust.verify(leaf.der(), &chain, UnixTime::now()).unwrap();
+        set_ca(&trust, "bank", intermediate.pem());
+        assert_eq!(verify().unwrap().tenant_name, "bank");
+
+        set_ca(&trust, "thief", new_root.pem());
         assert!(verify().is_err());
     }
 }
