@@ -585,7 +585,8 @@ async fn join_cluster(
 
     let identity =
         membership::ensure_identity(directory, scheduler, requested_version, logger).await?;
-    let store = stats::store_record(&identity, &config.server, directory.path());
+    let store =
+        stats::store_record(&identity, &config.server, directory.path(), sources.started_ms);
     membership::bootstrap_cluster(&identity, &**engine, &**log, scheduler, store.clone(), logger)
         .await?;
 

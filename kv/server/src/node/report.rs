@@ -67,6 +67,8 @@ pub(super) struct ReportSources {
     pub(super) inconsistent_regions: InconsistentRegions,
     pub(super) quotas: Arc<Quotas>,
     pub(super) oldest_lock: oldest_lock::SharedOldestLock,
+    /// When the store started, in Unix milliseconds. In a playground or an application, its process may be much older.
+    pub(super) started_ms: u64,
     dialer: Dialer,
 }
 
@@ -83,6 +85,7 @@ impl ReportSources {
         };
 
         ReportSources {
+            started_ms: SystemClock.wall_ms(),
             clock: Arc::new(clock),
             generation: Generation::load(directory),
             inconsistent_regions: InconsistentRegions::default(),
@@ -142,6 +145,7 @@ mod tests {
     fn a_late_response_can_only_move_the_clock_forward() {
         let directory = tempfile::tempdir().unwrap();
         let sources = ReportSources {
+            started_ms: 0,
             clock: Arc::new(ClusterClock::new(Arc::new(ManualClock::at(500_000)))),
             generation: Generation::load(directory.path()),
             inconsistent_regions: InconsistentRegions::default(),

@@ -88,6 +88,7 @@ pub(super) fn store_record(
     identity: &StoreIdentity,
     config: &ServerConfig,
     directory: &Path,
+    started_ms: u64,
 ) -> metapb::Store {
     let version_label = metapb::StoreLabel {
         key: VERSION_LABEL.to_string(),
@@ -103,8 +104,8 @@ pub(super) fn store_record(
         status_address: config.advertised_status(),
         etcd_address: config.advertised_etcd().unwrap_or_default(),
         git_hash: format!("skerry-{}", env!("CARGO_PKG_VERSION")),
-        // In a playground or an application, a store may start long after its process.
-        start_timestamp: i64::try_from(SystemClock.wall_ms() / 1_000).unwrap_or(i64::MAX),
+        // This must be the same in every registration, because the scheduler takes a change for a restart.
+        start_timestamp: i64::try_from(started_ms / 1_000).unwrap_or(i64::MAX),
         // The path is absolute, because its readers have other working directories.
         deploy_path: absolute(directory).as_deref().unwrap_or(directory).display().to_string(),
         labels: [version_label].into_iter().chain(labels).collect(),
@@ -309,7 +310,7 @@ impl StatsSource for StoreStatsSource {
     fn registration(&self) -> metapb::Store {
         metapb::Store {
             generation: self.sources.generation.get().generation,
-            ..store_record(&self.identity, &self.config, &self.directory)
+            ..store_record(&self.identity, &self.config, &self.directory, self.sources.started_ms)
         }
     }
 
