@@ -370,7 +370,7 @@ impl Peer {
     /// Refuses a write that would wait for a follower that has no space to catch up.
     pub(super) fn check_followers_have_space(&self) -> Result<(), Refusal> {
         let space = &self.store_context.disk_space;
-        if !space.is_any_other_full() {
+        if !space.is_any_other_full() && self.full_disks.without_snapshot_space.is_empty() {
             return Ok(());
         }
         space.admit_without(self.region(), |peer| peer.id != self.peer.id && self.is_stalled(peer))

@@ -321,6 +321,21 @@ fn a_follower_without_space_for_its_snapshot_counts_as_full() {
 }
 
 #[test]
+fn a_write_is_refused_while_it_needs_a_follower_whose_snapshot_does_not_fit() {
+    let mut cluster = cluster_with_oversized_snapshot(3);
+    cluster.machine(2).is_cut_off = true;
+    cluster.run(150);
+
+    let outcome = cluster.try_delete_key(1, "large");
+    let Outcome::Refused(refusal) = outcome else { panic!("{outcome:?}") };
+    assert_eq!(refusal, Refusal::DiskFull { full: vec![3], silent: vec![2] });
+
+    cluster.machine(3).store.handle().disk_space().set_snapshot_bytes_max(300_000);
+    cluster.run(200);
+    done(cluster.try_delete_key(1, "large"));
+}
+
+#[test]
 fn a_paused_follower_does_not_wait_for_the_periodic_report_after_deletes() {
     let mut cluster = Cluster::led(3, 3);
     let (_, [follower, _]) = cluster.leader_and_followers();
