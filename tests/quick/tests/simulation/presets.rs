@@ -77,7 +77,7 @@ const PINNED: SeedKind = SeedKind {
     seed_count: 0,
     regression_seeds: &[],
     has_low_coverage: |_| false,
-    required_events: &[],
+    required_events: &["lasting: disk full", "lasting: disk exhausted"],
 };
 
 /// The quick tier runs only the first seed.
@@ -89,6 +89,13 @@ fn pinned_seeds_hold() {
 
     let is_quick = text_from_environment("TIER").is_none_or(|tier| tier == "test");
     let count = if is_quick { 1 } else { SEEDS.len() };
-    PINNED.run_all(SEEDS[..count].iter().map(|(seed, _)| *seed));
+    let summaries = PINNED.run_all(SEEDS[..count].iter().map(|(seed, _)| *seed));
+
+    if !is_quick {
+        for name in PINNED.required_events {
+            let has_occurred = summaries.values().any(|summary| summary.counts.contains_key(name));
+            assert!(has_occurred, "no pinned seed has the event `{name}`");
+        }
+    }
     println!("{count} pinned seeds passed");
 }
