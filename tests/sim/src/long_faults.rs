@@ -211,16 +211,15 @@ impl World {
         if !self.is_fault_phase {
             return Ok(());
         }
+
+        // The operator's last step may have left a region with two voters, which survives no fault.
+        let must_wait = self.now < FAULT_START_MAX && self.any_region_lacks_voters();
         let Some(run) = &mut self.long_fault else { return Ok(()) };
         self.queue.schedule(self.now + CHECK_INTERVAL, Event::LongFaultTick);
 
-        if run.checks == 0 && self.now < FAULT_START_MAX {
-            // The operator's last step may have left a region with two voters, which survives no fault.
-            let voters = |peers: &[Peer]| peers.iter().filter(|peer| !peer.is_learner()).count();
-            if self.scheduler.regions().iter().any(|record| voters(&record.region.peers) < 3) {
-                run.detected_at += CHECK_INTERVAL;
-                return Ok(());
-            }
+        if run.checks == 0 && must_wait {
+            run.detected_at += CHECK_INTERVAL;
+            return Ok(());
         }
 
         run.checks += 1;
@@ -243,6 +242,14 @@ impl World {
         // The check reads every log in full. In hour-long runs logs are long and grow slowly, so check less often.
         let is_due = !self.settings.seed.is_multiple_of(HOUR_SEEDS) || checks.is_multiple_of(20);
         if is_due { self.check_budgets(&fault) } else { Ok(()) }
+    }
+
+    /// Whether a region has fewer than three voters. The scheduler may have missed a report, so leaders are asked too.
+    fn any_region_lacks_voters(&self) -> bool {
+        let lacks_voters =
+            |peers: &[Peer]| peers.iter().filter(|peer| !peer.is_learner()).count() < 3;
+        self.led_regions().iter().any(|region| lacks_voters(&region.peers))
+            || self.scheduler.regions().iter().any(|record| lacks_voters(&record.region.peers))
     }
 
     fn describe_long_fault(&self, fault: &LongFault) -> String {
