@@ -3,10 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use parking_lot::Mutex;
 use skerry_base::time::{Clock as _, SystemClock, splitmix64};
 use skerry_proto::codec::encode_bytes;
@@ -193,13 +195,17 @@ impl SyntheticStores {
         let reports = tokio_stream::iter(led.clone())
             .chain(ReceiverStream::new(receiver))
             .filter_map(move |number| stores.report(number, store_id));
-        let mut instructions = client.region_heartbeat(reports).await.ok()?.into_inner();
+
+        // The stream opens only once the regions are loaded. Like a real store, send store heartbeats meanwhile.
+        let mut stream_client = client.clone();
+        let opening = stream_client.region_heartbeat(reports).map_ok(tonic::Response::into_inner);
+        let mut instructions = pin!(opening.try_flatten_stream());
 
         let mut ticks = interval(STORE_HEARTBEAT_INTERVAL);
         let mut idle_regions = led.iter().cycle();
         loop {
             tokio::select! {
-                instruction = instructions.message() => self.execute(&instruction.ok()??),
+                instruction = instructions.next() => self.execute(&instruction?.ok()?),
                 _ = ticks.tick() => {
                     let stats = Some(self.store_stats(store_id));
                     client.store_heartbeat(StoreHeartbeatRequest { header: header(), stats }).await.ok()?;
