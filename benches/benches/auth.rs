@@ -14,8 +14,9 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Result};
 
 const CALLERS: u64 = 32;
-const REQUESTS_PER_CALLER: u64 = 300;
-const ROUNDS: u64 = 5;
+const REQUESTS_PER_CALLER: u64 = 50;
+/// Many short turns spread noise and background work evenly over both tenants.
+const ROUNDS: u64 = 60;
 const PASSWORD: &str = "secret";
 
 #[derive(Clone, Copy, Debug)]
