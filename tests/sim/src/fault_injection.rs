@@ -169,6 +169,11 @@ impl World {
 
     /// Stalls a store's actors of one kind until `end`. Returns whether the store is running.
     pub(super) fn stall(&mut self, node: usize, kind: ActorKind, end: Moment) -> bool {
+        let duration_ms = end.saturating_sub(self.now) / MILLISECOND;
+        self.trace.log(self.now, self.nodes[node].id, || {
+            format!("{kind:?} stalled for {duration_ms} ms")
+        });
+
         for (actor, until) in self.nodes[node].stalled_until.iter_mut().enumerate() {
             if actor_kind(&self.config, actor) == kind {
                 *until = end;

@@ -77,6 +77,8 @@ pub struct Node {
     pub scheduled: Vec<bool>,
     /// When the current stall of each actor ends.
     pub stalled_until: Vec<Moment>,
+    /// The time of the last turn that a stall has postponed. That turn keeps its time even if the stall ends early.
+    pub postponed_until: Moment,
     /// How many times slower than usual the disk is.
     pub disk_slowdown: u64,
     /// What a disk monitor would report. Outlives the store.
@@ -118,6 +120,7 @@ impl Node {
             paused_until: 0,
             scheduled: Vec::new(),
             stalled_until: Vec::new(),
+            postponed_until: 0,
             disk_slowdown: 1,
             disk_usage: DiskUsage::Enough,
             disk: Some(Disk::new()),
@@ -199,6 +202,7 @@ impl Node {
         store.handle().disk_space().set_local_usage(self.disk_usage);
         self.scheduled = vec![false; store.actor_count()];
         self.stalled_until = vec![0; store.actor_count()];
+        self.postponed_until = 0;
         self.server = self.txn_settings.as_ref().map(|settings| {
             Server::new(self.id, &store, self.disk().engine(), self.clock.clone(), settings)
         });

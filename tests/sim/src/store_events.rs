@@ -90,6 +90,7 @@ impl World {
         if machine.stalled_until[actor] > self.now {
             let event = Event::RunActor { node, incarnation, actor };
             self.queue.schedule(machine.stalled_until[actor], event);
+            machine.postponed_until = machine.postponed_until.max(machine.stalled_until[actor]);
             return Ok(());
         }
 

@@ -65,8 +65,9 @@ impl Invariants {
         let mut hibernating_since = BTreeMap::new();
         for node in nodes {
             // A store cannot react while it is paused, or while one of its actors is stalled.
-            let resumes_at =
-                node.stalled_until.iter().copied().fold(node.paused_until, Moment::max);
+            let stall_end =
+                node.stalled_until.iter().copied().fold(node.postponed_until, Moment::max);
+            let resumes_at = stall_end.max(node.paused_until);
             if node.store.is_none() || resumes_at > now {
                 continue;
             }
