@@ -131,16 +131,16 @@ fn bugs_planted_in_leases_are_found() {
         (Store(EpochReused), LEASE.settings, 3),
         (Store(PromiseAssumed), LEASE.settings, 3),
         (Store(PromiseIgnored), LEASE.settings, 1),
-        (Store(VoteAfterRestart), LEASE.settings, 13),
-        (Store(FollowersNotReleased), LEASE.settings, 3),
+        (Store(VoteAfterRestart), LEASE.settings, 11),
+        (Store(FollowersNotReleased), LEASE.settings, 1),
         (Store(LeaseSurvivesTransfer), LEASE.settings, 1),
         (Store(LeaseIgnoresMembership), LEASE.settings, 1),
         (Store(LeaseSurvivesSplit), LEASE.settings, 12),
         (Store(StaleLease), LEASE.settings, 1),
-        (Store(HungStoreSupported), LEASE.settings, 11),
+        (Store(HungStoreSupported), LEASE.settings, 17),
         (Store(LostAppendIgnored), LEASE.settings, 2),
         (Store(LostCommitIgnored), LEASE.settings, 3),
-        (Store(RemovalUnnoticed), LEASE.settings, 14),
+        (Store(RemovalUnnoticed), LEASE.settings, 37),
     ]);
 }
 
@@ -151,7 +151,7 @@ fn bugs_planted_in_the_handling_of_full_disks_are_found() {
     find_all(&[
         (Store(OneFullDiskRefuses), presets::full_disks, 1),
         (Store(FullFollowerReplicated), presets::full_disks, 1),
-        (Store(FullLeaderStays), presets::full_disks, 2),
+        (Store(FullLeaderStays), presets::full_disks, 3),
     ]);
 }
 
@@ -233,18 +233,18 @@ fn bugs_planted_in_watches_are_found() {
         (Store(LockTableUnscanned), WATCH.settings, 1),
         (Store(NewestCommitLostInMerge), WATCH.settings, 1),
         (Executor(NewTermOverlooked), WITH_STALE_READS, 18),
-        (Executor(RemovalForgotten), WATCH.settings, 1),
+        (Executor(RemovalForgotten), WATCH.settings, 2),
         (Executor(EntryAfterPageSkipped), WATCH.settings, 1),
-        (Executor(ResolvedPastDeletion), WATCH.settings, 18),
+        (Executor(ResolvedPastDeletion), WATCH.settings, 3),
         (Client(ScanEndsAtReadState), WATCH.settings, 1),
         (Client(SkippedDeletionOverlooked), WATCH.settings, 1),
-        (Client(LossOfHistoryOverlooked), WATCH.settings, 2),
+        (Client(LossOfHistoryOverlooked), WATCH.settings, 1),
         (Client(SafePointCheckedOnce), WATCH.settings, 1),
         (Client(FrontierIgnoresGap), WATCH.settings, 1),
         (Client(OldLocksNotPushed), WATCH.settings, 1),
         (Client(LockDroppedOnAnswer), WATCH.settings, 2),
-        (Client(LargeCommitPartlyReloaded), WATCH.settings, 9),
-        (Client(SkippedBacklogNotReloaded), WATCH.settings, 3),
+        (Client(LargeCommitPartlyReloaded), WATCH.settings, 11),
+        (Client(SkippedBacklogNotReloaded), WATCH.settings, 6),
         (Client(DroppedCommitsNotReread), WATCH.settings, 2),
     ]);
 }
