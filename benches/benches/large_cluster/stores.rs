@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use skerry_proto::types::ClusterId;
 use skerry_raftstore::engine::format;
 use skerry_scheduler::persist::Change;
 use skerry_scheduler::schedule::operator::Step;
+use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
@@ -164,6 +165,11 @@ impl SyntheticStores {
 
     /// Runs the stores until the returned tasks are dropped.
     pub(crate) fn start(self: &Arc<Self>, schedulers: &[SocketAddr]) -> JoinSet<()> {
+        // On a shared runtime, the measured requests would queue behind the encoding of reports.
+        static RUNTIME: LazyLock<Runtime> =
+            LazyLock::new(|| Runtime::new().expect("threads can be started"));
+        let _entered = RUNTIME.enter();
+
         let mut tasks = JoinSet::new();
         for index in 0..self.initial_leaders.len() {
             let stores = Arc::clone(self);
