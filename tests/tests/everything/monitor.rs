@@ -196,9 +196,14 @@ pub(crate) fn follow_health(cluster: &Deployment) {
                 && !finding["advice"].to_string().contains("The error");
             // A backup may fail while a scheduler of the previous release leads (`docs/operate/upgrades.md`).
             let is_upgraded = SETTINGS.previous_program.is_none() || record.faults_began.is_some();
+            // The test's own restores are reported while they run. It checks their results itself.
+            let is_restore =
+                title.starts_with("The restore of") && title.ends_with("has not ended");
+            let is_expected = is_lag || is_restore || !is_upgraded;
+
             match ["check", "level"].map(|field| finding[field].as_str().expect("text")) {
                 ["alarms" | "corruption", "fault"] => record.judge("replicas", false, &*title),
-                ["backups", _] if is_upgraded && !is_lag && !last.contains(title) => {
+                ["backups", _] if !is_expected && !last.contains(title) => {
                     record.judge("backups", false, format!("{title}. {}", finding["advice"]))
                 }
                 _ => {}
