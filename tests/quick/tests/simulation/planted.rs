@@ -232,7 +232,7 @@ fn bugs_planted_in_watches_are_found() {
         (Store(PublishedAfterAnswer), WATCH.settings, 1),
         (Store(LockTableUnscanned), WATCH.settings, 1),
         (Store(NewestCommitLostInMerge), WATCH.settings, 1),
-        (Executor(NewTermOverlooked), WITH_STALE_READS, 18),
+        (Executor(NewTermOverlooked), WITH_STALE_READS, 25),
         (Executor(RemovalForgotten), WATCH.settings, 2),
         (Executor(EntryAfterPageSkipped), WATCH.settings, 1),
         (Executor(ResolvedPastDeletion), WATCH.settings, 3),
