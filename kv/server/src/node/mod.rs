@@ -29,6 +29,7 @@ use skerry_base::time::SystemClock;
 use skerry_client::{Client, Options};
 use skerry_client_core::ClientExt as _;
 use skerry_client_core::grpc::{GrpcOptions, GrpcTransport};
+use skerry_net::TokioRuntime;
 use skerry_proto::metapb;
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::repairpb::Receiver;
@@ -670,6 +671,7 @@ fn build_txn_store(
         Arc::clone(raw.read_pool()),
     )
     .with_deletion_log(timestamps)
+    .with_runtime(Arc::new(TokioRuntime::current()))
     .with_resolved_ts(identity.store_id, raftstore.handle().stored_replicas());
 
     raftstore.handle().set_read_guard(store.concurrency().clone());

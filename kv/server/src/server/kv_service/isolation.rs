@@ -56,7 +56,7 @@ impl Call<'_> {
             return Ok(());
         }
         // Boxed, so that this check does not enlarge the future of every call.
-        Box::pin(store.check_issued_strictly(ts)).await
+        Box::pin(store.check_issued_strictly(&self.context, ts)).await
     }
 
     /// Runs [`Call::check_ts`] on the timestamps of a write command, within the deadline. That includes the start

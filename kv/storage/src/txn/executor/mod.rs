@@ -51,6 +51,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_base::key_scope::KeyScopes;
+use skerry_base::runtime::Runtime;
 use skerry_proto::kvrpcpb::{MvccInfo, MvccLimit};
 use skerry_proto::txn_status::TxnStatusClient;
 use skerry_proto::types::{StoreId, Term, Ts};
@@ -85,6 +86,7 @@ use crate::txn::commands::resolve_lock::STEP_BYTES;
 use crate::txn::{LockAdmission, SafePoints};
 
 mod range_deletions;
+mod scheduler_waits;
 
 /// A write with more keys takes over a millisecond to compute, so it runs on the read pool.
 const INLINE_KEYS_MAX: usize = 256;
@@ -102,6 +104,8 @@ pub struct TxnStore {
     deletion_log: Option<Arc<dyn DeletionLog>>,
     concurrency: Arc<ConcurrencyManager>,
     horizon: TsHorizon,
+    /// Times the checks of [`scheduler_waits`]. Without it, a request waits for the scheduler until it is cancelled.
+    runtime: Option<Arc<dyn Runtime>>,
     max_ts_sync: MaxTsSync,
     waits: Arc<LockWaits>,
     contention: Arc<ContentionManager>,
@@ -163,6 +167,7 @@ impl TxnStore {
             concurrency: ConcurrencyManager::new(),
             contention: ContentionManager::new(timestamps.clone()),
             horizon: TsHorizon::new(timestamps),
+            runtime: None,
             max_ts_sync: MaxTsSync::default(),
             waits: LockWaits::new(),
             safe_points: SafePoints::disabled(),
@@ -178,6 +183,11 @@ impl TxnStore {
     /// Rejects reads and locks that are too old for `safe_points`.
     pub fn with_safe_points(self, safe_points: Arc<SafePoints>) -> TxnStore {
         TxnStore { safe_points, ..self }
+    }
+
+    /// Lets a request stop waiting for the scheduler once this store no longer serves its region.
+    pub fn with_runtime(self, runtime: Arc<dyn Runtime>) -> TxnStore {
+        TxnStore { runtime: Some(runtime), ..self }
     }
 
     /// Enables detection of deadlocks that span several stores.
@@ -480,7 +490,7 @@ impl TxnStore {
             // Wait for the scheduler while holding nothing: a latch or permit would block other writes, and a view
             // would pin old versions.
             let (reacquired, check_result) =
-                permit.release_while(self.wait_for_scheduler(command)).await;
+                permit.release_while(self.wait_for_scheduler(context, command)).await;
             check_result?;
             permit = reacquired;
 
@@ -512,7 +522,10 @@ impl TxnStore {
             let leader_term = LeaderTerm::from_view(&view);
             if command.needs_synced_max_ts() && !self.is_max_ts_synced(leader_term) {
                 drop((latch, view, admission));
-                (permit, ()) = permit.release_while(self.sync_max_ts(leader_term)).await;
+                let (reacquired, sync_result) =
+                    permit.release_while(self.sync_max_ts(context, leader_term)).await;
+                sync_result?;
+                permit = reacquired;
                 continue;
             }
 
@@ -549,25 +562,32 @@ impl TxnStore {
     }
 
     /// Runs the checks of a write that may have to wait for the scheduler: the safe point's lease and the timestamps.
-    async fn wait_for_scheduler<C: WriteCommand>(&self, command: &C) -> Result<()> {
+    async fn wait_for_scheduler<C: WriteCommand>(
+        &self,
+        context: &RequestContext,
+        command: &C,
+    ) -> Result<()> {
         if command.locking_start_ts().is_some() {
-            self.safe_points.wait_for_lease().await;
+            self.while_serving(context, self.safe_points.wait_for_lease()).await?;
         }
-        self.horizon.check_commit(command.highest_commit_ts()).await?;
-        self.check_issued(command.highest_ts()).await
+        self.while_serving(context, self.horizon.check_commit(command.highest_commit_ts()))
+            .await??;
+        self.check_issued(context, command.highest_ts()).await
     }
 
     /// Rejects a timestamp that the scheduler cannot have issued.
-    async fn check_issued(&self, ts: Ts) -> Result<()> {
+    async fn check_issued(&self, context: &RequestContext, ts: Ts) -> Result<()> {
         planted_bug!(HorizonForgotten, return Ok(()));
-        self.horizon.check(ts).await
+        self.while_serving(context, self.horizon.check(ts)).await?
     }
 
     /// Raises `max_ts` above all reads served before `leader_term`. That term has already begun, so a timestamp fetched
     /// now is newer than all of them.
-    async fn sync_max_ts(&self, leader_term: LeaderTerm) {
-        self.concurrency.raise_max_ts(self.horizon.fetch_ts().await);
+    async fn sync_max_ts(&self, context: &RequestContext, leader_term: LeaderTerm) -> Result<()> {
+        let newest = self.while_serving(context, self.horizon.fetch_ts()).await?;
+        self.concurrency.raise_max_ts(newest);
         self.max_ts_sync.mark_synced(leader_term);
+        Ok(())
     }
 
     /// Writes a prepared batch, then releases everything that the command holds.
@@ -631,7 +651,7 @@ impl TxnStore {
         // A made-up timestamp would push `max_ts`, and later commits with it, into the future. `Ts::MAX` just means
         // "newest" and raises nothing.
         if command.required_max_ts() != Ts::MAX {
-            self.check_issued(command.required_max_ts()).await?;
+            self.check_issued(context, command.required_max_ts()).await?;
         }
 
         // Nothing can still commit at or below a resolved timestamp, so such a read skips the checks below.
@@ -654,7 +674,7 @@ impl TxnStore {
         loop {
             // Without a lease, our safe point may be out of date.
             if ts.is_some() {
-                self.safe_points.wait_for_lease().await;
+                self.while_serving(context, self.safe_points.wait_for_lease()).await?;
             }
 
             let view = match command.replica_read_rules().map(|rules| rules.ts) {
@@ -726,9 +746,9 @@ impl TxnStore {
     }
 
     /// Rejects a timestamp that is ahead of the scheduler, however slightly. Usually waits for the scheduler.
-    pub async fn check_issued_strictly(&self, ts: Ts) -> Result<()> {
+    pub async fn check_issued_strictly(&self, context: &RequestContext, ts: Ts) -> Result<()> {
         planted_bug!(ReadAheadAllowed, return Ok(()));
-        self.horizon.check_strictly(ts).await
+        self.while_serving(context, self.horizon.check_strictly(ts)).await?
     }
 }
 

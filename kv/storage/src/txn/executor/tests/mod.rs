@@ -40,6 +40,7 @@ mod collecting;
 mod contention;
 mod faulty;
 mod safe_point;
+mod scheduler_waits;
 mod sharing;
 mod views;
 mod waits;
