@@ -2,9 +2,13 @@
 
 use std::time::Duration;
 
+use skerry_proto::kvrpcpb::GetRequest;
+use skerry_proto::types::Ts;
+use skerry_tests::client::{ApiVersion, RegionLeader};
 use skerry_tests::cluster::Cluster;
+use skerry_tests::etcd::block_on;
 use skerry_tests::report_measurement;
-use skerry_tests::wait::sleep_for;
+use skerry_tests::wait::{WAIT_TIMEOUT, sleep_for};
 use skerry_tests::workload::{RequestMode, Workload};
 
 const GOAL: &str = "goal: at most 3 s";
@@ -43,4 +47,26 @@ fn stores_are_restarted_and_connections_break_while_the_scheduler_is_dead() {
     );
     println!("drill: {} writes by one client, none lost", writer.finish());
     cluster.stop();
+}
+
+#[test]
+fn a_store_that_is_cut_off_redirects_a_read_that_waits_for_the_scheduler() {
+    let cluster = Cluster::builder().separate_processes(1, 3).proxies().start();
+    let leader_number = cluster.leader();
+    let RegionLeader { mut store, context } =
+        block_on(RegionLeader::for_key(cluster.address(), b"key", ApiVersion::V1))
+            .expect("a leader");
+    // The store must ask the scheduler whether it has issued a timestamp that is an hour ahead.
+    let version = cluster.timestamp() + Ts::compose(3_600_000, 0).get();
+
+    cluster.scheduler(0).kill();
+    cluster.isolate(leader_number);
+
+    let request =
+        GetRequest { context: Some(context), key: "key".into(), version, ..Default::default() };
+    let response =
+        block_on(async { tokio::time::timeout(WAIT_TIMEOUT / 2, store.kv_get(request)).await })
+            .expect("the store does not wait for the request's deadline")
+            .expect("a response");
+    assert!(response.into_inner().region_error.is_some());
 }

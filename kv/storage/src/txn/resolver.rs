@@ -142,23 +142,29 @@ impl<'a> LockResolver<'a> {
 
     /// Verifies the status that a client claimed for `lock` in `rules`. Returns whether the read was right to ignore
     /// the lock, or to read its value.
-    pub async fn verify_bypass(&mut self, rules: &ReadRules, lock: &Lock) -> bool {
-        let is_visible = match self.status(lock, rules.ts).await {
-            TxnStatus::Alive => return false,
+    pub async fn verify_bypass(
+        &mut self,
+        context: &RequestContext,
+        rules: &ReadRules,
+        lock: &Lock,
+    ) -> Result<bool> {
+        let store = self.store;
+        let is_visible = match store.while_serving(context, self.status(lock, rules.ts)).await? {
+            TxnStatus::Alive => return Ok(false),
             TxnStatus::Pushed => false,
             // A commit that was collected since the read looks like a rollback.
             TxnStatus::Ended(Ts::ZERO) if lock.start_ts <= self.store.safe_points().enforced() => {
-                return false;
+                return Ok(false);
             }
             TxnStatus::Ended(commit_ts) => commit_ts != Ts::ZERO && commit_ts <= rules.ts,
         };
 
         let was_ignored = rules.resolved_locks.contains(&lock.start_ts);
-        is_visible != was_ignored
+        Ok(is_visible != was_ignored)
     }
 
     /// Rolls back the transaction of `lock` at its primary key, even an async commit. Fails if it has committed there.
-    pub async fn roll_back_primary(&self, lock: &Lock) -> Result<()> {
+    pub async fn roll_back_primary(&self, context: &RequestContext, lock: &Lock) -> Result<()> {
         let request = CheckTxnStatusRequest {
             primary_key: lock.primary.clone(),
             lock_ts: lock.start_ts.get(),
@@ -167,7 +173,8 @@ impl<'a> LockResolver<'a> {
             force_sync_commit: true,
             ..Default::default()
         };
-        let commit_ts = match self.client.check_txn_status(request).await {
+        let rollback = self.client.check_txn_status(request);
+        let commit_ts = match self.store.while_serving(context, rollback).await? {
             Ok(response) if response.error.is_none() => Ts::from(response.commit_version),
             _ => return Err(primary_unreachable()),
         };
@@ -184,6 +191,7 @@ impl<'a> LockResolver<'a> {
 
     /// Looks up the status of each lock's transaction, and resolves the locks of those that have ended.
     async fn resolve(&mut self, context: &RequestContext, locks: Vec<(Key, Lock)>) -> Result<()> {
+        let store = self.store;
         let mut statuses = BTreeMap::new();
         let mut resolvable = Vec::new();
         for (key, lock) in locks {
@@ -191,7 +199,7 @@ impl<'a> LockResolver<'a> {
             let transaction = (lock.start_ts, lock.primary.clone(), lock.is_pessimistic());
             let status = match statuses.get(&transaction) {
                 Some(status) => *status,
-                None => self.status(&lock, Ts::ZERO).await,
+                None => store.while_serving(context, self.status(&lock, Ts::ZERO)).await?,
             };
             statuses.insert(transaction, status);
             if let TxnStatus::Ended(commit_ts) = status {

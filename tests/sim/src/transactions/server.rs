@@ -270,7 +270,10 @@ impl Server {
         );
         let scopes = if settings.hostile { hostile::scopes() } else { Default::default() };
         let (deadlocks, reporter) = DeadlockState::new(clock.clone(), scopes.clone());
+        let sleeps = PendingTimers::default();
+        let runtime = Arc::new(ServiceRuntime { clock: clock.clone(), sleeps: sleeps.clone() });
         let executor = executor
+            .with_runtime(runtime.clone())
             .with_safe_points(SafePoints::new(clock.clone()))
             .with_resolved_ts(id, store.handle().stored_replicas())
             .with_deletion_log(timestamps.clone())
@@ -292,8 +295,8 @@ impl Server {
             on_progress: Box::new(|| {}),
         });
 
-        let (service, sleeps) =
-            build_service(id, raw, &store, engine, delayed_storage.clone(), clock.clone());
+        let service =
+            service::build(id, raw, store.clone(), engine, delayed_storage.clone(), runtime);
         Server {
             service,
             sleeps,
@@ -536,7 +539,7 @@ impl Server {
     }
 }
 
-/// Queues the timers of the gRPC handlers for the world.
+/// Queues the timers of the gRPC handlers and the executor for the world.
 struct ServiceRuntime {
     clock: Arc<dyn Clock>,
     sleeps: PendingTimers,
@@ -569,20 +572,6 @@ fn build_raw_store(storage: Arc<DelayedStorage>, clock: Arc<dyn Clock>) -> RawSt
     let limits =
         RawLimits { read_threads: 0, pending_reads_max: WRITES_MAX, ..RawLimits::default() };
     RawStore::new(storage, ApiVersion::V1, clock, limits)
-}
-
-/// Creates the store's gRPC handlers, on simulated time.
-fn build_service(
-    id: StoreId,
-    raw: RawStore,
-    txn: &Arc<TxnStore>,
-    engine: Arc<dyn Engine>,
-    storage: Arc<DelayedStorage>,
-    clock: Arc<dyn Clock>,
-) -> (KvService, PendingTimers) {
-    let sleeps = PendingTimers::default();
-    let runtime = Arc::new(ServiceRuntime { clock, sleeps: sleeps.clone() });
-    (service::build(id, raw, txn.clone(), engine, storage, runtime), sleeps)
 }
 
 /// Returns the transaction that holds the lock on a key.

@@ -114,8 +114,8 @@ impl Call<'_> {
 
             let mut all_verified = true;
             for lock in bypassed.take() {
-                all_verified =
-                    all_verified && Box::pin(resolver.verify_bypass(&rules, &lock)).await;
+                all_verified = all_verified
+                    && Box::pin(resolver.verify_bypass(&self.context, &rules, &lock)).await?;
             }
             if all_verified {
                 return Ok(output);

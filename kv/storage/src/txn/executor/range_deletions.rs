@@ -205,7 +205,7 @@ impl TxnStore {
             return Ok(StepOutcome::Locked(self.prewrite_fences.add(latched_range)));
         }
 
-        let (ts, guards) = self.begin_deletion(&range).await?;
+        let (ts, guards) = self.while_serving(context, self.begin_deletion(&range)).await??;
         if deletes_keys && ts > Ts::ZERO {
             append_deletion_ts(&mut batch, &range, &Key::from_user_key(&command.start), ts);
         }

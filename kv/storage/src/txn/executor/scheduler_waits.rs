@@ -1,4 +1,4 @@
-//! Ends a request's wait for the scheduler once this store no longer serves its region.
+//! Ends a request's wait for the scheduler, or for another store, once this store no longer serves its region.
 //!
 //! A store that is cut off from the cluster, but not from its clients, loses its scheduler and its leaders together.
 //! The region error sends a client to the new leader. It would otherwise wait for its timeout, which can be a minute.
@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl TxnStore {
     /// Returns the output of `wait`, or a region error if that comes first.
-    pub(super) async fn while_serving<T>(
+    pub(in crate::txn) async fn while_serving<T>(
         &self,
         context: &RequestContext,
         wait: impl Future<Output = T>,

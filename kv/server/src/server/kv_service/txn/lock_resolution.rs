@@ -140,7 +140,8 @@ impl TxnHandler {
                     Err(Error::Locked { lock, .. })
                         if may_resolve(call.limited_peer.as_ref(), &lock) =>
                     {
-                        call.read(Box::pin(resolver.roll_back_primary(&lock))).await?;
+                        call.read(Box::pin(resolver.roll_back_primary(&call.context, &lock)))
+                            .await?;
                         // A transaction has one primary key. A lock that names another fails the request.
                         return write(Some(Key::from_user_key(&lock.primary))).await;
                     }

@@ -1,9 +1,13 @@
 //! Requests that wait for a scheduler that does not respond.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use skerry_base::time::MonotonicTime;
 use skerry_proto::types::RegionId;
 
+use super::views::{Log, Primary};
 use super::*;
+use crate::storage::future::StorageFuture;
 
 /// Timers that expire when their senders are dropped.
 #[derive(Default)]
@@ -46,4 +50,80 @@ fn a_read_waits_for_the_scheduler_only_while_its_region_is_served() {
 
     assert_eq!(world.scheduler.answer(beyond_horizon.get()), 1);
     poll(&mut served).expect("the scheduler has responded").unwrap();
+}
+
+/// Storage that serves its region until the test says otherwise.
+struct LosingRegion {
+    inner: Arc<LocalStorage>,
+    is_lost: AtomicBool,
+}
+
+impl Storage for LosingRegion {
+    fn permits(&self) -> &Arc<Permits> {
+        self.inner.permits()
+    }
+
+    fn async_snapshot(&self, context: &RequestContext) -> StorageFuture<RegionView> {
+        let mut context = *context;
+        if self.is_lost.load(Ordering::Relaxed) {
+            context.region_id = RegionId::new(99);
+        }
+        self.inner.async_snapshot(&context)
+    }
+
+    fn async_write(
+        &self,
+        context: &RequestContext,
+        batch: WriteBatch,
+        permit: Permit,
+    ) -> StorageFuture<()> {
+        self.inner.async_write(context, batch, permit)
+    }
+
+    fn regions(&self) -> Vec<Arc<skerry_proto::metapb::Region>> {
+        self.inner.regions()
+    }
+}
+
+/// Runs a request until it waits for the scheduler, and checks that it ends when its region is lost.
+fn assert_ends_with_its_region(world: &World, start: impl FnOnce(TxnStore) -> Going<Result<()>>) {
+    let timers = Arc::new(ManualTimers::default());
+    let storage =
+        Arc::new(LosingRegion { inner: world.storage.clone(), is_lost: AtomicBool::new(false) });
+    let mut request = start(world.store_over(storage.clone()).with_runtime(timers.clone()));
+    while world.reads.run_next_slice() {
+        assert!(poll(&mut request).is_none());
+    }
+    assert_eq!(world.scheduler.asked.lock().len(), 1);
+
+    storage.is_lost.store(true, Ordering::Relaxed);
+    timers.0.lock().clear();
+    let error = poll(&mut request).expect("it has stopped waiting").unwrap_err();
+    assert!(matches!(error.to_wire(), Err(crate::Error::Refused(_))));
+}
+
+#[test]
+fn a_range_deletion_waits_for_the_scheduler_only_while_its_region_is_served() {
+    assert_ends_with_its_region(&World::new(), |store| {
+        let store = store.with_deletion_log(Arc::new(Log));
+        let all = DeleteRange { start: "a".into(), end: Bytes::new() };
+        begin(async move {
+            let permit = store.permits().acquire(1).await;
+            store.delete_range(&context(), &all, permit).await
+        })
+    });
+}
+
+#[test]
+fn lock_resolution_waits_for_the_scheduler_only_while_its_region_is_served() {
+    let mut world = World::new();
+    world.write(put("k", 10, CommitMode::TwoPhase)).unwrap();
+
+    assert_ends_with_its_region(&world, |store| {
+        store.set_status_client(Arc::new(Primary { is_reachable: true }));
+        begin(async move {
+            let mut resolver = store.resolver().expect("the store has a status client");
+            resolver.resolve_region(&context(), |_| true).await
+        })
+    });
 }

@@ -150,23 +150,26 @@ fn an_export_waits_for_a_range_deletion_in_flight() {
     poll(&mut exporting).expect("it has gone on").unwrap();
 }
 
+/// A log of range deletions that responds at once, and keeps nothing.
+pub(super) struct Log;
+
+impl DeletionLog for Log {
+    fn record<'a>(&'a self, _: KeyBounds<'a>) -> BoxFuture<'a, crate::Result<Ts>> {
+        Box::pin(async { Ok(Ts::ZERO) })
+    }
+
+    fn list<'a>(
+        &'a self,
+        _: KeyBounds<'a>,
+        _: Ts,
+    ) -> BoxFuture<'a, crate::Result<(Vec<skerry_proto::gcpb::RangeDeletion>, Ts)>> {
+        Box::pin(async { Ok(Default::default()) })
+    }
+}
+
 /// Otherwise a backup would treat a later one-phase commit as deleted.
 #[test]
 fn a_range_deletion_raises_max_ts_above_its_own_timestamp() {
-    struct Log;
-    impl DeletionLog for Log {
-        fn record<'a>(&'a self, _: KeyBounds<'a>) -> BoxFuture<'a, crate::Result<Ts>> {
-            Box::pin(async { Ok(Ts::ZERO) })
-        }
-
-        fn list<'a>(
-            &'a self,
-            _: KeyBounds<'a>,
-            _: Ts,
-        ) -> BoxFuture<'a, crate::Result<(Vec<skerry_proto::gcpb::RangeDeletion>, Ts)>> {
-            Box::pin(async { Ok(Default::default()) })
-        }
-    }
     let world = World::new();
     let store = world.store_over(world.storage.clone()).with_deletion_log(Arc::new(Log));
     let mut deleting =
@@ -178,8 +181,8 @@ fn a_range_deletion_raises_max_ts_above_its_own_timestamp() {
 }
 
 /// Reports that every transaction has committed at 20, if its primary key is reachable.
-struct Primary {
-    is_reachable: bool,
+pub(super) struct Primary {
+    pub(super) is_reachable: bool,
 }
 
 impl TxnStatusClient for Primary {
