@@ -253,6 +253,11 @@ impl TenantFilter {
                 return Some(entry);
             }
             Some(TenantChange::Export(_)) if entry.revision <= revision_max => entry.revision,
+            // The export is too new, but may be the only record of users and roles that changed at `revision_max`.
+            Some(TenantChange::Export(_)) if entry.previous <= revision_max => {
+                self.auth_incomplete_from.get_or_insert(current_revision);
+                return None;
+            }
             Some(TenantChange::Revisions(load)) if entry.previous <= current_revision => {
                 load.changes.retain(|kv| {
                     current_revision < kv.mod_revision && kv.mod_revision <= revision_max

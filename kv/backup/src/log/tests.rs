@@ -280,3 +280,19 @@ fn a_restore_to_a_revision_takes_no_later_users() {
     assert_eq!(admit(8), Some((true, None)));
     assert_eq!(admit(9), Some((false, Some(5))));
 }
+
+#[test]
+fn an_export_that_passes_the_restored_revision_may_hide_changes_of_users() {
+    let admit = |previous, revision| {
+        let tenant = EtcdTenant { id: 2, revision: 8, ..EtcdTenant::default() };
+        let mut filter = TenantFilter::new(&[tenant], Some(8));
+        let change = Some(TenantChange::Export(Bytes::new()));
+        let entry = TenantEntry { id: 2, name: String::new(), previous, revision, change };
+        (filter.admit(entry).is_some(), filter.auth_incomplete_from)
+    };
+
+    assert_eq!(admit(5, 8), (true, None));
+    assert_eq!(admit(8, 12), (false, Some(8)));
+    assert_eq!(admit(0, 12), (false, Some(8)), "the log begins with the export");
+    assert_eq!(admit(9, 12), (false, None), "an earlier entry has passed the revision");
+}

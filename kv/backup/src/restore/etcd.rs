@@ -24,7 +24,9 @@ use crate::etcd::{
     finish_tenant_load, is_unused_default, live_tenants, load_parts, parse_parts, parse_settings,
     read_part,
 };
-use crate::log::{REPLAY_MEMORY_BYTES, Replay, ReplayWrite, TenantChange, TenantFilter};
+use crate::log::{
+    REPLAY_MEMORY_BYTES, Replay, ReplayWrite, SegmentHeader, TenantChange, TenantFilter,
+};
 use crate::manifest::{EtcdTenant, Manifest};
 use crate::meter::ProgressMeter;
 use crate::moment::Moment;
@@ -159,7 +161,11 @@ impl EtcdRestore {
             Ok(())
         };
         replay.run(repository, REPLAY_MEMORY_BYTES, &ProgressMeter::silent(), check).await?;
-        self.auth_incomplete_from = filter.auth_incomplete_from;
+
+        // The filter cannot see whether the users and roles in an export that it has dropped were any different.
+        if selection.is_some_and(|selection| !self.has_latest_auth(&header, &selection.name)) {
+            self.auth_incomplete_from = filter.auth_incomplete_from;
+        }
 
         // The log has no deletion for a tenant that lived only between two of its listings.
         let backup_end_ts = backup.origin().ts;
@@ -175,6 +181,14 @@ impl EtcdRestore {
         }
         self.tenants.sort_by_key(|tenant| tenant.id);
         Ok(())
+    }
+
+    /// Whether the tenant `name` is restored with the users and roles that it has at the end of a segment.
+    fn has_latest_auth(&self, header: &SegmentHeader, name: &str) -> bool {
+        header.tenants.iter().any(|(id, tenant)| {
+            let restored = self.auth_versions.get(id).copied().unwrap_or_default();
+            tenant.name == name && restored == AuthVersion::from_stamp(tenant.auth_stamp)
+        })
     }
 
     /// Checks that the tenants' names are free, or may be freed. Returns a message for each tenant that it skips.
@@ -539,6 +553,22 @@ async fn load_change(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unchanged_users_are_not_reported_as_missing() {
+        let mut restore = EtcdRestore::default();
+        let mut header = SegmentHeader::default();
+        header.tenants.entry(1).or_default().name = "bank".into();
+        header.tenants.entry(2).or_default().name = "shop".into();
+        assert!(restore.has_latest_auth(&header, "shop"), "it has never had users");
+
+        let stamp = 6 << 32;
+        header.tenants.entry(2).or_default().auth_stamp = stamp;
+        assert!(!restore.has_latest_auth(&header, "shop"));
+
+        restore.auth_versions.insert(2, AuthVersion::from_stamp(stamp));
+        assert!(restore.has_latest_auth(&header, "shop"));
+    }
 
     #[test]
     fn a_tenant_is_replaced_only_from_its_own_cluster_and_with_disk_space() {
