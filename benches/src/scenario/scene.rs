@@ -211,6 +211,7 @@ impl<'a> Scene<'a> {
             let addresses = servers.addresses();
             regions::pre_split(&addresses, target.as_skerry()?, arguments.regions, replicas)
                 .await?;
+            regions::wait_for_leader_balance(&addresses, arguments.regions).await?;
             target = connect(arguments, spec.system, &servers).await?;
         }
         Ok(Scene { arguments, spec, servers, target })

@@ -502,6 +502,10 @@ async fn prepare_target(arguments: &LoadArguments, addresses: &[String]) -> Resu
     if let Some(regions) = arguments.regions {
         let replicas = usize::from(arguments.stores().min(REPLICAS));
         regions::pre_split(addresses, target.as_skerry()?, regions, replicas).await?;
+        // In a cluster that has other clients, leaders may never stop moving.
+        if arguments.scheduler_addr.is_none() {
+            regions::wait_for_leader_balance(addresses, regions).await?;
+        }
         // The first client's region cache predates the splits.
         target = connect().await?;
     }

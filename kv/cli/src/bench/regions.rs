@@ -46,7 +46,7 @@ pub async fn pre_split(
     if step > 1 && replicas > 1 {
         let initial_keys: Vec<String> = split_keys.iter().step_by(step).cloned().collect();
         split_at(schedulers, &initial_keys, started_at).await?;
-        wait_for_leader_balance(schedulers, started_at).await?;
+        wait_for_leader_balance(schedulers, initial_keys.len() as u64 + 1).await?;
     }
 
     split_at(schedulers, &split_keys, started_at).await?;
@@ -83,21 +83,27 @@ async fn split_at(
     Ok(())
 }
 
-/// Waits until each store's leader count is the same in two polls, [`LEADER_STABLE_TIME`] apart.
-async fn wait_for_leader_balance(schedulers: &[String], started_at: MonotonicTime) -> Result<()> {
+/// Waits until the scheduler lists at least `count` regions, and each store's leader count is the same in two polls,
+/// [`LEADER_STABLE_TIME`] apart.
+pub async fn wait_for_leader_balance(schedulers: &[String], count: u64) -> Result<()> {
+    let started_at = SystemClock.monotonic();
     let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
     let mut previous_counts = BTreeMap::new();
     loop {
-        let mut leader_counts = BTreeMap::<u64, usize>::new();
+        let mut leader_counts = BTreeMap::<u64, u64>::new();
         for region in scheduler.scan_regions(b"", i32::MAX).await? {
             *leader_counts.entry(region.leader.unwrap_or_default().store_id).or_default() += 1;
         }
-        if leader_counts == previous_counts {
+        let listed: u64 = leader_counts.values().sum();
+        if listed >= count && leader_counts == previous_counts {
             return Ok(());
         }
 
         previous_counts = leader_counts;
-        check_timeout(started_at, "leaders are still moving")?;
+        check_timeout(
+            started_at,
+            &format!("leaders have not settled, with {listed} of {count} regions"),
+        )?;
         tokio::time::sleep(LEADER_STABLE_TIME).await;
     }
 }
