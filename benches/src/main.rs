@@ -57,8 +57,11 @@ struct CompareArguments {
     #[arg(long, value_name = "FILE")]
     before: Option<PathBuf>,
     /// How often every job is run
-    #[arg(long, default_value_t = 5, value_name = "COUNT")]
+    #[arg(long, default_value_t = 3, value_name = "COUNT")]
     rounds: usize,
+    /// Spread Skerry's keys over this many regions, except in jobs that have their own number
+    #[arg(long, default_value_t = 1_000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(2..=100_000))]
+    regions: u64,
     /// Seconds of each workload
     #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,
@@ -137,6 +140,7 @@ fn measure(arguments: CompareArguments, default_program: PathBuf) -> Result<()> 
         scratch: arguments.scratch.unwrap_or_else(std::env::temp_dir),
         results: arguments.results.unwrap_or(usual),
         rounds: arguments.rounds,
+        regions: arguments.regions,
         seconds: arguments.seconds,
         is_forced: arguments.force,
         only: arguments.only,

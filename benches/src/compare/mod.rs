@@ -56,6 +56,8 @@ pub struct Options {
     pub results: PathBuf,
     /// How often each job is run.
     pub rounds: usize,
+    /// The number of regions, for jobs that do not have their own.
+    pub regions: u64,
     /// The duration of each workload.
     pub seconds: u32,
     /// Measures even on a busy machine, and marks the results.
@@ -206,7 +208,11 @@ fn sweeps(options: &Options, results: &mut Results, absent: &[String]) -> Result
                 Ok(mut found) if !found.is_empty() => points.push((*value as f64, found.remove(0))),
                 Ok(_) => {}
                 Err(_) if options.is_interrupted() => {}
-                Err(reason) => say(&format!("{name} at {value} on {}: {reason}", job.system)),
+                Err(reason) => {
+                    let failure = format!("{name} at {value} on {}: {reason}", job.system);
+                    say(&failure);
+                    results.failures.push(failure);
+                }
             }
         }
         let system = job.system.to_string();
@@ -244,7 +250,11 @@ fn load(options: &Options, job: &Job, more: &[&str]) -> Result<Vec<Sample>> {
     let seconds = options.seconds.to_string();
     let words = [&["load"], job.words, more, &["--warm-up", "1", "--seconds", &seconds]].concat();
     let mut found = run_bench(options, job, &words)?;
-    serde_json::from_value(found["results"].take()).map_err(|error| error.to_string())
+    let samples: Vec<Sample> =
+        serde_json::from_value(found["results"].take()).map_err(|error| error.to_string())?;
+
+    let regions = job.regions(options.regions);
+    samples.into_iter().map(|sample| sample.confirm_regions(regions)).collect()
 }
 
 /// Runs a subcommand of the driver and returns its JSON output.
@@ -269,6 +279,7 @@ fn run_bench(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
         .arg(&options.driver)
         .args(words)
         .args(system_flags)
+        .args(job.regions(options.regions).map(|count| format!("--regions={count}")))
         .args(["--json", "--scratch"])
         .arg(&options.scratch)
         .stdin(Stdio::null())

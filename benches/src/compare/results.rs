@@ -64,6 +64,8 @@ pub struct Counted {
 #[serde(default)]
 pub struct Sample {
     pub workload: String,
+    /// The number of regions that held the keys. `None` for etcd, and in results that did not record it.
+    pub regions: Option<u64>,
     /// Successful operations per second.
     pub per_second: f64,
     pub p50_ms: f64,
@@ -127,6 +129,20 @@ pub struct Spread {
     pub median: f64,
     pub least: f64,
     pub most: f64,
+}
+
+impl Sample {
+    /// Labels the sample with the `planned` number of regions. Fails if the client knew fewer at the end of the
+    /// workload, because they were never created or have been merged.
+    pub(super) fn confirm_regions(self, planned: Option<u64>) -> Result<Sample> {
+        let actual = self.regions.unwrap_or(0);
+        match planned {
+            Some(count) if actual < count => {
+                Err(format!("{} ended with {actual} regions instead of {count}", self.workload))
+            }
+            _ => Ok(Sample { regions: planned, ..self }),
+        }
+    }
 }
 
 impl Spread {
@@ -241,6 +257,14 @@ mod tests {
         let spread = measurement.spread(|sample| Some(sample.per_second));
         assert_eq!(spread, Some(Spread { median: 20.0, least: 10.0, most: 30.0 }));
         assert_eq!(measurement.spread(|_| None), None);
+    }
+
+    #[test]
+    fn a_sample_with_too_few_regions_is_rejected() {
+        let sample = |regions| Sample { regions, ..Sample::default() };
+        assert!(sample(Some(999)).confirm_regions(Some(1_000)).is_err());
+        assert!(sample(Some(1_000)).confirm_regions(Some(1_000)).is_ok());
+        assert_eq!(sample(Some(1)).confirm_regions(None), Ok(sample(None)));
     }
 
     #[test]

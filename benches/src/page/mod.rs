@@ -156,6 +156,7 @@ fn figures(results: &Results) -> String {
     let heading = [
         "job",
         "system",
+        "regions",
         "workload",
         "servers us",
         "client us",
@@ -173,9 +174,11 @@ fn figures(results: &Results) -> String {
             found.spread(of).map_or("-".to_string(), |found| rounded(found.median))
         };
         let failed: u64 = found.samples.iter().map(|entry| entry.sample.failed).sum();
+        let regions = found.samples.first().and_then(|entry| entry.sample.regions);
         vec![
             found.job.clone(),
             found.system.clone(),
+            regions.map_or("-".to_string(), |count| count.to_string()),
             found.workload.clone(),
             of(|sample| Some(sample.servers_cpu_us_per_operation)),
             median(|sample| Some(sample.client_cpu_us_per_operation)),

@@ -14,7 +14,7 @@ const COLOURS: [RGBColor; 4] =
 pub(super) struct Picture {
     /// The file name, without its extension.
     pub(super) name: &'static str,
-    pub(super) title: &'static str,
+    pub(super) title: String,
     pub(super) svg: String,
 }
 
@@ -40,10 +40,12 @@ pub(super) fn all(results: &Results) -> Result<Vec<Picture>> {
         };
         sweeps.map(curve).collect::<Vec<Curve>>()
     };
+    let regions = sweep_regions(results);
     let failovers = results
         .scenarios
         .iter()
-        .filter(|report| report.scenario == "failover" && report.regions == 1);
+        .filter(|report| report.scenario == "failover")
+        .filter(|report| report.target == "etcd" || report.regions == regions.unwrap_or(1));
     let failovers =
         failovers.map(|report| Curve { name: report.target.clone(), points: report.rates.clone() });
     let times = [
@@ -74,11 +76,20 @@ pub(super) fn all(results: &Results) -> Result<Vec<Picture>> {
     let mut pictures = Vec::new();
     for (name, title, axes, curves) in wanted {
         if curves.iter().any(|curve| !curve.points.is_empty()) {
-            let svg = drawn(title, &axes, &curves).map_err(|error| format!("{name}: {error}"))?;
+            let title = match regions {
+                Some(count) => format!("{title}, {count} regions"),
+                None => title.to_string(),
+            };
+            let svg = drawn(&title, &axes, &curves).map_err(|error| format!("{name}: {error}"))?;
             pictures.push(Picture { name, title, svg });
         }
     }
     Ok(pictures)
+}
+
+/// Returns Skerry's number of regions in the sweeps. Results that do not record it are for one region.
+fn sweep_regions(results: &Results) -> Option<u64> {
+    results.sweeps.iter().flat_map(|sweep| &sweep.points).find_map(|(_, sample)| sample.regions)
 }
 
 /// Draws one figure against minutes.

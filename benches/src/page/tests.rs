@@ -54,7 +54,7 @@ fn a_busy_machine_is_named_on_the_page() {
 fn figures_stand_in_a_table() {
     let text = figures(&invented());
     assert_eq!(text.lines().count(), 4, "{text}");
-    assert!(text.contains("| etcd | put | 1000 | 0 | 1000 | servers |"), "{text}");
+    assert!(text.contains("| etcd | - | put | 1000 | 0 | 1000 | servers |"), "{text}");
     let mut results = invented();
     results.measurements[0].samples[0].sample.client_cpu_us_per_operation = 150.0;
     results.measurements[1].samples[0].sample.per_second = 500.0;
@@ -65,7 +65,8 @@ fn figures_stand_in_a_table() {
 #[test]
 fn all_three_pictures_are_drawn_and_stand_on_the_page() {
     let mut results = invented();
-    let points = vec![(1.0, Sample::default()), (2.0, Sample::default())];
+    let sample = Sample { regions: Some(1_000), ..Sample::default() };
+    let points = vec![(1.0, sample.clone()), (2.0, sample)];
     for name in ["clients", "rate"] {
         let name = name.to_string();
         let system = "skerry".to_string();
@@ -74,7 +75,7 @@ fn all_three_pictures_are_drawn_and_stand_on_the_page() {
     results.scenarios.push(Scenario {
         scenario: "failover".into(),
         target: "skerry".into(),
-        regions: 1,
+        regions: 1_000,
         stores: 3,
         figures: Vec::new(),
         rates: vec![(-1.0, 100.0), (0.0, 0.0), (1.0, 100.0)],
@@ -86,7 +87,7 @@ fn all_three_pictures_are_drawn_and_stand_on_the_page() {
     let page: String = sections.iter().map(|(name, _)| mark(name)).collect();
     let page = filled(&page, &sections).expect("it has all sections");
     for name in names {
-        assert!(page.contains(&format!("]({name}.svg)")), "{page}");
+        assert!(page.contains(&format!(", 1000 regions]({name}.svg)")), "{page}");
     }
 }
 

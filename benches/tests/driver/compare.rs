@@ -43,7 +43,7 @@ impl Run {
         let home = env.path("");
         let file = |name: &str| File::create(home.join(name)).expect("a file");
         let mut command = Command::new(super::DRIVER);
-        with(command.arg("compare"));
+        with(command.args(["compare", "--regions", "8"]));
         // It is run in the root of a checkout.
         command.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the root"));
         command.stdin(Stdio::null()).stdout(file("stdout")).stderr(file("stderr"));
@@ -132,7 +132,7 @@ fn a_complete_run_measures_both_builds_and_saves_the_results() {
     });
     let ended = run.end();
     assert_eq!(ended.code, Some(0), "{ended:#?}");
-    assert!(ended.stdout.contains("streams of batches | skerry | put |"), "{ended:#?}");
+    assert!(ended.stdout.contains("streams of batches | skerry | 8 | put |"), "{ended:#?}");
     assert!(!env.path("compare-test.json.partial").exists());
 
     let found = read(&env.path("compare-test.json"));
