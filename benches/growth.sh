@@ -1,17 +1,22 @@
 #!/usr/bin/env bash
 # Prints the curves of "Growth" in docs/benchmarks.md.
 #
-#   benches/growth.sh PROGRAM [regions] [data] [lists] [histories] [requests]
+#   benches/growth.sh PROGRAM [regions] [data[=MIB]] [lists] [histories] [requests]
 #
 # PROGRAM is the skerry to measure. The scenarios are run by $SKERRY_BENCHES, which `make bench WHAT=growth` builds.
-# For data larger than memory, limit the page cache too: systemd-run --scope -p MemoryMax=2G benches/growth.sh ...
+# `data` loads 10 GiB unless it is given a size, in a control group with 2 GiB of memory.
 set -euo pipefail
 
 skerry=${1:?usage: benches/growth.sh PROGRAM [CURVE...]}
 shift
 [ "$#" -gt 0 ] || set -- regions data lists histories requests
 
-scenario() { "${SKERRY_BENCHES:-target/debug/skerry-benches}" scenario "$@" --program "$skerry"; }
+driver=${SKERRY_BENCHES:-target/debug/skerry-benches}
+scenario() { "$driver" scenario "$@" --program "$skerry"; }
+
+data() {
+  "$(dirname "$0")/limit_memory.sh" 2048 "$driver" scenario data --data "$1" --seconds 5 --program "$skerry"
+}
 
 # A minute, because stores with many regions resolve their timestamps only every 20 seconds.
 regions() {
@@ -34,7 +39,8 @@ for curve in "$@"; do
   case "$curve" in
     regions) regions ;;
     requests) requests ;;
-    data) scenario data --data 10240 --seconds 5 ;;
+    data) data 10240 ;;
+    data=*) data "${curve#data=}" ;;
     lists) scenario lists --length 1000000 --trials 5 ;;
     histories) scenario histories --length 100000 --trials 101 ;;
     *) echo "there is no curve $curve" >&2; exit 1 ;;

@@ -9,15 +9,23 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_cli::bench::dataset::load;
+use skerry_cli::bench::resource_usage::counter_total;
 use skerry_cli::bench::run::WorkloadRun;
 use skerry_cli::bench::target::System;
 use skerry_cli::bench::workload::{RunParams, Workload};
 use skerry_cli::error::{Error, Result};
 use skerry_client::{Client, Scan};
+use skerry_raftstore::engine::disk::DiskStats;
+use skerry_server::node::limits::memory_limit;
 
+use super::recovery;
 use super::scene::{Report, Scene};
 
 const VALUE_BYTES: usize = 1 << 10;
+/// A store needs room for this many copies of its data: compaction writes new files before it deletes old ones.
+const DISK_COPIES: u64 = 2;
+/// The default of `disk-free-min`, below which a store refuses writes.
+const DISK_FREE_MIN_MIB: u64 = 5 << 10;
 /// Entries of a list that one transaction writes.
 const ENTRIES_IN_A_WRITE: usize = 1_000;
 /// Entries on a page of a list.
@@ -35,8 +43,24 @@ fn steps(last: u64, factor: u64) -> impl Iterator<Item = u64> {
     (0..4).rev().map(move |power| last / factor.pow(power)).filter(|size| *size > 0)
 }
 
-/// Loads raw pairs, and measures random gets, scans and puts among them.
+/// Refuses an amount of data, summed over all replicas, that could fill the disk.
+pub(super) fn check_disk_space(data_mib: u64, free_mib: u64) -> Result<()> {
+    let needed_mib = DISK_COPIES * data_mib + DISK_FREE_MIN_MIB;
+    if needed_mib > free_mib {
+        return Err(Error(format!(
+            "{data_mib} MiB of data need {needed_mib} MiB of disk space, and {free_mib} MiB are free"
+        )));
+    }
+    Ok(())
+}
+
+/// Loads raw pairs, and measures random gets, scans and puts among them. Then measures [`recovery`] at the full size.
 pub(super) async fn data(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
+    let replicas = u64::from(scene.spec.stores.min(3));
+    let disk = DiskStats::for_path(scene.servers.directory())?;
+    check_disk_space(replicas * scene.arguments.data, disk.free >> 20)?;
+    report.add("memory limit", (memory_limit() >> 20) as f64, "MiB");
+
     let never = Arc::new(AtomicBool::new(false));
     let mut loaded = 0;
     for mib in steps(scene.arguments.data, 4) {
@@ -67,8 +91,14 @@ pub(super) async fn data(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
         }
         let resident = scene.servers.resource_usage().resident_bytes >> 20;
         report.add(format!("{mib} MiB: memory, all servers"), resident as f64, "MiB");
+        let addresses = scene.servers.status_addresses();
+        if let Some(regions) = counter_total(&addresses, "skerry_raft_leaders").await {
+            report.add(format!("{mib} MiB: regions"), regions as f64, "");
+        }
     }
-    Ok(())
+
+    let params = scene.params(scene.arguments.data, VALUE_BYTES);
+    recovery::play(scene, report, &params).await
 }
 
 /// Lists transactional keys under one prefix, as a file system lists a directory. Then empties it like a queue.

@@ -19,7 +19,7 @@
 //! | `pools` | puts run with the default thread pools, and with those of 64 cores | `requests` |
 //! | `tenants` | many etcd tenants write | `tenants` |
 //! | `overwrite` | one key is overwritten with large values | `growth` |
-//! | `data` | the amount of data grows | `growth` |
+//! | `data` | the amount of data grows, and then the store is killed | `growth`, `recovery` |
 //! | `lists` | lists of keys grow, and are emptied | `growth` |
 //! | `histories` | one key gets more and more versions | `growth` |
 //!
@@ -42,6 +42,7 @@ mod growth;
 mod moves;
 mod paced;
 mod quiet;
+mod recovery;
 mod requests;
 mod scene;
 mod tenants;

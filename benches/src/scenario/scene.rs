@@ -108,7 +108,7 @@ pub(super) enum Name {
     Tenants,
     /// One key is overwritten with values of 4 MiB: bytes read per byte written, with and without split checks
     Overwrite,
-    /// The data grows up to --data: what gets, scans and puts cost at each step
+    /// The data grows up to --data: what gets, scans and puts cost at each step; then a restart after a kill
     Data,
     /// Lists grow up to --length keys: what it costs to read them
     Lists,

@@ -16,3 +16,9 @@ fn figures_are_rounded_to_what_can_be_known() {
     let values = [1_234.56, 12.34, 1.234, 0.012_34].map(rounded);
     assert_eq!(values, ["1235", "12.3", "1.23", "0.012"]);
 }
+
+#[test]
+fn data_that_could_fill_the_disk_is_refused() {
+    assert!(growth::check_disk_space(30 << 10, 65 << 10).is_ok());
+    assert!(growth::check_disk_space(30 << 10, 64 << 10).is_err());
+}

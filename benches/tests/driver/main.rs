@@ -56,11 +56,24 @@ fn split_fill_and_growth_scenarios_report_their_figures() {
         ("split", "longest operation around a cut"),
         ("cut --regions 8", "until one region is 8"),
         ("fill --data 4", "into two empty stores"),
-        ("data --data 3", "3 MiB: put, rate"),
         ("lists --length 1200", "1200 entries: the last"),
         ("histories --length 50", "50 versions: a scan"),
     ] {
         let report = short_scenario(arguments);
+        assert!(figure(&report, label) > 0.0, "{report}");
+    }
+}
+
+#[test]
+fn the_data_scenario_verifies_its_data_after_a_kill() {
+    let report = short_scenario("data --data 3");
+
+    for label in [
+        "3 MiB: put, rate",
+        "from the kill to the first read",
+        "acknowledged puts verified",
+        "loaded pairs verified",
+    ] {
         assert!(figure(&report, label) > 0.0, "{report}");
     }
 }
