@@ -2,7 +2,7 @@
 //! Other programs run beside them, and the logs of all are saved and checked.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -19,9 +19,10 @@ use skerry_tests::cluster::{Cluster, Instance};
 use skerry_tests::http::HttpConnection;
 use skerry_tests::link_shape::LinkShape;
 use skerry_tests::process::{Launcher, Process, ProcessOutput};
+use skerry_tests::wait::WAIT_TIMEOUT;
 
 use crate::SETTINGS;
-use crate::record::{append_to_log, record, within};
+use crate::record::{append_to_log, attempt, record, within};
 
 pub(crate) const NODES: usize = 5;
 /// The zone of each machine at first. The only node of zone `a` is the one that is never wiped or drained.
@@ -57,6 +58,8 @@ pub(crate) struct Deployment {
     zones: Mutex<[char; NODES + 1]>,
     /// The release that the operator's commands use.
     program: Mutex<PathBuf>,
+    /// The titles of the faults that have already failed a repair. Later repairs do not wait for them again.
+    lasting_faults: Mutex<BTreeSet<String>>,
     admin: Dialer,
 }
 
@@ -81,6 +84,7 @@ impl Deployment {
             nodes,
             contact: AtomicUsize::default(),
             processes: Mutex::default(),
+            lasting_faults: Mutex::default(),
             zones: Mutex::new(ZONES),
             program: Mutex::new(program.clone()),
         };
@@ -180,8 +184,7 @@ impl Deployment {
     }
 
     pub(crate) fn stop(&self, name: &str) {
-        let ended = self.take(name).stop();
-        save_log(name, &ended.stderr);
+        let Some(ended) = stop_or_kill(name, self.take(name)) else { return };
         if !ended.status.success() {
             record().judge("processes", false, format!("{name} has stopped with {}", ended.status));
         }
@@ -298,33 +301,52 @@ impl Deployment {
         text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
     }
 
-    /// Waits until the cluster is healthy, consists of the running nodes, and may lose any of them.
+    /// Waits until the cluster is healthy, consists of the running nodes, and may lose any of them. A late repair is
+    /// a bad verdict. Panics only if nodes or replicas stay missing, because another fault could then destroy data.
     pub(crate) fn until_repaired(&self) {
-        let is_repaired = within(REPAIR_SECONDS, || {
-            let running = self.running();
-            let has_stores = |stores: Vec<Value>| {
-                let states = stores
-                    .iter()
-                    .map(|store| &store["state"])
-                    .filter(|state| *state != "Tombstone");
-                states.eq(vec!["Up"; running.len()])
-            };
-            running.iter().all(|node| self.has_said(self.nodes.store(*node), "store serves") > 0)
-                && self.get("/verdict")["healthy"] == true
-                && has_stores(self.ask("store list"))
-                && self.ask("scheduler members").len() == running.len()
-                && self.ctl("ready --replicas 3").run_to_end().status.success()
-        });
+        if within(REPAIR_SECONDS, || self.has_no_new_fault() && self.is_complete()) {
+            return;
+        }
+
         let printed = |words| {
             let ProcessOutput { stdout, stderr, .. } = self.ctl(words).run_to_end();
             (stdout + &stderr).lines().next().unwrap_or_default().to_string()
         };
-        assert!(
-            is_repaired,
-            "no repair: {}",
-            ["health", "ready --replicas 3"].map(printed).join("; ")
-        );
+        let state = ["health", "ready --replicas 3"].map(printed).join("; ");
+        record().judge("repair", false, format!("no repair: {state}"));
+
+        assert!(within(REPAIR_SECONDS, || self.is_complete()), "nodes or replicas stay missing");
+        let faults = fault_titles(&self.get("/verdict"));
+        self.lasting_faults.lock().extend(faults);
     }
+
+    fn has_no_new_fault(&self) -> bool {
+        let verdict = self.get("/verdict");
+        let faults = fault_titles(&verdict);
+        let are_known = !faults.is_empty() && faults.is_subset(&self.lasting_faults.lock());
+        verdict["healthy"] == true || are_known
+    }
+
+    /// Whether the cluster consists of the running nodes, and every region has three replicas.
+    fn is_complete(&self) -> bool {
+        let running = self.running();
+        let has_stores = |stores: Vec<Value>| {
+            let states =
+                stores.iter().map(|store| &store["state"]).filter(|state| *state != "Tombstone");
+            states.eq(vec!["Up"; running.len()])
+        };
+        running.iter().all(|node| self.has_said(self.nodes.store(*node), "store serves") > 0)
+            && has_stores(self.ask("store list"))
+            && self.ask("scheduler members").len() == running.len()
+            && self.ctl("ready --replicas 3").run_to_end().status.success()
+    }
+}
+
+/// Returns the titles of the findings that make the cluster unhealthy.
+fn fault_titles(verdict: &Value) -> BTreeSet<String> {
+    let findings = verdict["findings"].as_array().into_iter().flatten();
+    let faults = findings.filter(|finding| finding["level"] == "fault");
+    faults.map(|finding| finding["title"].to_string()).collect()
 }
 
 pub(crate) fn configuration() -> String {
@@ -339,6 +361,26 @@ pub(crate) fn finish(launch: &Launcher) -> ProcessOutput {
     let ended = process.wait_for_exit();
     assert!(ended.status.success(), "{ended:?} of {launch:?}");
     ended
+}
+
+/// Like [`finish`], but a failure is only a bad verdict. Returns whether the command has succeeded.
+pub(crate) fn try_finish(launch: &Launcher) -> bool {
+    attempt("commands", || finish(launch)).is_some()
+}
+
+/// Stops a process, and saves its log. Returns `None` if it had to be killed, which is a bad verdict.
+pub(crate) fn stop_or_kill(name: &str, mut process: Process) -> Option<ProcessOutput> {
+    process.request_stop();
+    if !within(WAIT_TIMEOUT.as_secs_f64(), || !process.is_running()) {
+        save_log(name, &process.stderr());
+        record().judge("processes", false, format!("{name} does not stop"));
+        process.kill();
+        return None;
+    }
+
+    let ended = process.wait_for_exit();
+    save_log(name, &ended.stderr);
+    Some(ended)
 }
 
 pub(crate) fn save_log(name: &str, text: &str) {

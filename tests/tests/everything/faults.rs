@@ -17,9 +17,11 @@ use skerry_tests::wait::{poll, until};
 use skerry_tests::{report_measurement, text_from_environment};
 
 use crate::SETTINGS;
-use crate::deployment::{Deployment, MET_CORRUPTION, NODES, REPAIR_SECONDS, finish, save_log};
+use crate::deployment::{
+    Deployment, MET_CORRUPTION, NODES, REPAIR_SECONDS, stop_or_kill, try_finish,
+};
 use crate::monitor::files;
-use crate::record::{Episode, now, progress, record, sleep, within};
+use crate::record::{Episode, attempt, now, progress, record, sleep, within};
 use crate::verdicts::PAUSE_SECONDS_MAX;
 
 /// This machine's process lives through all faults, since a restart would hide a leak.
@@ -27,6 +29,11 @@ pub(crate) const LONG_LIVED: usize = 0;
 /// The timeout for a change to show in `health`.
 const HEALTH_TIMEOUT_SECONDS: f64 = 60.0;
 const CALM_SECONDS: f64 = 8.0;
+/// A scheduler whose network was recently bad gives leadership away again, ten seconds after it has received it.
+const CALM_AFTER_TRANSFER_SECONDS: f64 = 14.0;
+/// The timeout for one background check. The first node has all data, reads as little as 4 MiB/s while it is busy, and
+/// needs several round trips to another zone for each region.
+const SCRUB_SECONDS: f64 = 600.0;
 /// The longest backoff of gRPC, which JuiceFS keeps for a scheduler that was away for minutes.
 const REDIAL_SECONDS: f64 = 144.0;
 
@@ -82,7 +89,8 @@ pub(crate) fn inflict_until(cluster: &'static Deployment, end: f64) {
         let &(name, ends_process, inflict) = due.pop().expect("DRILL_FAULTS names a fault");
         let mut scene = Scene::new(cluster, name, ends_process, Rng::new(rng.next_u64()));
         progress(&scene.episode.title);
-        inflict(&mut scene);
+        // The repair shows whether the drill can go on after a step that has failed.
+        attempt(name, || inflict(&mut scene));
         let ended = now();
         cluster.until_repaired();
         progress(format!("  repaired {:.0} s after the fault has ended", now() - ended));
@@ -95,11 +103,15 @@ pub(crate) fn inflict_until(cluster: &'static Deployment, end: f64) {
     );
 }
 
-/// Waits until each load has had a success. The verdict on pauses judges one that has none.
+/// Waits until each load has had a success, or has paused for so long that the verdict on pauses is bad. So a load that
+/// has ended does not hold up all later faults.
 pub(crate) fn until_served() {
     let since = now() + 1.0;
     within(PAUSE_SECONDS_MAX + 1.0, || {
-        record().loads.values().all(|load| load.done.last().is_some_and(|&(time, _)| time > since))
+        record().loads.values().all(|load| {
+            let last_success = load.done.last().map_or(load.began, |&(time, _)| time);
+            last_success > since || now() - last_success > PAUSE_SECONDS_MAX
+        })
     });
 }
 
@@ -111,11 +123,13 @@ impl Scene {
             *nodes.iter().find(|node| !ends_process || **node != LONG_LIVED).expect("five run");
         // The leading scheduler also makes the backups. Left alone, it would end up on the node that is never killed.
         if rng.percent(35) {
-            finish(
+            try_finish(
                 &cluster.ctl("scheduler members transfer").arg(cluster.nodes.store(victim).name()),
             );
+            sleep(CALM_AFTER_TRANSFER_SECONDS);
+        } else {
+            sleep(CALM_SECONDS);
         }
-        sleep(CALM_SECONDS);
         let leader = until("a scheduler leads", || {
             let url = cluster.get("/leader")["client_urls"][0].to_string();
             cluster
@@ -338,7 +352,10 @@ fn flip_bits(scene: &mut Scene) {
             })
             .is_some()
         });
-        assert!(is_met, "no flipped bit is found");
+        if !is_met {
+            record().judge("replicas", false, format!("{} finds no flipped bit", machine.name()));
+            return;
+        }
         // The documents count from the first read.
         scene.began = now();
         scene.must_be_named(0.0, &[&format!("{} ", machine.store_address()), "[corruption="]);
@@ -388,8 +405,12 @@ fn scrub(cluster: &Deployment, nodes: &[usize], meanwhile: impl FnOnce()) {
             // The check starts over after each flipped bit that it meets.
             let count = cluster.has_said(machine, MET_CORRUPTION);
             began = if std::mem::replace(&mut met, count) < count { now() } else { began };
-            let is_late = now() - began > REPAIR_SECONDS;
-            assert!(!is_late, "{} ends no background check without a finding", machine.name());
+            if now() - began > SCRUB_SECONDS {
+                let reason =
+                    format!("{} ends no background check without a finding", machine.name());
+                record().judge("replicas", false, reason);
+                break;
+            }
         }
         configure(machine, "config unset scrub-interval-seconds");
     }
@@ -442,9 +463,24 @@ fn add_and_drain(scene: &mut Scene) {
     cluster.until_repaired();
     // The node may exit once its store is removed.
     let process = cluster.take(machine.name());
-    finish(&cluster.ctl(&format!("store offline {}", scene.store_id)));
-    save_log(machine.name(), &process.stop().stderr);
-    finish(&cluster.ctl("scheduler members remove").arg(machine.name()));
+    if !try_finish(&cluster.ctl(&format!("store offline {}", scene.store_id))) {
+        // The drain goes on without the command.
+        let is_drained = within(REPAIR_SECONDS, || {
+            let stores = cluster.ask("store list");
+            stores
+                .iter()
+                .any(|store| store["id"] == scene.store_id && store["state"] == "Tombstone")
+        });
+        if !is_drained {
+            cluster.keep(machine.name(), process);
+            panic!("{} cannot be drained", machine.name());
+        }
+    }
+    stop_or_kill(machine.name(), process);
+
+    // The stopped node may have been the leader, and `ctl` does not repeat a change that meets an election.
+    within(HEALTH_TIMEOUT_SECONDS, || !cluster.ask("scheduler members").is_empty());
+    try_finish(&cluster.ctl("scheduler members remove").arg(machine.name()));
     scene.machine.wipe();
     // The next fault may make the new member the leader.
     sleep(joined + REDIAL_SECONDS - now());
@@ -453,9 +489,8 @@ fn add_and_drain(scene: &mut Scene) {
 /// Renews all certificates, and then revokes the victim's old one, which closes its connections.
 fn replace_certificates(scene: &mut Scene) {
     let cluster = scene.cluster;
-    let of =
-        |machine: &Instance, file| cluster.path(&format!("certs/nodes/{}/{file}", machine.host()));
-    fs::copy(of(scene.machine, "node.crt"), cluster.path("old.crt")).expect("it is there");
+    let certificate = cluster.path(&format!("certs/nodes/{}/node.crt", scene.machine.host()));
+    fs::copy(certificate, cluster.path("old.crt")).expect("it is there");
     let days = 400 + 2 * record().episodes.len() as u64;
     cluster.cert(&format!("create --days {days}"));
     let are_in_use = within(HEALTH_TIMEOUT_SECONDS, || {
@@ -465,12 +500,14 @@ fn replace_certificates(scene: &mut Scene) {
         });
         renewed.count() == 2 * NODES
     });
-    assert!(are_in_use, "the new certificates are not in use: {}", cluster.get("/verdict"));
-    cluster.cert(&format!("revoke {}", cluster.path("old.crt")));
-    for machine in cluster.nodes.stores() {
-        fs::copy(cluster.path("certs/revoked.crl"), of(machine, "revoked.crl"))
-            .expect("it is there");
+    if !are_in_use {
+        let reason = format!("the new certificates are not in use: {}", cluster.get("/verdict"));
+        record().judge("certificates", false, reason);
+        return;
     }
+
+    // This also replaces the revocation list in each node's directory.
+    cluster.cert(&format!("revoke {}", cluster.path("old.crt")));
     scene.hold();
 }
 

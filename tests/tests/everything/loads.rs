@@ -10,7 +10,7 @@ use skerry_tests::workload::BankMirror;
 
 use crate::deployment::{Deployment, REPAIR_SECONDS, finish, save_log};
 use crate::monitor::age_seconds;
-use crate::record::{background, now, progress, record, within};
+use crate::record::{attempt, background, now, progress, record, within};
 use crate::{SETTINGS, hostile, idle, registers};
 
 /// The lines after which the mirror's consumer is killed at the latest: a minute or two.
@@ -153,11 +153,11 @@ impl Loads {
     /// Returns once each has given its verdict.
     pub(crate) fn stop(self, cluster: &Deployment) {
         record().are_loads_over = true;
-        assert!(
-            within(REPAIR_SECONDS, || self.0.iter().all(JoinHandle::is_finished)),
-            "a load does not end"
-        );
-        cluster.kill("kube-apiserver");
-        cluster.kill("juicefs");
+        if !within(REPAIR_SECONDS, || self.0.iter().all(JoinHandle::is_finished)) {
+            record().judge("processes", false, "a load does not end");
+        }
+        for name in ["kube-apiserver", "juicefs"] {
+            attempt("processes", || cluster.kill(name));
+        }
     }
 }

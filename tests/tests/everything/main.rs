@@ -116,39 +116,36 @@ fn drill(cluster: &'static Deployment) {
     record().span.start = now();
     let reshaping = background("regions", || faults::split_and_merge(cluster));
     if let Some(previous) = &SETTINGS.previous_program {
-        run_or_give_up("upgrade", || upgrade::run(cluster, &mut standby, previous));
+        let outcome = attempt("upgrade", || upgrade::run(cluster, &mut standby, previous));
+        record().span.end = now();
+        assert!(outcome.is_some(), "it was given up");
     } else {
         let reasons = vec!["SKERRY_BEFORE does not name an older binary".into()];
         record().verdicts.insert("upgrade".into(), Verdict { holds: None, reasons });
     }
 
     loads.add_hostile(cluster);
-    passwords::create_tenant(cluster);
-    let passwords = background("passwords", || passwords::run(cluster));
+    let tenant = attempt("passwords", || passwords::create_tenant(cluster));
+    let passwords = tenant.map(|()| background("passwords", move || passwords::run(cluster)));
 
     begin_phase("faults");
     record().faults_began = Some(now());
     let end = now() + 60.0 * SETTINGS.minutes as f64;
-    run_or_give_up("repair", || faults::inflict_until(cluster, end));
+    // Even if the faults end early, the final checks show whether data was lost.
+    attempt("repair", || faults::inflict_until(cluster, end));
+    record().span.end = now();
     record().are_faults_over = true;
     reshaping.join().expect("its panics are caught");
 
-    faults::kill_all(cluster);
+    attempt("repair", || faults::kill_all(cluster));
     loads.stop(cluster);
-    let acknowledged = passwords.join().expect("its panics are caught");
+    let acknowledged = passwords.and_then(|thread| thread.join().expect("its panics are caught"));
     attempt("zones", || faults::check_zones(cluster));
     attempt("replicas", || faults::compare_replicas(cluster));
     attempt("standby", || standby.promote_and_compare(cluster));
     if let Some(acknowledged) = acknowledged {
         attempt("passwords", || acknowledged.check_all_copies(cluster, standby.etcd));
     }
-}
-
-/// Runs a step without which the drill cannot go on. The report covers its time even if it fails.
-fn run_or_give_up(verdict: &str, step: impl FnOnce()) {
-    let outcome = attempt(verdict, step);
-    record().span.end = now();
-    assert!(outcome.is_some(), "it was given up");
 }
 
 fn renew(folder: &Path) {

@@ -13,7 +13,7 @@ use crate::deployment::{Deployment, REPAIR_SECONDS, configuration, finish, save_
 use crate::faults::LONG_LIVED;
 use crate::loads::{TENANT, juicefs};
 use crate::monitor::age_seconds;
-use crate::record::{background, now, progress, record, sleep, within};
+use crate::record::{attempt, background, now, progress, record, sleep, within};
 
 #[derive(Clone)]
 pub(crate) struct Standby {
@@ -23,7 +23,7 @@ pub(crate) struct Standby {
 }
 
 impl Standby {
-    /// Returns once it has caught up.
+    /// Returns once it has caught up, or is too late.
     pub(crate) fn start(cluster: &'static Deployment) -> Standby {
         progress("the first backup is made, and restored at the standby");
         let folder = cluster.path("backups");
@@ -42,9 +42,12 @@ impl Standby {
         };
         cluster.keep("standby", process);
         let status = || cluster.ctl("backup status").run_to_end().stdout;
-        assert!(within(REPAIR_SECONDS, || status().contains("taken")), "{}", status());
+        if !within(REPAIR_SECONDS, || status().contains("taken")) {
+            let reason = format!("the first backup is late: {}", status());
+            record().judge("backups", false, reason);
+        }
         cluster.keep("follower", standby.follower(cluster).spawn());
-        standby.catch_up(cluster);
+        attempt("standby", || standby.catch_up(cluster));
 
         let observed = standby.clone();
         background("standby", move || {

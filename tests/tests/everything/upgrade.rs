@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use skerry_raftstore::engine::format;
 
 use crate::SETTINGS;
-use crate::deployment::{Deployment, NODES, finish};
+use crate::deployment::{Deployment, NODES, finish, try_finish};
 use crate::faults::{LONG_LIVED, until_served};
-use crate::record::{begin_phase, progress, record, sleep};
+use crate::record::{attempt, begin_phase, progress, record, sleep};
 use crate::standby::Standby;
 
 /// The nodes that are rolled back. They are in different zones, so a region has none, one or two replicas on them.
@@ -20,7 +20,7 @@ pub(crate) fn run(cluster: &Deployment, standby: &mut Standby, previous: &Path) 
     let current = &SETTINGS.program;
 
     // The standby goes first, because it must read the backups of both releases.
-    standby.upgrade(cluster);
+    attempt("standby", || standby.upgrade(cluster));
 
     begin_phase("partial upgrade");
     for node in CANARIES {
@@ -28,7 +28,7 @@ pub(crate) fn run(cluster: &Deployment, standby: &mut Standby, previous: &Path) 
     }
     // The old schedulers must later cope with what a new leader has written.
     let canary = cluster.nodes.store(CANARIES[0]);
-    finish(&cluster.ctl("scheduler members transfer").arg(canary.name()));
+    try_finish(&cluster.ctl("scheduler members transfer").arg(canary.name()));
     hold();
     cluster.ctl("upgrade finish").program(current).run_to_end();
     assert!(!has_newest_format(cluster), "the upgrade was finished beside old nodes");
