@@ -84,6 +84,7 @@ impl Node {
     fn start_etcd(&self, config: &Config, admission: Arc<Admission>) -> Arc<EtcdService> {
         let deps = etcd::EtcdServiceDeps {
             identity: self.repair_identity(),
+            clock: self.raftstore.sources.clock.clone(),
             directory: Arc::downgrade(&self.directory),
             replicas: EtcdReplicas::new(self.raftstore.storage.clone()),
             scheduler: self.scheduler(),

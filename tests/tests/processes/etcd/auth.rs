@@ -11,6 +11,7 @@ use skerry_proto::v3electionpb::LeaderRequest;
 use skerry_proto::v3electionpb::election_client::ElectionClient;
 use skerry_proto::v3lockpb::LockRequest;
 use skerry_proto::v3lockpb::lock_client::LockClient;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::etcd::{EtcdTestClient, block_on, next_response};
 use skerry_tests::http::HttpConnection;
 use skerry_tests::process::{TestEnv, ctl};
@@ -244,4 +245,25 @@ fn a_certificate_has_the_permissions_of_the_user_that_it_names() {
     block_on(AuthClient::new(admin.channel()).auth_disable(AuthDisableRequest {})).unwrap();
     let range = RangeRequest { key: "/one/b".into(), ..Default::default() };
     assert!(block_on(anonymous.kv().range(with_token(&token, range))).is_err());
+}
+
+#[test]
+fn tokens_pass_between_stores_whose_clocks_differ() {
+    let Some(cluster) = Cluster::builder().nodes(3).skewed_clocks().try_start() else { return };
+    let clients: Vec<_> =
+        cluster.stores().map(|store| EtcdTestClient::new(store.etcd_address())).collect();
+    for etcd in &clients {
+        until("the tenant is served", || etcd.status().ok());
+    }
+    enable(&clients[0]).unwrap();
+
+    for hours in [1, -1] {
+        cluster.store(1).clock().set_offset_hours(hours);
+        for (issuer, verifier) in [(0, 1), (1, 0)] {
+            let token = log_in(&clients[issuer], "root", PASSWORD).unwrap();
+            let range =
+                with_token(&token, RangeRequest { key: "key".into(), ..Default::default() });
+            assert_eq!(error_of(block_on(clients[verifier].kv().range(range))), "");
+        }
+    }
 }

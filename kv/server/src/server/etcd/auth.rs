@@ -8,7 +8,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use prost::Message as _;
-use skerry_base::time::{Clock as _, SystemClock};
 use skerry_etcd::auth::{self, Action, TOKEN_BYTES_MAX, TRUSTED};
 use skerry_etcd::host::Lane;
 use skerry_etcd::{Credentials, Error, Request, Response, Result};
@@ -114,7 +113,7 @@ impl EtcdCall {
     /// Exchanges a password for a token. If the password changes meanwhile, the token is invalid from the start.
     async fn authenticate(&self, request: AuthenticateRequest) -> Result<Bytes> {
         let AuthenticateRequest { name, password } = request;
-        let login = Action::Login(Login { name, now_ms: SystemClock.wall_ms() });
+        let login = Action::Login(Login { name, now_ms: self.session.logins.now_ms() });
         let (reply, _) = self.execute_auth(&TRUSTED, login).await?;
 
         let AuthReply { header, password_hash, token, .. } = reply;

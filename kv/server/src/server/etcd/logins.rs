@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bcrypt::HashParts;
 use parking_lot::Mutex;
-use skerry_base::time::{Clock as _, SystemClock, entropy};
+use skerry_base::time::{Clock as _, ClusterClock, entropy};
 use skerry_etcd::auth::TokenExpiry;
 use skerry_etcd::{Error, Result, TenantId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -32,6 +32,7 @@ const COST_TOO_HIGH: Error = Error::new(
 
 /// The login state of all tenants on a store.
 pub(super) struct Logins {
+    clock: Arc<ClusterClock>,
     concurrency: usize,
     store_permits: Arc<Semaphore>,
     tenants: Mutex<BTreeMap<TenantId, Arc<TenantLogins>>>,
@@ -39,6 +40,7 @@ pub(super) struct Logins {
 
 /// The login state of one tenant on a store.
 pub(super) struct TenantLogins {
+    clock: Arc<ClusterClock>,
     tenant_permits: Arc<Semaphore>,
     store_permits: Arc<Semaphore>,
     expiry: Mutex<TokenExpiry>,
@@ -46,9 +48,10 @@ pub(super) struct TenantLogins {
 
 impl Logins {
     /// Allows hashes on half of the `cores`.
-    pub(super) fn new(cores: usize) -> Logins {
+    pub(super) fn new(cores: usize, clock: Arc<ClusterClock>) -> Logins {
         let concurrency = (cores / 2).clamp(1, CONCURRENT_HASHES_MAX);
         Logins {
+            clock,
             concurrency,
             store_permits: Arc::new(Semaphore::new(concurrency)),
             tenants: Mutex::default(),
@@ -58,6 +61,7 @@ impl Logins {
     pub(super) fn for_tenant(&self, tenant: TenantId) -> Arc<TenantLogins> {
         let create = || {
             Arc::new(TenantLogins {
+                clock: self.clock.clone(),
                 tenant_permits: Arc::new(Semaphore::new(self.concurrency)),
                 store_permits: self.store_permits.clone(),
                 expiry: Mutex::default(),
@@ -79,15 +83,24 @@ impl TenantLogins {
         [store_permit, tenant_permit].map(|permit| permit.expect("no semaphore is ever closed"))
     }
 
+    /// Returns the time by which tokens are issued and expire. It is the cluster's, because tokens pass between stores.
+    pub(super) fn now_ms(&self) -> u64 {
+        match self.clock.wall_ms() {
+            // The store has not heard from a scheduler yet. At time 0, every expired token would be valid again.
+            0 => self.clock.steady_ms(),
+            cluster_ms => cluster_ms,
+        }
+    }
+
     /// Records a use of `token`. Returns `false` if it has expired, and `true` for a call without a token.
     pub(super) fn renew_token(&self, token: &[u8]) -> bool {
-        token.is_empty() || self.expiry.lock().renew(token, SystemClock.wall_ms())
+        token.is_empty() || self.expiry.lock().renew(token, self.now_ms())
     }
 
     /// Records that a command has succeeded with `token`, which is therefore not forged.
     pub(super) fn confirm_token(&self, token: &[u8]) {
         if !token.is_empty() {
-            self.expiry.lock().confirm(token, SystemClock.wall_ms());
+            self.expiry.lock().confirm(token, self.now_ms());
         }
     }
 }
@@ -118,12 +131,27 @@ pub(super) fn verify_password(password: &str, hash: &[u8]) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
+    use skerry_base::time::ManualClock;
 
     use super::*;
 
+    fn unset_clock() -> Arc<ClusterClock> {
+        Arc::new(ClusterClock::new_unset(Arc::new(ManualClock::at(900_000))))
+    }
+
+    #[test]
+    fn tokens_use_the_machine_clock_only_until_the_cluster_time_is_known() {
+        let clock = unset_clock();
+        let logins = Logins::new(2, clock.clone()).for_tenant(TenantId(1));
+        assert_eq!(logins.now_ms(), 900_000);
+
+        clock.set(100_000);
+        assert_eq!(logins.now_ms(), 100_000);
+    }
+
     #[test]
     fn a_flood_of_logins_delays_another_tenant_by_one_hash() {
-        let logins = Logins::new(2);
+        let logins = Logins::new(2, unset_clock());
         let flooded = logins.for_tenant(TenantId(1));
         let quiet = logins.for_tenant(TenantId(2));
 

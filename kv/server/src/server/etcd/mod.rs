@@ -31,6 +31,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use skerry_base::time::{ClusterClock, cores};
 use skerry_etcd::watch::Watches;
 use skerry_etcd::{Error, Etcd, Host, Result, TenantId, host};
 use skerry_net::admission::{Admission, Budget};
@@ -111,6 +112,7 @@ const STOPPED: Error = Error::new(tonic::Code::Unavailable as i32, "etcdserver: 
 pub(crate) struct EtcdServiceDeps {
     /// The ids of this store and of its cluster.
     pub(crate) identity: StoreIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
     /// Records the cluster's data format.
     pub(crate) directory: Weak<DataDirectory>,
     pub(crate) replicas: Arc<EtcdReplicas>,
@@ -205,7 +207,7 @@ impl EtcdService {
             leaders,
             relays: relay::new_pool(config.server.streams_per_connection_max),
             activities: ActivityRegistry::default(),
-            logins: Logins::new(skerry_base::time::cores()),
+            logins: Logins::new(cores(), deps.clock),
             runtime,
             reporter: deps.reporter,
             admission: deps.admission,
