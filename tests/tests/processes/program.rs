@@ -340,6 +340,8 @@ fn ctl_shows_the_cluster_to_people_and_to_scripts() {
     stores.assert_success();
     assert!(stores.stdout.contains(&addresses.store.to_string()), "{stores:?}");
     assert_eq!(ctl(addresses.scheduler, "store").stdout, stores.stdout);
+    let listed = ctl(addresses.scheduler, "store list --json");
+    assert!(listed.stdout.contains("slow_score"), "{listed:?}");
     let unreachable = SocketAddr::from(([127, 0, 0, 1], 1));
     ctl(unreachable, "raw get a").assert_failed(&["is a cluster running?"]);
 

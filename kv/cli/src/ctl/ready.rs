@@ -37,7 +37,7 @@ pub(super) struct Arguments {
     /// Retry for up to this long, such as 30s
     #[arg(long, default_value = "0s", value_name = "TIME", value_parser = parse_seconds::<u32>)]
     wait: u32,
-    /// Require this many up-to-date replicas per region; 3 survive the loss of any store
+    /// Require this many up-to-date voters per region; 3 survive the loss of any store
     #[arg(long, default_value_t = 1, value_name = "COUNT")]
     replicas: usize,
 }
@@ -101,13 +101,13 @@ async fn check_ready(addresses: &[String], required_replicas: usize) -> Result<R
     Ok(ReadyCluster { regions: region_count, replicas })
 }
 
-/// Counts the replicas that are neither down nor pending.
+/// Counts the voters that are neither down nor pending. A learner does not help a region survive the loss of a store.
 fn healthy_replica_count(info: &pdpb::Region) -> usize {
     // A replica that has been down for a long time is in both lists.
     let down = info.down_peers.iter().filter_map(|down| down.peer.as_ref());
     let unhealthy: BTreeSet<u64> = down.chain(&info.pending_peers).map(|peer| peer.id).collect();
     let peers = info.region.iter().flat_map(|region| &region.peers);
-    peers.filter(|peer| !unhealthy.contains(&peer.id)).count()
+    peers.filter(|peer| !peer.is_learner() && !unhealthy.contains(&peer.id)).count()
 }
 
 fn has_leader(region: &pdpb::Region) -> bool {
@@ -133,5 +133,14 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(healthy_replica_count(&info), 2);
+    }
+
+    #[test]
+    fn a_learner_does_not_count() {
+        let voter = metapb::Peer { id: 1, ..Default::default() };
+        let learner = metapb::Peer { id: 2, role: metapb::PeerRole::Learner.into(), ..voter };
+        let region = metapb::Region { peers: vec![voter, learner], ..Default::default() };
+        let info = pdpb::Region { region: Some(region), ..Default::default() };
+        assert_eq!(healthy_replica_count(&info), 1);
     }
 }

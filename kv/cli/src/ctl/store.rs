@@ -175,6 +175,7 @@ async fn list(http: &HttpClient) -> Result<CommandOutput> {
             "leaders": status.leader_count,
             "leader_weight": status.leader_weight,
             "region_weight": status.region_weight,
+            "slow_score": status.slow_score,
             "labels": labels,
             "leaving": status.leaving,
             "data_dir": store.deploy_path,
