@@ -2,12 +2,14 @@
 //! `tests/tests/drills/containers.rs` tests them with Kubernetes' own controllers.
 
 use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 
 use serde_json::json;
-use skerry_tests::client::{http, http_with_body, send_raw};
+use skerry_tests::client::{RawClient, http, http_with_body, send_raw};
 use skerry_tests::cluster::Cluster;
+use skerry_tests::link_shape::LinkShape;
 use skerry_tests::process::{Addresses, Launcher, Process, TestEnv, ctl};
-use skerry_tests::wait::until;
+use skerry_tests::wait::{Stopwatch, sleep_for_async, until, until_async};
 
 const QUICK: &str =
     "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n";
@@ -44,6 +46,43 @@ fn a_store_that_waits_is_live_and_its_probe_port_gives_nothing_else() {
     until("it has room again", || {
         send_raw(probe, b"GET /livez HTTP/1.0\r\n\r\n").filter(|response| !response.is_empty())
     });
+}
+
+/// Regression: a stopping store closed its raft connections first, so the leader's response never arrived.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_store_does_not_hold_a_follower_read() {
+    let cluster = Cluster::builder().separate_processes(1, 3).proxies().start();
+    cluster.wait_until_replicated(3);
+    cluster.transfer_all_leaders(0);
+
+    let regions = cluster.regions().expect("the scheduler responds");
+    let mut regions = regions.into_iter().filter_map(|region| region.region);
+    let region = regions.find(|region| region.contains_key(b"k")).expect("every key has a region");
+    let store_id = cluster.store_id(1);
+    let peer = *region.peers.iter().find(|peer| peer.store_id == store_id).expect("a replica");
+    let client = RawClient::for_replica(cluster.store(1).store_address(), &region, peer);
+
+    // On a slow link, a read is nearly always waiting for the leader when the store stops.
+    cluster.shape_link(0, 1, LinkShape::default().round_trip_ms(300));
+    until_async("the follower serves reads", async || client.get("k").await.ok()).await;
+
+    let follower = cluster.store(1).take_process().expect("it runs");
+    let stop = async {
+        sleep_for_async(Duration::from_millis(100)).await;
+        follower.request_stop();
+    };
+    let read_until_refused = async {
+        loop {
+            let stopwatch = Stopwatch::start();
+            let result = client.get("k").await;
+            assert!(stopwatch.elapsed() < Duration::from_secs(3), "a read was held: {result:?}");
+            if result.is_err() {
+                break;
+            }
+        }
+    };
+    tokio::join!(stop, read_until_refused);
+    follower.wait_for_exit().assert_success();
 }
 
 #[test]

@@ -248,14 +248,8 @@ impl Node {
             return Ok(None);
         };
 
-        let (raftstore, reports) = RaftstoreRuntime::start(
-            &engines,
-            &identity,
-            &scheduler,
-            &config,
-            stopping.subscribe(),
-            &logger,
-        )?;
+        let (raftstore, reports) =
+            RaftstoreRuntime::start(&engines, &identity, &scheduler, &config, &logger)?;
 
         let engine = engines.engine;
         let directory = Arc::new(engines.directory);
@@ -505,7 +499,7 @@ impl Node {
                 leader_transfer::transfer_leaders(&self.raftstore.handle(), &self.logger).await;
             }
 
-            // The etcd port stops before the others, because its calls need raft messages, even on a follower.
+            // The etcd port stops before the others, because its calls may need new raft connections.
             if let Some(etcd) = &self.etcd {
                 etcd.begin_shutdown();
             }
@@ -519,6 +513,10 @@ impl Node {
                 // A server error would already have terminated the process.
                 let _ = server.await;
             }
+
+            // Only now, because the requests that the servers had accepted may need raft messages: a follower read
+            // waits for the leader's response.
+            self.raftstore.stop_receiving();
 
             for task in self.tasks {
                 abort_and_join(task).await;

@@ -43,19 +43,20 @@ pub(super) struct RaftstoreRuntime {
     pub(super) transport: Arc<RaftTransport>,
     pub(super) sources: ReportSources,
     pub(super) settings: Arc<OnlineConfig>,
+    /// Set to true to close the incoming raft connections.
+    receiver_stopping: watch::Sender<bool>,
     /// The log engine closes when dropped.
     _log: Arc<dyn LogEngine>,
 }
 
 impl RaftstoreRuntime {
-    /// Starts a store's replicas, which accept raft messages until `stopping` is true. Also returns the receiver of
-    /// their heartbeats.
+    /// Starts a store's replicas, which accept raft messages until [`Self::stop_receiving`]. Also returns the
+    /// receiver of their heartbeats.
     pub(super) fn start(
         engines: &StoreEngines,
         identity: &StoreIdentity,
         scheduler: &Arc<SchedulerClient>,
         config: &Config,
-        stopping: watch::Receiver<bool>,
         logger: &Logger,
     ) -> Result<(RaftstoreRuntime, mpsc::Receiver<RegionHeartbeatRequest>)> {
         let &StoreIdentity { cluster_id, store_id, api_version } = identity;
@@ -91,6 +92,7 @@ impl RaftstoreRuntime {
         transport.attach_store(&handle);
         reporter.attach_store(&handle);
 
+        let receiver_stopping = watch::Sender::new(false);
         let permits = config.storage.write_permits();
         let runtime = RaftstoreRuntime {
             running,
@@ -102,13 +104,14 @@ impl RaftstoreRuntime {
                 handle,
                 resolver,
                 disk_space.clone(),
-                stopping,
+                receiver_stopping.subscribe(),
                 logger.clone(),
             ),
             disk_space,
             reporter,
             transport,
             sources: engines.sources.clone(),
+            receiver_stopping,
             _log: engines.log.clone(),
         };
         Ok((runtime, heartbeats))
@@ -160,6 +163,11 @@ impl RaftstoreRuntime {
             }
             samples
         })
+    }
+
+    /// Closes the incoming raft connections.
+    pub(super) fn stop_receiving(&self) {
+        self.receiver_stopping.send_replace(true);
     }
 
     /// Rejects new requests and responds to accepted ones. Blocks until all threads have exited.

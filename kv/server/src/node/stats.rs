@@ -504,13 +504,11 @@ mod tests {
         for region in two_regions(store_id) {
             bootstrap(&*engine, &*engines.log, &region).expect("it is written");
         }
-        let stopping = tokio::sync::watch::channel(false).1;
         let (raftstore, _) = RaftstoreRuntime::start(
             &engines,
             &identity,
             &unreachable_scheduler(),
             &config,
-            stopping,
             &discard_logger(),
         )
         .expect("it starts");

@@ -73,7 +73,7 @@ pub struct RaftReceiver {
     pub(crate) resolver: Arc<AddressResolver>,
     /// Disk space of this store and the others.
     disk_space: Arc<DiskSpace>,
-    /// Becomes true when this store begins to shut down.
+    /// Becomes true when this store shuts down and needs no more messages.
     stopping: watch::Receiver<bool>,
     logger: Logger,
     /// The number of received messages that were addressed to another store.
