@@ -44,6 +44,8 @@ impl RegionCondition {
 /// A copy of the cluster state that is needed to classify regions without holding the cluster's mutex.
 pub struct RegionClassifier {
     silent_stores: BTreeSet<StoreId>,
+    /// The silent stores that are shutting down, and serve their regions until they have transferred the leaders.
+    stopping_stores: BTreeSet<StoreId>,
     regions_with_operator: BTreeSet<RegionId>,
     /// Regions, each with a store that no longer leads it.
     lost_leaders: BTreeSet<(RegionId, StoreId)>,
@@ -54,12 +56,14 @@ impl RegionClassifier {
     pub fn new(cluster: &Cluster, now: Moment) -> Result<RegionClassifier> {
         let silent =
             cluster.stores()?.filter(|store| store.is_silent(now, cluster.store_timeouts()));
+        let stopping = cluster.stores()?.filter(|store| store.is_transferring_leaders(now));
         let lost =
             cluster.stores()?.flat_map(|store| store.lost_leaders().map(|id| (id, store.id())));
 
         Ok(RegionClassifier {
             lost_leaders: lost.collect(),
             silent_stores: silent.map(|store| store.id()).collect(),
+            stopping_stores: stopping.map(|store| store.id()).collect(),
             regions_with_operator: cluster.operators()?.map(|operator| operator.region).collect(),
             faults: cluster.fault_check(now)?,
         })
@@ -86,11 +90,11 @@ impl RegionClassifier {
             .leader
             .is_some_and(|leader| self.lost_leaders.contains(&(record.id(), leader.store())));
         planted_bug!(LostLeaderOverlooked, let has_stepped_down = false);
+        let is_leader_gone = record.leader.is_some_and(|leader| {
+            is_on_silent_store(&leader) && !self.stopping_stores.contains(&leader.store())
+        });
 
-        if !has_majority
-            || has_stepped_down
-            || record.leader.as_ref().is_some_and(is_on_silent_store)
-        {
+        if !has_majority || has_stepped_down || is_leader_gone {
             RegionCondition::Leaderless
         } else if record.region.peers.iter().any(|peer| self.is_silent(record, peer))
             || self.faults.has_fault(RegionFault::MissPeer, record)

@@ -11,7 +11,7 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, StoreId, Ts};
 use skerry_raftstore::engine::format;
 
-use super::{HealthInputs, RegionClassifier};
+use super::{HealthInputs, RegionClassifier, RegionCondition};
 use crate::cluster::Cluster;
 use crate::config::SchedulerConfig;
 use crate::gc::GcReport;
@@ -19,6 +19,7 @@ use crate::persist::Change;
 use crate::state::backup::StandbyRecord;
 use crate::state::moment::Moment;
 use crate::state::records::Record;
+use crate::state::region_tree::RegionRecord;
 
 const STORE: StoreId = StoreId::new(1);
 
@@ -111,6 +112,32 @@ fn a_hole_and_a_lost_leader_are_faults_once_a_report_is_overdue() {
             ["", "", title]
         );
     }
+}
+
+fn voter(store_id: u64) -> Peer {
+    Peer { id: 2 + store_id, store_id, ..Peer::default() }
+}
+
+/// Returns a heartbeat of a region that has voters on `stores`, and its leader on the first.
+fn heartbeat_with_voters(stores: &[u64]) -> RegionHeartbeatRequest {
+    let peers = stores.iter().copied().map(voter).collect();
+    let region = Some(Region { id: 2, peers, ..Region::default() });
+    RegionHeartbeatRequest { region, leader: Some(voter(stores[0])), ..Default::default() }
+}
+
+#[test]
+fn a_stopping_store_gets_time_to_transfer_its_leaders() {
+    let mut cluster = cluster("");
+    let stats = StoreStats { store_id: 1, is_stopping: true, ..Default::default() };
+    cluster.store_heartbeat(stats, at(1)).unwrap();
+    let condition = |stores: &[u64], seconds| {
+        let record = RegionRecord::from_heartbeat(heartbeat_with_voters(stores), None, at(0));
+        RegionClassifier::new(&cluster, at(seconds)).unwrap().condition(&record)
+    };
+
+    assert_eq!(condition(&[1, 2, 3], 2), RegionCondition::Degraded);
+    assert_eq!(condition(&[1, 2, 3], 7), RegionCondition::Leaderless, "no successor has reported");
+    assert_eq!(condition(&[1, 2], 2), RegionCondition::Leaderless, "no majority remains");
 }
 
 #[test]

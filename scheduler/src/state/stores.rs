@@ -204,6 +204,11 @@ impl StoreRecord {
         self.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.stats.is_stopping)
     }
 
+    /// Whether the store announced its shutdown so recently that its leaders' successors may not have reported yet.
+    pub fn is_transferring_leaders(&self, now: Moment) -> bool {
+        self.has_stopped() && self.heartbeat_age(now) <= ELECTION_GRACE_PERIOD
+    }
+
     /// Whether the store seems unresponsive. It gets neither leaders nor replicas then.
     pub fn is_silent(&self, now: Moment, timeouts: StoreTimeouts) -> bool {
         self.has_stopped() || self.has_closed_streams || self.heartbeat_age(now) > timeouts.silent()
