@@ -50,6 +50,7 @@ pub struct RegionClassifier {
     /// Regions, each with a store that no longer leads it.
     lost_leaders: BTreeSet<(RegionId, StoreId)>,
     pub(crate) faults: FaultCheck,
+    now: Moment,
 }
 
 impl RegionClassifier {
@@ -66,6 +67,7 @@ impl RegionClassifier {
             stopping_stores: stopping.map(|store| store.id()).collect(),
             regions_with_operator: cluster.operators()?.map(|operator| operator.region).collect(),
             faults: cluster.fault_check(now)?,
+            now,
         })
     }
 
@@ -111,6 +113,8 @@ impl RegionClassifier {
 
     /// Whether a replica's store sends no heartbeats, or the replica does not respond to its leader.
     pub fn is_silent(&self, record: &RegionRecord, peer: &Peer) -> bool {
-        self.silent_stores.contains(&peer.store()) || record.is_peer_down(peer)
+        // A replica sends nothing while it installs a snapshot, which is part of every move.
+        let is_down = record.is_peer_down(peer) && !record.is_peer_new(peer, self.now);
+        self.silent_stores.contains(&peer.store()) || is_down
     }
 }

@@ -6,7 +6,7 @@ use skerry_proto::etcdserverpb::KeyValue;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{DiskUsage, Peer, Region, RegionEpoch, Store};
 use skerry_proto::nodepb::{NodeReport, OldLock, Share, StoreReport, Usage, Watermark};
-use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
+use skerry_proto::pdpb::{PeerStats, RegionHeartbeatRequest, StoreStats};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, StoreId, Ts};
 use skerry_raftstore::engine::format;
@@ -138,6 +138,24 @@ fn a_stopping_store_gets_time_to_transfer_its_leaders() {
     assert_eq!(condition(&[1, 2, 3], 2), RegionCondition::Degraded);
     assert_eq!(condition(&[1, 2, 3], 7), RegionCondition::Leaderless, "no successor has reported");
     assert_eq!(condition(&[1, 2], 2), RegionCondition::Leaderless, "no majority remains");
+}
+
+#[test]
+fn a_moved_replica_gets_time_to_install_its_snapshot() {
+    let cluster = cluster("");
+    let before = RegionRecord::from_heartbeat(heartbeat_with_voters(&[2, 3, 4]), None, at(0));
+    let moving =
+        RegionRecord::from_heartbeat(heartbeat_with_voters(&[2, 3, 4, 5]), Some(&before), at(1));
+    let condition = |down_store, seconds| {
+        let mut heartbeat = heartbeat_with_voters(&[2, 3, 5]);
+        heartbeat.down_peers = vec![PeerStats { peer: Some(voter(down_store)), down_seconds: 2 }];
+        let moved = RegionRecord::from_heartbeat(heartbeat, Some(&moving), at(4));
+        RegionClassifier::new(&cluster, at(seconds)).unwrap().condition(&moved)
+    };
+
+    assert_eq!(condition(5, 4), RegionCondition::Well);
+    assert_eq!(condition(5, 32), RegionCondition::Degraded, "the new replica stays silent");
+    assert_eq!(condition(3, 4), RegionCondition::Degraded, "an old replica is silent");
 }
 
 #[test]
