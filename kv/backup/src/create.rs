@@ -67,8 +67,8 @@ const ETCD_SAVE_INTERVAL: Duration = Duration::from_secs(20);
 const ETCD_CONCURRENCY: usize = 4;
 /// From this round-trip time on, a backup overlaps more requests.
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(20);
-/// How many regions of a distant cluster one task reads in turn, in the spaces that are almost always empty.
-const SPARSE_REGIONS_PER_TASK: usize = 8;
+/// Into how many tasks a space is divided where it is probably empty. That is enough for the highest concurrency.
+const SPARSE_TASKS_MAX: usize = 64;
 
 /// The options of [`create`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -318,6 +318,10 @@ impl BackupRun<'_> {
     async fn read_at(&self, cut: &Cut, draft: &mut Draft, is_pinned: &Cell<bool>) -> Result<()> {
         let boundaries: Vec<Bytes> =
             cut.regions.iter().map(|(region, _)| region.start_key.clone()).collect();
+        let regions_per_task = boundaries.len() / SPARSE_TASKS_MAX + 1;
+        let sparse_boundaries: Vec<Bytes> =
+            boundaries.iter().step_by(regions_per_task).cloned().collect();
+        draft.divide_empty_pieces(&sparse_boundaries);
 
         // The cut has found all leaders, which saves a lookup for each region.
         for (region, store) in &cut.regions {
@@ -340,11 +344,6 @@ impl BackupRun<'_> {
 
         // Raw keys come next, because the stores must keep their views until these are read.
         let has_keyspaces = self.cluster.client().keyspace().is_some();
-        let sparse_boundaries: Vec<Bytes> = if cut.round_trip >= DISTANT_ROUND_TRIP {
-            boundaries.iter().step_by(SPARSE_REGIONS_PER_TASK).cloned().collect()
-        } else {
-            Vec::new()
-        };
         let mut raw_tasks = Vec::new();
         for &space in spaces(has_keyspaces).iter().filter(|space| is_raw(**space)) {
             // The `lock` and `write` spaces are almost always empty, and not worth a piece for each region.

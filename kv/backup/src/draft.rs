@@ -159,6 +159,23 @@ impl Draft {
         self.since = None;
     }
 
+    /// Divides the pieces without files at `boundaries`, so that they can be read in parallel. Such a piece may cover
+    /// thousands of regions, and its task would ask one after the other. [`Draft::finish`] merges them again.
+    pub(crate) fn divide_empty_pieces(&mut self, boundaries: &[Bytes]) {
+        let mut parts = Vec::new();
+        for piece in self.pieces.values().filter(|piece| piece.files().next().is_none()) {
+            let ranges = divide_range(piece.start.clone(), piece.end.clone(), boundaries);
+            if ranges.len() > 1 {
+                let part = |(start, end)| Piece { start, end, spans: Vec::new(), ..piece.clone() };
+                parts.extend(ranges.into_iter().map(part));
+            }
+        }
+        self.insert(parts);
+
+        // An increment has only the parts that were updated, and they would overlap the piece that was saved.
+        self.last_full_save = None;
+    }
+
     /// Returns the work for one space. New ranges are divided at `boundaries`, so that they can be read in parallel.
     pub(crate) fn tasks(&self, space: Space, boundaries: &[Bytes]) -> Vec<ExportTask> {
         let mut tasks = Vec::new();
@@ -329,19 +346,25 @@ impl Draft {
 }
 
 /// Returns the tasks that read the range from `start` to `end`, divided at the sorted `boundaries`.
-fn read_tasks(space: Space, mut start: Bytes, end: Bytes, boundaries: &[Bytes]) -> Vec<ExportTask> {
+fn read_tasks(space: Space, start: Bytes, end: Bytes, boundaries: &[Bytes]) -> Vec<ExportTask> {
+    let ranges = divide_range(start, end, boundaries);
+    ranges.into_iter().map(|(start, end)| ExportTask::Read(space, start, end)).collect()
+}
+
+/// Divides the range from `start` to `end` at the sorted `boundaries`.
+fn divide_range(mut start: Bytes, end: Bytes, boundaries: &[Bytes]) -> Vec<(Bytes, Bytes)> {
     let first_inside = boundaries.partition_point(|boundary| *boundary <= start);
 
-    let mut tasks = Vec::new();
+    let mut ranges = Vec::new();
     for boundary in &boundaries[first_inside..] {
         if !is_before_end(boundary, &end) {
             break;
         }
-        tasks.push(ExportTask::Read(space, start, boundary.clone()));
+        ranges.push((start, boundary.clone()));
         start = boundary.clone();
     }
-    tasks.push(ExportTask::Read(space, start, end));
-    tasks
+    ranges.push((start, end));
+    ranges
 }
 
 /// Sorts gaps, and merges those that are redundant or adjacent.

@@ -227,6 +227,31 @@ fn a_draft_updates_its_pieces_and_reads_the_gaps_between_them() {
     assert_eq!(tasks.collect::<Vec<_>>(), ["..b", "b..d", "update", "m..t", "t.."]);
 }
 
+/// Regression test: an incremental backup asked all regions of an empty range one after the other.
+#[test]
+fn empty_pieces_are_read_in_parallel_and_merged_again() {
+    let repository = &Repository::in_memory();
+    let space = Space::Transactional;
+    let filled = piece(space, ("", "d"), 10, file(repository, 10, "a@5=1"), 1);
+    let empty = Piece { space, start: "d".into(), from: 10, until: 10, ..Piece::default() };
+    let pieces = vec![filled, empty];
+    let mut draft =
+        Draft::from_unfinished(Manifest { pieces: pieces.clone(), ..Manifest::default() });
+    block_on(draft.save(repository, 1, Default::default())).unwrap();
+
+    draft.divide_empty_pieces(&["", "b", "d", "f", "m"].map(Bytes::from));
+    let tasks = draft.tasks(space, &[]);
+    let starts: Vec<_> =
+        tasks.iter().map(|task| task.bounds().start.escape_ascii().to_string()).collect();
+    assert_eq!(starts, ["", "d", "f", "m"]);
+
+    block_on(draft.save(repository, 1, Default::default())).unwrap();
+    let saved = block_on(repository.load_unfinished()).unwrap().unwrap();
+    assert_eq!(saved.pieces, draft.to_manifest().pieces, "a resumed backup has the parts");
+
+    assert_eq!(draft.finish(10, ClusterMetadata::default()).pieces, pieces);
+}
+
 #[test]
 fn gaps_and_overlaps_are_flaws() {
     let flaw = |ranges: &[(&'static str, &'static str)]| {
