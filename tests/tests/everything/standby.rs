@@ -27,7 +27,8 @@ impl Standby {
     pub(crate) fn start(cluster: &'static Deployment) -> Standby {
         progress("the first backup is made, and restored at the standby");
         let folder = cluster.path("backups");
-        finish(&cluster.ctl(&format!("backup every 2m {folder} --keep 6m --log")));
+        // Each new scheduler leader visits all regions again. The interval must allow for several such faults in a row.
+        finish(&cluster.ctl(&format!("backup every 4m {folder} --keep 8m --log")));
         let launch = cluster
             .nodes
             .env()
