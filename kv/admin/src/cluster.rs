@@ -77,6 +77,14 @@ impl AdminClient {
     /// Connects to the cluster of `schedulers`, and reads its data format and time.
     pub async fn connect(schedulers: &[String], dialer: Dialer) -> Result<AdminClient> {
         let http = HttpClient::new(schedulers.to_vec(), dialer.clone());
+        AdminClient::connect_with(schedulers, dialer, http).await
+    }
+
+    async fn connect_with(
+        schedulers: &[String],
+        dialer: Dialer,
+        http: HttpClient,
+    ) -> Result<AdminClient> {
         let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer).await?);
         let options =
             Options::default().with_timeout(REQUEST_TIMEOUT).with_attempt_timeout(ATTEMPT_TIMEOUT);
@@ -102,7 +110,8 @@ impl AdminClient {
         dialer: Dialer,
         leader: Weak<LeaderState>,
     ) -> Result<AdminClient> {
-        let admin = AdminClient::connect(&[address], dialer).await?;
+        let http = HttpClient::local(address.clone(), dialer.clone());
+        let admin = AdminClient::connect_with(&[address], dialer, http).await?;
         Ok(AdminClient {
             client: admin.client.with_forwarding(),
             local_leader: Some(leader),

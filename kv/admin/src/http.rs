@@ -1,4 +1,4 @@
-//! A client for the scheduler's JSON API, with one connection per request.
+//! A client for the scheduler's JSON API.
 
 use std::io::ErrorKind;
 use std::num::NonZeroU64;
@@ -20,6 +20,7 @@ use skerry_scheduler::api::responses::{ErrorResponse, SplitOutcome, StoreInfo, S
 
 use crate::error::{Error, Result};
 use crate::http1::{self, HttpError};
+use crate::http2::SharedConnection;
 
 /// The most times that the scheduler polls for the result of a split. It caps larger values at this one.
 const SPLIT_POLLS_MAX: u64 = 100;
@@ -85,6 +86,9 @@ fn remove_nulls(json: &mut Value) {
 /// A write goes to the first scheduler that accepts a connection. If it times out, it is not repeated, because it
 /// may still take effect. A slow query (GET) is also sent to the other schedulers, and the
 /// first response wins.
+///
+/// Each request opens its own connection, because that reveals a dead scheduler while a write can still go to another.
+/// The exception is a scheduler's client of its own port, which has no other to choose.
 #[derive(Clone)]
 pub struct HttpClient {
     addresses: Vec<String>,
@@ -93,13 +97,27 @@ pub struct HttpClient {
     preferred: Arc<AtomicUsize>,
     /// The id of the one client that may change a standby cluster, if this is that client. Every write carries it.
     standby_writer: Option<NonZeroU64>,
+    /// If set, it carries all requests whose responses are not streamed.
+    shared: Option<Arc<SharedConnection>>,
 }
 
 impl HttpClient {
     /// Creates a client. An address is `HOST:PORT`, optionally after `http://`. Only `dialer` decides whether TLS is
     /// used.
     pub fn new(addresses: Vec<String>, dialer: Dialer) -> HttpClient {
-        HttpClient { addresses, dialer, preferred: Arc::default(), standby_writer: None }
+        HttpClient {
+            addresses,
+            dialer,
+            preferred: Arc::default(),
+            standby_writer: None,
+            shared: None,
+        }
+    }
+
+    /// Creates a client of the scheduler in this process. The client and its clones share one connection.
+    pub(crate) fn local(address: String, dialer: Dialer) -> HttpClient {
+        let shared = Arc::new(SharedConnection::new(&address, dialer.clone()));
+        HttpClient { shared: Some(shared), ..HttpClient::new(vec![address], dialer) }
     }
 
     /// Returns a clone whose writes carry this writer id. With 0, they carry none.
@@ -169,8 +187,12 @@ impl HttpClient {
             Some(writer) => format!("{path}{separator}{}={writer}", paths::STANDBY_WRITER),
         };
 
-        let connection = self.connect().await?;
-        let response = HttpClient::round_trip(connection, method, &path, body).await?;
+        let response = if let Some(shared) = &self.shared {
+            HttpClient::wait_for_response(shared.send(method, &path, body), method, &path).await?
+        } else {
+            let connection = self.connect().await?;
+            HttpClient::round_trip(connection, method, &path, body).await?
+        };
         parse_response(&response)
     }
 
@@ -220,12 +242,16 @@ impl HttpClient {
 
     /// Sends a GET request to one scheduler. Status 503 is an error, so that the caller tries another scheduler.
     async fn get_from(&self, address: &str, path: &str) -> Result<Response<Bytes>> {
-        let connection = self
-            .connect_to(address)
-            .await
-            .map_err(|error| Error::Unavailable(error.to_string()))?;
+        let response = if let Some(shared) = &self.shared {
+            HttpClient::wait_for_response(shared.send("GET", path, None), "GET", path).await?
+        } else {
+            let connection = self
+                .connect_to(address)
+                .await
+                .map_err(|error| Error::Unavailable(error.to_string()))?;
+            HttpClient::round_trip(connection, "GET", path, None).await?
+        };
 
-        let response = HttpClient::round_trip(connection, "GET", path, None).await?;
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
             return Err(response_error(&response));
         }
@@ -251,6 +277,15 @@ impl HttpClient {
         body: Option<&Value>,
     ) -> Result<Response<Bytes>> {
         let exchange = http1::send(connection, method, path, body);
+        HttpClient::wait_for_response(exchange, method, path).await
+    }
+
+    /// Runs `exchange` within the timeout for its kind of request, and explains a failure.
+    async fn wait_for_response(
+        exchange: impl Future<Output = Result<Response<Bytes>, HttpError>>,
+        method: &str,
+        path: &str,
+    ) -> Result<Response<Bytes>> {
         let limit = if method == "GET" {
             QUERY_TIMEOUT
         } else if path.contains(paths::REGIONS_SPLIT) {

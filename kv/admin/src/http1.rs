@@ -42,6 +42,21 @@ impl From<hyper::Error> for HttpError {
     }
 }
 
+/// Builds a request with an optional JSON body.
+pub(crate) fn json_request(
+    method: &str,
+    path: &str,
+    body: Option<&Value>,
+) -> io::Result<Request<Full<Bytes>>> {
+    let body = Bytes::from(body.map(Value::to_string).unwrap_or_default());
+    Request::builder()
+        .method(method)
+        .uri(utf8_percent_encode(path, INVALID_IN_URL).to_string())
+        .header(CONTENT_TYPE, "application/json")
+        .body(Full::new(body))
+        .map_err(io::Error::other)
+}
+
 /// Sends a request, reads the whole response, and closes the connection.
 pub async fn send(
     connection: impl AsyncRead + AsyncWrite + Unpin,
@@ -49,14 +64,8 @@ pub async fn send(
     path: &str,
     body: Option<&Value>,
 ) -> Result<Response<Bytes>, HttpError> {
-    let body = Bytes::from(body.map(Value::to_string).unwrap_or_default());
-    let request = Request::builder()
-        .version(Version::HTTP_10)
-        .method(method)
-        .uri(utf8_percent_encode(path, INVALID_IN_URL).to_string())
-        .header(CONTENT_TYPE, "application/json")
-        .body(Full::new(body))
-        .map_err(io::Error::other)?;
+    let mut request = json_request(method, path, body)?;
+    *request.version_mut() = Version::HTTP_10;
 
     let (mut sender, driver) = handshake(TokioIo::new(connection)).await?;
     let exchange = async move {

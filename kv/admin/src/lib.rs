@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `error` | why a call has failed |
 //! | `http1` | one HTTP request on a connection of its own |
+//! | `http2` | HTTP requests on a shared connection |
 //! | `http` | the client of the scheduler's JSON interface |
 //! | `etcd` | the admin client for etcd tenants |
 //! | `cluster` | combines these clients into the interface that backups, restores and standbys use |
@@ -22,6 +23,7 @@ mod error;
 pub mod etcd;
 pub mod http;
 pub mod http1;
+mod http2;
 pub mod recover;
 pub mod service;
 pub mod store;
