@@ -3,6 +3,10 @@
 //!
 //! Without TLS, every request is allowed. With TLS, each request that needs an admin is logged both when it begins and
 //! when it completes, so that a caller cannot avoid the log by disconnecting.
+//!
+//! **Invariant.** Such a request is omitted only if it has a node's certificate, its path is in [`ROUTINE_PATHS`], and
+//! its handler has marked the response as [`Routine`]. Checked by `only_routine_requests_of_nodes_are_not_audited` and
+//! `a_node_cannot_avoid_the_audit_log_by_disconnecting`.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -34,6 +38,20 @@ const AUDITED_BODY_PATHS: [&str; 9] = [
     "/pd/api/v1/stores/",
     "/pd/api/v1/members/",
 ];
+
+/// The paths that a continuous backup requests every few seconds.
+const ROUTINE_PATHS: [&str; 5] = [
+    "/pd/api/v1/backup",
+    "/pd/api/v1/backup/owner",
+    "/pd/api/v1/backup/settings",
+    "/pdpb.PD/UpdateServiceGCSafePoint",
+    "/etcdpb.Backup/Changes",
+];
+
+/// A response extension: the request has succeeded, and has changed nothing but the progress of a backup. It keeps a
+/// node's request to one of [`ROUTINE_PATHS`] out of the audit log. Unlike a header, it cannot come from a peer.
+#[derive(Clone, Copy, Debug)]
+pub struct Routine;
 
 /// Takes the path of a refused request, and returns a hint to append to the error message, if any.
 type Advice = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
@@ -146,7 +164,16 @@ where
         Some(node) => logger.new(o!("via" => node)),
         None => logger,
     };
-    info!(logger, "audit: asked");
+
+    // Only the response shows whether a request is routine, so the first line of a candidate must wait for it.
+    // A plaintext peer has every role, and could be anyone.
+    let is_node = peer.has_certificate() && peer.has_access(Access::Node);
+    let deferred_start = if is_node && ROUTINE_PATHS.contains(&path) {
+        Some(DeferredStart(Some(logger.clone())))
+    } else {
+        log_start(&logger);
+        None
+    };
 
     let body_prefix = Arc::new(Mutex::new(Vec::new()));
     let is_body_audited = AUDITED_BODY_PATHS
@@ -159,6 +186,14 @@ where
     let call = inner.call(request);
     Box::pin(async move {
         let response = call.await?;
+        if let Some(start) = deferred_start {
+            if response.extensions().get::<Routine>().is_some() {
+                start.cancel();
+                return Ok(response);
+            }
+            drop(start);
+        }
+
         let outcome = match Status::from_header_map(response.headers()) {
             Some(status) => format!("{:?}", status.code()),
             None => response.status().to_string(),
@@ -167,6 +202,27 @@ where
         info!(logger, "audit: answered"; "outcome" => outcome, "body" => body);
         Ok(response)
     })
+}
+
+fn log_start(logger: &Logger) {
+    info!(logger, "audit: asked");
+}
+
+/// Logs the start of a request when it is dropped, which also happens if the caller disconnects.
+struct DeferredStart(Option<Logger>);
+
+impl DeferredStart {
+    fn cancel(mut self) {
+        self.0.take();
+    }
+}
+
+impl Drop for DeferredStart {
+    fn drop(&mut self) {
+        if let Some(logger) = &self.0 {
+            log_start(logger);
+        }
+    }
 }
 
 /// Returns a body that copies its beginning to `body_prefix` as it is read.

@@ -136,7 +136,7 @@ pub use self::runtime::TokioRuntime;
 #[cfg(feature = "server")]
 pub use self::admission_layer::AdmissionLayer;
 #[cfg(feature = "server")]
-pub use self::auth_layer::AuthLayer;
+pub use self::auth_layer::{AuthLayer, Routine};
 #[cfg(feature = "server")]
 pub use self::connection::Connection;
 #[cfg(feature = "server")]

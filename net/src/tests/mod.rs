@@ -1,5 +1,6 @@
 //! Both ends over real sockets, without HTTP. `tests/tests/processes/security/mod.rs` has whole clusters.
 
+mod audit;
 mod handshakes;
 mod impersonation;
 mod own_authority;

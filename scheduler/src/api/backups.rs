@@ -1,17 +1,21 @@
 //! `/backup`: the records of backups, restores and standbys, and the ownership of backup locations. These paths are
 //! Skerry extensions.
 
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;
+use axum::{Extension, Router};
+use skerry_net::Routine;
 
-use super::handler::{Api, ApiResult, Json};
+use super::handler::{Api, ApiResult, Json, Refusal};
 use super::input::{bad_request, parse_body};
 use super::paths;
 use super::routing::{get, post};
 use crate::cluster::backups::BackupChange;
 use crate::cluster::ownership::{OwnerCheck, OwnerVerdict};
 use crate::state::backup::{BackupState, OnlineSettings};
+
+/// A handler's result that may be marked as [`Routine`] for the audit log.
+type MarkedResult<T> = Result<(Option<Extension<Routine>>, Json<T>), Refusal>;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
@@ -31,28 +35,39 @@ async fn state(State(api): State<Api>) -> ApiResult<BackupState> {
 }
 
 /// Changes the backup records, and returns whether the change was applied.
-async fn change(State(api): State<Api>, body: Bytes) -> ApiResult<bool> {
+async fn change(State(api): State<Api>, body: Bytes) -> MarkedResult<bool> {
     // `parse_body` accepts only objects, but a change without fields is serialised as a string.
     let change: BackupChange = serde_json::from_slice(&body)
         .map_err(|error| bad_request(format!("invalid request body: {error}")))?;
+    let is_progress = matches!(change, BackupChange::SaveLog(_) | BackupChange::SaveWindow(_));
 
     let is_applied =
         api.leader_state.decide(|cluster, now| cluster.change_backups(change, now)).await?;
     api.leader_state.confirm_leadership().await?;
-    Ok(Json(is_applied))
+
+    let is_routine = is_progress && is_applied;
+    Ok((is_routine.then_some(Extension(Routine)), Json(is_applied)))
 }
 
 /// Checks whether this cluster owns a backup location.
-async fn check_owner(State(api): State<Api>, body: Bytes) -> ApiResult<OwnerVerdict> {
+async fn check_owner(State(api): State<Api>, body: Bytes) -> MarkedResult<OwnerVerdict> {
     let check: OwnerCheck = parse_body(&body)?;
-    let verdict = api.leader_state.decide(|cluster, _| cluster.check_owner(&check)).await?;
+    let mut is_routine = false;
+    let verdict = api
+        .leader_state
+        .decide(|cluster, _| {
+            let decision = cluster.check_owner(&check)?;
+            is_routine = check.is_routine(&decision);
+            Ok(decision)
+        })
+        .await?;
 
     // A deposed leader would mistake the stamps that its successor has put on backup objects for another cluster's.
     api.leader_state.confirm_leadership().await?;
-    Ok(Json(verdict))
+    Ok((is_routine.then_some(Extension(Routine)), Json(verdict)))
 }
 
 /// Returns the quotas and the settings that were changed at runtime.
-async fn settings(State(api): State<Api>) -> Json<OnlineSettings> {
-    Json(api.leader_state.cluster().online_settings())
+async fn settings(State(api): State<Api>) -> (Extension<Routine>, Json<OnlineSettings>) {
+    (Extension(Routine), Json(api.leader_state.cluster().online_settings()))
 }

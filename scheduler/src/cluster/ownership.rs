@@ -38,6 +38,20 @@ pub struct OwnerCheck {
     pub nonce: u64,
 }
 
+impl OwnerCheck {
+    /// Whether `decision` only lets the owner continue. A refusal, the claim of a new location, and the takeover by a
+    /// new leader, which begins a timeline, all belong in the audit log.
+    pub(crate) fn is_routine(&self, decision: &Decision<OwnerVerdict>) -> bool {
+        let is_granted = matches!(decision.response, OwnerVerdict::Owner(_));
+        let is_claim = self.wants_stamp && self.found.iter().all(|object| object.stamp.is_none());
+        let changes_timelines = decision
+            .changes
+            .iter()
+            .any(|change| matches!(change, Change::Record(Record::Timelines(_))));
+        is_granted && !is_claim && !changes_timelines
+    }
+}
+
 /// The origin of an object in a backup location.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StampedObject {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use skerry_base::key_scope::KeyScopes;
 use skerry_base::time::entropy;
-use skerry_net::Peer;
+use skerry_net::{Peer, Routine};
 use skerry_proto::codec::{decode_bytes, encode_bytes};
 use skerry_proto::gcpb::gc_server::Gc;
 use skerry_proto::gcpb::{
@@ -26,6 +26,7 @@ use crate::cluster::Cluster;
 use crate::cluster::gc::SafePointAdvance;
 use crate::gc::{Barrier, BarrierName, GcReport, GcScope, SafePoints};
 use crate::leader_state::LeaderState;
+use crate::state::backup::SCHEDULED_BARRIER_PREFIX;
 
 /// The id sent by clients without a keyspace.
 const NO_KEYSPACE: u32 = u32::MAX;
@@ -86,7 +87,9 @@ pub(super) async fn update_service(
             cluster.update_service_safe_point(scope, &name, ttl, safe_point, now)
         })
         .await;
-    reply(leader_state, result, |header, lowest| {
+    let is_set = ttl > 0 && result.as_ref().is_ok_and(|lowest| lowest.ts <= safe_point);
+
+    let mut response = reply(leader_state, result, |header, lowest| {
         let lowest = lowest.unwrap_or_default();
         UpdateServiceGcSafePointResponse {
             header,
@@ -94,7 +97,11 @@ pub(super) async fn update_service(
             ttl: lowest.ttl_seconds,
             min_safe_point: lowest.ts,
         }
-    })
+    })?;
+    if is_set && name.starts_with(SCHEDULED_BARRIER_PREFIX) {
+        response.extensions_mut().insert(Routine);
+    }
+    Ok(response)
 }
 
 // ---- The V2 calls add a keyspace id to the calls above.

@@ -169,3 +169,24 @@ fn a_copy_of_the_first_release_is_noticed_although_it_has_never_stamped() {
     let mut location = Some(StampedObject { stamp: None, ts: 1 });
     assert_eq!(write(&mut with_heartbeats(fixture), &mut location), Err(OwnerVerdict::Moved));
 }
+
+#[test]
+fn claims_takeovers_and_refusals_are_not_routine() {
+    let is_routine = |fixture: &mut Fixture, location: &Location| {
+        let found = location.iter().cloned().collect();
+        let check = OwnerCheck { found, wants_stamp: true, nonce: u64::MAX };
+        check.is_routine(&fixture.cluster.check_owner(&check).unwrap())
+    };
+    let mut own = None;
+    let mut fixture = owner_of(&mut own);
+    let mut foreign = None;
+    owner_of(&mut foreign);
+
+    assert!(is_routine(&mut fixture, &own));
+    assert!(!is_routine(&mut fixture, &None));
+    assert!(!is_routine(&mut fixture, &foreign));
+
+    // A new leader has no timeline yet.
+    fixture.cluster.own_timeline = None;
+    assert!(!is_routine(&mut fixture, &own));
+}

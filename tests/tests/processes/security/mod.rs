@@ -1,5 +1,6 @@
 //! Tests TLS, roles and limits on real processes. This file has the shared helpers.
 
+mod backups;
 mod changes;
 mod clients;
 mod diagnose;

@@ -16,6 +16,7 @@ use skerry_etcd::host::{Consistency, Lane};
 use skerry_etcd::reader::{TenantReader, key_range};
 use skerry_etcd::rows::LogPosition;
 use skerry_etcd::{Error, Result, TenantId};
+use skerry_net::Routine;
 use skerry_proto::etcdpb::backup_server::Backup;
 use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse, Load};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -68,7 +69,10 @@ impl Backup for ExportService {
             };
             host.read_blocking(tenant, Lane::Scans, read).await
         };
-        changes.await.map(Response::new).map_err(to_status)
+
+        let mut response = changes.await.map(Response::new).map_err(to_status)?;
+        response.extensions_mut().insert(Routine);
+        Ok(response)
     }
 
     async fn export(
