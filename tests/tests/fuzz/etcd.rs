@@ -2,6 +2,8 @@
 //!
 //! The tenant `default` has a secret under the very keys that the requests name. A fuzzer with another tenant's
 //! certificate must not see it. One with a client's certificate must, which shows that the checks can fail.
+//!
+//! Not covered: tokens and permission checks. No generated user is named `root`, so authentication stays disabled.
 
 use futures_util::{StreamExt as _, stream};
 use skerry_base::random::Rng;
@@ -24,8 +26,20 @@ const SEEDS: u64 = 8;
 /// Each takes a second, because some of its streams never end.
 const WAVES: u64 = 25;
 const CALLS_PER_WAVE: u64 = 4 * REQUESTS_PER_WAVE;
+/// Unless each of these succeeds at times, the requests do not get past the first checks.
+const ESSENTIAL: [&str; 9] = [
+    "KV/Put",
+    "KV/Range",
+    "KV/Txn",
+    "KV/Compact",
+    "Lease/LeaseGrant",
+    "Watch/Watch",
+    "Auth/UserAdd",
+    "Auth/RoleAdd",
+    "Auth/RoleGrantPermission",
+];
 
-const JSON: [(&str, &str); 6] = [
+const JSON: [(&str, &str); 8] = [
     ("kv/put", r#"{"key": "YQ==", "value": "dg==", "lease": "1", "prev_kv": true}"#),
     ("kv/range", r#"{"key": "AA==", "range_end": "AA==", "limit": 3, "sort_order": "DESCEND"}"#),
     (
@@ -35,6 +49,8 @@ const JSON: [(&str, &str); 6] = [
     ("lease/keepalive", r#"{"ID": 1} {"ID": "2"}"#),
     ("watch", r#"{"create_request": {"key": "YQ==", "start_revision": 1, "filters": ["NOPUT"]}}"#),
     ("lock/lock", r#"{"name": "YQ==", "lease": 1}"#),
+    ("auth/user/add", r#"{"name": "one", "options": {"no_password": true}}"#),
+    ("auth/role/grant", r#"{"name": "one", "perm": {"permType": "WRITE", "key": "YQ=="}}"#),
 ];
 
 async fn run_seed(holder: &str, seed: u64) -> Tally {
@@ -110,9 +126,7 @@ async fn an_etcd_tenant_touches_no_other_and_ends_no_process() {
         let tally = run_seed(TENANT, seed).await;
         tally.print();
         assert_eq!([&tally.seen, &tally.changed], [&None; 2], "seed {seed}");
-        for name in
-            ["KV/Put", "KV/Range", "KV/Txn", "KV/Compact", "Lease/LeaseGrant", "Watch/Watch"]
-        {
+        for name in ESSENTIAL {
             assert!(tally.calls[&format!("/etcdserverpb.{name}")].1 > 0, "no {name} has succeeded");
         }
     }

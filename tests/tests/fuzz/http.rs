@@ -74,15 +74,27 @@ pub(crate) fn damage(text: &mut String, rng: &mut Rng) {
 pub(crate) fn request(wave: &Wave, rng: &mut Rng) -> Request {
     let kind = one_of(
         rng,
-        &["GET @/", "HEAD @/", "PUT @/", "PUT @/", "DELETE @/", "GET @", "POST /kv/txn"],
+        &[
+            "GET /kv/@/",
+            "HEAD /kv/@/",
+            "PUT /kv/@/",
+            "PUT /kv/@/",
+            "DELETE /kv/@/",
+            "GET /kv/@",
+            "POST /kv/txn",
+            "GET /kv/inspect/@",
+            "GET /kv/ranges/@",
+        ],
     );
-    let name = kind.replace('@', one_of(rng, &["/kv/raw", "/kv/txn"]));
+    let name = kind.replace('@', one_of(rng, &["raw", "txn"]));
     let [one, other] = [(); 2].map(|()| key(wave, rng));
     let key = percent_encode(&one);
     let end = percent_encode(&other);
     let (mut target, mut body, options): (_, _, &[_]) = match kind {
         "POST /kv/txn" => ("?".to_string(), transaction(wave, rng), &[]),
-        "GET @" => {
+        "GET /kv/inspect/@" => (format!("?key={key}"), String::new(), &[]),
+        "GET /kv/ranges/@" => ("?".to_string(), String::new(), &[]),
+        "GET /kv/@" => {
             let ranges = [
                 format!("?prefix={key}"),
                 format!("?start={key}&end={end}"),
@@ -91,13 +103,16 @@ pub(crate) fn request(wave: &Wave, rng: &mut Rng) -> Request {
             (
                 ranges[rng.index(3)].clone(),
                 String::new(),
-                &["&reverse=true", "&keys_only=true", "&limit=1"],
+                &["&reverse=true", "&keys_only=true", "&limit=1", "&nearest=true", "&stale=1"],
             )
         }
-        "PUT @/" => {
+        "PUT /kv/@/" => {
             (format!("{key}?"), "v".repeat([0, 1, 9_000][rng.index(3)]), &["&ttl=4294967295"])
         }
-        _ => (format!("?key={key}"), String::new(), &["&with_ttl=true"]),
+        "DELETE /kv/@/" => (format!("?key={key}"), String::new(), &["&with_ttl=true"]),
+        _ => {
+            (format!("?key={key}"), String::new(), &["&with_ttl=true", "&nearest=true", "&stale=1"])
+        }
     };
     target.extend(options.iter().copied().filter(|_| rng.percent(25)));
     if matches!(wave.keys, Keys::Keyspace) {

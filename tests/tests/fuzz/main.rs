@@ -40,7 +40,7 @@ use crate::schema::{Call, Schema};
 const REQUESTS: u64 = 250_000;
 const REQUESTS_PER_SEED: u64 = 10_000;
 const REQUESTS_PER_WAVE: u64 = 100;
-const HTTP_REQUESTS_PER_WAVE: u64 = 15;
+const HTTP_REQUESTS_PER_WAVE: u64 = 20;
 const IN_FLIGHT: usize = 32;
 /// Unless each of these succeeds at times, the requests do not get past the first checks.
 const ESSENTIAL: [&str; 10] = [
