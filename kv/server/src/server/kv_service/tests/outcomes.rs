@@ -39,12 +39,13 @@ fn early_lock(key: &'static str) -> Request<PessimisticLockRequest> {
     request
 }
 
-/// Commands with a 1 ms deadline. Each one writes, provided that transaction 10 has prewritten `k` and locked `p`.
+/// Commands with a deadline. Each one writes, provided that transaction 10 has prewritten `k` and locked `p`.
 #[allow(clippy::needless_update)] // Some of these requests have no other fields.
 fn writes() -> Vec<Command> {
     let context = || {
         let mut context = context();
-        context.get_or_insert_default().max_execution_duration_ms = 1;
+        // Real time counts towards the deadline too. Only the paused clock may reach it, which takes no time.
+        context.get_or_insert_default().max_execution_duration_ms = 30_000;
         context
     };
     macro_rules! command {
