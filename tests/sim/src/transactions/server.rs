@@ -285,15 +285,8 @@ impl Server {
         store.set_limited_clients(scopes);
 
         let led_regions: Arc<Mutex<Vec<Arc<Region>>>> = Arc::default();
-        let regions_for_gc = led_regions.clone();
-        let gc_worker = GcWorker::new(GcDeps {
-            store_id: id,
-            txn: store.clone(),
-            led_regions: Box::new(move || regions_for_gc.lock().clone()),
-            client: status_queries.clone(),
-            // No notification is needed: the store reports often.
-            on_progress: Box::new(|| {}),
-        });
+        let gc_worker =
+            build_gc_worker(id, store.clone(), led_regions.clone(), status_queries.clone());
 
         let service =
             service::build(id, raw, store.clone(), engine, delayed_storage.clone(), runtime);
@@ -572,6 +565,23 @@ fn build_raw_store(storage: Arc<DelayedStorage>, clock: Arc<dyn Clock>) -> RawSt
     let limits =
         RawLimits { read_threads: 0, pending_reads_max: WRITES_MAX, ..RawLimits::default() };
     RawStore::new(storage, ApiVersion::V1, clock, limits)
+}
+
+/// Creates the worker that collects garbage in `led_regions`.
+fn build_gc_worker(
+    store_id: StoreId,
+    txn: Arc<TxnStore>,
+    led_regions: Arc<Mutex<Vec<Arc<Region>>>>,
+    client: Arc<StatusQueryQueue>,
+) -> GcWorker {
+    GcWorker::new(GcDeps {
+        store_id,
+        txn,
+        led_regions: Box::new(move || led_regions.lock().clone()),
+        client,
+        // No notification is needed: the store reports often.
+        on_progress: Box::new(|| {}),
+    })
 }
 
 /// Returns the transaction that holds the lock on a key.
