@@ -41,7 +41,16 @@ fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
         ask("POST", "/config/rules", block);
     }
     let is_placed = |key: &str, is_fast: bool| {
-        let region = ask("GET", &format!("/region/key/{key}"), "");
+        let path = format!("/pd/api/v1/region/key/{key}");
+        let (status, body) =
+            client::http_with_body(process.addresses().scheduler, "GET", &path, "");
+        // After a split, the scheduler may hear of one half before the other.
+        if status == 404 {
+            return false;
+        }
+        assert_eq!(status, 200, "{path}: {body}");
+
+        let region: Value = serde_json::from_str(&body).expect("JSON");
         let peers = region["peers"].as_array().expect("a list");
         let on = |store: &Value| peers.iter().find(|peer| peer["store_id"] == *store);
         let has_voters = if is_fast {
