@@ -51,6 +51,8 @@ pub enum Planted {
     ReadFloorIgnored,
     /// The sizes and checksums of received snapshot files are not verified.
     SnapshotUnchecked,
+    /// A snapshot is acknowledged as soon as it is durable, before it is installed.
+    AcknowledgeBeforeInstall,
     /// A store that has stopped sending messages goes unnoticed.
     SilenceOverheard,
     /// A store counts its support from when the acknowledgement arrived.

@@ -4,8 +4,8 @@
 //! later, in the background, once their effects are durable in the data engine.
 //!
 //! The limits on a log's length and size are meant for regions that split. The [policy](crate::region::policy) of a
-//! larger region may scale them with its size, because its snapshots cost more. After a large snapshot, entries are
-//! also kept while the follower installs it and catches up.
+//! larger region may scale them with its size, because its snapshots cost more. The entries after a snapshot are
+//! kept for a limited time while the follower installs it. After a large one, they are also kept while it catches up.
 //!
 //! While the store has active watches, entries are kept for [`RETENTION`], because watches read them. If the log then
 //! exceeds its limits, its older half is truncated anyway, so that no watch can fill a disk.
@@ -41,7 +41,7 @@ use crate::shared::store_context::StoreContext;
 /// memory.
 const COUNT_SCALE_MAX: u64 = 32;
 /// To install a snapshot and catch up, a follower gets this multiple of the time that it took to build and send the
-/// snapshot.
+/// snapshot, and at least an election timeout.
 const HOLD_FACTOR: u64 = 2;
 /// How long a watch may pause and still resume from the log.
 const RETENTION: Duration = Duration::from_secs(30);
@@ -55,12 +55,12 @@ enum Compaction {
     Forced,
 }
 
-/// Keeps entries for followers that have just received a large snapshot, and for watches.
+/// Keeps entries for followers that have just received a snapshot, and for watches.
 #[derive(Debug, Default)]
 pub(super) struct LogRetention {
     /// The tick at which the latest snapshot build was requested.
     pub(super) snapshot_requested_at: u64,
-    /// The followers that have just received a large snapshot, by peer id.
+    /// The followers that have just received a snapshot, by peer id.
     followers: BTreeMap<u64, SnapshotHold>,
     /// Recent applied indexes, each with the time at which it was sampled, oldest first.
     recent: VecDeque<(u64, MonotonicTime)>,
@@ -81,18 +81,16 @@ struct SnapshotHold {
 }
 
 impl Peer {
-    /// Keeps the log for a follower that has received a large snapshot. Must be called before raft learns of the
-    /// delivery and forgets the snapshot's index.
+    /// Keeps the log for a follower that has received a snapshot. Must be called before raft learns of the delivery
+    /// and forgets the snapshot's index.
     pub(super) fn retain_log_for(&mut self, follower: PeerId) {
         let Some(progress) = self.raft_group.raft.prs().get(follower.get()) else { return };
-        if !self.policy().has_large_snapshots {
-            return;
-        }
 
         let elapsed_ticks = self.ticks - self.log_retention.snapshot_requested_at;
+        let election_ticks = self.store_context.config.election_ticks as u64;
         let hold = SnapshotHold {
             snapshot_index: progress.pending_snapshot,
-            expires_at: self.ticks + HOLD_FACTOR * elapsed_ticks,
+            expires_at: self.ticks + (HOLD_FACTOR * elapsed_ticks).max(election_ticks),
         };
         self.log_retention.followers.insert(follower.get(), hold);
     }
@@ -307,7 +305,9 @@ impl Peer {
             }
         }
         for (peer_id, hold) in &self.log_retention.followers {
-            if let Some(progress) = followers.get(*peer_id) {
+            let Some(progress) = followers.get(*peer_id) else { continue };
+            let is_installing = progress.matched < hold.snapshot_index;
+            if is_installing || self.policy().has_large_snapshots {
                 limit = limit.min(progress.matched.max(hold.snapshot_index));
             }
         }

@@ -174,10 +174,7 @@ impl Peer {
         } else {
             self.accept_snapshot(&ready, task)
         };
-        if data.is_some() && self.policy().installs_snapshots_in_background {
-            // The replica must count as pending until the snapshot is installed. The leader probes again afterwards.
-            messages.clear();
-        }
+        self.hold_snapshot_acknowledgements(&mut messages);
 
         let credit = self.store_context.credits.for_log(ready.entries());
 
@@ -217,10 +214,8 @@ impl Peer {
     /// Takes the responses to appends out of `messages`, ready to be sent. Unlike others, sending them has no effect on
     /// this replica.
     fn take_acknowledgements(&self, messages: &mut Vec<Message>) -> Vec<RaftMessage> {
-        let is_acknowledgement =
-            |message: &mut Message| message.get_msg_type() == MessageType::MsgAppendResponse;
         let mut acknowledgements = Vec::new();
-        for message in messages.extract_if(.., is_acknowledgement) {
+        for message in messages.extract_if(.., |message| is_append_response(message)) {
             if let Some(to_peer) = self.find_peer(PeerId::new(message.to)) {
                 acknowledgements.push(self.build_raft_message(to_peer, &message));
             }
@@ -440,6 +435,11 @@ impl Peer {
             ..RaftMessage::default()
         });
     }
+}
+
+/// Whether the message is a response to entries or to a snapshot.
+pub(super) fn is_append_response(message: &Message) -> bool {
+    message.get_msg_type() == MessageType::MsgAppendResponse
 }
 
 /// Whether the message is a response to a heartbeat, vote or pre-vote.

@@ -9,7 +9,8 @@
 //! 3. Once no write or apply is in flight, the state *applying* and a copy of the raft state are synced to the data
 //!    engine. Then the log is replaced and synced.
 //! 4. The files are loaded in the background, and the state becomes *normal*.
-//! 5. The replica resumes.
+//! 5. The replica resumes, and only now acknowledges the snapshot. Until then its leader reports it as pending, so the
+//!    scheduler does not count on it.
 //!
 //! **Invariants.** Until step 5 no Ready is taken and no read is served. After a crash past step 3, recovery repeats
 //! step 4; after a crash within step 3, it resets the log from the copy of the raft state. Checked by
@@ -31,6 +32,7 @@ use slog::{info, warn};
 use super::Peer;
 use super::full_disk::is_receiving_snapshot;
 use super::measure::MeasurementState;
+use super::ready::is_append_response;
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, WriteBatch, keys};
 use crate::message::effects::Effects;
@@ -51,6 +53,8 @@ pub(super) struct InstallingSnapshot {
     region: Arc<metapb::Region>,
     merge: Option<mergepb::Step>,
     state: RaftApplyState,
+    /// Responses to the leader, which are sent when the installation is done.
+    acknowledgements: Vec<Message>,
 }
 
 /// Decodes the region from a snapshot message.
@@ -282,8 +286,27 @@ impl Peer {
         let id = SnapshotId { region_id: region.id, term, index };
         self.drop_delegate();
         self.abandon_proposals_up_to(index);
-        self.installing = Some(InstallingSnapshot { task, id, region, merge: data.merge, state });
+        self.installing = Some(InstallingSnapshot {
+            task,
+            id,
+            region,
+            merge: data.merge,
+            state,
+            acknowledgements: Vec::new(),
+        });
         (operations, Some(batch))
+    }
+
+    /// Takes the acknowledgements of a snapshot that was just accepted out of `messages`, and keeps them for step 5.
+    ///
+    /// The snapshot is durable sooner, but the replica can neither vote nor append until it is installed. If it seemed
+    /// to have caught up, the scheduler would remove the voter that it replaces, or let another store restart.
+    pub(super) fn hold_snapshot_acknowledgements(&mut self, messages: &mut Vec<Message>) {
+        planted_bug!(AcknowledgeBeforeInstall, return);
+        if let Some(installing) = &mut self.installing {
+            let held = messages.extract_if(.., |message| is_append_response(message));
+            installing.acknowledgements.extend(held);
+        }
     }
 
     /// Replies *unknown* to proposals up to `index`. The snapshot may or may not include them, and their entries will
@@ -326,6 +349,7 @@ impl Peer {
             region,
             merge: self.merge.step.clone(),
             state: self.applied,
+            acknowledgements: Vec::new(),
         });
         self.on_snapshot_persisted(0, effects);
     }
@@ -333,7 +357,7 @@ impl Peer {
     /// Resumes the replica from the state of the installed snapshot (step 5).
     pub fn on_snapshot_installed(&mut self, effects: &mut Effects) {
         let installing = self.installing.take().expect("an installation was in progress");
-        let InstallingSnapshot { region, merge, state, .. } = installing;
+        let InstallingSnapshot { region, merge, state, acknowledgements, .. } = installing;
         info!(self.store_context.logger, "snapshot installed"; "region" => region.id, "index" => state.applied_index);
 
         let mut meta = self.store_context.meta.lock();
@@ -368,6 +392,7 @@ impl Peer {
 
         self.register_applier(effects);
         self.raft_group.advance_apply_to(state.applied_index);
+        self.send_all(acknowledgements, effects);
         super::assert_same_configuration(self);
     }
 }

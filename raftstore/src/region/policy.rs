@@ -32,8 +32,8 @@ pub struct RegionPolicy {
     /// A snapshot may be gigabytes large. Its build is aborted if it is no longer needed or would fill the disk, and
     /// the leader keeps its log while the receiver catches up.
     pub has_large_snapshots: bool,
-    /// Installing a snapshot may take minutes. A starting store does not wait for it, and the replica sends no
-    /// responses until it is done.
+    /// Installing a snapshot may take minutes. A starting store does not wait for it, and the replica drops the
+    /// responses that accumulate meanwhile.
     pub installs_snapshots_in_background: bool,
 }
 

@@ -24,3 +24,26 @@ fn a_new_replica_is_caught_up_and_reported_before_the_next_tick() {
     let pending: Vec<_> = reports.into_iter().map(|told| told.pending).collect();
     assert_eq!(pending, [vec![PeerId::new(12)], vec![]]);
 }
+
+/// Regression: a move removed the old voter while the new one could not yet vote.
+#[test]
+fn a_new_replica_is_pending_until_its_snapshot_is_installed() {
+    let mut cluster = Cluster::led(4, 3);
+    cluster.put_twenty("k");
+    let leader = cluster.leader(1).0;
+    let last_pending = |cluster: &mut Cluster| {
+        cluster.machine(leader).store.handle.report_regions(true);
+        cluster.settle();
+        cluster.machine(leader).store.take_reports().pop().expect("the leader reports").pending
+    };
+
+    let applying = cluster.occupy(4, Activity::Applying);
+    cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
+    cluster.run(5);
+    assert!(cluster.machines[&4].store.peer_statuses()[0].is_installing);
+    assert_eq!(last_pending(&mut cluster), [PeerId::new(14)]);
+
+    drop(applying);
+    cluster.run(20);
+    assert_eq!(last_pending(&mut cluster), []);
+}

@@ -108,6 +108,7 @@ fn bugs_planted_in_stores_are_found() {
         (Store(JointLeftEarly), RAFT.settings, 3),
         (Store(ReadFloorIgnored), RAFT.settings, 4),
         (Store(SnapshotUnchecked), RAFT.settings, 9),
+        (Store(AcknowledgeBeforeInstall), RAFT.settings, 1),
         (Store(SilenceOverheard), RAFT.settings, 1),
         (Store(CommitForgotten), RAFT.settings, 1),
         (Store(HangOverlooked), RAFT.settings, 8),

@@ -4,7 +4,7 @@
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
-use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
+use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RaftMessage, RegionLocalState};
 use skerry_raftstore::engine::{ColumnFamily, keys};
 use skerry_raftstore::message::counts::peek_message_type;
 use skerry_raftstore::message::effects::RegionReport;
@@ -78,6 +78,7 @@ impl Invariants {
                     ))
                 })?;
 
+                check_snapshot_installed(node, message.region_id, response.index)?;
                 check_previous_change_committed(
                     node,
                     message.region_id,
@@ -114,6 +115,24 @@ impl Invariants {
             )
         })
     }
+}
+
+/// Checks that a replica does not acknowledge a snapshot that it is still installing. The scheduler would count on a
+/// replica that cannot vote yet.
+fn check_snapshot_installed(
+    node: &Node,
+    region_id: u64,
+    acknowledged: u64,
+) -> Result<(), InvariantViolation> {
+    let stored = node.disk().engine().get(ColumnFamily::Raft, &keys::region_state(region_id));
+    let Some(bytes) = stored.expect("in-memory reads succeed") else { return Ok(()) };
+    let region_state = RegionLocalState::decode(&bytes[..]).expect("stores write valid data");
+
+    let is_early = region_state.state() == PeerState::Applying
+        && acknowledged >= truncated_index(node, region_id);
+    ensure(!is_early, SNAPSHOT_INSTALLED, || {
+        format!("{} acknowledges index {acknowledged} in region {region_id}", node.id)
+    })
 }
 
 /// Checks that a replica that acknowledges a membership change has durably recorded the commit of the previous one.

@@ -108,6 +108,7 @@ invariants! {
     // Messages, responses and reports.
     VOTE_DURABLE = "a vote is sent after it is durable";
     APPEND_DURABLE = "entries are acknowledged after they are durable";
+    SNAPSHOT_INSTALLED = "a snapshot is acknowledged after it is installed";
     CHANGE_KNOWN = "a replica with a membership change knows the previous one is committed";
     SENDER_IS_LOCAL = "a store sends messages only for its own replicas";
     ACK_MATCHES_LOG = "a write is acknowledged with the index and term of its entry";

@@ -149,3 +149,25 @@ fn a_snapshot_has_low_priority_only_if_three_voters_or_more_are_all_well() {
         );
     }
 }
+
+/// The follower has not acknowledged the snapshot yet, so it seems to lag by the whole log.
+#[test]
+fn the_entries_behind_a_snapshot_stay_while_it_is_installed() {
+    let mut cluster = Cluster::led(4, 3);
+    cluster.put_twenty("k");
+    let leader = cluster.leader(1).0;
+    let _applying = cluster.occupy(4, Activity::Applying);
+    cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
+    let snapshot_index = cluster.leader(1).1.last_index;
+    cluster.run(1);
+    assert!(cluster.machines[&4].store.peer_statuses()[0].is_installing);
+
+    done(cluster.put(1, "later", "v"));
+    for _ in 0..2 {
+        let message = WorkerMessage::ForceCompactLog { region_id: RegionId::new(1) };
+        let effects = Effects { workers: vec![message], ..Effects::default() };
+        cluster.machine(leader).store.handle.router.dispatch(effects);
+        cluster.settle();
+    }
+    assert_eq!(cluster.leader(1).1.truncated, snapshot_index);
+}
