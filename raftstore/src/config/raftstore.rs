@@ -116,8 +116,8 @@ skerry_base::section! {
         /// The time without a leader after which a replica asks whether it still belongs to its region.
         advanced stale_peer_ticks as "stale-peer-timeout": u64 = 600,
         /// The time between a leader's reports to the scheduler when nothing has changed. A hibernating region with
-        /// nothing new sends only every fifth report; an awake one reports every `server.region-heartbeat-interval` if
-        /// that is shorter.
+        /// nothing new sends only every fifth report, and after 15 minutes every 60th. An awake one reports every
+        /// `server.region-heartbeat-interval` if that is shorter.
         advanced report_ticks as "report-interval": u64 = 600,
         /// The time without writes after which a region's replicas stop ticking. The next write wakes them. 0: they
         /// never stop, and every leader sends heartbeats.
