@@ -33,6 +33,8 @@ pub(super) struct Following {
     must_check: bool,
     /// Ticks awake since the leader was last heard from or asked.
     silent_ticks: u64,
+    /// Ticks awake and bound since the leader was last heard from.
+    ticks_without_contact: u64,
     /// The tick at which a read last made this replica look for its leader.
     searched_at: Option<u64>,
     /// Former leader: the release of its followers, until it learns of a new leader.
@@ -122,6 +124,7 @@ impl Peer {
     pub(super) fn record_leader_contact(&mut self, sender: u64) {
         if sender == self.raft_group.raft.leader_id {
             self.following.silent_ticks = 0;
+            self.following.ticks_without_contact = 0;
             self.following.must_check = false;
         }
     }
@@ -140,6 +143,8 @@ impl Peer {
 
         awaits_commit
             || self.following.must_check
+            // It may have missed its removal, and the sweep checks that only for replicas that hibernate.
+            || self.following.ticks_without_contact >= self.store_context.config.stale_peer_ticks
             || raft.leader_id != self.following.leader.id
             // A leader that is demoted or removed does not campaign, so it does not repeat its release.
             || leader.is_none_or(metapb::Peer::is_learner)
@@ -175,6 +180,7 @@ impl Peer {
         let Some(leader) = leader else { return };
         if is_bound {
             self.last_heard.insert(leader.peer_id(), self.ticks);
+            self.following.ticks_without_contact += 1;
             if !self.needs_leader_check() {
                 return;
             }

@@ -374,6 +374,29 @@ fn a_replica_that_was_removed_in_its_sleep_does_not_stay() {
     );
 }
 
+#[test]
+fn a_replica_that_misses_its_removal_while_it_stays_awake_is_destroyed() {
+    for hibernate_after_ticks in [0, 1_000_000] {
+        let mut cluster = Cluster::led(3, 3);
+        cluster.reopen_all(&RaftConfig { hibernate_after_ticks, ..config() });
+        cluster.run(60);
+        let removed = 1 + cluster.leader(1).0 % 3;
+
+        // Region 50 keeps liveness heartbeats flowing between the stores, so the replica's promise never ends.
+        cluster.split(1, "m", 50);
+        cluster.run(30);
+        cluster.muted_to = Some((1, removed));
+        cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + removed, removed))]);
+        cluster.run(20);
+        assert_eq!(cluster.replicas(removed).len(), 2);
+
+        cluster.muted_to = None;
+        cluster.run(60);
+        let replicas = cluster.replicas(removed);
+        assert!(replicas.len() == 1 && replicas[0].starts_with("r50 "), "{replicas:?}");
+    }
+}
+
 /// Otherwise the other region would have to wait ten minutes for the replica's own membership check.
 #[test]
 fn a_replica_that_was_removed_in_its_sleep_makes_room_when_its_range_is_wanted() {
