@@ -89,6 +89,31 @@ fn a_location_has_one_owner_and_files_of_another_are_not_combined_with_its_own()
 }
 
 #[test]
+fn a_claim_by_a_cluster_without_backups_in_the_location_is_replaced() {
+    let ground = TestEnv::new();
+    let (_owner, owner) = cluster(&ground, "owner");
+    let (_stranger, stranger) = cluster(&ground, "stranger");
+    let folder = place(&ground, "backups");
+    let create = format!("backup create {folder}");
+    run(owner, &create);
+    run(stranger, &format!("backup create {}", place(&ground, "other")));
+
+    std::fs::copy(ground.path("other/owner"), ground.path("backups/owner")).unwrap();
+    ctl(stranger, &create).assert_failed(&["holds backups of cluster"]);
+    run(owner, &create);
+    run(owner, &format!("backup verify {folder}"));
+
+    // The other cluster's claim stands where it has a backup, even if that is not the newest.
+    for manifest in std::fs::read_dir(ground.path("other/backups")).unwrap() {
+        let manifest = manifest.unwrap();
+        let target = ground.path("backups/backups").join(manifest.file_name());
+        std::fs::copy(manifest.path(), target).unwrap();
+    }
+    std::fs::copy(ground.path("other/owner"), ground.path("backups/owner")).unwrap();
+    ctl(owner, &create).assert_failed(&["holds backups of cluster"]);
+}
+
+#[test]
 fn an_object_store_that_ignores_conditional_writes_is_refused() {
     let ground = TestEnv::new();
     let s3 = FakeS3::start();
