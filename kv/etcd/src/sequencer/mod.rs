@@ -48,6 +48,7 @@ use crate::large_response::{Outcome, ResponseMemory};
 use crate::lease::{LeaseDeadlines, LeaseQuota};
 use crate::planted::planted_bug;
 use crate::reader::TenantReader;
+use crate::reads::is_write;
 use crate::rows::TenantState;
 
 mod planted;
@@ -254,7 +255,10 @@ impl Sequencer {
             self.take_jobs(WAITING_JOBS_MAX);
             let error = if error == Error::TIMEOUT { Error::REFUSED } else { error };
             for job in self.jobs.drain(..) {
-                let _ = job.reply.send(Err(error.clone()));
+                // A read needs no space, so it is retried without the writes that shared its batch.
+                let may_retry = error == Error::NO_SPACE && !is_write(&job.request);
+                let job_error = if may_retry { Error::REFUSED } else { error.clone() };
+                let _ = job.reply.send(Err(job_error));
             }
 
             if has_ended {

@@ -137,6 +137,19 @@ fn refused_batches_reach_no_client_and_a_few_do_not_renew_leases() {
 }
 
 #[test]
+fn a_lease_query_succeeds_behind_a_batch_that_full_disks_refuse() {
+    let fixture = Fixture::filled(1);
+    fixture.world().writes = [Err(Error::REFUSED), Err(Error::NO_SPACE)].into();
+    let write = fixture.etcd.execute(TENANT, &TRUSTED, Request::Put(put("a", "")), unlimited());
+    let mut write = std::pin::pin!(write);
+    assert!(fixture.at_once(write.as_mut()).is_none());
+
+    let query = LeaseTimeToLiveRequest { id: 1, keys: false };
+    fixture.execute(Request::LeaseTimeToLive(query)).unwrap();
+    assert_eq!(fixture.at_once(write).and_then(Result::err), Some(Error::NO_SPACE));
+}
+
+#[test]
 fn a_long_lease_does_not_expire_while_its_keep_alive_waits_behind_a_batch() {
     let fixture = Fixture::new();
     fixture.execute(Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 })).unwrap();

@@ -49,6 +49,8 @@ pub(super) struct History {
     pub(super) last_put_at: BTreeMap<usize, Moment>,
     /// When a store last ran with a full disk.
     pub(super) disk_full_at: Moment,
+    /// When a store last knew that the disk of another one was full.
+    pub(super) peer_disk_full_at: Moment,
     /// The names of the events that the trace counts at the end of the run.
     pub(super) trace_events: Vec<&'static str>,
 }
@@ -348,6 +350,11 @@ impl History {
             revisions.rev().filter_map(|revision| self.evaluate(revision, &call.request));
 
         if *error == Error::NO_SPACE {
+            // A leader refuses even deletes while its majority needs a follower that has no space to catch up.
+            if self.peer_disk_full_at >= call.sent_at && skerry_etcd::is_write(&call.request) {
+                return true;
+            }
+
             let adds_data = matches!(call.request, Request::LeaseGrant(_))
                 || outcomes.any(|outcome| outcome.changes.iter().any(|kv| kv.version > 0));
             let has_alarm =

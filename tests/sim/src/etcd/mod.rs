@@ -235,9 +235,12 @@ impl World {
         // A full disk, here or on another store, justifies a NO_SPACE error for the calls in progress.
         let disk_usage = if is_full { DiskUsage::Full } else { DiskUsage::Enough };
         server.disk_space.set_local_usage(disk_usage);
-        if is_full || server.disk_space.is_any_other_full() {
-            for history in &shared.histories {
+        for history in &shared.histories {
+            if is_full {
                 history.borrow_mut().disk_full_at = self.now;
+            }
+            if server.disk_space.is_any_other_full() {
+                history.borrow_mut().peer_disk_full_at = self.now;
             }
         }
 
