@@ -77,7 +77,7 @@ pub struct Node {
     pub scheduled: Vec<bool>,
     /// When the current stall of each actor ends.
     pub stalled_until: Vec<Moment>,
-    /// The time of the last turn that a stall has postponed. That turn keeps its time even if the stall ends early.
+    /// The time of the last turn or tick that a stall or a pause has postponed. It stays even if the fault ends early.
     pub postponed_until: Moment,
     /// How many times slower than usual the disk is.
     pub disk_slowdown: u64,
@@ -154,6 +154,11 @@ impl Node {
         if let Some(store) = &self.store {
             store.handle().disk_space().set_local_usage(usage);
         }
+    }
+
+    /// Records that a turn or a tick has been postponed to `until`.
+    pub(crate) fn record_postponement(&mut self, until: Moment) {
+        self.postponed_until = self.postponed_until.max(until);
     }
 
     /// Whether the store is running and not paused.

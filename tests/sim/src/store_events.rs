@@ -61,6 +61,7 @@ impl World {
             // After a pause, threads may wake in any order.
             let wakes_at = until + self.rng.below(tick_length);
             self.queue.schedule(wakes_at, Event::Tick { node, incarnation });
+            self.nodes[node].record_postponement(wakes_at);
             return Ok(());
         }
 
@@ -84,13 +85,14 @@ impl World {
         }
         if let Some(until) = self.paused_until(node) {
             self.queue.schedule(until, Event::RunActor { node, incarnation, actor });
+            self.nodes[node].record_postponement(until);
             return Ok(());
         }
         let machine = &mut self.nodes[node];
         if machine.stalled_until[actor] > self.now {
             let event = Event::RunActor { node, incarnation, actor };
             self.queue.schedule(machine.stalled_until[actor], event);
-            machine.postponed_until = machine.postponed_until.max(machine.stalled_until[actor]);
+            machine.record_postponement(machine.stalled_until[actor]);
             return Ok(());
         }
 

@@ -310,14 +310,15 @@ const DISASTER: SeedKind = SeedKind {
     },
     seed_count: 100,
     regression_seeds: &[
-        60,    // A standby deleted an etcd tenant that had taken the name of another.
-        160,   // The reported recovery point expired while inspections hung.
-        303,   // After a 404, `--at` restored a later moment.
-        539,   // An overwritten export of an etcd tenant in the log went unnoticed.
-        1_019, // After a crash, a standby took its own marker for the key of a client.
-        2_066, // After a 404, a replaced primary took writes until its next regular inspection.
+        60,        // A standby deleted an etcd tenant that had taken the name of another.
+        160,       // The reported recovery point expired while inspections hung.
+        303,       // After a 404, `--at` restored a later moment.
+        539,       // An overwritten export of an etcd tenant in the log went unnoticed.
+        1_019,     // After a crash, a standby took its own marker for the key of a client.
+        2_066,     // After a 404, a replaced primary took writes until its next regular inspection.
         2_853, // A restore resumed over a segment that was lost and written anew, and ended short of its timestamp.
         9_265, // The checker compared a restore while a transaction was still open.
+        8_600_162, // Another cluster replaced a lost `owner` file after a 404, which locked out both clusters.
     ],
     has_low_coverage: |summary| {
         !summary.counts.contains_key("restore: recovery point") || summary.faults < 10
@@ -492,8 +493,9 @@ const RECOVERY: SeedKind = SeedKind {
         }
     },
     seed_count: 60,
-    // The last replica of some keys was destroyed, because the scheduler knew a newer region on lost stores.
-    regression_seeds: &[1_227_436],
+    // 1,227,436: the last replica of some keys was destroyed, because the scheduler knew a newer region on lost stores.
+    // 8,600,842: a false alarm, because a pause ended early but the store's next tick stayed postponed.
+    regression_seeds: &[1_227_436, 8_600_842],
     has_low_coverage: |_| false,
     required_events: &[
         "recovery: replica becomes a region",
@@ -573,7 +575,10 @@ const SWARM: SeedKind = SeedKind {
     name: "swarm",
     settings: |seed| swarm_selection(seed).settings(),
     seed_count: 150,
-    regression_seeds: &[],
+    regression_seeds: &[
+        8_602_959, // A query of an etcd lease failed together with a write that full disks refused.
+        8_603_542, // Without hibernation, a replica that had missed its removal stayed forever.
+    ],
     has_low_coverage: |_| false,
     required_events: &[
         "store leaves",
