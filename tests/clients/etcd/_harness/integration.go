@@ -194,6 +194,16 @@ func (m *Member) Stop(t testutil.TB) {
 	})
 }
 
+// CheckLeaderTransition waits until the member knows a new leader, and returns it. etcd's version reads the leader three
+// times for one decision. Here each read is a request, so it could return 0 if the election began between two of them.
+func CheckLeaderTransition(m *Member, oldLeader uint64) uint64 {
+	for {
+		if leader := m.Server.Lead(); leader != 0 && leader != oldLeader {
+			return leader
+		}
+	}
+}
+
 // Metric reads the member's etcd port. A missing series counts as zero: a method has none before its first call.
 func (m *Member) Metric(name string, labels ...string) (string, error) {
 	page, err := cluster.Run("curl", "-fsS", "--noproxy", "*", m.Server.node().EtcdAddress()+"/metrics")
