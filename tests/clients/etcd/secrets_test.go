@@ -17,6 +17,7 @@ import (
 // all these Secrets in one Range, which the stores must send within their memory budget.
 func TestSecrets(t *testing.T) {
 	const secrets, secretKiB, budgetMiB = "/api/v1/namespaces/default/secrets", 200, 1024
+	const groups = 50
 	count := numberFromEnvironment(t, "SECRETS_MIB", 500) * 1024 / secretKiB
 	budget := fmt.Sprintf(`storage.memory-usage-limit = "%dMiB"`, budgetMiB)
 	c := cluster.Start(t, cluster.Options{Size: 3, TLS: true, Config: []string{budget}})
@@ -29,20 +30,27 @@ func TestSecrets(t *testing.T) {
 		for i := range count {
 			rand.Read(data)
 			_, err := server.call(t.Context(), "POST", secrets, fmt.Sprintf(
-				`{"metadata": {"name": %q}, "data": {"release": %q}}`, nameOf(i), base64.StdEncoding.EncodeToString(data)))
+				`{"metadata": {"name": %q, "labels": {"group": "%d"}}, "data": {"release": %q}}`,
+				nameOf(i), i%groups, base64.StdEncoding.EncodeToString(data)))
 			require.NoError(t, err)
 		}
 	}))
 
-	// A list at version 0 is served only from the watch cache.
+	// A list at version 0 is served only from the watch cache. Encoding all Secrets in one response can take the API
+	// server longer than its own timeout, so each list asks for one group of them.
 	server := startAPIServer(t, tenant)
-	cluster.Until(t, "the watch cache is loaded", func() error {
-		list, err := server.call(t.Context(), "GET", secrets+"?resourceVersion=0", "")
-		if err == nil {
-			require.Equal(t, count, len(list.Items))
-		}
-		return err
-	})
+	listed := 0
+	for group := range groups {
+		path := fmt.Sprint(secrets, "?resourceVersion=0&labelSelector=group%3D", group)
+		cluster.Until(t, "the watch cache is loaded", func() error {
+			list, err := server.call(t.Context(), "GET", path, "")
+			if err == nil {
+				listed += len(list.Items)
+			}
+			return err
+		})
+	}
+	require.Equal(t, count, listed)
 
 	for _, node := range c.Nodes {
 		peak := peakResidentMiB(t, node.Pid())
