@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -112,6 +113,7 @@ func TestRobustness(t *testing.T) {
 			})
 			h.validate()
 			if i == 0 {
+				h.validateWithStaleRead()
 				h.validateWithLostEvents()
 			}
 			histories.Add(1)
@@ -206,12 +208,13 @@ func (h *history) startTraffic(ctx context.Context, clients *client.ClientSet, o
 func (h *history) judge() validate.RobustnessResult {
 	config := validate.Config{ExpectRevisionUnique: h.load.ExpectUniqueRevision()}
 	persisted := h.audit.persistedRequests(h.t, h.reports)
-	return validate.ValidateAndReturnVisualize(h.logger, config, h.reports, persisted, cluster.Patience)
+	reports := orderedByRevision(h.reports, persisted)
+	return validate.ValidateAndReturnVisualize(h.logger, config, reports, persisted, cluster.Patience)
 }
 
 func (h *history) validate() {
 	result := h.judge()
-	if lines := result.Linearization; lines.Status == validate.Failure {
+	if lines := result.Linearization; lines.Status == validate.Failure || lines.Status == validate.Timeout {
 		page := filepath.Join(os.Getenv("SUITES"), filepath.Base(h.t.Name())+".html")
 		require.NoError(h.t, porcupine.VisualizePath(lines.Model, lines.Info, page))
 		h.t.Log("the history is in", page)
@@ -221,6 +224,31 @@ func (h *history) validate() {
 	for _, check := range []validate.Result{result.Linearization.Result, result.Watch, result.Serializable} {
 		require.Equal(h.t, validate.Success, check.Status)
 	}
+}
+
+// validateWithStaleRead shows that the check of linearizability can fail: after a response has shown a write, another
+// client still reads revision 1.
+func (h *history) validateWithStaleRead() {
+	var read porcupine.Operation
+	writeSeenAt := int64(math.MaxInt64)
+	for _, it := range h.reports {
+		for _, call := range it.KeyValue {
+			response := call.Output.(model.MaybeEtcdResponse)
+			if response.Revision > 1 {
+				writeSeenAt = min(writeSeenAt, call.Return)
+			} else if response.Revision == 1 && response.Range != nil {
+				read = call
+			}
+		}
+	}
+	read.ClientId = math.MaxInt16
+	read.Call = writeSeenAt + 1
+	read.Return = writeSeenAt + 2
+
+	recorded := h.reports
+	h.reports = append(slices.Clone(recorded), report.ClientReport{KeyValue: []porcupine.Operation{read}})
+	require.Equal(h.t, validate.Failure, h.judge().Linearization.Status)
+	h.reports = recorded
 }
 
 // validateWithLostEvents shows that the checks of watches can fail: all watchers lose the same revisions.
