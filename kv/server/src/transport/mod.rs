@@ -7,7 +7,7 @@
 //! ([`RaftTransport::dropped_messages`]) and reports it: raft resends what matters, and sends less to unreachable
 //! peers.
 //!
-//! Every batch carries this store's disk space state (see [`skerry_storage::storage::disk_space`]).
+//! Every batch carries this store's disk space state (see [`skerry_raftstore::shared::disk_space`]).
 //!
 //! Snapshots use their own connection (see `snapshots`), so that they do not delay other messages.
 //!
