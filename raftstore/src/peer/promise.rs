@@ -139,12 +139,15 @@ impl Peer {
         let raft = &self.raft_group.raft;
         let leader = self.region().peer_by_id(self.following.leader.peer_id());
         let awaits_commit = raft.raft_log.committed < raft.raft_log.last_index();
+        // It may have missed its removal, and the sweep checks that only for replicas that hibernate.
+        let may_be_stale =
+            self.following.ticks_without_contact >= self.store_context.config.stale_peer_ticks;
+        planted_bug!(LostCommitIgnored, let may_be_stale = may_be_stale && !awaits_commit);
         planted_bug!(LostCommitIgnored, let awaits_commit = false);
 
         awaits_commit
             || self.following.must_check
-            // It may have missed its removal, and the sweep checks that only for replicas that hibernate.
-            || self.following.ticks_without_contact >= self.store_context.config.stale_peer_ticks
+            || may_be_stale
             || raft.leader_id != self.following.leader.id
             // A leader that is demoted or removed does not campaign, so it does not repeat its release.
             || leader.is_none_or(metapb::Peer::is_learner)

@@ -129,19 +129,19 @@ fn bugs_planted_in_leases_are_found() {
     use skerry_raftstore::planted::Planted::*;
     find_all(&[
         (Store(SupportFromResponse), LEASE.settings, 1),
-        (Store(EpochReused), LEASE.settings, 3),
-        (Store(PromiseAssumed), LEASE.settings, 3),
+        (Store(EpochReused), LEASE.settings, 6),
+        (Store(PromiseAssumed), LEASE.settings, 4),
         (Store(PromiseIgnored), LEASE.settings, 1),
-        (Store(VoteAfterRestart), LEASE.settings, 11),
+        (Store(VoteAfterRestart), LEASE.settings, 17),
         (Store(FollowersNotReleased), LEASE.settings, 1),
         (Store(LeaseSurvivesTransfer), LEASE.settings, 1),
         (Store(LeaseIgnoresMembership), LEASE.settings, 1),
         (Store(LeaseSurvivesSplit), LEASE.settings, 12),
         (Store(StaleLease), LEASE.settings, 1),
-        (Store(HungStoreSupported), LEASE.settings, 17),
+        (Store(HungStoreSupported), LEASE.settings, 6),
         (Store(LostAppendIgnored), LEASE.settings, 2),
         (Store(LostCommitIgnored), LEASE.settings, 3),
-        (Store(RemovalUnnoticed), LEASE.settings, 37),
+        (Store(RemovalUnnoticed), LEASE.settings, 62),
     ]);
 }
 
