@@ -358,13 +358,14 @@ async fn a_write_that_found_no_capacity_is_busy_and_one_that_did_is_unknown() {
 }
 
 /// The write picks its own commit timestamp, which needs the scheduler, and there is none.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_whose_time_ends_before_it_began_is_busy_and_has_kept_no_capacity() {
     let mut world = World::new();
     let service = world.service.clone();
     let mut waiting = prewrite("k", "v", 10);
     waiting.get_mut().try_one_pc = true;
-    waiting.get_mut().context.get_or_insert_default().max_execution_duration_ms = 50;
+    // Real time counts towards the deadline too. Only the paused clock may reach it.
+    waiting.get_mut().context.get_or_insert_default().max_execution_duration_ms = 30_000;
     let mut waiting = std::pin::pin!(service.kv_prewrite(waiting));
     tokio::select! {
         biased;
