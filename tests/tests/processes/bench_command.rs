@@ -67,6 +67,17 @@ fn every_workload_runs_against_a_cluster_and_its_figures_add_up() {
     cluster.stop().assert_success();
 }
 
+#[test]
+fn a_running_cluster_of_one_store_is_split_without_waiting_for_more_replicas() {
+    let environment = TestEnv::new();
+    let cluster = environment.playground().start();
+    bench(&["put", "--regions", "4", "--operations", "100"])
+        .flag("--scheduler-addr", cluster.addresses().scheduler.to_string())
+        .run_to_end()
+        .assert_success();
+    cluster.stop().assert_success();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_cluster_is_left_as_it_was() {
     let ground = TestEnv::new();

@@ -30,7 +30,7 @@ use self::dataset::load;
 use self::keys::{Distribution, key_at};
 use self::run::WorkloadRun;
 use self::servers::commands::ServerSpec;
-use self::servers::{REPLICAS, Servers, interrupted_error, read_file, start};
+use self::servers::{Servers, interrupted_error, read_file, start};
 use self::stats::Outcome;
 use self::target::{ClientOptions, System, Target};
 use self::workload::{BATCH_SIZE_MAX, REQUEST_BYTES_MAX, RunParams, Workload};
@@ -500,8 +500,9 @@ async fn prepare_target(arguments: &LoadArguments, addresses: &[String]) -> Resu
     let connect = || Target::connect(arguments.target, addresses, arguments.client_options());
     let mut target = connect().await?;
     if let Some(regions) = arguments.regions {
-        let replicas = usize::from(arguments.stores().min(REPLICAS));
-        regions::pre_split(addresses, target.as_skerry()?, regions, replicas).await?;
+        let cluster = target.as_skerry()?;
+        let replicas = regions::fewest_replicas(addresses).await?;
+        regions::pre_split(addresses, cluster, regions, replicas).await?;
         // In a cluster that has other clients, leaders may never stop moving.
         if arguments.scheduler_addr.is_none() {
             regions::wait_for_leader_balance(addresses, regions).await?;

@@ -28,6 +28,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a cluster may take until every region has its replicas and a leader.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
+/// Returns the smallest number of replicas that any region has. In a running cluster, it depends on the stores and the
+/// settings.
+pub(super) async fn fewest_replicas(schedulers: &[String]) -> Result<usize> {
+    let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
+    let routes = scheduler.scan_regions(b"", i32::MAX).await?;
+    let regions = routes.into_iter().filter_map(|route| route.region);
+    Ok(regions.map(|region| region.peers.len()).min().unwrap_or(1))
+}
+
 /// Splits at `count - 1` keys, and waits until every region has its `replicas` and a leader.
 pub async fn pre_split(
     schedulers: &[String],

@@ -27,7 +27,7 @@ use crate::supervisor::{Supervisor, free_ports};
 pub mod commands;
 
 /// The default number of replicas per region. A cluster with fewer stores has one replica on each.
-pub(super) const REPLICAS: u16 = 3;
+const REPLICAS: u16 = 3;
 /// Polling interval while waiting for readiness.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long servers may take to become ready.
