@@ -33,20 +33,20 @@ install: ## Compile a release binary and install it in ~/.cargo/bin, or in anoth
 test: setup ## Run the quick tests, which need only the compiler (FILTER=mvcc::)
 	@tests/run test
 
-verify: setup ## Run the gate of CI; installs a browser and other tools (PART=processes)
+verify: ## Run the gate of CI; installs a browser and other tools (PART=processes)
 	@.ci/setup --verify
 	@tests/run verify $(PART)
 
-test-all: setup ## Run all but the nightly tests, or those of one subject (SUBJECT=backup)
+test-all: ## Run all but the nightly tests, or those of one subject (SUBJECT=backup)
 	@.ci/setup --all
 	@tests/run all $(SUBJECT)
 
-nightly: setup ## Run what takes hours: planted bugs, new seeds, full drills, soak, fuzzers, audit (PART=planted)
+nightly: ## Run what takes hours: planted bugs, new seeds, full drills, soak, fuzzers, audit (PART=planted)
 	@.ci/setup --all
 	@tests/run nightly $(PART)
 
 archive: setup ## Build all tests into target/tests.tar.zst, for other machines to run
-	@.ci/setup --nextest
+	@.ci/setup --only nextest
 	@tests/run archive
 
 sim: setup ## Run simulator seeds (SEEDS=500 KIND=swarm), or show one (SEED=7) or a bug (PLANTED=StaleLease)
@@ -75,7 +75,7 @@ bench: setup ## Run the benchmarks beside their references, or one (WHAT=watch)
 	@benches/run "$(WHAT)" $(ARGS)
 
 site: ## Build the documents as a site with search, in target/site, and check its links
-	@.ci/setup --site
+	@.ci/setup --only mdbook python3
 	@.ci/check site
 
 dist: ## Make what others download, in dist/: archive, .deb, image; compiles for release
