@@ -35,8 +35,6 @@ jobs:
         run: |
           git clone --depth 1 https://github.com/rustsec/advisory-db "$RUNNER_TEMP/advisory-db"
           echo "ADVISORY_DB=$RUNNER_TEMP/advisory-db" >>"$GITHUB_ENV"
-      - if: matrix.part == 'decoders'
-        run: sudo apt-get update -qq && sudo apt-get install -y -qq libclang-rt-dev
       # Besides the seeds that check each kind's coverage, explore for a fixed time.
       - if: matrix.part == 'seeds'
         run: make nightly PART=seeds MINUTES=45 ARCHIVE="$RUNNER_TEMP/tests.tar.zst"
@@ -70,6 +68,16 @@ jobs:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
       - uses: ./.github/actions/rust
       - run: packaging/try-install
+
+  # This part compiles in a Debian root of its own, so it needs neither the archive nor the tools of the other parts.
+  readme:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+      - uses: ./.github/actions/rust
+      - run: sudo apt-get update -qq && sudo apt-get install -y -qq debian-archive-keyring
+      - run: sudo -E env "PATH=$PATH" "HOME=$HOME" tests/run nightly readme
 
   packages:
     uses: ./.github/workflows/packages.yml

@@ -48,6 +48,7 @@ mod recover;
 mod replication;
 mod security;
 mod settings;
+mod setup;
 mod shell;
 mod slow_log;
 mod stale_reads;

@@ -74,8 +74,10 @@ fn each_nightly_part_has_a_job() {
     let (_, rest) = tiers.split_once("NIGHTLY=(").expect("tests/run lists the parts");
     let (parts, _) = rest.split_once(')').expect("the list ends");
 
-    // The workflow has no binary of the previous release to upgrade from.
-    let jobs: Vec<&str> = parts.split_whitespace().filter(|part| *part != "upgrade").collect();
+    // The workflow has no binary of the previous release to upgrade from, and `readme` has a job of its own.
+    assert!(text(".github/workflows/nightly.yml").contains("tests/run nightly readme"));
+    let is_in_matrix = |part: &&str| !["upgrade", "readme"].contains(part);
+    let jobs: Vec<&str> = parts.split_whitespace().filter(is_in_matrix).collect();
     let matrix = format!("part: [{}]", jobs.join(", "));
     assert!(text(".github/workflows/nightly.yml").contains(&matrix), "nightly.yml lacks {matrix}");
 }
