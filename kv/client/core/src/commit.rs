@@ -130,14 +130,20 @@ impl LockOwner {
         }
     }
 
-    /// Builds the request for a pessimistic lock on `key`. The store waits at most `wait` for the current holder.
-    pub(crate) fn lock_request(&self, key: &Bytes, wait: Duration) -> PessimisticLockRequest {
+    /// Builds the request for a pessimistic lock on `key`. The store waits at most `wait` for the current holder, and
+    /// reports any version above `for_update_ts`.
+    pub(crate) fn lock_request(
+        &self,
+        key: &Bytes,
+        for_update_ts: Ts,
+        wait: Duration,
+    ) -> PessimisticLockRequest {
         let op = Op::PessimisticLock.into();
         PessimisticLockRequest {
             mutations: vec![Mutation { op, key: key.clone(), ..Default::default() }],
             primary_lock: self.primary.clone(),
             start_version: self.start_ts.get(),
-            for_update_ts: self.for_update_ts.get(),
+            for_update_ts: for_update_ts.get(),
             min_commit_ts: self.for_update_ts.next().get(),
             lock_ttl: self.ttl_ms(),
             wait_timeout: wait.min(HEARTBEAT_INTERVAL).as_millis().max(1) as i64,

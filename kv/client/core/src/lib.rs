@@ -25,8 +25,9 @@
 //! | `locks` | resolves the locks of other transactions |
 //! | `range_locks` | resolves or lists all locks of a range, for watches, backups and operators |
 //! | `commit` | Percolator's two phases, one-phase commit and async commit |
+//! | `read_set` | what a transaction has read |
 //! | `raw`, `transaction` | the operations that applications call |
-//! | `delete_range` | deletes a range of transactional keys, for stores |
+//! | `delete_range` | deletes a range of all kinds of keys, for stores |
 //! | `inspect` | a key's region, versions and lock, and reads in the past |
 //! | `backup` | the calls of backups and restores |
 //! | `watch` | the changes of a range, in order |
@@ -55,6 +56,7 @@ mod nearest;
 pub mod planted;
 mod range_locks;
 mod raw;
+mod read_set;
 pub mod regions;
 mod scan;
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Bugs of watches that a test plants, to show that the simulator would find them.
+//! Bugs of the client that a test plants, to show that the simulator would find them.
 //!
-//! `base/src/planted.rs` explains the mechanism, and `watch/mod.rs` the terms.
+//! `base/src/planted.rs` explains the mechanism, and `watch/mod.rs` the terms of watches.
 
 thread_local! {
     /// The bug that is planted on this thread.
@@ -38,4 +38,6 @@ pub enum Planted {
     LargeCommitPartlyReloaded,
     /// A watch skips its backlog without a reload.
     SkippedBacklogNotReloaded,
+    /// A lock accepts a newer version of a key that its transaction has read.
+    LockIgnoresReads,
 }

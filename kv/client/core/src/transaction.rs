@@ -2,6 +2,10 @@
 //!
 //! Each key is optimistic unless [`Transaction::get_for_update`] has locked it. The commit fails if another transaction
 //! has written an optimistic key since this one began. No other transaction can write a locked key.
+//!
+//! **Invariant.** A lock never weakens a transaction: it exempts its key from that check only if the transaction has
+//! not read the key, or if the key is unchanged since the snapshot. Checked by
+//! `a_lock_on_a_newer_version_of_what_was_read_is_a_conflict`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,10 +23,12 @@ use crate::batch::sorted_keys;
 use crate::cancellation::run_to_completion;
 use crate::client::{Client, ClientExt as _};
 use crate::commit::{BufferEntry, Committer, LockOwner};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorDetails, ErrorKind, Result};
 use crate::keys::KeyCodec;
 use crate::locks::extract_locks;
 use crate::message::REQUEST_SOURCE;
+use crate::planted::planted_bug;
+use crate::read_set::ReadSet;
 use crate::scan::{self, PageSource, Pair, Scan, ScanCursor};
 use crate::wire::key_error;
 
@@ -36,6 +42,8 @@ pub struct Transaction {
     /// The keys that the transaction has written, locked or [watched](TransactionExt::get_and_watch), by
     /// [wire key](crate::keys).
     buffer: BTreeMap<Bytes, BufferEntry>,
+    /// What the transaction has read from its snapshot.
+    reads: Mutex<ReadSet>,
     /// Transactions that can commit only above this snapshot, so that reads ignore their locks.
     pushed_txns: Mutex<Vec<u64>>,
     /// Stops the task that keeps the transaction's locks alive. It is set when the first key is locked.
@@ -157,6 +165,7 @@ impl Transaction {
         Transaction {
             owner,
             buffer: BTreeMap::new(),
+            reads: Mutex::default(),
             pushed_txns: Mutex::default(),
             heartbeat: None,
             failure: None,
@@ -210,6 +219,10 @@ impl Transaction {
 
     /// Locks a key until the transaction ends, waiting for its present holder. Returns its *latest* value, which later
     /// reads of this transaction also see. A key that the transaction has already written stays optimistic.
+    ///
+    /// If the transaction has already read the key, or scanned a range that includes it, then that read must still be
+    /// valid. So this fails with [`Error::Conflict`] if another transaction has written or locked the key, and has
+    /// committed since this one began. To avoid that, lock the key before you read it.
     ///
     /// If this fails or its future is dropped, the transaction can only roll back.
     ///
@@ -358,7 +371,7 @@ impl Transaction {
         has_succeeded: bool,
         backoff: &mut Option<Backoff<'a>>,
     ) -> Result<bool> {
-        // The work's own error type is opaque, so a deadlock is recognized by `failure`, which `commit` returns.
+        // The work's own error type is opaque, so a failed lock is recognized by `failure`, which `commit` returns.
         if !has_succeeded && self.failure.is_none() {
             self.rollback().await;
             return Ok(true);
@@ -430,6 +443,7 @@ impl Transaction {
 
         let (buffered_keys, mut keys): (Vec<_>, Vec<_>) =
             keys.into_iter().partition(|key| self.buffer.contains_key(key));
+        self.reads.lock().add_keys(&keys);
         let mut values = BTreeMap::new();
         for key in &buffered_keys {
             self.overlay(&mut values, key);
@@ -498,10 +512,17 @@ impl Transaction {
             .entry(key.clone())
             .or_insert(BufferEntry { is_locked: true, ..BufferEntry::default() });
 
+        let was_read = self.reads.get_mut().contains(key);
+        planted_bug!(LockIgnoresReads, let was_read = false);
         let mut backoff = Backoff::new(&client);
         loop {
+            // The store reports only versions above the request's timestamp. Earlier locks may have raised the
+            // transaction's, so a key that was read is locked as of the snapshot.
+            let for_update_ts =
+                if was_read { self.owner.start_ts } else { self.owner.for_update_ts };
             let wait = backoff.attempt_timeout() / LOCK_WAIT_DIVISOR;
-            let request = self.owner.lock_request(key, wait);
+            let request = self.owner.lock_request(key, for_update_ts, wait);
+
             let mut response = client.call_for_key(client.txn_codec(), key, &request).await?;
             match response.errors.pop() {
                 None => {
@@ -509,14 +530,17 @@ impl Transaction {
                         return Err(Error::Invalid("the store does not support fair locks".into()));
                     };
                     entry.value = result.existence.then_some(result.value);
-                    entry.for_update_ts =
-                        self.owner.for_update_ts.max(result.locked_with_conflict_ts.into());
-                    self.owner.for_update_ts = entry.for_update_ts;
+                    entry.for_update_ts = for_update_ts.max(result.locked_with_conflict_ts.into());
+                    self.owner.for_update_ts = self.owner.for_update_ts.max(entry.for_update_ts);
+
+                    if was_read && entry.for_update_ts > self.owner.start_ts {
+                        return Err(outdated_read_error(client.txn_codec().to_user(key)));
+                    }
                     return Ok(());
                 }
                 Some(error) if error.conflict.is_some() => {
                     // The key has a newer version. No pause: the lock is free right now.
-                    if backoff.time_left().is_zero() {
+                    if was_read || backoff.time_left().is_zero() {
                         return Err(key_error(error, client.txn_codec()));
                     }
                     self.owner.for_update_ts = client.timestamp().await?;
@@ -613,6 +637,7 @@ impl PageSource for Transaction {
 
         // Apply the transaction's own writes in the whole range of the page, since they may add keys to it.
         let page_range = cursor.advance(&region, &pairs);
+        self.reads.lock().add_range(page_range.clone());
         let mut pairs = pairs.into_iter().map(|pair| self.user_pair(pair)).collect();
         for (key, _) in self.buffer.range(page_range) {
             self.overlay(&mut pairs, key);
@@ -651,6 +676,12 @@ impl Drop for Transaction {
             self.owner.client.runtime().spawn(release.boxed());
         }
     }
+}
+
+fn outdated_read_error(user_key: Vec<u8>) -> Error {
+    let message = "write conflict: this transaction has read the key that it locks, and another one has committed \
+                   that key since; run the transaction again";
+    Error::Conflict(ErrorDetails::new(ErrorKind::WriteConflict, message).with_key(user_key))
 }
 
 /// Returns the locks that blocked a read. The response names them either for the whole request or pair by pair.

@@ -14,7 +14,7 @@ fn a_locked_key_has_its_latest_value_and_an_unlocked_one_still_conflicts() {
     let db = open(&home);
     let [mut locking, mut mixed] = [(); 2].map(|()| db.begin().unwrap());
     db.transaction(|txn| txn.put_many([("a", "new"), ("b", "new")])).unwrap();
-    assert_eq!(locking.get("a"), Ok(None));
+    assert_eq!(locking.get("b"), Ok(None));
     assert_eq!(locking.get_for_update("a"), Ok(value("new")));
     assert_eq!(locking.get("a"), Ok(value("new")));
     assert_eq!(locking.get_for_update(HIGH), Ok(None));
@@ -23,6 +23,91 @@ fn a_locked_key_has_its_latest_value_and_an_unlocked_one_still_conflicts() {
     assert_eq!(mixed.get_for_update("a"), Ok(value("new")), "a lock alone changes no value");
     mixed.put("b", "lost update").unwrap();
     assert!(matches!(mixed.commit(), Err(Error::Conflict(_))));
+}
+
+#[test]
+fn a_lock_on_a_newer_version_of_what_was_read_is_a_conflict() {
+    type Read = fn(&Transaction) -> Result<()>;
+    let reads: [(&str, Read, bool); 8] = [
+        ("nothing", |_| Ok(()), false),
+        ("the key", |txn| txn.get("k").map(drop), true),
+        ("the key among others", |txn| txn.get_many(["j", "k"]).map(drop), true),
+        ("another key", |txn| txn.get("j").map(drop), false),
+        ("its range", |txn| txn.scan("j".."l", 10).map(drop), true),
+        ("it, reversed", |txn| txn.scan(Scan::prefix("k").with_reverse(true), 10).map(drop), true),
+        ("a range that ends at it", |txn| txn.scan("a".."k", 10).map(drop), false),
+        ("up to a limit before it", |txn| txn.scan("a".., 1).map(drop), false),
+    ];
+    let home = home();
+    let db = open(&home);
+    db.transaction(|txn| txn.put("j", "unchanged")).unwrap();
+
+    // The key is created, changed or deleted after the read.
+    for (old, new) in [(None, Some("new")), (Some("old"), Some("new")), (Some("old"), None)] {
+        for (what, read, is_conflict) in reads {
+            let set = |value: Option<&str>| {
+                db.transaction(|txn| match value {
+                    Some(value) => txn.put("k", value),
+                    None => txn.delete("k"),
+                })
+            };
+            set(old).unwrap();
+            let mut txn = db.begin().unwrap();
+            read(&txn).unwrap();
+            set(new).unwrap();
+
+            // An earlier lock on a still newer version must not hide the change.
+            db.transaction(|txn| txn.put(HIGH, "newer")).unwrap();
+            txn.get_for_update(HIGH).unwrap();
+            let locked = txn.get_for_update("k");
+
+            if is_conflict {
+                let error = locked.expect_err(what);
+                assert_eq!(
+                    (error.kind(), error.key()),
+                    (ErrorKind::WriteConflict, Some(&b"k"[..]))
+                );
+                assert_eq!(txn.commit(), Err(error), "after reading {what}");
+            } else {
+                assert_eq!(locked, Ok(new.and_then(value)), "after reading {what}");
+                txn.commit().unwrap();
+            }
+        }
+    }
+}
+
+#[test]
+fn an_unchanged_key_can_be_locked_after_it_was_read() {
+    let home = home();
+    let db = open(&home);
+    let mut txn = db.begin().unwrap();
+    assert_eq!(txn.get("k"), Ok(None));
+    db.transaction(|txn| txn.put(HIGH, "newer")).unwrap();
+
+    assert_eq!(txn.get_for_update(HIGH), Ok(value("newer")));
+    assert_eq!(txn.get_for_update("k"), Ok(None));
+    txn.put("k", "mine").unwrap();
+    txn.commit().unwrap();
+}
+
+#[test]
+fn a_counter_that_is_read_and_then_locked_counts_every_commit() {
+    let home = home();
+    let db = open(&home);
+    let increment = || {
+        db.transaction(|txn| {
+            let count = txn.get("counter")?.map_or(0, |count| count[0]);
+            txn.get_for_update("counter")?;
+            txn.put("counter", [count + 1])
+        })
+    };
+
+    thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| (0..20).try_for_each(|_| increment()).unwrap());
+        }
+    });
+    assert_eq!(db.begin().unwrap().get("counter"), Ok(Some(vec![80])));
 }
 
 #[test]

@@ -382,6 +382,10 @@ async fn open_accounts(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) 
 /// Moves a random amount between two accounts.
 async fn transfer(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Result<()> {
     let keys = app.shuffled(&profile.accounts, 2);
+    if profile.has_extended_features && txn.is_pessimistic && app.rng.percent(30) {
+        lock_after_reading(app, txn, &keys[0]).await?;
+    }
+
     let balances = app.read_for_write(txn, &keys).await?;
     let [Some(from), Some(to)] = &balances[..] else { return Ok(()) };
     let from = decode_balance(from);
@@ -390,6 +394,19 @@ async fn transfer(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Re
     let amount = app.rng.below(20).min(from);
     txn.put(&keys[0], app.encode_balance(from - amount));
     txn.put(&keys[1], app.encode_balance(to + amount));
+    Ok(())
+}
+
+/// Reads a key and then locks it. The lock may fail, but must not succeed with another value.
+async fn lock_after_reading(app: &mut App, txn: &mut Txn, key: &Bytes) -> Result<()> {
+    let read = txn.get(key).await?;
+    app.sleep_up_to(SECOND / 10).await;
+    let locked = txn.lock(key).await?;
+
+    if locked != read {
+        let start_ts = txn.start_ts();
+        app.link.report_violation(format!("{start_ts} read {read:?}, and then locked {locked:?}"));
+    }
     Ok(())
 }
 
