@@ -327,14 +327,17 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
     scenario.cluster.store(VICTIM).start();
     scenario.until_whole();
 
-    println!("a client destroys a range on one store, and has not reached the others yet");
+    println!("a client destroys a range, and has reached only one store so far");
     let start_key = "key".into();
     let end_key = "kez".into();
     let request = UnsafeDestroyRangeRequest { context: None, start_key, end_key };
     let mut store = client::store(scenario.cluster.store(VICTIM).addresses().store);
     let answer = store.unsafe_destroy_range(request).await.expect("it is served").into_inner();
     assert_eq!(answer.error, "");
-    scenario.until_said("not compared: 1,");
+    let count_checks =
+        || scenario.cluster.store(VICTIM).log().matches("has found no corruption").count();
+    let checks_before = count_checks();
+    until("a whole check has followed", || (count_checks() >= checks_before + 2).then_some(()));
     assert!(!scenario.cluster.store(VICTIM).log().contains("[corruption="));
     assert_eq!(scenario.cluster.try_store_id(VICTIM), id);
     scenario.cluster.stop();

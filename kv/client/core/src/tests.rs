@@ -23,7 +23,7 @@ use skerry_proto::watchpb::{Cursor, LocksRequest, LocksResponse, Position};
 
 use crate::backoff::Backoff;
 use crate::client::ClientExt as _;
-use crate::delete_range::DeleteRangeExt as _;
+use crate::delete_range::Keys;
 use crate::message::{REQUEST_SOURCE, Request, Response};
 use crate::range_locks::{ABORT_AFTER, CHECK_INTERVAL, OnBlocking};
 use crate::regions::{RegionCache, Route};
@@ -534,7 +534,8 @@ fn the_deletion_of_a_destroyed_range_goes_around_a_broken_link() {
     let client = client.with_forwarding();
     send(&client, CheckTxnStatusRequest::default());
 
-    block_on(client.delete_transactional_range("a".into(), "b".into())).unwrap();
+    block_on(client.delete_in_all_regions(Keys::Transactional, client.txn_codec(), b"a", b"b"))
+        .unwrap();
     assert_eq!(script.state().proxies, [0, 2, 2]);
 }
 
@@ -549,7 +550,7 @@ fn the_deletion_of_a_destroyed_range_waits_for_disk_space_until_its_timeout() {
         responses.push(Ok(Response::DeleteRange(Box::default())));
 
         let (client, _) = scripted(responses);
-        block_on(client.delete_transactional_range("a".into(), "b".into()))
+        block_on(client.delete_in_all_regions(Keys::Transactional, client.txn_codec(), b"a", b"b"))
     };
 
     assert_eq!(delete_after_refusals(3), Ok(()));

@@ -1,7 +1,7 @@
 //! Remembers the ranges that this store has destroyed without raft, for incremental backups and the comparison of
 //! replicas.
 //!
-//! A client sends `UnsafeDestroyRange` to each store separately, so replicas differ until it has reached them all.
+//! `UnsafeDestroyRange` drops a store's raw pairs before raft deletes them, so replicas differ until a call succeeds.
 
 use bytes::Bytes;
 use prost::Message;
@@ -12,7 +12,7 @@ use skerry_raftstore::engine::{
 };
 use skerry_raftstore::{Error, Result};
 
-/// How long a range is remembered, and so how long a client has to reach the other stores.
+/// How long a range is remembered, and so how long a client has to repeat a call that has failed.
 const RETENTION_SECONDS: u64 = 86_400;
 /// Beyond this many ranges, the closest two are merged. The whole list is rewritten whenever a range is added.
 const RANGES_MAX: usize = 1_024;

@@ -4,6 +4,7 @@ use skerry_client::Client;
 use skerry_proto::kvrpcpb::*;
 use skerry_tests::client::RegionLeader;
 use skerry_tests::process::ctl;
+use skerry_tests::wait::until;
 
 use super::*;
 
@@ -146,4 +147,58 @@ async fn a_range_with_more_outcomes_than_fit_into_a_log_entry_is_deleted() {
     cluster.delete_inbox(false).await;
     assert_eq!(ctl(cluster.process.addresses().scheduler, "txn scan").stdout, "orders\tpaid");
     cluster.stop();
+}
+
+/// Starts two stores, of which the first has the only replica of some raw and transactional keys under `inbox/`.
+async fn cluster_with_one_replica() -> skerry_tests::cluster::Cluster {
+    let config = "scheduler.replicas-max = 1\nraftstore.snapshot-bytes-per-second = '256KiB'\n";
+    let mut cluster =
+        skerry_tests::cluster::Cluster::builder().separate_processes(1, 1).config(config).start();
+    cluster.ctl_ok("config set region-schedule-limit 0");
+
+    // The value does not compress, so that a snapshot of it takes seconds.
+    let value: Vec<u8> =
+        (0..100_000).flat_map(|word| skerry_base::time::splitmix64(word).to_le_bytes()).collect();
+    let client = Client::connect(&cluster.endpoints()).await.expect("it connects");
+    client.raw().put("inbox/raw", value).await.expect("a put");
+    cluster.ctl_ok("txn put inbox/txn 1");
+    cluster.add_store().start();
+    cluster
+}
+
+async fn destroy_inbox(store: &skerry_tests::cluster::Instance) {
+    let request = UnsafeDestroyRangeRequest {
+        context: None,
+        start_key: "inbox/".into(),
+        end_key: "inbox0".into(),
+    };
+    let response = client::store(store.addresses().store).unsafe_destroy_range(request).await;
+    assert_eq!(response.expect("a response").into_inner(), Default::default());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_without_a_replica_destroys_the_range_because_one_may_move_there() {
+    let cluster = cluster_with_one_replica().await;
+    destroy_inbox(cluster.store(1)).await;
+
+    assert_eq!([cluster.ctl_ok("raw count"), cluster.ctl_ok("txn count")], ["0", "0"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_from_before_a_range_was_destroyed_brings_no_key_back() {
+    let cluster = cluster_with_one_replica().await;
+    let region = || cluster.ctl_json("region key inbox/")[0].take();
+    let [from, to] = [0, 1].map(|store| cluster.store_id(store));
+    let transfer = format!("operator add transfer-peer {} {from} {to}", region()["id"]);
+    until("the move begins", || cluster.ctl(&transfer).status.success().then_some(()));
+    until("the snapshot arrives", || {
+        std::fs::read_dir(cluster.store(1).directory().join("snapshots")).ok()?.next()
+    })
+    .unwrap();
+
+    for store in cluster.stores() {
+        destroy_inbox(store).await;
+    }
+    until("the new replica leads", || (region()["leader_store"] == to).then_some(()));
+    assert_eq!([cluster.ctl_ok("raw count"), cluster.ctl_ok("txn count")], ["0", "0"]);
 }

@@ -1,28 +1,26 @@
-//! UnsafeDestroyRange: removes a range from all replicas of this store. Clients send it to every store.
+//! UnsafeDestroyRange: removes a range from the whole cluster, and frees its raw pairs' space on this store at once.
+//! Clients send it to every store.
 //!
-//! 1. Wait until the local replicas have applied all acknowledged writes.
-//! 2. Drop the raw pairs from the data engine, without raft.
-//! 3. Have the leader of each region delete its transactional keys, if the local replica has any. Only a leader can
-//!    order that with running transactions, whose keys outside the range must not be lost.
+//! 1. Drop the raw pairs from the data engine, without raft. This only frees space, also on a store whose disk is too
+//!    full to receive raft entries.
+//! 2. Have the leader of every region in the range delete its transactional and raw keys through raft.
 //!
-//! A replica that cannot catch up, because of a broken link or a full disk, will still apply older writes to the range
-//! later. In that case the leaders delete both raw and transactional keys through raft, so that the replica applies the
-//! deletion after those writes.
+//! Only the second step makes the keys stay deleted. It covers the regions of which this store has no replica too,
+//! because a replica may move between the calls to two stores. A lagging replica, or a snapshot in flight, applies the
+//! deletion after all older writes. It also comes after every write that the first step has dropped, so the replicas
+//! end up equal.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::{self, StreamExt, TryStreamExt};
 use skerry_base::time::{SystemClock, now_seconds};
 use skerry_client::{Client, Options};
 use skerry_client_core::DeleteRangeExt as _;
 use skerry_proto::kvrpcpb::{UnsafeDestroyRangeRequest, UnsafeDestroyRangeResponse};
-use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::engine::{ColumnFamily, Durability, KeyRange, WriteBatch};
 use skerry_storage::error::Error;
 use skerry_storage::raw::RawStore;
-use skerry_storage::storage::RequestContext;
 use skerry_storage::storage::destroyed_ranges::record_destroyed_ranges;
 use skerry_storage::txn::commands::delete_range::UnsafeDestroyRange;
 use skerry_storage::txn::{self, Result};
@@ -33,16 +31,8 @@ use super::store::StoreHandler;
 use super::txn::into_storage_error;
 use super::{KvService, Reply};
 
-/// How long the replicas may take to catch up before a range is destroyed. A replica without a leader never would.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Replicas that catch up concurrently.
-const CATCH_UP_CONCURRENCY: usize = 64;
-
-/// How long the deletion in one region may take. It is below the time limit of a call, so that the reason is reported.
+/// How long the leaders may take. It is below the time limit of a call, so that the reason is reported.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(50);
-/// Regions whose deletions are in flight at the same time.
-const DELETION_CONCURRENCY: usize = 4;
 
 impl KvService {
     /// Sets the client through which the service reaches leaders on other stores. Call it before the first request.
@@ -68,26 +58,17 @@ impl StoreHandler {
                 .map_err(|error| txn::Error::Invalid(error.to_string()))?;
             let raw_ranges = command.raw_ranges(self.txn.key_codec().version)?;
 
+            let Some(client) = self.client.get() else {
+                return Err(txn::Error::Invalid(
+                    "this store cannot reach other stores".to_string(),
+                ));
+            };
+
             call.wait_until_deletions_allowed(raw_store).await.map_err(incomplete_error)?;
-            let has_caught_up = self.catch_up(&command).await;
             self.destroy_raw_pairs(&command, raw_ranges, raw_store).await?;
 
-            // The raw pairs were dropped first, because a store that lags due to a full disk needs the space.
-            if !has_caught_up {
-                return self.delete_through_leaders(&command).await.map_err(incomplete_error);
-            }
-
-            let mut regions = self.storage.regions();
-            regions.retain(|region| command.overlaps(region));
-            let deletions: Vec<_> = regions
-                .into_iter()
-                .map(|region| self.delete_transactional_keys(&command, region))
-                .collect();
-            stream::iter(deletions)
-                .buffer_unordered(DELETION_CONCURRENCY)
-                .try_collect::<()>()
-                .await
-                .map_err(incomplete_error)
+            let client = client.with_deadline(DELETION_TIMEOUT);
+            client.delete_wire_range(&command.start, &command.end).await.map_err(incomplete_error)
         };
 
         finish(
@@ -95,34 +76,6 @@ impl StoreHandler {
             |()| UnsafeDestroyRangeResponse::default(),
             |region_error, error| UnsafeDestroyRangeResponse { region_error, error },
         )
-    }
-
-    /// Waits until the range's local replicas have applied all writes acknowledged before this call. Returns
-    /// `false` if one has not.
-    async fn catch_up(&self, command: &UnsafeDestroyRange) -> bool {
-        // An election or a split makes attempts fail for a short time, so retry.
-        let attempts = async {
-            while !self.try_to_catch_up(command).await {
-                tokio::time::sleep(CATCH_UP_RETRY_INTERVAL).await;
-            }
-        };
-        tokio::time::timeout(CATCH_UP_TIMEOUT, attempts).await.is_ok()
-    }
-
-    /// Makes a replica read on each local replica of the range, which waits until that replica has caught up with its
-    /// leader. Returns whether all reads have succeeded.
-    async fn try_to_catch_up(&self, command: &UnsafeDestroyRange) -> bool {
-        let version = self.txn.key_codec().version;
-        let regions = self.storage.regions().into_iter().filter(|region| command.overlaps(region));
-        let views = regions.map(|region| {
-            let context = RequestContext::for_local_leader(&region, self.store_id, version);
-            self.storage.async_snapshot(&RequestContext { replica_read: true, ..context })
-        });
-
-        stream::iter(views)
-            .buffer_unordered(CATCH_UP_CONCURRENCY)
-            .all(|view| std::future::ready(view.is_ok()))
-            .await
     }
 
     /// Drops the raw pairs in `ranges` from the data engine, without raft. Returns once the deletion is durable.
@@ -169,50 +122,10 @@ impl StoreHandler {
             .map_err(|_| Error::Unknown("the store stopped during the deletion".to_string()))?;
         Ok(result.map_err(Error::from)?)
     }
-
-    /// Deletes the whole range through raft. This is needed if a local replica lags, and so cannot tell which keys
-    /// exist.
-    async fn delete_through_leaders(&self, command: &UnsafeDestroyRange) -> Result<()> {
-        let lag_message = format!("a replica on {} is behind its leader", self.store_id);
-        let Some(client) = self.client.get() else { return Err(txn::Error::Invalid(lag_message)) };
-        let client = client.with_deadline(DELETION_TIMEOUT - CATCH_UP_TIMEOUT);
-
-        let UnsafeDestroyRange { start, end } = command;
-        let delete = async {
-            client.delete_transactional_range(start.clone(), end.clone()).await?;
-            client.delete_raw_wire_range(start.clone(), end.clone()).await
-        };
-        delete.await.map_err(|error| txn::Error::Invalid(format!("{lag_message}, and {error}")))
-    }
-
-    /// Has the leader of `region` delete its transactional keys in the range, if the local replica has any.
-    async fn delete_transactional_keys(
-        &self,
-        command: &UnsafeDestroyRange,
-        region: Arc<Region>,
-    ) -> Result<()> {
-        let context =
-            RequestContext::for_local_leader(&region, self.store_id, self.txn.key_codec().version);
-        let command = command.clone();
-        let engine = Arc::clone(&self.engine);
-        let search = move || command.deletion_for(&region, &*engine.view());
-        let Some(deletion) = self.txn.run_on_read_pool(search).await? else { return Ok(()) };
-
-        let Some(client) = self.client.get() else {
-            // A store without ports is the only store, so it leads the region itself.
-            let permit =
-                self.txn.permits().acquire(deletion.start.len() + deletion.end.len()).await;
-            return self.txn.delete_range(&context, &deletion, permit).await;
-        };
-        client
-            .delete_transactional_range(deletion.start, deletion.end)
-            .await
-            .map_err(|error| txn::Error::Invalid(error.to_string()))
-    }
 }
 
 /// Converts an error to text, because this call names no region, and its clients overlook a region error.
-fn incomplete_error(error: txn::Error) -> txn::Error {
+fn incomplete_error(error: impl std::fmt::Display) -> txn::Error {
     txn::Error::Invalid(format!(
         "the range is not completely destroyed; send the request again: {error}"
     ))

@@ -7,8 +7,7 @@ use futures_util::future::BoxFuture;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
 use skerry_proto::txn_status::{StatusError, StatusResult, TxnStatusClient};
-use skerry_raftstore::engine::keys::data_key;
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine};
+use skerry_raftstore::engine::{Durability, Engine};
 use skerry_storage::mvcc::{Changes, Key, Lock, LockKind};
 use skerry_storage::txn::resolver::ASYNC_COMMITS_MAX;
 
@@ -187,23 +186,6 @@ async fn a_replaced_cluster_only_lets_transactions_end() {
         assert_eq!(response.contains("was replaced"), is_new, "{name}: {response}");
         assert_eq!(world.writer.flush(), !is_new, "{name}");
     }
-}
-
-/// Callers rely on this, because the keys may be reused.
-#[tokio::test]
-async fn a_destroyed_range_does_not_come_back_after_a_power_cut() {
-    let mut world = World::new();
-    world.put("k", "v").await;
-    let is_there = |engine: &MemoryEngine| {
-        engine.get(ColumnFamily::Raw, &data_key(b"k")).expect("memory").is_some()
-    };
-    assert!(is_there(&world.engine.crash(0)));
-    let start_key = "a".into();
-    let end_key = "z".into();
-    let request = UnsafeDestroyRangeRequest { context: context(), start_key, end_key };
-    let reply = world.service.unsafe_destroy_range(Request::new(request)).await;
-    assert_eq!(reply.expect("a reply").into_inner(), UnsafeDestroyRangeResponse::default());
-    assert!(!is_there(&world.engine.crash(0)));
 }
 
 /// A client handles conflicting transactions: it scans for their locks, checks their status, and resolves the locks

@@ -3,11 +3,9 @@
 //! DeleteRange is a replicated write to one region. It removes the data, but keeps the outcomes of recent transactions,
 //! which may have keys outside the range ([`step`]).
 //!
-//! Clients send UnsafeDestroyRange to every store. For transactional keys, the store turns it into a DeleteRange for
-//! each of its regions. Raw pairs in the range are removed too, as in TiKV, which stores both kinds together. That part
-//! bypasses raft, and frees the space at once. The store first waits until the affected replicas
-//! ([`UnsafeDestroyRange::overlaps`]) have all acknowledged writes: one applied later would reappear after a leader
-//! change.
+//! Clients send UnsafeDestroyRange to every store, which turns it into a DeleteRange for each region of the range. Raw
+//! pairs in the range are deleted too, as in TiKV, which stores both kinds together. The store also drops its own raw
+//! pairs without raft, to free their space at once.
 //!
 //! Both also change the result of reads at earlier timestamps. So the scheduler first records them with a timestamp
 //! ([`DeletionLog`]), from which backups and exports learn what they have missed. The protocol is described in
@@ -15,17 +13,15 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use skerry_proto::codec::first_key_from;
 use skerry_proto::gcpb::RangeDeletion;
-use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::keys::{DataSpace, region_key};
-use skerry_raftstore::engine::{ColumnFamily, KeyRange, Operation, View, WriteBatch};
+use skerry_raftstore::engine::keys::DataSpace;
+use skerry_raftstore::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
 
 use crate::mvcc::Key;
 use crate::mvcc::key::split_version;
-use crate::storage::{ApiVersion, RegionView, clamp_to_region};
+use crate::storage::{ApiVersion, RegionView};
 use crate::txn::error::{Error, Result};
 use crate::txn::{check_range_start, encode_bound, encode_range, range_in_region};
 
@@ -101,16 +97,6 @@ pub struct UnsafeDestroyRange {
 }
 
 impl UnsafeDestroyRange {
-    /// Whether `region` can contain transactional or raw keys of this range.
-    pub fn overlaps(&self, region: &Region) -> bool {
-        let start = encode_bound(&self.start);
-        let end = encode_bound(&self.end);
-        let transactional = KeyBounds::new(&start, &end);
-        let raw = KeyBounds::new(&self.start, &self.end);
-        let region = region.bounds();
-        region.overlaps(&transactional) || region.overlaps(&raw)
-    }
-
     /// Returns the ranges of raw pairs to destroy ([`skerry_raftstore::engine::Engine::destroy_range`]) before
     /// replying. Both ends are required: an open range would destroy unrelated data.
     pub fn raw_ranges(&self, version: ApiVersion) -> Result<Vec<KeyRange>> {
@@ -137,26 +123,6 @@ impl UnsafeDestroyRange {
     /// Returns the range as data keys of the transactional key space.
     pub fn transactional_range(&self) -> KeyRange {
         encode_range(&self.start, &self.end)
-    }
-
-    /// Returns the deletion of the transactional keys in `region`, or `None` if `view` has none there.
-    pub fn deletion_for(&self, region: &Region, view: &dyn View) -> Result<Option<DeleteRange>> {
-        let start = encode_bound(&self.start);
-        let end = encode_bound(&self.end);
-        let range = clamp_to_region(region, DataSpace::Main, &KeyBounds::new(&start, &end));
-        let Some(range) = range.filter(|range| !range.is_empty()) else { return Ok(None) };
-
-        for family in [ColumnFamily::Lock, ColumnFamily::Write] {
-            if view.cursor(family, &range)?.seek_to_first()? {
-                let user_key =
-                    |key: &[u8]| first_key_from(region_key(key).unwrap_or_default()).into();
-                return Ok(Some(DeleteRange {
-                    start: user_key(&range.start),
-                    end: user_key(&range.end),
-                }));
-            }
-        }
-        Ok(None)
     }
 }
 
