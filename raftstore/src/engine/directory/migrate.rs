@@ -86,9 +86,10 @@ pub(super) fn open(
         }
     };
 
-    // A log that the manifest does not name is an unfinished copy, or the original of a finished migration.
-    remove(&directory.log_path(unused))?;
+    // A log that the manifest does not name is an unfinished copy, or the original of a finished migration. That
+    // holds only if the named log exists: with an outdated manifest, the other one is the only log.
     check_log_exists(directory, current)?;
+    remove(&directory.log_path(unused))?;
 
     if configured != current {
         migrate_log(directory, opener, configured, on_stage)?;

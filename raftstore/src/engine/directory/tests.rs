@@ -366,6 +366,28 @@ fn a_used_store_never_starts_without_its_log() {
 }
 
 #[test]
+fn an_outdated_manifest_does_not_get_the_only_log_deleted() {
+    let root = tempfile::tempdir().expect("a directory");
+    let (directory, log) = open_log(root.path(), true).expect("opens");
+    fs::write(directory.data_path().join("CURRENT"), "MANIFEST-000001\n").expect("write");
+    directory.ensure_identity(FULL).expect("identity");
+    fill(&*log);
+    drop((log, directory));
+
+    let manifest = root.path().join(MANIFEST);
+    let outdated = fs::read(&manifest).expect("read");
+    open_log(root.path(), false).expect("moves");
+    let current = fs::read(&manifest).expect("read");
+
+    fs::write(&manifest, outdated).expect("write");
+    assert!(open_log(root.path(), false).is_err());
+
+    fs::write(&manifest, current).expect("write");
+    let (_directory, log) = open_log(root.path(), false).expect("opens");
+    assert_filled(&*log);
+}
+
+#[test]
 fn a_part_of_another_stores_directory_is_refused() {
     let root = tempfile::tempdir().expect("a directory");
     let purpose = DirectoryPurpose::replicated_store(&with_log(true));
