@@ -9,7 +9,7 @@ use crate::persist::Change;
 use crate::state::backup::{RestoreRecord, STANDBY_RESTORE};
 use crate::state::moment::Moment;
 pub use crate::state::records::Alarm;
-use crate::state::records::Record;
+use crate::state::records::{LOST_MAJORITY, OLD_SCHEDULER, REBUILT_SCHEDULER, Record};
 
 /// The most alarms that other processes may report. Every health response carries all alarms.
 pub(super) const ALARMS_MAX: usize = 256;
@@ -17,6 +17,13 @@ pub(super) const ALARMS_MAX: usize = 256;
 const ALARM_BYTES_MAX: usize = 8 << 10;
 
 impl Cluster {
+    /// Whether the scheduler may have lost changes, and no operator has checked its state since. Its settings and
+    /// barriers may then keep less than was meant, so old versions and backups are not deleted automatically.
+    pub(super) fn may_have_lost_state(&self) -> bool {
+        let names = [OLD_SCHEDULER, LOST_MAJORITY, REBUILT_SCHEDULER];
+        names.iter().any(|name| self.records.alarms.contains_key(*name))
+    }
+
     /// Returns the saved alarms, followed by one for each interrupted restore.
     pub fn alarms(&self, now: Moment) -> Vec<Alarm> {
         let restore_alarms = self.interrupted_restores(now).map(|(name, restore)| Alarm {

@@ -97,6 +97,7 @@ impl Cluster {
             standby: records.standby.clone(),
             replaced: records.replaced.clone(),
             restores: records.restores.clone(),
+            may_be_outdated: self.may_have_lost_state(),
             last_range_deletion_ts: self.range_deletions.keys().next_back().copied().unwrap_or(0),
         }
     }
@@ -131,7 +132,7 @@ impl Cluster {
             BackupChange::SaveWindow(window) => vec![Record::RecoveryWindow(Some(window))],
             BackupChange::ForgetLog => vec![Record::BackupLog(None)],
             BackupChange::TakeOverStandby { standby, .. } | BackupChange::SaveStandby(standby) => {
-                vec![Record::Standby(Some(standby))]
+                self.save_standby(standby)?
             }
             BackupChange::EndStandby { .. } => vec![Record::Standby(None)],
             BackupChange::SaveRestore { name, record } => self.save_restore(name, record, now)?,
@@ -219,6 +220,16 @@ impl Cluster {
             BackupChange::ConfirmMove => self.records.ownership.moved_after.is_some(),
             _ => true,
         }
+    }
+
+    fn save_standby(&self, standby: StandbyRecord) -> Result<Vec<Record>> {
+        let must_check = self.records.standby.as_ref().is_some_and(|saved| saved.checks_promotion);
+        if must_check && !standby.checks_promotion {
+            return Err(invalid(
+                "this `skerry` is too old for this standby, and could erase it after a promotion; upgrade it",
+            ));
+        }
+        Ok(vec![Record::Standby(Some(standby))])
     }
 
     fn set_backup_schedule(&self, schedule: BackupSchedule) -> Result<Vec<Record>> {

@@ -158,9 +158,14 @@ impl Cluster {
                 let reason = format!("region {region_id} has not reported to the scheduler");
                 Some(ReleaseResponse::Waiting { left: regions.len() + 1, reason })
             }
-            None => {
-                self.release_blocker(store, &regions, now).filter(|_| !store_record.is_tombstone())
-            }
+            None if store_record.is_tombstone() => None,
+            None => self.release_blocker(store, &regions, now).or_else(|| {
+                // For a whole store, only the regions' own reports prove that none has moved there unnoticed.
+                let is_about_to_wipe = request.replicas.is_none() && regions.is_empty();
+                let reason = "some keys are in no region that has reported".to_string();
+                (is_about_to_wipe && !self.regions.are_all_keys_reported())
+                    .then_some(ReleaseResponse::Waiting { left: 1, reason })
+            }),
         };
         self.record_corruption(store, request, blocker.as_ref(), now);
         if let Some(response) = blocker {

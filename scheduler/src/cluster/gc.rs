@@ -366,7 +366,8 @@ impl Cluster {
             0 => now.since(self.started_at) >= interval,
             txn => target_ms >= Ts::from(txn).physical_ms().saturating_add(milliseconds(interval)),
         };
-        round.is_requested || (has_interval_passed && !life_time.is_zero())
+        round.is_requested
+            || (has_interval_passed && !life_time.is_zero() && !self.may_have_lost_state())
     }
 
     /// Advances collection: raises the txn safe point when due, starts a round if it has risen for any reason, and

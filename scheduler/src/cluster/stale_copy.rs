@@ -25,11 +25,11 @@ use super::{Cluster, Decision};
 use crate::persist::Change;
 use crate::planted::planted_bug;
 use crate::recovery::rebuild::{ID_MARGIN, assume_deleted_before, lost_keyspace};
+use crate::state::backup::{STANDBY_RESTORE, StandbyRecord};
 use crate::state::ids::ID_MAX;
 use crate::state::moment::{Moment, WALL_MS_MAX};
+use crate::state::records::{LOST_MAJORITY, OLD_SCHEDULER, Record};
 use crate::{Error, Result};
-
-const ALARM_NAME: &str = "old-scheduler";
 
 /// Covers the timestamps that were issued in the few heartbeats after the last watermark that a store has saved.
 const TIMESTAMP_MARGIN_MS: u64 = 10_000;
@@ -101,13 +101,14 @@ impl Cluster {
         self.inherited_watermark_ms = self.inherited_watermark_ms.max(floor_ms);
 
         let alarm = Alarm {
-            name: ALARM_NAME.to_string(),
+            name: OLD_SCHEDULER.to_string(),
             title: "The scheduler was started from an old copy of its data directory".to_string(),
             advice: format!(
                 "Store {} has seen a later state. The stores keep their keys, and ids and timestamps go on above the \
                  old ones. \
                  Check settings, placement rules, removed stores and the backup schedule: changes since the copy are \
-                 lost. Newer keyspaces are disabled, and named recovered-ID. If no copy was put back, check its disk.",
+                 lost. Newer keyspaces are disabled, and named recovered-ID. A restore or import that was under way \
+                 cannot be resumed. If no copy was put back, check its disk.",
                 store.get()
             ),
         };
@@ -123,6 +124,17 @@ impl Cluster {
             changes.push(Change::TxnSafePoint(report.safe_point));
         }
 
+        // A restore may have ended since, and resuming it would overwrite what clients have written after that.
+        let restores = self.records.restores.keys().filter(|name| *name != STANDBY_RESTORE);
+        changes.extend(restores.map(|name| Change::Record(Record::Restore(name.clone(), None))));
+
+        // The cluster may have been promoted since, or have become a standby, which must stay closed to clients.
+        let standby = match &self.records.standby {
+            Some(standby) => Some(StandbyRecord { checks_promotion: true, ..standby.clone() }),
+            None => report.was_standby.then(|| StandbyRecord::without_progress(floor_ms)),
+        };
+        changes.extend(standby.map(|standby| Change::Record(Record::Standby(Some(standby)))));
+
         changes.push(self.record_lost_stamps(floor_ms));
         changes.extend(self.raise_alarm(&alarm).changes);
         Ok(Decision { response: Some(alarm), changes })
@@ -130,7 +142,8 @@ impl Cluster {
 
     /// Whether there may be keyspaces that this scheduler has forgotten.
     pub(super) fn may_lack_keyspaces(&self) -> bool {
-        self.has_keyspaces() && self.records.alarms.contains_key(ALARM_NAME)
+        let is_raised = |name| self.records.alarms.contains_key(name);
+        self.has_keyspaces() && (is_raised(OLD_SCHEDULER) || is_raised(LOST_MAJORITY))
     }
 
     /// Returns the change that restores the next forgotten keyspace, if any. Such a keyspace is recognised by the

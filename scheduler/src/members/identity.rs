@@ -21,7 +21,8 @@ use skerry_raftstore::store::bootstrap::bootstrap;
 use super::group::{EPOCH, REGION};
 use crate::persist::{self, Change, Layout};
 use crate::recovery::rebuild::{TIMESTAMP_MARGIN_MS, assume_deleted_before};
-use crate::state::records::{Alarm, Record};
+use crate::state::backup::STANDBY_RESTORE;
+use crate::state::records::{Alarm, LOST_MAJORITY, Record};
 use crate::{Error, Result};
 
 /// The key of the identity. It sorts above raftstore's keys, and below the rows of a single scheduler.
@@ -127,6 +128,20 @@ impl MemberRecovery {
                 Change::LastLeader(..) | Change::SilentSince(..) | Change::TemporarySettings(_)
             )
         });
+
+        // A restore may have ended since, and resuming it would overwrite what clients have written after that.
+        rows.retain(|row| match row {
+            Change::Record(Record::Restore(name, _)) => name == STANDBY_RESTORE,
+            _ => true,
+        });
+
+        // A standby may have been promoted since.
+        for row in &mut rows {
+            if let Change::Record(Record::Standby(Some(standby))) = row {
+                standby.checks_promotion = true;
+            }
+        }
+
         rows.extend([
             Change::MemberList(member_list),
             Change::IdBound(id_bound),
@@ -152,11 +167,12 @@ impl MemberRecovery {
 
 fn alarm_row() -> Change {
     let alarm = Alarm {
-        name: "lost-majority".to_string(),
+        name: LOST_MAJORITY.to_string(),
         title: "The scheduler was recovered from one member, and may have lost changes".to_string(),
         advice: "Check the backup schedule with `skerry ctl backup status`. If its location is refused, back up to a \
                  NEW location, and keep the old one for restores. Check placement rules and removed stores. Compare \
-                 quotas, online settings and keyspaces with `skerry ctl --json backup describe LOCATION`."
+                 quotas, online settings and keyspaces with `skerry ctl --json backup describe LOCATION`. A restore \
+                 or import that was under way cannot be resumed."
             .to_string(),
     };
     Change::Record(Record::Alarm(alarm.name.clone(), Some(alarm)))

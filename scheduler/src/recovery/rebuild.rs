@@ -36,7 +36,7 @@ use crate::state::backup::{ReplacedRecord, StandbyRecord};
 use crate::state::ids::ID_MAX;
 use crate::state::keyspace::{DEFAULT_ID, default_keyspace};
 use crate::state::moment::WALL_MS_MAX;
-use crate::state::records::{Alarm, Record};
+use crate::state::records::{Alarm, REBUILT_SCHEDULER, Record};
 use crate::{Error, Result};
 
 /// Margin for ids that no store has seen: those issued to clients or reserved in a batch.
@@ -191,7 +191,7 @@ fn fence_rows(reports: &[StoreRecoveryInfo], now_ms: u64) -> Vec<Change> {
 
 fn alarm_row() -> Change {
     let alarm = Alarm {
-        name: "rebuilt-scheduler".to_string(),
+        name: REBUILT_SCHEDULER.to_string(),
         title: "The scheduler was rebuilt from the stores, and has lost any backup schedule".to_string(),
         advice: "No key is lost. Check `skerry ctl upgrade status`, and schedule backups to a NEW location; keep the \
                  old one for restores. Quotas, online settings and the names of keyspaces are lost too: \

@@ -50,6 +50,8 @@ pub struct BackupState {
     /// The timestamp of the newest range deletion, or 0 if there is none. A forced recovery records one for all that it
     /// may have lost.
     pub last_range_deletion_ts: u64,
+    /// Whether an alarm says that the scheduler may have lost changes, such as a longer retention of the schedule.
+    pub may_be_outdated: bool,
 }
 
 /// Where and how often the cluster backs itself up.
@@ -67,6 +69,31 @@ pub struct BackupSchedule {
     /// Whether all changes between the backups are copied too.
     #[serde(default)]
     pub has_log: bool,
+    /// Whether a probe has marked the location as one that all schedulers share. Version 0.2.0 made no probes.
+    #[serde(default)]
+    pub is_probed: bool,
+}
+
+/// Asks one scheduler for a step of the test that all of them see the same location.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LocationProbe {
+    pub url: String,
+    pub key_file: Option<PathBuf>,
+    /// A random number that names the probe's file.
+    pub id: u64,
+    pub step: ProbeStep,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProbeStep {
+    /// Writes the file, and creates the location if it is a missing directory.
+    Create,
+    /// Reads the file that another scheduler has created, and writes it again.
+    Check,
+    /// Marks the location as shared, after all schedulers have checked it.
+    Confirm,
+    Remove,
 }
 
 /// The last attempt at a scheduled backup.
@@ -166,6 +193,10 @@ pub struct StandbyRecord {
     pub log: LogStatus,
     /// Where the next command resumes. Only that command interprets it.
     pub progress: Value,
+    /// Whether the writer looks for the stores' record of a promotion before it erases anything, which version 0.2.0
+    /// does not. Once this is set, it is required of all writers. A scheduler that has lost state sets it too.
+    #[serde(default)]
+    pub checks_promotion: bool,
 }
 
 /// A standby of this cluster was promoted, so this cluster accepts no more writes.
@@ -279,10 +310,10 @@ impl BackupStatus {
 }
 
 impl StandbyRecord {
-    /// Returns the record of a rebuilt scheduler, which knows only that its cluster is a standby.
+    /// Returns the record of a scheduler that knows only from its stores that its cluster is a standby.
     pub fn without_progress(now_ms: u64) -> StandbyRecord {
-        let error = "its scheduler was rebuilt, and has lost its position in the log. Add --restart --force to the \
-                     command that follows; if the location is lost too, run `skerry ctl backup promote --as-is --force`";
+        let error = "its scheduler has lost its position in the log. Add --restart --force to the command that \
+                     follows; if the location is lost too, run `skerry ctl backup promote --as-is --force`";
         let log = LogStatus {
             url: UNKNOWN_LOCATION.into(),
             reached_ms: now_ms,
@@ -290,7 +321,13 @@ impl StandbyRecord {
             ..LogStatus::default()
         };
         // No command has this id, so one that is still running is deposed.
-        StandbyRecord { writer: u64::MAX, version: 0, log, progress: Value::Null }
+        StandbyRecord {
+            writer: u64::MAX,
+            version: 0,
+            log,
+            progress: Value::Null,
+            checks_promotion: true,
+        }
     }
 
     pub fn has_progress(&self) -> bool {
@@ -299,7 +336,7 @@ impl StandbyRecord {
 }
 
 impl ReplacedRecord {
-    /// Returns the record of a rebuilt scheduler, which knows only that its cluster was replaced.
+    /// Returns the record of a scheduler that knows only from its stores that its cluster was replaced.
     pub fn by_unknown_standby() -> ReplacedRecord {
         ReplacedRecord { url: UNKNOWN_LOCATION.into(), by_cluster_id: 0 }
     }

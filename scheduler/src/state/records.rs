@@ -16,6 +16,11 @@ use super::events::EventLog;
 use super::history::{Ownership, Timeline};
 use super::links::SavedFaults;
 
+/// The names of the alarms of a scheduler that may have lost its latest state.
+pub(crate) const OLD_SCHEDULER: &str = "old-scheduler";
+pub(crate) const LOST_MAJORITY: &str = "lost-majority";
+pub(crate) const REBUILT_SCHEDULER: &str = "rebuilt-scheduler";
+
 /// A problem that health reports as a fault until an operator disarms it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alarm {

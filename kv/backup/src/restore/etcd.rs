@@ -485,6 +485,14 @@ fn staging_name(replaced: &EtcdTenantInfo) -> String {
 async fn delete_replacement(cluster: &dyn Admin, replaced: &EtcdTenantInfo) -> Result<()> {
     for tenant in cluster.etcd_tenants().await? {
         if tenant.replaces == Some(replaced.id) && tenant.state != EtcdTenantState::Deleting {
+            // The scheduler may have lost the record of the switch. Only a response of the old tenant itself proves
+            // that its clients' data is still there, and not in the replacement.
+            cluster.is_tenant_loading(replaced.id).await.map_err(|error| {
+                error.with_advice(format!(
+                    "The tenant {} may have taken its place, so it is kept",
+                    tenant.name
+                ))
+            })?;
             cluster.delete_tenant(&tenant.name).await?;
         }
     }

@@ -378,6 +378,7 @@ impl StandbyWriter {
             version: self.version,
             log: self.log.clone(),
             progress: json!(self.progress),
+            checks_promotion: true,
         }
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! A *survey* asks every surviving store to list its replicas. An *order* is one step of the plan, for one store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
@@ -19,7 +19,6 @@ use skerry_proto::repairpb::{Inventory, Order, RebuildRequest, Receiver};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::KeyRange;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::responses::StoreInfo;
 use skerry_scheduler::recovery::majority::{RecoveryPlan, RecoveryPlanner, Survivor};
 use skerry_server::scheduler_client::SchedulerClient;
 
@@ -71,16 +70,14 @@ pub(super) async fn run(
 ) -> Result<CommandOutput> {
     let Arguments { lost, empty, yes } = arguments;
 
-    // Fail early if a store id is unknown.
-    for id in &lost {
-        http.get::<StoreInfo>(&paths::with_parameter(paths::STORE, id)).await?;
-    }
-
     let stores = SurvivingStores::connect(scheduler, &lost).await?;
     let known_regions = scheduler.scan_regions(b"", i32::MAX).await?;
     let known_regions: Vec<Region> =
         known_regions.into_iter().filter_map(|info| info.region).collect();
     let plan = RecoveryPlanner::new(&stores.survey_until_stable().await?).plan();
+    let known_stores = http.all_stores().await?.iter().map(|info| info.store.id).collect();
+    check_stores_accounted_for(&plan, &known_stores, &lost)?;
+
     let mut output =
         describe_plan(&plan, &known_regions, empty, region_keys::formatter(scheduler).await?);
     if !yes {
@@ -89,7 +86,7 @@ pub(super) async fn run(
     }
 
     // Ban the lost stores first, so that their old replicas cannot return beside the rebuilt regions.
-    for id in &lost {
+    for id in lost.iter().filter(|id| known_stores.contains(id)) {
         http.post(&paths::with_parameter(paths::STORE_LOST, id), &()).await?;
     }
 
@@ -104,6 +101,27 @@ pub(super) async fn run(
 
     output.text += "Done: every region has a leader. Add stores if replicas are missing: `skerry ctl health`.\n";
     Ok(output)
+}
+
+/// Checks that no store is taken for lost only because the scheduler has forgotten it, and that all `lost` ones exist.
+fn check_stores_accounted_for(
+    plan: &RecoveryPlan,
+    known: &BTreeSet<u64>,
+    lost: &[u64],
+) -> Result<()> {
+    let regions = plan.survivors.iter().filter_map(|survivor| survivor.replica.region.as_ref());
+    let named: BTreeSet<u64> =
+        regions.flat_map(|region| &region.peers).map(|peer| peer.store_id).collect();
+
+    if let Some(id) = lost.iter().find(|id| !known.contains(id) && !named.contains(id)) {
+        return Err(Error(format!("there is no store {id}")));
+    }
+    if let Some(id) = named.difference(known).find(|id| !lost.contains(id)) {
+        return Err(Error(format!(
+            "store {id} has replicas, but the scheduler does not know it; start it, or add it to --lost"
+        )));
+    }
+    Ok(())
 }
 
 impl SurvivingStores<'_> {
@@ -303,4 +321,29 @@ fn describe_survivor(survivor: &Survivor, known_regions: &[Region]) -> RangeOutc
         "much: this replica has missed a split, merge or move".to_string()
     };
     RangeOutcome { region: region.id.to_string(), rebuilt_from, possible_loss }
+}
+
+#[cfg(test)]
+mod tests {
+    use skerry_proto::metapb::{Peer, RegionEpoch};
+    use skerry_proto::repairpb::Replica;
+
+    use super::*;
+
+    #[test]
+    fn a_store_that_the_scheduler_has_forgotten_must_be_named_as_lost() {
+        let peers = [1, 2, 3].map(|id| Peer { id, store_id: id, ..Peer::default() });
+        let region_epoch = Some(RegionEpoch { conf_ver: 3, version: 1 });
+        let region = Region { id: 9, region_epoch, peers: peers.into(), ..Region::default() };
+        let replica = Replica { region: Some(region), ..Replica::default() };
+        let inventory = Inventory { store_id: 1, replicas: vec![replica] };
+        let plan = RecoveryPlanner::new(&[inventory]).plan();
+        let check = |lost: &[u64]| {
+            check_stores_accounted_for(&plan, &[1, 2].into(), lost).map_err(|error| error.0)
+        };
+
+        assert!(check(&[2]).unwrap_err().starts_with("store 3 has replicas"));
+        assert_eq!(check(&[2, 3]), Ok(()));
+        assert_eq!(check(&[2, 3, 4]), Err("there is no store 4".to_string()));
+    }
 }

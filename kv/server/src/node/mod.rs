@@ -21,6 +21,7 @@
 //! `a_server_that_stops_waits_for_seconds_for_what_does_not_end`.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -238,6 +239,8 @@ impl Node {
         // Load the saved fence before joining, so that it cannot overwrite the scheduler's newer one.
         let quotas = &engines.sources.quotas;
         let fence = FenceFile::load(engines.directory.path(), scheduler.fence(), quotas, &logger);
+        let was_standby = scheduler.fence().standby_writer() != 0;
+        engines.sources.was_standby.store(was_standby, Ordering::Relaxed);
         let (stopping, _) = watch::channel(false);
 
         let joining =

@@ -2,6 +2,7 @@
 //! corresponding part of the response: the [watermark](super::generation), the quotas and the cluster's time.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -66,6 +67,9 @@ pub(super) struct ReportSources {
     /// The regions that the scrubber has found inconsistent.
     pub(super) inconsistent_regions: InconsistentRegions,
     pub(super) quotas: Arc<Quotas>,
+    /// Whether the cluster was a standby at the last heartbeat. Unlike the fence, this does not change when the store
+    /// registers with a scheduler that has not yet noticed its own rollback.
+    pub(super) was_standby: Arc<AtomicBool>,
     pub(super) oldest_lock: oldest_lock::SharedOldestLock,
     /// When the store started, in Unix milliseconds. In a playground or an application, its process may be much older.
     pub(super) started_ms: u64,
@@ -90,6 +94,7 @@ impl ReportSources {
             generation: Generation::load(directory),
             inconsistent_regions: InconsistentRegions::default(),
             quotas: Arc::default(),
+            was_standby: Arc::default(),
             oldest_lock: Arc::default(),
             dialer,
         }
@@ -112,6 +117,7 @@ impl ReportSources {
             inconsistent_regions,
             oldest_lock: self.oldest_lock.lock().clone(),
             links: store.link_stats().iter().map(summarise_link).collect(),
+            was_standby: self.was_standby.load(Ordering::Relaxed),
         }
     }
 
@@ -123,6 +129,7 @@ impl ReportSources {
         if let Some(quotas) = &response.quotas {
             self.quotas.set(quotas.clone());
         }
+        self.was_standby.store(response.standby_writer != 0, Ordering::Relaxed);
 
         // TiKV's PD does not send its time, so fall back to the local clock.
         let now_ms = response.now_ms.unwrap_or_else(|| self.clock.steady_ms());
@@ -150,6 +157,7 @@ mod tests {
             generation: Generation::load(directory.path()),
             inconsistent_regions: InconsistentRegions::default(),
             quotas: Arc::default(),
+            was_standby: Arc::default(),
             oldest_lock: Arc::default(),
             dialer: Dialer::default(),
         };

@@ -1,5 +1,8 @@
 //! The conditions of the calls that change the records of backups, restores and standbys.
 
+use skerry_proto::nodepb::StoreReport;
+use skerry_proto::types::StoreId;
+
 use super::fixture::{Fixture, at};
 use crate::cluster::backups::BackupChange;
 use crate::state::backup::{
@@ -116,4 +119,51 @@ fn an_interrupted_restore_is_an_alarm_until_it_ends_or_is_disarmed() {
     assert_eq!(fixture.cluster.alarms(at(30)), alarms, "it was interrupted again");
     fixture.change(BackupChange::EndRestore { name: "a".into() });
     assert!(fixture.cluster.alarms(at(30)).is_empty());
+}
+
+#[test]
+fn a_rolled_back_scheduler_resumes_no_restore_and_expires_no_backup() {
+    let mut fixture = Fixture::new();
+    fixture.change(save_restore("a"));
+    fixture.change(save_restore(STANDBY_RESTORE));
+    assert!(!fixture.cluster.backup_state().may_be_outdated);
+
+    discover_rollback(&mut fixture, true);
+    let state = fixture.cluster.backup_state();
+    assert!(state.may_be_outdated);
+    assert!(state.restores.keys().eq([STANDBY_RESTORE]), "a standby has its own proof");
+
+    fixture.decide(|cluster| Ok(cluster.disarm_alarms(at(0)))).unwrap();
+    assert!(!fixture.cluster.backup_state().may_be_outdated);
+}
+
+fn discover_rollback(fixture: &mut Fixture, was_standby: bool) {
+    let report = StoreReport { id_max: 1_000_000, was_standby, ..StoreReport::default() };
+    fixture.decide(|cluster| cluster.recover_from_stale_copy(StoreId::new(1), &report)).unwrap();
+}
+
+#[test]
+fn a_rolled_back_scheduler_refuses_a_writer_that_would_overlook_a_promotion() {
+    let mut fixture = Fixture::new();
+    assert!(
+        fixture.change(BackupChange::TakeOverStandby { previous: None, standby: standby(5, 1) })
+    );
+    discover_rollback(&mut fixture, false);
+
+    let mut take_over = |checks_promotion| {
+        let standby = StandbyRecord { checks_promotion, ..standby(6, 2) };
+        let change = BackupChange::TakeOverStandby { previous: Some((5, 1)), standby };
+        fixture.decide(|cluster| cluster.change_backups(change, at(0)))
+    };
+    assert!(take_over(false).unwrap_err().to_string().contains("too old"));
+    assert!(take_over(true).unwrap());
+}
+
+#[test]
+fn a_rolled_back_scheduler_learns_from_a_store_that_the_cluster_is_a_standby() {
+    for was_standby in [false, true] {
+        let mut fixture = Fixture::new();
+        discover_rollback(&mut fixture, was_standby);
+        assert_eq!(fixture.cluster.backup_state().standby.is_some(), was_standby);
+    }
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::gc::{Barrier, BarrierName, GcPhase, GcReport};
+use skerry_proto::nodepb::StoreReport;
 use skerry_proto::types::Ts;
 
 const DAY_SECONDS: u64 = 24 * 3_600;
@@ -98,6 +99,20 @@ impl World {
     fn ten_minutes_ago(&self) -> u64 {
         Ts::compose(self.0.now().wall_ms - 600_000, 0).get()
     }
+}
+
+#[test]
+fn no_round_begins_until_a_rollback_of_the_scheduler_is_acknowledged() {
+    let mut world = World::new();
+    let from_later_state = StoreReport { id_max: 1_000_000, ..StoreReport::default() };
+    world.decide(|cluster, _| cluster.recover_from_stale_copy(StoreId::new(1), &from_later_state));
+
+    world.pass(3_600);
+    assert_eq!(world.marks(), (0, 0));
+
+    world.decide(|cluster, now| Ok(cluster.disarm_alarms(now)));
+    world.pass(1);
+    assert_eq!(world.marks().0, world.ten_minutes_ago());
 }
 
 #[test]

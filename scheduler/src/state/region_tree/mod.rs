@@ -471,6 +471,18 @@ impl RegionTree {
         self.reported_count
     }
 
+    /// Whether every key lies in a region with a known leader. This visits all regions.
+    pub fn are_all_keys_reported(&self) -> bool {
+        let mut key = &b""[..];
+        while let Some(record) = self.by_key(key).filter(|record| record.leader.is_some()) {
+            key = &record.region.end_key;
+            if key.is_empty() {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Returns up to `limit` regions whose id is greater than `id`, in the order of their ids.
     pub fn iter_after(
         &self,

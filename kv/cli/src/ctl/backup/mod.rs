@@ -482,5 +482,6 @@ fn build_schedule(
         // `set_schedule` fills in the current time.
         set_ms: 0,
         has_log,
+        is_probed: false,
     })
 }
