@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use futures_util::TryStreamExt as _;
 use skerry_proto::types::Ts;
 use skerry_scheduler::state::backup::VerifiedObjects;
 
@@ -11,7 +12,7 @@ use super::request::{RestorePoint, RestoreRequest, TenantSelection};
 use super::tracker::RestoreProgress;
 use crate::error::{Error, Result};
 use crate::inspect::inspect;
-use crate::log::{Replay, SegmentHeader};
+use crate::log::{Replay, SegmentHeader, referenced_files};
 use crate::manifest::{ClusterMetadata, Manifest};
 use crate::moment::first_backup_since;
 use crate::repository::Repository;
@@ -209,11 +210,36 @@ async fn find_in_log(
         && let Ok(Some(replay)) = Replay::from_backup(repository, &earlier, at).await
         && let [[_, end]] = repository.log_periods(&[earlier.ts]).await?[..]
         && end >= replay.ts.max(backup.ts)
+        && is_intact(repository, &earlier, replay).await?
     {
         return Ok(Some((earlier, replay)));
     }
 
     Ok(Replay::from_backup(repository, &backup, at).await?.map(|replay| (backup, replay)))
+}
+
+/// Whether the files of `backup` and of `replay` seem intact. The next backup may have been made to repair them.
+async fn is_intact(repository: &Repository, backup: &Manifest, replay: Replay) -> Result<bool> {
+    let check = async {
+        let listing = repository.data_files().await?;
+        repository.check_present(backup.files().collect(), &listing).await?;
+        for file in repository.changed_files(backup, &listing).await? {
+            repository.read_verified(file).await?;
+        }
+
+        let mut segments = repository.segments(replay.from.first..=replay.last);
+        while let Some((_, entries)) = segments.try_next().await? {
+            for file in referenced_files(&entries)? {
+                repository.read_verified(&file).await?;
+            }
+        }
+        Ok(())
+    };
+
+    match check.await {
+        Err(Error::Corrupted { .. }) => Ok(false),
+        result => result.map(|()| true),
+    }
 }
 
 /// Returns a backup and the replay from it to `revision` of the tenant that was called `name` at the timestamp `at`.
