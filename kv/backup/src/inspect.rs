@@ -32,6 +32,9 @@ use crate::repository::{FileMeta, Listing, Repository};
 const READ_CONCURRENCY: usize = 4;
 /// How many backups are tried, newest first. Backups share their files, so a lost file usually damages all of them.
 const BACKUPS_TRIED_MAX: usize = 10;
+/// The files of a new segment are read if they are no larger than this together. Larger ones could keep an inspection
+/// from ending in time.
+const SEGMENT_FILES_READ_BYTES_MAX: u64 = 16 << 20;
 
 /// The result of [`inspect`].
 #[derive(Debug, Default)]
@@ -137,7 +140,11 @@ impl Inspector<'_> {
 
             let segment_files = referenced_files(&entries)?;
             let written_ms = listing.get(&header.number).map_or(0, |segment| segment.modified_ms);
-            self.check_files(&segment_files, files, written_ms).await?;
+
+            // A file may have been overwritten before its segment was written, which only a read reveals.
+            let file_bytes: u64 = segment_files.iter().map(|file| file.stored_bytes).sum();
+            let since_ms = if file_bytes <= SEGMENT_FILES_READ_BYTES_MAX { 0 } else { written_ms };
+            self.check_files(&segment_files, files, since_ms).await?;
             if header.ts > ts_max {
                 return Ok(());
             }
