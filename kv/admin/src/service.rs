@@ -8,21 +8,26 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use skerry_backup::probe::run_step;
 use skerry_backup::service::{report_failure, run};
 use skerry_base::time;
 use skerry_net::Dialer;
 use skerry_scheduler::leader_state::LeaderState;
+use skerry_scheduler::state::backup::{LocationProbe, ProbeStep};
 use slog::{Logger, warn};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::cluster::{AdminClient, open_or_create_location};
+use crate::cluster::{AdminClient, open_location, open_or_create_location};
 
 /// How often a scheduler checks whether it is the leader and has a backup schedule.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before a service that has failed is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
+/// How long a step of a probe may take. The client of an object store would retry for minutes.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The task that runs scheduled backups, as a client of the scheduler in the same process.
 #[derive(Clone)]
@@ -89,9 +94,42 @@ impl BackupService {
         };
 
         // The object store's client panics on some settings. Such a schedule must not crash each new leader in turn.
-        let Err(_panic) = AssertUnwindSafe(run(&cluster, &open_or_create_location, &self.logger))
-            .catch_unwind()
-            .await;
+        let Err(_panic) =
+            AssertUnwindSafe(run(&cluster, &open_location, &self.logger)).catch_unwind().await;
         report_failure(&cluster, "it panicked; see the scheduler's log").await;
     }
+}
+
+/// Takes a step of a [probe](skerry_backup::probe) for this scheduler, whether or not it leads.
+pub fn probe_location(probe: LocationProbe) -> BoxFuture<'static, skerry_scheduler::Result<()>> {
+    // A share that does not respond blocks the thread that opens it.
+    let (sender, receiver) = oneshot::channel();
+    let url = probe.url.clone();
+    time::spawn("skerry-backup", move || {
+        let _ = sender.send(run_probe_step(&probe));
+    });
+
+    Box::pin(async move {
+        let reason = match timeout(PROBE_TIMEOUT, receiver).await {
+            Ok(Ok(Ok(()))) => return Ok(()),
+            Ok(Ok(Err(error))) => error.to_string(),
+            Ok(Err(_)) => format!("the client of {url} has crashed; see the scheduler's log"),
+            Err(_) => format!("{url} does not respond"),
+        };
+        Err(skerry_scheduler::Error::InvalidValue(reason))
+    })
+}
+
+fn run_probe_step(probe: &LocationProbe) -> skerry_backup::Result<()> {
+    // This is the only time that a scheduler creates the directory. Later, a missing one is an unmounted share.
+    let open = match probe.step {
+        ProbeStep::Create => open_or_create_location,
+        ProbeStep::Check | ProbeStep::Confirm | ProbeStep::Remove => open_location,
+    };
+    let repository = open(&probe.url, probe.key_file.as_deref())?;
+
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(|source| {
+        skerry_backup::Error::Io { action: "start a runtime".to_string(), source }
+    })?;
+    runtime.block_on(run_step(&repository, probe.id, probe.step))
 }

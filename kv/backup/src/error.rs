@@ -50,6 +50,28 @@ pub enum Error {
     #[error("another command has taken over the standby")]
     WriterReplaced,
 
+    /// The scheduler takes the cluster for a standby, but the stores have the record of its promotion.
+    #[error(
+        "this cluster was promoted, and its scheduler has lost that record. Nothing was erased. Stop whatever runs \
+         --follow; `skerry ctl backup promote` opens the cluster again, with all its data"
+    )]
+    AlreadyPromoted,
+
+    /// A standby needs a restart, but may hold writes of its own clients.
+    #[error(
+        "nothing proves that this cluster's data is only a copy, so it is not erased. If it may have served clients, \
+         `skerry ctl backup promote --as-is --force --detach` opens it with the data that it has, and leaves the other \
+         cluster alone. Otherwise follow or restore with a new cluster"
+    )]
+    NotKnownToBeCopy,
+
+    /// Expiry has deleted the backup that a restore has selected.
+    #[error(
+        "backup {number} has expired; restore a newer one, into an empty destination. A restore keeps its backup from \
+         expiring only if it may write to the location"
+    )]
+    Expired { number: u64 },
+
     /// The command cannot be carried out as given.
     #[error("{0}")]
     Refused(String),

@@ -83,9 +83,41 @@ impl Repository {
         }
     }
 
+    /// Whether another cluster has claimed a location in which all backups are those of `cluster_id`, and has no log
+    /// there either. That can happen if the file `owner` was lost and the location seemed empty for a moment. Such a
+    /// claim counts for nothing.
+    pub(crate) async fn is_mistaken_claim(&self, claim: &Origin, cluster_id: u64) -> Result<bool> {
+        if claim.cluster_id == cluster_id {
+            return Ok(false);
+        }
+
+        let last_segment = self.last_intact_header().await?;
+        if last_segment.is_some_and(|header| header.origin().cluster_id == claim.cluster_id) {
+            return Ok(false);
+        }
+
+        let mut has_backup = false;
+        for number in self.backup_numbers().await? {
+            let Some(manifest) = self.intact_manifest(number).await? else { continue };
+            if manifest.cluster_id != cluster_id {
+                return Ok(false);
+            }
+            has_backup = true;
+        }
+        Ok(has_backup)
+    }
+
+    /// Like [`Repository::intact_owner`], but also ignores a mistaken claim to the backups of `cluster_id`.
+    pub(crate) async fn valid_owner(&self, cluster_id: u64) -> Result<Option<Origin>> {
+        match self.intact_owner().await? {
+            Some(claim) if self.is_mistaken_claim(&claim, cluster_id).await? => Ok(None),
+            claim => Ok(claim),
+        }
+    }
+
     /// Fails if an object does not belong to the history of the location's owner.
     pub(crate) async fn check_matches_owner(&self, origin: &Origin) -> Result<()> {
-        match self.intact_owner().await? {
+        match self.valid_owner(origin.cluster_id).await? {
             Some(owner) => origin.check_same_history(&owner),
             None => Ok(()),
         }

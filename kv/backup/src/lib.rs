@@ -14,6 +14,8 @@
 //! log/000012/345        segment 12,345 of the log, if the backup is continuous
 //! abandoned             the cluster has gone on with another schedule, so a silent log does not mean that it is dead
 //! oldest                a hint: the number of the oldest backup, once some have expired
+//! shared                all schedulers have seen this location, when a schedule was set
+//! pin-TS-READER         a restore or a standby needs the backups from this timestamp on
 //! ```
 //!
 //! A [`Manifest`] divides all keys into *pieces* of a few megabytes. A piece is a stack of *layers*: the first has the
@@ -47,6 +49,7 @@
 //! | `access` | what a store needs to open a repository |
 //! | `jobs` | delegates reading and writing the files of an object store to the stores |
 //! | `cluster` | the interface to the cluster |
+//! | `pin`, `probe` | keep what is being read from expiring; prove that all schedulers share a location |
 //! | `owner` | keeps a cluster from extending the history of another |
 //! | `export`, `etcd` | back up one piece; one tenant of etcd's API |
 //! | `log` | records all changes between backups, and replays them |
@@ -97,7 +100,9 @@ pub mod meter;
 pub mod moment;
 pub mod omissions;
 mod owner;
+mod pin;
 pub mod planted;
+pub mod probe;
 pub mod range;
 pub mod repository;
 pub mod restore;

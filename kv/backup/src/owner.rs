@@ -159,7 +159,7 @@ impl<'a> Ownership<'a> {
 
         // An invalid claim can be replaced, because the newest objects have just proved that the location is ours.
         let is_invalid = match repository.owner().await {
-            Ok(Some(found)) => self.is_mistaken_claim(&found).await?,
+            Ok(Some(found)) => repository.is_mistaken_claim(&found, self.cluster.id()).await?,
             Err(Error::Corrupted { .. }) => true,
             Ok(None) | Err(_) => false,
         };
@@ -168,24 +168,6 @@ impl<'a> Ownership<'a> {
         }
         repository.put_if_absent(&OWNER_FILE.into(), repository.encode_marker(&claim)?).await?;
         Ok(())
-    }
-
-    /// Whether another cluster has claimed a location in which all backups are this cluster's. That can happen if the
-    /// file `owner` was lost and the location seemed empty for a moment. Such a claim would lock out both clusters.
-    async fn is_mistaken_claim(&self, claim: &Origin) -> Result<bool> {
-        if claim.cluster_id == self.cluster.id() {
-            return Ok(false);
-        }
-
-        let mut has_own_backup = false;
-        for number in self.repository.backup_numbers().await? {
-            let Some(manifest) = self.repository.intact_manifest(number).await? else { continue };
-            if manifest.cluster_id != self.cluster.id() {
-                return Ok(false);
-            }
-            has_own_backup = true;
-        }
-        Ok(has_own_backup)
     }
 
     /// Returns the origins of the claim, the newest backup and the newest segment. Fails if the location is closed.
@@ -198,10 +180,7 @@ impl<'a> Ownership<'a> {
             );
         }
 
-        self.claim = match repository.intact_owner().await? {
-            Some(claim) if self.is_mistaken_claim(&claim).await? => None,
-            claim => claim,
-        };
+        self.claim = repository.valid_owner(self.cluster.id()).await?;
         self.last_backup = repository.backup_numbers().await?.pop().unwrap_or(0);
         let backup =
             repository.newest_intact_manifest(u64::MAX).await?.map(|manifest| manifest.origin());

@@ -83,6 +83,8 @@ pub struct Repository {
     pub(crate) store: Arc<dyn ObjectStore>,
     location: String,
     canonical_location: String,
+    /// The path of the location, if it is a directory.
+    directory: Option<String>,
     pub(crate) key: Option<Arc<EncryptionKey>>,
     spawn_blocking: Option<SpawnBlocking>,
     /// The CRC of each data file that has matched its SHA-256. A restore reads files twice, and a CRC costs far less.
@@ -106,10 +108,8 @@ impl Repository {
         };
 
         let store: Arc<dyn ObjectStore> = match local_directory(location) {
-            Some(directory) if !std::path::Path::new(directory).is_dir() => {
-                return Err(Error::Storage(format!("directory {directory} does not exist")));
-            }
             Some(directory) => {
+                check_is_directory(directory)?;
                 let store = LocalFileSystem::new_with_prefix(directory)
                     .map_err(|error| open_error(&error))?;
                 Arc::new(store.with_fsync(true).with_automatic_cleanup(true))
@@ -133,7 +133,8 @@ impl Repository {
         };
 
         let canonical_location = canonicalize_location(location.trim_end_matches('/'));
-        Ok(Repository { canonical_location, ..Repository::with_store(store, location) })
+        let directory = local_directory(location).map(String::from);
+        Ok(Repository { canonical_location, directory, ..Repository::with_store(store, location) })
     }
 
     /// Returns a repository in the given object store. `location` is its name in messages.
@@ -142,6 +143,7 @@ impl Repository {
             store,
             location: location.trim_end_matches('/').to_string(),
             canonical_location: location.to_string(),
+            directory: None,
             key: None,
             spawn_blocking: None,
             verified_crcs: Arc::default(),
@@ -228,6 +230,11 @@ impl Repository {
 
     pub(crate) async fn has_manifest(&self, number: u64) -> Result<bool> {
         Ok(self.stat(&manifest_path(number)).await?.is_some())
+    }
+
+    /// Returns when a manifest was written, in Unix milliseconds by the object store's clock.
+    pub(crate) async fn published_ms(&self, number: u64) -> Result<Option<i64>> {
+        Ok(self.stat(&manifest_path(number)).await?.map(|meta| meta.modified_ms))
     }
 
     pub(crate) fn missing_manifest_error(&self, number: u64) -> Error {
@@ -317,6 +324,7 @@ impl Repository {
 
     /// Writes a file on the condition that it does not exist. Returns `false` if it exists.
     pub(crate) async fn put_if_absent(&self, path: &Path, content: Bytes) -> Result<bool> {
+        self.check_directory_exists().await?;
         match self.store.put_opts(path, content.into(), PutMode::Create.into()).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
@@ -476,8 +484,7 @@ impl Repository {
         manifest: &'a Manifest,
         listing: &Listing,
     ) -> Result<Vec<&'a DataFile>> {
-        let manifest_meta = self.stat(&manifest_path(manifest.number)).await?;
-        let published_ms = manifest_meta.map_or(i64::MAX, |meta| meta.modified_ms);
+        let published_ms = self.published_ms(manifest.number).await?.unwrap_or(i64::MAX);
 
         let is_changed = |file: &&DataFile| {
             listing.get(&file.name).is_some_and(|meta| meta.modified_ms >= published_ms)
@@ -636,10 +643,18 @@ impl Repository {
     }
 
     pub(crate) async fn put(&self, path: &Path, content: Bytes) -> Result<()> {
+        self.check_directory_exists().await?;
         match self.store.put(path, content.into()).await {
             Ok(_) => Ok(()),
             Err(error) => Err(self.storage_error("write", path, error)),
         }
+    }
+
+    /// Fails if the location is a directory that has vanished, as it does when its share is unmounted. A write would
+    /// create it again, on this machine's own disk.
+    async fn check_directory_exists(&self) -> Result<()> {
+        let Some(directory) = self.directory.clone() else { return Ok(()) };
+        self.run_blocking(move |_| check_is_directory(&directory)).await
     }
 
     /// Deletes a file. A missing file is not an error.
@@ -703,6 +718,16 @@ async fn read_body(response: GetResult) -> object_store::Result<Bytes> {
 /// Returns the directory that a location names, or `None` for the URL of an object store.
 pub fn local_directory(location: &str) -> Option<&str> {
     if location.contains("://") { location.strip_prefix("file://") } else { Some(location) }
+}
+
+fn check_is_directory(directory: &str) -> Result<()> {
+    if std::path::Path::new(directory).is_dir() {
+        Ok(())
+    } else {
+        Err(Error::Storage(format!(
+            "directory {directory} does not exist; if it is on a share, check that it is mounted"
+        )))
+    }
 }
 
 /// Resolves a local path to an absolute one without symbolic links. Returns any other location unchanged.

@@ -36,6 +36,7 @@ use crate::inspect::inspect;
 use crate::log::{FlushPolicy, LOG_BARRIER, SegmentHeader, record};
 use crate::meter::ProgressMeter;
 use crate::owner::Ownership;
+use crate::probe::check_is_probed;
 use crate::repository::{ManifestCache, Repository};
 use crate::text::ts_before;
 
@@ -62,8 +63,8 @@ const VERIFY_CYCLE_SECONDS: u64 = 7 * 86_400;
 /// Opens a repository, given its location and the path of its key file, if it is encrypted.
 pub type OpenRepository<'a> = &'a dyn Fn(&str, Option<&Path>) -> Result<Repository>;
 
-/// Replaces the cluster's schedule, and waits briefly to report a failure of the first backup. The caller cannot test
-/// the location itself, because the scheduler uses its own credentials.
+/// Replaces the cluster's schedule, and waits briefly to report a failure of the first backup. The caller must have
+/// [probed](crate::probe) the location.
 pub fn set_schedule(cluster: &dyn Admin, schedule: BackupSchedule) -> CallFuture<'_, ()> {
     Box::pin(async move {
         let set_ms = cluster.clock().wall_ms();
@@ -238,6 +239,7 @@ impl Service<'_> {
     ) -> Result<()> {
         let Service { cluster, schedule, .. } = *self;
         let repository = self.repository()?;
+        check_is_probed(&repository, self.schedule).await?;
         self.check_unstamped_log(&repository).await?;
         let interval_seconds = schedule.interval_seconds.max(1);
 
@@ -270,12 +272,15 @@ impl Service<'_> {
         status.last_backup_ms = Some(status.began_ms);
         status.last_backup = Some((manifest.number, manifest.ts));
 
-        if let Some(keep) = schedule.keep_seconds.map(Duration::from_secs) {
+        let state = read_state(cluster).await;
+        if let Some(keep) = schedule.keep_seconds.map(Duration::from_secs)
+            && !state.may_be_outdated
+        {
             // Keep backups by count as well as by age, so that a wrong clock cannot cause more to be deleted.
             let mut count = keep.as_secs().div_ceil(interval_seconds);
 
             // While inspections lag behind, `health` reports an old recovery point, so its backup must be kept.
-            if let Some(point) = read_state(cluster).await.recovery_point()
+            if let Some(point) = state.recovery_point()
                 && point.backup + 1 < manifest.number
             {
                 count = count.max(manifest.number - point.backup + 1);
@@ -313,6 +318,7 @@ impl Service<'_> {
     async fn record_until_failure(&self, status: &mut LogStatus) -> Result<Infallible> {
         let BackupSchedule { url, set_ms, .. } = self.schedule;
         let repository = self.repository()?;
+        check_is_probed(&repository, self.schedule).await?;
         self.check_unstamped_log(&repository).await?;
 
         // If the log has vanished, do not start a new one. That would release the versions that the old log needs in

@@ -13,6 +13,7 @@ use crate::expire::{ExpireReport, expire};
 use crate::export::{ExportOutput, ExportTask, PieceHistory};
 use crate::manifest::{ClusterMetadata, DataFile, Piece, first_gap_or_overlap};
 use crate::moment::first_backup_since;
+use crate::pin::Pin;
 use crate::target::Pair;
 use crate::verify::{verify, verify_incrementally};
 use crate::{Manifest, Moment, ProgressMeter, Repository, json_lines};
@@ -177,11 +178,56 @@ fn expiry_deletes_only_what_no_later_backup_needs() {
     let _interrupted = file(&repository, 25, "x@1=1");
     let under_way = file(&repository, 35, "y@1=1");
     let expired = |ts| block_on(expire(&repository, ts, 1)).unwrap();
-    assert_eq!(expired(15), ExpireReport { backups: 1, files: 0, oldest: 2 });
+    assert_eq!(
+        expired(15),
+        ExpireReport { backups: 1, files: 0, oldest: 2, has_kept_pinned: false }
+    );
     assert_eq!(pairs_at(&repository, 15), "a=2 b=1 m=1 r=1");
-    assert_eq!(expired(99), ExpireReport { backups: 1, files: 1, oldest: 3 }, "the newest stays");
+    assert_eq!(
+        expired(99),
+        ExpireReport { backups: 1, files: 1, oldest: 3, has_kept_pinned: false },
+        "the newest stays"
+    );
     assert_eq!(pairs_at(&repository, 25), "a=3 b=5 m=1 r=1");
     assert!(block_on(repository.read_records(&under_way)).is_ok());
+}
+
+#[test]
+fn a_pin_keeps_its_backup_until_it_is_removed() {
+    let repository = example();
+    let expire_all = || block_on(expire(&repository, 99, 1)).unwrap();
+    let [slow, fast] = ["slow", "fast"].map(|reader| Pin::new(&repository, reader.to_string()));
+
+    // The moment 15 lies between the first two backups, and needs both.
+    block_on(slow.set(15));
+    block_on(fast.set(20));
+    assert_eq!(
+        expire_all(),
+        ExpireReport { backups: 0, files: 0, oldest: 1, has_kept_pinned: true }
+    );
+    assert!(!block_on(repository.has_expired(1)).unwrap());
+
+    block_on(slow.set(30));
+    assert_eq!(expire_all().oldest, 2);
+    assert_eq!(pairs_at(&repository, 15), "a=2 b=1 m=1 r=1");
+    assert!(block_on(repository.has_expired(1)).unwrap());
+
+    block_on(fast.remove());
+    assert_eq!(
+        expire_all(),
+        ExpireReport { backups: 1, files: 0, oldest: 3, has_kept_pinned: false }
+    );
+}
+
+#[test]
+fn a_pin_that_is_not_renewed_for_a_day_is_deleted() {
+    let repository = example();
+    block_on(Pin::new(&repository, "abandoned".to_string()).set(10));
+    let now_ms = block_on(repository.published_ms(3)).unwrap().unwrap();
+    let pinned_after =
+        |hours: i64| block_on(repository.oldest_pinned_ts(now_ms + hours * 3_600_000)).unwrap();
+
+    assert_eq!([pinned_after(23), pinned_after(25), pinned_after(0)], [Some(10), None, None]);
 }
 
 #[test]
@@ -190,7 +236,7 @@ fn a_lost_manifest_takes_no_other_backup_with_it() {
     block_on(repository.delete_manifest(2)).unwrap();
     assert_eq!(
         block_on(expire(&repository, 5, 1)).unwrap(),
-        ExpireReport { backups: 0, files: 0, oldest: 1 }
+        ExpireReport { backups: 0, files: 0, oldest: 1, has_kept_pinned: false }
     );
     assert_eq!(pairs_at(&repository, 10), "a=1 b=1 m=1 r=1");
 }

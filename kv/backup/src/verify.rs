@@ -116,6 +116,12 @@ async fn read_manifests(
         // The backup must share its history with the owner and the previous backup, and must cover all keys at both
         // ends of its time range.
         let origin = manifest.origin();
+        if summary.origins.is_empty()
+            && let Some(claim) = &owner
+            && repository.is_mistaken_claim(claim, origin.cluster_id).await?
+        {
+            owner = None;
+        }
         let mut other_origins = owner.iter().chain(summary.origins.last());
         let result = other_origins
             .try_for_each(|other| origin.check_same_history(other))

@@ -19,7 +19,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Sender, bounded};
-use skerry_admin::service::BackupService;
+use skerry_admin::service::{BackupService, probe_location};
 use skerry_admin::store::open_stores;
 use skerry_base::config::ByteSize;
 use skerry_base::time::{self, Clock, ClusterClock, SystemClock};
@@ -222,7 +222,7 @@ async fn serve(
 ) -> skerry_server::Result<()> {
     let mut config = spec.stores[0].scheduler.clone();
     let (listener, store_specs) = bind_ports(spec, &mut config).await?;
-    let embedded_scheduler = EmbeddedScheduler::open(
+    let mut embedded_scheduler = EmbeddedScheduler::open(
         &config,
         &spec.path.join("scheduler"),
         spec.clock.clone(),
@@ -233,6 +233,7 @@ async fn serve(
     }
     embedded_scheduler.scheduler.leader_state.save_trusted_time().await?;
 
+    embedded_scheduler.scheduler.probe_location = Some(probe_location);
     let handle = embedded_scheduler.scheduler.clone();
     let leader_state = Arc::downgrade(&handle.leader_state);
     let has_ports = matches!(listener, SchedulerListener::Tcp(_));

@@ -52,6 +52,7 @@ pub const ETCD_TENANT: &str = "/etcd/{name}";
 pub const ETCD_TENANT_REPLACE: &str = "/etcd/{name}/replace";
 pub const BACKUP: &str = "/backup";
 pub const BACKUP_OWNER: &str = "/backup/owner";
+pub const BACKUP_PROBE: &str = "/backup/probe";
 pub const BACKUP_SETTINGS: &str = "/backup/settings";
 
 pub const GC_STATUS: &str = "/gc/status";

@@ -21,10 +21,11 @@ use std::time::Duration;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, StatusCode, Version, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Version, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::{Json, Router};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use skerry_net::admission::Admission;
 use skerry_net::proxy::{self, ProxyError};
@@ -62,6 +63,7 @@ use crate::api::{self, is_grpc, paths};
 use crate::config::SchedulerConfig;
 use crate::config::names::find_setting;
 use crate::leader_state::LeaderState;
+use crate::state::backup::LocationProbe;
 
 /// The services that gRPC reflection lists on this port.
 const LISTED_SERVICES: &[&str] = &[
@@ -115,6 +117,9 @@ const BUDGET_BYTES: usize = 128 << 20;
 /// How long shutdown waits for clients to receive their last responses.
 const STOP_GRACE: Duration = Duration::from_secs(3);
 
+/// Takes a step of a probe on this machine. Only the crates above this one can open a backup location.
+pub type ProbeLocation = fn(LocationProbe) -> BoxFuture<'static, crate::Result<()>>;
+
 /// Accepts the requests on a scheduler's port, and routes each to the local leader state or to the leading member.
 pub struct Gateway {
     config: SchedulerConfig,
@@ -126,6 +131,7 @@ pub struct Gateway {
     leader_address: Mutex<String>,
     /// Renders the metrics of other services on this port. See [`Gateway::set_extra_metrics`].
     extra_metrics: OnceLock<Box<dyn Fn() -> String + Send + Sync>>,
+    probe_location: OnceLock<ProbeLocation>,
 }
 
 impl Gateway {
@@ -138,12 +144,18 @@ impl Gateway {
             tracker: Arc::default(),
             leader_address: Mutex::default(),
             extra_metrics: OnceLock::new(),
+            probe_location: OnceLock::new(),
         })
     }
 
     /// Appends the text of `metrics` to `/metrics`, for the services that [`Gateway::serve`] is given.
     pub fn set_extra_metrics(&self, metrics: impl Fn() -> String + Send + Sync + 'static) {
         self.extra_metrics.get_or_init(|| Box::new(metrics));
+    }
+
+    /// Serves [`paths::BACKUP_PROBE`] with this function. Call it before [`Gateway::serve`].
+    pub fn set_probe_location(&self, probe_location: ProbeLocation) {
+        self.probe_location.get_or_init(|| probe_location);
     }
 
     /// Serves requests from `leader_state` until it ends or `until` resolves, and then closes it.
@@ -273,7 +285,7 @@ impl Gateway {
             }
         };
 
-        let router = with_reflection(extra_routes, LISTED_SERVICES)
+        let mut router = with_reflection(extra_routes, LISTED_SERVICES)
             .add_service(HealthServer::new(health))
             .into_axum_router()
             .route_service("/pdpb.PD/Tso", relay.clone())
@@ -282,6 +294,11 @@ impl Gateway {
             .route(paths::FORMAT, get(own_format))
             .merge(api::web_ui::assets::router())
             .fallback_service(tower::service_fn(handle));
+        if let Some(&probe_location) = self.probe_location.get() {
+            let serve = move |headers, probe| serve_probe(probe_location, headers, probe);
+            router =
+                router.route(&format!("{}{}", paths::PREFIX, paths::BACKUP_PROBE), post(serve));
+        }
         with_cross_site_guard(router, &self.address, &self.config.allowed_hosts)
     }
 
@@ -403,6 +420,24 @@ fn is_leader_loss(status: &Status) -> bool {
 /// Returns the newest data format that this binary can read. The request is never forwarded to the leader.
 async fn own_format() -> String {
     format!("{}\n", format::NEWEST)
+}
+
+/// Takes a step of a probe on this member, and never on the leader in its place.
+async fn serve_probe(
+    probe_location: ProbeLocation,
+    headers: HeaderMap,
+    Json(probe): Json<LocationProbe>,
+) -> Response {
+    // A member of version 0.2.0 does not know the path, and forwards it.
+    let error = if headers.contains_key(FORWARDED_HEADER) {
+        "that scheduler runs an older release; upgrade it first".to_string()
+    } else {
+        match probe_location(probe).await {
+            Ok(()) => return Json("ok").into_response(),
+            Err(error) => error.to_string(),
+        }
+    };
+    (StatusCode::BAD_REQUEST, Json(ErrorResponse { error })).into_response()
 }
 
 /// Serves a request locally. Holds it until the regions are loaded, unless it can do without that.

@@ -61,7 +61,7 @@ use tokio_stream::Stream;
 use tonic::service::Routes;
 
 pub use self::cross_site::with_cross_site_guard;
-pub use self::gateway::Gateway;
+pub use self::gateway::{Gateway, ProbeLocation};
 use crate::config::SchedulerConfig;
 use crate::leader_state::loading::SavedRegions;
 use crate::leader_state::{LeaderState, StorageBackend};
@@ -73,6 +73,8 @@ use crate::{Error, Result};
 #[derive(Clone)]
 pub struct Scheduler {
     pub leader_state: Arc<LeaderState>,
+    /// Lets `backup every` test a location. Without it, no backups can be scheduled.
+    pub probe_location: Option<ProbeLocation>,
 }
 
 impl Scheduler {
@@ -109,7 +111,7 @@ impl Scheduler {
             logger,
         );
         leader_state.begin_loading(SavedRegions { layout: Layout::Single, view })?;
-        Ok(Scheduler { leader_state: Arc::new(leader_state) })
+        Ok(Scheduler { leader_state: Arc::new(leader_state), probe_location: None })
     }
 
     /// Like [`Scheduler::open`], for a scheduler whose clock the stores may outvote.
@@ -170,6 +172,9 @@ impl Scheduler {
         shutdown: impl Future<Output = ()> + Send,
     ) {
         let gateway = Gateway::new(self.leader_state.config.clone(), address, Security::default());
+        if let Some(probe_location) = self.probe_location {
+            gateway.set_probe_location(probe_location);
+        }
         self.serve_through(gateway, incoming, shutdown).await;
     }
 

@@ -25,6 +25,7 @@ use crate::log::DeletedRange;
 use crate::manifest::{ClusterMetadata, Gap, KeyspaceSettings, Manifest, is_raw};
 use crate::meter::ProgressMeter;
 use crate::moment::Moment;
+use crate::pin::Pin;
 use crate::range::{Keyspace, describe_range};
 use crate::repository::Repository;
 use crate::target::Target;
@@ -50,6 +51,8 @@ pub fn restore<'a>(
         let source = select_source(repository, request, tracker.resumed).await?;
         let moment = Moment::new(repository, &source.manifest, source.backup_ts)?;
 
+        let pin = Pin::new(repository, tracker.reader_name());
+        pin.set(source.backup_ts).await;
         let plan = RestorePlan {
             cluster,
             workers,
@@ -59,15 +62,19 @@ pub fn restore<'a>(
             source: &source,
             moment: &moment,
         };
-        let mut report = plan.initial_report().await?;
-        if request.tenant.is_some() {
-            Box::pin(plan.restore_tenant(&mut report)).await?;
-        } else {
-            Box::pin(plan.restore_keys(&mut report)).await?;
+        let result = pin.renew_during(cluster, source.backup_ts, Box::pin(plan.run())).await;
+
+        // An interrupted restore keeps its pin, so that it can be resumed.
+        if result.is_ok() || !plan.tracker.is_resumable() {
+            pin.remove().await;
         }
 
-        plan.tracker.finish().await?;
-        Ok(report)
+        // Without its pin, a restore may have lost its files to an expiry. Resuming it would not help then.
+        let number = source.manifest.number;
+        if result.is_err() && repository.has_expired(number).await.unwrap_or(false) {
+            return Err(Error::Expired { number });
+        }
+        result
     })
 }
 
@@ -90,6 +97,24 @@ struct RestorePlan<'a> {
 }
 
 impl<'a> RestorePlan<'a> {
+    async fn run(&self) -> Result<RestoreReport> {
+        // An expiry may have begun before the backup was pinned.
+        let number = self.source.manifest.number;
+        if self.moment.repository.has_expired(number).await? {
+            return Err(Error::Expired { number });
+        }
+
+        let mut report = self.initial_report().await?;
+        if self.request.tenant.is_some() {
+            Box::pin(self.restore_tenant(&mut report)).await?;
+        } else {
+            Box::pin(self.restore_keys(&mut report)).await?;
+        }
+
+        self.tracker.finish().await?;
+        Ok(report)
+    }
+
     /// Returns the report of a restore that has written nothing yet.
     async fn initial_report(&self) -> Result<RestoreReport> {
         let RestoreSource { ref manifest, backup_ts, replay } = *self.source;

@@ -141,6 +141,16 @@ impl<'a> RestoreTracker<'a> {
         self.resumed.unwrap_or_default().checkpoint
     }
 
+    /// Returns a name that is the same for every run of this command in this cluster.
+    pub(super) fn reader_name(&self) -> String {
+        format!("{}-{}", self.cluster.id(), self.name)
+    }
+
+    /// Whether the scheduler has a record from which a later run could resume.
+    pub(super) fn is_resumable(&self) -> bool {
+        self.resumed.is_some() || self.progress.get().is_some()
+    }
+
     /// Whether this run resumes one whose destination had no keys.
     pub fn was_destination_empty(&self) -> bool {
         self.resumed.is_some_and(|saved| saved.was_empty)

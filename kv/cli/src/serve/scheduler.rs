@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use futures_util::FutureExt;
 use skerry_admin::recover;
-use skerry_admin::service::BackupService;
+use skerry_admin::service::{BackupService, probe_location};
 use skerry_base::time::fatal;
 use skerry_server::node::bind_scheduler;
 use skerry_server::node::data_dir::ProcessKind;
@@ -139,6 +139,7 @@ async fn serve_with_backups(
         dialer: security::dialer(),
         logger: opened.logger(),
     };
+    opened.set_probe_location(probe_location);
     let backups = backups.run(opened.leader_state());
     tokio::select! {
         result = opened.serve(listener, Box::pin(stop)) => result,
@@ -151,7 +152,7 @@ fn recover_lost_majority(directory: &Path, is_confirmed: bool) -> Result<()> {
     let member::recover::SurvivorRecovery { plan, applied_index: applied } =
         member::recover::from_survivor(directory, is_confirmed)?;
     let next_step = if is_confirmed {
-        "Done. Start this scheduler as usual. Remove the scheduler data of the others before they join again."
+        "Done. Start this scheduler as usual. Move the scheduler data of the others aside before they join again."
     } else {
         "The plan was not carried out. This member has only applied its committed log entries, as at any start.\n\
          Make sure that the other members are stopped for good, then repeat with --yes."

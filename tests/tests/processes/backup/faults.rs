@@ -82,11 +82,10 @@ fn a_mistyped_setting_of_an_object_store_does_not_end_the_scheduler() {
     let ground = TestEnv::new();
     let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
     // The first is checked in advance; on the second, the store's client panics.
-    for (endpoint, reason) in [("minio:9000", "must begin with"), ("http://a b", "failed")] {
+    for (endpoint, reason) in [("minio:9000", "must begin with"), ("http://a b", "crashed")] {
         let launch = ground.playground().flag("--data-dir", ground.path(reason)).environment(keys);
         let (mut process, at) = started(launch.environment([("AWS_ENDPOINT", endpoint)]));
-        ctl(at, "backup every 1h s3://bucket");
-        until("the failure is shown", || run(at, "backup status").contains(reason).then_some(()));
+        ctl(at, "backup every 1h s3://bucket").assert_failed(&[reason, "was not set"]);
         assert!(process.is_running());
     }
 }
@@ -107,7 +106,8 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
         status["status"]["last_backup"][0].as_u64()
     };
     let before = until("two backups are made", || last().filter(|number| *number >= 2));
-    source.scheduler(source.scheduler_leader()).kill();
+    let old_leader = source.scheduler(source.scheduler_leader());
+    old_leader.kill();
     until("the next leader goes on", || last().filter(|number| *number >= before + 4));
     source.ctl("backup stop").assert_success();
     let listed = parsed(source.ctl(&format!("--json backup list {folder}")));
@@ -115,15 +115,23 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
     assert!(listed[0]["earliest_ts"].as_u64() < listed[0]["ts"].as_u64(), "none is incremental");
     assert!(source.ctl("backup status").stdout.contains("makes no backups"));
 
-    let blocked = ground.write_file("no-folder", "");
-    let every = || source.ctl(&format!("backup every 1h {}", blocked.display()));
+    old_leader.start();
+    let not_a_folder = ground.write_file("no-folder", "");
+    source
+        .ctl(&format!("backup every 1h {}", not_a_folder.display()))
+        .assert_failed(&["cannot create", "was not set"]);
+
+    // This passes the probe, and fails only the backup.
+    std::fs::create_dir(ground.path("blocked")).expect("a directory");
+    let blocked = ground.write_file("blocked/data", "");
+    let every = || source.ctl(&format!("backup every 1h {}", place(ground, "blocked")));
     until("it fails while `ctl` waits", || Some(every()).filter(|output| !output.status.success()))
-        .assert_failed(&["the first backup failed", "cannot create"]);
+        .assert_failed(&["the first backup failed"]);
     until("the failure is shown", || {
         source.ctl("backup status").stdout.contains("FAILED").then_some(())
     });
     let health = source.ctl("health").stdout;
-    assert!(health.contains("the backup to") && health.contains("cannot create"), "{health}");
+    assert!(health.contains("the backup to") && health.contains("blocked/data"), "{health}");
     // The old failure does not count against the same command after a repair.
     std::fs::remove_file(&blocked).expect("it is ours");
     every().assert_success();

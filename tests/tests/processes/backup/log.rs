@@ -326,6 +326,7 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
     source.scheduler(leader).kill();
     let from = source.scheduler(source.scheduler_leader()).scheduler_address();
     assert_eq!(reach(to, "standby", now(from))["since"], since);
+    source.scheduler(leader).start();
 
     run(from, "backup stop");
     until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));

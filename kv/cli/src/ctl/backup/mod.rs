@@ -12,18 +12,22 @@ use clap::{Args, Subcommand};
 use humantime::parse_duration;
 use serde_json::{Value, json};
 use skerry_admin::{AdminClient, open_or_create_location};
-use skerry_backup::cluster::Admin as _;
+use skerry_backup::cluster::{Admin as _, CallFuture};
 use skerry_backup::create::{BackupOptions, BackupReport, create};
 use skerry_backup::encryption::EncryptionKey;
 use skerry_backup::expire::{ExpireReport, verify_and_expire};
+use skerry_backup::probe::check_shared;
+use skerry_backup::repository::local_directory;
 use skerry_backup::restore::refuse_if_standby;
 use skerry_backup::service::set_schedule;
 use skerry_backup::text::{format_ts, join_truncated};
 use skerry_backup::verify::verify;
 use skerry_backup::{Manifest, Repository};
 use skerry_base::size::format_size;
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, SystemClock, entropy};
 use skerry_client_core::ClientExt as _;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::responses::MemberHealth;
 use skerry_scheduler::cluster::backups::BackupChange;
 use skerry_scheduler::state::backup::BackupSchedule;
 
@@ -32,6 +36,7 @@ use self::status::status;
 use super::output::{CommandOutput, output_from_json, text_row};
 use super::progress_display::{MIB, with_progress};
 use crate::error::{Error, Result};
+use crate::http::{HttpClient, member_address};
 use crate::output::text::table;
 use crate::security::dialer;
 
@@ -87,7 +92,7 @@ pub(super) enum Command {
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         keep: Duration,
     },
-    /// Schedule regular backups; the schedulers need access to the directory, or the credentials
+    /// Schedule regular backups; all schedulers need the same shared directory, or the credentials
     Every {
         /// The time between backups, such as 5m
         #[arg(value_parser = parse_duration)]
@@ -163,7 +168,9 @@ pub(super) async fn run(
         Command::Every { interval, location, rate, keep, log } => {
             let schedule = build_schedule(interval, location, &rate, keep, log)?;
             let cluster = connect().await?;
-            set_schedule(&cluster, schedule).await?;
+            refuse_if_standby(&cluster).await?;
+            probe_location(schedulers, &schedule).await?;
+            set_schedule(&cluster, BackupSchedule { is_probed: true, ..schedule }).await?;
             status(&cluster).await
         }
         Command::Keygen { file } => generate_key(&file),
@@ -177,18 +184,46 @@ pub(super) async fn run(
     }
 }
 
-async fn expire(repository: &Repository, keep: Duration, is_json: bool) -> Result<CommandOutput> {
-    let ExpireReport { backups, files, oldest } = with_progress(is_json, async |meter| {
-        verify_and_expire(repository, keep, SystemClock.wall_ms(), &meter).await
-    })
-    .await?;
+/// Fails unless all schedulers see the same location.
+async fn probe_location(schedulers: &[String], schedule: &BackupSchedule) -> Result<()> {
+    let members: Vec<MemberHealth> =
+        HttpClient::new(schedulers.to_vec(), dialer()).get(paths::HEALTH).await?;
+    let addresses: Vec<String> =
+        members.iter().map(|member| member_address(&member.client_urls)).collect();
 
-    Ok(CommandOutput {
-        text: format!(
-            "deleted {backups} backups and {files} files; the oldest is now backup {oldest}\n"
-        ),
-        json: json!({ "deleted_backups": backups, "deleted_files": files, "oldest": oldest }),
-    })
+    let send = |address: &str, probe| -> CallFuture<'_, ()> {
+        let member = HttpClient::new(vec![address.to_string()], dialer());
+        Box::pin(async move {
+            member.post(paths::BACKUP_PROBE, &probe).await?;
+            Ok(())
+        })
+    };
+    check_shared(&addresses, schedule, entropy(), &send).await?;
+
+    // With a single scheduler, no second machine can show that a directory is shared.
+    if addresses.len() == 1 && local_directory(&schedule.url).is_some() {
+        eprintln!(
+            "warning: unless {} is a network share, these backups are lost with the scheduler's machine",
+            schedule.url
+        );
+    }
+    Ok(())
+}
+
+async fn expire(repository: &Repository, keep: Duration, is_json: bool) -> Result<CommandOutput> {
+    let ExpireReport { backups, files, oldest, has_kept_pinned } =
+        with_progress(is_json, async |meter| {
+            verify_and_expire(repository, keep, SystemClock.wall_ms(), &meter).await
+        })
+        .await?;
+
+    let mut text =
+        format!("deleted {backups} backups and {files} files; the oldest is now backup {oldest}\n");
+    if has_kept_pinned {
+        text += "More backups remain than --keep asks for, because a restore or a standby is reading them.\n";
+    }
+    let json = json!({ "deleted_backups": backups, "deleted_files": files, "oldest": oldest });
+    Ok(CommandOutput { text, json })
 }
 
 fn generate_key(file: &Path) -> Result<CommandOutput> {

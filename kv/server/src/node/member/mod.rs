@@ -45,7 +45,7 @@ use skerry_scheduler::members::clock::MajorityClock;
 use skerry_scheduler::members::discovery::DiscoveryDecision;
 use skerry_scheduler::members::{SchedulerGroup, identity};
 use skerry_scheduler::persist::Layout;
-use skerry_scheduler::server::{Gateway, Scheduler};
+use skerry_scheduler::server::{Gateway, ProbeLocation, Scheduler};
 use slog::{Logger, debug, info, warn};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
@@ -168,6 +168,11 @@ impl OpenedScheduler {
     /// Serves the controls of a playground, which a scheduler otherwise refuses.
     pub fn with_playground(self, playground: MethodRouter) -> OpenedScheduler {
         OpenedScheduler { playground, ..self }
+    }
+
+    /// Lets `backup every` test a location from this scheduler.
+    pub fn set_probe_location(&self, probe_location: ProbeLocation) {
+        self.member.gateway.set_probe_location(probe_location);
     }
 
     /// Keeps an empty scheduler from bootstrapping or joining a cluster if that would abandon old data in `data_dir`.
@@ -404,7 +409,7 @@ impl SchedulerMember {
 
     /// Loads the state of a single scheduler. Bootstraps a cluster if there is none.
     fn open_single(&self) -> Result<Stage> {
-        let Scheduler { leader_state } = Scheduler::open_with_majority_clock(
+        let Scheduler { leader_state, .. } = Scheduler::open_with_majority_clock(
             self.config.clone(),
             self.engine.clone(),
             self.clock.clone(),
