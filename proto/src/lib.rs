@@ -55,6 +55,10 @@ pub mod types;
 /// The label in which a store names its API version.
 pub const VERSION_LABEL: &str = "skerry.api-version";
 
+/// The raw column family in which a standby records its promotion. It is replicated like any other, but only the
+/// command that changes the standby can name it, so no client, backup or range deletion reaches its pairs.
+pub const STANDBY_FAMILY: &str = "skerry-standby";
+
 /// The error of every write to a cluster whose standby was promoted, in all protocols.
 pub const REPLACED_REFUSAL: &str = "this cluster was replaced by its promoted standby and refuses writes; \
     use the new cluster, or stop it and run `skerry ctl backup allow-writes` here";

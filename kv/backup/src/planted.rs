@@ -32,6 +32,8 @@ pub enum Planted {
     JournalIgnored,
     /// A standby is promoted without closing the location.
     PromotionUnrecorded,
+    /// The stores' record of a promotion is ignored, so a scheduler that has forgotten the promotion is believed.
+    PromotionRecordIgnored,
     /// A standby applies the changes of an etcd tenant to another that has the same name in its backup.
     TenantIdIgnored,
 }

@@ -21,7 +21,7 @@
 //! family `raw`, never the real families of those names, which belong to transactions ([`DataSpace`]).
 //!
 //! A [reserved range](crate::region::policy) is a region that the layer above keeps for its own pairs, called *rows*.
-//! Each etcd tenant has one.
+//! Each etcd tenant has one. The record of a standby's promotion has the same prefix, but lies in an ordinary region.
 //!
 //! **Invariant.** The first byte distinguishes local keys (`01`) from data (`w` to `z`), and local keys sort first. No
 //! other module builds these keys, and a key on disk never changes its meaning. Checked by
@@ -39,7 +39,7 @@ pub enum DataSpace {
     RawLock,
     /// Raw pairs for which the client named column family `write`.
     RawWrite,
-    /// The rows of reserved ranges, which no request of TiKV's API can name.
+    /// The rows of reserved ranges, and the record of a promotion. No client of TiKV's API can name them.
     Reserved,
 }
 

@@ -22,6 +22,8 @@ pub struct RequestContext {
     pub replica_read: bool,
     /// Whether a follower may serve the read without contacting its leader, if the read's timestamp is resolved.
     pub stale_read: bool,
+    /// Whether the request comes from the command that keeps a standby current.
+    pub is_standby_writer: bool,
 }
 
 impl RequestContext {
@@ -64,6 +66,7 @@ impl From<&kvrpcpb::Context> for RequestContext {
             // A stale read that is too new for its replica falls back to a replica read.
             replica_read: wire.replica_read || wire.stale_read,
             stale_read: wire.stale_read,
+            is_standby_writer: wire.standby_writer != 0,
         }
     }
 }

@@ -13,7 +13,9 @@ use skerry_scheduler::state::backup::{BackupState, LogStatus, StandbyRecord};
 
 use super::progress::{AppliedState, Stage, StandbyProgress};
 use super::step::StartPoint;
-use super::writer::{NOT_EMPTY_MESSAGE, StandbyWriter, check_no_data_loss, is_same_location};
+use super::writer::{
+    NOT_EMPTY_MESSAGE, StandbyWriter, check_no_data_loss, is_same_location, standby_pin,
+};
 use crate::cluster::{Admin, CallFuture, sleep};
 use crate::error::{Error, Result};
 use crate::meter::ProgressMeter;
@@ -121,6 +123,9 @@ async fn begin(
         ));
     }
 
+    // The takeover takes a moment, and the next backup may complete meanwhile.
+    standby_pin(cluster, repository).set(start.manifest.ts).await;
+
     let log = LogStatus {
         url: options.url.clone(),
         reached_ms: cluster.clock().wall_ms(),
@@ -204,6 +209,7 @@ async fn restart(
 
     writer.progress.key_file = options.key_file.clone();
     match writer.restart(repository, &start, options.url.clone(), meter).await {
+        Err(error @ (Error::NotKnownToBeCopy | Error::AlreadyPromoted)) => Err(error),
         // Once the journal is committed, the usual retries finish the step.
         Err(error) if writer.progress.pending.is_none() => Err(error.with_advice(
             "The standby has lost nothing, and `skerry ctl backup promote --as-is` opens it",
@@ -258,8 +264,9 @@ async fn record_error(
     notify: &dyn Fn(FollowEvent<'_>),
 ) -> Result<()> {
     // A missing or corrupted file is not final: a gateway that fails gives the same responses.
-    let is_final = matches!(error, Error::Refused(_) | Error::MixedHistories { .. });
-    let needs_advice = is_final || matches!(error, Error::Corrupted { .. });
+    let is_refusal = matches!(error, Error::Refused(_) | Error::MixedHistories { .. });
+    let is_final = is_refusal || matches!(error, Error::AlreadyPromoted | Error::NotKnownToBeCopy);
+    let needs_advice = is_refusal || matches!(error, Error::Corrupted { .. });
     let error = match writer.progress.stage {
         Stage::Claimed if is_final => return Err(error),
         _ if needs_advice && writer.progress.is_complete() => error.with_advice(ADVICE),

@@ -6,6 +6,7 @@
 //! like the data that it protects. No client sees these keys: a standby serves none, and a promotion deletes them.
 //!
 //! Each finished step also leaves a *marker* key. If the marker is gone, the stores or the scheduler were rolled back.
+//! A promotion deletes all markers before it admits clients, so any marker shows that the data is still only a copy.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -83,8 +84,7 @@ impl JournalStore {
         let range = Scan::range(self.key([0; 3]), self.key([version, 0, 0]));
 
         // Range deletions slow down reads, so none is issued for an empty range.
-        let first = range.clone().with_limit(1).with_keys_only(true);
-        if self.client.raw().stream(&first).try_next().await?.is_some() {
+        if self.client.has_keys_in("", &range.start, &range.end).await? {
             self.client.delete_range_in("", &range).await?;
         }
         Ok(())
@@ -96,6 +96,15 @@ impl JournalStore {
 
     pub(super) async fn has_marker(&self, id: u64) -> Result<bool> {
         Ok(self.client.raw().get(self.marker_key(id)).await?.is_some())
+    }
+
+    pub(super) async fn has_any_marker(&self) -> Result<bool> {
+        Ok(self.client.has_keys_in("", &self.marker_key(0), &self.key([u64::MAX, 0, 0])).await?)
+    }
+
+    /// Returns the key of the promotion's record, in its own column family.
+    pub(super) fn promotion_key(&self) -> Vec<u8> {
+        self.marker_key(0)
     }
 
     pub(super) async fn delete_marker(&self, id: u64) -> Result<()> {

@@ -7,7 +7,11 @@
 //! 1. Watch the location for a few seconds. If the log grows, the other cluster is alive, and nothing is changed.
 //! 2. Take over from the command that follows, finish its step, and apply the rest of the log.
 //! 3. Close the location. The other cluster refuses writes as soon as it sees that, and no second standby is promoted.
-//! 4. Raise the timestamps, open the tenants, and delete the journals and the standby's record.
+//! 4. Record the promotion in the stores.
+//! 5. Delete the journals, raise the timestamps, open the tenants, and delete the scheduler's record of the standby.
+//!
+//! If the stores already have the record, only the last step is taken. That also repairs a scheduler that has gone
+//! back to a state from before the promotion.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,11 +19,12 @@ use std::time::Duration;
 use skerry_base::runtime::timeout;
 use skerry_client_core::ClientExt as _;
 use skerry_proto::types::Ts;
-use skerry_scheduler::state::backup::StandbyRecord;
+use skerry_scheduler::state::backup::{LogStatus, StandbyRecord};
 
 use super::journal::JournalStore;
 use super::progress::{Stage, StandbyProgress};
-use super::writer::StandbyWriter;
+use super::promotion_record::PromotionRecord;
+use super::writer::{StandbyWriter, standby_pin, wait_for_stores};
 use crate::cluster::{Admin, CallFuture, sleep};
 use crate::error::{Error, Result};
 use crate::etcd::{finish_tenant_load, live_tenants};
@@ -78,20 +83,33 @@ pub fn promote<'a>(
     meter: &'a ProgressMeter<'_>,
 ) -> CallFuture<'a, PromoteReport> {
     Box::pin(async move {
+        let standby = cluster.backup_state().await?.standby.ok_or_else(not_a_standby_error)?;
+        if let Some(record) = peek_at_record(cluster, &standby).await {
+            let writer = StandbyWriter::take_over(cluster, &saved_state).await?;
+            return open_again(writer, record, options).await;
+        }
+
+        // The scheduler does not know the location then, and its record says what to do.
+        if !standby.has_progress()
+            && !options.as_is
+            && let Some(reason) = &standby.log.error
+        {
+            return Err(Error::Refused(format!("the standby cannot be promoted yet: {reason}")));
+        }
+
         let initial_state = |record: Option<&StandbyRecord>| {
-            let standby = record.ok_or_else(|| Error::refused("this cluster is not a standby"))?;
-            let progress = StandbyProgress::from_record(standby)?;
+            let (log, progress) = saved_state(record)?;
             if options.as_is && !options.force && !progress.is_complete() {
                 return Err(Error::refused(
                     "the standby has no complete copy, and may have half a transaction. It needs its location to \
                      finish; or add --force",
                 ));
             }
-            Ok((standby.log.clone(), progress))
+            Ok((log, progress))
         };
 
         // The checks come before the takeover, so that a refusal leaves the `--follow` command running.
-        let (log, progress) = initial_state(cluster.backup_state().await?.standby.as_ref())?;
+        let (log, progress) = initial_state(Some(&standby))?;
         let mut repository = None;
         if progress.stage != Stage::Opening {
             let key_file = options.key_file.as_ref().or(progress.key_file.as_ref());
@@ -100,6 +118,9 @@ pub fn promote<'a>(
         }
 
         let mut writer = StandbyWriter::take_over(cluster, &initial_state).await?;
+        if let Some(record) = PromotionRecord::read(&*writer.cluster).await? {
+            return open_again(writer, record, options).await;
+        }
         if writer.progress.stage != Stage::Opening {
             let result = Box::pin(catch_up(&mut writer, repository.as_ref(), options, meter)).await;
             result.map_err(|error| {
@@ -109,8 +130,74 @@ pub fn promote<'a>(
             })?;
         }
 
-        open_to_clients(&writer, options).await
+        let report = record_and_open(&writer, options).await?;
+        if let Some(repository) = &repository {
+            let pin = standby_pin(cluster, repository);
+            timeout(cluster.client().runtime(), LOCATION_TIMEOUT, pin.remove()).await;
+        }
+        Ok(report)
     })
+}
+
+fn saved_state(record: Option<&StandbyRecord>) -> Result<(LogStatus, StandbyProgress)> {
+    let standby = record.ok_or_else(not_a_standby_error)?;
+    Ok((standby.log.clone(), StandbyProgress::from_record(standby)?))
+}
+
+/// Looks for the stores' record of a promotion without taking over, by reading under the id of the present writer. A
+/// failure counts as no record, so the caller must read it again after its takeover.
+async fn peek_at_record(cluster: &dyn Admin, standby: &StandbyRecord) -> Option<PromotionRecord> {
+    let present_writer = cluster.with_standby_writer(standby.writer);
+    wait_for_stores(&*present_writer).await.ok()?;
+    PromotionRecord::read(&*present_writer).await.ok()?
+}
+
+/// Finishes a promotion that the stores have recorded, whatever stage the scheduler remembers.
+async fn open_again(
+    mut writer: StandbyWriter,
+    record: PromotionRecord,
+    options: &PromoteOptions,
+) -> Result<PromoteReport> {
+    if writer.progress.stage == Stage::Opening {
+        return open_to_clients(&writer, &record.tenant_ids, options).await;
+    }
+
+    // The record has no quotas or settings, so the last ones that the scheduler knows must do.
+    let settings = std::mem::take(&mut writer.progress.reached.settings);
+    writer.log = record.log;
+    writer.progress = record.progress;
+    writer.progress.reached.settings = settings;
+    writer.save(Stage::Opening).await?;
+
+    let mut report = open_to_clients(&writer, &record.tenant_ids, options).await?;
+    report.notes.push(
+        "This cluster was promoted before, and its scheduler had lost that record. All writes since then are kept."
+            .to_string(),
+    );
+    Ok(report)
+}
+
+/// Records the promotion in the stores, and then admits clients.
+async fn record_and_open(
+    writer: &StandbyWriter,
+    options: &PromoteOptions,
+) -> Result<PromoteReport> {
+    let mut tenants = live_tenants(&*writer.cluster).await?;
+    tenants.retain(|tenant| !writer.progress.reached.unread.contains(&tenant.name));
+    let tenant_ids = tenants.iter().map(|tenant| tenant.id).collect();
+
+    let record = PromotionRecord::new(&writer.log, &writer.progress, tenant_ids);
+    let is_recorded = record.write(&*writer.cluster).await?;
+
+    let mut report = open_to_clients(writer, &record.tenant_ids, options).await?;
+    if !is_recorded {
+        report.notes.push(
+            "The stores run an older release, and keep no record of the promotion. If the scheduler is ever rolled \
+             back to before it, use only this release's `skerry ctl`."
+                .to_string(),
+        );
+    }
+    Ok(report)
 }
 
 /// Checks in the location that neither the other cluster nor another promoted standby may be serving clients.
@@ -283,11 +370,16 @@ async fn close_location(
     let cluster = &*writer.cluster;
     let record = async {
         // The location may have been emptied, or given to a cluster that this one does not replace.
-        let owner = match repository.intact_owner().await? {
+        let origin = writer.progress.reached.origin.as_ref();
+        let claim = match origin {
+            Some(origin) => repository.valid_owner(origin.cluster_id).await?,
+            None => repository.intact_owner().await?,
+        };
+        let owner = match claim {
             Some(owner) => owner,
             None => repository.require_manifest(None).await?.origin(),
         };
-        if let Some(origin) = &writer.progress.reached.origin {
+        if let Some(origin) = origin {
             owner.check_same_history(origin)?;
         }
 
@@ -307,9 +399,10 @@ async fn close_location(
     Ok(())
 }
 
-/// Deletes the journals, raises the timestamps, opens the tenants, and finally admits clients.
+/// Deletes the journals, raises the timestamps, opens the tenants `tenant_ids`, and finally admits clients.
 async fn open_to_clients(
     writer: &StandbyWriter,
+    tenant_ids: &[u32],
     options: &PromoteOptions,
 ) -> Result<PromoteReport> {
     assert_eq!(writer.progress.stage, Stage::Opening, "the standby could still follow the log");
@@ -321,7 +414,7 @@ async fn open_to_clients(
     JournalStore::new(cluster).delete_before(u64::MAX).await?;
     become_successor(cluster, position.closed_ts.max(position.ts), reached.clock_lead_ms).await?;
     for tenant in live_tenants(cluster).await? {
-        if !reached.unread.contains(&tenant.name) {
+        if tenant_ids.contains(&tenant.id) {
             finish_tenant_load(cluster, tenant.id, reached.revision).await?;
         }
     }
@@ -358,7 +451,15 @@ async fn with_timeout<T>(
     })
 }
 
+fn not_a_standby_error() -> Error {
+    Error::refused("this cluster is not a standby")
+}
+
 fn with_as_is_advice(error: Error) -> Error {
+    // Such a standby has no complete step, and its error has advice of its own.
+    if matches!(error, Error::NotKnownToBeCopy) {
+        return error;
+    }
     error.with_advice(
         "--as-is opens the standby at its last complete step, without the rest of the log",
     )

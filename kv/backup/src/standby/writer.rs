@@ -19,11 +19,13 @@ use skerry_scheduler::state::backup::{LogStatus, STANDBY_RESTORE, StandbyRecord}
 use super::journal::JournalStore;
 use super::mirror::Mirror;
 use super::progress::{Marker, PendingStep, Stage, StandbyProgress};
+use super::promotion_record::PromotionRecord;
 use super::step::{StartPoint, StepReader, next_segments};
 use crate::cluster::{Admin, sleep};
 use crate::error::{Error, Result};
 use crate::etcd::live_tenants;
 use crate::meter::ProgressMeter;
+use crate::pin::{Pin, RENEW_INTERVAL};
 use crate::planted::planted_bug;
 use crate::repository::Repository;
 use crate::restore::prepare::is_cluster_empty;
@@ -58,6 +60,8 @@ pub(super) struct StandbyWriter {
     is_saved: bool,
     /// Whether chunks of a journal may be left from a step that has failed.
     has_stale_journals: bool,
+    /// When the writer last pinned its position in the log, on the clock of its runtime.
+    pinned_at: Option<Duration>,
 }
 
 impl StandbyWriter {
@@ -80,6 +84,7 @@ impl StandbyWriter {
                 progress,
                 is_saved: true,
                 has_stale_journals: true,
+                pinned_at: None,
             };
 
             // This is a compare-and-swap. If the old writer has saved meanwhile, start again from its new record.
@@ -158,8 +163,14 @@ impl StandbyWriter {
         Ok(true)
     }
 
-    /// Applies the step whose journal is committed, if there is one. Fails if the standby has lost data.
+    /// Applies the step whose journal is committed, if there is one. Fails if the standby has lost data, or was
+    /// promoted. Every change of the standby's data is preceded by this.
     pub(super) async fn finish_step(&mut self, meter: &ProgressMeter<'_>) -> Result<()> {
+        // In its first stage a standby changes nothing, and `confirm_empty` returns a promoted cluster to its clients.
+        if self.progress.stage != Stage::Claimed && self.is_promoted().await? {
+            return Err(Error::AlreadyPromoted);
+        }
+
         // A journal may be applied only once the scheduler has it, or no later command could finish the step.
         if !self.is_saved {
             self.save(self.progress.stage).await?;
@@ -187,6 +198,31 @@ impl StandbyWriter {
         journals.delete(step.journal).await
     }
 
+    async fn is_promoted(&self) -> Result<bool> {
+        Ok(PromotionRecord::read(&*self.cluster).await?.is_some())
+    }
+
+    /// Fails unless there is proof that erasing the cluster loses no write of a client.
+    async fn check_is_copy(&self, repository: &Repository) -> Result<()> {
+        // Version 0.2.0 left no record in the stores, and the region with the record may itself have been rolled back.
+        let cluster = &*self.cluster;
+        let promotion = repository.promotion().await?;
+        if promotion.is_some_and(|promotion| promotion.new_cluster_id == cluster.id()) {
+            return Err(Error::NotKnownToBeCopy);
+        }
+
+        let journals = JournalStore::new(cluster);
+        if journals.has_any_marker().await? {
+            return Ok(());
+        }
+        if !is_cluster_empty(cluster).await? {
+            return Err(Error::NotKnownToBeCopy);
+        }
+
+        // The cluster is about to lose its emptiness, so a later attempt will need a marker as its proof.
+        journals.put_marker(cluster.random()).await
+    }
+
     /// Writes a new marker. Returns the old one, which may be deleted once the record is saved.
     async fn renew_marker(&mut self) -> Result<Option<Marker>> {
         let last_range_deletion_ts = self.cluster.backup_state().await?.last_range_deletion_ts;
@@ -209,7 +245,7 @@ impl StandbyWriter {
         Ok(())
     }
 
-    /// Makes the next step a restart. Always returns an error.
+    /// Makes the next step a restart, which must first prove that the data is a copy. Always returns an error.
     async fn record_data_loss(&mut self) -> Result<()> {
         self.progress.pending = None;
         self.progress.marker = None;
@@ -232,11 +268,16 @@ impl StandbyWriter {
             EraseBeforeVerify,
             Mirror::open(&*self.cluster).await?.erase_all(&[], &Default::default()).await?
         );
+        self.check_is_copy(repository).await?;
         self.delete_stale_journals().await?;
         self.check_space(start).await?;
 
+        let cluster = &*self.cluster;
+        let pin = standby_pin(cluster, repository);
+        pin.set(start.manifest.ts).await;
         let reader = self.step_reader(repository, meter).await?;
-        let step = reader.read_restart(start, LogStatus { url, ..LogStatus::default() }).await?;
+        let read = reader.read_restart(start, LogStatus { url, ..LogStatus::default() });
+        let step = pin.renew_during(cluster, start.manifest.ts, Box::pin(read)).await?;
 
         meter.begin_stage("replacing the old data", 0);
         self.commit_step(step, Stage::Erasing, meter).await
@@ -253,6 +294,7 @@ impl StandbyWriter {
             return Ok(false);
         };
         self.delete_stale_journals().await?;
+        self.pin_position(repository).await;
 
         // Following has no end, so there is no progress to display.
         let meter = meter.without_reports();
@@ -260,6 +302,15 @@ impl StandbyWriter {
         let step = reader.read_segments(replay, &header, self.log.clone()).await?;
         self.commit_step(step, Stage::Replaying, &meter).await?;
         Ok(true)
+    }
+
+    /// Keeps the rest of the log from expiring. Only a standby that finds new segments renews its pin.
+    async fn pin_position(&mut self, repository: &Repository) {
+        let now = self.cluster.client().runtime().now();
+        if self.pinned_at.is_none_or(|pinned_at| now >= pinned_at + RENEW_INTERVAL) {
+            standby_pin(&*self.cluster, repository).set(self.progress.reached.position.ts).await;
+            self.pinned_at = Some(now);
+        }
     }
 
     async fn step_reader<'a>(
@@ -310,9 +361,16 @@ impl StandbyWriter {
     /// A client may have written between the first check and the moment at which the stores learned of the writer.
     async fn confirm_empty(&mut self) -> Result<()> {
         let cluster = &*self.cluster;
-        if !is_cluster_empty(cluster).await? {
+        let refusal = if self.is_promoted().await? {
+            Some(
+                "a cluster that was promoted cannot become a standby again; follow with a new cluster",
+            )
+        } else {
+            (!is_cluster_empty(cluster).await?).then_some(NOT_EMPTY_MESSAGE)
+        };
+        if let Some(refusal) = refusal {
             self.end_standby().await?;
-            return Err(Error::refused(NOT_EMPTY_MESSAGE));
+            return Err(Error::refused(refusal));
         }
 
         for unused in live_tenants(cluster).await? {
@@ -330,11 +388,21 @@ impl StandbyWriter {
     ) -> Result<()> {
         // The first marker cannot be written in `Stage::Claimed`: the next command would mistake it for a client's key.
         if self.progress.marker.is_none() {
+            // Nothing has been restored yet. If there are keys all the same, the scheduler may have been rolled back.
+            if !is_cluster_empty(&*self.cluster).await? {
+                return self.record_data_loss().await;
+            }
             self.renew_marker().await?;
             self.save(Stage::Restoring).await?;
         }
 
         let (number, ts) = self.progress.reached.backup;
+        let pin = standby_pin(&*self.cluster, repository);
+        pin.set(ts).await;
+        if repository.has_expired(number).await? {
+            return Err(Error::Refused(format!("backup {number} has expired")));
+        }
+
         // The number of a lost backup is reused, so the timestamp must match too.
         let manifest = repository.manifest(number).await?.filter(|manifest| manifest.ts == ts);
         let manifest = manifest.ok_or_else(|| repository.missing_manifest_error(number))?;
@@ -343,14 +411,19 @@ impl StandbyWriter {
         }
 
         let mut mirror = Mirror::open(&*self.cluster).await?;
-        mirror.restore(repository, &manifest, &mut self.progress.reached, meter).await?;
+        let restore = mirror.restore(repository, &manifest, &mut self.progress.reached, meter);
+        pin.renew_during(&*self.cluster, ts, Box::pin(restore)).await?;
 
-        self.renew_marker().await?;
+        let old_marker = self.renew_marker().await?;
         self.log.ts = ts;
         self.log.reached_ms =
             Ts::from(ts).physical_ms().saturating_sub(manifest.cluster.clock_lead_ms);
         self.log.error = None;
-        self.save(Stage::AtCheckpoint).await
+        self.save(Stage::AtCheckpoint).await?;
+
+        // A scheduler that is rolled back to this stage must not find its marker.
+        let old_marker = old_marker.expect("the first marker was written above");
+        JournalStore::new(&*self.cluster).delete_marker(old_marker.id).await
     }
 
     /// Checks that the stores have space for a restart, during which the journal and the new data are stored beside the
@@ -381,6 +454,11 @@ impl StandbyWriter {
             checks_promotion: true,
         }
     }
+}
+
+/// Returns the pin of the standby `cluster`, which all its commands share.
+pub(super) fn standby_pin<'a>(cluster: &dyn Admin, repository: &'a Repository) -> Pin<'a> {
+    Pin::new(repository, format!("{}-{STANDBY_RESTORE}", cluster.id()))
 }
 
 /// Fails if the standby has data that a restart from `start` would not bring back.
@@ -431,7 +509,7 @@ pub(super) fn is_same_location(one: &str, other: &str) -> bool {
 
 /// Waits, for a limited time, until the stores accept the requests of the connection `cluster`. A store that is down
 /// learns of the writer when it registers.
-async fn wait_for_stores(cluster: &dyn Admin) -> Result<()> {
+pub(super) async fn wait_for_stores(cluster: &dyn Admin) -> Result<()> {
     let wait = async |store_id| {
         // The probe releases a cut that does not exist, so it changes nothing.
         let probe = || cluster.client().send_cut_step(StoreId::new(store_id), 1, CutStep::Release);

@@ -74,12 +74,7 @@ impl<'a> RawKeys<'a> {
     /// # Ok(()) }
     /// ```
     pub async fn get(self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
-        let key = self.client.raw_codec().to_wire(key.as_ref());
-        let request = RawGetRequest { context: self.read_context(), key, ..Default::default() };
-        let response =
-            self.client.call_for_key(self.client.raw_codec(), &request.key, &request).await?;
-        check_raw_error(response.error)?;
-        Ok((!response.not_found).then(|| response.value.into()))
+        self.client.get_in("", key.as_ref()).await
     }
 
     /// Returns the values of those raw keys that exist.
@@ -391,6 +386,9 @@ impl<'a> RawKeys<'a> {
 /// Raw operations in a named column family; an empty name means the default one. Only for Skerry's own crates.
 #[allow(async_fn_in_trait, reason = "no caller is generic over this trait")]
 pub trait ColumnFamilyExt {
+    /// Like [`RawKeys::get`], in a column family.
+    async fn get_in(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>>;
+
     /// Like [`RawKeys::delete_many`], in a column family.
     async fn delete_many_in(
         &self,
@@ -403,6 +401,14 @@ pub trait ColumnFamilyExt {
 }
 
 impl ColumnFamilyExt for Client {
+    async fn get_in(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        let key = self.raw_codec().to_wire(key);
+        let request = RawGetRequest { context: self.raw().read_context(), key, cf: family.into() };
+        let response = self.call_for_key(self.raw_codec(), &request.key, &request).await?;
+        check_raw_error(response.error)?;
+        Ok((!response.not_found).then(|| response.value.into()))
+    }
+
     async fn delete_many_in(
         &self,
         family: &str,

@@ -41,6 +41,7 @@
 use std::sync::Arc;
 
 use skerry_base::time::Clock;
+use skerry_proto::STANDBY_FAMILY;
 use skerry_raftstore::engine::keys::DataSpace;
 
 use crate::error::Result;
@@ -150,6 +151,9 @@ impl RawStore {
     /// Checks the API version and column family, and returns the encoder for the request's keys.
     fn check_request(&self, context: &RequestContext, family: &str) -> Result<RawKeyCodec> {
         self.codec.version.check(context.api_version)?;
+        if family == STANDBY_FAMILY && context.is_standby_writer {
+            return Ok(RawKeyCodec { space: DataSpace::Reserved, ..self.codec });
+        }
         self.codec.with_column_family(family)
     }
 

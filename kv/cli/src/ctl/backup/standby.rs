@@ -74,7 +74,7 @@ pub(super) async fn promote(
 
     let mut text = match report.checkpoint {
         Some(ts) => format!("promoted, with all changes up to {}\n", format_ts(ts)),
-        None => "promoted, with only a part of its data\n".to_string(),
+        None => "promoted, but it may have only a part of the other cluster's data\n".to_string(),
     };
     for name in &report.closed_tenants {
         text += &format!("The etcd tenant {name} was not yet copied, and stays closed.\n");
