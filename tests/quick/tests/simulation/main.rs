@@ -310,15 +310,18 @@ const DISASTER: SeedKind = SeedKind {
     },
     seed_count: 100,
     regression_seeds: &[
-        60,        // A standby deleted an etcd tenant that had taken the name of another.
-        160,       // The reported recovery point expired while inspections hung.
-        303,       // After a 404, `--at` restored a later moment.
-        539,       // An overwritten export of an etcd tenant in the log went unnoticed.
-        1_019,     // After a crash, a standby took its own marker for the key of a client.
-        2_066,     // After a 404, a replaced primary took writes until its next regular inspection.
+        60,         // A standby deleted an etcd tenant that had taken the name of another.
+        160,        // The reported recovery point expired while inspections hung.
+        303,        // After a 404, `--at` restored a later moment.
+        539,        // An overwritten export of an etcd tenant in the log went unnoticed.
+        1_019,      // After a crash, a standby took its own marker for the key of a client.
+        2_066, // After a 404, a replaced primary took writes until its next regular inspection.
         2_853, // A restore resumed over a segment that was lost and written anew, and ended short of its timestamp.
         9_265, // The checker compared a restore while a transaction was still open.
+        980_154, // A scheduler that was rolled back to the first restore repeated it over a promoted cluster.
+        980_254, // A restore preferred an earlier backup, although the newest was made to repair its log.
         8_600_162, // Another cluster replaced a lost `owner` file after a 404, which locked out both clusters.
+        17_990_308, // A file of the log was overwritten before its segment was written, and no inspection read it.
     ],
     has_low_coverage: |summary| {
         !summary.counts.contains_key("restore: recovery point") || summary.faults < 10
@@ -335,13 +338,19 @@ const DISASTER: SeedKind = SeedKind {
         "fault: location responds 404 for a moment",
         "fault: object lost",
         "fault: object overwritten",
+        "fault: promoted scheduler rebuilt as a standby",
         "fault: promotion crashes",
+        "fault: promotion without a record",
         "fault: response to a put lost",
         "fault: response to an admin call lost",
         "fault: restart",
         "fault: restart of the standby",
         "fault: restore crashes",
         "fault: rollback",
+        "fault: rollback of a promoted scheduler",
+        "fault: rollback of a promoted store",
+        "fault: rollback of the standby's scheduler",
+        "fault: rollback of the standby's store",
         "fault: second cluster in the location",
         "fault: two scheduler leaders overlap",
         "owner: backup expired",

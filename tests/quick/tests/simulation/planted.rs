@@ -65,7 +65,10 @@ fn find_all(bugs: &[(Bug, SettingsForSeed, u64)]) {
 
         let other_seeds = (1..=SEEDS_MAX).filter(|seed| *seed != known_seed);
         let first_failure = std::iter::once(known_seed).chain(other_seeds).find_map(|seed| {
-            let failure = run(bug.planted_in(settings(seed))).err()?;
+            // A store that panics can leave thread-local state behind, which would fail the following runs.
+            let run_planted = || run(bug.planted_in(settings(seed))).err();
+            let outcome = std::thread::scope(|scope| scope.spawn(run_planted).join());
+            let failure = outcome.expect("`run` catches panics")?;
             Some((seed, failure))
         });
         let Some((seed, failure)) = first_failure else {
@@ -214,12 +217,13 @@ fn bugs_planted_in_backups_are_found() {
         (Scheduler(RangeDeletionForgotten), BACKUP.settings, 2),
         (Backup(BarrierBeforeSegment), BACKUP.settings, 3),
         (Backup(LostFileOverlooked), BACKUP.settings, 2),
-        (Backup(OwnerUnchecked), DISASTER.settings, 1),
-        (Backup(EraseBeforeVerify), DISASTER.settings, 3),
+        (Backup(OwnerUnchecked), DISASTER.settings, 2),
+        (Backup(EraseBeforeVerify), DISASTER.settings, 2),
         (Backup(GapOverlooked), DISASTER.settings, 3),
-        (Backup(JournalIgnored), DISASTER.settings, 4),
-        (Backup(PromotionUnrecorded), DISASTER.settings, 1),
-        (Backup(TenantIdIgnored), DISASTER.settings, 19),
+        (Backup(JournalIgnored), DISASTER.settings, 2),
+        (Backup(PromotionUnrecorded), DISASTER.settings, 3),
+        (Backup(PromotionRecordIgnored), DISASTER.settings, 2),
+        (Backup(TenantIdIgnored), DISASTER.settings, 31),
     ]);
 }
 
@@ -278,29 +282,29 @@ fn bugs_planted_in_executors_are_found() {
         (Executor(RollbackForgotten), TRANSACTIONAL.settings, 1),
         (Executor(RollbackUnprotected), TRANSACTIONAL.settings, 1),
         (Executor(MaxTsNotRaised), TRANSACTIONAL.settings, 1),
-        (Executor(CommitAtRead), TRANSACTIONAL.settings, 3),
+        (Executor(CommitAtRead), TRANSACTIONAL.settings, 4),
         (Executor(HorizonForgotten), TRANSACTIONAL.settings, 1),
         (Executor(MaxTsNotFresh), TRANSACTIONAL.settings, 55),
         (Executor(OnePhaseIgnoresLock), TRANSACTIONAL.settings, 3),
         (Executor(LatchReleasedEarly), TRANSACTIONAL.settings, 1),
-        (Executor(StaleTerm), TRANSACTIONAL.settings, 6),
+        (Executor(StaleTerm), TRANSACTIONAL.settings, 15),
         (Executor(DeadlockEdgeForgotten), TRANSACTIONAL.settings, 2),
         (Executor(DetectorEdgeForgotten), TRANSACTIONAL.settings, 1),
         (Executor(ResolveUnasked), TRANSACTIONAL.settings, 5),
         (Executor(CollectAboveSafePoint), TRANSACTIONAL.settings, 1),
         (Executor(LaterGarbageOverlooked), TRANSACTIONAL.settings, 1),
         (Executor(WriteAfterSearchOverlooked), TRANSACTIONAL.settings, 1),
-        (Executor(GenerationIgnored), TRANSACTIONAL.settings, 6),
-        (Executor(SharersForgotten), TRANSACTIONAL.settings, 9),
+        (Executor(GenerationIgnored), TRANSACTIONAL.settings, 9),
+        (Executor(SharersForgotten), TRANSACTIONAL.settings, 3),
         (Executor(ResolvedPastLocks), WATCH.settings, 1),
-        (Executor(ResolvedUnconfirmed), WITH_STALE_READS, 25),
+        (Executor(ResolvedUnconfirmed), WITH_STALE_READS, 50),
         (Executor(ResolvedUnapplied), TRANSACTIONAL.settings, 3),
-        (Executor(ExportIgnoresLocks), BACKUP.settings, 3),
+        (Executor(ExportIgnoresLocks), BACKUP.settings, 8),
         (Executor(DeletionDropsOutcomes), BACKUP.settings, 2),
         (Executor(DeletionDropsLocks), BACKUP.settings, 2),
         (Executor(NewerVersionSkipped), BACKUP.settings, 2),
         (Executor(CutTakesLateView), BACKUP.settings, 22),
-        (Executor(ResolvedAcrossMerge), STALE_READS_WITH_MERGES, 8),
+        (Executor(ResolvedAcrossMerge), STALE_READS_WITH_MERGES, 24),
         (Executor(FaultyLockStays), presets::hostile, 6),
         (Executor(OutcomeBelieved), presets::hostile, 2),
         (Executor(ReadAheadAllowed), presets::hostile, 1),

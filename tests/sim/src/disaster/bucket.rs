@@ -306,8 +306,17 @@ impl ObjectStore for Bucket {
     }
 
     async fn list_with_delimiter(&self, directory: Option<&Path>) -> Result<ListResult> {
-        // Only the log is listed in this way, and all its objects are exactly one directory deeper.
-        let objects = self.clone().request_listing(directory.cloned()).await?;
+        let mut objects = self.clone().request_listing(directory.cloned()).await?;
+        if directory.is_none() {
+            objects.retain(|object| !object.location.as_ref().contains('/'));
+            return Ok(ListResult {
+                common_prefixes: Vec::new(),
+                objects,
+                extensions: Default::default(),
+            });
+        }
+
+        // Of the directories, only the log is listed in this way, and all its objects are exactly one level deeper.
         let parents = objects.iter().filter_map(|object| object.location.as_ref().rsplit_once('/'));
         let parents: BTreeSet<&str> = parents.map(|(parent, _)| parent).collect();
         let common_prefixes = parents.into_iter().map(Path::from).collect();

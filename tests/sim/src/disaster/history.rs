@@ -31,7 +31,7 @@ impl Lineage {
 }
 
 /// All data of a cluster.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub(super) struct ClusterContents {
     pub(super) transactional: BTreeMap<String, String>,
     /// The raw keys by `keyspace/key`, and the contents of the tenants by name.

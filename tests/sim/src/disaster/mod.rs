@@ -7,7 +7,8 @@
 //! 2. `faults` restart, clone and roll back clusters, and disturb and damage the location. Meanwhile `restores` and the
 //!    commands of a `standby` run, crash and are repeated. Each result is compared with the true `history`.
 //! 3. The faults end. The primary must become healthy, and the standby must catch up.
-//! 4. The standby is promoted (`promotion`).
+//! 4. The standby is promoted (`promotion`). Before and after that, its scheduler or its store may be rolled back
+//!    alone (`rollbacks`).
 //!
 //! Limitations: a `site` has one store and two fixed regions, collects no garbage, and has a correct clock.
 //! Other kinds of seed cover those. Etcd's `tenants` are a model, and no run is long enough for segments to expire.
@@ -29,6 +30,7 @@ use skerry_storage::storage::ApiVersion;
 use self::admin::AdminConnection;
 use self::bucket::Bucket;
 use self::history::{ACCOUNTS, RestoreGuarantee, has_lock_at};
+use self::rollbacks::Rollbacks;
 use self::runtime::{
     Process, check, count_event, now, percent, pick, set_faults_enabled, sleep, trace_event,
 };
@@ -45,6 +47,7 @@ mod history;
 mod network;
 mod promotion;
 mod restores;
+mod rollbacks;
 mod runtime;
 mod scheduler;
 mod site;
@@ -108,6 +111,7 @@ async fn scenario(faults_end: Moment) {
     set_schedule(&world.primary(), &world.new_bucket()).await;
 
     let standby = Standby::new(&world);
+    let rollbacks = Rollbacks::start_recording(&standby.site);
     set_faults_enabled(true);
     join4(
         Box::pin(faults::inject(&world, &standby.site)),
@@ -119,9 +123,15 @@ async fn scenario(faults_end: Moment) {
     set_faults_enabled(false);
 
     Box::pin(world.heal()).await;
-    // The follower keeps running during the promotion.
-    let _follower = Box::pin(standby.catch_up()).await;
+    // The followers keep running during the promotion.
+    let mut followers = vec![Box::pin(standby.catch_up()).await];
+    if percent(40) {
+        rollbacks.before_promotion(&standby, &mut followers[0]).await;
+        followers.push(Box::pin(standby.catch_up()).await);
+    }
+
     Box::pin(promotion::promote_and_check(&world, &standby.site)).await;
+    Box::pin(rollbacks.after_promotion(&world, &standby)).await;
 }
 
 impl World {
@@ -230,7 +240,7 @@ impl World {
 
         let difference_to = |source: &Arc<Site>| {
             let difference = lock(&source.history).find_mismatch(
-                &*source.engine.view(),
+                &*source.engine().view(),
                 &source.txn_keys(),
                 &contents,
                 guarantee,
@@ -241,7 +251,7 @@ impl World {
         // A transaction that is still open on the source must commit after the restored timestamp. Only its outcome
         // shows whether it does, so if no source matches yet, wait for the locks to be resolved.
         let is_settled = |source: &Arc<Site>| {
-            !has_lock_at(&*source.engine.view(), &source.txn_keys(), guarantee.ts)
+            !has_lock_at(&*source.engine().view(), &source.txn_keys(), guarantee.ts)
         };
         if self.sources.borrow().values().all(|source| difference_to(source).is_some()) {
             wait_until(LOCKS_END_WITHIN, &|| self.running_sources().iter().all(is_settled)).await;

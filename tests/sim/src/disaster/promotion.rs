@@ -114,13 +114,17 @@ async fn promote_with_retries(
 }
 
 /// Runs the promote command once, and crashes it after `polls` polls.
-async fn try_promote(
+pub(super) async fn try_promote(
     world: &World,
     standby: &Arc<Site>,
     options: &PromoteOptions,
     polls: u64,
 ) -> skerry_backup::Result<PromoteReport> {
-    let open = |url: &str, _: Option<&Path>| Ok(world.bucket(url).open(None));
+    // A rebuilt scheduler does not know the location.
+    let open = |url: &str, _: Option<&Path>| match world.buckets.borrow().get(url) {
+        Some(bucket) => Ok(bucket.open(None)),
+        None => Err(skerry_backup::Error::Storage(format!("{url} does not exist"))),
+    };
     let result = crash_after(
         polls,
         promote(&AdminConnection::new(standby), &open, options, &ProgressMeter::silent()),

@@ -40,12 +40,27 @@ pub(super) struct Site {
     pub(super) is_reliable: bool,
     /// The site's two regions, which never change.
     pub(super) regions: Vec<Region>,
-    pub(super) engine: Arc<MemoryEngine>,
-    pub(super) log: Arc<MemoryLog>,
+    pub(super) disk: Mutex<StoreDisk>,
     pub(super) scheduler: Mutex<Scheduler>,
     pub(super) tenants: Mutex<Tenants>,
     pub(super) history: Mutex<History>,
     pub(super) running: Mutex<Option<RunningSite>>,
+}
+
+/// The data and the raft log of a site's store. A clone shares them.
+#[derive(Clone)]
+pub(super) struct StoreDisk {
+    pub(super) engine: Arc<MemoryEngine>,
+    pub(super) log: Arc<MemoryLog>,
+}
+
+impl StoreDisk {
+    pub(super) fn copy(&self) -> StoreDisk {
+        StoreDisk {
+            engine: Arc::new(self.engine.reopen()),
+            log: Arc::new(copy_log(&self.log).expect("memory does not fail")),
+        }
+    }
 }
 
 /// The parts of a site that are lost when it stops.
@@ -61,6 +76,7 @@ impl Site {
         let cluster_id = unique_number();
         let mut history = History::default();
         history.lineage.branch = cluster_id;
+        let disk = StoreDisk { engine: Arc::new(MemoryEngine::new()), log: Arc::default() };
         let mut site = Site {
             name: format!("{role} {cluster_id}"),
             cluster_id,
@@ -68,8 +84,7 @@ impl Site {
             deploy_path: "/data".to_string(),
             is_reliable: false,
             regions: Vec::new(),
-            engine: Arc::new(MemoryEngine::new()),
-            log: Arc::default(),
+            disk: Mutex::new(disk.clone()),
             scheduler: Mutex::new(Scheduler::load(cluster_id, Arc::new(MemoryEngine::new()))),
             tenants: Mutex::default(),
             history: Mutex::new(history),
@@ -81,7 +96,7 @@ impl Site {
         site.regions =
             vec![region(2, Bytes::new(), split_key.clone()), region(4, split_key, Bytes::new())];
         for region in &site.regions {
-            bootstrap(&*site.engine, &*site.log, region).expect("in-memory writes succeed");
+            bootstrap(&*disk.engine, &*disk.log, region).expect("in-memory writes succeed");
         }
 
         let first_region = region(2, Bytes::new(), Bytes::new());
@@ -105,8 +120,7 @@ impl Site {
             name: format!("{role} {}", history.lineage.branch),
             deploy_path: self.deploy_path.clone(),
             regions: self.regions.clone(),
-            engine: Arc::new(self.engine.reopen()),
-            log: Arc::new(copy_log(&self.log).expect("memory does not fail")),
+            disk: Mutex::new(lock(&self.disk).copy()),
             scheduler: Mutex::new(Scheduler::load(self.cluster_id, scheduler_engine)),
             tenants: Mutex::new(lock(&self.tenants).clone()),
             history: Mutex::new(history),
@@ -133,6 +147,11 @@ impl Site {
         // The lock is released before the destructors of the tasks run.
         let running = lock(&self.running).take();
         drop(running);
+    }
+
+    /// Returns the store's data engine.
+    pub(super) fn engine(&self) -> Arc<MemoryEngine> {
+        lock(&self.disk).engine.clone()
     }
 
     pub(super) fn is_running(&self) -> bool {

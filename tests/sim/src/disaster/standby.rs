@@ -30,6 +30,8 @@ pub(super) struct Standby<'a> {
     pub(super) site: Arc<Site>,
     /// The timestamp to which a copy was last promoted.
     reached_ts: Cell<Option<u64>>,
+    /// Whether a rollback may have left the standby without a complete copy, and it has not caught up since.
+    may_have_lost_data: Cell<bool>,
 }
 
 /// One run of `restore --follow`. Dropping it kills the command.
@@ -38,12 +40,24 @@ pub(super) struct Follower {
     has_ended: Rc<Cell<bool>>,
 }
 
+impl Follower {
+    pub(super) fn has_ended(&self) -> bool {
+        self.has_ended.get()
+    }
+}
+
 impl<'a> Standby<'a> {
     /// Starts an empty cluster. Its first follower turns it into a standby.
     pub(super) fn new(world: &'a World) -> Standby<'a> {
         let site = Arc::new(Site::new("standby", world.api_version));
         site.start();
-        Standby { world, site, reached_ts: Cell::new(None) }
+        Standby { world, site, reached_ts: Cell::new(None), may_have_lost_data: Cell::new(false) }
+    }
+
+    /// Relaxes the audits until the standby has caught up again.
+    pub(super) fn expect_data_loss(&self) {
+        self.reached_ts.set(None);
+        self.may_have_lost_data.set(true);
     }
 
     /// Starts one follower after another until the fault phase ends, and audits the standby after each.
@@ -52,7 +66,7 @@ impl<'a> Standby<'a> {
         while now() < self.world.faults_end {
             let options = FollowOptions { restart: percent(30), ..FollowOptions::default() };
             let follower = self.follow(options, between(1, POLLS_MAX));
-            wait_until(between(SECOND, 40 * SECOND), &|| follower.has_ended.get()).await;
+            wait_until(between(SECOND, 40 * SECOND), &|| follower.has_ended()).await;
 
             // Keep this follower alive for another round. If it is still running, the next one must depose it.
             previous_follower.replace(follower);
@@ -86,9 +100,14 @@ impl<'a> Standby<'a> {
         let has_caught_up = || log().is_some_and(|log| log.ts > target_ts);
         for (options, event) in attempts {
             let follower = self.follow(options, u64::MAX);
-            wait_until(CAUGHT_UP_WITHIN, &|| has_caught_up() || follower.has_ended.get()).await;
+            wait_until(CAUGHT_UP_WITHIN, &|| has_caught_up() || follower.has_ended()).await;
+            let is_done = has_caught_up();
+            if is_done {
+                self.may_have_lost_data.set(false);
+            }
+
             self.audit().await;
-            if has_caught_up() {
+            if is_done {
                 count_event(&self.site.name, event);
                 return Some(follower);
             }
@@ -99,7 +118,7 @@ impl<'a> Standby<'a> {
     }
 
     /// Starts a follower of the primary's location, which crashes after `polls` polls.
-    fn follow(&self, options: FollowOptions, polls: u64) -> Follower {
+    pub(super) fn follow(&self, options: FollowOptions, polls: u64) -> Follower {
         let bucket = self.world.location();
         let options = FollowOptions { url: bucket.url.clone(), ..options };
         let site = self.site.clone();
@@ -162,7 +181,8 @@ impl<'a> Standby<'a> {
             Err(error) => {
                 // Only a standby that has never had a consistent state may fail to be promoted.
                 let was_never_complete = reached_ts.is_none() && record.log.ts == 0;
-                check(was_never_complete, STANDBY_STAYS_WHOLE, || error.to_string());
+                let may_fail = was_never_complete || self.may_have_lost_data.get();
+                check(may_fail, STANDBY_STAYS_WHOLE, || error.to_string());
             }
         }
         copy.stop();

@@ -58,10 +58,11 @@ impl RunningStore {
         let store_id = StoreId::new(STORE_ID);
         let clock = Arc::new(VirtualClock);
         let snapshots = snapshot_directory();
+        let log = lock(&site.disk).log.clone();
         let options = StoreOptions {
             store_id,
-            engine: site.engine.clone(),
-            log: site.log.clone(),
+            engine: site.engine(),
+            log,
             snapshots: snapshots.path().to_path_buf(),
             clock: clock.clone(),
             config: RaftConfig {
@@ -107,7 +108,7 @@ impl RunningStore {
 
         let context = StoreContext {
             runtime: Some(Arc::new(ServiceRuntime)),
-            ..StoreContext::standalone(store_id, site.engine.clone(), storage)
+            ..StoreContext::standalone(store_id, site.engine(), storage)
         };
         let fence = context.fence.clone();
         let service = KvService::new(Arc::new(raw), txn.clone(), context);
@@ -230,7 +231,7 @@ impl DeletionLog for SchedulerLink {
             let site = self.site();
             let ts = site.record_range_deletion(range);
             // Keep a view of the versions that are about to be deleted, to check restores to earlier timestamps.
-            lock(&site.history).deletions.push((ts.get(), site.engine.view()));
+            lock(&site.history).deletions.push((ts.get(), site.engine().view()));
             Ok(ts)
         })
     }

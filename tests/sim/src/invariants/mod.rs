@@ -139,6 +139,7 @@ invariants! {
     OWNER_STAYS = "a cluster loses its backup location only to a copy of itself";
     RECOVERY_POINT_RESTORES = "the recovery point of a healthy cluster can be restored";
     STANDBY_STAYS_WHOLE = "a complete standby can be promoted, and never to an older state";
+    PROMOTED_KEEPS_WRITES = "a promoted cluster reopens with all its writes after a rollback of its scheduler";
     ONE_PRIMARY = "a primary becomes read-only if and only if its standby replaces it";
     BACKUPS_HEAL = "backups become healthy again by themselves";
     STANDBY_CATCHES_UP = "a standby catches up";
