@@ -18,9 +18,9 @@ pub fn from_hex(text: &str) -> Option<Vec<u8>> {
 }
 
 /// Decodes `\xNN` and a doubled backslash in a printed key. Any other backslash is literal.
-pub fn unescape(text: &str) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
+pub fn unescape(text: impl AsRef<[u8]>) -> Vec<u8> {
+    let mut rest = text.as_ref();
+    let mut bytes = Vec::with_capacity(rest.len());
     while let Some((&first, after_first)) = rest.split_first() {
         let (byte, tail) = match rest {
             [b'\\', b'\\', tail @ ..] => (b'\\', tail),

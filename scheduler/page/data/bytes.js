@@ -59,12 +59,33 @@ export const readable = (bytes) => bytes
   .replace(NON_ASCII, (sequence) => toText(sequence) ?? escaped(sequence))
   .replace(INVISIBLE, (character) => escaped(fromText(character)));
 
-/** Returns a key as one line, which `parseKey` converts back. */
-export const formatKey = (key) => readable(key.replaceAll("\\", "\\\\")).replace(/[\t\n]|^ | $/g, escaped);
+/** Returns a key as one line for display. */
+export const formatKey = (key) => readable(key).replace(/[\t\n]|^ | $/g, escaped);
 
-/** Reads `\xNN` as a byte and `\\` as a backslash. Everything else stands for itself. */
-export const parseKey = (text) =>
-  fromText(text).replace(/\\\\|\\x([0-9a-fA-F]{2})/g, (_, digits) => digits ? fromHex(digits) : "\\");
+/** A text field for a key, with a checkbox that turns escapes on: `\xNN` for a byte, and `\\` for a backslash. */
+export class KeyField {
+  constructor(input, checkbox) {
+    this.input = input;
+    this.checkbox = checkbox;
+  }
+
+  get key() {
+    const typed = fromText(this.input.value);
+    if (!this.checkbox.checked) return typed;
+    return typed.replace(/\\\\|\\x([0-9a-fA-F]{2})/g, (_, digits) => digits ? fromHex(digits) : "\\");
+  }
+
+  /** Turns escapes on only for a key that cannot be shown without them. */
+  set key(key) {
+    this.checkbox.checked = fromText(formatKey(key)) !== key;
+    this.input.value = formatKey(this.checkbox.checked ? key.replaceAll("\\", "\\\\") : key);
+  }
+
+  set isReadOnly(isReadOnly) {
+    this.input.readOnly = isReadOnly;
+    this.checkbox.disabled = isReadOnly;
+  }
+}
 
 /** Returns the part of a range whose keys begin with `prefix`, or null if there is none. An empty end is unbounded. */
 export function withPrefix(range, prefix) {

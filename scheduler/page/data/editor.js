@@ -2,12 +2,12 @@
 // has shown, whatever the rest of the page has read since.
 
 import { byId, h, patch } from "../dom.js";
-import { formatKey, fromHex, fromText, isEditableText, parseKey, toHex, toText } from "./bytes.js";
+import { KeyField, fromHex, fromText, isEditableText, toHex, toText } from "./bytes.js";
 import { detectFormat, errorNotice, valueView } from "./values.js";
 
 const dialog = byId("editor");
 const form = byId("editor-form");
-const keyField = byId("editor-key");
+const keyField = new KeyField(byId("editor-key"), byId("editor-escaped"));
 const valueField = byId("editor-value");
 const message = byId("editor-message");
 
@@ -18,8 +18,8 @@ let edit = null;
 export function openEditor({ keys, key, expected, isDelete, onDone }) {
   const value = expected?.value ?? "";
   edit = { keys, expected, isDelete, onDone, isSaving: false };
-  keyField.value = formatKey(key);
-  keyField.readOnly = expected !== null;
+  keyField.key = key;
+  keyField.isReadOnly = expected !== null;
   valueField.readOnly = isDelete;
   showValue(value, isEditableText(value) ? detectFormat(value) : "hex");
   patch(message);
@@ -55,7 +55,7 @@ function showValue(value, syntax) {
 const typedValue = () => edit.syntax === "hex" ? fromHex(valueField.value) : fromText(valueField.value);
 
 async function save() {
-  const key = parseKey(keyField.value);
+  const key = keyField.key;
   const value = edit.isDelete ? null : typedValue();
   if (value !== null && edit.syntax === "json") JSON.parse(valueField.value);
 
@@ -82,8 +82,8 @@ async function save() {
 /** Keeps the draft, shows the current value, and lets the user replace exactly that one. */
 function showConflict(key, current) {
   edit.expected = current;
-  keyField.value = formatKey(key);
-  keyField.readOnly = true;
+  keyField.key = key;
+  keyField.isReadOnly = true;
   setLabels("Conflict", edit.isDelete ? "Delete anyway" : "Save anyway", "danger");
   patch(byId("editor-hint"), "Succeeds only if the key does not change again.");
   patch(message,

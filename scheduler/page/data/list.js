@@ -6,7 +6,7 @@
 import { byId, h, patch } from "../dom.js";
 import { bytes, count, plural } from "../format.js";
 import { note, pill } from "../parts.js";
-import { parseKey, toHex } from "./bytes.js";
+import { KeyField, toHex } from "./bytes.js";
 import { errorNotice, keyName, preview } from "./values.js";
 
 const PAGE_KEYS = 50;
@@ -14,6 +14,8 @@ const RETRY_MS = 2000;
 /** A page is also read again at this age, because a key that expires causes no event. */
 const PAGE_AGE_MS_MAX = 15_000;
 const HIGHLIGHT_MS = 1200;
+
+export const prefixField = new KeyField(byId("prefix"), byId("prefix-escaped"));
 
 export class KeyList {
   /** The latest result of `Keys.scan`. It is kept if a later scan fails. */
@@ -119,7 +121,7 @@ export class KeyList {
 
   #message() {
     // A deleted or locked key may not be listed, but it can still be inspected.
-    const prefix = parseKey(byId("prefix").value);
+    const prefix = prefixField.key;
     const isUnlisted = prefix !== "" && !this.page?.pairs.has(prefix);
     const inspect = isUnlisted && h("button.link", { id: "inspect" }, "Look up the prefix as a key");
     if (this.#error) return [errorNotice(this.#error), inspect];

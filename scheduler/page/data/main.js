@@ -6,10 +6,10 @@
 import { byId, h, patch } from "../dom.js";
 import { note } from "../parts.js";
 import { Keys, keyspaceNames } from "./api.js";
-import { formatKey, fromHex, parseKey, withPrefix } from "./bytes.js";
+import { formatKey, fromHex, withPrefix } from "./bytes.js";
 import { KeyDetail } from "./detail.js";
 import { openEditor } from "./editor.js";
-import { KeyList } from "./list.js";
+import { KeyList, prefixField } from "./list.js";
 import { errorNotice } from "./values.js";
 
 const TICK_MS = 500;
@@ -23,7 +23,7 @@ let list = null;
 let detail = null;
 let typingTimer = null;
 
-const prefix = () => parseKey(byId("prefix").value);
+const prefix = () => prefixField.key;
 
 /** Starts over with the chosen kind and keyspace. While keys are hidden, it only clears the page. */
 async function reset() {
@@ -184,7 +184,7 @@ byId("search").addEventListener("submit", (event) => {
 });
 byId("search").addEventListener("input", ({ target }) => {
   clearTimeout(typingTimer);
-  if (target.matches("#prefix, #range")) {
+  if (target.matches("#prefix, #prefix-escaped, #range")) {
     typingTimer = setTimeout(search, TYPING_DELAY_MS);
   } else {
     reset();

@@ -54,8 +54,11 @@ fn until_health_says(scheduler: SocketAddr, words: &str) {
 /// Splits at `key`, which may be followed by flags, and waits until a region starts at `shown`.
 fn split(scheduler: SocketAddr, key: &str, shown: &str) {
     until("the region is split", || {
-        let region = regions(scheduler, &format!("key {key}")).pop()?;
-        ctl(scheduler, &format!("operator add split-region {} --key {key}", region["id"]));
+        let region = regions(scheduler, &format!("key --escaped {key}")).pop()?;
+        ctl(
+            scheduler,
+            &format!("operator add split-region {} --escaped --key {key}", region["id"]),
+        );
         regions(scheduler, "list").iter().any(|region| region["start_key"] == shown).then_some(())
     });
 }

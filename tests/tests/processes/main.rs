@@ -56,6 +56,7 @@ mod starts;
 mod typed;
 mod unhealthy;
 mod upgrades;
+mod values;
 mod verbs;
 mod watch;
 mod wire;

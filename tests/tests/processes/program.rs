@@ -268,7 +268,7 @@ fn ctl_reads_and_writes_what_a_user_types() {
         std::fs::write(&file, "\\x41\n").expect("a file");
         let put = format!("raw put filed --ttl 1000 --file {}", file.display());
         ctl(scheduler, &put).assert_success();
-        assert_eq!(ctl(scheduler, "raw get filed").stdout, "\\\\x41\\x0a");
+        assert_eq!(ctl(scheduler, "raw get filed --escaped").stdout, "\\\\x41\\x0a");
         let left: u64 = ctl(scheduler, "raw ttl filed").stdout.parse().expect("a number");
         assert!((900..=1_000).contains(&left), "{left}");
         assert_eq!(ctl(scheduler, "raw ttl cherry").stdout, "0");
@@ -278,7 +278,7 @@ fn ctl_reads_and_writes_what_a_user_types() {
         ctl(scheduler, "raw delete --prefix a b").assert_failed(&["one KEY"]);
 
         for key in ["app", "ap", "aq", "appl\\xff\\xff"] {
-            ctl(scheduler, &format!("raw put {key} v")).assert_success();
+            ctl(scheduler, &format!("raw put --escaped {key} v")).assert_success();
         }
         let deleted = ctl(scheduler, "raw delete --prefix app");
         deleted.assert_success();
@@ -319,9 +319,9 @@ fn changes_on_condition_and_in_bulk(scheduler: SocketAddr, file: &Path) {
     let lines: String =
         (0..3_000).map(|number| format!("load{number:04}\t{number}\\x00\n")).collect();
     std::fs::write(file, &lines).expect("a file");
-    let loaded = ctl(scheduler, &format!("raw load {}", file.display()));
+    let loaded = ctl(scheduler, &format!("raw load --escaped {}", file.display()));
     assert_eq!(loaded.stdout, "3000 keys", "{loaded:?}");
-    let scan = |words: &str| ctl(scheduler, &format!("raw scan load --prefix {words}"));
+    let scan = |words: &str| ctl(scheduler, &format!("raw scan load --prefix --escaped {words}"));
     assert_eq!(scan("--limit 0").stdout, lines.trim_end());
     let down = scan("--limit 0 --reverse").stdout;
     assert!(down.lines().eq(lines.lines().rev()), "{down}");

@@ -31,16 +31,16 @@ fn every_kind_of_key_has_the_same_verbs_and_output() {
         let check = |words: &str, expected: &str| {
             assert_eq!(run(address, &format!("{kind} {words}")), expected, "{kind} {words}");
         };
-        check(r"put a 1 a\xff \x00 b -2", "ok");
+        check(r"put --escaped a 1 a\xff \x00 b -2", "ok");
         check("get b missing a", "b\t-2\na\t1");
-        check(r"get a\xff --bytes", "\0");
-        check("get a --prefix --keys-only", "a\na\\xff");
+        check(r"get a\xff --escaped --bytes", "\0");
+        check("get a --prefix --keys-only --escaped", "a\na\\xff");
         check("get a --json", r#"{"value":"1"}"#);
         check("scan a b --limit 1 --json", r#"[{"key":"a","value":"1"}]"#);
         check("get a b --keys-only --json", r#"[{"key":"a"},{"key":"b"}]"#);
         check("scan z --json", "[]");
         check("count a b", "2");
-        check(r"count --end \x00", "0");
+        check(r"count --end \x00 --escaped", "0");
 
         check("cas a 2 --old 1", "ok");
         check("cas c 3", "ok");

@@ -15,9 +15,10 @@ use skerry_proto::codec::{keyspace_of, next_prefix};
 use skerry_proto::kvrpcpb::{LockInfo, Op};
 
 use super::connection::REGIONS_MAX;
+use super::notation::Notation;
 use super::output::{CommandOutput, text_row};
 use crate::error::{Error, Result};
-use crate::output::text::{bytes_to_json, escape, escape_truncated, table, unescape};
+use crate::output::text::{bytes_to_json, escape, escape_truncated, table};
 use crate::security::dialer;
 
 /// How long `ctl health` searches for the key of a lock.
@@ -43,6 +44,8 @@ pub(super) struct Arguments {
     /// The primary key of the transaction to abort, if several have its start timestamp
     #[arg(long, value_name = "KEY", requires = "abort")]
     primary: Option<String>,
+    #[command(flatten)]
+    notation: Notation,
 }
 
 /// A summary of one transaction's locks, which all have the same start timestamp and primary key.
@@ -84,13 +87,16 @@ pub(super) async fn run(
     }
 
     if arguments.keyspace.is_some() || arguments.prefix.is_some() {
-        let prefix = unescape(arguments.prefix.as_deref().unwrap_or_default());
+        let prefix = arguments.notation.parse(arguments.prefix.as_deref().unwrap_or_default());
         scanner.start = scanner.client.txn_codec().to_wire(&prefix);
         scanner.end = scanner.client.txn_codec().to_wire_end(&next_prefix(&prefix));
     }
 
     match arguments.abort {
-        Some(start_ts) => scanner.abort(start_ts, arguments.primary.as_deref().map(unescape)).await,
+        Some(start_ts) => {
+            let primary = arguments.primary.map(|key| arguments.notation.parse(key));
+            scanner.abort(start_ts, primary).await
+        }
         None => scanner.list(arguments.after, arguments.limit as usize).await,
     }
 }

@@ -1,7 +1,7 @@
 //! `skerry ctl`: inspects and changes a running cluster, as a client.
 //!
 //! With API version 2, commands work in one keyspace, adding and stripping its key prefix. Keys and values are
-//! text; unprintable bytes are written as `\xNN` in input and output. With `--json` every command prints one JSON
+//! exact bytes, unless the user asks for escapes ([`notation`]). With `--json` every command prints one JSON
 //! value; `watch` prints one for each event.
 //!
 //! Pairs, regions and timestamps are requested over gRPC, as client libraries do. Admin commands ([`store`],
@@ -19,11 +19,12 @@ use skerry_server::scheduler_client::SchedulerClient;
 use skerry_storage::storage::ApiVersion;
 
 use self::connection::REGIONS_MAX;
+use self::notation::Notation;
 use self::output::{CommandOutput, text_row};
 use crate::error::{Error, Result};
 use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, parse_schedulers};
 use crate::http::{HttpClient, http_client};
-use crate::output::text::{escape, table, unescape};
+use crate::output::text::{escape, table};
 use crate::security::{self, CERTS_VARIABLE, dialer};
 use crate::tls_flags::TlsFiles;
 
@@ -44,6 +45,7 @@ mod lag;
 mod lock_waits;
 mod locks;
 mod members;
+mod notation;
 mod operator;
 mod output;
 mod probe;
@@ -178,6 +180,8 @@ enum RegionCommand {
         /// The keyspace, with API version 2; default: DEFAULT
         #[arg(long, value_name = "NAME")]
         keyspace: Option<String>,
+        #[command(flatten)]
+        notation: Notation,
     },
 }
 
@@ -249,16 +253,17 @@ async fn run_region(
     scheduler: &SchedulerClient,
     http: &HttpClient,
 ) -> Result<CommandOutput> {
-    let Some(RegionCommand::Key { key, raw, keyspace }) = arguments.command else {
+    let Some(RegionCommand::Key { key, raw, keyspace, notation }) = arguments.command else {
         return list_regions(scheduler, http, arguments.id).await;
     };
 
     let codec = region_keys::codec_for_keyspace(scheduler, keyspace.as_deref(), raw).await?;
+    let key = notation.parse(key);
     let info = scheduler.region(&region_keys::boundary(codec, &key)).await?;
     let region = info.region.ok_or_else(|| Error("no region is known for this key".to_string()))?;
 
     let mut output = list_regions(scheduler, http, Some(region.id)).await?;
-    let encoded = to_hex(&encode_bytes(&codec.to_wire(&unescape(&key))));
+    let encoded = to_hex(&encode_bytes(&codec.to_wire(&key)));
     output.text += &format!("Encoded for PD's API and pd-ctl: {encoded}\n");
     output.json[0]["encoded_key"] = encoded.into();
     Ok(output)

@@ -10,6 +10,7 @@ use skerry_scheduler::api::requests::OperatorRequest;
 use skerry_scheduler::api::responses::{Explanation, OperatorInfo};
 use skerry_server::scheduler_client::SchedulerClient;
 
+use super::notation::Notation;
 use super::output::{CommandOutput, output_from_json, text_row};
 use super::region_keys;
 use super::store_name::StoreName;
@@ -98,6 +99,8 @@ pub(super) enum NewOperator {
         /// allow, because they sort apart from their encoded form
         #[arg(long, requires = "key")]
         raw: bool,
+        #[command(flatten)]
+        notation: Notation,
     },
     /// Merge a region into a neighbour, whatever their sizes
     MergeRegion {
@@ -160,7 +163,7 @@ impl NewOperator {
                 }
                 request
             }
-            NewOperator::SplitRegion { region, policy, key, raw } => {
+            NewOperator::SplitRegion { region, policy, key, raw, notation } => {
                 let default_policy =
                     if key.is_empty() { SplitPolicy::Approximate } else { SplitPolicy::Usekey };
                 let policy = match policy.unwrap_or(default_policy) {
@@ -168,7 +171,7 @@ impl NewOperator {
                     SplitPolicy::Approximate => "approximate",
                     SplitPolicy::Usekey => "usekey",
                 };
-                let keys = split_keys(schedulers, region, &key, raw).await?;
+                let keys = split_keys(schedulers, region, &notation.parse_all(&key), raw).await?;
                 OperatorRequest {
                     policy: Some(policy.into()),
                     keys,
@@ -189,7 +192,7 @@ impl NewOperator {
 async fn split_keys(
     schedulers: &[String],
     region: u64,
-    keys: &[String],
+    keys: &[Vec<u8>],
     is_raw: bool,
 ) -> Result<Vec<String>> {
     if keys.is_empty() {

@@ -9,7 +9,7 @@ use skerry_scheduler::state::keyspace::{DEFAULT_NAME, VERSION_LABEL};
 use skerry_server::scheduler_client::SchedulerClient;
 
 use crate::error::{Error, Result};
-use crate::output::text::{escape_truncated, unescape};
+use crate::output::text::escape_truncated;
 
 /// Returns a formatter for table cells, which truncates long keys.
 pub(super) async fn formatter(scheduler: &SchedulerClient) -> Result<KeyFormatter> {
@@ -62,8 +62,8 @@ pub(super) async fn codec_for_region(
 }
 
 /// Converts a key from the command line to the form in which it is compared with region boundaries.
-pub(super) fn boundary(key_codec: KeyCodec, text: &str) -> Vec<u8> {
-    key_codec.to_boundary(&key_codec.to_wire(&unescape(text))).into_owned()
+pub(super) fn boundary(key_codec: KeyCodec, key: &[u8]) -> Vec<u8> {
+    key_codec.to_boundary(&key_codec.to_wire(key)).into_owned()
 }
 
 fn new_codec(keyspace: Option<KeyspaceId>, is_raw: bool) -> KeyCodec {

@@ -14,11 +14,12 @@ use skerry_proto::codec::encode_bytes;
 use skerry_scheduler::api::paths;
 use skerry_server::scheduler_client::SchedulerClient;
 
+use super::notation::Notation;
 use super::output::{CommandOutput, output_from_json, text_row};
 use super::region_keys;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, WithJson};
-use crate::output::text::{escape, table, unescape};
+use crate::output::text::{escape, table};
 
 /// The group of the rule that every cluster starts with.
 const DEFAULT_GROUP: &str = "pd";
@@ -52,6 +53,8 @@ pub(super) struct NewRule {
     /// The key at which the range ends, exclusive; default: unbounded
     #[arg(long, value_name = "KEY")]
     end: Option<String>,
+    #[command(flatten)]
+    notation: Notation,
     /// Treat --start and --end as raw keys, not transactional ones. With API version 1, each bound lies just after its
     /// key: the range excludes the start and includes the end
     #[arg(long)]
@@ -210,8 +213,8 @@ async fn set(
     if rule.start.is_some() || rule.end.is_some() || rule.keyspace.is_some() || rule.raw {
         let codec =
             region_keys::codec_for_keyspace(scheduler, rule.keyspace.as_deref(), rule.raw).await?;
-        let start = codec.to_wire(&unescape(&rule.start.unwrap_or_default()));
-        let end = codec.to_wire_end(&unescape(&rule.end.unwrap_or_default()));
+        let start = codec.to_wire(&rule.notation.parse(rule.start.unwrap_or_default()));
+        let end = codec.to_wire_end(&rule.notation.parse(rule.end.unwrap_or_default()));
         body["start_key"] = encode_bound(codec, &start)?.into();
         body["end_key"] = encode_bound(codec, &end)?.into();
     }

@@ -5,8 +5,8 @@ use skerry_backup::range::KeySelection;
 use skerry_backup::restore;
 use skerry_proto::codec::next_prefix;
 
+use super::notation::Notation;
 use super::progress_display::MIB;
-use crate::output::text::unescape;
 
 #[derive(Debug, Args)]
 pub(super) struct SelectionFlags {
@@ -22,6 +22,8 @@ pub(super) struct SelectionFlags {
     /// Only keys before this one
     #[arg(long, value_name = "KEY")]
     end: Option<String>,
+    #[command(flatten)]
+    notation: Notation,
     /// Copy at most this many MiB per second; default: no limit
     #[arg(long, value_name = "MIB")]
     rate: Option<u32>,
@@ -49,11 +51,12 @@ pub(super) struct DestinationFlags {
 impl SelectionFlags {
     /// Returns the selected key range.
     pub(super) fn keys(&self) -> KeySelection {
-        let (start, end) = match self.prefix.as_deref().map(unescape) {
+        let (start, end) = match self.parse(&self.prefix) {
             Some(prefix) => (prefix.clone(), next_prefix(&prefix)),
-            None => {
-                (unescape_or_empty(self.start.as_deref()), unescape_or_empty(self.end.as_deref()))
-            }
+            None => (
+                self.parse(&self.start).unwrap_or_default(),
+                self.parse(&self.end).unwrap_or_default(),
+            ),
         };
         KeySelection { start, end, ..KeySelection::default() }
     }
@@ -72,11 +75,11 @@ impl SelectionFlags {
 
     /// Returns the selected key range, with the prefix replacement of `--into-prefix`.
     fn keys_with_new_prefix(&self, destination: &DestinationFlags) -> KeySelection {
-        let Some(new_prefix) = destination.into_prefix.as_deref().map(unescape) else {
+        let Some(new_prefix) = self.parse(&destination.into_prefix) else {
             return self.keys();
         };
         KeySelection {
-            old_prefix: unescape_or_empty(self.prefix.as_deref()),
+            old_prefix: self.parse(&self.prefix).unwrap_or_default(),
             new_prefix,
             ..self.keys()
         }
@@ -86,8 +89,8 @@ impl SelectionFlags {
     pub(super) fn bytes_per_second(&self) -> u64 {
         u64::from(self.rate.unwrap_or(0)) * MIB
     }
-}
 
-fn unescape_or_empty(key: Option<&str>) -> Vec<u8> {
-    key.map(unescape).unwrap_or_default()
+    fn parse(&self, key: &Option<String>) -> Option<Vec<u8>> {
+        key.as_ref().map(|key| self.notation.parse(key))
+    }
 }

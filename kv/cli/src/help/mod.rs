@@ -14,7 +14,7 @@ const VERB_EXAMPLES: &[&str] = &[
     "get user/ann",
     "get user/ --prefix --keys-only",
     "put user/bob 'light blue'",
-    r"put 'id\x00\xff' --file photo.jpg",
+    r"put --escaped 'id\x00\xff' --file photo.jpg",
     "delete user/bob",
     "delete session/ --prefix",
     "scan user/ --prefix",

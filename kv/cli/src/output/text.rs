@@ -1,10 +1,10 @@
 //! Text for a terminal: escaped keys and values, aligned tables, and quoted shell words.
 //!
-//! UTF-8 text is printed as is. Control characters and invalid bytes are printed as `\xNN`, and a backslash is doubled
-//! where it would be ambiguous. `unescape` is the inverse, so one command's output can be pasted into the next. Any
-//! other backslash is literal: `C:\temp`.
+//! UTF-8 text is printed as is. Control characters and invalid bytes are printed as `\xNN`. [`escape`] also doubles a
+//! backslash where it would be ambiguous, so that its output can be pasted into a command with `--escaped`.
 
-use serde_json::Value;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde_json::{Value, json};
 pub(crate) use skerry_base::hex::unescape;
 use skerry_proto::etcd::{InvalidTenantName, check_name};
 
@@ -13,7 +13,15 @@ const KEY_CHARS_MAX: usize = 32;
 
 /// Returns `bytes` as printable text, which `unescape` converts back.
 pub(crate) fn escape(bytes: &[u8]) -> String {
-    let mut escaped = EscapedText::default();
+    to_text(bytes, EscapedText { doubles_backslashes: true, ..EscapedText::default() })
+}
+
+/// Returns `bytes` as text for a person. Unlike [`escape`], this changes no printable character.
+pub(crate) fn printable(bytes: &[u8]) -> String {
+    to_text(bytes, EscapedText::default())
+}
+
+fn to_text(bytes: &[u8], mut escaped: EscapedText) -> String {
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
             if character.is_control() {
@@ -31,9 +39,9 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
     escaped.text
 }
 
-/// Like [`escape`], but truncates to fit a table column.
+/// Like [`printable`], but truncates to fit a table column.
 pub(crate) fn escape_truncated(bytes: &[u8]) -> String {
-    let text = escape(bytes);
+    let text = printable(bytes);
     let Some((end, _)) = text.char_indices().nth(KEY_CHARS_MAX) else { return text };
     let prefix = &text[..end];
 
@@ -45,10 +53,12 @@ pub(crate) fn escape_truncated(bytes: &[u8]) -> String {
     format!("{prefix}...")
 }
 
-/// Builds escaped text. It doubles a literal backslash only if the next character would make it an escape sequence.
+/// Builds escaped text.
 #[derive(Default)]
 struct EscapedText {
     text: String,
+    /// Whether a literal backslash is doubled if the next character would make it an escape sequence.
+    doubles_backslashes: bool,
     /// Whether `text` ends with a literal backslash.
     ends_with_backslash: bool,
 }
@@ -59,7 +69,8 @@ impl EscapedText {
     }
 
     fn push_str(&mut self, fragment: &str) {
-        if self.ends_with_backslash && fragment.starts_with(['\\', 'x']) {
+        if self.doubles_backslashes && self.ends_with_backslash && fragment.starts_with(['\\', 'x'])
+        {
             self.text.push('\\');
         }
         self.text.push_str(fragment);
@@ -67,11 +78,19 @@ impl EscapedText {
     }
 }
 
-/// Returns a JSON string: the bytes unchanged if they are UTF-8, otherwise escaped.
+/// Returns a JSON string if the bytes are UTF-8, and otherwise `{"base64": ...}`, as the HTTP API does.
 pub(crate) fn bytes_to_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => Value::from(text),
-        Err(_) => Value::from(escape(bytes)),
+        Err(_) => json!({ "base64": BASE64_STANDARD.encode(bytes) }),
+    }
+}
+
+/// The inverse of [`bytes_to_json`].
+pub(crate) fn bytes_from_json(json: &Value) -> Option<Vec<u8>> {
+    match json {
+        Value::String(text) => Some(text.clone().into()),
+        other => BASE64_STANDARD.decode(other["base64"].as_str()?).ok(),
     }
 }
 
@@ -121,12 +140,12 @@ mod tests {
     proptest! {
         #[test]
         fn what_was_printed_can_be_read(bytes: Vec<u8>) {
-            prop_assert_eq!(unescape(&escape(&bytes)), bytes);
+            prop_assert_eq!(unescape(escape(&bytes)), bytes);
         }
 
         #[test]
         fn backslashes_are_read_as_they_were_printed(text in r"[\\\\x41\x01]{0,9}") {
-            prop_assert_eq!(unescape(&escape(text.as_bytes())), text.as_bytes());
+            prop_assert_eq!(unescape(escape(text.as_bytes())), text.as_bytes());
         }
     }
 
@@ -151,7 +170,7 @@ mod tests {
         }
         assert_eq!(escape(b"a\n\xff\\x41"), r"a\x0a\xff\\x41");
         assert_eq!(bytes_to_json("Zürich\n".as_bytes()), "Zürich\n");
-        assert_eq!(bytes_to_json(b"\xff"), r"\xff");
+        assert_eq!(bytes_to_json(b"\xff"), json!({ "base64": "/w==" }));
     }
 
     #[test]

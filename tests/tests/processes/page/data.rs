@@ -1,6 +1,9 @@
 //! Tests the Data view (`docs/use/data_view.md`) in a browser.
 
 use serde_json::json;
+use skerry_base::hex::to_hex;
+use skerry_base::random::Rng;
+use skerry_client::blocking::Client;
 use skerry_tests::browser::Browser;
 use skerry_tests::client::{http, http_with_body};
 use skerry_tests::http::percent_encode;
@@ -111,6 +114,59 @@ fn edits_and_deletions_never_overwrite_a_concurrent_change() {
     page.is_accessible(360, "dark");
     page.browser.click("#new-key");
     page.is_accessible(360, "light");
+    assert_eq!(page.browser.errors, [""; 0]);
+}
+
+#[test]
+fn keys_and_values_are_stored_as_they_are_typed() {
+    let env = TestEnv::new();
+    let Some(browser) = browser(&env) else { return };
+    let cluster = env.playground().start();
+    let client = Client::connect(&cluster.addresses().scheduler.to_string()).unwrap();
+    let mut page = Page::open_data(browser, &cluster);
+    page.browser.click("#reveal");
+    page.until_says("#live", "Live");
+    let save = |page: &mut Page| {
+        page.browser.click("#editor-submit");
+        page.browser.wait_until(
+            "!document.querySelector('dialog[open]') && document.querySelector('#edit')",
+        );
+    };
+
+    let typed = r"C:\\new\x41";
+    for (has_escapes, key) in [(false, typed), (true, r"C:\newA")] {
+        page.browser.click("#new-key");
+        page.fill("#editor-key", typed);
+        page.fill("#editor-value", typed);
+        if has_escapes {
+            page.browser.click("#editor-escaped");
+        }
+        save(&mut page);
+        assert_eq!(client.raw().get(key).unwrap(), Some(typed.into()));
+        page.until_says("#detail .value", typed);
+    }
+
+    // Opening any pair in the editor and saving it changes nothing.
+    let fragments: [&[u8]; 8] =
+        [b"\\", b"\\x41", b"\n", b"\r", b" ", b"\xff", b"\xef\xbb\xbf", b"a"];
+    let mut rng = Rng::for_purpose(1, "pairs");
+    let mut arbitrary_bytes =
+        || (0..4).flat_map(|_| rng.choose(&fragments).unwrap()).copied().collect::<Vec<u8>>();
+    for _ in 0..6 {
+        let pair = (arbitrary_bytes(), arbitrary_bytes());
+        client.raw().delete_range(..).unwrap();
+        client.raw().put(&pair.0, &pair.1).unwrap();
+
+        let row = format!("#keys li[data-key='{}'] button", to_hex(&pair.0).to_lowercase());
+        page.browser.wait_until(&format!(
+            "document.querySelectorAll('#keys li').length == 1 && document.querySelector({row:?})"
+        ));
+        page.browser.click(&row);
+        page.browser.wait_until("document.querySelector('#edit')");
+        page.browser.click("#edit");
+        save(&mut page);
+        assert_eq!(client.raw().scan(.., 9).unwrap(), [pair]);
+    }
     assert_eq!(page.browser.errors, [""; 0]);
 }
 

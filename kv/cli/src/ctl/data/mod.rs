@@ -11,6 +11,8 @@
 //! | `write` | `put`, `delete`, `cas` and `load` |
 //! | `watch`, `inspect` | the verbs of those names |
 
+use std::ffi::OsString;
+
 use clap::{Args, Subcommand};
 use skerry_client::Transaction;
 use skerry_proto::etcd::DEFAULT_NAME;
@@ -22,7 +24,7 @@ use super::connection::Connection;
 use super::output::CommandOutput;
 use super::{lock_waits, locks};
 use crate::error::{Error, Result};
-use crate::output::text::{parse_tenant_name, unescape};
+use crate::output::text::parse_tenant_name;
 
 mod inspect;
 mod miss;
@@ -155,17 +157,19 @@ impl Context<'_> {
         match verb {
             Verb::Get(arguments) => self.get(arguments).await,
             Verb::Put(arguments) => self.put(arguments).await,
-            Verb::Delete { keys, prefix: false } => self.delete(&keys).await,
-            Verb::Delete { keys, prefix: true } => {
-                self.delete_prefix(single_key(&keys, "--prefix")?).await
+            Verb::Delete { keys, prefix: false, notation } => self.delete(&keys, notation).await,
+            Verb::Delete { keys, prefix: true, notation } => {
+                self.delete_prefix(notation.parse(single_key(&keys, "--prefix")?)).await
             }
             Verb::Scan(arguments) => self.scan(arguments).await,
             Verb::Count { range, past } => self.count(range.into_scan(), past.at).await,
             Verb::Cas { pair, old, ttl } => self.compare_and_swap(pair, old, ttl).await,
             Verb::Watch(arguments) => self.watch(arguments).await,
-            Verb::Load { file } => self.load(&file).await,
-            Verb::Inspect { key, limit } => self.inspect(&unescape(&key), limit).await,
-            Verb::Ttl { key } => self.ttl(unescape(&key)).await,
+            Verb::Load { file, notation } => self.load(&file, notation).await,
+            Verb::Inspect { key, limit, notation } => {
+                self.inspect(&notation.parse(key), limit).await
+            }
+            Verb::Ttl { key, notation } => self.ttl(notation.parse(key)).await,
         }
     }
 
@@ -186,13 +190,9 @@ impl Context<'_> {
 }
 
 /// Returns the only key, or an error that says that `flag` takes exactly one.
-fn single_key<'a>(keys: &'a [String], flag: &str) -> Result<&'a str> {
+fn single_key<'a>(keys: &'a [OsString], flag: &str) -> Result<&'a OsString> {
     match keys {
         [key] => Ok(key),
         _ => Err(Error(format!("{flag} takes one KEY"))),
     }
-}
-
-fn unescape_all(keys: &[String]) -> Vec<Vec<u8>> {
-    keys.iter().map(|key| unescape(key)).collect()
 }

@@ -3,12 +3,11 @@
 use std::io::{self, ErrorKind, Write as _};
 use std::ops::ControlFlow;
 
-use serde_json::json;
 use skerry_client::Pair;
 
+use crate::ctl::notation::{Notation, OutputFormat, fields_to_json};
 use crate::ctl::output::CommandOutput;
 use crate::error::{Error, Result};
-use crate::output::text::{bytes_to_json, escape};
 
 /// Output is written in chunks of at least this size. So a short scan that fails prints nothing.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -16,16 +15,18 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Prints either one key per line, with its value as `load` reads it, or one JSON array.
 pub(super) struct PairPrinter {
     is_json: bool,
+    format: OutputFormat,
     keys_only: bool,
     count: usize,
-    unwritten: String,
+    unwritten: Vec<u8>,
     write_error: Option<io::Error>,
 }
 
 impl PairPrinter {
-    pub(super) fn new(is_json: bool, keys_only: bool) -> PairPrinter {
-        let unwritten = if is_json { "[".to_string() } else { String::new() };
-        PairPrinter { is_json, keys_only, count: 0, unwritten, write_error: None }
+    pub(super) fn new(is_json: bool, notation: Notation, keys_only: bool) -> PairPrinter {
+        let format = notation.output_format();
+        let unwritten = if is_json { b"[".to_vec() } else { Vec::new() };
+        PairPrinter { is_json, format, keys_only, count: 0, unwritten, write_error: None }
     }
 
     /// Returns the number of pairs so far.
@@ -35,19 +36,14 @@ impl PairPrinter {
 
     /// Prints a pair. Breaks if standard output accepts nothing more.
     pub(super) fn print(&mut self, (key, value): &Pair) -> ControlFlow<()> {
-        let text = if self.is_json {
-            let mut entry = json!({ "key": bytes_to_json(key) });
-            if !self.keys_only {
-                entry["value"] = bytes_to_json(value);
-            }
+        let pair: [(&str, &[u8]); 2] = [("key", key), ("value", value)];
+        let fields = if self.keys_only { &pair[..1] } else { &pair };
+        if self.is_json {
             let separator = if self.count == 0 { "" } else { "," };
-            format!("{separator}{entry}")
-        } else if self.keys_only {
-            format!("{}\n", escape(key))
+            self.unwritten.extend(format!("{separator}{}", fields_to_json(fields)).bytes());
         } else {
-            format!("{}\t{}\n", escape(key), escape(value))
-        };
-        self.unwritten.push_str(&text);
+            self.unwritten.extend(self.format.line(fields));
+        }
         self.count += 1;
 
         if self.unwritten.len() >= CHUNK_BYTES {
@@ -59,7 +55,7 @@ impl PairPrinter {
     /// Ends the output. A full disk is an error, but a reader that has had enough, such as `head`, is not.
     pub(super) fn finish(mut self) -> Result<CommandOutput> {
         if self.is_json {
-            self.unwritten.push_str("]\n");
+            self.unwritten.extend(b"]\n");
         }
         self.flush();
 
@@ -73,9 +69,7 @@ impl PairPrinter {
 
     fn flush(&mut self) {
         let mut stdout = io::stdout().lock();
-        if let Err(error) =
-            stdout.write_all(self.unwritten.as_bytes()).and_then(|()| stdout.flush())
-        {
+        if let Err(error) = stdout.write_all(&self.unwritten).and_then(|()| stdout.flush()) {
             self.write_error = Some(error);
         }
         self.unwritten.clear();

@@ -1,7 +1,7 @@
 //! The verbs that read: `get`, `scan`, `count` and `ttl`.
 
 use std::collections::BTreeMap;
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -13,10 +13,11 @@ use skerry_client_core::InspectExt as _;
 
 use super::printer::PairPrinter;
 use super::verbs::{GetArguments, ReadPoint, ScanArguments, warn_about_wildcards};
-use super::{Context, KeyKind, Tenant, single_key, unescape_all};
+use super::{Context, KeyKind, Tenant, single_key};
+use crate::ctl::notation::OutputFormat;
 use crate::ctl::output::CommandOutput;
 use crate::error::{Error, Result};
-use crate::output::text::{bytes_to_json, escape, unescape};
+use crate::output::text::bytes_to_json;
 
 /// The number of keys that a scan prints by default.
 const DEFAULT_SCAN_LIMIT: usize = 20;
@@ -124,12 +125,12 @@ async fn timestamp_of(point: ReadPoint, client: &Client) -> Result<Ts> {
 
 impl Context<'_> {
     pub(super) async fn get(&mut self, arguments: GetArguments) -> Result<CommandOutput> {
-        let GetArguments { keys, bytes, prefix, keys_only, for_update, past } = arguments;
+        let GetArguments { keys, bytes, prefix, keys_only, for_update, notation, past } = arguments;
         warn_about_wildcards(&keys);
-        let mut printer = PairPrinter::new(self.is_json, keys_only);
+        let mut printer = PairPrinter::new(self.is_json, notation, keys_only);
         if prefix {
-            let scan =
-                Scan::prefix(unescape(single_key(&keys, "--prefix")?)).with_keys_only(keys_only);
+            let scan = Scan::prefix(notation.parse(single_key(&keys, "--prefix")?))
+                .with_keys_only(keys_only);
             self.reader(past.at).await?.scan(scan.clone(), |pair| printer.print(&pair)).await?;
             if printer.count() == 0 {
                 self.explain_empty_range(&scan).await;
@@ -140,7 +141,7 @@ impl Context<'_> {
             single_key(&keys, "--bytes")?;
         }
 
-        let keys = unescape_all(&keys);
+        let keys = notation.parse_all(&keys);
         if for_update {
             let Some(txn) = self.txn.as_deref_mut() else {
                 return Err(Error(
@@ -158,10 +159,9 @@ impl Context<'_> {
         match pairs.as_slice() {
             [] => Err(self.not_found(&keys).await),
             [(_, value)] if bytes => print_bytes(value),
-            [(_, value)] if keys.len() == 1 && !keys_only => Ok(CommandOutput {
-                text: format!("{}\n", escape(value)),
-                json: json!({ "value": bytes_to_json(value) }),
-            }),
+            [(_, value)] if keys.len() == 1 && !keys_only => {
+                self.print_value(value, notation.output_format())
+            }
             pairs => {
                 for pair in pairs {
                     if printer.print(pair).is_break() {
@@ -173,6 +173,22 @@ impl Context<'_> {
         }
     }
 
+    fn print_value(&self, value: &[u8], format: OutputFormat) -> Result<CommandOutput> {
+        if self.is_json {
+            return Ok(CommandOutput {
+                text: String::new(),
+                json: json!({ "value": bytes_to_json(value) }),
+            });
+        }
+
+        // The shell's output goes on with the results of later commands.
+        let mut output = format.single_value(value);
+        if self.is_shell && format == OutputFormat::Exact {
+            output.push(b'\n');
+        }
+        print_bytes(&output)
+    }
+
     pub(super) async fn scan(&self, arguments: ScanArguments) -> Result<CommandOutput> {
         let ScanArguments { range, limit, reverse, keys_only, past } = arguments;
         let pairs_max = match limit {
@@ -181,10 +197,10 @@ impl Context<'_> {
             Some(0) => None,
             Some(limit) => Some(limit),
         };
+        let mut printer = PairPrinter::new(self.is_json, range.notation, keys_only);
         let scan =
             range.into_scan().with_limit(pairs_max).with_reverse(reverse).with_keys_only(keys_only);
 
-        let mut printer = PairPrinter::new(self.is_json, keys_only);
         let mut is_truncated = false;
         let print = |pair: Pair| {
             is_truncated = limit.is_none() && printer.count() == DEFAULT_SCAN_LIMIT;
@@ -230,7 +246,8 @@ impl Context<'_> {
         prefix: &[u8],
         limit: usize,
     ) -> Result<Vec<Vec<u8>>> {
-        let reader = self.reader(None).await?;
+        // A scan in the open transaction would count as a read, and could make a later lock fail.
+        let reader = Reader::open(&self.connection.client, self.kind, None).await?;
         let scan = Scan::prefix(prefix);
 
         let mut keys = reader.keys(scan.clone().with_limit(limit)).await?;
@@ -252,7 +269,10 @@ impl Context<'_> {
 /// Writes a value directly to standard output, because it need not be valid UTF-8.
 fn print_bytes(value: &[u8]) -> Result<CommandOutput> {
     let mut stdout = std::io::stdout().lock();
-    let result = stdout.write_all(value).and_then(|()| stdout.flush());
-    result.map_err(|error| Error(format!("cannot print the value: {error}")))?;
-    Ok(CommandOutput::NONE)
+    match stdout.write_all(value).and_then(|()| stdout.flush()) {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            Err(Error(format!("cannot print the value: {error}")))
+        }
+        _ => Ok(CommandOutput::NONE),
+    }
 }

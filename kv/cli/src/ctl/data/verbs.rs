@@ -1,12 +1,13 @@
 //! The syntax of the verbs, which is the same for every kind of key, in `ctl` and in the shell.
 
+use std::ffi::OsString;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
 use skerry_client::Scan;
 
+use crate::ctl::notation::Notation;
 use crate::duration_flags::parse_seconds;
-use crate::output::text::unescape;
 
 #[derive(Debug, Subcommand)]
 pub(in crate::ctl) enum Verb {
@@ -18,12 +19,14 @@ pub(in crate::ctl) enum Verb {
     /// Delete each KEY; a key need not exist
     #[command(visible_alias = "del")]
     Delete {
-        /// The keys. \xNN is a byte
+        /// The keys
         #[arg(allow_negative_numbers = true, required = true, value_name = "KEY")]
-        keys: Vec<String>,
+        keys: Vec<OsString>,
         /// Delete every key that begins with KEY
         #[arg(long)]
         prefix: bool,
+        #[command(flatten)]
+        notation: Notation,
     },
     /// Print keys in order, with their values
     Scan(ScanArguments),
@@ -40,7 +43,7 @@ pub(in crate::ctl) enum Verb {
         pair: PairArguments,
         /// The expected current value
         #[arg(long, allow_negative_numbers = true, value_name = "VALUE")]
-        old: Option<String>,
+        old: Option<OsString>,
         /// Expire a raw key after this long, or never with 0; without this, the key keeps its expiry
         #[arg(long, value_name = "TIME", value_parser = parse_seconds::<u64>)]
         ttl: Option<u64>,
@@ -51,21 +54,27 @@ pub(in crate::ctl) enum Verb {
     Load {
         /// The file to read; - is standard input
         file: String,
+        #[command(flatten)]
+        notation: Notation,
     },
     /// Show the region, leader, versions and lock of KEY
     Inspect {
-        /// The key. \xNN is a byte
+        /// The key
         #[arg(allow_negative_numbers = true)]
-        key: String,
+        key: OsString,
         /// Show at most this many versions, newest first; 0 means all
         #[arg(long, default_value_t = 20, value_name = "COUNT")]
         limit: usize,
+        #[command(flatten)]
+        notation: Notation,
     },
     /// Print the remaining TTL of a raw key in seconds; 0 means that it never expires
     Ttl {
-        /// The key. \xNN is a byte
+        /// The key
         #[arg(allow_negative_numbers = true)]
-        key: String,
+        key: OsString,
+        #[command(flatten)]
+        notation: Notation,
     },
 }
 
@@ -77,10 +86,10 @@ impl Verb {
 
 #[derive(Debug, Args)]
 pub(in crate::ctl) struct GetArguments {
-    /// The keys. \xNN is a byte; any other backslash is literal
+    /// The keys
     #[arg(allow_negative_numbers = true, required = true, value_name = "KEY")]
-    pub(super) keys: Vec<String>,
-    /// Print the exact bytes of the value, without escapes or a newline
+    pub(super) keys: Vec<OsString>,
+    /// Print only the exact bytes of the value, even to a terminal or in the shell; `ctl` always does so to a pipe
     #[arg(long, conflicts_with_all = ["prefix", "keys_only"])]
     pub(super) bytes: bool,
     /// Print every key that begins with KEY, with its value
@@ -90,24 +99,28 @@ pub(in crate::ctl) struct GetArguments {
     #[arg(long)]
     pub(super) keys_only: bool,
     /// Lock the keys until the open transaction ends, and read their latest values; keys that it has already written
-    /// are not locked
+    /// are not locked, and one that has changed since it was read is a conflict
     #[arg(long, conflicts_with_all = ["prefix", "at"])]
     pub(super) for_update: bool,
+    #[command(flatten)]
+    pub(super) notation: Notation,
     #[command(flatten)]
     pub(super) past: PastFlag,
 }
 
 #[derive(Debug, Args)]
 pub(in crate::ctl) struct PairArguments {
-    /// The key. \xNN is a byte; any other backslash is literal
+    /// The key
     #[arg(allow_negative_numbers = true)]
-    pub(super) key: String,
-    /// The new value, with the same escapes
+    pub(super) key: OsString,
+    /// The new value
     #[arg(allow_negative_numbers = true, required_unless_present = "file")]
-    pub(super) value: Option<String>,
+    pub(super) value: Option<OsString>,
     /// Read the exact bytes of the value from FILE; - is standard input
     #[arg(long, conflicts_with = "value")]
     pub(super) file: Option<String>,
+    #[command(flatten)]
+    pub(super) notation: Notation,
 }
 
 #[derive(Debug, Args)]
@@ -116,7 +129,7 @@ pub(in crate::ctl) struct PutArguments {
     pub(super) first: PairArguments,
     /// More keys, each followed by its value. All are written atomically, unless they are raw keys
     #[arg(allow_negative_numbers = true)]
-    pub(super) more: Vec<String>,
+    pub(super) more: Vec<OsString>,
     /// Expire a raw key after this long, such as 10m or 1h30m; 0 means never
     #[arg(long, value_name = "TIME", value_parser = parse_seconds::<u64>)]
     pub(super) ttl: Option<u64>,
@@ -125,33 +138,35 @@ pub(in crate::ctl) struct PutArguments {
 #[derive(Debug, Args)]
 pub(in crate::ctl) struct RangeArguments {
     /// The first key; default: from the beginning
-    start: Option<String>,
+    start: Option<OsString>,
     /// The same as --end
     #[arg(value_name = "END", conflicts_with_all = ["end", "prefix"])]
-    until: Option<String>,
+    until: Option<OsString>,
     /// The end of the range, exclusive; default: no upper bound
     #[arg(long, value_name = "KEY")]
-    end: Option<String>,
+    end: Option<OsString>,
     /// Only keys that begin with START
     #[arg(long, requires = "start", conflicts_with = "end")]
     prefix: bool,
+    #[command(flatten)]
+    pub(super) notation: Notation,
 }
 
 impl RangeArguments {
     pub(super) fn into_scan(self) -> Scan {
         warn_about_wildcards(self.start.as_slice());
-        let start = self.start.unwrap_or_default();
+        let start = self.notation.parse(self.start.unwrap_or_default());
         if self.prefix {
-            Scan::prefix(unescape(&start))
+            Scan::prefix(start)
         } else {
-            Scan::range(unescape(&start), unescape(&self.end.or(self.until).unwrap_or_default()))
+            Scan::range(start, self.notation.parse(self.end.or(self.until).unwrap_or_default()))
         }
     }
 }
 
 /// Warns if a key looks like a pattern. The command still runs, because a key may really end in `*`.
-pub(super) fn warn_about_wildcards(keys: &[String]) {
-    if keys.iter().any(|key| key.ends_with('*')) {
+pub(super) fn warn_about_wildcards(keys: &[OsString]) {
+    if keys.iter().any(|key| key.as_encoded_bytes().ends_with(b"*")) {
         eprintln!(
             "skerry: * is not a wildcard here; to match a prefix, leave it out and add --prefix"
         );
@@ -178,9 +193,9 @@ pub(in crate::ctl) struct ScanArguments {
 #[derive(Debug, Args)]
 pub(in crate::ctl) struct WatchArguments {
     /// The key to watch, or the start of a range
-    key: String,
+    key: OsString,
     /// The end of the range, exclusive
-    end: Option<String>,
+    end: Option<OsString>,
     /// Watch all keys that begin with KEY
     #[arg(long, conflicts_with = "end")]
     prefix: bool,
@@ -194,14 +209,16 @@ pub(in crate::ctl) struct WatchArguments {
     /// Stop after this many events, not counting checkpoints
     #[arg(long, value_name = "COUNT")]
     pub(super) limit: Option<u64>,
+    #[command(flatten)]
+    pub(super) notation: Notation,
 }
 
 impl WatchArguments {
     pub(super) fn range(&self) -> Scan {
         warn_about_wildcards(std::slice::from_ref(&self.key));
-        let key = unescape(&self.key);
+        let key = self.notation.parse(&self.key);
         match &self.end {
-            Some(end) => Scan::range(key, unescape(end)),
+            Some(end) => Scan::range(key, self.notation.parse(end)),
             None if self.prefix => Scan::prefix(key),
             None => Scan::range(&key, [&key[..], b"\0"].concat()),
         }

@@ -14,9 +14,10 @@ use skerry_server::http_api::watch_messages::{
 
 use super::verbs::WatchArguments;
 use super::{Context, KeyKind, Tenant};
+use crate::ctl::notation::OutputFormat;
 use crate::ctl::output::CommandOutput;
 use crate::error::{Error, Result};
-use crate::output::text::{bytes_to_json, escape};
+use crate::output::text::bytes_to_json;
 
 /// How often the log of an etcd tenant is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -25,8 +26,11 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Context<'_> {
     pub(super) async fn watch(&self, arguments: WatchArguments) -> Result<CommandOutput> {
-        let printer =
-            EventPrinter { remaining: arguments.limit.unwrap_or(u64::MAX), is_json: self.is_json };
+        let printer = EventPrinter {
+            remaining: arguments.limit.unwrap_or(u64::MAX),
+            is_json: self.is_json,
+            format: arguments.notation.output_format(),
+        };
         match self.kind {
             KeyKind::Etcd(tenant) => watch_tenant(tenant, arguments, printer).await?,
             KeyKind::Raw | KeyKind::Txn => self.watch_keyspace(arguments, printer).await?,
@@ -147,6 +151,7 @@ struct EventPrinter {
     /// How many more events to print. It becomes 0 when standard output is closed.
     remaining: u64,
     is_json: bool,
+    format: OutputFormat,
 }
 
 impl EventPrinter {
@@ -155,9 +160,9 @@ impl EventPrinter {
             self.remaining -= 1;
         }
         let text = if self.is_json {
-            serde_json::to_string(message)? + "\n"
+            (serde_json::to_string(message)? + "\n").into()
         } else {
-            format_message(message)
+            format_message(self.format, message)
         };
         self.write(&text)
     }
@@ -177,19 +182,19 @@ impl EventPrinter {
             let changes: Vec<_> = changes
                 .map(|(key, value)| json!({ "key": bytes_to_json(key), "value": value.map(bytes_to_json) }))
                 .collect();
-            return self
-                .write(&format!("{}\n", json!({ "revision": revision, "changes": changes })));
+            return self.write(
+                format!("{}\n", json!({ "revision": revision, "changes": changes })).as_bytes(),
+            );
         }
 
-        let lines = changes.map(|(key, value)| match value {
-            Some(value) => format!("{revision}\tput\t{}\t{}\n", escape(key), escape(value)),
-            None => format!("{revision}\tdelete\t{}\n", escape(key)),
-        });
-        self.write(&lines.collect::<String>())
+        let revision = revision.to_string();
+        let lines = changes
+            .flat_map(|(key, value)| format_change(self.format, Some(&revision), key, value));
+        self.write(&lines.collect::<Vec<u8>>())
     }
 
-    fn write(&mut self, text: &str) -> Result<()> {
-        match std::io::stdout().write_all(text.as_bytes()) {
+    fn write(&mut self, text: &[u8]) -> Result<()> {
+        match std::io::stdout().write_all(text) {
             Err(error) if error.kind() == ErrorKind::BrokenPipe => self.remaining = 0,
             result => result?,
         }
@@ -199,27 +204,49 @@ impl EventPrinter {
 
 /// Formats a message as one line per change. The tab-separated columns are the timestamp, if there is one, the
 /// operation, and its keys or values.
-fn format_message(WatchMessage { body, ts, .. }: &WatchMessage) -> String {
-    let format_line = |operation: &str, fields: &[&[u8]]| {
-        let mut columns: Vec<String> = ts.iter().cloned().collect();
-        columns.push(operation.to_string());
-        columns.extend(fields.iter().map(|field| escape(field)));
-        columns.join("\t") + "\n"
+fn format_message(format: OutputFormat, WatchMessage { body, ts, .. }: &WatchMessage) -> Vec<u8> {
+    let ts = ts.as_deref();
+    let format_range = |operation, start: &[u8], end: &[u8]| {
+        format_event(format, ts, operation, &[("start", start), ("end", end)])
     };
-    let format_change = |WatchItem { key, value, .. }: &WatchItem| match value {
-        Some(value) => format_line("put", &[&key.0, &value.0]),
-        None => format_line("delete", &[&key.0]),
+    let format_changes = |changes: &[WatchItem]| -> Vec<u8> {
+        let lines = changes.iter().flat_map(|WatchItem { key, value, .. }| {
+            format_change(format, ts, &key.0, value.as_ref().map(|value| &value.0[..]))
+        });
+        lines.collect()
     };
 
     match body {
-        WatchMessageBody::Start | WatchMessageBody::Checkpoint => String::new(),
-        WatchMessageBody::Commit { changes } => changes.iter().map(format_change).collect(),
+        WatchMessageBody::Start | WatchMessageBody::Checkpoint => Vec::new(),
+        WatchMessageBody::Commit { changes } => format_changes(changes),
         WatchMessageBody::DeleteRange { start, end } => {
-            format_line("delete_range", &[&start.0, &end.0])
+            format_range("delete_range", &start.0, &end.0)
         }
         WatchMessageBody::Reload { start, end, pairs } => {
-            format_line("reload", &[&start.0, &end.0])
-                + &pairs.iter().map(format_change).collect::<String>()
+            [format_range("reload", &start.0, &end.0), format_changes(pairs)].concat()
         }
     }
+}
+
+/// Formats a put, or a delete if there is no value.
+fn format_change(
+    format: OutputFormat,
+    ts: Option<&str>,
+    key: &[u8],
+    value: Option<&[u8]>,
+) -> Vec<u8> {
+    match value {
+        Some(value) => format_event(format, ts, "put", &[("key", key), ("value", value)]),
+        None => format_event(format, ts, "delete", &[("key", key)]),
+    }
+}
+
+fn format_event(
+    format: OutputFormat,
+    ts: Option<&str>,
+    operation: &str,
+    fields: &[(&str, &[u8])],
+) -> Vec<u8> {
+    let ts_column = ts.map(|ts| format!("{ts}\t")).unwrap_or_default();
+    [format!("{ts_column}{operation}\t").into_bytes(), format.line(fields)].concat()
 }

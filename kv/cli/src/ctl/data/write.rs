@@ -1,6 +1,7 @@
 //! The verbs that write: `put`, `delete`, `cas` and `load`.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io::Read as _;
 use std::path::PathBuf;
 
@@ -10,10 +11,11 @@ use skerry_client::{Pair, Scan, Swapped, Transaction};
 
 use super::read::Reader;
 use super::verbs::{PairArguments, PutArguments, warn_about_wildcards};
-use super::{Context, KeyKind, unescape_all};
+use super::{Context, KeyKind};
+use crate::ctl::notation::Notation;
 use crate::ctl::output::{CommandOutput, ok_output};
 use crate::error::{Error, Result};
-use crate::output::text::{escape, unescape};
+use crate::output::text::printable;
 
 /// The most raw keys that `delete --prefix` counts for its output. The deletion costs the same for any number of keys,
 /// but counting does not.
@@ -21,7 +23,7 @@ const COUNTED_KEYS_MAX: usize = 100_000;
 
 impl Context<'_> {
     pub(super) async fn put(&mut self, arguments: PutArguments) -> Result<CommandOutput> {
-        let words = unescape_all(&arguments.more);
+        let words = arguments.first.notation.parse_all(&arguments.more);
         let (more_pairs, []) = words.as_chunks::<2>() else {
             return Err(Error(
                 "the last KEY has no VALUE; quote a value that contains spaces".to_string(),
@@ -57,8 +59,8 @@ impl Context<'_> {
     }
 
     /// Writes the pairs in a file. Only transactional keys are written atomically, but a failed load can be repeated.
-    pub(super) async fn load(&mut self, file: &str) -> Result<CommandOutput> {
-        let pairs = parse_pairs(&self.read_file(file)?)?;
+    pub(super) async fn load(&mut self, file: &str, notation: Notation) -> Result<CommandOutput> {
+        let pairs = parse_pairs(&self.read_file(file)?, notation)?;
         let count = pairs.len();
         match self.kind {
             KeyKind::Raw => self.connection.client.raw().put_many(pairs).await?,
@@ -71,9 +73,13 @@ impl Context<'_> {
         })
     }
 
-    pub(super) async fn delete(&mut self, keys: &[String]) -> Result<CommandOutput> {
+    pub(super) async fn delete(
+        &mut self,
+        keys: &[OsString],
+        notation: Notation,
+    ) -> Result<CommandOutput> {
         warn_about_wildcards(keys);
-        let keys = unescape_all(keys);
+        let keys = notation.parse_all(keys);
         match self.kind {
             KeyKind::Raw => self.connection.client.raw().delete_many(keys).await?,
             KeyKind::Txn => {
@@ -85,12 +91,12 @@ impl Context<'_> {
         Ok(ok_output())
     }
 
-    pub(super) async fn delete_prefix(&mut self, prefix: &str) -> Result<CommandOutput> {
+    pub(super) async fn delete_prefix(&mut self, prefix: Vec<u8>) -> Result<CommandOutput> {
         if prefix.is_empty() {
             return Err(Error("an empty prefix would remove every key".to_string()));
         }
 
-        let scan = Scan::prefix(unescape(prefix));
+        let scan = Scan::prefix(&prefix);
         let mut json = json!({ "ok": true });
         let count = match self.kind {
             KeyKind::Raw => {
@@ -109,6 +115,7 @@ impl Context<'_> {
         json["keys_counted"] = count.into();
         let is_lower_bound = matches!(self.kind, KeyKind::Raw) && count == COUNTED_KEYS_MAX;
         let or_more = if is_lower_bound { " or more" } else { "" };
+        let prefix = printable(&prefix);
         let text = format!("removed all keys that begin with {prefix}: {count}{or_more}\n");
         Ok(CommandOutput { text, json })
     }
@@ -116,15 +123,15 @@ impl Context<'_> {
     pub(super) async fn compare_and_swap(
         &mut self,
         pair: PairArguments,
-        old: Option<String>,
+        old: Option<OsString>,
         ttl: Option<u64>,
     ) -> Result<CommandOutput> {
         if ttl.is_some() {
             self.check_ttl_supported()?;
         }
-        let (key, new) = self.read_pair(pair)?;
-        let old = old.as_deref().map(unescape);
+        let old = old.map(|old| pair.notation.parse(old));
         let old = old.as_deref();
+        let (key, new) = self.read_pair(pair)?;
 
         let raw = self.connection.client.raw();
         let swapped = match (self.kind, ttl) {
@@ -140,7 +147,7 @@ impl Context<'_> {
             Swapped::Yes => Ok(ok_output()),
             Swapped::No(None) => Err(Error("not set: the key does not exist".to_string())),
             Swapped::No(Some(current)) => {
-                Err(Error(format!("not set: it has the value {}", escape(&current))))
+                Err(Error(format!("not set: it has the value {}", printable(&current))))
             }
         }
     }
@@ -159,9 +166,9 @@ impl Context<'_> {
     fn read_pair(&self, arguments: PairArguments) -> Result<Pair> {
         let value = match arguments.file {
             Some(file) => self.read_file(&file)?,
-            None => unescape(&arguments.value.unwrap_or_default()),
+            None => arguments.notation.parse(arguments.value.unwrap_or_default()),
         };
-        Ok((unescape(&arguments.key), value))
+        Ok((arguments.notation.parse(arguments.key), value))
     }
 
     /// Reads a file, or the standard input for `-`.
@@ -215,18 +222,13 @@ async fn swap(
 }
 
 /// Parses lines as `scan` prints them: the key, a tab, the value. For a duplicate key, the last value wins.
-fn parse_pairs(lines: &[u8]) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
-    let text = std::str::from_utf8(lines)
-        .map_err(|_| Error("the input is not valid text; write bytes as \\xNN".to_string()))?;
-
-    let mut pairs = BTreeMap::new();
-    for (index, line) in text.lines().enumerate().filter(|(_, line)| !line.is_empty()) {
-        let Some((key, value)) = line.split_once('\t') else {
-            return Err(Error(format!("line {} is not a key, a tab and a value", index + 1)));
-        };
-        pairs.insert(unescape(key), unescape(value));
-    }
-    Ok(pairs)
+fn parse_pairs(text: &[u8], notation: Notation) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+    let lines = (1..).zip(text.split(|byte| *byte == b'\n'));
+    let parse = |(number, line): (usize, &[u8])| {
+        let pair = notation.parse_pair(line);
+        pair.ok_or_else(|| Error(format!("line {number} is not a key, a tab and a value")))
+    };
+    lines.filter(|(_, line)| !line.is_empty()).map(parse).collect()
 }
 
 #[cfg(test)]
@@ -235,14 +237,15 @@ mod tests {
 
     #[test]
     fn lines_are_what_a_scan_prints() {
-        let pairs = parse_pairs(b"a\t1\n\nb\\x00\t\na\t2\tx\n").unwrap();
-        let expected = [(b"a".to_vec(), b"2\tx".to_vec()), (b"b\0".to_vec(), Vec::new())];
-        assert_eq!(pairs, BTreeMap::from(expected));
+        let parse = |text: &[u8]| parse_pairs(text, Notation::default());
+
+        let pairs = parse(b"a\t1\n\nb\\x00\xff\t\na\t2\tx\n\t3").unwrap();
+        let expected: [(&[u8], &[u8]); 3] = [(b"a", b"2\tx"), (b"b\\x00\xff", b""), (b"", b"3")];
+        assert_eq!(pairs, expected.map(|(key, value)| (key.to_vec(), value.to_vec())).into());
+
         for (wrong, line) in [("a\t1\nb", "line 2"), ("a 1", "line 1")] {
-            let error = parse_pairs(wrong.as_bytes()).unwrap_err().to_string();
+            let error = parse(wrong.as_bytes()).unwrap_err().to_string();
             assert!(error.contains(line), "{error}");
         }
-        assert_eq!(parse_pairs(b"\t1").unwrap()[&b""[..]], b"1");
-        assert!(parse_pairs(b"\xff\t1").is_err());
     }
 }

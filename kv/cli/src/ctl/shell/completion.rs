@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 
 use super::session::{Session, grammar};
 use super::words;
-use crate::output::text::{escape, unescape};
+use crate::output::text::{escape, printable, unescape};
 
 /// About how many keys are offered.
 const KEYS_MAX: usize = 50;
@@ -48,7 +48,7 @@ impl Completer for Completion<'_> {
 
         match expected_after(&earlier_words, partial) {
             Expected::OneOf(words) => Ok((start, words)),
-            Expected::Key => Ok((start, self.keys(partial))),
+            Expected::Key => Ok((start, self.keys(partial, earlier_words.contains(&"--escaped")))),
             Expected::File => {
                 let (start, paths) = FilenameCompleter::new().complete_path(line, cursor)?;
                 Ok((start, paths.into_iter().map(|path| path.replacement).collect()))
@@ -59,16 +59,21 @@ impl Completer for Completion<'_> {
 
 impl Completion<'_> {
     /// Returns keys that begin with `partial`, or none if the lookup fails.
-    fn keys(&self, partial: &str) -> Vec<String> {
+    fn keys(&self, partial: &str, is_escaped: bool) -> Vec<String> {
         let mut session = self.session.borrow_mut();
         let context = session.context();
-        let prefix = unescape(partial);
+        let prefix =
+            if is_escaped { unescape(partial) } else { partial.trim_start_matches('\'').into() };
 
         let lookup = async {
             tokio::time::timeout(LOOKUP_TIMEOUT, context.keys_to_complete(&prefix, KEYS_MAX)).await
         };
         let Ok(Ok(keys)) = self.runtime.block_on(lookup) else { return Vec::new() };
-        keys.iter().map(|key| key_to_word(key)).collect()
+        if is_escaped {
+            keys.iter().map(|key| escaped_word(key)).collect()
+        } else {
+            keys.iter().filter_map(|key| literal_word(key)).collect()
+        }
     }
 }
 
@@ -124,13 +129,30 @@ fn expected_after(earlier_words: &[&str], partial: &str) -> Expected {
     Expected::OneOf(words.into_iter().filter(|word| word.starts_with(partial)).collect())
 }
 
-/// Escapes a key so that it is exactly one word and not a flag, whatever bytes another client has put into it.
-fn key_to_word(key: &[u8]) -> String {
-    let text = escape(key);
-    if !text.contains(char::is_whitespace)
+/// Whether `text` is one word and not a flag, without any quotes.
+fn is_plain_word(text: &str) -> bool {
+    !text.is_empty()
+        && !text.contains(char::is_whitespace)
         && !text.contains(';')
         && !text.starts_with(['-', '"', '\''])
-    {
+}
+
+/// Returns a key as one word, in quotes if necessary. Returns `None` if it cannot be typed without escapes.
+fn literal_word(key: &[u8]) -> Option<String> {
+    let text = printable(key);
+    if text.as_bytes() != key || text.starts_with('-') {
+        return None;
+    }
+    if is_plain_word(&text) {
+        return Some(text);
+    }
+    (!text.contains('\'')).then(|| format!("'{text}'"))
+}
+
+/// Escapes a key so that it is exactly one word and not a flag, whatever bytes another client has put into it.
+fn escaped_word(key: &[u8]) -> String {
+    let text = escape(key);
+    if is_plain_word(&text) {
         return text;
     }
 
@@ -167,10 +189,15 @@ mod tests {
     proptest! {
         #[test]
         fn a_completed_key_is_one_word_that_means_that_key(key in r#"[-\\x41; "'\nü]{1,8}"#) {
-            let word = key_to_word(key.as_bytes());
+            let word = escaped_word(key.as_bytes());
             prop_assert_eq!(words::split(&word).unwrap(), [word.as_str()]);
             prop_assert_eq!(unescape(&word), key.as_bytes());
             prop_assert!(!word.starts_with('-'));
+
+            if let Some(word) = literal_word(key.as_bytes()) {
+                prop_assert_eq!(words::split(&word).unwrap(), [key.as_str()]);
+                prop_assert!(!key.starts_with('-'));
+            }
         }
     }
 }

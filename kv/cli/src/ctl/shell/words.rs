@@ -4,13 +4,13 @@ use serde::de::IgnoredAny;
 
 use crate::error::{Error, Result};
 
-/// Splits at white space. A line that begins with `#` is a comment, and has no words.
+/// Splits at ASCII white space. A line that begins with `#` is a comment, and has no words.
 ///
 /// A quote is special only at the start of a word, and a JSON object or array is one word, so JSON needs no quoting.
-/// Backslashes are left alone, because the verbs interpret them. As in SQL, a semicolon may end the line.
+/// Backslashes are left alone. As in SQL, a semicolon may end the line.
 pub(super) fn split(line: &str) -> Result<Vec<&str>> {
     let mut words = Vec::new();
-    let mut rest = line.trim();
+    let mut rest = line.trim_ascii();
     if rest.starts_with('#') {
         return Ok(words);
     }
@@ -23,16 +23,19 @@ pub(super) fn split(line: &str) -> Result<Vec<&str>> {
             split_unquoted(rest)?
         };
         words.push(word);
-        rest = tail.trim_start();
+        rest = tail.trim_ascii_start();
     }
     Ok(words)
+}
+
+fn is_space(character: char) -> bool {
+    character.is_ascii_whitespace()
 }
 
 /// Returns the first word, and the text after it.
 fn split_unquoted(text: &str) -> Result<(&str, &str)> {
     let json_end = json_length(text);
-    let end =
-        text[json_end..].find(char::is_whitespace).map_or(text.len(), |offset| json_end + offset);
+    let end = text[json_end..].find(is_space).map_or(text.len(), |offset| json_end + offset);
     let (word, tail) = text.split_at(end);
 
     // Otherwise `delete a; get b` would delete `b`.
@@ -60,11 +63,9 @@ fn json_length(text: &str) -> usize {
 /// Returns the text before and after the closing `quote`.
 fn split_quoted(text: &str, quote: char) -> Result<(&str, &str)> {
     match text.split_once(quote) {
-        Some((word, tail)) if tail.chars().next().is_none_or(char::is_whitespace) => {
-            Ok((word, tail))
-        }
+        Some((word, tail)) if tail.chars().next().is_none_or(is_space) => Ok((word, tail)),
         Some(_) => Err(Error(format!(
-            "a space must follow the closing {quote}; inside these quotes, write it as \\x{:02x}",
+            "a space must follow the closing {quote}; inside these quotes, write it as \\x{:02x}, and add --escaped",
             u32::from(quote)
         ))),
         None => Err(Error(format!("the closing {quote} is missing"))),
