@@ -40,14 +40,13 @@ fn every_alert_has_a_drill() {
 
 #[test]
 fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
-    let ground = TestEnv::new();
-    let launch =
-        ground.replicated_playground().flag("--config", ground.write_file("usual.toml", ""));
+    let env = TestEnv::new();
+    let launch = env.replicated_playground().flag("--config", env.write_file("usual.toml", ""));
     let playground = launch.start();
     let addresses = launch.addresses();
     let Some(prometheus) = watch(&[addresses.scheduler], 3) else { return };
     let writers = start_writers(addresses.scheduler);
-    let schedule = format!("backup every 1h {}", ground.path("backups").display());
+    let schedule = format!("backup every 1h {}", env.path("backups").display());
     ctl(addresses.scheduler, &schedule).assert_success();
     prometheus.wait_for_query("skerry_scheduler_backup_age_seconds", true);
     prometheus.wait_for_query("skerry_scheduler_recovery_point_age_seconds", true);
@@ -129,17 +128,16 @@ fn a_neglected_store_raises_its_alerts() {
     if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
-    let ground = TestEnv::new();
-    let Some(disk) = SmallDisk::mount(ground.path("disk"), "200m") else {
+    let env = TestEnv::new();
+    let Some(disk) = SmallDisk::mount(env.path("disk"), "200m") else {
         return skerry_tests::report_skipped(
             "alerts about space",
             "mounting a disk is not allowed",
         );
     };
-    let scheduler = ground.scheduler().start();
+    let scheduler = env.scheduler().start();
     let address = scheduler.addresses().scheduler;
-    let launch =
-        ground.named_server(address, "unused").flag("--data-dir", disk.path().join("store"));
+    let launch = env.named_server(address, "unused").flag("--data-dir", disk.path().join("store"));
     let mut store = Some(launch.start());
     let order = |words: &str| ctl(address, words).assert_success();
     // Before the first round of collection, while the safe point is still below that timestamp.
@@ -194,13 +192,13 @@ fn a_neglected_store_raises_its_alerts() {
 
 #[test]
 fn a_log_and_a_standby_that_fall_behind_raise_their_alert() {
-    let ground = TestEnv::new();
-    let start = |name| ground.playground().flag("--data-dir", ground.path(name)).start();
+    let env = TestEnv::new();
+    let start = |name| env.playground().flag("--data-dir", env.path(name)).start();
     let clusters = ["source", "standby"].map(start);
     let [from, to] = clusters.each_ref().map(|cluster| cluster.addresses().scheduler);
     let (Some(source), Some(standby)) = (watch(&[from], 1), watch(&[to], 1)) else { return };
-    let folder = ground.path("backups");
-    let away = ground.path("away");
+    let folder = env.path("backups");
+    let away = env.path("away");
     ctl(from, &format!("backup every 1h {} --log", folder.display())).assert_success();
     until("a backup is made", || ctl(from, "backup status").stdout.contains("taken").then_some(()));
     let words = format!("--scheduler-addr {to} backup restore {} --follow", folder.display());

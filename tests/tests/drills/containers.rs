@@ -29,10 +29,10 @@ fn drill(name: &str, tools: &[&str]) {
     if !unshare().arg("true").output().is_ok_and(|output| output.status.success()) {
         return report_skipped(name, "this machine allows no namespaces");
     }
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let mut command = unshare();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("kubernetes/drill.py");
-    command.args(["python3", "-B"]).arg(script).arg(name).arg(ground.path("work"));
+    command.args(["python3", "-B"]).arg(script).arg(name).arg(env.path("work"));
     let ran = command
         .arg(binary())
         .arg(env!("CARGO_BIN_EXE_line_writer"))

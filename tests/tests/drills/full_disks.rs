@@ -312,17 +312,17 @@ fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
     if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let disks =
-        ["scheduler-disk", "store-disk"].map(|name| SmallDisk::mount(ground.path(name), "96m"));
+        ["scheduler-disk", "store-disk"].map(|name| SmallDisk::mount(env.path(name), "96m"));
     let [Some(first), Some(second)] = disks else {
         report_skipped("starts on full disks", "mounting is not allowed");
         return;
     };
-    let scheduler = ground.scheduler().flag("--data-dir", first.path().join("data"));
+    let scheduler = env.scheduler().flag("--data-dir", first.path().join("data"));
     let running = scheduler.start();
     let address = running.addresses().scheduler;
-    let store = ground.server(address).flag("--data-dir", second.path().join("data"));
+    let store = env.server(address).flag("--data-dir", second.path().join("data"));
     let served = store.start();
     let reserves = [&first, &second].map(|disk| disk.path().join("data/reserve"));
     wait::until("both keep a reserve", || {

@@ -14,11 +14,11 @@ use crate::is_full_size;
 /// Each batch is one `juicefs sync` of this many files into a new directory. That needs no mount, and so no root.
 const FILES: usize = 10;
 
-fn juicefs(ground: &TestEnv, at: SocketAddr, words: &str) -> Command {
+fn juicefs(env: &TestEnv, at: SocketAddr, words: &str) -> Command {
     let mut command = Command::new("juicefs");
     let url = format!("tikv://{at}/drill");
     command.arg("--no-agent").args(words.replace("URL", &url).split(' '));
-    command.env("VOLUME", url).current_dir(ground.path(""));
+    command.env("VOLUME", url).current_dir(env.path(""));
     command
 }
 
@@ -41,16 +41,16 @@ fn is_whole(batch: &Path) -> bool {
 
 /// Copies batches until `is_over`. Returns when each has ended, and the process of a further one.
 fn work(
-    ground: &TestEnv,
+    env: &TestEnv,
     at: SocketAddr,
     clock: &Stopwatch,
     mut is_over: impl FnMut() -> bool,
 ) -> (Vec<Duration>, Child) {
-    std::fs::create_dir(ground.path("files")).expect("it is new");
+    std::fs::create_dir(env.path("files")).expect("it is new");
     for file in 0..FILES {
-        ground.write_file(&format!("files/{file}"), &content(file));
+        env.write_file(&format!("files/{file}"), &content(file));
     }
-    let copy = |batch: usize| juicefs(ground, at, &format!("sync files/ jfs://VOLUME/{batch}/"));
+    let copy = |batch: usize| juicefs(env, at, &format!("sync files/ jfs://VOLUME/{batch}/"));
     let mut ended = Vec::new();
     while ended.is_empty() || !is_over() {
         sleep_for(Duration::from_millis(if is_full_size() { 0 } else { 500 }));
@@ -66,13 +66,12 @@ fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
     if Command::new("juicefs").arg("version").output().is_err() {
         return skerry_tests::report_skipped("JuiceFS on a standby", "juicefs is not installed");
     }
-    let ground = TestEnv::new();
-    let start = |name| ground.replicated_playground().flag("--data-dir", ground.path(name)).start();
+    let env = TestEnv::new();
+    let start = |name| env.replicated_playground().flag("--data-dir", env.path(name)).start();
     let [source, standby] = ["source", "standby"].map(start);
     let [from, to] = [&source, &standby].map(|cluster| cluster.addresses().scheduler);
-    let [folder, objects] =
-        ["backups", "objects"].map(|name| ground.path(name).display().to_string());
-    succeed(juicefs(&ground, from, &format!("format --bucket {objects} URL drill")));
+    let [folder, objects] = ["backups", "objects"].map(|name| env.path(name).display().to_string());
+    succeed(juicefs(&env, from, &format!("format --bucket {objects} URL drill")));
     ctl(from, &format!("backup every 1m {folder} --log")).assert_success();
     until("a backup is made", || ctl(from, "backup status").stdout.contains("taken").then_some(()));
     let words = format!("--scheduler-addr {to} backup restore {folder} --follow");
@@ -85,7 +84,7 @@ fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
     let clock = Stopwatch::start();
     let mut first_ts = None;
     let length = Duration::from_secs(if is_full_size() { 150 } else { 5 });
-    let (ended, mut last) = work(&ground, from, &clock, || {
+    let (ended, mut last) = work(&env, from, &clock, || {
         // On a slow machine too, the standby has at least the first batch.
         let ts = *first_ts.get_or_insert_with(|| json(from, "--json tso")["ts"].as_u64());
         assert!(clock.elapsed() < length + skerry_tests::wait::WAIT_TIMEOUT, "the standby stands");
@@ -105,14 +104,14 @@ fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
     );
     follower.wait_for_exit().assert_success();
     for words in ["fsck URL", "fsck URL --path / --recursive"] {
-        let log = succeed(juicefs(&ground, to, words));
+        let log = succeed(juicefs(&env, to, words));
         assert!(!log.contains("<ERROR>"), "{log}");
     }
-    succeed(juicefs(&ground, to, "sync files/ jfs://VOLUME/later/"));
-    succeed(juicefs(&ground, to, "sync jfs://VOLUME/ found/"));
-    let found = |batch: usize| ground.path(&format!("found/{batch}"));
+    succeed(juicefs(&env, to, "sync files/ jfs://VOLUME/later/"));
+    succeed(juicefs(&env, to, "sync jfs://VOLUME/ found/"));
+    let found = |batch: usize| env.path(&format!("found/{batch}"));
     let kept = (0..ended.len()).take_while(|batch| is_whole(&found(*batch))).count();
-    assert!(kept > 0 && is_whole(&ground.path("found/later")));
+    assert!(kept > 0 && is_whole(&env.path("found/later")));
     assert!((kept + 1..=ended.len()).all(|batch| !found(batch).exists()), "batch {kept} is lost");
     println!("drill: the standby has {kept} of {} batches of {FILES} files", ended.len());
     report_measurement(

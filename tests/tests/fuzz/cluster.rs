@@ -58,14 +58,14 @@ pub(crate) struct Cluster {
     pub(crate) fuzzer: Dialer,
     admin: HttpConnection,
     process: Process,
-    _ground: TestEnv,
+    _env: TestEnv,
 }
 
 impl Cluster {
     /// The fuzzer will have the certificate of `holder`.
     pub(crate) async fn start(holder: &str, keys: Keys, collects: bool) -> Cluster {
-        let ground = TestEnv::new();
-        let folder = CertDirectory::new(&ground.path("certs"));
+        let env = TestEnv::new();
+        let folder = CertDirectory::new(&env.path("certs"));
         let authority = Authority::open_or_create(&folder).expect("the directory is ours");
         authority.issue_roles(&[], 100).expect("the directory is ours");
         for name in [LIMITED, TENANT] {
@@ -76,11 +76,11 @@ impl Cluster {
             keys.limit(),
             if collects { COLLECTING } else { "scheduler.gc-life-time-ms = 0" }
         );
-        let mut launch = ground
+        let mut launch = env
             .replicated_playground()
             .flag("--api-version", if keys.api_version() == ApiVersion::V2 { "2" } else { "1" })
             .flag("--certs", folder.path())
-            .flag("--config", ground.write_file("fuzz.toml", &config));
+            .flag("--config", env.write_file("fuzz.toml", &config));
         if let Some(program) = text_from_environment("SKERRY_PROGRAM") {
             launch = launch.program(program.as_ref());
         }
@@ -112,17 +112,7 @@ impl Cluster {
                 .expect("it is ready");
             assert_eq!(made.json()["id"], id);
         }
-        Cluster {
-            keys,
-            collects,
-            scheduler,
-            stores,
-            channels,
-            fuzzer,
-            admin,
-            process,
-            _ground: ground,
-        }
+        Cluster { keys, collects, scheduler, stores, channels, fuzzer, admin, process, _env: env }
     }
 
     pub(crate) fn http(

@@ -68,10 +68,10 @@ async fn request(client: Client, kind: u64, key: String) -> skerry_client::Resul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_wait_for_the_disk_together_while_the_only_network_thread_serves_cached_ones() {
-    let ground = TestEnv::new();
-    let Some(disk) = SlowDisk::new(ground.path("disk")) else { return };
-    let config = ground.write_file("one.toml", "server.worker-threads = 1");
-    let launch = ground.playground().flag("--config", config).environment(disk.environment());
+    let env = TestEnv::new();
+    let Some(disk) = SlowDisk::new(env.path("disk")) else { return };
+    let config = env.write_file("one.toml", "server.worker-threads = 1");
+    let launch = env.playground().flag("--config", config).environment(disk.environment());
     let process = launch.start();
     load(&connect(&process).await, 0..7_000, 200).await;
     process.stop();
@@ -92,11 +92,9 @@ async fn reads_wait_for_the_disk_together_while_the_only_network_thread_serves_c
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_data_leaves_the_disk_by_itself_and_later_rounds_let_its_region_sleep() {
-    let ground = TestEnv::new();
-    let process = ground
-        .replicated_playground()
-        .flag("--config", ground.write_file("gc.toml", SHORT_LIFE))
-        .start();
+    let env = TestEnv::new();
+    let process =
+        env.replicated_playground().flag("--config", env.write_file("gc.toml", SHORT_LIFE)).start();
     let client = connect(&process).await;
     let tables = || metric(&process, "skerry_engine_table_bytes");
     load(&client, 0..1_000, 4_000).await;

@@ -103,8 +103,8 @@ fn almost_http() -> Vec<Vec<u8>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_on_every_port_harms_only_its_sender() {
-    let ground = TestEnv::new();
-    let mut process = ground.playground().start();
+    let env = TestEnv::new();
+    let mut process = env.playground().start();
     let friend = Friend::start(&process).await;
     for port in ports(process.addresses()) {
         let blobs = (0..BLOBS).map(noise).chain(almost_http());
@@ -122,8 +122,8 @@ async fn garbage_on_every_port_harms_only_its_sender() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_connections_keep_no_client_out_and_do_not_hold_up_the_end() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let mut silent = Vec::new();
     for port in ports(process.addresses()) {
         for _ in 0..SILENT {
@@ -149,8 +149,8 @@ const BROKEN_BODIES: [(&str, &str); 6] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_cut_short_are_errors_to_their_sender() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let friend = Friend::start(&process).await;
     let addresses = process.addresses();
     let methods = [
@@ -179,8 +179,8 @@ async fn requests_cut_short_are_errors_to_their_sender() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_that_does_not_exist_is_unimplemented() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let Addresses { scheduler, store, .. } = process.addresses();
     let empty = "\0\0\0\0\0";
     for (address, method) in [
@@ -200,8 +200,8 @@ async fn a_call_that_does_not_exist_is_unimplemented() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_lie_about_their_region_are_told_the_truth() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let scheduler = process.addresses().scheduler;
     let connected = RawClient::connect(scheduler, ApiVersion::V1).await;
     let client = connected.expect("a ready store is found");
@@ -228,8 +228,8 @@ async fn requests_that_lie_about_their_region_are_told_the_truth() {
 
 #[tokio::test]
 async fn hot_and_routed_calls_fail_and_count_alike() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let Addresses { store, status, .. } = process.addresses();
     for (flaw, body) in BROKEN_BODIES {
         let code = client::call_with_body(store, "/tikvpb.Tikv/RawGet", body).await;
@@ -246,8 +246,8 @@ async fn hot_and_routed_calls_fail_and_count_alike() {
 
 #[tokio::test]
 async fn a_client_cannot_create_a_label_value() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let Addresses { store, status, .. } = process.addresses();
     for path in ["/tikvpb.Tikv/MadeUp", "/MadeUp/RawGet"] {
         client::call_with_body(store, path, "\0\0\0\0\0").await;

@@ -20,8 +20,8 @@ fn results(ended: &ProcessOutput) -> Value {
 
 #[test]
 fn every_workload_runs_against_a_cluster_and_its_figures_add_up() {
-    let ground = TestEnv::new();
-    let cluster = ground.replicated_playground().start();
+    let env = TestEnv::new();
+    let cluster = env.replicated_playground().start();
     let scheduler = cluster.addresses().scheduler.to_string();
     let workloads = [
         "put",
@@ -80,8 +80,8 @@ fn a_running_cluster_of_one_store_is_split_without_waiting_for_more_replicas() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_cluster_is_left_as_it_was() {
-    let ground = TestEnv::new();
-    let cluster = ground.replicated_playground().start();
+    let env = TestEnv::new();
+    let cluster = env.replicated_playground().start();
     let scheduler = cluster.addresses().scheduler.to_string();
     let client = tikv_client::RawClient::new(vec![scheduler.clone()]).await.expect("a client");
     for key in ["bench", "benchmarks", "benchabc"] {
@@ -115,8 +115,8 @@ async fn a_running_cluster_is_left_as_it_was() {
 
 #[test]
 fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
-    let ground = TestEnv::new();
-    let cluster = ground.replicated_playground().start();
+    let env = TestEnv::new();
+    let cluster = env.replicated_playground().start();
     let process = bench(&["put"])
         .flag("--scheduler-addr", cluster.addresses().scheduler.to_string())
         .flag("--clients", "4")
@@ -139,8 +139,8 @@ fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bank_from_which_money_is_stolen_is_found_out() {
-    let ground = TestEnv::new();
-    let cluster = ground.replicated_playground().start();
+    let env = TestEnv::new();
+    let cluster = env.replicated_playground().start();
     let scheduler = cluster.addresses().scheduler.to_string();
     let process = bench(&["bank"])
         .flag("--scheduler-addr", scheduler.clone())
@@ -195,8 +195,8 @@ fn number(results: &Value, name: &str) -> f64 {
 #[test]
 fn servers_end_even_if_it_is_killed() {
     // Files that it cannot clean up are removed with the test's directory.
-    let ground = TestEnv::new();
-    let launch = bench(&["put", "--separate"]).flag("--scratch", ground.path(""));
+    let env = TestEnv::new();
+    let launch = bench(&["put", "--separate"]).flag("--scratch", env.path(""));
     let process = launch.flag("--seconds", "600").start_until_logged("ops/s");
     let heard = process.stderr();
     let behind = heard.split("scheduler ").nth(1).expect("it has said where");
@@ -231,7 +231,7 @@ fn batches_are_counted_and_the_started_servers_are_measured() {
 
 #[test]
 fn impossible_runs_are_refused_with_the_reason() {
-    let _ground = TestEnv::new();
+    let _env = TestEnv::new();
     for (arguments, reason) in [
         ("put --scheduler-addr 127.0.0.1:1", "127.0.0.1:1"),
         ("bank --accounts 1", "--accounts must be at least 2"),
@@ -249,11 +249,11 @@ fn impossible_runs_are_refused_with_the_reason() {
 
 #[test]
 fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
-    let ground = TestEnv::new();
-    let scheduler = ground.scheduler().start();
+    let env = TestEnv::new();
+    let scheduler = env.scheduler().start();
     let address = scheduler.addresses().scheduler;
     let mut stores: Vec<Process> =
-        ["one", "two", "three"].map(|name| ground.named_server(address, name).start()).into();
+        ["one", "two", "three"].map(|name| env.named_server(address, name).start()).into();
     let first = bench(&["put"]).flag("--scheduler-addr", address.to_string());
     let first = first.flag("--operations", "10");
     // Three replicas are made before two of them are lost.
@@ -283,7 +283,7 @@ fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
 
 #[test]
 fn a_server_that_dies_ends_the_run_with_a_table_of_partial_results() {
-    let _ground = TestEnv::new();
+    let _env = TestEnv::new();
     let process =
         Launcher::new("bench").args("put get --no-load --seconds 600").start_until_logged("ops/s");
 

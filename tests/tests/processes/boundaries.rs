@@ -20,13 +20,11 @@ raftstore = { split-size = "200KiB", region-size-max = "300KiB", split-check-siz
 scheduler = { replicas-max = 1 }
 "#;
 
-fn start_with_sessions(ground: &TestEnv) -> Process {
-    let process = ground
-        .playground()
-        .flag("--config", ground.write_file("small.toml", SMALL_REGIONS))
-        .start();
+fn start_with_sessions(env: &TestEnv) -> Process {
+    let process =
+        env.playground().flag("--config", env.write_file("small.toml", SMALL_REGIONS)).start();
     let lines = (0..SESSIONS).map(|number| format!("session/{number}\t{number:01000}\n"));
-    let pairs = ground.write_file("pairs", &lines.collect::<String>());
+    let pairs = env.write_file("pairs", &lines.collect::<String>());
     ctl(process.addresses().scheduler, &format!("raw load {}", pairs.display())).assert_success();
     process
 }
@@ -64,7 +62,7 @@ fn split(scheduler: SocketAddr, key: &str, shown: &str) {
 }
 
 /// Checks all boundaries, writes transactional keys, and scans them with the Go and the Java client.
-pub(crate) fn assert_clients_scan(ground: &TestEnv, scheduler: SocketAddr) {
+pub(crate) fn assert_clients_scan(env: &TestEnv, scheduler: SocketAddr) {
     assert_eq!(count_unreadable_boundaries(scheduler), 0);
     let put = format!("txn put {} marked", KEYS.join(" marked "));
     until("the keys are written", || ctl(scheduler, &put).status.success().then_some(()));
@@ -81,8 +79,8 @@ pub(crate) fn assert_clients_scan(ground: &TestEnv, scheduler: SocketAddr) {
     };
     match go::build_client() {
         Ok(_) => {
-            go::build(Path::new("./scan"), &ground.path("scan")).expect("the Go program builds");
-            assert_scans(Command::new(ground.path("scan")));
+            go::build(Path::new("./scan"), &env.path("scan")).expect("the Go program builds");
+            assert_scans(Command::new(env.path("scan")));
         }
         Err(reason) => report_skipped("the Go client", &reason),
     }
@@ -95,8 +93,8 @@ pub(crate) fn assert_clients_scan(ground: &TestEnv, scheduler: SocketAddr) {
 
 #[test]
 fn go_and_java_scan_keys_that_are_written_after_a_large_raw_prefix() {
-    let ground = TestEnv::new();
-    let process = start_with_sessions(&ground);
+    let env = TestEnv::new();
+    let process = start_with_sessions(&env);
     let scheduler = process.addresses().scheduler;
 
     // This warning appears only after the last split that the prefix causes.
@@ -108,14 +106,14 @@ fn go_and_java_scan_keys_that_are_written_after_a_large_raw_prefix() {
         ctl(scheduler, &words).assert_failed(&["raw-boundaries"]);
     }
 
-    assert_clients_scan(&ground, scheduler);
+    assert_clients_scan(&env, scheduler);
     assert_eq!(count_unreadable_boundaries(scheduler), 0);
 }
 
 #[test]
 fn raw_boundaries_are_made_on_request_and_later_reported_and_removed() {
-    let ground = TestEnv::new();
-    let process = start_with_sessions(&ground);
+    let env = TestEnv::new();
+    let process = start_with_sessions(&env);
     let scheduler = process.addresses().scheduler;
 
     // These are the boundaries that release 0.1.0 made.
@@ -132,7 +130,7 @@ fn raw_boundaries_are_made_on_request_and_later_reported_and_removed() {
 
     ctl(scheduler, "config set raw-boundaries remove").assert_success();
     until("all are gone", || (count_unreadable_boundaries(scheduler) == 0).then_some(()));
-    assert_clients_scan(&ground, scheduler);
+    assert_clients_scan(&env, scheduler);
     assert_eq!(
         ctl(scheduler, "--json raw scan --limit 0").stdout.matches("session/").count(),
         SESSIONS
@@ -141,8 +139,8 @@ fn raw_boundaries_are_made_on_request_and_later_reported_and_removed() {
 
 #[test]
 fn manual_splits_take_user_keys_and_make_only_encoded_boundaries() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let scheduler = process.addresses().scheduler;
     split(scheduler, "account/alice", "account/alice");
     split(scheduler, "m --raw", "m");
@@ -165,8 +163,8 @@ fn manual_splits_take_user_keys_and_make_only_encoded_boundaries() {
 
 #[test]
 fn manual_splits_in_a_keyspace_take_keys_without_its_prefix() {
-    let ground = TestEnv::new();
-    let process = ground.playground().flag("--api-version", "2").start();
+    let env = TestEnv::new();
+    let process = env.playground().flag("--api-version", "2").start();
     let scheduler = process.addresses().scheduler;
 
     split(scheduler, "session/5 --raw", "session/5 (keyspace 0, raw)");

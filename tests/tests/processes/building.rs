@@ -14,8 +14,8 @@ const SCRIPTS: [&str; 4] = [".ci/run", ".ci/rocksdb", ".ci/common", ".cargo/rust
 struct Project(PathBuf);
 
 impl Project {
-    fn new(ground: &TestEnv, directory: &str, package: &str, main: &str) -> Project {
-        let project = Project(ground.path(directory));
+    fn new(env: &TestEnv, directory: &str, package: &str, main: &str) -> Project {
+        let project = Project(env.path(directory));
         let manifest = format!(
             "[package]\nname = '{package}'\nversion = '0.1.0+7.7.7'\nedition = '2024'\n[workspace]"
         );
@@ -58,8 +58,8 @@ impl Project {
 
 #[test]
 fn ci_compiles_a_fresh_clone_only_if_its_contents_differ() {
-    let ground = TestEnv::new();
-    let clone = |name, word| Project::new(&ground, name, "app", &format!("print!({word:?})"));
+    let env = TestEnv::new();
+    let clone = |name, word| Project::new(&env, name, "app", &format!("print!({word:?})"));
     let compiles = |project: &Project| project.run("bash .ci/run 2>&1").contains("Compiling");
 
     // This one's files are older than every artifact, and have the same sizes.
@@ -83,12 +83,12 @@ fn ci_compiles_a_fresh_clone_only_if_its_contents_differ() {
 
 #[test]
 fn only_development_builds_have_test_code() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     for (package, condition) in
         [("skerry-base", "planted_bugs"), ("tokio", r#"feature = "test-util""#)]
     {
         let main = format!(r#"print!("{{}}", cfg!({condition}))"#);
-        let project = Project::new(&ground, package, package, &main);
+        let project = Project::new(&env, package, package, &main);
         assert_eq!(project.run("cargo run --offline"), "true");
         assert_eq!(project.run("cargo run --offline --release"), "false");
     }
@@ -96,9 +96,8 @@ fn only_development_builds_have_test_code() {
 
 #[test]
 fn the_prebuilt_rocksdb_needs_its_checksum_its_version_and_a_development_build() {
-    let ground = TestEnv::new();
-    let project =
-        Project::new(&ground, "a project", "librocksdb-sys", r#"print!(env!("PREBUILT"))"#);
+    let env = TestEnv::new();
+    let project = Project::new(&env, "a project", "librocksdb-sys", r#"print!(env!("PREBUILT"))"#);
     project.write(
         "build.rs",
         r#"fn main() {
@@ -117,7 +116,7 @@ fn the_prebuilt_rocksdb_needs_its_checksum_its_version_and_a_development_build()
          python3 -m zipfile -c rocksdbjni-7.7.7-linux64.jar *.so"
     ));
     let download =
-        format!("MAVEN_REPOSITORY=file://{} .ci/rocksdb 2>&1", ground.path("repository").display());
+        format!("MAVEN_REPOSITORY=file://{} .ci/rocksdb 2>&1", env.path("repository").display());
 
     project.write(".ci/fetched.sha256", "1234  rocksdbjni-7.7.7-linux64.jar\n");
     assert!(project.run(&download).contains("does not have the checksum"));

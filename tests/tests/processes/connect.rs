@@ -44,8 +44,8 @@ async fn transactions_survive_their_leader_and_raw_pairs_the_scheduler_too() {
 
 #[test]
 fn a_connected_database_takes_large_transactions_and_knows_when_a_write_was_not_sent() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let address = process.addresses().scheduler.to_string();
     let db = Db::connect(&address).expect("a cluster");
     // More than a message, an entry of the log, or a response may have.
@@ -70,8 +70,8 @@ fn a_connected_database_takes_large_transactions_and_knows_when_a_write_was_not_
 
 #[tokio::test]
 async fn calls_to_the_scheduler_can_be_repeated() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let addresses = [process.addresses().scheduler.to_string()];
     let scheduler = SchedulerClient::connect(&addresses).await.expect("it serves");
     let store = scheduler.stores().await.expect("it serves").remove(0);

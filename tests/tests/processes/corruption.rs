@@ -227,13 +227,13 @@ fn the_directory_of_another_store_is_refused() {
     newcomer.run_to_end().assert_refused(&["is running at", "is a copy", "--data-dir"]);
 
     println!("a store has the directory of another cluster");
-    let ground = scenario.cluster.env();
-    let launch = ground.scheduler().flag("--data-dir", ground.path("other-scheduler"));
+    let env = scenario.cluster.env();
+    let launch = env.scheduler().flag("--data-dir", env.path("other-scheduler"));
     let strangers = launch.start();
-    let member = ground.named_server(launch.addresses().scheduler, "stranger");
+    let member = env.named_server(launch.addresses().scheduler, "stranger");
     member.start().stop().assert_success();
     strangers.stop().assert_success();
-    scenario.put_back(&ground.path("stranger"));
+    scenario.put_back(&env.path("stranger"));
     let ended =
         scenario.cluster.store(VICTIM).try_start().expect_err("another cluster's is refused");
     ended.assert_refused(&["belongs to cluster", "--data-dir"]);

@@ -69,8 +69,8 @@ fn start_and_check(launch: &Launcher, ledger: &Ledger) -> Process {
 
 #[test]
 fn fifty_kills_lose_no_acknowledged_write() {
-    let ground = TestEnv::new();
-    let launch = ground.playground();
+    let env = TestEnv::new();
+    let launch = env.playground();
     let ledger = Ledger::default();
     let mut slowest = Duration::ZERO;
     for round in 0..KILLS {
@@ -111,32 +111,32 @@ fn write_for_a_while(mut process: Process, round: u64, ledger: &Ledger) {
 /// recovery must survive being interrupted.
 #[test]
 fn fifty_power_cuts_lose_no_acknowledged_write() {
-    let ground = TestEnv::new();
-    let launch = ground.playground();
-    cut_power(&ground, &launch, crash_points(POWER_CUTS));
+    let env = TestEnv::new();
+    let launch = env.playground();
+    cut_power(&env, &launch, crash_points(POWER_CUTS));
 }
 
 /// All three stores lose power at once, in the middle of writes to their logs and data.
 #[test]
 fn power_cuts_of_all_stores_lose_no_acknowledged_write() {
-    let ground = TestEnv::new();
-    let launch = ground.replicated_playground();
-    cut_power(&ground, &launch, crash_points(CLUSTER_POWER_CUTS));
+    let env = TestEnv::new();
+    let launch = env.replicated_playground();
+    cut_power(&env, &launch, crash_points(CLUSTER_POWER_CUTS));
 }
 
 #[test]
 fn nor_do_they_with_the_raft_log_in_rocksdb() {
-    let ground = TestEnv::new();
-    let rocks = ground.write_file("rocks.toml", "[raft-engine]\nenable = false\n");
-    let launch = ground.replicated_playground().flag("--config", rocks);
-    cut_power(&ground, &launch, crash_points(CLUSTER_POWER_CUTS));
+    let env = TestEnv::new();
+    let rocks = env.write_file("rocks.toml", "[raft-engine]\nenable = false\n");
+    let launch = env.replicated_playground().flag("--config", rocks);
+    cut_power(&env, &launch, crash_points(CLUSTER_POWER_CUTS));
 }
 
 /// Recording for a power cut makes all stores take turns at the disk, so on a busy machine there are elections.
 #[test]
 fn writes_across_a_change_of_leader_are_acknowledged_and_kept() {
-    let ground = TestEnv::new();
-    let launch = ground.replicated_playground();
+    let env = TestEnv::new();
+    let launch = env.replicated_playground();
     let mut process = launch.start();
     let scheduler = process.addresses().scheduler;
     let ledger = Ledger::default();
@@ -158,8 +158,8 @@ fn writes_across_a_change_of_leader_are_acknowledged_and_kept() {
 }
 
 /// Starts the process and cuts its power, `cuts` times.
-fn cut_power(ground: &TestEnv, launch: &Launcher, cuts: u64) {
-    let data = ground.path("data");
+fn cut_power(env: &TestEnv, launch: &Launcher, cuts: u64) {
+    let data = env.path("data");
     std::fs::create_dir(&data).expect("a directory below the temporary one can be made");
     let ledger = Ledger::default();
     let mut rng = Rng::new(2026);
@@ -188,8 +188,8 @@ fn cut_power(ground: &TestEnv, launch: &Launcher, cuts: u64) {
 
 #[test]
 fn stopping_under_load_answers_everyone_and_keeps_what_was_acknowledged() {
-    let ground = TestEnv::new();
-    let launch = ground.playground();
+    let env = TestEnv::new();
+    let launch = env.playground();
     let mut process = launch.start();
     let ledger = Ledger::default();
     let load = write_pairs(&process, &ledger);
@@ -206,14 +206,14 @@ fn a_full_disk_ends_the_process_with_one_sentence_and_harms_nothing() {
     if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
-    let ground = TestEnv::new();
-    let Some(disk) = SmallDisk::mount(ground.path("disk"), "24m") else {
+    let env = TestEnv::new();
+    let Some(disk) = SmallDisk::mount(env.path("disk"), "24m") else {
         skerry_tests::report_skipped("full disk", "mounting is not allowed");
         return;
     };
-    let careless = ground.write_file("careless.toml", "[storage]\ndisk-free-min = 0\n");
+    let careless = env.write_file("careless.toml", "[storage]\ndisk-free-min = 0\n");
     let data = disk.path().join("data");
-    let launch = ground.playground().flag("--config", careless).flag("--data-dir", data);
+    let launch = env.playground().flag("--config", careless).flag("--data-dir", data);
     let process = launch.start();
     let scheduler = process.addresses().scheduler;
     let mut router = Router::new(scheduler, wait::WAIT_TIMEOUT);

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 
 use skerry_tests::process::{Launcher, TestEnv, ctl, free_ports};
 
-fn config_with(ground: &TestEnv, data_dir: &str) -> PathBuf {
+fn config_with(env: &TestEnv, data_dir: &str) -> PathBuf {
     let text =
-        format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", ground.path(data_dir));
-    ground.write_file(&format!("{}.toml", data_dir.replace('/', "-")), &text)
+        format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", env.path(data_dir));
+    env.write_file(&format!("{}.toml", data_dir.replace('/', "-")), &text)
 }
 
 fn addresses<const COUNT: usize>() -> [SocketAddr; COUNT] {
@@ -17,22 +17,22 @@ fn addresses<const COUNT: usize>() -> [SocketAddr; COUNT] {
 }
 
 /// Returns a node that has `data_dir` in its configuration file.
-fn node(ground: &TestEnv, address: SocketAddr, join: &[SocketAddr], data_dir: &str) -> Launcher {
+fn node(env: &TestEnv, address: SocketAddr, join: &[SocketAddr], data_dir: &str) -> Launcher {
     Launcher::new("node")
         .flag("--addr", address.to_string())
         .flag("--join", join.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(","))
         .flag("--store-addr", "127.0.0.1:0")
-        .flag("--config", config_with(ground, data_dir))
+        .flag("--config", config_with(env, data_dir))
 }
 
 #[test]
 fn a_path_can_move_between_the_flag_and_the_file() {
     for begins_with_flag in [true, false] {
-        let ground = TestEnv::new();
+        let env = TestEnv::new();
         let [address, moved] = addresses();
-        let by_file = node(&ground, address, &[address], "disk");
+        let by_file = node(&env, address, &[address], "disk");
         let by_flag =
-            node(&ground, address, &[address], "unused").flag("--data-dir", ground.path("disk"));
+            node(&env, address, &[address], "unused").flag("--data-dir", env.path("disk"));
         let [first, second] =
             if begins_with_flag { [by_flag, by_file] } else { [by_file, by_flag] };
 
@@ -41,12 +41,12 @@ fn a_path_can_move_between_the_flag_and_the_file() {
         ctl(address, "txn put hello world").assert_success();
         process.stop().assert_success();
 
-        let old = ground.path("disk").display().to_string();
+        let old = env.path("disk").display().to_string();
         for wrong in [
-            node(&ground, moved, &[moved], "."),
-            node(&ground, address, &[address], "disk/child"),
-            ground.playground().flag("--data-dir", ground.path("disk")),
-            ground.scheduler().flag("--data-dir", ground.path("")),
+            node(&env, moved, &[moved], "."),
+            node(&env, address, &[address], "disk/child"),
+            env.playground().flag("--data-dir", env.path("disk")),
+            env.scheduler().flag("--data-dir", env.path("")),
         ] {
             let ended = wrong.run_to_end();
             ended.assert_refused(&["existing cluster"]);
@@ -61,24 +61,23 @@ fn a_path_can_move_between_the_flag_and_the_file() {
 
 #[test]
 fn a_new_store_beside_an_old_one_joins_only_its_cluster() {
-    let ground = TestEnv::new();
-    let own = ground.scheduler().start();
-    let foreign = ground.scheduler().flag("--data-dir", ground.path("foreign")).start();
-    ground.named_server(own.addresses().scheduler, "disk/old").start().stop().assert_success();
+    let env = TestEnv::new();
+    let own = env.scheduler().start();
+    let foreign = env.scheduler().flag("--data-dir", env.path("foreign")).start();
+    env.named_server(own.addresses().scheduler, "disk/old").start().stop().assert_success();
 
-    let refused = ground.named_server(foreign.addresses().scheduler, "disk").run_to_end();
+    let refused = env.named_server(foreign.addresses().scheduler, "disk").run_to_end();
     refused.assert_refused(&["disk/old", "join another cluster"]);
-    ground.named_server(own.addresses().scheduler, "disk").start();
+    env.named_server(own.addresses().scheduler, "disk").start();
 }
 
 #[test]
 fn nodes_without_their_schedulers_rejoin_but_found_no_cluster() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let join: [SocketAddr; 3] = addresses();
-    let disk = |number: usize| ground.path(&format!("disk{number}"));
-    let launches = [0, 1, 2].map(|number| {
-        node(&ground, join[number], &join, "unused").flag("--data-dir", disk(number))
-    });
+    let disk = |number: usize| env.path(&format!("disk{number}"));
+    let launches = [0, 1, 2]
+        .map(|number| node(&env, join[number], &join, "unused").flag("--data-dir", disk(number)));
     let lose_scheduler = |number| std::fs::remove_dir_all(disk(number).join("scheduler")).unwrap();
     let until_three_vote = || {
         skerry_tests::wait::until("three schedulers vote", || {

@@ -107,8 +107,8 @@ async fn two_of_three_wait(address: SocketAddr) -> [RegionLeader; 3] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cycle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_named() {
-    let ground = TestEnv::new();
-    let process = ground.replicated_playground().start();
+    let env = TestEnv::new();
+    let process = env.replicated_playground().start();
     let address = process.addresses().scheduler;
     split_at_keys(address, &["h", "p"]).await.expect("three regions");
     let (_, body) = http(address, "GET", "/pd/api/v1/stores");
@@ -171,8 +171,8 @@ async fn a_cycle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_n
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_that_waited_says_for_how_long_the_lock_has_been_in_its_way() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let address = process.addresses().scheduler;
     let mut leader = leader(address, "a").await;
     let answer = lock(leader.clone(), "a", 10).await;

@@ -14,8 +14,8 @@ const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Runs a demo to its end and compares its last frame with the scheduler's state. Returns the demo's notes.
 fn watch(demo: &str, stores: u16, seed: u64) -> Value {
-    let ground = TestEnv::new();
-    let temporary = ground.path("tmp");
+    let env = TestEnv::new();
+    let temporary = env.path("tmp");
     std::fs::create_dir(&temporary).expect("it is not there");
     let mut process = Launcher::new("demo")
         .arg(demo)
@@ -144,8 +144,8 @@ fn the_leader_of_an_etcd_tenant_dies_and_no_watcher_misses_an_event() {
 
 /// Leaves a demo in the middle by `leave`; the terminal, the processes and the disk must be as before.
 fn leave_by(leave: impl FnOnce(&mut Terminal)) {
-    let ground = TestEnv::new();
-    let temporary = ground.path("tmp");
+    let env = TestEnv::new();
+    let temporary = env.path("tmp");
     std::fs::create_dir(&temporary).expect("it is not there");
     let mut terminal = Terminal::run(&["demo", "split"], 100, 30, &temporary);
     terminal.wait_for_output(ENTER_ALTERNATE_SCREEN);
@@ -173,7 +173,7 @@ fn so_do_an_interrupt_and_a_signal() {
 
 #[test]
 fn the_leader_of_three_schedulers_is_killed_and_nothing_is_lost() {
-    let _ground = TestEnv::new();
+    let _env = TestEnv::new();
     let mut process = Launcher::new("demo")
         .arg("failover")
         .arg("--scheduler")

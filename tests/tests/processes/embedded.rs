@@ -44,8 +44,8 @@ fn high(number: u64) -> Vec<u8> {
 
 #[test]
 fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
-    let ground = TestEnv::new();
-    let directory = ground.path("db");
+    let env = TestEnv::new();
+    let directory = env.path("db");
     let mut next = 0;
     for life in 0..LIVES {
         next = write_until_killed(&directory, next, 20 + 31 * life);
@@ -72,14 +72,14 @@ fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
 }
 
 /// Returns a configuration file for `servers` servers, and the port of their scheduler.
-fn config(ground: &TestEnv, servers: u16) -> (std::path::PathBuf, u16) {
+fn config(env: &TestEnv, servers: u16) -> (std::path::PathBuf, u16) {
     let port = free_ports(2 * servers + 1);
-    let data = ground.path("data");
+    let data = env.path("data");
     let text = format!(
         "mode: config\nserversNum: {servers}\naddress: 127.0.0.1\nport: {port}\npersistPath: {}\ndebug: false\n",
         data.display()
     );
-    (ground.write_file("config.yaml", &text), port + servers)
+    (env.write_file("config.yaml", &text), port + servers)
 }
 
 fn name(number: u32) -> String {
@@ -88,8 +88,8 @@ fn name(number: u32) -> String {
 
 #[test]
 fn three_servers_in_a_process_replicate_and_keep_everything() {
-    let ground = TestEnv::new();
-    let (file, scheduler) = config(&ground, 3);
+    let env = TestEnv::new();
+    let (file, scheduler) = config(&env, 3);
     let db = Db::from_config(&file).expect("three servers start");
     for number in 0..100 {
         db.raw().put(name(number), "raw").expect("a put");
@@ -132,19 +132,19 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
     drop(txn);
     drop(db);
 
-    let of_one = Settings::at(ground.path("data"));
+    let of_one = Settings::at(env.path("data"));
     let refused = Db::with(&of_one).map(|_| ()).expect_err("three servers wrote it");
     assert!(refused.to_string().contains("more than 1 servers"), "{refused}");
 }
 
 #[test]
 fn databases_of_several_servers_live_side_by_side_on_any_ports() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let open = |name: &str| {
-        let path = ground.path(name);
+        let path = env.path(name);
         let text =
             format!("mode: config\nserversNum: 3\nport: 0\npersistPath: {}\n", path.display());
-        let file = ground.write_file(&format!("{name}.yaml"), &text);
+        let file = env.write_file(&format!("{name}.yaml"), &text);
         Db::from_config(&file).expect("it finds ports")
     };
     for _ in 0..2 {
@@ -179,11 +179,11 @@ fn read_as_a_client(scheduler: u16) {
 /// The library and the server share one disk format, so each can read the other's data.
 #[test]
 fn a_playground_serves_what_the_library_has_written() {
-    let ground = TestEnv::new();
-    let db = Db::open(ground.path("data")).expect("it opens");
+    let env = TestEnv::new();
+    let db = Db::open(env.path("data")).expect("it opens");
     db.raw().put("k", "from the library").expect("a put");
     db.close().expect("it closes");
-    let process = ground.playground().start();
+    let process = env.playground().start();
     let scheduler = process.addresses().scheduler;
     let runtime = tokio::runtime::Runtime::new().expect("a runtime starts");
     runtime.block_on(async {
@@ -192,27 +192,27 @@ fn a_playground_serves_what_the_library_has_written() {
         assert_eq!(found.as_deref(), Some(&b"from the library"[..]));
         client.put("k".to_string(), "from a client").await.expect("a put");
     });
-    let busy = Db::open(ground.path("data")).map(|_| ()).expect_err("a playground has it open");
+    let busy = Db::open(env.path("data")).map(|_| ()).expect_err("a playground has it open");
     assert!(busy.to_string().contains("open already"), "{busy}");
     process.stop().assert_success();
-    let db = Db::open(ground.path("data")).expect("it opens");
+    let db = Db::open(env.path("data")).expect("it opens");
     assert_eq!(db.raw().get("k"), Ok(Some(b"from a client".to_vec())));
-    assert!(fs::read_dir(ground.path("data")).expect("it is there").count() >= 2);
+    assert!(fs::read_dir(env.path("data")).expect("it is there").count() >= 2);
 }
 
 #[test]
 fn a_database_of_one_server_can_grow_to_three() {
-    let ground = TestEnv::new();
-    Db::open(ground.path("data")).and_then(|db| db.raw().put("k", "v")).expect("a put");
-    let db = Db::from_config(config(&ground, 3).0).expect("three servers start");
+    let env = TestEnv::new();
+    Db::open(env.path("data")).and_then(|db| db.raw().put("k", "v")).expect("a put");
+    let db = Db::from_config(config(&env, 3).0).expect("three servers start");
     assert_eq!(db.raw().get("k"), Ok(Some(b"v".to_vec())));
 }
 
 #[test]
 fn an_embedded_cluster_runs_its_backup_schedule_also_after_it_is_opened_again() {
-    let ground = TestEnv::new();
-    let folder = ground.path("backups").display().to_string();
-    let (file, port) = config(&ground, 3);
+    let env = TestEnv::new();
+    let folder = env.path("backups").display().to_string();
+    let (file, port) = config(&env, 3);
     let scheduler = ([127, 0, 0, 1], port).into();
     let db = Db::from_config(&file).expect("three servers start");
     ctl(scheduler, &format!("backup every 1s {folder}")).assert_success();

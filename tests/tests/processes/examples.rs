@@ -33,7 +33,7 @@ fn assert_tells(scenario: &str, lines: &[&str]) {
 
 #[test]
 fn the_replicated_map_runs_its_scenario() {
-    let _ground = TestEnv::new();
+    let _env = TestEnv::new();
     let output = Command::new(example("kvstore")).output().expect("it can be executed");
     let lines = [
         "is killed",
@@ -47,7 +47,7 @@ fn the_replicated_map_runs_its_scenario() {
 
 #[test]
 fn the_node_runs_its_scenario() {
-    let _ground = TestEnv::new();
+    let _env = TestEnv::new();
     let output = Command::new(example("node")).output().expect("it can be executed");
     let lines = [
         "three voters",
@@ -61,7 +61,7 @@ fn the_node_runs_its_scenario() {
 
 #[test]
 fn the_library_runs_its_scenario() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let output = Command::new(example("embedded")).output().expect("it can be executed");
     let lines = [
         "a second one is refused",
@@ -71,9 +71,9 @@ fn the_library_runs_its_scenario() {
     assert_tells(&stdout_of(output), &lines);
 
     // Run it twice from a configuration file: the second run finds the data of the first.
-    let data = ground.path("data");
+    let data = env.path("data");
     let text = format!("mode: config\nserversNum: 1\npersistPath: {}\n", data.display());
-    let file = ground.write_file("config.yaml", &text);
+    let file = env.write_file("config.yaml", &text);
     let run = || Command::new(example("embedded")).arg(&file).output().expect("it can be executed");
     assert_tells(&stdout_of(run()), &["opened: 0 keys", "embedded: every step was checked"]);
     let again = stdout_of(run());
@@ -82,12 +82,12 @@ fn the_library_runs_its_scenario() {
 
 #[test]
 fn a_node_of_its_own_takes_puts_and_gets_and_remembers() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let address = format!("127.0.0.1:{}", free_port());
     let say = |lines: &str| {
         let mut node = Command::new(example("node"))
             .args(["--id", "1", "--address", &address, "--data-dir"])
-            .arg(ground.path("node-1"))
+            .arg(env.path("node-1"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

@@ -5,8 +5,8 @@ use skerry_tests::wait::until;
 
 #[test]
 fn habits_from_elsewhere_work_or_are_pointed_the_way() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let address = process.addresses().scheduler;
     for put in ["ha 1 --ttl 1h30m", "hb 2", "i 3"] {
         ctl(address, &format!("raw put {put}")).assert_success();
@@ -50,8 +50,8 @@ fn output_to_a_full_disk_is_an_error() {
 
 #[test]
 fn an_operator_ignores_none_of_its_arguments() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let regions = || ctl(process.addresses().scheduler, "region list").stdout;
     let id = regions()
         .lines()

@@ -13,12 +13,11 @@ fn get(scheduler: SocketAddr, path: &str) -> Value {
 
 #[test]
 fn configured_labels_win_at_each_start_and_others_stay() {
-    let ground = TestEnv::new();
-    let scheduler = ground.scheduler().start();
+    let env = TestEnv::new();
+    let scheduler = env.scheduler().start();
     let at = scheduler.addresses().scheduler;
-    let file =
-        ground.write_file("labels.toml", "[server]\nlabels = { zone = 'file', disk = 'ssd' }");
-    let launch = ground.server(at).flag("--config", file);
+    let file = env.write_file("labels.toml", "[server]\nlabels = { zone = 'file', disk = 'ssd' }");
+    let launch = env.server(at).flag("--config", file);
     let assert_has = |labels: &str| {
         let list = ctl(at, "store list").stdout;
         assert!(list.contains(labels), "{list}");
@@ -36,15 +35,15 @@ fn configured_labels_win_at_each_start_and_others_stay() {
     {
         launch.clone().flag("--labels", labels).run_to_end().assert_refused(&[reason]);
     }
-    let empty = ground.write_file("empty.toml", "[server.labels]\nzone = ''");
+    let empty = env.write_file("empty.toml", "[server.labels]\nzone = ''");
     launch.flag("--config", empty).run_to_end().assert_refused(&["zone has no value"]);
 }
 
 #[test]
 fn stores_are_known_by_their_hosts_and_are_targets_until_they_are_removed() {
-    let ground = TestEnv::new();
-    let single = ground.write_file("single.toml", "[scheduler]\nreplicas-max = 1");
-    let scheduler = ground.scheduler().flag("--config", single).start();
+    let env = TestEnv::new();
+    let single = env.write_file("single.toml", "[scheduler]\nreplicas-max = 1");
+    let scheduler = env.scheduler().flag("--config", single).start();
     let at = scheduler.addresses().scheduler;
     let names = || {
         let groups = get(at, "prometheus/targets");
@@ -56,7 +55,7 @@ fn stores_are_known_by_their_hosts_and_are_targets_until_they_are_removed() {
     };
     assert_eq!(names(), "scheduler-1");
     let register = |address: &str, status: &str| {
-        let launch = ground.named_server(at, address).flag("--advertise-addr", address);
+        let launch = env.named_server(at, address).flag("--advertise-addr", address);
         launch.flag("--status-addr", status).arg("--insecure").start()
     };
     let _first = register("db1.invalid:1", "0.0.0.0:0");

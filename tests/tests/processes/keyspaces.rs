@@ -15,8 +15,8 @@ fn keyspaces(address: SocketAddr, method: &str, path: &str, body: &Value) -> (u1
 
 #[test]
 fn a_keyspace_is_made_found_configured_and_switched_off() {
-    let ground = TestEnv::new();
-    let process = ground.replicated_playground().flag("--api-version", "2").start();
+    let env = TestEnv::new();
+    let process = env.replicated_playground().flag("--api-version", "2").start();
     let address = process.addresses().scheduler;
     let nothing = json!({});
     let new = json!({ "name": "tenant", "config": { "owner": "me" } });
@@ -69,8 +69,7 @@ fn a_keyspace_is_made_found_configured_and_switched_off() {
     }
     process.stop().assert_success();
 
-    let process =
-        ground.playground().flag("--api-version", "1").flag("--data-dir", ground.path("v1"));
+    let process = env.playground().flag("--api-version", "1").flag("--data-dir", env.path("v1"));
     let process = process.start();
     let new = json!({ "name": "tenant" });
     let (status, refusal) = keyspaces(process.addresses().scheduler, "POST", "", &new);
@@ -80,8 +79,8 @@ fn a_keyspace_is_made_found_configured_and_switched_off() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_keyspace_that_is_wiped_leaves_its_neighbours_whole() {
-    let ground = TestEnv::new();
-    let process = ground.replicated_playground().flag("--api-version", "2").start();
+    let env = TestEnv::new();
+    let process = env.replicated_playground().flag("--api-version", "2").start();
     let address = process.addresses().scheduler;
     let names = ["before", "wiped", "behind"];
     for name in names {

@@ -14,10 +14,9 @@ use skerry_tests::wait::{Stopwatch, sleep_for_async, until, until_async};
 const QUICK: &str =
     "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n";
 
-fn store(ground: &TestEnv, scheduler: SocketAddr, name: &str) -> Launcher {
-    ground
-        .named_server(scheduler, name)
-        .flag("--config", ground.write_file(&format!("{name}.toml"), QUICK))
+fn store(env: &TestEnv, scheduler: SocketAddr, name: &str) -> Launcher {
+    env.named_server(scheduler, name)
+        .flag("--config", env.write_file(&format!("{name}.toml"), QUICK))
 }
 
 fn store_id(process: &Process) -> u64 {
@@ -30,9 +29,9 @@ fn until_logged(process: &Process, words: &str) {
 
 #[test]
 fn a_store_that_waits_is_live_and_its_probe_port_gives_nothing_else() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let Addresses { scheduler, status: probe, .. } = Addresses::free();
-    let launch = ground.server(scheduler).flag("--probe-addr", probe.to_string());
+    let launch = env.server(scheduler).flag("--probe-addr", probe.to_string());
     let waiting = launch.start_until_logged("probes are served");
     let codes = ["/livez", "/readyz", "/metrics"].map(|path| http(probe, "GET", path).0);
     assert_eq!(codes, [200, 503, 404]);
@@ -87,12 +86,12 @@ async fn a_stopping_store_does_not_hold_a_follower_read() {
 
 #[test]
 fn a_store_stops_when_the_others_are_whole_and_is_ready_when_it_has_caught_up() {
-    let ground = TestEnv::new();
-    let scheduler = ground.scheduler().start();
+    let env = TestEnv::new();
+    let scheduler = env.scheduler().start();
     let address = scheduler.addresses().scheduler;
     let probes = [(); 3].map(|()| Addresses::free().status);
     let launches = [(0, "1h"), (1, "1h"), (2, "1s")].map(|(number, timeout)| {
-        store(&ground, address, &format!("s{number}"))
+        store(&env, address, &format!("s{number}"))
             .flag("--probe-addr", probes[number].to_string())
             .flag("--safe-stop-timeout", timeout)
     });
@@ -144,12 +143,12 @@ fn a_node_also_waits_for_the_schedulers() {
 
 #[test]
 fn only_a_drained_store_rejoins() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let settings = format!("{QUICK}[scheduler]\nreplicas-max = 1\nstore-disconnected-ms = 2000\n");
     let scheduler =
-        ground.scheduler().flag("--config", ground.write_file("scheduler.toml", &settings)).start();
+        env.scheduler().flag("--config", env.write_file("scheduler.toml", &settings)).start();
     let address = scheduler.addresses().scheduler;
-    let launches = ["drained", "lost"].map(|name| store(&ground, address, name).arg("--rejoin"));
+    let launches = ["drained", "lost"].map(|name| store(&env, address, name).arg("--rejoin"));
     let [drained, lost] = launches.each_ref().map(Launcher::start);
     let ids = [&drained, &lost].map(store_id);
     ctl(address, &format!("store offline {}", ids[0])).assert_success();
@@ -165,10 +164,10 @@ fn only_a_drained_store_rejoins() {
 
 #[test]
 fn only_a_new_store_needs_the_api_server_for_its_zone() {
-    let ground = TestEnv::new();
-    let scheduler = ground.scheduler().start();
+    let env = TestEnv::new();
+    let scheduler = env.scheduler().start();
     let address = scheduler.addresses().scheduler;
-    let launch = ground.server(address);
+    let launch = env.server(address);
     let in_pod = launch.clone().flag("--zone-from-node", "none");
     in_pod.run_to_end().assert_refused(&["cannot read the zone of the Kubernetes node none"]);
     launch.flag("--labels", "zone=a").start().stop().assert_success();

@@ -182,15 +182,15 @@ async fn a_leader_that_no_follower_confirms_instructs_no_region() {
 
 #[test]
 fn the_same_line_three_times_is_a_cluster() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let first = free_ports(3);
     let join = [0, 1, 2].map(|offset| format!("127.0.0.1:{}", first + offset));
     let config =
-        format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", ground.path("data"));
+        format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", env.path("data"));
     let line = Launcher::new("node")
         .flag("--join", join.join(","))
         .flag("--store-addr", "127.0.0.1:0")
-        .flag("--config", ground.write_file("node.toml", &config));
+        .flag("--config", env.write_file("node.toml", &config));
     let mut nodes = [
         line.start_until_logged("may have a cluster already"),
         line.start_until_logged(""),
@@ -204,11 +204,11 @@ fn the_same_line_three_times_is_a_cluster() {
 /// All members come back at other addresses.
 #[test]
 fn a_playground_keeps_its_three_schedulers_on_any_ports() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let playground = Launcher::new("playground")
         .arg("--any-port")
         .flag("--stores", "1")
-        .flag("--data-dir", ground.path("data"));
+        .flag("--data-dir", env.path("data"));
     for (launch, words, expected) in [
         (playground.clone().flag("--schedulers", "3"), "txn put k kept", ""),
         (playground, "txn get k", "kept"),
@@ -228,15 +228,15 @@ fn a_playground_keeps_its_three_schedulers_on_any_ports() {
 
 #[tokio::test]
 async fn an_empty_process_shows_no_cluster_id() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let first = free_ports(3);
     let join = [0, 1, 2].map(|offset| format!("127.0.0.1:{}", first + offset));
     let config =
-        format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", ground.path("data"));
+        format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", env.path("data"));
     let node = Launcher::new("node")
         .flag("--join", join.join(","))
         .flag("--store-addr", "127.0.0.1:0")
-        .flag("--config", ground.write_file("node.toml", &config))
+        .flag("--config", env.write_file("node.toml", &config))
         .start_until_logged("may have a cluster already");
     assert!(std::net::TcpStream::connect(&join[0]).is_ok(), "its port is open");
     let mut scheduler = client::scheduler(join[0].parse().expect("an address"));

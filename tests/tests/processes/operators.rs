@@ -25,13 +25,13 @@ fn places(region: &Value) -> (Vec<u64>, Option<u64>) {
 
 #[test]
 fn a_person_moves_replicas_and_empties_a_store() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let config =
         "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n";
-    let process = ground
+    let process = env
         .replicated_playground()
         .flag("--stores", "4")
-        .flag("--config", ground.write_file("quick.toml", config))
+        .flag("--config", env.write_file("quick.toml", config))
         .start();
     let scheduler = process.addresses().scheduler;
     // Pause the balancers, so that every later change is one that the test asked for.

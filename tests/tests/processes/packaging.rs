@@ -120,8 +120,8 @@ fn the_installed_configuration_is_right_and_services_have_time_to_stop() {
 
 #[test]
 fn every_command_has_a_page_and_is_completed() {
-    let ground = TestEnv::new();
-    let pages = ground.path("man");
+    let env = TestEnv::new();
+    let pages = env.path("man");
     Launcher::new("man").arg(&pages).run_to_end().assert_success();
     for page in ["skerry.1", "skerry-playground.1", "skerry-ctl-raw-put.1"] {
         assert!(pages.join(page).exists(), "there is no {page}");
@@ -141,8 +141,8 @@ fn every_command_has_a_page_and_is_completed() {
 
 #[test]
 fn ready_is_said_of_a_cluster_that_serves_and_of_no_other() {
-    let ground = TestEnv::new();
-    let playground = ground.replicated_playground();
+    let env = TestEnv::new();
+    let playground = env.replicated_playground();
     let scheduler = playground.addresses().scheduler.to_string();
     let ready = |timeout: &str| {
         let ask = Launcher::new("ctl").arg("ready").flag("--wait", timeout);
@@ -177,11 +177,11 @@ fn release(folder: &Path) -> String {
 
 #[test]
 fn one_line_gives_a_job_a_cluster() {
-    let ground = TestEnv::new();
-    let folder = ground.path("release");
+    let env = TestEnv::new();
+    let folder = env.path("release");
     let archive = release(&folder);
     let stores = free_ports(2);
-    let outputs = ground.path("outputs");
+    let outputs = env.path("outputs");
     let scheduler = free_ports(1);
     let status = free_ports(2);
     let arguments = format!(

@@ -13,9 +13,9 @@ const DOCUMENT: &str = include_str!("../../../docs/operate/placement_rules.md");
 
 #[test]
 fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     // Ports are set aside for four stores only.
-    let launch = ground.replicated_playground().flag("--stores", "5");
+    let launch = env.replicated_playground().flag("--stores", "5");
     let process =
         launch.flag("--store-addr", "127.0.0.1:0").flag("--status-addr", "127.0.0.1:0").start();
     let ask = |method: &str, path: &str, body: &str| -> Value {
@@ -72,8 +72,8 @@ fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
 
 #[test]
 fn ctl_takes_and_shows_user_keys_in_rules_and_split_errors() {
-    let ground = TestEnv::new();
-    let process = ground.replicated_playground().flag("--api-version", "1").start();
+    let env = TestEnv::new();
+    let process = env.replicated_playground().flag("--api-version", "1").start();
     let run = |words: &str| ctl(process.addresses().scheduler, words);
     let run_json = |words: &str| -> Value {
         serde_json::from_str(&run(&format!("--json {words}")).stdout).expect("JSON")

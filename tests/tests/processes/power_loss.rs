@@ -108,8 +108,8 @@ fn number(word: &str) -> u64 {
 
 /// Runs the writer and cuts its power, `cuts` times. The error describes any loss.
 fn lose_power_repeatedly(engine: &str, seed: u64, cuts: u64) -> Result<(), String> {
-    let ground = tempfile::tempdir().expect("a directory");
-    let directory = ground.path().join("store");
+    let env = tempfile::tempdir().expect("a directory");
+    let directory = env.path().join("store");
     fs::create_dir(&directory).expect("create");
     let mut rng = Rng::new(seed);
     let mut acknowledged = Progress::new();
@@ -190,8 +190,8 @@ fn a_log_that_is_moved_at_every_start_keeps_what_it_acknowledged() {
 #[test]
 fn without_syncing_each_engine_is_caught() {
     for engine in ["data", "blobs", "raft-engine", "rocks-log"] {
-        let ground = tempfile::tempdir().expect("a directory");
-        let directory = ground.path().join("store");
+        let env = tempfile::tempdir().expect("a directory");
+        let directory = env.path().join("store");
         fs::create_dir(&directory).expect("create");
         let Some(cut) = PowerCut::record(&directory) else { return };
         let arguments = [engine, "--without-sync"];
@@ -211,8 +211,8 @@ fn without_syncing_each_engine_is_caught() {
 
 #[test]
 fn a_cut_leaves_exactly_what_was_synced() {
-    let ground = tempfile::tempdir().expect("a directory");
-    let directory = ground.path().join("store");
+    let env = tempfile::tempdir().expect("a directory");
+    let directory = env.path().join("store");
     fs::create_dir(&directory).expect("create");
     let Some(cut) = PowerCut::record(&directory) else { return };
     let mut writer = Writer::start(&["files"], &directory, "0", cut.environment());

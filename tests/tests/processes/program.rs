@@ -18,8 +18,8 @@ async fn connect(scheduler: SocketAddr) -> RawClient {
 
 #[test]
 fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
-    let ground = TestEnv::new();
-    let mut process = ground.playground().start();
+    let env = TestEnv::new();
+    let mut process = env.playground().start();
     let addresses = process.addresses();
     for address in [addresses.scheduler, addresses.store, addresses.status] {
         let line = process.ready_line();
@@ -37,7 +37,7 @@ fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
             continue;
         }
         // From an empty directory: a pasted command may not depend on where it is pasted.
-        let ran = Command::new("sh").args(["-c", command]).current_dir(ground.path("")).output();
+        let ran = Command::new("sh").args(["-c", command]).current_dir(env.path("")).output();
         let ran = ran.expect("every system has sh");
         assert!(ran.status.success(), "{command}: {ran:?}");
         printed.push(String::from_utf8_lossy(&ran.stdout).into_owned());
@@ -51,7 +51,7 @@ fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
 
 #[test]
 fn one_switch_moves_all_ports_together() {
-    let _ground = TestEnv::new();
+    let _env = TestEnv::new();
     // Other listeners hold the three ports that the flags name.
     let first = skerry_tests::process::free_ports(6);
     let offset = 3;
@@ -82,7 +82,7 @@ fn one_switch_moves_all_ports_together() {
 
 #[test]
 fn an_ephemeral_playground_leaves_nothing_behind() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let ports = Addresses::free();
     let process = Launcher::new("playground")
         .flag("--stores", "1")
@@ -90,22 +90,22 @@ fn an_ephemeral_playground_leaves_nothing_behind() {
         .flag("--store-addr", ports.store.to_string())
         .flag("--status-addr", ports.status.to_string())
         .arg("--ephemeral")
-        .environment([("TMPDIR", ground.path(""))])
+        .environment([("TMPDIR", env.path(""))])
         .with_addresses(ports)
         .start();
     ctl(ports.scheduler, "raw put here today").assert_success();
     process.stop().assert_success();
-    let left = std::fs::read_dir(ground.path("")).expect("the ground is a directory").count();
+    let left = std::fs::read_dir(env.path("")).expect("the env is a directory").count();
     assert_eq!(left, 0, "files were left in the temporary directory");
 }
 
 #[test]
 fn a_second_process_on_the_same_directory_is_refused_and_the_first_goes_on() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     ctl(process.addresses().scheduler, "raw put mine first").assert_success();
 
-    let second = ground.playground().run_to_end();
+    let second = env.playground().run_to_end();
     second.assert_refused(&["in use by another process", "--data-dir"]);
 
     let got = ctl(process.addresses().scheduler, "raw get mine");
@@ -115,12 +115,12 @@ fn a_second_process_on_the_same_directory_is_refused_and_the_first_goes_on() {
 
 #[test]
 fn a_port_in_use_is_named_with_its_flag() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     for flag in ["--scheduler-addr", "--store-addr", "--status-addr"] {
         let taken =
             TcpListener::bind(("127.0.0.1", free_port())).expect("a free port can be taken");
         let address = taken.local_addr().expect("a bound socket has an address").to_string();
-        let launch = ground.playground().flag(flag, &address);
+        let launch = env.playground().flag(flag, &address);
         launch.run_to_end().assert_refused(&[flag, &address]);
         drop(taken);
         // After a port conflict, a second try on the same directory works.
@@ -130,13 +130,13 @@ fn a_port_in_use_is_named_with_its_flag() {
 
 #[test]
 fn an_unknown_setting_is_refused_by_its_name_before_anything_is_made() {
-    let ground = TestEnv::new();
-    let file = ground.write_file("wrong.toml", "[raft-store]\nelection-tickz = 10\n");
-    let ended = ground.playground().flag("--config", &file).run_to_end();
+    let env = TestEnv::new();
+    let file = env.write_file("wrong.toml", "[raft-store]\nelection-tickz = 10\n");
+    let ended = env.playground().flag("--config", &file).run_to_end();
     ended.assert_refused(&["wrong.toml"]);
     let line = ended.error_messages().join("");
     assert!(line.contains("raft-store") || line.contains("election-tickz"), "{line}");
-    assert!(!ground.path("data").exists(), "a refused start made a directory");
+    assert!(!env.path("data").exists(), "a refused start made a directory");
 
     let checked = Launcher::new("config").arg("check").arg(&file).run_to_end();
     assert_eq!(checked.status.code(), Some(1), "{checked:?}");
@@ -144,27 +144,27 @@ fn an_unknown_setting_is_refused_by_its_name_before_anything_is_made() {
 
 #[test]
 fn the_default_configuration_passes_its_own_check() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let default = Launcher::new("config").arg("default").run_to_end();
     default.assert_success();
-    let file = ground.write_file("default.toml", &default.stdout);
+    let file = env.write_file("default.toml", &default.stdout);
     let checked = Launcher::new("config").arg("check").arg(&file).run_to_end();
     checked.assert_success();
     assert_eq!(checked.stdout, format!("{}: ok", file.display()));
-    let process = ground.playground().flag("--config", &file).start();
+    let process = env.playground().flag("--config", &file).start();
     process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_of_another_cluster_is_refused_and_keeps_its_data() {
-    let ground = TestEnv::new();
-    let own = ground.scheduler().start();
-    let launch = ground.server(own.addresses().scheduler);
+    let env = TestEnv::new();
+    let own = env.scheduler().start();
+    let launch = env.server(own.addresses().scheduler);
     let store = launch.start();
     connect(own.addresses().scheduler).await.put("home", "sweet").await.expect("a put");
     store.stop().assert_success();
 
-    let foreign = ground.scheduler().flag("--data-dir", ground.path("foreign")).start();
+    let foreign = env.scheduler().flag("--data-dir", env.path("foreign")).start();
     let lost = launch.clone().flag("--scheduler-addr", foreign.addresses().scheduler.to_string());
     lost.run_to_end().assert_refused(&["cluster"]);
 
@@ -176,35 +176,35 @@ async fn a_store_of_another_cluster_is_refused_and_keeps_its_data() {
 
 #[test]
 fn the_api_version_is_fixed_when_the_cluster_is_bootstrapped() {
-    let ground = TestEnv::new();
-    ground.playground().flag("--api-version", "2").start().stop().assert_success();
-    let other = ground.playground().flag("--api-version", "1").run_to_end();
+    let env = TestEnv::new();
+    env.playground().flag("--api-version", "2").start().stop().assert_success();
+    let other = env.playground().flag("--api-version", "1").run_to_end();
     other.assert_refused(&["api", "version"]);
     // Without the flag, the stored API version is used.
-    ground.playground().start().stop().assert_success();
+    env.playground().start().stop().assert_success();
 }
 
 #[test]
 fn a_directory_that_cannot_be_used_is_named() {
-    let ground = TestEnv::new();
-    let file = ground.write_file("not-a-directory", "in the way");
-    let ended = ground.playground().flag("--data-dir", &file).run_to_end();
+    let env = TestEnv::new();
+    let file = env.write_file("not-a-directory", "in the way");
+    let ended = env.playground().flag("--data-dir", &file).run_to_end();
     ended.assert_refused(&["not-a-directory"]);
     assert_eq!(std::fs::read(&file).expect("the file is still there"), b"in the way");
 
     // Not even root can create directories here.
-    let ended = ground.playground().flag("--data-dir", "/proc/skerry").run_to_end();
+    let ended = env.playground().flag("--data-dir", "/proc/skerry").run_to_end();
     ended.assert_refused(&["/proc/skerry"]);
 }
 
 #[test]
 fn a_directory_of_something_else_is_refused_and_left_alone() {
-    let ground = TestEnv::new();
-    let launch = ground.playground();
+    let env = TestEnv::new();
+    let launch = env.playground();
     launch.start().stop().assert_success();
     // A scheduler refuses a store's directory.
-    let store = ground.path("data").join("store-1");
-    ground.scheduler().flag("--data-dir", &store).run_to_end().assert_refused(&["scheduler"]);
+    let store = env.path("data").join("store-1");
+    env.scheduler().flag("--data-dir", &store).run_to_end().assert_refused(&["scheduler"]);
 
     // A format from the future.
     let manifest = store.join("skerry-manifest.toml");
@@ -218,7 +218,7 @@ fn a_directory_of_something_else_is_refused_and_left_alone() {
 
 #[test]
 fn wrong_usage_is_told_with_exit_code_2() {
-    let _ground = TestEnv::new();
+    let _env = TestEnv::new();
     for launch in [Launcher::new("playgruond"), Launcher::new("server").arg("--port")] {
         let ended = launch.run_to_end();
         assert_eq!(ended.status.code(), Some(2), "{ended:?}");
@@ -228,10 +228,10 @@ fn wrong_usage_is_told_with_exit_code_2() {
 
 #[test]
 fn ctl_reads_and_writes_what_a_user_types() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     for version in ["1", "2"] {
-        let data = ground.path(version);
-        let launch = ground.playground().flag("--api-version", version).flag("--data-dir", data);
+        let data = env.path(version);
+        let launch = env.playground().flag("--api-version", version).flag("--data-dir", data);
         let process = launch.start();
         let scheduler = process.addresses().scheduler;
         for (key, value) in [("apple", "red"), ("banana", "yellow"), ("cherry", "dark")] {
@@ -264,7 +264,7 @@ fn ctl_reads_and_writes_what_a_user_types() {
         ctl(scheduler, "raw get banana").assert_failed(&["not found"]);
 
         // The file is taken literally, including the backslash and the newline.
-        let file = ground.path("value");
+        let file = env.path("value");
         std::fs::write(&file, "\\x41\n").expect("a file");
         let put = format!("raw put filed --ttl 1000 --file {}", file.display());
         ctl(scheduler, &put).assert_success();
@@ -288,7 +288,7 @@ fn ctl_reads_and_writes_what_a_user_types() {
         ctl(scheduler, "raw delete --prefix ").assert_failed(&["every key"]);
         let regions = ctl(scheduler, "region list").stdout;
         assert!(regions.contains("A new cluster has"), "{regions}");
-        changes_on_condition_and_in_bulk(scheduler, &ground.path("pairs"));
+        changes_on_condition_and_in_bulk(scheduler, &env.path("pairs"));
         changes_in_transactions(scheduler);
         process.stop().assert_success();
     }
@@ -333,8 +333,8 @@ fn changes_on_condition_and_in_bulk(scheduler: SocketAddr, file: &Path) {
 
 #[test]
 fn ctl_shows_the_cluster_to_people_and_to_scripts() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let addresses = process.addresses();
     let stores = ctl(addresses.scheduler, "store list");
     stores.assert_success();
@@ -359,15 +359,15 @@ fn ctl_shows_the_cluster_to_people_and_to_scripts() {
 
 #[test]
 fn ctl_without_a_cluster_names_the_address_it_tried() {
-    let _ground = TestEnv::new();
+    let _env = TestEnv::new();
     let unreachable = SocketAddr::from(([127, 0, 0, 1], free_port()));
     ctl(unreachable, "store list").assert_failed(&[&unreachable.to_string()]);
 }
 
 #[test]
 fn ctl_at_the_port_of_a_store_says_what_answers_there() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let addresses = process.addresses();
     for words in ["region list", "raw scan"] {
         let ended = ctl(addresses.store, words);
@@ -380,8 +380,8 @@ fn ctl_at_the_port_of_a_store_says_what_answers_there() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timestamps_never_go_back_over_kills_of_the_scheduler() {
-    let ground = TestEnv::new();
-    let launch = ground.scheduler();
+    let env = TestEnv::new();
+    let launch = env.scheduler();
     let mut newest = 0;
     for _ in 0..5 {
         let process = launch.start();
@@ -397,10 +397,10 @@ async fn timestamps_never_go_back_over_kills_of_the_scheduler() {
 /// A store fetches the scheduler's time by itself, before any client request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_knows_the_time_when_its_scheduler_is_gone() {
-    let ground = TestEnv::new();
-    let scheduler = ground.scheduler().start();
+    let env = TestEnv::new();
+    let scheduler = env.scheduler().start();
     let address = scheduler.addresses().scheduler;
-    let store = ground.server(address).start();
+    let store = env.server(address).start();
     let client = connect(address).await;
     // Unprompted, the store asks for the time and for the safe point, without which it serves no transaction.
     wait::until("the store has asked", || {
@@ -442,11 +442,11 @@ async fn timestamps(address: SocketAddr, count: u32) -> Vec<i64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_goes_on_while_its_scheduler_restarts() {
-    let ground = TestEnv::new();
-    let scheduler_launch = ground.scheduler();
+    let env = TestEnv::new();
+    let scheduler_launch = env.scheduler();
     let scheduler = scheduler_launch.start();
     let address = scheduler.addresses().scheduler;
-    let store = ground.server(address).start();
+    let store = env.server(address).start();
     let client = connect(address).await;
     client.put("before", "1").await.expect("a put");
     scheduler.kill();
@@ -465,8 +465,8 @@ async fn a_store_goes_on_while_its_scheduler_restarts() {
 
 #[test]
 fn the_status_port_tells_the_state_and_every_setting() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let status = process.addresses().status;
     for path in ["/status", "/config"] {
         let (code, body) = client::http(status, "GET", path);
@@ -481,8 +481,8 @@ fn the_status_port_tells_the_state_and_every_setting() {
 
 #[test]
 fn the_scheduler_answers_http_on_the_port_that_speaks_grpc() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let scheduler = process.addresses().scheduler;
     for page in ["regions", "stores", "members", "health", "version", "cluster"] {
         let (code, body) = client::http(scheduler, "GET", &format!("/pd/api/v1/{page}"));
@@ -500,15 +500,15 @@ fn the_scheduler_answers_http_on_the_port_that_speaks_grpc() {
 
 #[test]
 fn data_stays_where_it_was_put() {
-    let ground = TestEnv::new();
-    let launch = ground.playground();
+    let env = TestEnv::new();
+    let launch = env.playground();
     let process = launch.start();
     ctl(process.addresses().scheduler, "raw put stay here").assert_success();
-    assert!(process.ready_line().contains(&*ground.path("data").to_string_lossy()));
+    assert!(process.ready_line().contains(&*env.path("data").to_string_lossy()));
     process.stop().assert_success();
     for part in ["scheduler", "store-1"] {
         let manifest = Path::new("data").join(part).join("skerry-manifest.toml");
-        let manifest = ground.path(&manifest.to_string_lossy());
+        let manifest = env.path(&manifest.to_string_lossy());
         assert!(manifest.exists(), "{} is missing", manifest.display());
     }
     let process = launch.start();
@@ -520,8 +520,8 @@ fn data_stays_where_it_was_put() {
 /// Regression: stores that had already started were dropped as in a crash.
 #[test]
 fn a_signal_while_a_playground_starts_stops_what_runs_already() {
-    let ground = TestEnv::new();
-    let launch = ground.replicated_playground().flag("--log-level", "info");
+    let env = TestEnv::new();
+    let launch = env.replicated_playground().flag("--log-level", "info");
     let process = launch.start_until_logged("store serves");
     let ended = process.stop();
     ended.assert_success();
@@ -538,9 +538,9 @@ fn a_signal_while_a_playground_starts_stops_what_runs_already() {
 
 #[test]
 fn a_signal_while_a_store_waits_for_its_scheduler_stops_it_cleanly() {
-    let ground = TestEnv::new();
-    let scheduler = ground.scheduler();
-    let store = ground.named_server(scheduler.addresses().scheduler, "store-1");
+    let env = TestEnv::new();
+    let scheduler = env.scheduler();
+    let store = env.named_server(scheduler.addresses().scheduler, "store-1");
     let process = store.clone().flag("--log-level", "info").start_until_logged("open files");
     let ended = process.stop();
     ended.assert_success();

@@ -67,8 +67,8 @@ fn the_document_has_each_public_call_once_and_a_reason_for_each_that_is_not_serv
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grpc_calls_are_answered_as_the_document_says() {
-    let ground = TestEnv::new();
-    let process = ground.replicated_playground().start();
+    let env = TestEnv::new();
+    let process = env.replicated_playground().start();
     let addresses = process.addresses();
     let mut wrong = Vec::new();
     for Row { call, answer, .. } in rows().iter().filter(|row| !row.call.contains(' ')) {
@@ -94,8 +94,8 @@ async fn grpc_calls_are_answered_as_the_document_says() {
 
 #[test]
 fn http_paths_are_answered_as_the_document_says() {
-    let ground = TestEnv::new();
-    let process = ground.replicated_playground().start();
+    let env = TestEnv::new();
+    let process = env.replicated_playground().start();
     let address = process.addresses().scheduler;
     let mut wrong = Vec::new();
     let values = placeholders(address);

@@ -31,8 +31,8 @@ async fn connect(launch: &Launcher) -> RawClient {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_playground_of_three_stores_has_three_replicas_and_keeps_its_data() {
-    let ground = TestEnv::new();
-    let launch = ground.replicated_playground();
+    let env = TestEnv::new();
+    let launch = env.replicated_playground();
     let process = launch.start();
     let shown = status(&launch);
     let regions = shown["regions"].as_array().expect("a list");
@@ -56,9 +56,9 @@ async fn a_playground_of_three_stores_has_three_replicas_and_keeps_its_data() {
 
 #[test]
 fn the_raft_log_moves_to_the_other_engine_and_back() {
-    let ground = TestEnv::new();
-    let rocks = ground.write_file("rocks.toml", "[raft-engine]\nenable = false\n");
-    let launch = ground.replicated_playground();
+    let env = TestEnv::new();
+    let rocks = env.write_file("rocks.toml", "[raft-engine]\nenable = false\n");
+    let launch = env.replicated_playground();
     launch.start().stop().assert_success();
     launch.clone().flag("--config", rocks).start().stop().assert_success();
     launch.start().stop().assert_success();
@@ -161,8 +161,8 @@ fn a_store_that_joins_later_gets_its_replicas_by_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_messages_of_strangers_are_refused() {
-    let ground = TestEnv::new();
-    let launch = ground.replicated_playground();
+    let env = TestEnv::new();
+    let launch = env.replicated_playground();
     let process = launch.start();
     let message = RaftMessage { region_id: 2, message: Bytes::from("x"), ..Default::default() };
     let batch = BatchRaftMessage { msgs: vec![message], ..Default::default() }.encode_to_vec();
@@ -187,12 +187,12 @@ async fn raft_messages_of_strangers_are_refused() {
 
 #[test]
 fn a_region_that_grows_is_cut_and_its_clients_go_on() {
-    let ground = TestEnv::new();
-    let small = ground.write_file(
+    let env = TestEnv::new();
+    let small = env.write_file(
         "small.toml",
         "[raftstore]\nsplit-check-size = \"64KiB\"\nsplit-size = \"256KiB\"\nregion-size-max = \"384KiB\"\n",
     );
-    let launch = ground.replicated_playground().flag("--config", small);
+    let launch = env.replicated_playground().flag("--config", small);
     let process = launch.start();
     let ledger = Ledger::default();
     ledger.write(launch.addresses().scheduler, 0..400, 4_000);

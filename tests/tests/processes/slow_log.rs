@@ -14,11 +14,11 @@ const KEY: &str = "canary";
 const SYNC: Duration = Duration::from_millis(700);
 
 /// Starts a playground that logs JSON, with more settings.
-fn start(ground: &TestEnv, disk: &SlowDisk, more: &str) -> Process {
+fn start(env: &TestEnv, disk: &SlowDisk, more: &str) -> Process {
     let settings = format!(
         "[server]\nstore-heartbeat-interval-ms = 500\n[log]\nlevel = \"info\"\nformat = \"json\"\n{more}"
     );
-    let launch = ground.playground().flag("--config", ground.write_file("skerry.toml", &settings));
+    let launch = env.playground().flag("--config", env.write_file("skerry.toml", &settings));
     launch.environment(disk.environment()).start()
 }
 
@@ -45,9 +45,9 @@ fn activity(process: &Process, query: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
-    let ground = TestEnv::new();
-    let Some(disk) = SlowDisk::new(ground.path("disk")) else { return };
-    let process = start(&ground, &disk, "[storage]\npending-writes-max = 2\n");
+    let env = TestEnv::new();
+    let Some(disk) = SlowDisk::new(env.path("disk")) else { return };
+    let process = start(&env, &disk, "[storage]\npending-writes-max = 2\n");
     let address = process.addresses().scheduler;
     let client = RawClient::connect_when_ready(address).await;
 
@@ -101,9 +101,9 @@ async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_scheduler_learns_rates_and_the_hot_key_and_tells_no_client() {
-    let ground = TestEnv::new();
-    let Some(disk) = SlowDisk::new(ground.path("disk")) else { return };
-    let process = start(&ground, &disk, "redact = false\n");
+    let env = TestEnv::new();
+    let Some(disk) = SlowDisk::new(env.path("disk")) else { return };
+    let process = start(&env, &disk, "redact = false\n");
     let address = process.addresses().scheduler;
     let client = RawClient::connect_when_ready(address).await;
     disk.set_sync_delay(SYNC);

@@ -39,15 +39,15 @@ async fn use_once(told: &BTreeMap<String, String>, key: &str) {
 }
 
 /// Starts and stops one playground. Returns the times until it was ready and until its first write succeeded.
-fn live_once(ground: &TestEnv, name: &str) -> (Duration, Duration) {
-    let file = ground.path(name);
+fn live_once(env: &TestEnv, name: &str) -> (Duration, Duration) {
+    let file = env.path(name);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let watch = Stopwatch::start();
     let process = Launcher::new("playground")
         .arg("--ephemeral")
         .arg("--any-port")
         .flag("--ready-file", &file)
-        .environment([("TMPDIR", ground.path("temporary"))])
+        .environment([("TMPDIR", env.path("temporary"))])
         .start();
     let ready = watch.elapsed();
     runtime.block_on(use_once(&told(&file), name));
@@ -62,22 +62,22 @@ fn live_once(ground: &TestEnv, name: &str) -> (Duration, Duration) {
 #[test]
 fn playgrounds_start_serve_and_end_many_times_side_by_side_and_leave_nothing() {
     let starts = number_from_environment("SKERRY_STARTS").unwrap_or(STARTS);
-    let ground = TestEnv::new();
-    std::fs::create_dir(ground.path("temporary")).expect("a directory");
+    let env = TestEnv::new();
+    std::fs::create_dir(env.path("temporary")).expect("a directory");
     let times = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for first in 0..SIDE_BY_SIDE {
-            let ground = &ground;
+            let env = &env;
             let times = &times;
             scope.spawn(move || {
                 for number in (first..starts).step_by(SIDE_BY_SIDE as usize) {
-                    let lived = live_once(ground, &format!("ready-{number}"));
+                    let lived = live_once(env, &format!("ready-{number}"));
                     times.lock().push(lived);
                 }
             });
         }
     });
-    let left = std::fs::read_dir(ground.path("temporary")).expect("it is there");
+    let left = std::fs::read_dir(env.path("temporary")).expect("it is there");
     let left: Vec<_> = left.map(|entry| entry.expect("it can be read").file_name()).collect();
     assert!(left.is_empty(), "files are left: {left:?}");
     let mut times = times.into_inner();
@@ -92,26 +92,26 @@ fn playgrounds_start_serve_and_end_many_times_side_by_side_and_leave_nothing() {
 }
 
 /// A store and a scheduler on any ports, as processes of their own.
-fn any_port(ground: &TestEnv, verb: &str, name: &str) -> Launcher {
+fn any_port(env: &TestEnv, verb: &str, name: &str) -> Launcher {
     Launcher::new(verb)
         .flag("--addr", "127.0.0.1:0")
-        .flag("--data-dir", ground.path(name))
-        .flag("--ready-file", ground.path(&format!("{name}.ready")))
+        .flag("--data-dir", env.path(name))
+        .flag("--ready-file", env.path(&format!("{name}.ready")))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_comes_back_on_another_port_is_found_there() {
-    let ground = TestEnv::new();
-    let scheduler = any_port(&ground, "scheduler", "scheduler").start();
-    let found = told(&ground.path("scheduler.ready"))["scheduler"].clone();
+    let env = TestEnv::new();
+    let scheduler = any_port(&env, "scheduler", "scheduler").start();
+    let found = told(&env.path("scheduler.ready"))["scheduler"].clone();
     assert_eq!(scheduler.ready_line(), format!("Ready: scheduler {found}"));
-    let store = any_port(&ground, "server", "store")
+    let store = any_port(&env, "server", "store")
         .flag("--status-addr", "127.0.0.1:0")
         .flag("--scheduler-addr", &found);
     let mut homes = Vec::new();
     for round in ["first", "second"] {
         let process: Process = store.start();
-        let told = told(&ground.path("store.ready"));
+        let told = told(&env.path("store.ready"));
         assert!(process.ready_line().contains(&told["stores"]), "{}", process.ready_line());
         assert_ne!(address(&told["status"]).port(), 0);
         assert_eq!((&told["scheduler"], &told["pid"]), (&found, &process.id().to_string()));
@@ -128,13 +128,13 @@ async fn a_store_that_comes_back_on_another_port_is_found_there() {
 /// Regression: a playground of five that was restarted without `--stores` started three, and was never ready.
 #[test]
 fn a_playground_on_any_ports_comes_back_with_all_its_stores_on_others() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let file = ground.path("ready");
+    let file = env.path("ready");
     let launch = Launcher::new("playground")
         .arg("--any-port")
         .flag("--ready-file", &file)
-        .flag("--data-dir", ground.path("data"));
+        .flag("--data-dir", env.path("data"));
     for again in [launch.clone().flag("--stores", "4"), launch.clone()] {
         let process = again.start();
         let told = told(&file);
@@ -150,12 +150,12 @@ fn a_playground_on_any_ports_comes_back_with_all_its_stores_on_others() {
 /// The error that a second `make run` gets while the first is running.
 #[test]
 fn a_second_playground_beside_the_first_is_told_what_to_do() {
-    let ground = TestEnv::new();
-    let first = ground.playground();
+    let env = TestEnv::new();
+    let first = env.playground();
     let process = first.start();
     first.run_to_end().assert_refused(&["address in use", "--any-port --data-dir ./data2"]);
     let same_data = Launcher::new("playground").flag("--stores", "1").arg("--any-port");
-    let same_data = same_data.flag("--data-dir", ground.path("data"));
+    let same_data = same_data.flag("--data-dir", env.path("data"));
     same_data.run_to_end().assert_refused(&["in use by another process", "--data-dir"]);
     process.stop().assert_success();
 }

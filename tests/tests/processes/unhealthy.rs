@@ -32,15 +32,15 @@ fn answers(address: SocketAddr, id: u64) -> bool {
 
 #[test]
 fn missing_stores_are_named() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let settings = "[scheduler]\nstore-disconnected-ms = 2000\nleader-schedule-limit = 0\n";
-    let settings = ground.write_file("scheduler.toml", &format!("{QUICK}{settings}"));
-    let scheduler = ground.scheduler().flag("--config", settings);
+    let settings = env.write_file("scheduler.toml", &format!("{QUICK}{settings}"));
+    let scheduler = env.scheduler().flag("--config", settings);
     let scheduler = scheduler.start();
     let address = scheduler.addresses().scheduler;
-    let quick = ground.write_file("quick.toml", QUICK);
+    let quick = env.write_file("quick.toml", QUICK);
     let launches = ["one", "two", "three"]
-        .map(|name| ground.named_server(address, name).flag("--config", quick.clone()));
+        .map(|name| env.named_server(address, name).flag("--config", quick.clone()));
     let [one, two, three] = launches.each_ref().map(Launcher::start);
     let healthy = wait::until("the cluster is whole", || {
         let health = ctl(address, "health");
@@ -106,14 +106,14 @@ fn missing_stores_are_named() {
 
 #[test]
 fn a_store_that_was_removed_does_not_come_back() {
-    let ground = TestEnv::new();
-    let settings = ground.write_file("scheduler.toml", "[scheduler]\nreplicas-max = 1\n");
-    let launch = ground.scheduler().flag("--config", settings);
+    let env = TestEnv::new();
+    let settings = env.write_file("scheduler.toml", "[scheduler]\nreplicas-max = 1\n");
+    let launch = env.scheduler().flag("--config", settings);
     let scheduler = launch.start();
     let address = scheduler.addresses().scheduler;
-    let quick = ground.write_file("quick.toml", QUICK);
+    let quick = env.write_file("quick.toml", QUICK);
     let [stays, leaves] = ["stays", "leaves"]
-        .map(|name| ground.named_server(address, name).flag("--config", quick.clone()));
+        .map(|name| env.named_server(address, name).flag("--config", quick.clone()));
     let stays = stays.start();
     let leaving = leaves.start();
     let id = store_id(&leaving);

@@ -19,11 +19,11 @@ fn releases() -> PathBuf {
 }
 
 fn unpack(name: &str) -> TestEnv {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let archive = releases().join(format!("{name}.tar.gz"));
-    let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(ground.path("")).status();
+    let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(env.path("")).status();
     assert!(tar.is_ok_and(|status| status.success()), "no data of {name}");
-    ground
+    env
 }
 
 fn assert_has_the_pairs(process: &Process) {
@@ -71,18 +71,18 @@ fn the_data_and_the_backup_of_every_release_are_read() {
     let versions: Vec<_> = names.filter(|name| name.starts_with(char::is_numeric)).collect();
     assert!(versions.contains(&"0.1.0".to_string()), "{versions:?}");
     for version in versions {
-        let ground = unpack(&version);
+        let env = unpack(&version);
         let other = TestEnv::new();
-        let opened = ground.playground().start();
+        let opened = env.playground().start();
         assert_has_the_pairs(&opened);
         let empty = other.playground().start();
-        let restore = format!("backup restore {}", ground.path("backups").display());
+        let restore = format!("backup restore {}", env.path("backups").display());
         assert!(ctl(empty.addresses().scheduler, &restore).status.success());
         assert_has_the_pairs(&empty);
 
         if version != "0.1.0" {
-            assert_has_the_users_and_the_ca(&opened, &ground);
-            assert_has_the_users_and_the_ca(&empty, &ground);
+            assert_has_the_users_and_the_ca(&opened, &env);
+            assert_has_the_users_and_the_ca(&empty, &env);
         }
     }
 }
@@ -90,10 +90,9 @@ fn the_data_and_the_backup_of_every_release_are_read() {
 /// The archive was made by `tests/releases/make-records`.
 #[test]
 fn the_schedule_quota_and_setting_of_the_first_release_stay_in_effect() {
-    let ground = unpack("records-0.1.0");
+    let env = unpack("records-0.1.0");
     let s3 = skerry_tests::s3::FakeS3::start();
-    let process =
-        ground.playground().flag("--api-version", "2").environment(s3.environment()).start();
+    let process = env.playground().flag("--api-version", "2").environment(s3.environment()).start();
     let output = |words| ctl(process.addresses().scheduler, words).stdout;
 
     assert!(output("--json quota list").contains(&(7_u64 << 30).to_string()));
@@ -107,13 +106,13 @@ fn the_schedule_quota_and_setting_of_the_first_release_stay_in_effect() {
 
 #[test]
 fn a_cluster_of_the_first_release_goes_on_with_its_location() {
-    let ground = unpack("0.1.0");
-    let process = ground.playground().start();
+    let env = unpack("0.1.0");
+    let process = env.playground().start();
     for verb in ["create", "verify"] {
-        let words = format!("backup {verb} {}", ground.path("backups").display());
+        let words = format!("backup {verb} {}", env.path("backups").display());
         ctl(process.addresses().scheduler, &words).assert_success();
     }
-    assert!(ground.path("backups/owner").exists());
+    assert!(env.path("backups/owner").exists());
 }
 
 #[test]

@@ -28,9 +28,9 @@ fn interrupt(at: SocketAddr, words: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
-    let ground = TestEnv::new();
-    let (_source, from) = cluster(&ground, "source");
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let (_source, from) = cluster(&env, "source");
+    let folder = place(&env, "backups");
     let client = connect(from).await;
     fill_raw(&client, 20_000).await;
     fill(&client, 3_000).await;
@@ -40,7 +40,7 @@ async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
         ("restored", format!("backup restore {folder}")),
         ("imported", format!("import tikv://{from} --raw --txn --no-ttl")),
     ] {
-        let (target, to) = cluster(&ground, name);
+        let (target, to) = cluster(&env, name);
         let regions = || json(to, "region list").as_array().expect("a list").len();
         let before = regions();
         run(to, &words);
@@ -53,7 +53,7 @@ async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
             assert!(start.is_empty() || decode_bytes(&start).is_ok(), "{name}: {start:?}");
         }
         target.kill();
-        let (_target, to) = cluster(&ground, name);
+        let (_target, to) = cluster(&env, name);
         let copy = connect(to).await;
         assert!((raw_pairs(&copy).await, txn_pairs(&copy).await) == expected, "{name}");
     }
@@ -61,10 +61,10 @@ async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_with_small_entries_gets_small_batches() {
-    let ground = TestEnv::new();
-    let config = ground.write_file("small.toml", "[storage]\nentry-size-max = \"1MiB\"\n");
-    let (_source, from) = cluster(&ground, "source");
-    let (_target, to) = started(ground.playground().flag("--config", config));
+    let env = TestEnv::new();
+    let config = env.write_file("small.toml", "[storage]\nentry-size-max = \"1MiB\"\n");
+    let (_source, from) = cluster(&env, "source");
+    let (_target, to) = started(env.playground().flag("--config", config));
     fill(&connect(from).await, 2_000).await;
     fill_raw(&connect(from).await, 500).await;
     for (kind, pairs) in [("txn", 2_000), ("raw", 500)] {
@@ -74,10 +74,10 @@ async fn a_cluster_with_small_entries_gets_small_batches() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
-    let ground = TestEnv::new();
-    let (_source, from) = cluster(&ground, "source");
-    let (_target, to) = cluster(&ground, "target");
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let (_source, from) = cluster(&env, "source");
+    let (_target, to) = cluster(&env, "target");
+    let folder = place(&env, "backups");
     let keys: Vec<_> = (1..20).map(|number| format!("key-{:05}", 200 * number)).collect();
     client::split_at_keys(from, &keys.iter().map(String::as_str).collect::<Vec<_>>())
         .await
@@ -121,12 +121,12 @@ async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
     const SECRET: &str = "a-secret-of-this-job";
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let s3 = FakeS3::start();
     let launch =
-        |name| ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name));
+        |name| env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name));
     let (process, at) = started(launch("data").environment([("NO_PROXY", "127.0.0.1")]));
-    let key = place(&ground, "key");
+    let key = place(&env, "key");
     run(at, &format!("backup keygen {key}"));
     run(at, "txn put a 1");
     run(at, "raw put r 2");
@@ -146,10 +146,10 @@ async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
         contents(&connect(at).await.in_keyspace(1_u32.try_into().ok())).await,
         "old/a=1 | old/r=2"
     );
-    assert_eq!(with_s3(at, &format!("create {}", place(&ground, "folder")))["store_jobs"], 0);
+    assert_eq!(with_s3(at, &format!("create {}", place(&env, "folder")))["store_jobs"], 0);
     assert!(!process.stop().stderr.contains(SECRET));
     let found =
-        std::process::Command::new("grep").args(["-rq", SECRET]).arg(ground.path("data")).status();
+        std::process::Command::new("grep").args(["-rq", SECRET]).arg(env.path("data")).status();
     assert_eq!(found.expect("grep runs").code(), Some(1));
 
     // This store's requests lead to another server.
@@ -168,9 +168,9 @@ async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
 /// A store holds a few files in memory, where a pair takes far more than its bytes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tiny_pairs_fill_a_file_by_their_number() {
-    let ground = TestEnv::new();
-    let (_source, at) = cluster(&ground, "source");
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let (_source, at) = cluster(&env, "source");
+    let folder = place(&env, "backups");
     connect(at)
         .await
         .raw()

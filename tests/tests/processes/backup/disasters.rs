@@ -20,9 +20,9 @@ fn segment_with_all_writes(at: SocketAddr) -> u64 {
 
 #[test]
 fn a_lost_segment_is_reported_and_a_new_backup_closes_the_gap() {
-    let ground = TestEnv::new();
-    let folder = place(&ground, "backups");
-    let (_source, from) = cluster(&ground, "source");
+    let env = TestEnv::new();
+    let folder = place(&env, "backups");
+    let (_source, from) = cluster(&env, "source");
     run(from, &format!("backup every 1h {folder} --log"));
     let lost = segment_with_all_writes(from);
     run(from, "txn put later 1");
@@ -37,17 +37,17 @@ fn a_lost_segment_is_reported_and_a_new_backup_closes_the_gap() {
     });
     assert!(point["ts"].as_u64() > Some(written_ts), "{point}");
 
-    let (_target, to) = cluster(&ground, "target");
+    let (_target, to) = cluster(&env, "target");
     run(to, &format!("backup restore {folder} --at {}", point["ts"]));
     assert_eq!(run(to, "txn get later"), "1");
 }
 
 #[test]
 fn a_restart_erases_a_standby_only_for_a_verified_copy_that_is_as_new() {
-    let ground = TestEnv::new();
-    let folder = place(&ground, "backups");
-    let (source, from) = cluster(&ground, "source");
-    let (_standby, to) = cluster(&ground, "standby");
+    let env = TestEnv::new();
+    let folder = place(&env, "backups");
+    let (source, from) = cluster(&env, "source");
+    let (_standby, to) = cluster(&env, "standby");
     run(from, "txn put a 1");
     run(from, &format!("backup every 1h {folder} --log"));
     let follower = follow(command(to, &format!("backup restore {folder}")));
@@ -58,11 +58,11 @@ fn a_restart_erases_a_standby_only_for_a_verified_copy_that_is_as_new() {
     follower.kill();
 
     let restart = |flags| ctl(to, &format!("backup restore {folder} --follow {flags}"));
-    std::fs::rename(ground.path("backups/data"), ground.path("away")).unwrap();
+    std::fs::rename(env.path("backups/data"), env.path("away")).unwrap();
     restart("--restart --force").assert_failed(&["[corruption=backup-file]", "promote --as-is"]);
 
-    std::fs::rename(ground.path("away"), ground.path("backups/data")).unwrap();
-    let last = std::fs::read_dir(ground.path("backups/log/000000")).unwrap().count() as u64;
+    std::fs::rename(env.path("away"), env.path("backups/data")).unwrap();
+    let last = std::fs::read_dir(env.path("backups/log/000000")).unwrap().count() as u64;
     for number in first + 1..=last {
         // The last file may be one that the kill has left half written, under another name.
         let _ = std::fs::remove_file(format!("{folder}/log/000000/{number:03}"));
@@ -76,10 +76,10 @@ fn a_restart_erases_a_standby_only_for_a_verified_copy_that_is_as_new() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_is_killed_within_a_step_is_promoted_without_its_location() {
-    let ground = TestEnv::new();
-    let folder = place(&ground, "backups");
-    let (source, from) = cluster(&ground, "source");
-    let (_standby, to) = cluster(&ground, "standby");
+    let env = TestEnv::new();
+    let folder = place(&env, "backups");
+    let (source, from) = cluster(&env, "source");
+    let (_standby, to) = cluster(&env, "standby");
     run(from, &format!("backup every 1h {folder} --log"));
     let slowly = command(to, &format!("backup restore {folder} --rate 1"));
     let follower = follow(slowly.clone());
@@ -107,10 +107,10 @@ async fn a_standby_that_is_killed_within_a_step_is_promoted_without_its_location
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_restore_is_an_alarm_until_it_is_resumed() {
-    let ground = TestEnv::new();
-    let folder = place(&ground, "backups");
-    let (_source, from) = cluster(&ground, "source");
-    let (_target, to) = cluster(&ground, "target");
+    let env = TestEnv::new();
+    let folder = place(&env, "backups");
+    let (_source, from) = cluster(&env, "source");
+    let (_target, to) = cluster(&env, "target");
     fill_raw(&connect(from).await, 4_000).await;
     run(from, &format!("backup create {folder}"));
 
@@ -131,12 +131,10 @@ async fn an_interrupted_restore_is_an_alarm_until_it_is_resumed() {
 
 #[test]
 fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probed() {
-    let ground = TestEnv::new();
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let folder = place(&env, "backups");
     let start = |name| {
-        started(
-            ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name)),
-        )
+        started(env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)))
     };
     let (source, from) = start("source");
     let (target, to) = start("target");
@@ -178,11 +176,11 @@ fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probe
 
 #[test]
 fn a_foreign_restore_leaves_the_history_of_a_cluster_in_use() {
-    let ground = TestEnv::new();
-    let own = place(&ground, "own");
-    let foreign = place(&ground, "foreign");
-    let (_other, other) = cluster(&ground, "other");
-    let (_main, main) = started(ground.playground().flag("--api-version", "2"));
+    let env = TestEnv::new();
+    let own = place(&env, "own");
+    let foreign = place(&env, "foreign");
+    let (_other, other) = cluster(&env, "other");
+    let (_main, main) = started(env.playground().flag("--api-version", "2"));
     run(other, "txn put guest 1");
     run(other, &format!("backup create {foreign}"));
     run(main, &format!("backup create {own} --next-within 1h"));
@@ -202,8 +200,8 @@ fn a_foreign_restore_leaves_the_history_of_a_cluster_in_use() {
 fn a_tenant_is_backed_up_across_a_broken_link() {
     let source =
         skerry_tests::cluster::Cluster::builder().separate_processes(1, 3).proxies().start();
-    let ground = TestEnv::new();
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let folder = place(&env, "backups");
     source.wait_until_replicated(3);
     source.ctl_ok("etcd create shop");
     until("it serves", || {
@@ -223,9 +221,9 @@ fn a_tenant_is_backed_up_across_a_broken_link() {
 
 #[test]
 fn a_standby_whose_store_is_rolled_back_copies_all_again() {
-    let ground = TestEnv::new();
-    let folder = place(&ground, "backups");
-    let (source, from) = cluster(&ground, "source");
+    let env = TestEnv::new();
+    let folder = place(&env, "backups");
+    let (source, from) = cluster(&env, "source");
     let standby = skerry_tests::cluster::Cluster::builder().separate_processes(1, 1).start();
     let store = standby.store(0);
     let to = standby.address();
@@ -233,7 +231,7 @@ fn a_standby_whose_store_is_rolled_back_copies_all_again() {
     let follower = follow(command(to, &format!("backup restore {folder}")));
     reach(to, "standby", 1);
     store.stop();
-    copy_directory(&store.directory(), &ground.path("snapshot"));
+    copy_directory(&store.directory(), &env.path("snapshot"));
     store.start();
     run(from, "txn put a 1");
     reach(to, "standby", now(from));
@@ -241,9 +239,9 @@ fn a_standby_whose_store_is_rolled_back_copies_all_again() {
     source.kill();
 
     // Without this file, an operator accepts an old copy.
-    std::fs::remove_file(ground.path("snapshot/generation")).unwrap();
+    std::fs::remove_file(env.path("snapshot/generation")).unwrap();
     store.wipe();
-    copy_directory(&ground.path("snapshot"), &store.directory());
+    copy_directory(&env.path("snapshot"), &store.directory());
     store.start();
 
     ctl(to, "backup promote --as-is --detach")
@@ -254,12 +252,10 @@ fn a_standby_whose_store_is_rolled_back_copies_all_again() {
 
 #[test]
 fn a_standby_follows_keyspaces_that_swap_their_names() {
-    let ground = TestEnv::new();
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let folder = place(&env, "backups");
     let start = |name| {
-        started(
-            ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name)),
-        )
+        started(env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)))
     };
     let (_source, from) = start("source");
     let (_standby, to) = start("standby");
@@ -292,12 +288,10 @@ fn a_standby_follows_keyspaces_that_swap_their_names() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_copies_keys_without_a_keyspace_or_says_that_it_could_not() {
-    let ground = TestEnv::new();
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let folder = place(&env, "backups");
     let start = |name| {
-        started(
-            ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name)),
-        )
+        started(env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)))
     };
     let (_source, from) = start("source");
     let (_standby, to) = start("standby");

@@ -9,12 +9,12 @@ use super::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_empty_key_is_backed_up_restored_exported_and_imported() {
     for version in ["1", "2"] {
-        let ground = TestEnv::new();
-        let launch = |name| ground.playground().flag("--data-dir", ground.path(name));
+        let env = TestEnv::new();
+        let launch = |name| env.playground().flag("--data-dir", env.path(name));
         let [(_one, from), (_two, to), (_three, last)] = ["one", "two", "three"]
             .map(|name| started(launch(name).flag("--api-version", version)));
-        let folder = place(&ground, "backups");
-        let file = place(&ground, "pairs.jsonl");
+        let folder = place(&env, "backups");
+        let file = place(&env, "pairs.jsonl");
         for value in ["old", "new"] {
             for put in ["raw put", "txn put"] {
                 command(from, put).arg("").arg(value).run_to_end().assert_success();
@@ -32,8 +32,8 @@ async fn the_empty_key_is_backed_up_restored_exported_and_imported() {
 /// The raw empty key is below the boundary `\0`, and the transactional one above it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scans_find_the_empty_key_beside_the_lowest_boundary() {
-    let ground = TestEnv::new();
-    let (_process, at) = cluster(&ground, "data");
+    let env = TestEnv::new();
+    let (_process, at) = cluster(&env, "data");
     run(at, "config set raw-boundaries allow");
     let scheduler = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");
     let split = async || scheduler.split_regions(vec!["\0".into(), EMPTY_KEY.into()]).await;

@@ -19,11 +19,11 @@ fn call_auth(process: &Process, method: &str, body: &str) {
 
 #[test]
 fn every_copy_of_a_tenant_needs_its_password() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let [(source, from), from_backup, from_log, standby] =
-        ["source", "from-backup", "from-log", "standby"].map(|name| cluster(&ground, name));
-    let continuous = place(&ground, "continuous");
-    let single = place(&ground, "single");
+        ["source", "from-backup", "from-log", "standby"].map(|name| cluster(&env, name));
+    let continuous = place(&env, "continuous");
+    let single = place(&env, "single");
 
     call_auth(&source, "user/add", ROOT_LOGIN);
     call_auth(&source, "user/grant", r#"{"user": "root", "role": "root"}"#);
@@ -56,9 +56,9 @@ fn every_copy_of_a_tenant_needs_its_password() {
 
 #[test]
 fn a_restore_to_a_revision_has_the_users_from_before_the_next_write() {
-    let ground = TestEnv::new();
-    let (source, at) = cluster(&ground, "source");
-    let location = place(&ground, "continuous");
+    let env = TestEnv::new();
+    let (source, at) = cluster(&env, "source");
+    let location = place(&env, "continuous");
     let etcd = EtcdTestClient::new(source.etcd_address());
     etcd.put("a", "0").unwrap();
     run(at, &format!("backup every 1h {location} --log"));

@@ -8,10 +8,10 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
-    let ground = TestEnv::new();
-    let (_source, from) = cluster(&ground, "source");
-    let (_target, to) = cluster(&ground, "target");
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let (_source, from) = cluster(&env, "source");
+    let (_target, to) = cluster(&env, "target");
+    let folder = place(&env, "backups");
     client::split_at_keys(from, &["m"]).await.expect("a split");
     fill(&connect(from).await, 200).await;
     run(from, "raw put key value");
@@ -79,11 +79,11 @@ async fn a_killed_backup_is_resumed_and_survives_a_killed_store() {
 
 #[test]
 fn a_mistyped_setting_of_an_object_store_does_not_end_the_scheduler() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
     // The first is checked in advance; on the second, the store's client panics.
     for (endpoint, reason) in [("minio:9000", "must begin with"), ("http://a b", "crashed")] {
-        let launch = ground.playground().flag("--data-dir", ground.path(reason)).environment(keys);
+        let launch = env.playground().flag("--data-dir", env.path(reason)).environment(keys);
         let (mut process, at) = started(launch.environment([("AWS_ENDPOINT", endpoint)]));
         ctl(at, "backup every 1h s3://bucket").assert_failed(&[reason, "was not set"]);
         assert!(process.is_running());
@@ -95,10 +95,10 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
     let source = Cluster::builder().separate_processes(3, 1).build();
     source.store(0).set_flag("--scheduler-addr", &source.endpoints());
     source.start();
-    let ground = source.env();
+    let env = source.env();
     source.ctl("ready --wait 60 --replicas 1").assert_success();
     source.ctl("txn put a 1").assert_success();
-    let folder = place(ground, "backups");
+    let folder = place(env, "backups");
     source.ctl(&format!("backup every 1s {folder} --keep 2s")).assert_success();
     let last = || {
         let status: Value =
@@ -116,15 +116,15 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
     assert!(source.ctl("backup status").stdout.contains("makes no backups"));
 
     old_leader.start();
-    let not_a_folder = ground.write_file("no-folder", "");
+    let not_a_folder = env.write_file("no-folder", "");
     source
         .ctl(&format!("backup every 1h {}", not_a_folder.display()))
         .assert_failed(&["cannot create", "was not set"]);
 
     // This passes the probe, and fails only the backup.
-    std::fs::create_dir(ground.path("blocked")).expect("a directory");
-    let blocked = ground.write_file("blocked/data", "");
-    let every = || source.ctl(&format!("backup every 1h {}", place(ground, "blocked")));
+    std::fs::create_dir(env.path("blocked")).expect("a directory");
+    let blocked = env.write_file("blocked/data", "");
+    let every = || source.ctl(&format!("backup every 1h {}", place(env, "blocked")));
     until("it fails while `ctl` waits", || Some(every()).filter(|output| !output.status.success()))
         .assert_failed(&["the first backup failed"]);
     until("the failure is shown", || {

@@ -8,10 +8,10 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_costs_what_has_changed() {
-    let ground = TestEnv::new();
-    let (source, from) = cluster(&ground, "source");
-    let (_target, to) = cluster(&ground, "target");
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let (source, from) = cluster(&env, "source");
+    let (_target, to) = cluster(&env, "target");
+    let folder = place(&env, "backups");
     let client = connect(from).await;
     fill_raw(&client, 5_000).await;
     fill(&client, 1_000).await;
@@ -33,7 +33,7 @@ async fn a_backup_costs_what_has_changed() {
     // A store that restarts has forgotten this write.
     run(from, "raw put key-00001 changed");
     source.kill();
-    let (_source, from) = cluster(&ground, "source");
+    let (_source, from) = cluster(&env, "source");
     assert!(create(from)[0] > 20_000_000);
     run(to, &format!("backup restore {folder}"));
     let client = connect(from).await;
@@ -44,9 +44,9 @@ async fn a_backup_costs_what_has_changed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_and_destroyed_pairs_leave_the_next_backup() {
-    let ground = TestEnv::new();
-    let (process, at) = cluster(&ground, "data");
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let (process, at) = cluster(&env, "data");
+    let folder = place(&env, "backups");
     let pairs = || {
         let made = json(at, &format!("backup create {folder}"));
         ["raw_pairs", "transactional_pairs"].map(|field| made[field].clone())

@@ -19,8 +19,8 @@ use super::*;
 const LETTERS: [char; 4] = ['a', 'h', 'p', 'w'];
 
 /// Starts three stores with four regions, whose leaders are spread over all of them.
-async fn spread(ground: &TestEnv) -> (Process, SocketAddr) {
-    let (process, address) = started(ground.replicated_playground());
+async fn spread(env: &TestEnv) -> (Process, SocketAddr) {
+    let (process, address) = started(env.replicated_playground());
     client::split_at_keys(address, &["g", "n", "t"]).await.expect("the splits");
     for (number, index) in (0..4).zip([0, 1, 2, 0]) {
         until("a leader has moved", || {
@@ -81,13 +81,12 @@ async fn snapshot(address: SocketAddr, ts: u64) -> Pairs {
 }
 
 /// Starts a cluster of one, three or five stores. The processes must be kept.
-fn cluster_of(ground: &TestEnv, stores: usize) -> (Vec<Process>, SocketAddr) {
-    let directory = |name: &str| ground.path(&format!("{name}-of-{stores}"));
-    let (scheduler, address) =
-        started(ground.scheduler().flag("--data-dir", directory("scheduler")));
-    let small = ground.write_file("small.toml", "[storage]\ndisk-reserve-size = \"0B\"\n");
+fn cluster_of(env: &TestEnv, stores: usize) -> (Vec<Process>, SocketAddr) {
+    let directory = |name: &str| env.path(&format!("{name}-of-{stores}"));
+    let (scheduler, address) = started(env.scheduler().flag("--data-dir", directory("scheduler")));
+    let small = env.write_file("small.toml", "[storage]\ndisk-reserve-size = \"0B\"\n");
     let store = |number| {
-        let launch = ground.named_server(address, "").flag("--config", &small);
+        let launch = env.named_server(address, "").flag("--config", &small);
         launch.flag("--data-dir", directory(&format!("store-{number}"))).start()
     };
     let processes = (0..stores).map(store).chain([scheduler]).collect();
@@ -97,10 +96,10 @@ fn cluster_of(ground: &TestEnv, stores: usize) -> (Vec<Process>, SocketAddr) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let s3 = FakeS3::start();
     let stop = Arc::new(AtomicBool::new(false));
-    let (_source, from) = spread(&ground).await;
+    let (_source, from) = spread(&env).await;
     let client = connect(from).await;
     fill(&client, 2_000).await;
     let ycsb = Launcher::new("bench").arg("ycsb-a").flag("--scheduler-addr", from.to_string());
@@ -122,11 +121,11 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
     });
     let tasks = [chain(&client, &stop), transactions];
     until("the benchmark has loaded its keys", || {
-        let created = json(from, &format!("backup create {} --rate 0", place(&ground, "early")));
+        let created = json(from, &format!("backup create {} --rate 0", place(&env, "early")));
         (created["raw_pairs"].as_u64() > Some(1_100)).then_some(())
     });
 
-    let folder = place(&ground, "backups");
+    let folder = place(&env, "backups");
     let bucket = format!("s3://{BUCKET}/some/path");
     let with_s3 = |address, words: &str| {
         parsed(
@@ -146,7 +145,7 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
     for (stores, url, backup) in
         [(1, &folder, &made[0]), (3, &bucket, &made[2]), (5, &bucket, &last)]
     {
-        let (_processes, to) = cluster_of(&ground, stores);
+        let (_processes, to) = cluster_of(&env, stores);
         with_s3(to, &format!("backup restore {url} --backup {}", backup["number"]));
         let restored = connect(to).await;
         let ts = backup["ts"].as_u64().expect("a timestamp");
@@ -163,11 +162,11 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_raw_pairs_of_all_regions_are_of_one_moment() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let stop = Arc::new(AtomicBool::new(false));
-    let (_source, address) = spread(&ground).await;
+    let (_source, address) = spread(&env).await;
     let writing = chain(&connect(address).await, &stop);
-    let folder = place(&ground, "backups");
+    let folder = place(&env, "backups");
     let mut pauses = Vec::new();
     let mut lengths = Vec::new();
     for _ in 0..30 {

@@ -58,10 +58,10 @@ async fn keys_of_resumed_copy(at: SocketAddr, ts: u64) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_of_the_old_cluster_drops_lost_writes_after_a_restore_or_a_promotion() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let [(_source, from), (_restored, restored), (_standby, standby)] =
-        ["source", "restored", "standby"].map(|name| cluster(&ground, name));
-    let folder = place(&ground, "backups");
+        ["source", "restored", "standby"].map(|name| cluster(&env, name));
+    let folder = place(&env, "backups");
     run(from, "txn put kept 1");
     run(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
@@ -81,14 +81,14 @@ async fn a_watch_of_the_old_cluster_drops_lost_writes_after_a_restore_or_a_promo
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backups_go_on_while_the_scheduler_cannot_reach_a_store() {
     let source = Cluster::builder().separate_processes(1, 3).proxies().start();
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let from = source.address();
-    let (_target, to) = cluster(&ground, "target");
+    let (_target, to) = cluster(&env, "target");
     source.transfer_leader("a", 1);
     run(from, "txn put a 1");
     run(from, "raw put b 2");
     source.block_external_traffic(1);
-    let folder = place(&ground, "backups");
+    let folder = place(&env, "backups");
     run(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
     reach(from, "log", now(from));
@@ -99,11 +99,11 @@ async fn backups_go_on_while_the_scheduler_cannot_reach_a_store() {
 /// As if its file system were unmounted for a while.
 #[test]
 fn the_log_waits_for_its_folder_and_starts_over_only_when_told() {
-    let ground = TestEnv::new();
-    let (_source, from) = cluster(&ground, "source");
-    let (_target, to) = cluster(&ground, "target");
-    let folder = place(&ground, "backups");
-    let away = ground.path("away");
+    let env = TestEnv::new();
+    let (_source, from) = cluster(&env, "source");
+    let (_target, to) = cluster(&env, "target");
+    let folder = place(&env, "backups");
+    let away = env.path("away");
     let every = format!("backup every 1h {folder} --log");
     let lose_folder = || {
         std::fs::rename(&folder, &away).unwrap();
@@ -130,11 +130,11 @@ fn the_log_waits_for_its_folder_and_starts_over_only_when_told() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_moment_is_restored_from_an_encrypted_log() {
-    let ground = TestEnv::new();
-    let (source, from) = cluster(&ground, "source");
-    let (_target, to) = cluster(&ground, "target");
-    let folder = place(&ground, "backups");
-    let key = place(&ground, "key");
+    let env = TestEnv::new();
+    let (source, from) = cluster(&env, "source");
+    let (_target, to) = cluster(&env, "target");
+    let folder = place(&env, "backups");
+    let key = place(&env, "key");
     let backup = |at, words: &str| ctl(at, &format!("backup {words} {folder} --key-file {key}"));
     run(from, &format!("backup keygen {key}"));
     run(from, "txn put a/1 1 b/1 1");
@@ -182,10 +182,10 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_follows_through_kills_and_is_promoted() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let s3 = FakeS3::start();
     let launch =
-        |name| ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name));
+        |name| env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name));
     let (source, from) = started(launch("source").environment(s3.environment()));
     let target = launch("standby");
     let (standby, to) = started(target.clone());
@@ -244,10 +244,10 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_replay_resumes_to_its_own_moment() {
-    let ground = TestEnv::new();
-    let (_source, from) = cluster(&ground, "source");
-    let (_target, to) = cluster(&ground, "target");
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let (_source, from) = cluster(&env, "source");
+    let (_target, to) = cluster(&env, "target");
+    let folder = place(&env, "backups");
     let client = connect(from).await;
     run(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
@@ -267,13 +267,12 @@ async fn a_killed_replay_resumes_to_its_own_moment() {
 /// With TLS, and with a standby whose clock is an hour behind the other's.
 #[test]
 fn a_half_restored_standby_opens_only_with_its_repository() {
-    let ground = TestEnv::new();
-    let Some(clock) = skerry_tests::skewed_clock::SkewedClock::new(&ground) else { return };
+    let env = TestEnv::new();
+    let Some(clock) = skerry_tests::skewed_clock::SkewedClock::new(&env) else { return };
     clock.set_offset_hours(1);
-    let [certs, folder] = ["certs", "backups"].map(|name| place(&ground, name));
+    let [certs, folder] = ["certs", "backups"].map(|name| place(&env, name));
     Launcher::new("cert").flag("--dir", &certs).arg("create").run_to_end().assert_success();
-    let launch =
-        |name| ground.playground().flag("--certs", &certs).flag("--data-dir", ground.path(name));
+    let launch = |name| env.playground().flag("--certs", &certs).flag("--data-dir", env.path(name));
     let [(source, from), (_standby, to)] =
         [clock.apply_to(launch("source")), launch("standby")].map(started);
     let admin = |words: &str| format!("--certs {certs} {words}");
@@ -294,7 +293,7 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
     source.kill();
 
     // The follower waits for the backup's files.
-    let rename = |old, new| std::fs::rename(ground.path(old), ground.path(new)).unwrap();
+    let rename = |old, new| std::fs::rename(env.path(old), env.path(new)).unwrap();
     rename("backups/data", "away");
     let _follower = command(to, &admin(&format!("backup restore {folder} --follow")))
         .start_until_logged("[corruption=backup-file]");
@@ -311,10 +310,10 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
     let source = Cluster::builder().separate_processes(3, 1).config(gc).build();
     source.store(0).set_flag("--scheduler-addr", &source.endpoints());
     source.start();
-    let ground = source.env();
+    let env = source.env();
     source.ctl("ready --wait 60 --replicas 1").assert_success();
-    let (_standby, to) = cluster(ground, "standby");
-    let folder = place(ground, "backups");
+    let (_standby, to) = cluster(env, "standby");
+    let folder = place(env, "backups");
     let every = format!("backup every 1h {folder} --log");
     let leader = source.scheduler_leader();
     let from = source.scheduler(leader).scheduler_address();
@@ -353,7 +352,7 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
         segments.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u64>().ok()).max();
     until("it has all", || (reach(to, "standby", 0)["segment"].as_u64() == last).then_some(()));
     follower.kill();
-    std::fs::rename(&folder, ground.path("gone")).unwrap();
+    std::fs::rename(&folder, env.path("gone")).unwrap();
     ctl(to, "backup promote").assert_failed(&["--as-is"]);
     run(to, "backup promote --as-is");
     assert_eq!(block_on(async { contents(&connect(to).await).await }), "a=1 | ");
@@ -361,11 +360,11 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
 
 #[test]
 fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
-    let ground = TestEnv::new();
-    let launch = ground.playground();
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let launch = env.playground();
+    let folder = place(&env, "backups");
     let (source, from) = started(launch);
-    let (standby, to) = cluster(&ground, "standby");
+    let (standby, to) = cluster(&env, "standby");
     let [shop, late] =
         ["shop", "late"].map(|name| EtcdTestClient::new(source.etcd_address()).tenant(name));
     let kvs = |etcd: &EtcdTestClient| etcd.range(all_keys_request()).unwrap().kvs;
@@ -407,7 +406,7 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     ctl(to, "etcd delete shop").assert_failed(&["is a standby"]);
     restore("shop").assert_failed(&["is a standby"]);
     for verb in ["create", "every 1h"] {
-        let elsewhere = place(&ground, "elsewhere");
+        let elsewhere = place(&env, "elsewhere");
         ctl(to, &format!("backup {verb} {elsewhere}")).assert_failed(&["is a standby"]);
     }
     let loading = r#"{"name":"early","needs_load":true}"#;

@@ -31,8 +31,8 @@ use skerry_tests::wait::WAIT_TIMEOUT;
 type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Starts a playground of one store, with its data in `name`.
-fn cluster(ground: &TestEnv, name: &str) -> (Process, SocketAddr) {
-    started(ground.playground().flag("--data-dir", ground.path(name)))
+fn cluster(env: &TestEnv, name: &str) -> (Process, SocketAddr) {
+    started(env.playground().flag("--data-dir", env.path(name)))
 }
 
 fn started(launch: Launcher) -> (Process, SocketAddr) {
@@ -71,8 +71,8 @@ fn until_health_says(address: SocketAddr, words: &str) {
     });
 }
 
-fn place(ground: &TestEnv, name: &str) -> String {
-    ground.path(name).display().to_string()
+fn place(env: &TestEnv, name: &str) -> String {
+    env.path(name).display().to_string()
 }
 
 async fn connect(address: SocketAddr) -> Client {

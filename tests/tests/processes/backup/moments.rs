@@ -10,9 +10,9 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_delete_is_undone_from_the_moment_before_it() {
-    let ground = TestEnv::new();
-    let (_process, at) = cluster(&ground, "data");
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let (_process, at) = cluster(&env, "data");
+    let folder = place(&env, "backups");
     let client = connect(at).await;
     run(at, "txn put user/alice 70 user/bob 30 other 1");
     run(at, "raw put user/session old");
@@ -44,12 +44,12 @@ async fn a_wrong_delete_is_undone_from_the_moment_before_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_range_does_not_return_and_collected_versions_cost_only_their_moments() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let quick =
         "[scheduler]\ngc-life-time-ms = 1000\ngc-interval-ms = 200\n[gc]\npoll-interval-ms = 100\n";
     let (_process, at) =
-        started(ground.playground().flag("--config", ground.write_file("quick.toml", quick)));
-    let folder = place(&ground, "backups");
+        started(env.playground().flag("--config", env.write_file("quick.toml", quick)));
+    let folder = place(&env, "backups");
     let create = |words: &str| json(at, &format!("backup create {folder}{words}"));
     run(at, "txn put a 1 b 2 c 3");
     let first = create(" --next-within 1h");
@@ -71,7 +71,7 @@ async fn a_deleted_range_does_not_return_and_collected_versions_cost_only_their_
     until("collection has passed the second backup", || reached(&later));
     let third = run(at, &format!("backup create {folder}"));
     assert!(third.contains("that moment only") && third.contains("--next-within"), "{third}");
-    let (_other, to) = cluster(&ground, "other");
+    let (_other, to) = cluster(&env, "other");
     for number in 1..=3 {
         run(to, &format!("backup restore {folder} --backup {number} --into-prefix {number}/"));
     }
@@ -81,9 +81,9 @@ async fn a_deleted_range_does_not_return_and_collected_versions_cost_only_their_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_successor_has_the_expiry_times_and_column_families_and_later_timestamps() {
-    let ground = TestEnv::new();
-    let (_old, from) = cluster(&ground, "old");
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let (_old, from) = cluster(&env, "old");
+    let folder = place(&env, "backups");
     let old = connect(from).await;
     old.raw().put_with_ttl("session", "s", 100_000).await.expect("a put");
     old.put_many_with_ttls("lock", [("named".into(), "n".into(), 0)]).await.expect("a put");
@@ -97,7 +97,7 @@ async fn a_successor_has_the_expiry_times_and_column_families_and_later_timestam
     let seen = old.timestamp().await.expect("a timestamp");
     assert!(seen.physical_ms() > now_ms + 3_600_000, "its clock is an hour ahead");
 
-    let launch = ground.playground().flag("--data-dir", ground.path("new"));
+    let launch = env.playground().flag("--data-dir", env.path("new"));
     let (process, to) = started(launch.clone());
     assert_eq!(json(to, &format!("backup restore {folder}"))["pairs"], 2);
     process.kill();
@@ -107,16 +107,14 @@ async fn a_successor_has_the_expiry_times_and_column_families_and_later_timestam
     let ttl = new.raw().ttl("session").await.expect("a read").expect("it is there");
     assert!((99_000..=100_001).contains(&ttl), "{ttl}");
     assert_eq!(contents(&new).await, " | session=s");
-    assert_eq!(json(to, &format!("backup create {}", place(&ground, "again")))["raw_pairs"], 2);
+    assert_eq!(json(to, &format!("backup create {}", place(&env, "again")))["raw_pairs"], 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keyspaces_are_restored_by_name_or_one_under_another() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let v2 = |name: &str| {
-        started(
-            ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name)),
-        )
+        started(env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)))
     };
     let add = |address, name: &str| {
         let body = format!(r#"{{"name": "{name}"}}"#);
@@ -125,7 +123,7 @@ async fn keyspaces_are_restored_by_name_or_one_under_another() {
     let inside = async |address, id: u32| connect(address).await.in_keyspace(id.try_into().ok());
     let (_old, from) = v2("old");
     let (_new, to) = v2("new");
-    let folder = place(&ground, "backups");
+    let folder = place(&env, "backups");
     add(from, "shop");
     run(from, "txn put a default");
     let shop = inside(from, 1).await;
@@ -140,7 +138,7 @@ async fn keyspaces_are_restored_by_name_or_one_under_another() {
     for (id, expected) in (0..).zip(["a=default | ", " | ", "a=shop | r=shop", "a=shop | r=shop"]) {
         assert_eq!(contents(&inside(to, id).await).await, expected, "keyspace {id}");
     }
-    let (_plain, v1) = cluster(&ground, "v1");
+    let (_plain, v1) = cluster(&env, "v1");
     ctl(v1, &format!("backup restore {folder}"))
         .assert_failed(&["several keyspaces", "--keyspace"]);
     run(v1, &format!("backup restore {folder} --keyspace shop"));

@@ -8,9 +8,9 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pairs_move_between_clusters_and_through_a_file() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let [(_one, from), (_two, to), (_three, last)] =
-        ["one", "two", "three"].map(|name| cluster(&ground, name));
+        ["one", "two", "three"].map(|name| cluster(&env, name));
     let source = connect(from).await;
     fill(&source, 2_500).await;
     source
@@ -24,11 +24,11 @@ async fn pairs_move_between_clusters_and_through_a_file() {
     assert_eq!(json(to, &format!("import tikv://{from} --raw --txn"))["pairs"], 2_503);
     ctl(to, &format!("import tikv://{from} --txn"))
         .assert_failed(&["target range already contains"]);
-    let file = place(&ground, "pairs.jsonl");
+    let file = place(&env, "pairs.jsonl");
     assert_eq!(json(to, &format!("export {file}"))["pairs"], 2_503);
     ctl(to, &format!("export {file}")).assert_failed(&["already exists"]);
     let lines = std::fs::read_to_string(&file).expect("it is text");
-    let broken = ground.write_file("broken.jsonl", &format!("{lines}{{}}\n"));
+    let broken = env.write_file("broken.jsonl", &format!("{lines}{{}}\n"));
     ctl(last, &format!("import {}", broken.display())).assert_failed(&["line 2504 of"]);
     run(last, &format!("import {file}"));
 
@@ -41,8 +41,8 @@ async fn pairs_move_between_clusters_and_through_a_file() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_import_notices_that_its_source_was_written_meanwhile() {
-    let ground = TestEnv::new();
-    let [(_one, from), (_two, to)] = ["one", "two"].map(|name| cluster(&ground, name));
+    let env = TestEnv::new();
+    let [(_one, from), (_two, to)] = ["one", "two"].map(|name| cluster(&env, name));
     let pairs = (0..5_000).map(|number| (format!("key-{number:04}"), vec![7; 1_000]));
     connect(from).await.raw().put_many(pairs).await.expect("a put");
     let import = command(to, &format!("import tikv://{from} --raw --no-ttl --rate 1"))
@@ -54,9 +54,9 @@ async fn an_import_notices_that_its_source_was_written_meanwhile() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_names_the_tenants_and_column_families_that_it_leaves_out() {
-    let ground = TestEnv::new();
-    let [(_one, from), (_two, to)] = ["one", "two"].map(|name| cluster(&ground, name));
-    let export = format!("export {}", place(&ground, "pairs.jsonl"));
+    let env = TestEnv::new();
+    let [(_one, from), (_two, to)] = ["one", "two"].map(|name| cluster(&env, name));
+    let export = format!("export {}", place(&env, "pairs.jsonl"));
     run(from, "etcd create shop");
     ctl(from, &export).assert_failed(&["no keys to export", "the etcd tenant shop"]);
 
@@ -75,11 +75,11 @@ async fn a_copy_names_the_tenants_and_column_families_that_it_leaves_out() {
 
 #[test]
 fn an_export_names_the_keyspaces_that_it_leaves_out() {
-    let ground = TestEnv::new();
-    let (_cluster, at) = started(ground.playground().flag("--api-version", "2"));
+    let env = TestEnv::new();
+    let (_cluster, at) = started(env.playground().flag("--api-version", "2"));
     assert_eq!(http_with_body(at, "POST", "/pd/api/v2/keyspaces", r#"{"name": "shop"}"#).0, 200);
     run(at, "txn put a 1");
 
-    let report = run(at, &format!("export {}", place(&ground, "pairs.jsonl")));
+    let report = run(at, &format!("export {}", place(&env, "pairs.jsonl")));
     assert!(report.contains("LEFT OUT: the keyspace shop"), "{report}");
 }

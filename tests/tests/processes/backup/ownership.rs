@@ -9,15 +9,15 @@ use super::*;
 
 #[test]
 fn a_cluster_that_is_rolled_back_leaves_its_location_as_it_was() {
-    let ground = TestEnv::new();
-    let folder = place(&ground, "backups");
-    let launch = ground.playground().flag("--data-dir", ground.path("source"));
+    let env = TestEnv::new();
+    let folder = place(&env, "backups");
+    let launch = env.playground().flag("--data-dir", env.path("source"));
     let (source, from) = started(launch.clone());
     run(from, "txn put alice 100 bob 100 carol 100");
     run(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
     source.kill();
-    copy_directory(&ground.path("source"), &ground.path("snapshot"));
+    copy_directory(&env.path("source"), &env.path("snapshot"));
 
     // An ordinary restart keeps the location.
     let source = launch.start();
@@ -25,64 +25,64 @@ fn a_cluster_that_is_rolled_back_leaves_its_location_as_it_was() {
     reach(from, "log", now(from));
     source.kill();
 
-    std::fs::remove_dir_all(ground.path("source")).unwrap();
-    std::fs::rename(ground.path("snapshot"), ground.path("source")).unwrap();
+    std::fs::remove_dir_all(env.path("source")).unwrap();
+    std::fs::rename(env.path("snapshot"), env.path("source")).unwrap();
     let _source = launch.start();
     run(from, "txn put alice 0 carol 200");
     until_health_says(from, "holds a history that this cluster lacks");
     ctl(from, &format!("backup create {folder}")).assert_failed(&["back up to a new one"]);
 
-    let (_target, to) = cluster(&ground, "target");
+    let (_target, to) = cluster(&env, "target");
     run(to, &format!("backup verify {folder}"));
     run(to, &format!("backup restore {folder}"));
     assert_eq!(run(to, "txn get alice bob carol"), "alice\t0\nbob\t200\ncarol\t100");
 
-    run(from, &format!("backup every 1h {} --log", place(&ground, "new")));
+    run(from, &format!("backup every 1h {} --log", place(&env, "new")));
     until("it is healthy", || ctl(from, "health").status.success().then_some(()));
 }
 
 #[test]
 fn a_copy_of_a_cluster_writes_only_after_a_confirmation_and_then_alone() {
-    let ground = TestEnv::new();
-    let create = format!("backup create {}", place(&ground, "backups"));
-    let (source, from) = cluster(&ground, "source");
+    let env = TestEnv::new();
+    let create = format!("backup create {}", place(&env, "backups"));
+    let (source, from) = cluster(&env, "source");
     run(from, "txn put a 1");
     run(from, &create);
     source.stop().assert_success();
-    copy_directory(&ground.path("source"), &ground.path("copy"));
+    copy_directory(&env.path("source"), &env.path("copy"));
 
-    let (copy, at) = cluster(&ground, "copy");
+    let (copy, at) = cluster(&env, "copy");
     ctl(at, &create).assert_failed(&["If this cluster is a copy"]);
-    run(at, &format!("backup create {}", place(&ground, "elsewhere")));
+    run(at, &format!("backup create {}", place(&env, "elsewhere")));
     ctl(at, &create).assert_failed(&["confirm-move"]);
     run(at, "backup confirm-move");
     run(at, &create);
     copy.kill();
 
-    let (_source, from) = cluster(&ground, "source");
+    let (_source, from) = cluster(&env, "source");
     ctl(from, &create).assert_failed(&["holds a history that this cluster lacks"]);
 }
 
 #[test]
 fn a_location_has_one_owner_and_files_of_another_are_not_combined_with_its_own() {
-    let ground = TestEnv::new();
-    let (_one, one) = cluster(&ground, "one");
-    let (_two, two) = cluster(&ground, "two");
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let (_one, one) = cluster(&env, "one");
+    let (_two, two) = cluster(&env, "two");
+    let folder = place(&env, "backups");
     run(one, &format!("backup every 1h {folder} --log"));
     reach(one, "log", 0);
-    run(two, &format!("backup create {}", place(&ground, "other")));
+    run(two, &format!("backup create {}", place(&env, "other")));
     reach(one, "log", now(one));
     run(one, "backup stop");
 
     // Without its manifest, the location looks as it does during a first backup.
-    std::fs::remove_dir_all(ground.path("other/backups")).unwrap();
-    ctl(one, &format!("backup create {}", place(&ground, "other")))
+    std::fs::remove_dir_all(env.path("other/backups")).unwrap();
+    ctl(one, &format!("backup create {}", place(&env, "other")))
         .assert_failed(&["holds backups of cluster"]);
 
-    run(two, &format!("backup create {}", place(&ground, "other")));
-    std::fs::remove_dir_all(ground.path("backups/backups")).unwrap();
-    copy_directory(&ground.path("other/backups"), &ground.path("backups/backups"));
+    run(two, &format!("backup create {}", place(&env, "other")));
+    std::fs::remove_dir_all(env.path("backups/backups")).unwrap();
+    copy_directory(&env.path("other/backups"), &env.path("backups/backups"));
     for verb in ["verify", "restore"] {
         ctl(two, &format!("backup {verb} {folder}")).assert_failed(&["different histories"]);
     }
@@ -90,47 +90,47 @@ fn a_location_has_one_owner_and_files_of_another_are_not_combined_with_its_own()
 
 #[test]
 fn a_claim_by_a_cluster_without_backups_in_the_location_is_replaced() {
-    let ground = TestEnv::new();
-    let (_owner, owner) = cluster(&ground, "owner");
-    let (_stranger, stranger) = cluster(&ground, "stranger");
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let (_owner, owner) = cluster(&env, "owner");
+    let (_stranger, stranger) = cluster(&env, "stranger");
+    let folder = place(&env, "backups");
     let create = format!("backup create {folder}");
     run(owner, &create);
-    run(stranger, &format!("backup create {}", place(&ground, "other")));
+    run(stranger, &format!("backup create {}", place(&env, "other")));
 
-    std::fs::copy(ground.path("other/owner"), ground.path("backups/owner")).unwrap();
+    std::fs::copy(env.path("other/owner"), env.path("backups/owner")).unwrap();
     ctl(stranger, &create).assert_failed(&["holds backups of cluster"]);
     run(owner, &create);
     run(owner, &format!("backup verify {folder}"));
 
     // The other cluster's claim stands where it has a backup, even if that is not the newest.
-    for manifest in std::fs::read_dir(ground.path("other/backups")).unwrap() {
+    for manifest in std::fs::read_dir(env.path("other/backups")).unwrap() {
         let manifest = manifest.unwrap();
-        let target = ground.path("backups/backups").join(manifest.file_name());
+        let target = env.path("backups/backups").join(manifest.file_name());
         std::fs::copy(manifest.path(), target).unwrap();
     }
-    std::fs::copy(ground.path("other/owner"), ground.path("backups/owner")).unwrap();
+    std::fs::copy(env.path("other/owner"), env.path("backups/owner")).unwrap();
     ctl(owner, &create).assert_failed(&["holds backups of cluster"]);
 }
 
 #[test]
 fn an_object_store_that_ignores_conditional_writes_is_refused() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let s3 = FakeS3::start();
     s3.ignore_conditions();
-    let (_source, from) = cluster(&ground, "source");
+    let (_source, from) = cluster(&env, "source");
     let create = command(from, "backup create s3://bucket/skerry").environment(s3.environment());
     create.run_to_end().assert_failed(&["ignores conditional writes"]);
 }
 
 #[test]
 fn a_promotion_beside_a_live_cluster_needs_force_and_stops_its_writes() {
-    let ground = TestEnv::new();
-    let folder = place(&ground, "backups");
-    let (_source, from) = cluster(&ground, "source");
+    let env = TestEnv::new();
+    let folder = place(&env, "backups");
+    let (_source, from) = cluster(&env, "source");
     run(from, "txn put a 1");
     run(from, &format!("backup every 1h {folder} --log"));
-    let standbys = ["first", "second", "drill"].map(|name| cluster(&ground, name));
+    let standbys = ["first", "second", "drill"].map(|name| cluster(&env, name));
     let [first, second, drill] = standbys.each_ref().map(|(_, address)| *address);
     let _followers =
         [first, second, drill].map(|at| follow(command(at, &format!("backup restore {folder}"))));
@@ -159,17 +159,17 @@ fn a_promotion_beside_a_live_cluster_needs_force_and_stops_its_writes() {
 
 #[test]
 fn a_log_that_has_moved_elsewhere_is_not_taken_for_a_dead_cluster() {
-    let ground = TestEnv::new();
-    let folder = place(&ground, "old");
-    let (_source, from) = cluster(&ground, "source");
-    let (_standby, to) = cluster(&ground, "standby");
+    let env = TestEnv::new();
+    let folder = place(&env, "old");
+    let (_source, from) = cluster(&env, "source");
+    let (_standby, to) = cluster(&env, "standby");
     run(from, &format!("backup every 1h {folder} --log"));
     let _follower = follow(command(to, &format!("backup restore {folder}")));
     reach(to, "standby", 1);
 
-    let new_folder = place(&ground, "new");
+    let new_folder = place(&env, "new");
     run(from, &format!("backup every 1h {new_folder} --log"));
-    until("the old log is closed", || ground.path("old/abandoned").exists().then_some(()));
+    until("the old log is closed", || env.path("old/abandoned").exists().then_some(()));
     ctl(to, "backup promote").assert_failed(&["was given a new schedule"]);
 
     // It is the same history, so the standby moves without --force.

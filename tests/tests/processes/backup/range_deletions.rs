@@ -39,9 +39,9 @@ pub(super) async fn delete(
 async fn only_the_range_and_the_moments_that_a_deletion_took_are_refused() {
     // If all deleted keys are newer than the first backup, the stores' data shows nothing.
     for (is_unsafe, old_keys) in [(false, "a/1 100 b 100"), (true, "b 100")] {
-        let ground = TestEnv::new();
-        let launch = ground.playground();
-        let folder = place(&ground, "backups");
+        let env = TestEnv::new();
+        let launch = env.playground();
+        let folder = place(&env, "backups");
         let (process, at) = started(launch.clone());
         run(at, &format!("txn put {old_keys}"));
         let first = json(at, &format!("backup create {folder}"))["ts"].to_string();
@@ -56,7 +56,7 @@ async fn only_the_range_and_the_moments_that_a_deletion_took_are_refused() {
         let range = r#"the transactional keys from "a/" before "a0""#;
         assert!(run(at, &format!("backup create {folder}")).contains(range));
 
-        let (_other, to) = cluster(&ground, "other");
+        let (_other, to) = cluster(&env, "other");
         let restore = |ts: &str, words: &str| {
             ctl(to, &format!("backup restore {folder} --at {ts} --into-prefix {words}"))
         };
@@ -81,16 +81,16 @@ async fn only_the_range_and_the_moments_that_a_deletion_took_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deletion_during_a_backup_moves_its_timestamp_and_fails_an_export() {
-    let ground = TestEnv::new();
-    let (_process, at) = cluster(&ground, "data");
-    let file = place(&ground, "pairs");
+    let env = TestEnv::new();
+    let (_process, at) = cluster(&env, "data");
+    let file = place(&env, "pairs");
     fill(&connect(at).await, 26 * 400).await;
     let slowly = |words: String| {
         tokio::task::spawn_blocking(move || ctl(at, &format!("--json {words} --rate 1")))
     };
     let has_barrier =
         |name| until("it has begun", || run(at, "gc status").contains(name).then_some(()));
-    let backup = slowly(format!("backup create {}", place(&ground, "backups")));
+    let backup = slowly(format!("backup create {}", place(&env, "backups")));
     has_barrier("backup-");
     let export = slowly(format!("export {file}"));
     has_barrier("copy-");
@@ -102,5 +102,5 @@ async fn a_deletion_during_a_backup_moves_its_timestamp_and_fails_an_export() {
         "{backup}"
     );
     export.await.expect("it ends").assert_failed(&[r#"from "b" before "q""#]);
-    assert!(!ground.path("pairs").exists());
+    assert!(!env.path("pairs").exists());
 }

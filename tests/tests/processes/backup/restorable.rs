@@ -21,10 +21,10 @@ fn files_with(folder: &str, text: &str) -> Vec<PathBuf> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup() {
-    let ground = TestEnv::new();
-    let (_old, at) = cluster(&ground, "old");
-    let (_new, to) = cluster(&ground, "new");
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let (_old, at) = cluster(&env, "old");
+    let (_new, to) = cluster(&env, "new");
+    let folder = place(&env, "backups");
     client::split_at_keys(at, &["m"]).await.expect("it splits");
     run(at, "txn put a first n second");
     run(at, &format!("backup create {folder}"));
@@ -46,11 +46,11 @@ async fn a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn encrypted_backups_need_their_key() {
-    let ground = TestEnv::new();
-    let (_process, at) = cluster(&ground, "data");
-    let folder = place(&ground, "backups");
+    let env = TestEnv::new();
+    let (_process, at) = cluster(&env, "data");
+    let folder = place(&env, "backups");
     let [(right, right_name), (wrong, wrong_name)] = ["right", "wrong"].map(|name| {
-        let file = place(&ground, name);
+        let file = place(&env, name);
         (
             file.clone(),
             run(at, &format!("backup keygen {file}"))
@@ -77,15 +77,13 @@ async fn encrypted_backups_need_their_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let v2 = |name| {
-        started(
-            ground.playground().flag("--api-version", "2").flag("--data-dir", ground.path(name)),
-        )
+        started(env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)))
     };
     let (_old, from) = v2("old");
     let (_new, to) = v2("new");
-    let folder = place(&ground, "backups");
+    let folder = place(&env, "backups");
     let send = |method, path: &str, body: Value| {
         assert_eq!(
             http_with_body(from, method, &format!("/pd/api/v2/keyspaces{path}"), &body.to_string())
@@ -123,8 +121,8 @@ async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
     let too_long = "p".repeat(8 << 10);
     ctl(to, &format!("backup restore {folder} --into-prefix {too_long}"))
         .assert_failed(&["key-size-max"]);
-    let (_plain, v1) = cluster(&ground, "v1");
-    let with_family = place(&ground, "v1-backups");
+    let (_plain, v1) = cluster(&env, "v1");
+    let with_family = place(&env, "v1-backups");
     connect(v1)
         .await
         .put_many_with_ttls("lock", [("a".into(), "1".into(), 0)])

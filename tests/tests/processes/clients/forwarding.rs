@@ -23,10 +23,10 @@ fn forwarded(store: &Process) -> bool {
 
 /// Calls `client` with the addresses of the scheduler, and of the store that leads its keys.
 fn serve_around_the_leader(client: impl Fn(&str, &str)) {
-    let ground = TestEnv::new();
-    let scheduler = ground.scheduler().start();
+    let env = TestEnv::new();
+    let scheduler = env.scheduler().start();
     let at = scheduler.addresses().scheduler;
-    let stores = ["a", "b", "c"].map(|name| ground.named_server(at, name).start());
+    let stores = ["a", "b", "c"].map(|name| env.named_server(at, name).start());
     ctl(at, "config set leader-schedule-limit 0").assert_success();
     let get = |path: &str| {
         serde_json::from_str::<Value>(&http(at, "GET", &format!("/pd/api/v1/{path}")).1).ok()
@@ -63,11 +63,11 @@ fn go_is_served_without_the_leading_store() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_follows_a_proxy_and_a_store_that_move_and_retries_if_the_store_is_removed() {
-    let ground = TestEnv::new();
-    let config = ground.write_file("one.toml", "[scheduler]\nreplicas-max = 1\n");
-    let scheduler = ground.scheduler().flag("--config", config).start();
+    let env = TestEnv::new();
+    let config = env.write_file("one.toml", "[scheduler]\nreplicas-max = 1\n");
+    let scheduler = env.scheduler().flag("--config", config).start();
     let at = scheduler.addresses().scheduler;
-    let running = ["a", "b"].map(|name| ground.named_server(at, name).start());
+    let running = ["a", "b"].map(|name| env.named_server(at, name).start());
     let client = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");
     let transport = GrpcTransport::new(client.into(), GrpcOptions::UNARY);
     let stores: Vec<_> = transport.stores().await.expect("a list").into_iter().collect();
@@ -75,7 +75,7 @@ async fn a_node_follows_a_proxy_and_a_store_that_move_and_retries_if_the_store_i
     until_async("the store responds", async || forward().await.ok()).await;
 
     drop(running);
-    let _moved = ["a", "b"].map(|name| ground.named_server(at, name).start());
+    let _moved = ["a", "b"].map(|name| env.named_server(at, name).start());
     until_async("both are found on their new ports", async || forward().await.ok()).await;
 
     // With any other error a node would give up its request, and keep the route that leads there.

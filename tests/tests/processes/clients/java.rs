@@ -24,8 +24,8 @@ pub(super) fn session(java: &Java, arguments: &[&str]) -> String {
 fn a_session_opens_without_a_retry() {
     let Some(java) = installed() else { return };
     for version in ["1", "2"] {
-        let ground = TestEnv::new();
-        let process = ground.playground().flag("--api-version", version).start();
+        let env = TestEnv::new();
+        let process = env.playground().flag("--api-version", version).start();
         let log = session(&java, &[&process.addresses().scheduler.to_string(), version]);
         assert!(log.contains("warm up duration"), "{log}");
         assert!(!log.contains("Retry for") && !log.contains("warm up fails"), "{log}");

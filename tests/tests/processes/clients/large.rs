@@ -15,11 +15,11 @@ const KEYS: u32 = 10_000;
 const REGIONS_MIN: usize = 10;
 
 /// Three stores whose regions are small.
-async fn start(ground: &TestEnv) -> Cluster {
+async fn start(env: &TestEnv) -> Cluster {
     let limits = "[scheduler]\nleader-schedule-limit = 0\n[raftstore]\nregion-keys-max = 10\nsplit-keys = 7\n\
                   split-check-size = \"1B\"\n";
-    let config_file = ground.write_file("small-regions.toml", limits);
-    let process = ground.replicated_playground().flag("--config", config_file).start();
+    let config_file = env.write_file("small-regions.toml", limits);
+    let process = env.replicated_playground().flag("--config", config_file).start();
     let api_version = ApiVersion::V1;
     let client = RawClient::new_with_config(endpoints(&process), config(api_version)).await;
     Cluster { client: client.expect("a ready cluster is found"), api_version, process }
@@ -85,8 +85,8 @@ async fn assert_all(client: &TransactionClient, text: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_keys_change_at_once_while_their_regions_are_cut() {
-    let ground = TestEnv::new();
-    let cluster = start(&ground).await;
+    let env = TestEnv::new();
+    let cluster = start(&env).await;
     let client = client(&cluster).await;
     put_all(&client, "first").await;
     until_regions(&cluster, REGIONS_MIN).await;
@@ -123,8 +123,8 @@ async fn add_one_to_all(client: &TransactionClient, counters: [u32; 3]) -> tikv_
 async fn of_many_that_write_the_same_keys_of_many_regions_one_wins_each_time() {
     const CLIENTS: u32 = 4;
     const STEPS: u32 = 8;
-    let ground = TestEnv::new();
-    let cluster = start(&ground).await;
+    let env = TestEnv::new();
+    let cluster = start(&env).await;
     let client = std::sync::Arc::new(client(&cluster).await);
     let mut txn = client.begin_optimistic().await.expect("a transaction");
     for number in 0..300 {
@@ -160,8 +160,8 @@ async fn of_many_that_write_the_same_keys_of_many_regions_one_wins_each_time() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_its_lock_lives() {
     const TTL: Duration = Duration::from_secs(2);
-    let ground = TestEnv::new();
-    let cluster = Cluster::start(&ground, ApiVersion::V1).await;
+    let env = TestEnv::new();
+    let cluster = Cluster::start(&env, ApiVersion::V1).await;
     let client = client(&cluster).await;
     let by_hand = cluster.by_hand().await;
     let start_version = client.current_timestamp().await.expect("a timestamp").version();
@@ -198,8 +198,8 @@ async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_
 /// Raw pairs are not commit records: common clients read them backwards only within a region.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raw_pairs_are_not_cut_by_their_number() {
-    let ground = TestEnv::new();
-    let cluster = start(&ground).await;
+    let env = TestEnv::new();
+    let cluster = start(&env).await;
     let before = region_count(&cluster);
     let pairs = (0..500).map(|number| KvPair::new(name(number), "v"));
     cluster.client.batch_put(pairs).await.expect("a batch is put");

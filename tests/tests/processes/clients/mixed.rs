@@ -59,15 +59,15 @@ async fn count_pairs(address: &str) -> (usize, usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raw_keys_with_one_prefix_are_split_restored_and_merged_beside_transactions() {
-    let ground = TestEnv::new();
-    let config = ground.write_file("small.toml", CONFIGURATION);
+    let env = TestEnv::new();
+    let config = env.write_file("small.toml", CONFIGURATION);
     let [source, copy] = ["source", "copy"].map(|name| {
-        ground.playground().flag("--config", &config).flag("--data-dir", ground.path(name)).start()
+        env.playground().flag("--config", &config).flag("--data-dir", env.path(name)).start()
     });
     let [from, to] = [&source, &copy].map(|cluster| cluster.addresses().scheduler);
     let lines = (0..PAIRS).map(|number| format!("session/{number}\t{number:01000}\n"));
-    let pairs = ground.write_file("pairs", &lines.collect::<String>());
-    let backups = ground.path("b");
+    let pairs = env.write_file("pairs", &lines.collect::<String>());
+    let backups = env.path("b");
     ctl(from, &format!("raw load {}", pairs.display())).assert_success();
     until_raw_boundaries(&from.to_string(), |count| count >= 5).await;
     use_neighbours(&from.to_string()).await;

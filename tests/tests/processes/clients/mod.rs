@@ -39,10 +39,10 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start(ground: &TestEnv, api_version: ApiVersion) -> Cluster {
+    async fn start(env: &TestEnv, api_version: ApiVersion) -> Cluster {
         let number = if api_version == ApiVersion::V2 { "2" } else { "1" };
-        let launch = ground.replicated_playground().flag("--api-version", number);
-        let process = launch.flag("--data-dir", ground.path(number)).start();
+        let launch = env.replicated_playground().flag("--api-version", number);
+        let process = launch.flag("--data-dir", env.path(number)).start();
         let client = RawClient::new_with_config(endpoints(&process), config(api_version)).await;
         Cluster { client: client.expect("a ready cluster is found"), api_version, process }
     }
@@ -66,10 +66,10 @@ fn config(api_version: ApiVersion) -> Config {
 
 /// Runs a test on a fresh cluster of each API version, and checks that each stops cleanly.
 async fn on_both_versions(scenario: impl AsyncFn(&Cluster)) {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     for api_version in [ApiVersion::V1, ApiVersion::V2] {
         println!("on {api_version:?}");
-        let cluster = Cluster::start(&ground, api_version).await;
+        let cluster = Cluster::start(&env, api_version).await;
         scenario(&cluster).await;
         cluster.process.stop().assert_success();
     }
@@ -175,8 +175,8 @@ async fn scans_go_both_ways_and_stop_at_their_limit() {
 /// An open scan terminates only within a keyspace: see the head of this file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_scan_of_a_keyspace_ends_with_its_data() {
-    let ground = TestEnv::new();
-    let cluster = Cluster::start(&ground, ApiVersion::V2).await;
+    let env = TestEnv::new();
+    let cluster = Cluster::start(&env, ApiVersion::V2).await;
     put_letters(&cluster.client).await;
     let found = cluster.client.scan(.., 1_000).await.expect("a scan of everything");
     assert_eq!(texts(found), ["a=aa", "b=bb", "c=cc", "d=dd", "e=ee"]);
@@ -189,8 +189,8 @@ async fn an_open_scan_of_a_keyspace_ends_with_its_data() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scan_that_ends_outside_its_region_is_cut_at_the_region() {
-    let ground = TestEnv::new();
-    let cluster = Cluster::start(&ground, ApiVersion::V2).await;
+    let env = TestEnv::new();
+    let cluster = Cluster::start(&env, ApiVersion::V2).await;
     put_letters(&cluster.client).await;
     let by_hand = cluster.by_hand().await;
     let above = Bytes::from_static(b"r\0\0\x01");
@@ -410,8 +410,8 @@ async fn a_client_of_the_other_api_version_is_refused_in_words() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_outlives_a_restart_of_the_cluster() {
-    let ground = TestEnv::new();
-    let launch = ground.replicated_playground();
+    let env = TestEnv::new();
+    let launch = env.replicated_playground();
     let process = launch.start();
     let client = RawClient::new_with_config(endpoints(&process), config(ApiVersion::V1)).await;
     let client = client.expect("a ready cluster is found");
@@ -433,8 +433,8 @@ fn the_go_client_of_today_finds_what_it_expects() {
         Ok(program) => program,
         Err(reason) => return report_skipped("the Go client", &reason),
     };
-    let ground = TestEnv::new();
-    let process = ground.replicated_playground().start();
+    let env = TestEnv::new();
+    let process = env.replicated_playground().start();
     let ran = Command::new(program).arg(process.addresses().scheduler.to_string()).output();
     let ran = ran.expect("it was just built");
     let out = String::from_utf8_lossy(&ran.stdout);
@@ -449,8 +449,8 @@ fn the_python_client_reads_and_writes() {
         Ok(interpreter) => interpreter,
         Err(reason) => return report_skipped("the Python client", &reason),
     };
-    let ground = TestEnv::new();
-    let process = ground.replicated_playground().start();
+    let env = TestEnv::new();
+    let process = env.replicated_playground().start();
     for name in ["raw.py", "txn.py"] {
         let script = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("python").join(name);
         let ran = Command::new(&interpreter)

@@ -217,8 +217,8 @@ async fn a_counter_locked_by_many_clients_counts_every_step() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_dies_between_its_phases_blocks_others_no_longer_than_its_locks_live() {
-    let ground = TestEnv::new();
-    let cluster = Cluster::start(&ground, ApiVersion::V1).await;
+    let env = TestEnv::new();
+    let cluster = Cluster::start(&env, ApiVersion::V1).await;
     let client = client(&cluster).await;
     put_all(&client, TransactionOptions::new_optimistic(), &[("a", "old"), ("b", "old")]).await;
 

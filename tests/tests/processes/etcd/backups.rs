@@ -79,15 +79,15 @@ fn assert_copy(copy: &EtcdTestClient, original: &RangeResponse) {
 
 #[test]
 fn tenants_are_backed_up_by_their_changes_and_restored_with_their_cluster() {
-    let ground = TestEnv::new();
-    let old = ground.playground().start();
+    let env = TestEnv::new();
+    let old = env.playground().start();
     let at = old.addresses().scheduler;
     let shop = EtcdTestClient::new(old.etcd_address()).tenant("shop");
-    let [folder, key] = ["backups", "key"].map(|name| ground.path(name).display().to_string());
+    let [folder, key] = ["backups", "key"].map(|name| env.path(name).display().to_string());
     let backup = |at: SocketAddr, words: &str| {
         json(at, &format!("backup {words} {folder} --key-file {key}"))
     };
-    let files = || std::fs::read_dir(ground.path("backups/data")).unwrap().count();
+    let files = || std::fs::read_dir(env.path("backups/data")).unwrap().count();
     json(at, &format!("backup keygen {key}"));
     for words in ["create gone", "create shop --quota 1GiB", "create empty"] {
         json(at, &format!("etcd {words}"));
@@ -108,9 +108,8 @@ fn tenants_are_backed_up_by_their_changes_and_restored_with_their_cluster() {
     assert_eq!(backup(at, "verify")["files"], count);
 
     // Its stores take less at once than a part has.
-    let small = ground.write_file("small.toml", "[storage]\nentry-size-max = \"1MiB\"\n");
-    let new =
-        ground.playground().flag("--data-dir", ground.path("new")).flag("--config", small).start();
+    let small = env.write_file("small.toml", "[storage]\nentry-size-max = \"1MiB\"\n");
+    let new = env.playground().flag("--data-dir", env.path("new")).flag("--config", small).start();
     let at = new.addresses().scheduler;
     assert_eq!(backup(at, "restore")["pairs"], 41);
     assert_eq!(listed(at), ["shop:2", "empty:3"]);
@@ -123,12 +122,12 @@ fn tenants_are_backed_up_by_their_changes_and_restored_with_their_cluster() {
 
 #[test]
 fn a_restore_overwrites_no_tenant_and_serves_no_half() {
-    let ground = TestEnv::new();
-    let cluster = ground.playground().start();
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
     let at = cluster.addresses().scheduler;
     let etcd = EtcdTestClient::new(cluster.etcd_address());
     let original = fill(&etcd, 60);
-    let folder = ground.path("backups").display().to_string();
+    let folder = env.path("backups").display().to_string();
     json(at, &format!("backup every 1h {folder}"));
     until_shown(at, "backup status", "backup 1, taken");
     ctl(at, &format!("backup restore {folder}")).assert_failed(&["default exists already"]);
@@ -141,7 +140,7 @@ fn a_restore_overwrites_no_tenant_and_serves_no_half() {
     assert_eq!(etcd.tenant("copy").get("key-0").unwrap_err().code(), Code::Unavailable);
     ctl(at, &restore).assert_failed(&["has not ended"]);
 
-    let file = std::fs::read_dir(ground.path("backups/data")).unwrap().next().unwrap().unwrap();
+    let file = std::fs::read_dir(env.path("backups/data")).unwrap().next().unwrap().unwrap();
     std::fs::remove_file(file.path()).unwrap();
     ctl(at, &format!("{restore} --restart"))
         .assert_failed(&["[corruption=backup-file]", "Nothing was written"]);
@@ -163,14 +162,14 @@ fn a_restore_overwrites_no_tenant_and_serves_no_half() {
 
 #[test]
 fn a_resumed_restore_keeps_the_whole_tenants_and_begins_the_others_again() {
-    let ground = TestEnv::new();
-    let cluster = ground.playground().start();
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
     let at = cluster.addresses().scheduler;
     let etcd = EtcdTestClient::new(cluster.etcd_address());
     json(at, "etcd create first");
     json(at, "etcd create second");
     let original = fill(&etcd.tenant("second"), 60);
-    let folder = ground.path("backups").display().to_string();
+    let folder = env.path("backups").display().to_string();
     json(at, &format!("backup create {folder}"));
     json(at, "etcd delete first");
     json(at, "etcd delete second");
@@ -211,18 +210,18 @@ fn an_export_stays_at_its_revision_through_a_change_of_leader_and_a_compaction()
 
 #[test]
 fn a_real_etcd_is_imported_with_its_leases() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let address = format!("127.0.0.1:{}", free_port());
     let peers = free_port();
     let flags = format!(
         "--data-dir={} --listen-client-urls=http://{address} --advertise-client-urls=http://{address} \
          --listen-peer-urls=http://127.0.0.1:{peers} --max-request-bytes=3000000",
-        ground.path("etcd").display()
+        env.path("etcd").display()
     );
     let Ok(_etcd) = Running::start(&mut Command::new("etcd"), &flags) else {
         return report_skipped("an import from etcd", "etcd is not installed");
     };
-    let cluster = ground.playground().start();
+    let cluster = env.playground().start();
     let source = EtcdTestClient::new(&address);
     let at = cluster.addresses().scheduler;
     let ours = EtcdTestClient::new(cluster.etcd_address());
@@ -271,11 +270,11 @@ fn a_real_etcd_is_imported_with_its_leases() {
 
 #[test]
 fn an_interrupted_restore_in_place_leaves_the_tenant_serving() {
-    let ground = TestEnv::new();
-    let cluster = ground.playground().start();
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
     let at = cluster.addresses().scheduler;
     let etcd = EtcdTestClient::new(cluster.etcd_address());
-    let directory = ground.path("backups").display().to_string();
+    let directory = env.path("backups").display().to_string();
     etcd.put("key", "saved").unwrap();
     // Enough data that a restore at 1 MiB/s can be interrupted.
     fill(&etcd, 100);

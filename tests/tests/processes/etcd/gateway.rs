@@ -144,8 +144,8 @@ fn line(stream: &mut HttpConnection) -> Value {
 
 #[test]
 fn json_has_the_forms_and_statuses_of_etcd_and_the_limits_of_grpc() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let address = process.etcd_address();
     until("the tenant serves", || EtcdTestClient::new(address).get("a").ok());
     let large = |bytes| format!(r#"{{"key": "YQ==", "value": "{}"}}"#, "A".repeat(bytes));
@@ -177,8 +177,8 @@ fn json_has_the_forms_and_statuses_of_etcd_and_the_limits_of_grpc() {
 
 #[test]
 fn a_stream_takes_requests_as_they_come_and_ends_with_its_error() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let address = process.etcd_address();
     until("the tenant serves", || EtcdTestClient::new(address).get("a").ok());
     let create = r#"{"create_request": {"key": "YQ==", "prev_kv": true, "filters": ["NOPUT"]}}"#;
@@ -221,12 +221,12 @@ fn a_stream_takes_requests_as_they_come_and_ends_with_its_error() {
 
 #[test]
 fn a_waiter_that_hangs_up_leaves_the_queue_of_a_lock_also_at_a_store_without_a_replica() {
-    let ground = TestEnv::new();
-    let config = ground
-        .write_file("one.toml", "scheduler = { max-replicas = 1, region-schedule-limit = 0 }");
+    let env = TestEnv::new();
+    let config =
+        env.write_file("one.toml", "scheduler = { max-replicas = 1, region-schedule-limit = 0 }");
     let port = free_ports(2);
     let addresses = [port, port + 1].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-    let launch = ground.replicated_playground().flag("--stores", "2").flag("--config", config);
+    let launch = env.replicated_playground().flag("--stores", "2").flag("--config", config);
     let _process = launch.flag("--etcd-addr", addresses[0].to_string()).start();
     for address in addresses {
         let etcd = EtcdTestClient::new(address);

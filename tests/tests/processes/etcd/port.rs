@@ -30,8 +30,8 @@ fn with_header<T>(message: T, name: &'static str, value: &[u8]) -> Request<T> {
 
 #[test]
 fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
-    let ground = TestEnv::new();
-    let folder = CertDirectory::new(&ground.path("certs"));
+    let env = TestEnv::new();
+    let folder = CertDirectory::new(&env.path("certs"));
     let authority = Authority::open_or_create(&folder).unwrap();
     authority.issue_roles(&[], 1).unwrap();
     for (file, name) in
@@ -46,11 +46,10 @@ fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
                   security.limited-clients = [{ name = 'limited', start = 'a' }]";
     let ports = free_ports(2);
     let ports = [ports, ports + 1].map(|port| format!("127.0.0.1:{port}"));
-    let launch =
-        ground.replicated_playground().flag("--stores", "2").flag("--etcd-addr", &ports[0]);
+    let launch = env.replicated_playground().flag("--stores", "2").flag("--etcd-addr", &ports[0]);
     let process = launch
         .flag("--certs", folder.path())
-        .flag("--config", ground.write_file("tls.toml", config))
+        .flag("--config", env.write_file("tls.toml", config))
         .start();
     let mut api =
         block_on(HttpConnection::open(&dialer("admin"), process.addresses().scheduler)).unwrap();
@@ -114,8 +113,8 @@ fn check_main_port(store: SocketAddr, dialer: impl Fn(&'static str) -> Dialer) {
 
 #[test]
 fn refusals_have_etcds_words_or_name_the_way() {
-    let ground = TestEnv::new();
-    let process = ground.playground().start();
+    let env = TestEnv::new();
+    let process = env.playground().start();
     let address = process.etcd_address();
     let others = process.addresses();
     let etcd = EtcdTestClient::new(address);
@@ -181,11 +180,10 @@ fn refusals_have_etcds_words_or_name_the_way() {
 
 #[test]
 fn a_tenant_that_does_not_read_or_opens_many_streams_takes_only_its_share() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let small = "server = { request-size-max = '16MiB', requests-in-flight-size-max = '16MiB' }\n\
                  security.etcd-connections-max = 100";
-    let process =
-        ground.playground().flag("--config", ground.write_file("small.toml", small)).start();
+    let process = env.playground().flag("--config", env.write_file("small.toml", small)).start();
     create(process.addresses().scheduler, "quiet");
     let noisy = EtcdTestClient::new(process.etcd_address());
     let quiet = noisy.tenant("quiet");

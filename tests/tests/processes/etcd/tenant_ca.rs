@@ -13,8 +13,8 @@ use tonic::Code;
 use super::tenants::json;
 
 /// Creates an authority with a certificate for each role of a cluster, and one that claims the tenant `bank`.
-fn new_authority(ground: &TestEnv, name: &str) -> CertDirectory {
-    let directory = CertDirectory::new(&ground.path(name));
+fn new_authority(env: &TestEnv, name: &str) -> CertDirectory {
+    let directory = CertDirectory::new(&env.path(name));
     let authority = Authority::open_or_create(&directory).expect("the directory is writable");
     authority.issue_roles(&[], 1).expect("the directory is writable");
     authority
@@ -25,10 +25,9 @@ fn new_authority(ground: &TestEnv, name: &str) -> CertDirectory {
 
 #[test]
 fn an_admin_certificate_from_a_tenants_ca_gets_nothing_outside_the_tenant() {
-    let ground = TestEnv::new();
-    let [certs, own, unknown] =
-        ["certs", "own", "unknown"].map(|name| new_authority(&ground, name));
-    let cluster = ground.playground().flag("--certs", certs.path()).start();
+    let env = TestEnv::new();
+    let [certs, own, unknown] = ["certs", "own", "unknown"].map(|name| new_authority(&env, name));
+    let cluster = env.playground().flag("--certs", certs.path()).start();
     let ports = cluster.addresses();
     let admin =
         |words: &str| ctl(ports.scheduler, &format!("--certs {} {words}", certs.path().display()));
@@ -76,7 +75,7 @@ fn an_admin_certificate_from_a_tenants_ca_gets_nothing_outside_the_tenant() {
 
     // The CA outlives a restore in place. Removing it closes open connections.
     let client = etcd(dialer(&own, "client"));
-    let backups = ground.path("backups").display().to_string();
+    let backups = env.path("backups").display().to_string();
     admin(&format!("backup create {backups}")).assert_success();
     admin(&format!("backup restore {backups} --etcd-tenant shop --replace")).assert_success();
     let mut watch = client.watch("owner").unwrap();
@@ -87,9 +86,9 @@ fn an_admin_certificate_from_a_tenants_ca_gets_nothing_outside_the_tenant() {
 
 #[test]
 fn a_client_without_a_certificate_or_a_password_reads_nothing() {
-    let ground = TestEnv::new();
-    let certs = new_authority(&ground, "certs");
-    let cluster = ground.playground().flag("--certs", certs.path()).start();
+    let env = TestEnv::new();
+    let certs = new_authority(&env, "certs");
+    let cluster = env.playground().flag("--certs", certs.path()).start();
     for words in ["bank", "shop --client-cert-auth false"] {
         let command = format!("--certs {} etcd create {words}", certs.path().display());
         json(cluster.addresses().scheduler, &command);

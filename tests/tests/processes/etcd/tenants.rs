@@ -37,8 +37,8 @@ pub(super) fn until_shown(scheduler: SocketAddr, words: &str, text: &str) {
 
 #[test]
 fn a_tenant_is_created_filled_enlarged_and_deleted() {
-    let ground = TestEnv::new();
-    let cluster = ground.replicated_playground().start();
+    let env = TestEnv::new();
+    let cluster = env.replicated_playground().start();
     let at = cluster.addresses().scheduler;
     let shop = EtcdTestClient::new(cluster.etcd_address()).tenant("shop");
     assert!(shop.get("a").unwrap_err().message().contains("there is no etcd tenant shop"));
@@ -85,11 +85,11 @@ fn a_tenant_is_created_filled_enlarged_and_deleted() {
 
 #[test]
 fn a_wall_clock_that_jumps_moves_neither_leases_nor_compaction() {
-    let ground = TestEnv::new();
-    let Some(clock) = SkewedClock::new(&ground) else { return };
-    let scheduler = ground.scheduler().start();
+    let env = TestEnv::new();
+    let Some(clock) = SkewedClock::new(&env) else { return };
+    let scheduler = env.scheduler().start();
     let at = scheduler.addresses().scheduler;
-    let server = clock.apply_to(ground.server(scheduler.addresses().scheduler));
+    let server = clock.apply_to(env.server(scheduler.addresses().scheduler));
     let mut store = server.start();
     json(at, "etcd create default --auto-compaction-retention 1h");
     let hold = |etcd: &EtcdTestClient, key: &'static str, ttl| {
@@ -125,11 +125,11 @@ fn a_wall_clock_that_jumps_moves_neither_leases_nor_compaction() {
 
 #[test]
 fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
-    let ground = TestEnv::new();
-    let certs = ground.path("certs");
+    let env = TestEnv::new();
+    let certs = env.path("certs");
     let cert = |verb: &str| Launcher::new("cert").flag("--dir", &certs).arg(verb);
     cert("create").run_to_end().assert_success();
-    let cluster = ground.playground().flag("--certs", &certs).flag("--log-level", "info").start();
+    let cluster = env.playground().flag("--certs", &certs).flag("--log-level", "info").start();
     let at = cluster.addresses().scheduler;
     let admin = |words: &str| json(at, &format!("--certs {} {words}", certs.display()));
     let dialer = |issued: &Value| {
@@ -149,7 +149,7 @@ fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
     until("it is revoked", || till.get("a").err());
     first.get("a").unwrap();
 
-    let place = ground.path("backups").display().to_string();
+    let place = env.path("backups").display().to_string();
     admin(&format!("backup create {place}"));
     admin("etcd delete shop");
     admin(&format!("backup restore {place} --etcd-tenant shop"));
@@ -168,7 +168,7 @@ fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
     assert_eq!(first.get("a").unwrap_err().code(), Code::NotFound);
     assert_eq!(later.get("a").unwrap().unwrap(), "1");
 
-    std::fs::remove_dir_all(ground.path("certs-authority")).unwrap();
+    std::fs::remove_dir_all(env.path("certs-authority")).unwrap();
     let unsigned = admin("etcd create other");
     assert!(unsigned["cert"].is_null() && unsigned["common_name"] == "etcd:other:6");
     until("the audit", || cluster.stderr().find("DELETE /pd/api/v1/etcd/shop"));
@@ -176,13 +176,13 @@ fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
 
 #[test]
 fn tenants_outlive_a_scheduler_that_is_down_put_back_or_lost() {
-    let ground = TestEnv::new();
-    let launch = ground.scheduler();
-    let data = ground.path("scheduler");
-    let copy = ground.path("copy");
+    let env = TestEnv::new();
+    let launch = env.scheduler();
+    let data = env.path("scheduler");
+    let copy = env.path("copy");
     let at = launch.addresses().scheduler;
     let scheduler = launch.start();
-    let server = ground.server(at);
+    let server = env.server(at);
     let store = server.start();
     json(at, "etcd create old");
     scheduler.stop();
@@ -219,8 +219,8 @@ fn tenants_outlive_a_scheduler_that_is_down_put_back_or_lost() {
 
 #[test]
 fn the_limit_of_operations_and_the_metrics_belong_to_one_tenant() {
-    let ground = TestEnv::new();
-    let cluster = ground.playground().start();
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
     let at = cluster.addresses().scheduler;
     json(at, "etcd create shop --max-txn-ops 200");
     json(at, "etcd create default --quota 1MiB");

@@ -22,8 +22,8 @@ mod outcomes;
 const BY_HAND: &str =
     "[scheduler]\nleader-schedule-limit = 0\ngc-life-time-ms = 0\n\n[gc]\npoll-interval-ms = 100\n";
 
-fn launch(ground: &TestEnv, config: &str) -> Launcher {
-    ground.replicated_playground().flag("--config", ground.write_file("gc.toml", config))
+fn launch(env: &TestEnv, config: &str) -> Launcher {
+    env.replicated_playground().flag("--config", env.write_file("gc.toml", config))
 }
 
 /// Runs `skerry ctl gc` with these arguments.
@@ -173,8 +173,8 @@ impl ByHand {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_versions_vanish_and_reads_below_the_safe_point_are_refused() {
-    let ground = TestEnv::new();
-    let process = launch(&ground, BY_HAND).start();
+    let env = TestEnv::new();
+    let process = launch(&env, BY_HAND).start();
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;
     put(&client, "k", Some("one")).await;
@@ -222,8 +222,8 @@ async fn old_versions_vanish_and_reads_below_the_safe_point_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_dead_clients_have_left_is_ended_wherever_their_primary_keys_are() {
-    let ground = TestEnv::new();
-    let process = launch(&ground, BY_HAND).start();
+    let env = TestEnv::new();
+    let process = launch(&env, BY_HAND).start();
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;
     split_at_keys(address, &["m"]).await.expect("two regions");
@@ -279,8 +279,8 @@ async fn what_dead_clients_have_left_is_ended_wherever_their_primary_keys_are() 
 /// Scans drop a list of secondary keys this long. Without it, the second transaction would seem to have all its locks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_async_commit_is_resolved_by_all_of_its_secondary_keys() {
-    let ground = TestEnv::new();
-    let process = launch(&ground, BY_HAND).start();
+    let env = TestEnv::new();
+    let process = launch(&env, BY_HAND).start();
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;
     split_at_keys(address, &["m"]).await.expect("two regions");
@@ -306,8 +306,8 @@ async fn a_large_async_commit_is_resolved_by_all_of_its_secondary_keys() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_that_needs_old_versions_keeps_them() {
-    let ground = TestEnv::new();
-    let process = launch(&ground, BY_HAND).start();
+    let env = TestEnv::new();
+    let process = launch(&env, BY_HAND).start();
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;
     put(&client, "k", Some("one")).await;
@@ -346,10 +346,10 @@ async fn a_service_that_needs_old_versions_keeps_them() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
     const KEYS: usize = 1_000;
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let config = "[scheduler]\nleader-schedule-limit = 0\ngc-life-time-ms = 0\n\n\
                   [gc]\npoll-interval-ms = 100\nio-bytes-per-second = \"80KiB\"\n";
-    let launch = launch(&ground, config);
+    let launch = launch(&env, config);
     let process = launch.start();
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;

@@ -42,19 +42,19 @@ struct Cluster {
     left: ByHand,
     right: ByHand,
     process: Process,
-    _ground: TestEnv,
+    _env: TestEnv,
 }
 
 impl Cluster {
     async fn start() -> Cluster {
-        let ground = TestEnv::new();
-        let process = launch(&ground, BY_HAND).start();
+        let env = TestEnv::new();
+        let process = launch(&env, BY_HAND).start();
         let address = process.addresses().scheduler;
         let client = transactions(&process).await;
         split_at_keys(address, &["m"]).await.expect("two regions");
         let left = leader(address, "a").await;
         let right = leader(address, "z").await;
-        Cluster { client, left, right, process, _ground: ground }
+        Cluster { client, left, right, process, _env: env }
     }
 
     /// Leaves async commits. Returns the primary key and start timestamp of each, and whether it has committed.

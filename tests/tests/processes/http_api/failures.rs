@@ -15,11 +15,11 @@ const ACCOUNTS: usize = 6;
 
 #[tokio::test]
 async fn the_status_tells_not_done_from_unknown() {
-    let ground = TestEnv::new();
-    let scheduler = ground.scheduler().start();
+    let env = TestEnv::new();
+    let scheduler = env.scheduler().start();
     let mut http = HttpConnection::open_plaintext(scheduler.addresses().scheduler).await;
     http.expect_status(503, "PUT /kv/raw/early?timeout=1", "").await;
-    let launch = ground.server(scheduler.addresses().scheduler);
+    let launch = env.server(scheduler.addresses().scheduler);
     let store = launch.start();
     // Returns the key of the first put that gets `status`.
     let mut number = 0;

@@ -37,8 +37,8 @@ async fn pages(http: &mut HttpConnection, target: &str) -> Value {
 
 #[tokio::test]
 async fn any_bytes_are_keys_and_values_that_other_clients_see() {
-    let ground = TestEnv::new();
-    let cluster = ground.playground().start();
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
     let (mut http, client) = connect(&cluster).await;
     let all: Vec<_> = (0..=255).collect();
     let keys: [(&str, &[u8]); 6] = [
@@ -90,8 +90,8 @@ async fn any_bytes_are_keys_and_values_that_other_clients_see() {
 
 #[tokio::test]
 async fn scans_are_paged_by_count_and_by_size_across_regions() {
-    let ground = TestEnv::new();
-    let cluster = ground.playground().start();
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
     let (mut http, _) = connect(&cluster).await;
     for (mode, boundary) in [("raw", "b1"), ("txn", "b2")] {
         for key in ["", "a", "b1", "b2", "b3", "c"] {
@@ -136,8 +136,8 @@ async fn scans_are_paged_by_count_and_by_size_across_regions() {
 
 #[tokio::test]
 async fn preconditions_decide_and_raw_keys_expire() {
-    let ground = TestEnv::new();
-    let cluster = ground.playground().start();
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
     let (mut http, _) = connect(&cluster).await;
     for mode in ["raw", "txn"] {
         let value = vec![1; 20_000];
@@ -177,8 +177,8 @@ async fn preconditions_decide_and_raw_keys_expire() {
 
 #[tokio::test]
 async fn one_swap_wins_and_none_overwrites_a_plain_put() {
-    let ground = TestEnv::new();
-    let cluster = ground.playground().start();
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
     let mut callers =
         join_all((0..4).map(|_| HttpConnection::open_plaintext(cluster.addresses().scheduler)))
             .await;
@@ -202,8 +202,8 @@ async fn one_swap_wins_and_none_overwrites_a_plain_put() {
 
 #[tokio::test]
 async fn a_transaction_conflicts_on_keys_that_it_only_reads() {
-    let ground = TestEnv::new();
-    let cluster = ground.playground().start();
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
     let (mut http, client) = connect(&cluster).await;
     let mut other = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
     // Write skew: each writes its own key and reads the other's, so only one may find that missing.
@@ -241,8 +241,8 @@ async fn a_transaction_conflicts_on_keys_that_it_only_reads() {
 
 #[tokio::test]
 async fn a_write_outlives_its_caller_but_half_a_body_writes_nothing() {
-    let ground = TestEnv::new();
-    let cluster = ground.playground().start();
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
     let (mut http, client) = connect(&cluster).await;
     let vanish = async |head| {
         let mut caller = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
@@ -264,9 +264,9 @@ async fn a_write_outlives_its_caller_but_half_a_body_writes_nothing() {
 
 #[tokio::test]
 async fn the_smallest_memory_budget_holds_seven_of_the_largest_bodies() {
-    let ground = TestEnv::new();
-    let file = ground.write_file("small.toml", "storage.memory-usage-limit = '512MiB'");
-    let cluster = ground.playground().flag("--config", file).start();
+    let env = TestEnv::new();
+    let file = env.write_file("small.toml", "storage.memory-usage-limit = '512MiB'");
+    let cluster = env.playground().flag("--config", file).start();
     let announce = async || {
         let mut http = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
         http.send("PUT /kv/raw/k\nContent-Length: 4194304\nExpect: 100-continue", b"")
@@ -289,8 +289,8 @@ async fn the_smallest_memory_budget_holds_seven_of_the_largest_bodies() {
 
 #[tokio::test]
 async fn keyspaces_are_chosen_by_name_while_they_are_enabled() {
-    let ground = TestEnv::new();
-    let cluster = ground.playground().flag("--api-version", "2").start();
+    let env = TestEnv::new();
+    let cluster = env.playground().flag("--api-version", "2").start();
     let (mut http, client) = connect(&cluster).await;
     let admin = |method, path: &str, body| {
         let path = format!("/pd/api/v2/keyspaces{path}");
@@ -324,8 +324,8 @@ async fn keyspaces_are_chosen_by_name_while_they_are_enabled() {
 
 #[tokio::test]
 async fn browsers_run_no_value_and_foreign_sites_reach_none() {
-    let ground = TestEnv::new();
-    let cluster = ground.playground().start();
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
     let ask = async |status, head: &str, body| {
         HttpConnection::open_plaintext(cluster.addresses().scheduler)
             .await
@@ -361,8 +361,8 @@ async fn browsers_run_no_value_and_foreign_sites_reach_none() {
 
 #[tokio::test]
 async fn bad_input_gets_a_4xx_with_one_sentence() {
-    let ground = TestEnv::new();
-    let cluster = ground.playground().start();
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
     let gets = |count| json!({"then": vec![json!({"op": "get", "key": ""}); count]}).to_string();
     let huge = "x".repeat(4 * MIB + 1);
     let post = "POST /kv/txn";

@@ -98,11 +98,10 @@ fn copies_a_line_by_keyboard_that_works(page: &mut Page) {
 
 #[test]
 fn another_site_in_the_browser_gets_nothing() {
-    let ground = TestEnv::new();
-    let Some(mut browser) = browser(&ground) else { return };
-    let config =
-        ground.write_file("hosts.toml", "[scheduler]\nallowed-hosts = [\"skerry.test\"]\n");
-    let playground = ground.playground().flag("--config", config).start();
+    let env = TestEnv::new();
+    let Some(mut browser) = browser(&env) else { return };
+    let config = env.write_file("hosts.toml", "[scheduler]\nallowed-hosts = [\"skerry.test\"]\n");
+    let playground = env.playground().flag("--config", config).start();
     let scheduler = playground.addresses().scheduler;
     let port = scheduler.port();
 
@@ -128,11 +127,11 @@ fn another_site_in_the_browser_gets_nothing() {
 
 #[test]
 fn top_follows_the_cluster_in_a_terminal_and_restores_it() {
-    let ground = TestEnv::new();
-    let playground = ground.playground().start();
+    let env = TestEnv::new();
+    let playground = env.playground().start();
     let scheduler = playground.addresses().scheduler;
     let words = ["ctl", "--scheduler-addr", &scheduler.to_string(), "top"];
-    let mut terminal = Terminal::run(&words, 100, 30, &ground.path(""));
+    let mut terminal = Terminal::run(&words, 100, 30, &env.path(""));
     // Only changed cells are drawn, so each awaited line differs in colour from the one before.
     ctl(scheduler, "config set max-replicas 1").assert_success();
     terminal.wait_for_output("All is well");

@@ -31,8 +31,8 @@ struct Page {
     scheduler: SocketAddr,
 }
 
-fn browser(ground: &TestEnv) -> Option<Browser> {
-    Browser::start(ground).inspect_err(|reason| report_skipped("the page", reason)).ok()
+fn browser(env: &TestEnv) -> Option<Browser> {
+    Browser::start(env).inspect_err(|reason| report_skipped("the page", reason)).ok()
 }
 
 impl Page {

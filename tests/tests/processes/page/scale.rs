@@ -138,10 +138,9 @@ fn one_of_very_many_regions_can_be_reached() {
     let wanted = number_from_environment("REGIONS");
     // More than fit into one response.
     let count = wanted.unwrap_or(12_000);
-    let ground = TestEnv::new();
-    let Some(browser) = browser(&ground) else { return };
-    let process =
-        ground.scheduler().flag("--config", ground.write_file("still.toml", STILL)).start();
+    let env = TestEnv::new();
+    let Some(browser) = browser(&env) else { return };
+    let process = env.scheduler().flag("--config", env.write_file("still.toml", STILL)).start();
     let address = process.addresses().scheduler;
     tokio::runtime::Runtime::new().expect("a runtime").block_on(populate(address, count));
     let mut page = Page::open(browser, address);

@@ -9,18 +9,18 @@ use skerry_tests::report_skipped;
 
 use super::{Page, browser};
 
-fn cluster(ground: &TestEnv) -> Process {
-    let certs = ground.path("certs");
+fn cluster(env: &TestEnv) -> Process {
+    let certs = env.path("certs");
     Launcher::new("cert").arg("create").flag("--dir", &certs).run_to_end().assert_success();
-    ground.playground().flag("--certs", certs).start()
+    env.playground().flag("--certs", certs).start()
 }
 
 /// `ctl page` with only this role's certificate. The first scheduler in its list is dead.
-pub(super) fn ctl_page(ground: &TestEnv, cluster: &Process, role: &str) -> Launcher {
-    let folder = ground.path(&format!("{role}'s clés"));
+pub(super) fn ctl_page(env: &TestEnv, cluster: &Process, role: &str) -> Launcher {
+    let folder = env.path(&format!("{role}'s clés"));
     std::fs::create_dir(&folder).expect("the directory is ours");
     for name in ["ca.crt".to_string(), format!("{role}.crt"), format!("{role}.key")] {
-        std::fs::copy(ground.path("certs").join(&name), folder.join(name)).expect("it was made");
+        std::fs::copy(env.path("certs").join(&name), folder.join(name)).expect("it was made");
     }
     let schedulers = format!("127.0.0.1:1,{}", cluster.addresses().scheduler);
     Launcher::new("ctl").arg("page").flag("--scheduler-addr", schedulers).flag("--certs", folder)
@@ -31,8 +31,8 @@ pub(super) fn url(proxy: &Process) -> &str {
 }
 
 #[track_caller]
-fn shell(ground: &TestEnv, script: &str) -> String {
-    let ran = Command::new("sh").args(["-ec", script]).current_dir(ground.path("")).output();
+fn shell(env: &TestEnv, script: &str) -> String {
+    let ran = Command::new("sh").args(["-ec", script]).current_dir(env.path("")).output();
     let ran = ran.expect("every system has sh");
     assert!(ran.status.success(), "{script}: {ran:?}");
     String::from_utf8_lossy(&ran.stdout).into_owned()
@@ -40,17 +40,13 @@ fn shell(ground: &TestEnv, script: &str) -> String {
 
 #[test]
 fn a_browser_without_a_certificate_sees_the_page_through_ctl() {
-    let ground = TestEnv::new();
-    let Some(browser) = browser(&ground) else { return };
-    let cluster = cluster(&ground);
-    let [admin, metrics] =
-        ["admin", "metrics"].map(|role| ctl_page(&ground, &cluster, role).start());
+    let env = TestEnv::new();
+    let Some(browser) = browser(&env) else { return };
+    let cluster = cluster(&env);
+    let [admin, metrics] = ["admin", "metrics"].map(|role| ctl_page(&env, &cluster, role).start());
     let mut page = Page::open_at(browser, url(&admin), cluster.addresses().scheduler);
     let line = page.browser.evaluate("read.texts('#balancers .command code')[0]");
-    shell(
-        &ground,
-        &line.as_str().expect("a line").replacen("skerry", &format!("{:?}", binary()), 1),
-    );
+    shell(&env, &line.as_str().expect("a line").replacen("skerry", &format!("{:?}", binary()), 1));
     page.until_says("#balancers", "paused for");
     page.browser.evaluate("read.choose('span', 'day')");
     page.until_says("#activity", "The first point takes 5 min");
@@ -65,10 +61,10 @@ fn a_browser_without_a_certificate_sees_the_page_through_ctl() {
 
 #[test]
 fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
-    let ground = TestEnv::new();
-    let cluster = cluster(&ground);
-    ctl_page(&ground, &cluster, "client").run_to_end().assert_failed(&["metrics"]);
-    let launch = ctl_page(&ground, &cluster, "admin");
+    let env = TestEnv::new();
+    let cluster = cluster(&env);
+    ctl_page(&env, &cluster, "client").run_to_end().assert_failed(&["metrics"]);
+    let launch = ctl_page(&env, &cluster, "admin");
     let proxy = launch.start();
     let other = launch.start();
     let [own, others] = [&proxy, &other].map(|process| url(process).split('/').collect::<Vec<_>>());
@@ -116,14 +112,14 @@ fn the_documented_line_makes_a_p12_that_opens_the_page() {
     if ["openssl", "curl"].iter().any(|tool| Command::new(tool).arg("--help").output().is_err()) {
         return report_skipped("the .p12 file", "openssl or curl is not installed");
     }
-    let ground = TestEnv::new();
-    let cluster = cluster(&ground);
+    let env = TestEnv::new();
+    let cluster = cluster(&env);
     let text = include_str!("../../../../docs/operate/web_ui.md");
     let line = text.lines().find(|line| line.starts_with("    openssl ")).expect("it is there");
-    shell(&ground, &format!("{line} -passout pass:typed"));
+    shell(&env, &format!("{line} -passout pass:typed"));
     let curl =
         "curl -sSf --noproxy '*' --cacert certs/ca.crt --cert-type P12 --cert skerry.p12:typed";
     let overview =
-        shell(&ground, &format!("{curl} https://{}/page/overview", cluster.addresses().scheduler));
+        shell(&env, &format!("{curl} https://{}/page/overview", cluster.addresses().scheduler));
     assert!(overview.contains("machines"), "{overview}");
 }

@@ -32,7 +32,7 @@ const ISOLATED_STORE: u64 = 3;
 
 /// One shell, in which the tour's background jobs live. Dropping it kills them.
 struct Reader<'a> {
-    ground: &'a TestEnv,
+    env: &'a TestEnv,
     shell: Child,
     scheduler: SocketAddr,
     /// The blocks of commands that are still to be typed.
@@ -40,9 +40,9 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn new(ground: &'a TestEnv) -> Reader<'a> {
+    fn new(env: &'a TestEnv) -> Reader<'a> {
         let scheduler = SocketAddr::from(([127, 0, 0, 1], free_port()));
-        let config = format!("--config '{}'", ground.write_file("quick.toml", QUICK).display());
+        let config = format!("--config '{}'", env.write_file("quick.toml", QUICK).display());
         let store = free_ports(4);
         let status = free_ports(4);
         let program = binary();
@@ -53,13 +53,13 @@ impl<'a> Reader<'a> {
              esac\nexec '{}' \"$@\"\n",
             program.display()
         );
-        std::fs::create_dir_all(ground.path("target/debug")).expect("a directory can be made");
-        let stand_in = ground.write_file("target/debug/skerry", &stand_in);
+        std::fs::create_dir_all(env.path("target/debug")).expect("a directory can be made");
+        let stand_in = env.write_file("target/debug/skerry", &stand_in);
         std::fs::set_permissions(stand_in, PermissionsExt::from_mode(0o755)).expect("it is ours");
         let shell = Command::new("bash")
-            .current_dir(ground.path(""))
+            .current_dir(env.path(""))
             .env("SKERRY_SCHEDULER_ADDR", scheduler.to_string())
-            .env("TMPDIR", ground.path(""))
+            .env("TMPDIR", env.path(""))
             .stdin(Stdio::piped())
             .process_group(0)
             .spawn()
@@ -71,7 +71,7 @@ impl<'a> Reader<'a> {
         let blocks = text
             .split("\n\n")
             .filter(|block| block.starts_with("    ") || block.starts_with("```text"));
-        Reader { ground, shell, scheduler, blocks: blocks.map(String::from).collect() }
+        Reader { env, shell, scheduler, blocks: blocks.map(String::from).collect() }
     }
 
     /// Types the next block into the Skerry shell that it names, and checks the output that it shows.
@@ -107,7 +107,7 @@ impl<'a> Reader<'a> {
     fn types(&mut self, words: &str) -> String {
         let block = self.blocks.pop_front().expect("the tour has another block");
         assert!(block.contains(words), "the next block is not about {words}:\n{block}");
-        let [output, status] = ["output", "status"].map(|name| self.ground.path(name));
+        let [output, status] = ["output", "status"].map(|name| self.env.path(name));
         let input = self.shell.stdin.as_mut().expect("it is piped");
         let mut printed = String::new();
         for line in block.lines() {
@@ -167,9 +167,9 @@ impl Page {
 
 #[test]
 fn each_step_of_the_tour_shows_on_the_page() {
-    let ground = TestEnv::new();
-    let Some(browser) = browser(&ground) else { return };
-    let mut reader = Reader::new(&ground);
+    let env = TestEnv::new();
+    let Some(browser) = browser(&env) else { return };
+    let mut reader = Reader::new(&env);
     reader.types("playground");
     let mut page = Page::open(browser, reader.scheduler);
     page.until_says("#verdict", "All is well");
@@ -188,7 +188,7 @@ fn each_step_of_the_tour_shows_on_the_page() {
     isolate(&mut reader, &mut page);
     collect_garbage(&mut reader, &mut page);
     remove_store(&mut page);
-    crate::boundaries::assert_clients_scan(&ground, reader.scheduler);
+    crate::boundaries::assert_clients_scan(&env, reader.scheduler);
 
     assert!(reader.types("ctl top").contains("store  address"));
     reader.types("kill");
@@ -212,7 +212,7 @@ fn split(reader: &mut Reader<'_>, page: &mut Page) {
 
 fn conflict(reader: &mut Reader<'_>) -> [Terminal; 2] {
     reader.types("skerry shell");
-    let open = || open_shell(reader.ground, reader.scheduler);
+    let open = || open_shell(reader.env, reader.scheduler);
     let mut shells = [open(), open()];
 
     // The first shell writes, the second commits, and the first fails.

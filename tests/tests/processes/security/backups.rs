@@ -16,11 +16,11 @@ fn node_requests(log: &str) -> Vec<&str> {
 
 #[test]
 fn a_continuous_backup_uses_one_connection_and_only_its_changes_are_audited() {
-    let ground = TestEnv::new();
-    let certs = Certs::create(&ground, "certs");
-    let process = certs.secure(ground.playground(), "[log]\nlevel = 'info'\n").start();
+    let env = TestEnv::new();
+    let certs = Certs::create(&env, "certs");
+    let process = certs.secure(env.playground(), "[log]\nlevel = 'info'\n").start();
     let scheduler = process.addresses().scheduler;
-    let location = ground.path("backups");
+    let location = env.path("backups");
     certs.ctl(scheduler, "etcd create shop").assert_success();
     certs.ctl(scheduler, &format!("backup every 1h {} --log", location.display())).assert_success();
 

@@ -158,15 +158,15 @@ const RELOADS: &str = "skerry_certificate_reloads_total{result=\"ok\"}";
 
 #[test]
 fn earlier_hosts_stay_in_the_certificate_and_a_node_refuses_one_without_its_own() {
-    let ground = TestEnv::new();
-    let certs = Certs::create(&ground, "certs");
+    let env = TestEnv::new();
+    let certs = Certs::create(&env, "certs");
     let create = |words: &str| {
         let launch = Launcher::new("cert").arg("create").flag("--dir", certs.folder.path());
         words.split(' ').fold(launch, Launcher::arg).run_to_end().stdout
     };
     create("127.0.0.2 db1");
     assert!(create("db4").contains("127.0.0.2, db1, db4."));
-    let launch = ground.scheduler();
+    let launch = env.scheduler();
     let address = format!("127.0.0.2:{}", launch.addresses().scheduler.port());
     let launch = certs.secure(launch, QUICK).flag("--addr", &address);
     let scheduler = launch.start();
@@ -185,8 +185,8 @@ fn earlier_hosts_stay_in_the_certificate_and_a_node_refuses_one_without_its_own(
 
 #[test]
 fn a_machine_is_revoked_alone_and_with_its_earlier_keys() {
-    let ground = TestEnv::new();
-    let folder = CertDirectory::new(&ground.path("certs"));
+    let env = TestEnv::new();
+    let folder = CertDirectory::new(&env.path("certs"));
     let cert = || Launcher::new("cert").flag("--dir", folder.path());
     let create =
         |hosts: &str| hosts.split(' ').fold(cert().arg("create"), Launcher::arg).run_to_end();
@@ -203,10 +203,7 @@ fn a_machine_is_revoked_alone_and_with_its_earlier_keys() {
 
     // A server checks its own certificate as it checks those of others.
     let server = |certs: &CertDirectory, host: &str| {
-        ground
-            .scheduler()
-            .flag("--certs", certs.path())
-            .flag("--advertise-addr", format!("{host}:1"))
+        env.scheduler().flag("--certs", certs.path()).flag("--advertise-addr", format!("{host}:1"))
     };
     server(&db2, "db2").run_to_end().assert_refused(&["revoked"]);
     for (bytes, path) in stolen {
@@ -225,13 +222,13 @@ fn a_machine_is_revoked_alone_and_with_its_earlier_keys() {
 
 #[test]
 fn a_revoked_machine_logs_why_it_is_cut_off_and_is_not_renewed() {
-    let ground = TestEnv::new();
-    let certs = Certs::create(&ground, "certs");
+    let env = TestEnv::new();
+    let certs = Certs::create(&env, "certs");
     let create = || Launcher::new("cert").arg("create").flag("--dir", certs.folder.path());
     create().arg("db4").run_to_end().assert_success();
-    let scheduler = certs.secure(ground.scheduler(), QUICK).start();
+    let scheduler = certs.secure(env.scheduler(), QUICK).start();
     let own = certs.folder.machine("db4");
-    let store = ground.server(scheduler.addresses().scheduler).flag("--certs", own.path()).start();
+    let store = env.server(scheduler.addresses().scheduler).flag("--certs", own.path()).start();
     certs.authority.revoke(&own.cert("node")).expect("a new list");
     let says_why =
         |line: &str| line.contains("refuses this node's") && line.contains("it is revoked");

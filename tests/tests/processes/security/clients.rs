@@ -10,11 +10,8 @@ use tikv_client::{Config, RawClient, TransactionClient};
 
 use super::*;
 
-fn playground(ground: &TestEnv) -> (Process, CertDirectory) {
-    (
-        ground.replicated_playground().arg("--tls").start(),
-        CertDirectory::new(&ground.path("data/certs")),
-    )
+fn playground(env: &TestEnv) -> (Process, CertDirectory) {
+    (env.replicated_playground().arg("--tls").start(), CertDirectory::new(&env.path("data/certs")))
 }
 
 #[track_caller]
@@ -28,8 +25,8 @@ fn output(command: &mut Command) -> String {
 
 #[test]
 fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
-    let ground = TestEnv::new();
-    let (mut process, folder) = playground(&ground);
+    let env = TestEnv::new();
+    let (mut process, folder) = playground(&env);
     let shell = |line: &str| output(Command::new("sh").args(["-c", line]));
     assert!(process.ready_line().contains("status https://"));
     shell(&process.next_line());
@@ -76,15 +73,15 @@ fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
 
 #[test]
 fn a_benchmark_starts_its_own_servers_with_tls() {
-    let _ground = TestEnv::new();
+    let _env = TestEnv::new();
     let words = "bench put --tls --separate --operations 100 --keys 100".split(' ');
     output(Command::new(binary()).args(words));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_rust_client_needs_only_the_role_client() {
-    let ground = TestEnv::new();
-    let (process, folder) = playground(&ground);
+    let env = TestEnv::new();
+    let (process, folder) = playground(&env);
     let config = Config::default().with_timeout(WAIT_TIMEOUT);
     let config = config.with_security(folder.ca(), folder.cert("client"), folder.key("client"));
     let endpoints = vec![process.addresses().scheduler.to_string()];
@@ -104,8 +101,8 @@ fn the_go_client_needs_an_admin_only_to_collect_garbage() {
         Ok(program) => program,
         Err(reason) => return report_skipped("the Go client", &reason),
     };
-    let ground = TestEnv::new();
-    let (process, folder) = playground(&ground);
+    let env = TestEnv::new();
+    let (process, folder) = playground(&env);
     let files = [
         ("CA_PATH", folder.ca()),
         ("CERT_PATH", folder.cert("client")),
@@ -128,9 +125,9 @@ fn python_reads_pages_through_tls_and_its_client_works_while_plain_is_allowed() 
         Ok(interpreter) => interpreter,
         Err(reason) => return report_skipped("the Python client", &reason),
     };
-    let ground = TestEnv::new();
-    let certs = Certs::create(&ground, "certs");
-    let process = certs.secure(ground.playground(), "[security]\nmode = 'prefer'\n").start();
+    let env = TestEnv::new();
+    let certs = Certs::create(&env, "certs");
+    let process = certs.secure(env.playground(), "[security]\nmode = 'prefer'\n").start();
     let scheduler = process.addresses().scheduler;
     let script = format!(
         "import os, ssl, urllib.request, tikv_client\n\

@@ -35,8 +35,8 @@ fn assert_has(text: &str, all: &[&str]) {
     }
 }
 
-fn plant(certs: &Certs, at: SocketAddr, ground: &TestEnv) {
-    let place = ground.path("canary-place");
+fn plant(certs: &Certs, at: SocketAddr, env: &TestEnv) {
+    let place = env.path("canary-place");
     let schedule = format!("backup every 1s {}", place.display());
     for words in ["raw put canary-key canary-value", "txn put canary-key canary-value", &schedule] {
         certs.ctl(at, words).assert_success();
@@ -59,17 +59,17 @@ fn plant(certs: &Certs, at: SocketAddr, ground: &TestEnv) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_archive_for_a_bug_report_has_no_canary() {
     for redact in ["true", "'marker'", "false"] {
-        let ground = TestEnv::new();
-        let certs = Certs::create(&ground, "certs");
+        let env = TestEnv::new();
+        let certs = Certs::create(&env, "certs");
         let config = format!(
             "log = {{ level = 'debug', redact = {redact} }}\nserver.slow-request-ms = 1\n\
              [security]\nmode = 'prefer'\nlimited-clients = [{{ name = 'a', start = 'canary' }}]\n"
         );
-        let launch = certs.secure(ground.playground(), &config);
+        let launch = certs.secure(env.playground(), &config);
         let process = launch.environment([("AWS_SECRET_ACCESS_KEY", "canary")]).start();
         let at = process.addresses().scheduler;
-        let file = ground.path("report.tgz").display().to_string();
-        plant(&certs, at, &ground);
+        let file = env.path("report.tgz").display().to_string();
+        plant(&certs, at, &env);
         certs.ctl(at, "config set block-cache-size 77MiB").assert_success();
         for (port, path) in [
             (at, "/diagnostics/canary"),
@@ -113,7 +113,7 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
 #[test]
 fn an_archive_has_what_is_left_of_a_cluster() {
     let cluster = Cluster::builder().separate_processes(3, 2).start();
-    let ground = cluster.env();
+    let env = cluster.env();
     let at = cluster.address();
     let [store, dead] = [cluster.store(0), cluster.store(1)];
     let status = store.addresses().status;
@@ -125,7 +125,7 @@ fn an_archive_has_what_is_left_of_a_cluster() {
         process.kill();
     }
     let folder = |kind, address: SocketAddr| format!("{kind}-127.0.0.1-{}", address.port());
-    let [first, second] = ["1.tgz", "2.tgz"].map(|name| ground.path(name).display().to_string());
+    let [first, second] = ["1.tgz", "2.tgz"].map(|name| env.path(name).display().to_string());
     let said = ctl(at, &format!("diagnose {first}")).stdout;
     assert_has(
         &said,
@@ -145,14 +145,12 @@ fn an_archive_has_what_is_left_of_a_cluster() {
 
 #[test]
 fn a_dead_store_that_showed_keys_may_have_left_them_in_the_texts_of_others() {
-    let ground = TestEnv::new();
-    let scheduler = ground.scheduler().start();
+    let env = TestEnv::new();
+    let scheduler = env.scheduler().start();
     let at = scheduler.addresses().scheduler;
-    let file = ground.path("1.tgz").display().to_string();
-    let store = ground
-        .server(at)
-        .flag("--config", ground.write_file("store.toml", "log.redact = false"))
-        .start();
+    let file = env.path("1.tgz").display().to_string();
+    let store =
+        env.server(at).flag("--config", env.write_file("store.toml", "log.redact = false")).start();
     until("it has reported", || (ctl(at, "config get log.redact").stdout == "false").then_some(()));
     store.kill();
     assert_has(&ctl(at, &format!("diagnose {file}")).stdout, &["Messages are left out"]);

@@ -33,13 +33,13 @@ async fn idle_connections_and_half_handshakes_are_bounded_and_harm_no_other_clie
     if skerry_server::node::limits::raise_open_files_limit() < (2 * limit).max(4_096) {
         return skerry_tests::report_skipped("floods of connections", "too few files may be open");
     }
-    let ground = TestEnv::new();
-    let certs = Certs::create(&ground, "certs");
+    let env = TestEnv::new();
+    let certs = Certs::create(&env, "certs");
     let config = format!(
         "[server]\nkeepalive-interval-seconds = 600\n[security]\nhandshake-timeout-ms = 600000\n\
          connections-max = {limit}\nconnections-per-address-max = {limit}\n"
     );
-    let process = certs.secure(ground.playground(), &config).start();
+    let process = certs.secure(env.playground(), &config).start();
     let skerry_tests::process::Addresses { scheduler, store, status } = process.addresses();
     let client = certs.dialer("client");
     let node = certs.dialer("node");

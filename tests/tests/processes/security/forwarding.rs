@@ -23,16 +23,16 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start(ground: &TestEnv) -> Cluster {
-        let certs = Certs::create(ground, "certs");
+    async fn start(env: &TestEnv) -> Cluster {
+        let certs = Certs::create(env, "certs");
         certs.authority.issue("shop", &CertSubject::client("shop", 1)).expect("a certificate");
         let config = "server = { request-size-max = '9MiB', requests-in-flight-size-max = '16MiB' }\n\
             scheduler = { leader-schedule-limit = 0, region-schedule-limit = 0, replica-schedule-limit = 0 }\n\
             security = { reload-interval-ms = 100, limited-clients = [{ name = 'shop', start = 's', end = 't' }] }";
-        let scheduler = certs.secure(ground.scheduler(), config).start();
+        let scheduler = certs.secure(env.scheduler(), config).start();
         let at = scheduler.addresses().scheduler;
         let [target, proxy] =
-            ["a", "b"].map(|name| certs.secure(ground.named_server(at, name), config).start());
+            ["a", "b"].map(|name| certs.secure(env.named_server(at, name), config).start());
         let client = SchedulerClient::connect_with(&[at.to_string()], certs.dialer("admin")).await;
         let client = client.expect("a scheduler");
         let context = until_async("the first region is split", async || {
@@ -84,8 +84,8 @@ fn assert_fails<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, words
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_are_forwarded_once_and_only_to_stores() {
-    let ground = TestEnv::new();
-    let cluster = Cluster::start(&ground).await;
+    let env = TestEnv::new();
+    let cluster = Cluster::start(&env).await;
     let mut client = cluster.client("client");
     let put = || cluster.put("k", 1);
     let here = client.raw_put(to("", put())).await.expect("a response").into_inner();
@@ -122,8 +122,8 @@ async fn calls_are_forwarded_once_and_only_to_stores() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forwarded_call_has_the_rights_of_its_client_until_that_is_revoked() {
-    let ground = TestEnv::new();
-    let cluster = Cluster::start(&ground).await;
+    let env = TestEnv::new();
+    let cluster = Cluster::start(&env).await;
     let mut shop = cluster.client("shop");
     let put = |key| cluster.forwarded(cluster.put(key, 1));
     assert_eq!(shop.raw_put(put("s")).await.expect("a put").into_inner(), Default::default());
@@ -157,8 +157,8 @@ async fn a_forwarded_call_has_the_rights_of_its_client_until_that_is_revoked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwarding_keeps_to_the_limits_and_ends_with_the_store() {
-    let ground = TestEnv::new();
-    let cluster = Cluster::start(&ground).await;
+    let env = TestEnv::new();
+    let cluster = Cluster::start(&env).await;
     let mut large = cluster.stream("client", cluster.put("k", 10 << 20)).await;
     assert_fails(large.message().await, Code::OutOfRange, "request-size-max");
 

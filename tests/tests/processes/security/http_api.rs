@@ -10,22 +10,22 @@ use super::roles::issue;
 use super::*;
 
 /// Starts a cluster in which the limited clients `a` and `b` may use the keys below `a/`.
-fn start(ground: &TestEnv, mode: &str) -> (Certs, Process) {
-    let certs = Certs::create(ground, "certs");
+fn start(env: &TestEnv, mode: &str) -> (Certs, Process) {
+    let certs = Certs::create(env, "certs");
     let config = format!(
         "server.store-heartbeat-interval-ms = 300\n[security]\nmode = '{mode}'\nwrite-timeout-ms = 600000\n\
          limited-clients = [{{ name = 'a', start = 'a/', end = 'a0' }}, {{ name = 'b', start = 'a/', end = 'c' }}]"
     );
     drop(["a", "b"].map(|name| issue(&certs, name)));
-    let process = certs.secure(ground.playground(), &config).start();
+    let process = certs.secure(env.playground(), &config).start();
     (certs, process)
 }
 
 #[tokio::test]
 async fn roles_ranges_and_quotas_hold_over_http() {
     for mode in ["require", "accept"] {
-        let ground = TestEnv::new();
-        let (certs, process) = start(&ground, mode);
+        let env = TestEnv::new();
+        let (certs, process) = start(&env, mode);
         let scheduler = process.addresses().scheduler;
         let open = async |name| HttpConnection::open(&certs.dialer(name), scheduler).await.unwrap();
         let mut a = open("a").await;
@@ -70,8 +70,8 @@ async fn roles_ranges_and_quotas_hold_over_http() {
 
 #[tokio::test]
 async fn a_caller_that_neither_sends_nor_reads_holds_up_no_other_and_no_timestamp() {
-    let ground = TestEnv::new();
-    let (certs, process) = start(&ground, "require");
+    let env = TestEnv::new();
+    let (certs, process) = start(&env, "require");
     let scheduler = process.addresses().scheduler;
     let open = async |name| HttpConnection::open(&certs.dialer(name), scheduler).await.unwrap();
     let value = vec![0; 4 << 20];
@@ -113,8 +113,8 @@ async fn a_caller_that_neither_sends_nor_reads_holds_up_no_other_and_no_timestam
 
 #[tokio::test]
 async fn a_limited_certificate_inspects_only_its_own_keys() {
-    let ground = TestEnv::new();
-    let (certs, process) = start(&ground, "require");
+    let env = TestEnv::new();
+    let (certs, process) = start(&env, "require");
     let scheduler = process.addresses().scheduler;
     let open = async |name| HttpConnection::open(&certs.dialer(name), scheduler).await.unwrap();
     let mut a = open("a").await;

@@ -31,7 +31,7 @@ struct Cluster {
     unlimited: Caller,
     client: Client,
     _process: Process,
-    _ground: TestEnv,
+    _env: TestEnv,
 }
 
 #[derive(Clone)]
@@ -42,13 +42,13 @@ struct Caller {
 
 impl Cluster {
     async fn start(limits: &str) -> Cluster {
-        let ground = TestEnv::new();
-        let certs = Certs::create(&ground, "certs");
+        let env = TestEnv::new();
+        let certs = Certs::create(&env, "certs");
         let dialers = [issue(&certs, "a"), issue(&certs, "b"), certs.dialer("client")];
         let config = format!(
             "storage.lock-wait-ms = 50000\n[security]\nmode = 'accept'\nlimited-clients = [{limits}]"
         );
-        let process = certs.secure(ground.playground(), &config).start();
+        let process = certs.secure(env.playground(), &config).start();
         let scheduler = process.addresses().scheduler;
         let store = process.addresses().store;
         let client = connect(scheduler, certs.dialer("client")).await;
@@ -59,7 +59,7 @@ impl Cluster {
             store: TikvClient::new(channel(&dialer, store)),
             context: context.clone(),
         });
-        Cluster { a, b, unlimited, client, _process: process, _ground: ground }
+        Cluster { a, b, unlimited, client, _process: process, _env: env }
     }
 
     async fn now(&self) -> u64 {

@@ -43,18 +43,18 @@ struct Certs {
 }
 
 impl Certs {
-    fn create(ground: &TestEnv, name: &str) -> Certs {
-        let folder = CertDirectory::new(&ground.path(name));
+    fn create(env: &TestEnv, name: &str) -> Certs {
+        let folder = CertDirectory::new(&env.path(name));
         Launcher::new("cert")
             .arg("create")
             .flag("--dir", folder.path())
             .run_to_end()
             .assert_success();
-        Certs::open(ground, name)
+        Certs::open(env, name)
     }
 
-    fn open(ground: &TestEnv, name: &str) -> Certs {
-        let folder = CertDirectory::new(&ground.path(name));
+    fn open(env: &TestEnv, name: &str) -> Certs {
+        let folder = CertDirectory::new(&env.path(name));
         Certs { authority: Authority::open(&folder).expect("it was just made"), folder }
     }
 

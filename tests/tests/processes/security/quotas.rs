@@ -47,13 +47,13 @@ async fn until_stores(scheduler: SocketAddr, scope: &str, kib: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn beyond_its_quota_a_scope_reads_and_deletes_and_others_write() {
     for (version, stores, scope) in [("1", "3", "client/a"), ("2", "1", "keyspace/shop")] {
-        let ground = TestEnv::new();
-        let certs = Certs::create(&ground, "certs");
+        let env = TestEnv::new();
+        let certs = Certs::create(&env, "certs");
         let config = "server.store-heartbeat-interval-ms = 300\nscheduler.leader-schedule-limit = 0\n\
             [security]\nmode = 'accept'\n\
             limited-clients = [{ name = 'a', start = 'a/', end = 'a0' }, { name = 'b', start = 'a/', end = 'c' }]";
         let launch = certs
-            .secure(ground.replicated_playground(), config)
+            .secure(env.replicated_playground(), config)
             .flag("--api-version", version)
             .flag("--stores", stores);
         let dialers = ["a", "b"]

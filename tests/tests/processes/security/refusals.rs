@@ -74,7 +74,7 @@ fn hello_of_tls_1_1() -> Vec<u8> {
 }
 
 /// Returns each peer with the reason under which it must be counted.
-fn bad_peers(ground: &TestEnv, certs: &Certs) -> Vec<(&'static str, Peer)> {
+fn bad_peers(env: &TestEnv, certs: &Certs) -> Vec<(&'static str, Peer)> {
     let node = CertSubject::client("skerry-node", 1);
     let with = |file, subject: CertSubject| {
         certs.authority.issue(file, &subject).expect("it is issued");
@@ -83,7 +83,7 @@ fn bad_peers(ground: &TestEnv, certs: &Certs) -> Vec<(&'static str, Peer)> {
     let revoked = with("revoked", node.clone());
     let revoke = Launcher::new("cert").arg("revoke").arg(certs.folder.cert("revoked"));
     revoke.flag("--dir", certs.folder.path()).run_to_end().assert_success();
-    let other = Certs::create(ground, "other").folder;
+    let other = Certs::create(env, "other").folder;
     let foreign = Dialer::with_files(certs.folder.ca(), other.cert("node"), other.key("node"));
     let start = node.valid_s.start;
     let end = node.valid_s.end;
@@ -106,13 +106,13 @@ fn bad_peers(ground: &TestEnv, certs: &Certs) -> Vec<(&'static str, Peer)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
-    let ground = TestEnv::new();
-    let certs = Certs::create(&ground, "certs");
-    let peers = bad_peers(&ground, &certs);
+    let env = TestEnv::new();
+    let certs = Certs::create(&env, "certs");
+    let peers = bad_peers(&env, &certs);
     let config = "[security]\nhandshake-timeout-ms = 3000\n";
-    let processes = certs.secure(ground.scheduler(), config).start();
+    let processes = certs.secure(env.scheduler(), config).start();
     let processes =
-        [certs.secure(ground.server(processes.addresses().scheduler), config).start(), processes];
+        [certs.secure(env.server(processes.addresses().scheduler), config).start(), processes];
     let skerry_tests::process::Addresses { scheduler, store, status } = processes[0].addresses();
     let ports = [
         (store, "/tikvpb.Tikv/UnsafeDestroyRange", status),

@@ -12,10 +12,10 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_role_gets_its_own_at_every_member_and_admins_are_logged() {
-    let ground = TestEnv::new();
-    let certs = Certs::create(&ground, "certs");
+    let env = TestEnv::new();
+    let certs = Certs::create(&env, "certs");
     let first = format!("127.0.0.1:{}", skerry_tests::process::free_ports(3));
-    let launch = ground.playground().flag("--schedulers", "3").flag("--scheduler-addr", &first);
+    let launch = env.playground().flag("--schedulers", "3").flag("--scheduler-addr", &first);
     let process = certs.secure(launch, "[log]\nlevel = 'info'\n").start();
     let first: SocketAddr = first.parse().expect("an address");
     let members = [0, 1, 2].map(|number| SocketAddr::new(first.ip(), first.port() + number));
@@ -96,10 +96,10 @@ fn assert_outside<T: std::fmt::Debug>(result: Result<T, Error>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
-    let ground = TestEnv::new();
-    let certs = Certs::create(&ground, "certs");
+    let env = TestEnv::new();
+    let certs = Certs::create(&env, "certs");
     let shop = issue(&certs, "shop");
-    let process = certs.secure(ground.playground(), LIMITS).start();
+    let process = certs.secure(env.playground(), LIMITS).start();
     let scheduler = [process.addresses().scheduler.to_string()];
     let scheduler =
         Arc::new(SchedulerClient::connect_with(&scheduler, shop.clone()).await.expect("a cluster"));
@@ -157,10 +157,10 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_limited_client_ends_no_transaction_at_a_foreign_primary_key() {
-    let ground = TestEnv::new();
-    let certs = Certs::create(&ground, "certs");
+    let env = TestEnv::new();
+    let certs = Certs::create(&env, "certs");
     let shop = issue(&certs, "shop");
-    let process = certs.secure(ground.playground(), &format!("{LIMITS}mode = 'accept'\n")).start();
+    let process = certs.secure(env.playground(), &format!("{LIMITS}mode = 'accept'\n")).start();
     let leader = skerry_tests::client::RegionLeader::for_key(
         process.addresses().scheduler,
         b"a",
@@ -199,11 +199,11 @@ async fn a_limited_client_ends_no_transaction_at_a_foreign_primary_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_of_one_keyspace_has_all_of_it_and_nothing_of_the_next() {
-    let ground = TestEnv::new();
-    let certs = Certs::create(&ground, "certs");
+    let env = TestEnv::new();
+    let certs = Certs::create(&env, "certs");
     let tenant = issue(&certs, "tenant");
     let neighbour = issue(&certs, "neighbour");
-    let process = certs.secure(ground.playground().flag("--api-version", "2"), LIMITS).start();
+    let process = certs.secure(env.playground().flag("--api-version", "2"), LIMITS).start();
     let scheduler = process.addresses().scheduler;
     start_load(scheduler, connect(scheduler, tenant.clone()).await).finish();
     assert_eq!(

@@ -8,21 +8,21 @@ use super::roles::issue;
 use super::*;
 
 /// Starts a cluster with the least memory, in which the client `a` may use the keys below `a/`.
-fn start(ground: &TestEnv, write_timeout_ms: u32) -> (Certs, Process, SocketAddr) {
-    let certs = Certs::create(ground, "certs");
+fn start(env: &TestEnv, write_timeout_ms: u32) -> (Certs, Process, SocketAddr) {
+    let certs = Certs::create(env, "certs");
     let config = format!(
         "storage.memory-usage-limit = '512MiB'\n[security]\nreload-interval-ms = 20\n\
          write-timeout-ms = {write_timeout_ms}\nlimited-clients = [{{ name = 'a', start = 'a/', end = 'a0' }}]"
     );
     issue(&certs, "a");
-    let launch = certs.secure(ground.playground(), &config);
+    let launch = certs.secure(env.playground(), &config);
     (certs, launch.start(), launch.addresses().scheduler)
 }
 
 #[tokio::test]
 async fn a_limited_client_watches_only_its_keys_without_a_name_until_it_is_revoked() {
-    let ground = TestEnv::new();
-    let (certs, _process, at) = start(&ground, 60_000);
+    let env = TestEnv::new();
+    let (certs, _process, at) = start(&env, 60_000);
     let open = async |name| HttpConnection::open(&certs.dialer(name), at).await.unwrap();
     let a = connect(at, certs.dialer("a")).await;
     let all = connect(at, certs.dialer("client")).await;
@@ -64,8 +64,8 @@ async fn a_limited_client_watches_only_its_keys_without_a_name_until_it_is_revok
 
 #[tokio::test]
 async fn the_watches_of_one_client_leave_memory_for_its_requests_and_for_other_clients() {
-    let ground = TestEnv::new();
-    let (certs, _process, at) = start(&ground, 60_000);
+    let env = TestEnv::new();
+    let (certs, _process, at) = start(&env, 60_000);
     let open = async |name| HttpConnection::open(&certs.dialer(name), at).await.unwrap();
     let head = "GET /kv/watch/raw?key=a/k&timeout=60";
     let watch = async |name| {
@@ -90,8 +90,8 @@ async fn the_watches_of_one_client_leave_memory_for_its_requests_and_for_other_c
 
 #[tokio::test]
 async fn a_stream_that_is_not_read_is_cut_and_holds_up_no_write() {
-    let ground = TestEnv::new();
-    let (certs, _process, at) = start(&ground, 2_000);
+    let env = TestEnv::new();
+    let (certs, _process, at) = start(&env, 2_000);
     let mut unread = HttpConnection::open(&certs.dialer("a"), at).await.unwrap();
     let client = connect(at, certs.dialer("a")).await;
     unread.watch("GET /kv/watch/raw?prefix=a/").await;

@@ -4,21 +4,21 @@ use super::*;
 
 #[test]
 fn a_new_directory_needs_tls_or_a_word_and_an_old_one_only_warns() {
-    let ground = TestEnv::new();
-    let certs = Certs::create(&ground, "certs");
-    let scheduler = ground.scheduler().start();
+    let env = TestEnv::new();
+    let certs = Certs::create(&env, "certs");
+    let scheduler = env.scheduler().start();
     let own = format!("127.0.0.1:{}", skerry_tests::process::free_port());
     let node = Launcher::new("node").flag("--join", own).flag("--store-addr", "127.0.0.1:0");
     let everywhere =
-        ground.scheduler().flag("--addr", "0.0.0.0:0").flag("--advertise-addr", "127.0.0.1:0");
+        env.scheduler().flag("--addr", "0.0.0.0:0").flag("--advertise-addr", "127.0.0.1:0");
     let launches = [
-        ground.playground().flag("--status-addr", "0.0.0.0:0"),
-        ground.server(scheduler.addresses().scheduler).flag("--status-addr", "0.0.0.0:0"),
+        env.playground().flag("--status-addr", "0.0.0.0:0"),
+        env.server(scheduler.addresses().scheduler).flag("--status-addr", "0.0.0.0:0"),
         node.flag("--status-addr", "0.0.0.0:0"),
         everywhere.clone(),
     ];
     for (number, launch) in launches.into_iter().enumerate() {
-        let launch = launch.flag("--data-dir", ground.path(&format!("open-{number}")));
+        let launch = launch.flag("--data-dir", env.path(&format!("open-{number}")));
         // Twice: a refused start must not make the directory an old one.
         launch.run_to_end().assert_refused(&["without TLS", "--insecure"]);
         certs
@@ -32,7 +32,7 @@ fn a_new_directory_needs_tls_or_a_word_and_an_old_one_only_warns() {
         assert!(log.contains("WARN") && log.contains("without TLS"), "{log}");
     }
     certs
-        .secure(everywhere.flag("--data-dir", ground.path("locked")), "")
+        .secure(everywhere.flag("--data-dir", env.path("locked")), "")
         .start()
         .stop()
         .assert_success();
@@ -41,8 +41,8 @@ fn a_new_directory_needs_tls_or_a_word_and_an_old_one_only_warns() {
 #[test]
 fn keys_are_private_and_the_authority_is_apart() {
     use std::os::unix::fs::PermissionsExt;
-    let ground = TestEnv::new();
-    let Certs { folder, .. } = Certs::create(&ground, "certs");
+    let env = TestEnv::new();
+    let Certs { folder, .. } = Certs::create(&env, "certs");
     assert!(!folder.key("ca").exists());
     for key in [folder.key("node"), folder.key("admin"), folder.authority().key("ca")] {
         assert_eq!(key.metadata().expect("it is there").permissions().mode() & 0o777, 0o600);
@@ -56,9 +56,9 @@ fn keys_are_private_and_the_authority_is_apart() {
 /// A browser shows its user's certificate for any site that asks it to.
 #[test]
 fn a_foreign_site_is_refused_at_both_http_ports_even_with_a_certificate() {
-    let ground = TestEnv::new();
-    let certs = Certs::create(&ground, "certs");
-    let process = certs.secure(ground.playground(), "").start();
+    let env = TestEnv::new();
+    let certs = Certs::create(&env, "certs");
+    let process = certs.secure(env.playground(), "").start();
     for address in [process.addresses().scheduler, process.addresses().status] {
         let own = format!("Origin: https://{address}");
         let cases = [

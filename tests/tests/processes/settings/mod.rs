@@ -20,9 +20,9 @@ fn config(words: &[&str]) -> ProcessOutput {
 
 #[test]
 fn a_setting_that_was_changed_wins_over_the_file_says_so_and_goes_back() {
-    let ground = TestEnv::new();
-    let file = ground.write_file("skerry.toml", "[scheduler]\nmax-store-down-time = \"10m\"\n");
-    let launch = ground.playground().flag("--config", &file);
+    let env = TestEnv::new();
+    let file = env.write_file("skerry.toml", "[scheduler]\nmax-store-down-time = \"10m\"\n");
+    let launch = env.playground().flag("--config", &file);
     let process = launch.start();
     let address = process.addresses().scheduler;
     let get = |key: &str| told(address, &format!("config get {key}"));
@@ -67,18 +67,18 @@ fn in_environment(addresses: &str, words: &[&str]) -> ProcessOutput {
 
 #[test]
 fn the_scheduler_is_found_by_every_form_of_its_address_also_in_the_environment() {
-    let ground = TestEnv::new();
-    let scheduler = ground.scheduler().start();
+    let env = TestEnv::new();
+    let scheduler = env.scheduler().start();
     let address = scheduler.addresses().scheduler;
     // One form of address in a store's flags, another in its file.
     let file = format!("[server]\nscheduler-addr = \"http://{address}/\"\n");
-    let file = ground.write_file("store.toml", &file);
+    let file = env.write_file("store.toml", &file);
     let ports = Addresses::free();
     let store = Launcher::new("server")
         .flag("--config", file)
         .flag("--addr", format!("http://{}/", ports.store))
         .flag("--status-addr", ports.status.to_string())
-        .flag("--data-dir", ground.path("store"))
+        .flag("--data-dir", env.path("store"))
         .start();
     let unreachable = "127.0.0.1:1";
     for form in [
@@ -104,8 +104,8 @@ fn the_scheduler_is_found_by_every_form_of_its_address_also_in_the_environment()
 
 #[test]
 fn what_people_type_from_habit_works() {
-    let ground = TestEnv::new();
-    let process: Process = ground.playground().start();
+    let env = TestEnv::new();
+    let process: Process = env.playground().start();
     let address = process.addresses().scheduler;
     for (key, value) in [("a", "0"), ("user:1", "one"), ("user:2", "two"), ("user;", "other")] {
         told(address, &format!("raw set {key} {value}"));
@@ -133,9 +133,9 @@ fn what_people_type_from_habit_works() {
 
 #[test]
 fn a_file_is_told_everything_that_is_wrong_with_it_at_once() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let text = "[raftstore]\nregion-size-max = \"10MiB\"\ntick = 5\n[server]\naddr = 7\n";
-    let file = ground.write_file("wrong.toml", text);
+    let file = env.write_file("wrong.toml", text);
     let checked = config(&["check", &file.display().to_string()]);
     checked.assert_refused(&["wrong.toml", "3 problems"]);
     let lines: Vec<&str> = checked.stdout.lines().collect();

@@ -11,9 +11,9 @@ use super::*;
 
 const QUICK: &str = "server.store-heartbeat-interval = '100ms'\n";
 
-fn configured(ground: &TestEnv, launch: Launcher, more: &str) -> Launcher {
+fn configured(env: &TestEnv, launch: Launcher, more: &str) -> Launcher {
     let name = format!("{}.toml", launch.addresses().store.port());
-    launch.flag("--config", ground.write_file(&name, &format!("{QUICK}{more}")))
+    launch.flag("--config", env.write_file(&name, &format!("{QUICK}{more}")))
 }
 
 #[track_caller]
@@ -43,16 +43,14 @@ fn api(process: &Process, path: &str) -> serde_json::Value {
 
 #[test]
 fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
-    let ground = TestEnv::new();
-    let launch =
-        configured(&ground, ground.scheduler(), "scheduler.store-disconnect-timeout = '6s'");
+    let env = TestEnv::new();
+    let launch = configured(&env, env.scheduler(), "scheduler.store-disconnect-timeout = '6s'");
     let scheduler = launch.start();
     let at = launch.addresses().scheduler;
     let first =
-        configured(&ground, ground.named_server(at, "a"), "storage.memory-usage-limit = '4GiB'")
-            .start();
+        configured(&env, env.named_server(at, "a"), "storage.memory-usage-limit = '4GiB'").start();
     let file = "storage.memory-usage-limit = '2GiB'\nraftstore.region-size-max = '100MiB'";
-    let second_launch = configured(&ground, ground.named_server(at, "b"), file);
+    let second_launch = configured(&env, env.named_server(at, "b"), file);
     let second = second_launch.start();
     let id = metric(&second, "skerry_store_id");
     assert!(set(&first, "block-cache-size 1024MiB").contains("is 1GiB on all stores"));
@@ -113,8 +111,8 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
 
 #[test]
 fn a_store_refuses_overrides_that_ctl_has_not_checked() {
-    let ground = TestEnv::new();
-    let process = configured(&ground, ground.playground(), "").start();
+    let env = TestEnv::new();
+    let process = configured(&env, env.playground(), "").start();
     let at = process.addresses().scheduler;
     let post = |body: &str| http_with_body(at, "POST", "/pd/api/v1/config/stores", body).0;
     assert_eq!(post(r#"{"store": 99, "values": {}}"#), 400);
@@ -153,9 +151,9 @@ fn every_scheduler_follows_the_log_level() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_and_the_wait_for_locks_change() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let file = "server.slow-request-threshold = '0s'\nstorage.lock-wait-timeout = '1ms'";
-    let process = configured(&ground, ground.playground(), file).start();
+    let process = configured(&env, env.playground(), file).start();
     let at = process.addresses().scheduler;
     for words in [
         "log.level error",
@@ -192,9 +190,9 @@ async fn the_log_and_the_wait_for_locks_change() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_engine_and_the_regions_take_new_sizes() {
     const CACHE: &str = "skerry_engine_block_cache_bytes";
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let process =
-        configured(&ground, ground.playground(), "raftstore.report-interval = '10000s'").start();
+        configured(&env, env.playground(), "raftstore.report-interval = '10000s'").start();
     let options = [
         ("write-buffer-size 1MiB", "write_buffer_size=1048576"),
         ("write-buffers-max 7", "max_write_buffer_number=7"),
@@ -205,8 +203,7 @@ async fn the_engine_and_the_regions_take_new_sizes() {
     ];
     for (words, option) in options {
         set(&process, words);
-        let files =
-            std::fs::read_dir(ground.path("data/store-1/data")).expect("the engine").flatten();
+        let files = std::fs::read_dir(env.path("data/store-1/data")).expect("the engine").flatten();
         let newest = files
             .map(|entry| entry.path())
             .filter(|path| path.to_string_lossy().contains("OPTIONS-"))
@@ -242,12 +239,12 @@ async fn the_engine_and_the_regions_take_new_sizes() {
 
 #[test]
 fn background_work_starts_and_changes_its_pace() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let file = "log.level = 'info'\nstorage = { scrub-interval = '0s', resolved-ts-interval = '0s' }\n\
         raftstore = { measure-bytes-per-second = 0, report-interval = '500ms' }\n\
         gc = { io-bytes-per-second = '1B', poll-interval = '15s' }\n\
         scheduler = { gc-life-time = '1s', gc-interval = '500ms' }";
-    let process = configured(&ground, ground.playground(), file).start();
+    let process = configured(&env, env.playground(), file).start();
     let at = process.addresses().scheduler;
     for _ in 0..2 {
         told(at, &format!("txn put {} v", "k".repeat(4_000)));
@@ -292,12 +289,12 @@ async fn a_disk_counts_as_full_by_the_new_limit_and_http_says_507() {
     if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
-    let ground = TestEnv::new();
-    let Some(disk) = SmallDisk::mount(ground.path("disk"), "128m") else {
+    let env = TestEnv::new();
+    let Some(disk) = SmallDisk::mount(env.path("disk"), "128m") else {
         return skerry_tests::report_skipped("disk-free-min", "no tmpfs can be mounted");
     };
-    let launch = ground.playground().flag("--data-dir", disk.path().join("data"));
-    let process = configured(&ground, launch, "storage.disk-free-min = 0").start();
+    let launch = env.playground().flag("--data-dir", disk.path().join("data"));
+    let process = configured(&env, launch, "storage.disk-free-min = 0").start();
     let filler = metric(&process, "skerry_disk_free_bytes") - (15 << 20);
     std::fs::write(disk.path().join("filler"), vec![0; filler as usize]).expect("it fits");
     let mut http = HttpConnection::open_plaintext(process.addresses().scheduler).await;

@@ -41,7 +41,7 @@ enum Done {
 
 /// Where commands are run.
 struct Stage<'a> {
-    ground: &'a TestEnv,
+    env: &'a TestEnv,
     grammar: &'a Grammar,
     /// Of `make help`.
     verbs: BTreeSet<String>,
@@ -56,20 +56,20 @@ struct Stage<'a> {
 }
 
 impl<'a> Stage<'a> {
-    fn new(ground: &'a TestEnv, grammar: &'a Grammar) -> Stage<'a> {
+    fn new(env: &'a TestEnv, grammar: &'a Grammar) -> Stage<'a> {
         let quick = "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n\
                      [scheduler]\nleader-schedule-limit = 0\n";
-        let launch = ground.replicated_playground().flag("--stores", "4");
-        let cluster = launch.flag("--config", ground.write_file("quick.toml", quick)).start();
-        let home = ground.path("target/debug");
+        let launch = env.replicated_playground().flag("--stores", "4");
+        let cluster = launch.flag("--config", env.write_file("quick.toml", quick)).start();
+        let home = env.path("target/debug");
         std::fs::create_dir_all(&home).expect("a directory can be made");
         symlink(binary(), home.join("skerry")).expect("the program can be put there");
         // A stand-in for `your-tests` in the documents: a client that needs the cluster's address.
         let client = "#!/bin/sh\nskerry ctl --scheduler-addr $PD_ENDPOINTS raw put hello world\n";
-        let client = ground.write_file("your-tests", client);
+        let client = env.write_file("your-tests", client);
         std::fs::set_permissions(client, Permissions::from_mode(0o755)).expect("it is ours");
         let verbs = told::verbs();
-        Stage { ground, grammar, verbs, cluster, servers: Vec::new(), scheduler: None, started: 0 }
+        Stage { env, grammar, verbs, cluster, servers: Vec::new(), scheduler: None, started: 0 }
     }
 
     /// Returns the values of placeholders, from the cluster's current state.
@@ -120,7 +120,7 @@ impl<'a> Stage<'a> {
         let script = format!("PATH=\"$PWD/target/debug:$PATH\"\n{script}");
         let ran = Command::new("timeout")
             .args([TIMEOUT, "sh", "-euc", &script])
-            .current_dir(self.ground.path(""))
+            .current_dir(self.env.path(""))
             .envs(self.values())
             .env_remove("MAKEFLAGS")
             .output()
@@ -237,7 +237,7 @@ impl<'a> Stage<'a> {
     }
 
     fn start_scheduler(&mut self) -> String {
-        let launch = self.ground.scheduler().flag("--data-dir", self.directory());
+        let launch = self.env.scheduler().flag("--data-dir", self.directory());
         let address = launch.addresses().scheduler.to_string();
         self.servers.push(launch.start());
         address
@@ -245,7 +245,7 @@ impl<'a> Stage<'a> {
 
     fn directory(&mut self) -> std::path::PathBuf {
         self.started += 1;
-        self.ground.path(&format!("served-{}", self.started))
+        self.env.path(&format!("served-{}", self.started))
     }
 
     /// The last one first: stores before their scheduler.
@@ -298,7 +298,7 @@ impl<'a> Stage<'a> {
     fn python(&self, lines: &str) -> Result<(), String> {
         match python::install_client() {
             Ok(interpreter) => {
-                let file = self.ground.write_file("lines.py", &self.aimed(lines));
+                let file = self.env.write_file("lines.py", &self.aimed(lines));
                 let run = format!("'{}' '{}'", interpreter.display(), file.display());
                 self.shell(&run).map(drop)
             }
@@ -318,7 +318,7 @@ impl<'a> Stage<'a> {
             );
         };
         // The snippets use relative paths; everything else in this process uses absolute ones.
-        std::env::set_current_dir(self.ground.path("")).expect("it is there");
+        std::env::set_current_dir(self.env.path("")).expect("it is there");
         let ran = run();
         std::env::set_current_dir(told::root()).expect("it is there");
         ran.map_err(|error| error.to_string())
@@ -417,8 +417,8 @@ fn rust_lines() -> [Lines; 3] {
 fn everything_that_we_tell_people_to_type_works() {
     let grammar = Grammar::of_program();
     let told = told::everywhere(&grammar);
-    let ground = TestEnv::new();
-    let mut stage = Stage::new(&ground, &grammar);
+    let env = TestEnv::new();
+    let mut stage = Stage::new(&env, &grammar);
     let mut seen = BTreeSet::new();
     let mut broken = Vec::new();
     let mut tally: BTreeMap<String, usize> = BTreeMap::new();

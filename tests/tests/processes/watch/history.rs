@@ -95,10 +95,10 @@ async fn delete_range(at: SocketAddr, is_unsafe: bool) -> Result<(), tonic::Stat
 
 #[test]
 fn range_deletions_and_a_restore_reach_open_watches_and_resumed_ones() {
-    let ground = TestEnv::new();
-    let (_process, at, client) = start(&ground, "");
+    let env = TestEnv::new();
+    let (_process, at, client) = start(&env, "");
     put(&client, "k1 k2 k9", "old");
-    let backups = ground.path("backups").display().to_string();
+    let backups = env.path("backups").display().to_string();
     run(at, &format!("backup create {backups}"));
     let [mut open, mut away] = [(); 2].map(|()| Mirror::both(&client, Start::Snapshot));
     let mut check = || {
@@ -125,9 +125,9 @@ fn range_deletions_and_a_restore_reach_open_watches_and_resumed_ones() {
 
 #[test]
 fn once_the_log_has_passed_a_token_raw_keys_reload_and_commits_are_still_exact() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let config = "[raftstore]\nlog-gc-ticks = 1\nlog-gc-threshold = 2\nlog-gc-count-max = 4";
-    let launch = ground.playground().flag("--config", ground.write_file("skerry.toml", config));
+    let launch = env.playground().flag("--config", env.write_file("skerry.toml", config));
     let mut process = Some(launch.start());
     let client = connect(launch.addresses().scheduler);
     let mut mirrors = Mirror::both(&client, Start::Now);
@@ -154,10 +154,10 @@ fn once_the_log_has_passed_a_token_raw_keys_reload_and_commits_are_still_exact()
 
 #[test]
 fn a_start_becomes_too_old_unless_a_name_keeps_it() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let config =
         "scheduler = { gc-life-time-ms = 3000, gc-interval-ms = 200 }\ngc.poll-interval-ms = 100";
-    let (_process, at, client) = start(&ground, config);
+    let (_process, at, client) = start(&env, config);
     let options = WatchOptions::prefix("k");
     let token =
         until("it opens in time", || client.watch(options.clone().named("rust")).ok()?.token());

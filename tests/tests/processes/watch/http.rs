@@ -11,8 +11,8 @@ use super::*;
 
 #[tokio::test]
 async fn a_stream_has_only_its_keyspace_resumes_by_its_id_and_ends_with_the_keyspace() {
-    let ground = TestEnv::new();
-    let process = ground.playground().flag("--api-version", "2").start();
+    let env = TestEnv::new();
+    let process = env.playground().flag("--api-version", "2").start();
     let at = process.addresses().scheduler;
     let admin = |method, path: &str, body| {
         assert_eq!(http_with_body(at, method, &format!("/pd/api/v2/keyspaces{path}"), body).0, 200);
@@ -50,8 +50,8 @@ async fn a_stream_has_only_its_keyspace_resumes_by_its_id_and_ends_with_the_keys
 
 #[tokio::test]
 async fn a_stream_reloads_a_huge_transaction_and_ends_when_the_node_stops() {
-    let ground = TestEnv::new();
-    let (process, at, client) = start(&ground, "");
+    let env = TestEnv::new();
+    let (process, at, client) = start(&env, "");
     let mut all = HttpConnection::open_plaintext(at).await;
     let mut one = HttpConnection::open_plaintext(at).await;
     all.watch("GET /kv/watch/txn?prefix=k").await;
@@ -73,12 +73,12 @@ async fn a_stream_reloads_a_huge_transaction_and_ends_when_the_node_stops() {
 
 #[test]
 fn a_browser_resumes_after_a_restart_and_the_page_shows_named_watches() {
-    let ground = TestEnv::new();
-    let mut browser = match Browser::start(&ground) {
+    let env = TestEnv::new();
+    let mut browser = match Browser::start(&env) {
         Ok(browser) => browser,
         Err(reason) => return report_skipped("EventSource", &reason),
     };
-    let launch = ground.playground();
+    let launch = env.playground();
     let process = launch.start();
     let at = launch.addresses().scheduler;
     connect(at).watch(WatchOptions::prefix("").named("mirror")).unwrap();

@@ -21,9 +21,8 @@ fn connect(scheduler: SocketAddr) -> Client {
 }
 
 /// Starts a playground of one store.
-fn start(ground: &TestEnv, config: &str) -> (Process, SocketAddr, Client) {
-    let process =
-        ground.playground().flag("--config", ground.write_file("skerry.toml", config)).start();
+fn start(env: &TestEnv, config: &str) -> (Process, SocketAddr, Client) {
+    let process = env.playground().flag("--config", env.write_file("skerry.toml", config)).start();
     let scheduler = process.addresses().scheduler;
     (process, scheduler, connect(scheduler))
 }

@@ -29,10 +29,10 @@ fn watches_work(db: &Db) {
 
 #[test]
 fn an_embedded_database_is_watched_until_it_is_closed() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     for servers in [1, 3] {
         let settings =
-            Settings::at(ground.path(&servers.to_string())).with_servers(servers).with_port(0);
+            Settings::at(env.path(&servers.to_string())).with_servers(servers).with_port(0);
         let db = Db::with(&settings).unwrap();
         watches_work(&db);
         let [waiting, mut unread] = [(); 2].map(|()| db.watch(WatchOptions::prefix("")).unwrap());
@@ -51,8 +51,8 @@ fn an_embedded_database_is_watched_until_it_is_closed() {
 
 #[test]
 fn a_cluster_is_watched_by_the_library_and_by_ctl() {
-    let ground = TestEnv::new();
-    let (_process, at, client) = start(&ground, "");
+    let env = TestEnv::new();
+    let (_process, at, client) = start(&env, "");
     watches_work(&Db::connect(&at.to_string()).unwrap());
 
     let token = client.watch(WatchOptions::range("k", "k2").raw()).unwrap().token().unwrap();
@@ -68,8 +68,8 @@ fn a_cluster_is_watched_by_the_library_and_by_ctl() {
 
 #[test]
 fn the_commands_print_what_the_page_says() {
-    let ground = TestEnv::new();
-    let (_process, at, _) = start(&ground, "");
+    let env = TestEnv::new();
+    let (_process, at, _) = start(&env, "");
     let session = snippets::blocks("docs/use/watch.md", "console")
         .concat()
         .replace(DOCUMENTED_SCHEDULER_ADDRESS, &at.to_string());

@@ -18,15 +18,15 @@ mod streams;
 struct Cluster {
     process: Process,
     client: RawClient,
-    _ground: TestEnv,
+    _env: TestEnv,
 }
 
 impl Cluster {
     async fn start() -> Cluster {
-        let ground = TestEnv::new();
-        let process = ground.replicated_playground().start();
+        let env = TestEnv::new();
+        let process = env.replicated_playground().start();
         let client = connect(&process).await;
-        Cluster { process, client, _ground: ground }
+        Cluster { process, client, _env: env }
     }
 
     /// The region's replicas, and which of them leads.

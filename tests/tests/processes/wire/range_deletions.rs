@@ -130,10 +130,10 @@ async fn a_range_deletion_changes_no_outcome_outside_its_range() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_range_with_more_outcomes_than_fit_into_a_log_entry_is_deleted() {
-    let ground = TestEnv::new();
-    let config = ground.write_file("skerry.toml", "storage.entry-size-max = '1MiB'");
-    let process = ground.playground().flag("--config", config).start();
-    let cluster = Cluster { client: connect(&process).await, process, _ground: ground };
+    let env = TestEnv::new();
+    let config = env.write_file("skerry.toml", "storage.entry-size-max = '1MiB'");
+    let process = env.playground().flag("--config", config).start();
+    let cluster = Cluster { client: connect(&process).await, process, _env: env };
     let client = cluster.shipped_client().await;
     for batch in 0..20 {
         let mut txn = client.begin().await.unwrap();

@@ -19,20 +19,20 @@ fn found_in(text: &str) -> Vec<&str> {
 }
 
 /// Runs a cluster through writes, splits, snapshots, errors and a crash. Returns its logs, error texts and pages.
-async fn everything_said(ground: &TestEnv, redact: &str) -> String {
-    let certs = Certs::create(ground, "certs");
+async fn everything_said(env: &TestEnv, redact: &str) -> String {
+    let certs = Certs::create(env, "certs");
     let config = format!(
         "[log]\nlevel = 'debug'\nredact = {redact}\n[scheduler]\nleader-schedule-limit = 0\n\
          [security]\nmode = 'prefer'\nlimited-clients = [{{ name = 'a', start = 'canary' }}]\n"
     );
-    let launch = certs.secure(ground.replicated_playground(), &config);
+    let launch = certs.secure(env.replicated_playground(), &config);
     let v2 = launch.clone().flag("--api-version", "2").flag("--stores", "1");
-    let v2 = v2.flag("--data-dir", ground.path(&format!("{redact}-v2"))).start();
+    let v2 = v2.flag("--data-dir", env.path(&format!("{redact}-v2"))).start();
     let mut of_v2 = Provoker::at(v2.addresses().scheduler, b"r\0\0\0a", ApiVersion::V2).await;
     of_v2.without_keyspace().await;
     of_v2.texts.push(v2.stop().stderr);
 
-    let launch = launch.flag("--data-dir", ground.path(redact));
+    let launch = launch.flag("--data-dir", env.path(redact));
     let first = launch.clone().flag("--stores", "1").start();
     let mut said = Vec::new();
     let skerry_tests::process::Addresses { scheduler, status, .. } = first.addresses();
@@ -57,8 +57,8 @@ async fn everything_said(ground: &TestEnv, redact: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn canaries_are_found_only_when_asked_for_and_then_between_markers() {
-    let ground = TestEnv::new();
-    let hidden = everything_said(&ground, "true").await;
+    let env = TestEnv::new();
+    let hidden = everything_said(&env, "true").await;
     println!("{} lines were searched", hidden.lines().count());
     assert!(
         hidden.contains("DEBG")
@@ -67,7 +67,7 @@ async fn canaries_are_found_only_when_asked_for_and_then_between_markers() {
     );
     assert_eq!(found_in(&hidden), [""; 0]);
 
-    let marked = everything_said(&ground, "'marker'").await;
+    let marked = everything_said(&env, "'marker'").await;
     assert!(found_in(&marked).len() > 5, "the search can find something");
     let outside = marked.split('‹').map(|part| part.split_once('›').map_or(part, |(_, rest)| rest));
     assert_eq!(found_in(&outside.collect::<String>()), [""; 0]);

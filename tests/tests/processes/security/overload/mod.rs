@@ -34,18 +34,16 @@ struct Site {
     friend: Client,
     store: Process,
     scheduler: Process,
-    _ground: TestEnv,
+    _env: TestEnv,
 }
 
 impl Site {
     async fn start(config: &str) -> Site {
-        let ground = TestEnv::new();
-        let scheduler = ground.scheduler().start();
+        let env = TestEnv::new();
+        let scheduler = env.scheduler().start();
         let address = scheduler.addresses().scheduler;
-        let store = ground
-            .server(address)
-            .flag("--config", ground.write_file("store.toml", config))
-            .start();
+        let store =
+            env.server(address).flag("--config", env.write_file("store.toml", config)).start();
         let friend = connect(address, Dialer::default()).await;
         friend.raw().put("big", vec![7; 4 * MIB]).await.expect("a put");
         let mut txn = friend.begin().await.expect("a timestamp");
@@ -53,7 +51,7 @@ impl Site {
         txn.commit().await.expect("a commit");
         let leader =
             RegionLeader::for_key(address, b"big", ApiVersion::V1).await.expect("it has served");
-        Site { leader, friend, store, scheduler, _ground: ground }
+        Site { leader, friend, store, scheduler, _env: env }
     }
 
     fn context(&self) -> Option<Context> {
