@@ -22,8 +22,6 @@ pub enum MessageKind {
     ReadIndex,
     /// A commit index that no append carries.
     Commit,
-    /// The handshake with replicas of release 0.1.0.
-    Hibernate,
     WakeUp,
     /// A store's liveness heartbeat, which belongs to no region.
     StoreLiveness,
@@ -41,7 +39,6 @@ const LABELS: [(MessageKind, &str); MessageKind::COUNT] = [
     (MessageKind::Snapshot, "snapshot"),
     (MessageKind::ReadIndex, "read_index"),
     (MessageKind::Commit, "commit"),
-    (MessageKind::Hibernate, "hibernate"),
     (MessageKind::WakeUp, "wake_up"),
     (MessageKind::StoreLiveness, "store_liveness"),
     (MessageKind::Other, "other"),
@@ -53,9 +50,6 @@ impl MessageKind {
     fn of(message: &RaftMessage) -> MessageKind {
         if let Some(extra) = &message.extra_msg {
             return match ExtraMessageType::try_from(extra.r#type) {
-                Ok(
-                    ExtraMessageType::MsgHibernateRequest | ExtraMessageType::MsgHibernateResponse,
-                ) => MessageKind::Hibernate,
                 Ok(ExtraMessageType::MsgCommit) => MessageKind::Commit,
                 Ok(ExtraMessageType::MsgLeaderAlive) => MessageKind::Vote,
                 Ok(ExtraMessageType::MsgRegionWakeUp) => MessageKind::WakeUp,
@@ -153,7 +147,6 @@ mod tests {
             (raft_message(MessageType::MsgReadIndexResp), "read_index"),
             (raft_message(MessageType::MsgTimeoutNow), "other"),
             (extra_message(ExtraMessageType::MsgCommit), "commit"),
-            (extra_message(ExtraMessageType::MsgHibernateResponse), "hibernate"),
             (extra_message(ExtraMessageType::MsgRegionWakeUp), "wake_up"),
             (extra_message(ExtraMessageType::MsgStoreAlive), "store_liveness"),
             (RaftMessage { is_tombstone: true, ..RaftMessage::default() }, "other"),

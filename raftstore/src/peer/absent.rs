@@ -16,7 +16,6 @@ use skerry_proto::types::PeerId;
 
 use super::Peer;
 use crate::region::has_quorum;
-use crate::shared::liveness::Protocol;
 
 /// An absence is reported again when one part in this many of its duration is news.
 const REPORT_GROWTH_DIVISOR: u64 = 3;
@@ -49,7 +48,7 @@ impl Peer {
     fn is_on_silent_store(&self, member: &metapb::Peer) -> bool {
         // A store of release 0.1.0 may send no liveness heartbeats until its new learner has got a snapshot.
         let store = self.store_context.liveness.status(member.store());
-        store.is_unreachable && (store.protocol == Protocol::Current || !member.is_learner())
+        store.is_unreachable && (store.is_known || !member.is_learner())
     }
 
     /// Marks a member as absent, unless it still responds to raft's messages.

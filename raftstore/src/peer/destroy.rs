@@ -224,7 +224,7 @@ impl Peer {
             .filter(|peer| peer.store() != self.store_context.store_id)
             .collect();
         for other in others {
-            self.send_extra(other, ExtraMessageType::MsgCheckStalePeer, None, effects);
+            self.send_extra(other, ExtraMessageType::MsgCheckStalePeer, effects);
         }
 
         if self.leaderless_ticks.is_multiple_of(PEER_CHECKS_MAX * timeout) {

@@ -21,7 +21,7 @@ use super::Peer;
 use crate::message::effects::Effects;
 use crate::planted::planted_bug;
 use crate::region::has_quorum;
-use crate::shared::liveness::{Protocol, StoreStatus};
+use crate::shared::liveness::StoreStatus;
 
 /// After this many election timeouts without progress, a failure to send means that entries cannot reach a follower.
 const STALL_TIMEOUTS_MAX: u64 = 5;
@@ -184,10 +184,9 @@ impl Peer {
         })
     }
 
-    /// Whether a member has promised in this term, and has not been rolled back to release 0.1.0 since.
+    /// Whether a member has promised in this term.
     fn gets_commits(&self, member: &metapb::Peer) -> bool {
         self.lease.promise_of(member.peer_id()).is_some()
-            && self.store_context.liveness.status(member.store()).protocol == Protocol::Current
     }
 
     /// On a leader, sends a new commit index to the followers that have promised. The others get heartbeats.

@@ -415,7 +415,7 @@ impl Peer {
         for peer in &self.region().peers {
             if self.is_follower_paused(peer.id) || self.full_disks.shrinking.contains_key(&peer.id)
             {
-                self.send_extra(*peer, ExtraMessageType::MsgCatchUpLimitRequest, None, effects);
+                self.send_extra(*peer, ExtraMessageType::MsgCatchUpLimitRequest, effects);
             }
         }
     }

@@ -22,7 +22,6 @@ use std::time::Duration;
 
 use raft::StateRole;
 use skerry_proto::metapb::{self, PeerRole};
-use skerry_proto::raft_serverpb::SleepPoint;
 use skerry_proto::types::StoreId;
 
 use super::Peer;
@@ -57,8 +56,6 @@ pub(super) struct HibernateState {
     pub(super) dismissed_by: Option<StoreId>,
     /// Leader: the tick of the last membership change since it woke.
     pub(super) members_changed_at: Option<u64>,
-    /// A request to hibernate that has arrived in this round, and its sender ([`super::legacy`]).
-    pub(super) legacy_request: Option<(metapb::Peer, SleepPoint)>,
     /// How many sweeps have found the replica hibernating.
     sweeps: u32,
 }
@@ -248,6 +245,14 @@ impl Peer {
         is_due || !has_legacy_leader
     }
 
+    /// Whether an absent member is on a store that has never sent a liveness heartbeat.
+    fn may_have_unannounced_member(&self) -> bool {
+        self.region().peers.iter().any(|member| {
+            self.is_absent(member.peer_id())
+                && !self.store_context.liveness.status(member.store()).is_known
+        })
+    }
+
     /// Counts idle ticks. Returns whether the replica is going to hibernate at the end of this round.
     pub(super) fn tick_hibernate(&mut self) -> bool {
         let idle_ticks_min = self.store_context.config.hibernate_after_ticks;
@@ -264,23 +269,20 @@ impl Peer {
     }
 
     /// Hibernates if that is due. Runs last in a round, because a request may have arrived after the tick.
-    pub(super) fn try_hibernate(&mut self, effects: &mut Effects) {
-        self.answer_hibernate_request(effects);
-
+    pub(super) fn try_hibernate(&mut self) {
         let is_due = std::mem::take(&mut self.hibernation.is_due);
         if !is_due || !self.may_hibernate() || self.raft_group.has_ready() {
             return;
         }
         if self.is_leader() {
-            self.hibernate_as_leader(effects);
+            self.hibernate_as_leader();
         } else {
             let store = self.hibernation.dismissed_by.unwrap_or(self.following.leader.store());
             self.hibernate_relying_on(store);
         }
     }
 
-    fn hibernate_as_leader(&mut self, effects: &mut Effects) {
-        self.send_hibernate_requests(effects);
+    fn hibernate_as_leader(&mut self) {
         self.followers.on_hibernate();
 
         // No tick will notice that a follower has caught up.
@@ -293,7 +295,7 @@ impl Peer {
     }
 
     /// Hibernates, unless `store` is silent already (invariant 2).
-    pub(super) fn hibernate_relying_on(&mut self, store: StoreId) {
+    fn hibernate_relying_on(&mut self, store: StoreId) {
         let status = self.store_context.liveness.status(store);
         if status.supported.is_some() {
             self.flush_follower_reads();
@@ -325,7 +327,7 @@ impl Peer {
     }
 
     /// Whether the whole log is committed and applied, and nothing is in flight.
-    pub(super) fn is_quiescent(&self) -> bool {
+    fn is_quiescent(&self) -> bool {
         self.applied.applied_index == self.raft_group.raft.raft_log.last_index()
             && self.needs_no_ticks()
     }
@@ -374,8 +376,7 @@ impl Peer {
             let store = self.store_context.liveness.status(member.store());
             let matched = raft.prs().get(member.id).map(|progress| progress.matched);
             matched == Some(raft.raft_log.last_index())
-                && (self.has_promised(member.peer_id(), &store)
-                    || self.is_idle_legacy_member(member, &store))
+                && self.has_promised(member.peer_id(), &store)
         };
         let mut others = self.region().peers.iter().filter(|member| member.id != self.peer.id);
         others.all(|member| self.may_hibernate_without(member.peer_id()) || is_idle(member))

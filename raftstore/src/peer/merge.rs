@@ -376,7 +376,7 @@ impl Peer {
     fn finish_merge_step(&mut self, effects: &mut Effects) {
         let was_done = std::mem::replace(&mut self.merge.is_done, true);
         if !was_done && let Some(leader) = self.leader() {
-            self.send_extra(leader, ExtraMessageType::MsgRegionWakeUp, None, effects);
+            self.send_extra(leader, ExtraMessageType::MsgRegionWakeUp, effects);
         }
     }
 

@@ -14,7 +14,7 @@
 //!
 //! Followers promise not to vote (`promise`), which gives the leader its lease (`lease`) and saves most heartbeats
 //! (`followers`). Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate
-//! (`hibernate`), also without members on silent stores (`absent`) and with those of release 0.1.0 (`legacy`).
+//! (`hibernate`), also without members on silent stores (`absent`).
 //! Regions are divided (`split`), joined (`merge`) and moved (`membership`). Some have special rules (`policy`).
 //!
 //! **Invariants.**
@@ -72,7 +72,6 @@ mod full_disk;
 mod hibernate;
 mod leader_transfer;
 mod lease;
-mod legacy;
 mod log;
 mod log_gc;
 mod log_size;

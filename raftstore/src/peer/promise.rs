@@ -19,7 +19,6 @@ use crate::lease::{Epoch, Promise};
 use crate::message::counts::peek_message_type;
 use crate::message::effects::Effects;
 use crate::planted::planted_bug;
-use crate::shared::liveness::Protocol;
 
 /// A replica's relation to its leader.
 #[derive(Debug, Default)]
@@ -205,7 +204,7 @@ impl Peer {
         // Only a raft heartbeat renews a promise, or lets the leader find out that this replica has a later term.
         let needs_heartbeat = !is_bound || self.raft_group.raft.leader_id != leader.id;
         if needs_heartbeat && !liveness.status(leader.store()).is_unreachable {
-            self.send_extra(leader, ExtraMessageType::MsgRegionWakeUp, None, effects);
+            self.send_extra(leader, ExtraMessageType::MsgRegionWakeUp, effects);
         }
     }
 
@@ -231,7 +230,7 @@ impl Peer {
 
         self.following.searched_at = Some(self.ticks);
         for member in self.region().peers.iter().filter(|member| member.id != self.peer.id) {
-            self.send_extra(*member, ExtraMessageType::MsgRegionWakeUp, None, effects);
+            self.send_extra(*member, ExtraMessageType::MsgRegionWakeUp, effects);
         }
     }
 
@@ -264,7 +263,6 @@ impl Peer {
             }
             ExtraMessageType::MsgRegionWakeUp => self.is_hibernating() && !self.is_leader(),
             ExtraMessageType::MsgLeaderAlive => self.is_hibernating(),
-            ExtraMessageType::MsgHibernateResponse => true,
             _ => false,
         }
     }
@@ -280,7 +278,7 @@ impl Peer {
         planted_bug!(PromiseIgnored, self.on_release(self.following.leader.id, u64::MAX));
         let raft = &self.raft_group.raft;
         let store = self.store_context.liveness.status(candidate.store());
-        if store.protocol != Protocol::Current {
+        if !store.is_known {
             return false;
         }
 
@@ -293,7 +291,7 @@ impl Peer {
             !is_ahead && candidate.id != self.following.leader.id && self.is_bound()
         };
         if is_leader_alive {
-            self.send_extra(candidate, ExtraMessageType::MsgLeaderAlive, None, effects);
+            self.send_extra(candidate, ExtraMessageType::MsgLeaderAlive, effects);
         }
         is_leader_alive
     }

@@ -27,7 +27,7 @@ use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{INVALID_ID, Ready, StateRole};
 use skerry_proto::metapb::{self, PeerRole};
-use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage, SleepPoint};
+use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 use skerry_proto::types::PeerId;
 
 use super::Peer;
@@ -104,7 +104,7 @@ impl Peer {
             if self.is_leader() && self.policy().broadcasts_commits {
                 self.announce_commit(effects);
             }
-            self.try_hibernate(effects);
+            self.try_hibernate();
         }
     }
 
@@ -404,15 +404,14 @@ impl Peer {
         }
     }
 
-    /// Sends a message that is not part of raft: hibernation, wake-up or stale-peer check.
+    /// Sends a message that is not part of raft, and has no content but its `kind`.
     pub(super) fn send_extra(
         &self,
         to: metapb::Peer,
         kind: ExtraMessageType,
-        sleep_point: Option<SleepPoint>,
         effects: &mut Effects,
     ) {
-        let extra = ExtraMessage { r#type: kind.into(), sleep_point, ..ExtraMessage::default() };
+        let extra = ExtraMessage { r#type: kind.into(), ..ExtraMessage::default() };
         self.send_extra_message(to, extra, effects);
     }
 

@@ -218,10 +218,6 @@ impl Peer {
                 self.hibernation.dismissed_by = Some(from.store());
                 self.following.unconfirmed_release = None;
             }
-            ExtraMessageType::MsgHibernateRequest => {
-                self.hibernation.legacy_request =
-                    Some((from, extra.sleep_point.unwrap_or_default()));
-            }
             ExtraMessageType::MsgMerge => {
                 self.decide_merge(epoch, extra.merge.as_deref().cloned().unwrap_or_default())
             }

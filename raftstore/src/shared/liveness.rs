@@ -43,7 +43,7 @@ const STORES_MAX: usize = 65_536;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkStats {
     pub store_id: StoreId,
-    /// The smoothed round trip. `None` before the first acknowledgement, and for a store of release 0.1.0.
+    /// The smoothed round trip. `None` before the first acknowledgement.
     pub round_trip: Option<Duration>,
     /// The time since the store last acknowledged a new heartbeat. It grows if either direction fails.
     pub silence: Duration,
@@ -55,21 +55,10 @@ pub struct LinkStats {
     pub since_heartbeat: Option<Duration>,
 }
 
-/// The liveness protocol that another store speaks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Protocol {
-    /// No heartbeat has arrived.
-    #[default]
-    Unknown,
-    /// Release 0.1.0, which sends heartbeats but acknowledges none.
-    Legacy,
-    Current,
-}
-
 /// What replicas need to know about another store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoreStatus {
-    pub(crate) protocol: Protocol,
+    pub(crate) is_known: bool,
     pub(crate) incarnation: u64,
     /// The epoch in which this store supports the other, or `None` if the other is silent.
     pub(crate) supported: Option<Epoch>,
@@ -84,7 +73,8 @@ pub(crate) struct StoreStatus {
 struct Link {
     support: Support,
     grant: Grant,
-    protocol: Protocol,
+    /// Whether any heartbeat has arrived.
+    is_known: bool,
     incarnation: u64,
     /// The raft workers that share a region with the store.
     workers: BTreeSet<usize>,
@@ -186,7 +176,8 @@ impl StoreLiveness {
                 silence: self.duration_of(link.ticks_since_acknowledgement),
                 is_unreachable: self.status_of(link).is_unreachable,
                 recent_round_trips: link.recent_round_trips.iter().copied().collect(),
-                since_heartbeat: (link.protocol != Protocol::Unknown)
+                since_heartbeat: link
+                    .is_known
                     .then(|| self.duration_of(link.ticks_since_heartbeat)),
             })
             .collect()
@@ -334,6 +325,7 @@ impl StoreLiveness {
             return;
         }
 
+        link.is_known = true;
         link.incarnation = extra.incarnation;
         link.received_at = now;
         link.ticks_since_heartbeat = 0;
@@ -341,16 +333,6 @@ impl StoreLiveness {
         link.election_ms = extra.election_ms;
         link.sync_us = extra.sync_us;
         link.snapshot_bytes_max = liveness.snapshot_bytes_max;
-
-        if extra.liveness.is_none() {
-            link.protocol = Protocol::Legacy;
-            link.grant = Grant::default();
-            link.round_trip = None;
-            link.recent_round_trips.clear();
-            link.ticks_since_acknowledgement = 0;
-            return;
-        }
-        link.protocol = Protocol::Current;
 
         let heartbeat = Heartbeat {
             incarnation: liveness.acknowledged_incarnation,
@@ -475,7 +457,7 @@ impl StoreLiveness {
 
     fn status_of(&self, link: &Link) -> StoreStatus {
         StoreStatus {
-            protocol: link.protocol,
+            is_known: link.is_known,
             incarnation: link.incarnation,
             supported: link.support.epoch(),
             granted: link.grant.epoch(),
@@ -487,7 +469,7 @@ impl StoreLiveness {
         Link {
             support: Support::new(self.incarnation, self.support_duration()),
             grant: Grant::default(),
-            protocol: Protocol::Unknown,
+            is_known: false,
             incarnation: 0,
             workers: BTreeSet::new(),
             is_requested: false,

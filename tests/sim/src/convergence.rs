@@ -184,9 +184,6 @@ impl World {
                 self.scheduler.running_operators()
             ));
         }
-        if !self.is_upgraded() {
-            return Err("the upgrade is not finished".to_string());
-        }
         if let Some(reason) = self.scheduler.pending_drain(self.now) {
             return Err(reason);
         }

@@ -44,7 +44,7 @@
 //!
 //! * A single fault lasts for minutes or an hour ([`long_faults`]).
 //! * Most regions are idle, and the faults are aimed at their leases (`leases`).
-//! * The cluster is upgraded from the oldest format (`scheduler::upgrade`).
+//! * Stores get messages from a later release (`versions`).
 //! * Disks fill up (`full_disks`).
 //! * Clients commit transactions over several keys ([`transactions`]), and their history must satisfy snapshot
 //!   isolation ([`crate::checker::isolation`]).
@@ -158,8 +158,8 @@ pub struct Settings {
     pub leases: bool,
     /// Whether members miss the ends of transfers, splits and membership changes. `leases` implies this.
     pub disrupted_changes: bool,
-    /// Whether the cluster begins at the oldest format, and is upgraded during the faults.
-    pub upgrade: bool,
+    /// Whether stores also get messages of a type that only a later release knows.
+    pub unknown_messages: bool,
     /// Whether disks fill up, and their stores know it.
     pub full_disks: bool,
     /// Whether the nodes are the members of a scheduler group instead of stores.
@@ -230,7 +230,7 @@ impl Settings {
             long_fault: false,
             leases: false,
             disrupted_changes: false,
-            upgrade: false,
+            unknown_messages: false,
             full_disks: false,
             members: false,
             etcd: false,

@@ -102,8 +102,6 @@ pub struct Node {
     pub(crate) etcd: Option<crate::etcd::server::Server>,
     /// The settings of the run, if it has transactions.
     txn_settings: Option<Settings>,
-    /// Whether the store acts as release 0.1.0 (`super::versions`).
-    pub(crate) has_old_release: bool,
     /// Whether the node is permanently lost, and never restarts.
     pub is_lost: bool,
 }
@@ -134,7 +132,6 @@ impl Node {
             server: None,
             etcd: None,
             txn_settings: None,
-            has_old_release: false,
             is_lost: false,
         }
     }

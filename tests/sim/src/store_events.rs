@@ -406,7 +406,7 @@ impl World {
     }
 
     /// Sends a raft message over the simulated network. Snapshots travel separately, and take longer.
-    fn send(&mut self, from: usize, mut message: RaftMessage) {
+    fn send(&mut self, from: usize, message: RaftMessage) {
         let Some(to) = self.node_of(message.to_peer.unwrap_or_default().store_id) else { return };
         if peek_message_type(&message.message) == Some(MessageType::MsgSnapshot) {
             let arrives_at = self.now + self.rng.between(2 * MILLISECOND, 400 * MILLISECOND);
@@ -423,12 +423,11 @@ impl World {
             hooks::store_message(&message, None);
             return;
         };
-        if let Some(unknown) = self.maybe_unknown_message(from, to, &message) {
+        if let Some(unknown) = self.maybe_unknown_message(&message) {
             let arrives_at = self.now + MILLISECOND;
             self.queue
                 .schedule(arrives_at, Event::Deliver { node: to, message: Box::new(unknown) });
         }
-        self.strip_newer_fields(from, to, &mut message);
 
         if self.must_queue(from, to, &message) {
             return self.enqueue_data(from, to, message);

@@ -137,9 +137,6 @@ impl World {
         let (scheduler, region) = Scheduler::new(&settings, replicas);
         let ids = scheduler.stores().iter().enumerate();
         let mut nodes: Vec<Node> = ids.map(|(number, id)| Node::new(number, *id)).collect();
-        for node in &mut nodes {
-            node.has_old_release = settings.upgrade;
-        }
         let transactions = if settings.transactions {
             hooks::use_encoded_keys();
             for node in &mut nodes {

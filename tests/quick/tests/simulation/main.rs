@@ -33,8 +33,8 @@ fn did_too_little(operations_min: usize, summary: &Summary) -> bool {
         || summary.faults < 5
 }
 
-/// Whether a seed begins at the oldest format, in the kinds that have upgrades.
-fn has_upgrade(seed: u64) -> bool {
+/// Whether a seed has messages from a later release, in the kinds that have any.
+fn has_unknown_messages(seed: u64) -> bool {
     seed % 7 == 3
 }
 
@@ -42,7 +42,7 @@ fn has_upgrade(seed: u64) -> bool {
 fn transactional(seed: u64) -> Settings {
     Settings {
         transactions: true,
-        upgrade: has_upgrade(seed),
+        unknown_messages: has_unknown_messages(seed),
         fault_duration: 45 * SECOND,
         ..Settings::from_seed(seed)
     }
@@ -50,7 +50,10 @@ fn transactional(seed: u64) -> Settings {
 
 const RAFT: SeedKind = SeedKind {
     name: "raft",
-    settings: |seed| Settings { upgrade: has_upgrade(seed), ..Settings::from_seed(seed) },
+    settings: |seed| Settings {
+        unknown_messages: has_unknown_messages(seed),
+        ..Settings::from_seed(seed)
+    },
     seed_count: 50,
     // A leader whose disk hung kept handing over to a replica that it had removed.
     regression_seeds: &[374],
@@ -112,7 +115,7 @@ const LEASE: SeedKind = SeedKind {
     name: "lease",
     settings: |seed| Settings {
         leases: true,
-        upgrade: has_upgrade(seed),
+        unknown_messages: has_unknown_messages(seed),
         merges: seed.is_multiple_of(2),
         stores: 3 + (seed % 3) as usize,
         clients: 3,
@@ -140,8 +143,6 @@ const LEASE: SeedKind = SeedKind {
         "outage: messages of one region lost",
         "outage: worker hangs",
         "outage: disk hangs",
-        "upgrade: store rolled back",
-        "upgrade: finished under faults",
         "read at a former leader",
         "lease read",
         "operator: leave joint",
@@ -442,7 +443,7 @@ const ETCD: SeedKind = SeedKind {
     name: "etcd",
     settings: |seed| Settings {
         etcd: true,
-        upgrade: has_upgrade(seed),
+        unknown_messages: has_unknown_messages(seed),
         merges: true,
         clients: 1,
         fault_duration: 30 * SECOND,

@@ -98,7 +98,6 @@ invariants! {
     TOMBSTONE_DURABLE = "a destroyed replica's tombstone is durable";
     CREATION_DURABLE = "a new replica is durable before it acts";
     NO_DROPPED_REPLY = "every request is answered";
-    FORMAT_KNOWN = "the format is raised only when every store reads it";
     // After a lost majority.
     BEST_SURVIVES = "a rebuilt region has the newest surviving data";
     // Disks.

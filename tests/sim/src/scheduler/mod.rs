@@ -52,7 +52,6 @@ mod gc;
 mod placement;
 mod startup;
 mod store_replacement;
-mod upgrade;
 mod zones;
 
 pub(super) use self::corruption::CorruptedStore;
@@ -156,14 +155,12 @@ impl Scheduler {
             peers: vec![voter(peer_ids[0], store_ids[0])],
             ..Region::default()
         };
-        let newest_format = upgrade::initial_format(settings);
-        let record = |id| metapb::Store { newest_format, ..store_record(id) };
-        let first_store = record(store_ids[0]);
+        let first_store = store_record(store_ids[0]);
         scheduler.decide(|cluster| {
             cluster.bootstrap(Some(first_store), Some(region.clone()), start_time)
         });
         for id in &store_ids[1..] {
-            scheduler.decide(|cluster| cluster.put_store(Some(record(*id)), start_time));
+            scheduler.decide(|cluster| cluster.put_store(Some(store_record(*id)), start_time));
         }
 
         let region = Region {

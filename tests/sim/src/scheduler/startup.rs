@@ -3,7 +3,7 @@
 //!
 //! * The clock of the scheduler's machine jumps by hours or years, and may still be wrong at the next start.
 //! * The scheduler starts from an old copy of its disk. This happens at most once, and only in scheduler-driven runs
-//!   without transactions, merges, an upgrade or a store replacement.
+//!   without transactions, merges or a store replacement.
 //!
 //! After a start, the scheduler is unavailable until the clock readings in heartbeats have established the time.
 //!
@@ -214,8 +214,6 @@ impl World {
             return Ok(());
         }
 
-        self.advance_upgrade()?;
-
         let is_due = !self.is_fault_phase && self.now.is_multiple_of(SECOND);
         for number in 0..self.nodes.len() {
             let can_send =
@@ -239,7 +237,6 @@ impl World {
             && self.settings.is_enabled("fault: old copy of the scheduler")
             && !self.settings.transactions
             && !self.settings.merges
-            && !self.settings.upgrade
             && replacement.is_none();
         if may_roll_back && self.now == COPIED_AT {
             startup.disk_copy = Some((engine.reopen(), cluster.watermark().timestamp_limit_ms));

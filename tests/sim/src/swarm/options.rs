@@ -67,7 +67,8 @@ pub(super) const FEATURES: &[Feature] = &[
     Feature::new("merges by snapshot", 50, |settings| &mut settings.merges_by_snapshot)
         .requires("merges")
         .excludes(&["lost majority"]),
-    Feature::new("upgrade", 25, |settings| &mut settings.upgrade).excludes(&["long fault"]),
+    Feature::new("upgrade", 25, |settings| &mut settings.unknown_messages)
+        .excludes(&["long fault"]),
     Feature::new("disrupted changes", 35, |settings| &mut settings.disrupted_changes)
         .excludes(&["long fault", "idle regions"]),
 ];
