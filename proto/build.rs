@@ -70,7 +70,6 @@ fn generate(descriptors: FileDescriptorSet) -> io::Result<()> {
         .boxed(".raft_serverpb.ExtraMessage.liveness")
         // These are rare, but unboxed they would enlarge every raft message, which is moved many times on its way.
         .boxed(".raft_serverpb.ExtraMessage.merge")
-        .boxed(".raft_serverpb.ExtraMessage.check_gc_peer")
         .type_attribute(".watchpb.Position", "#[derive(PartialOrd, Ord)]")
         .service_generator(Box::new(Services))
         .compile_fds(descriptors)

@@ -37,7 +37,6 @@ field raft_cmdpb.AdminRequest 5 transfer_leader raft_cmdpb.TransferLeaderRequest
 field raft_cmdpb.AdminRequest 10 splits raft_cmdpb.BatchSplitRequest (oneof command)
 field raft_cmdpb.AdminRequest 11 change_peer_v2 raft_cmdpb.ChangePeerV2Request (oneof command)
 enum raft_serverpb.ExtraMessageType 100 MsgStoreAlive -
-field raft_serverpb.ExtraMessage 100 sleep_point raft_serverpb.SleepPoint
 field raft_serverpb.ExtraMessage 101 incarnation uint64
 field raft_serverpb.ExtraMessage 102 election_ms uint64
 field raft_serverpb.ExtraMessage 103 sync_us uint64
@@ -63,10 +62,6 @@ field raft_serverpb.Release 1 region_id uint64
 field raft_serverpb.Release 2 from_peer_id uint64
 field raft_serverpb.Release 3 to_peer_id uint64
 field raft_serverpb.Release 4 term uint64
-message raft_serverpb.SleepPoint - - -
-field raft_serverpb.SleepPoint 1 term uint64
-field raft_serverpb.SleepPoint 2 index uint64
-field raft_serverpb.SleepPoint 3 asked_at_tick uint64
 enum metapb.DiskUsage 0 Enough -
 enum metapb.DiskUsage 1 Short -
 enum metapb.DiskUsage 2 Full -

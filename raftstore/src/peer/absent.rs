@@ -11,7 +11,6 @@
 //! `a_region_stays_awake_for_an_absent_member_whose_store_has_returned`.
 
 use skerry_base::time::MonotonicTime;
-use skerry_proto::metapb;
 use skerry_proto::types::PeerId;
 
 use super::Peer;
@@ -36,19 +35,13 @@ impl Peer {
         let region = self.region().clone();
         let own_id = self.peer.id;
         for member in region.peers.iter().filter(|member| member.id != own_id) {
-            let is_store_silent = self.is_on_silent_store(member);
+            let is_store_silent = self.store_context.liveness.status(member.store()).is_unreachable;
             if let Some(absence) = self.absent.get_mut(&member.peer_id()) {
                 absence.is_store_silent = is_store_silent;
             } else if is_store_silent {
                 self.mark_absent(member.peer_id());
             }
         }
-    }
-
-    fn is_on_silent_store(&self, member: &metapb::Peer) -> bool {
-        // A store of release 0.1.0 may send no liveness heartbeats until its new learner has got a snapshot.
-        let store = self.store_context.liveness.status(member.store());
-        store.is_unreachable && (store.is_known || !member.is_learner())
     }
 
     /// Marks a member as absent, unless it still responds to raft's messages.

@@ -218,39 +218,20 @@ impl Peer {
 
     /// Looks for what store liveness cannot reveal, such as a missed removal. Returns whether the replica must wake.
     fn check_contact(&mut self, effects: &mut Effects) -> bool {
-        let is_due = self.hibernation.sweeps.is_multiple_of(SWEEPS_PER_CHECK);
         if self.is_leader() {
-            let must_search = is_due && self.may_have_unannounced_member();
-            if must_search {
-                self.raft_group.ping();
-            }
-            return must_search;
+            return false;
         }
 
         planted_bug!(RemovalUnnoticed, return false);
         if self.is_bound() {
-            if is_due {
+            if self.hibernation.sweeps.is_multiple_of(SWEEPS_PER_CHECK) {
                 self.send_leader_check(effects);
             }
             return false;
         }
 
-        if self.awaits_election() {
-            // Waking it before its turn would defeat the limit on elections.
-            return false;
-        }
-
-        let has_legacy_leader =
-            self.role == StateRole::Follower && self.following.promise.term().is_none();
-        is_due || !has_legacy_leader
-    }
-
-    /// Whether an absent member is on a store that has never sent a liveness heartbeat.
-    fn may_have_unannounced_member(&self) -> bool {
-        self.region().peers.iter().any(|member| {
-            self.is_absent(member.peer_id())
-                && !self.store_context.liveness.status(member.store()).is_known
-        })
+        // Waking it before its turn would defeat the limit on elections.
+        !self.awaits_election()
     }
 
     /// Counts idle ticks. Returns whether the replica is going to hibernate at the end of this round.

@@ -277,11 +277,6 @@ impl Peer {
     ) -> bool {
         planted_bug!(PromiseIgnored, self.on_release(self.following.leader.id, u64::MAX));
         let raft = &self.raft_group.raft;
-        let store = self.store_context.liveness.status(candidate.store());
-        if !store.is_known {
-            return false;
-        }
-
         let is_leader_alive = if self.is_leader() {
             request.term <= raft.term + 1
         } else {

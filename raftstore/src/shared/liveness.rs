@@ -58,7 +58,6 @@ pub struct LinkStats {
 /// What replicas need to know about another store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoreStatus {
-    pub(crate) is_known: bool,
     pub(crate) incarnation: u64,
     /// The epoch in which this store supports the other, or `None` if the other is silent.
     pub(crate) supported: Option<Epoch>,
@@ -457,7 +456,6 @@ impl StoreLiveness {
 
     fn status_of(&self, link: &Link) -> StoreStatus {
         StoreStatus {
-            is_known: link.is_known,
             incarnation: link.incarnation,
             supported: link.support.epoch(),
             granted: link.grant.epoch(),
