@@ -113,7 +113,7 @@ pub(super) struct FullDiskState {
     /// Leader: the peer ids of the followers whose snapshots do not fit ([`super::snapshot_space`]).
     pub(super) without_snapshot_space: BTreeSet<u64>,
     /// Follower: the applied index at which its copy of the region was last measured.
-    measured_index: u64,
+    pub(super) measured_index: u64,
 }
 
 impl FullDiskState {
@@ -423,6 +423,9 @@ impl Peer {
     /// Sends the leader the region size below which catching up would free space here. If entries were applied since
     /// the last measurement, starts a new one instead, for the leader's next request.
     pub(super) fn send_catch_up_limit(&mut self, leader: metapb::Peer, effects: &mut Effects) {
+        if self.role != raft::StateRole::Follower {
+            return;
+        }
         let is_measuring = self.measurement.written.is_some();
         if !self.is_initialised() || self.installing.is_some() || is_measuring {
             return;

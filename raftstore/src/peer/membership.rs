@@ -246,7 +246,6 @@ impl Peer {
     pub(super) fn begin_transfer(&mut self, transferee: metapb::Peer) {
         self.transfer_started_at = self.ticks;
         self.raft_group.transfer_leader(transferee.id);
-        self.seed_election_timeout();
     }
 
     /// Whether `peer` is a voter that has disk space, the latest region change, and nearly the whole log.

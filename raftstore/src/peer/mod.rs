@@ -531,6 +531,10 @@ impl Peer {
         self.role = role;
         let former_term = std::mem::replace(&mut self.term, term);
         self.deferred_transfer = None;
+        self.hibernation.dismissed_by = None;
+        if role != StateRole::Follower {
+            self.full_disks.measured_index = 0;
+        }
         self.drop_delegate();
         if was_leader {
             self.release_followers(former_term, effects);
@@ -546,6 +550,7 @@ impl Peer {
 
         if role == StateRole::Leader {
             self.leader_since = self.ticks;
+            self.transfer_started_at = self.ticks;
             StoreCounters::add(&self.store_context.counters.elections_won, 1);
             info!(self.store_context.logger, "became leader of {}", self.region_id(); "term" => term);
 
@@ -585,6 +590,7 @@ impl Peer {
         if campaign && self.is_initialised() {
             let _ = self.raft_group.campaign();
             self.seed_election_timeout();
+            self.handle_role_change(effects);
         }
 
         for message in messages {

@@ -355,7 +355,9 @@ impl Peer {
             // Campaigning now could use an old configuration, lead with entries that are not durable, or read entries
             // that a snapshot has replaced. Defer the message rather than drop it: the leader does not resend it, and
             // accepts no proposals until it gives up an election timeout later.
-            self.deferred_transfer = Some((self.ticks, message));
+            if self.role == StateRole::Follower {
+                self.deferred_transfer = Some((self.ticks, message));
+            }
             return;
         }
         if kind == MessageType::MsgReadIndex {

@@ -476,6 +476,8 @@ fn open_with(
         config: config.with_online(&RaftConfig {
             read_wait_ticks: 1,
             unknown_after_ticks: 1,
+            // A sole voter leads, and measures its region, as soon as it starts.
+            measure_bytes_per_second: config.measure_bytes_per_second,
             ..RaftConfig::default()
         }),
         policies: POLICIES,
