@@ -1,7 +1,8 @@
 //! Bugs that a test plants, to show that the simulator would find them.
 //!
-//! Each bug is one `planted_bug!` line where the real mistake would be made. **Skip those lines when reading**: the
-//! code around them is complete and correct.
+//! A `planted_bug!` marks each place where the real mistake would be made. A mistake that takes more than a line is a
+//! function in a file `planted.rs`. **Skip both when reading**: the code around them is complete and correct. A bug
+//! that the product tolerates is deleted, and never kept alive by disabling a second safeguard.
 //!
 //! Every site is type-checked, but becomes code only if [`ENABLED`] is true. That is so in development builds of this
 //! repository (see `.cargo/rustc`), and neither in a release nor in an application that uses the library.
@@ -10,7 +11,7 @@
 //! ```text
 //! planted_bug!(CacheKept, return);                                        runs a statement
 //! planted_bug!(SkipFsync, let must_sync = false);                         shadows a variable
-//! planted_bug!(CommitForgotten if !must_sync, let hard_state = None);     either, under a condition
+//! planted_bug!(DeferredResultLost if !is_due, return false);              either, under a condition
 //! ```
 //!
 //! The stores, the scheduler, backups and the transaction executor each have a list of bugs and a thread-local switch,

@@ -19,7 +19,7 @@ pub use planted_in_store as planted_bug;
 pub enum Planted {
     /// The log writer writes and does not sync.
     SkipFsync,
-    /// Votes and acknowledgements are sent before the state they promise is durable.
+    /// Entries are acknowledged before they are durable.
     AcknowledgeBeforePersist,
     /// A vote is not written at all.
     VoteNotPersisted,

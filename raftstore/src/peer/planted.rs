@@ -4,7 +4,15 @@ use raft::eraftpb::ConfChangeV2;
 
 use super::Peer;
 use crate::engine::{ColumnFamily, WriteBatch, keys};
+use crate::message::effects::Effects;
 use crate::message::reply::Refusal;
+
+/// `AcknowledgeBeforePersist`: sends the acknowledgements that the log writer should send after its write.
+pub(super) fn send_acknowledgements(effects: &mut Effects) {
+    for task in &mut effects.log {
+        effects.send.append(&mut task.acknowledgements);
+    }
+}
 
 /// `TombstoneForgotten`: deletes the region's state instead of writing a tombstone.
 pub(super) fn delete_state(region_id: u64) -> WriteBatch {

@@ -88,6 +88,7 @@ impl Peer {
             self.update_read_floor();
             let ready = self.raft_group.ready();
             self.handle_ready(ready, effects);
+            planted_bug!(AcknowledgeBeforePersist, super::planted::send_acknowledgements(effects));
             self.handle_role_change(effects);
         }
 
@@ -145,11 +146,6 @@ impl Peer {
         self.schedule_apply(ready.take_committed_entries(), last_retained, effects);
 
         let hard_state = ready.hs().cloned();
-        planted_bug!(
-            VoteNotPersisted if ready.entries().is_empty() && ready.snapshot().is_empty(),
-            let hard_state = None
-        );
-        planted_bug!(CommitForgotten if !ready.must_sync(), let hard_state = None);
         let ready_number = ready.number();
         let task = self.next_task();
 
@@ -160,10 +156,6 @@ impl Peer {
         // These messages promise that something is durable, so they must wait for the write.
         let must_sync = ready.must_sync();
         let mut messages = ready.take_persisted_messages();
-        planted_bug!(
-            AcknowledgeBeforePersist,
-            self.send_all(std::mem::take(&mut messages), effects)
-        );
 
         // Heartbeat and vote responses acknowledge no entries, so a large append must not delay them.
         let responses = messages.extract_if(.., |message| is_urgent_response(message)).collect();

@@ -75,6 +75,7 @@ use super::cache::EntryCache;
 use crate::Result;
 use crate::corruption::exit_on_error;
 use crate::engine::log::{LogEngine, LogOperation};
+use crate::planted::planted_bug;
 use crate::region::state::{corrupted, local_state};
 
 /// The raft log and hard state of one replica.
@@ -119,6 +120,8 @@ impl ReplicaLog {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             // A new commit index alone is not worth a write: after a crash, the leader repeats it.
             let must_write = self.changes_term_or_vote(&state);
+            planted_bug!(VoteNotPersisted, return Vec::new());
+            planted_bug!(CommitForgotten if !must_write, return Vec::new());
             self.set_hard_state(state);
             return if must_write { vec![self.state_operation()] } else { Vec::new() };
         };
