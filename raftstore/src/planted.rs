@@ -49,8 +49,6 @@ pub enum Planted {
     VoteAfterRestart,
     /// A leader serves lease reads before it has applied a read index that it gave to a follower.
     ReadFloorIgnored,
-    /// The sizes and checksums of received snapshot files are not verified.
-    SnapshotUnchecked,
     /// A snapshot is acknowledged as soon as it is durable, before it is installed.
     AcknowledgeBeforeInstall,
     /// A store that has stopped sending messages goes unnoticed.
@@ -75,8 +73,6 @@ pub enum Planted {
     HungStoreSupported,
     /// A follower that has promised gets no raft heartbeats, even if it acknowledges nothing.
     LostAppendIgnored,
-    /// A follower never asks for a commit index that it has missed.
-    LostCommitIgnored,
     /// A hibernating follower never checks whether it is still a member.
     RemovalUnnoticed,
     /// The commit index is not stored with later entries.

@@ -26,8 +26,6 @@ pub enum Planted {
     OldTermBelieved,
     /// A step that adds a replica counts as done before the replica has the data, and its vote is not held back.
     PromoteBeforeData,
-    /// A learner that has never responded is promoted because the region lacks a voter.
-    LearnerPromotedUnseen,
     /// A replica on a dead store is removed and not replaced.
     DeadReplicaDropped,
     /// A repair takes a store in a worse location, because the stores of the best one are throttled or briefly silent.

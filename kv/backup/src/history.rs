@@ -14,7 +14,6 @@ use skerry_scheduler::state::history::HistoryStamp;
 
 use crate::error::{Error, Result};
 use crate::manifest::Manifest;
-use crate::planted::planted_bug;
 use crate::repository::Repository;
 
 pub(crate) const OWNER_FILE: &str = "owner";
@@ -42,8 +41,6 @@ pub struct Promotion {
 impl Origin {
     /// Fails if the two objects come from different clusters, or from diverged copies of one cluster.
     pub(crate) fn check_same_history(&self, other: &Origin) -> Result<()> {
-        planted_bug!(OwnerUnchecked, return Ok(()));
-
         let stamps = self.stamp.as_ref().zip(other.stamp.as_ref());
         let has_forked =
             stamps.is_some_and(|(stamp, other_stamp)| stamp.conflicts_with(other_stamp));

@@ -22,7 +22,7 @@ pub enum Planted {
     LostFileOverlooked,
     /// The log moves its barrier before it has stored the segment.
     BarrierBeforeSegment,
-    /// Neither writers nor readers check whose history a location holds.
+    /// A writer does not ask the scheduler whether the history in a location is its own.
     OwnerUnchecked,
     /// A standby that restarts erases its data before it has read the new backup.
     EraseBeforeVerify,

@@ -141,8 +141,6 @@ impl Peer {
         // It may have missed its removal, and the sweep checks that only for replicas that hibernate.
         let may_be_stale =
             self.following.ticks_without_contact >= self.store_context.config.stale_peer_ticks;
-        planted_bug!(LostCommitIgnored, let may_be_stale = may_be_stale && !awaits_commit);
-        planted_bug!(LostCommitIgnored, let awaits_commit = false);
 
         awaits_commit
             || self.following.must_check

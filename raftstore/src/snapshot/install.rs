@@ -11,7 +11,6 @@ use super::format::{self, Part, StoredSnapshot, TableMeta};
 use super::{Side, SnapshotId};
 use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
-use crate::planted::planted_bug;
 use crate::{Error, Result};
 
 /// Durably replaces all data of `region` with the received snapshot `id`. Keys outside the region and the snapshot's
@@ -92,9 +91,7 @@ fn replace(stored: &StoredSnapshot, region: &metapb::Region, engine: &dyn Engine
     }
 
     // Verify before the first write, so that a corrupted table leaves the region's data unchanged.
-    let verified = stored.verify();
-    planted_bug!(SnapshotUnchecked, let verified = Ok(()));
-    verified?;
+    stored.verify()?;
 
     clear_without_table(stored, region, engine)?;
     for family in ColumnFamily::DATA {

@@ -14,7 +14,6 @@ use skerry_proto::raft_serverpb::RaftSnapshotData;
 use super::error::InvalidSnapshot;
 use super::format::{self, StoredSnapshot, TableMeta};
 use super::{Side, SnapshotId, disk};
-use crate::planted::planted_bug;
 use crate::{Error, Result};
 
 /// The maximum size of a chunk: well below the message size limit, but large enough to make the overhead negligible.
@@ -206,9 +205,7 @@ impl SnapshotWriter {
                 continue;
             }
 
-            let verified = progress.verify(&table);
-            planted_bug!(SnapshotUnchecked, let verified = Ok::<(), InvalidSnapshot>(()));
-            verified.map_err(|reason| refused(file_name(&path), reason))?;
+            progress.verify(&table).map_err(|reason| refused(file_name(&path), reason))?;
             disk::sync(&path, &file)?;
             self.position += 1;
         }

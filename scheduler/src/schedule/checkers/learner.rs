@@ -14,7 +14,6 @@ use skerry_proto::metapb::Peer;
 
 use super::CheckResult;
 use super::replica::has_best_location;
-use crate::planted::planted_bug;
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::{
     OperatorKind, OperatorTask, Plan, Priority, Step, TargetPlacement,
@@ -39,7 +38,6 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
 
     let caught_up =
         learners().find(|peer| record.is_peer_healthy(peer) && view.is_up(peer.store()));
-    planted_bug!(LearnerPromotedUnseen, let caught_up = learners().find(|peer| view.is_up(peer.store())));
     let lacks_voters = record.voters().count() < view.replicas_max;
     if let Some(learner) = caught_up
         && lacks_voters

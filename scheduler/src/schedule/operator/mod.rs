@@ -317,7 +317,6 @@ impl Operator {
     /// Whether `step` is only waiting for a replica to catch up.
     fn is_waiting_for(&self, step: &Step, record: &RegionRecord) -> bool {
         planted_bug!(PromoteBeforeData if !matches!(step, Step::AddLearner(_)), return false);
-        planted_bug!(LearnerPromotedUnseen if !matches!(step, Step::AddLearner(_)), return false);
         step.is_waiting(record)
     }
 

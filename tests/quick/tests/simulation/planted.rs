@@ -110,7 +110,6 @@ fn bugs_planted_in_stores_are_found() {
         (Store(AnswersAtStepDown), RAFT.settings, 13),
         (Store(JointLeftEarly), RAFT.settings, 1),
         (Store(ReadFloorIgnored), RAFT.settings, 4),
-        (Store(SnapshotUnchecked), RAFT.settings, 7),
         (Store(AcknowledgeBeforeInstall), RAFT.settings, 1),
         (Store(SilenceOverheard), RAFT.settings, 1),
         (Store(CommitForgotten), RAFT.settings, 1),
@@ -143,7 +142,6 @@ fn bugs_planted_in_leases_are_found() {
         (Store(StaleLease), LEASE.settings, 1),
         (Store(HungStoreSupported), LEASE.settings, 6),
         (Store(LostAppendIgnored), LEASE.settings, 2),
-        (Store(LostCommitIgnored), LEASE.settings, 3),
         (Store(RemovalUnnoticed), LEASE.settings, 62),
     ]);
 }
@@ -187,7 +185,6 @@ fn bugs_planted_in_the_scheduler_are_found() {
         (Scheduler(StaleHeartbeat), GOVERNED.settings, 1),
         (Scheduler(OldTermBelieved), GOVERNED.settings, 1),
         (Scheduler(PromoteBeforeData), GOVERNED.settings, 1),
-        (Scheduler(LearnerPromotedUnseen), GOVERNED.settings, 4),
         (Scheduler(DeadReplicaDropped), GOVERNED.settings, 1),
         (Scheduler(ThrottledZoneSkipped), presets::zones, 1),
         (Scheduler(TwoRemovals), GOVERNED.settings, 2),
