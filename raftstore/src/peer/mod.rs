@@ -66,7 +66,7 @@ mod absent;
 mod cache;
 mod catch_up;
 mod destroy;
-mod election_slots;
+mod election_timer;
 mod followers;
 mod full_disk;
 mod hibernate;
@@ -508,7 +508,7 @@ impl Peer {
             .iter()
             .fold(splitmix64(self.store_context.seed), |mixed, part| splitmix64(mixed ^ part));
         let ticks_min = self.store_context.config.election_ticks;
-        let timeout = election_slots::election_timeout(
+        let timeout = election_timer::election_timeout(
             self.region(),
             self.peer.id,
             raft.term,
