@@ -26,6 +26,10 @@ mod tests;
 
 /// The share of a support's duration that a lease relies on. The rest allows for clock drift.
 const LEASE_PERCENT: u32 = 90;
+/// How much slower than another a store's clock may run.
+const CLOCK_DRIFT_PERCENT_MAX: u32 = 10;
+const _: () =
+    assert!(LEASE_PERCENT + CLOCK_DRIFT_PERCENT_MAX <= 100, "a grant would outlast its epoch");
 
 /// Returns how long a store may rely on support that lasts for `support` on the supporter's clock.
 pub fn lease_duration(support: Duration) -> Duration {
@@ -84,12 +88,18 @@ impl Support {
         }
 
         // A restart has ended all of the sender's leases, so the old epoch need not run out.
+        let former = self.epoch;
+        let had_ended = self.newest.is_none();
         let continues_epoch =
             self.newest.is_some_and(|(newest, _)| newest.incarnation == heartbeat.incarnation);
-        planted_bug!(EpochReused if self.newest.is_none() && self.epoch.0 > 0, let continues_epoch = true);
         if !continues_epoch {
             self.epoch.0 += 1;
         }
+
+        // The promises of an ended epoch would hold again, although their followers may have voted since.
+        assert!(!had_ended || self.epoch > former, "an epoch that has ended must not resume");
+        planted_bug!(EpochReused if had_ended && former.0 > 0, self.epoch = former);
+
         self.newest = Some((heartbeat, now));
         true
     }
@@ -178,12 +188,21 @@ impl RestartWait {
 
 /// A follower's promise to the leader of one term: it neither votes nor campaigns while its store supports the
 /// leader's store in one epoch.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Promise {
-    /// The term of the promise. No promise is made for an earlier one.
-    term: u64,
-    /// The leader's store and the epoch, unless there is no promise.
-    given: Option<(StoreId, Epoch)>,
+///
+/// [`Promise::on_request`] and [`Promise::release`] are its only transitions. A given promise also stops holding when
+/// its epoch ends, which needs no transition because an epoch never resumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Promise {
+    /// There is no promise, and none may be made for a term before `next_term`.
+    Released { next_term: u64 },
+    /// The promise to the leader of `term`, which is on `store`.
+    Given { term: u64, store: StoreId, epoch: Epoch },
+}
+
+impl Default for Promise {
+    fn default() -> Promise {
+        Promise::Released { next_term: 0 }
+    }
 }
 
 impl Promise {
@@ -196,31 +215,48 @@ impl Promise {
         requested: Epoch,
         supported: Option<Epoch>,
     ) {
-        if term >= self.term && supported == Some(requested) {
-            *self = Promise { term, given: Some((store, requested)) };
+        if term >= self.oldest_open_term() && supported == Some(requested) {
+            *self = Promise::Given { term, store, epoch: requested };
         }
     }
 
     /// Ends any promise for `term` or an earlier one. The caller must know that their leaders have no lease any more.
     pub fn release(&mut self, term: u64) {
-        if term >= self.term {
-            *self = Promise { term: term.saturating_add(1), given: None };
+        if term >= self.oldest_open_term() {
+            *self = Promise::Released { next_term: term.saturating_add(1) };
+        }
+    }
+
+    /// Requests and releases for earlier terms are late messages, and change nothing.
+    fn oldest_open_term(&self) -> u64 {
+        match *self {
+            Promise::Released { next_term } => next_term,
+            Promise::Given { term, .. } => term,
         }
     }
 
     /// Whether the follower is bound. `supported` returns the epoch in which a store is supported now.
     pub fn holds(&self, supported: impl FnOnce(StoreId) -> Option<Epoch>) -> bool {
-        self.given.is_some_and(|(store, epoch)| supported(store) == Some(epoch))
+        match *self {
+            Promise::Given { store, epoch, .. } => supported(store) == Some(epoch),
+            Promise::Released { .. } => false,
+        }
     }
 
-    /// Returns the epoch to confirm to the leader of `term`, if it has the promise.
-    pub fn epoch_in(&self, term: u64) -> Option<Epoch> {
-        self.given.filter(|_| self.term == term).map(|(_, epoch)| epoch)
+    /// Returns the epoch to confirm to the leader of `leader_term`, if it has the promise.
+    pub fn epoch_in(&self, leader_term: u64) -> Option<Epoch> {
+        match *self {
+            Promise::Given { term, epoch, .. } if term == leader_term => Some(epoch),
+            Promise::Given { .. } | Promise::Released { .. } => None,
+        }
     }
 
     /// Returns the term of the promise, unless there is none or it was released.
     pub fn term(&self) -> Option<u64> {
-        self.given.map(|_| self.term)
+        match *self {
+            Promise::Given { term, .. } => Some(term),
+            Promise::Released { .. } => None,
+        }
     }
 }
 

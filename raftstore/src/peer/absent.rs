@@ -10,7 +10,10 @@
 //! the region does not hibernate again before the member has caught up. Checked by
 //! `a_region_stays_awake_for_an_absent_member_whose_store_has_returned`.
 
+use std::collections::BTreeMap;
+
 use skerry_base::time::MonotonicTime;
+use skerry_proto::metapb::Region;
 use skerry_proto::types::PeerId;
 
 use super::Peer;
@@ -19,9 +22,24 @@ use crate::region::has_quorum;
 /// An absence is reported again when one part in this many of its duration is news.
 const REPORT_GROWTH_DIVISOR: u64 = 3;
 
+/// A leader's absent members.
+#[derive(Debug, Default)]
+pub(super) struct Absences(BTreeMap<PeerId, Absence>);
+
+impl Absences {
+    /// Ends the absence of a member that has sent a message.
+    pub(super) fn on_message(&mut self, sender: PeerId) {
+        self.0.remove(&sender);
+    }
+
+    pub(super) fn on_members_changed(&mut self, region: &Region) {
+        self.0.retain(|id, _| region.peer_by_id(*id).is_some());
+    }
+}
+
 /// What a leader knows about an absent member.
 #[derive(Debug)]
-pub(super) struct Absence {
+struct Absence {
     noticed_at: MonotonicTime,
     /// For how many ticks the member had been silent at `noticed_at`.
     earlier_ticks: u64,
@@ -36,7 +54,8 @@ impl Peer {
         let own_id = self.peer.id;
         for member in region.peers.iter().filter(|member| member.id != own_id) {
             let is_store_silent = self.store_context.liveness.status(member.store()).is_unreachable;
-            if let Some(absence) = self.absent.get_mut(&member.peer_id()) {
+            let Some(leader) = self.role.leader_mut() else { return };
+            if let Some(absence) = leader.absences.0.get_mut(&member.peer_id()) {
                 absence.is_store_silent = is_store_silent;
             } else if is_store_silent {
                 self.mark_absent(member.peer_id());
@@ -46,18 +65,19 @@ impl Peer {
 
     /// Marks a member as absent, unless it still responds to raft's messages.
     fn mark_absent(&mut self, member: PeerId) {
+        let Some(leader) = self.role.leader_mut() else { return };
         let timeout = self.store_context.config.election_ticks as u64;
-        if self.followers.responded_at(member).is_some_and(|tick| self.ticks <= tick + timeout) {
+        if leader.followers.responded_at(member).is_some_and(|tick| self.ticks <= tick + timeout) {
             return;
         }
 
-        let awake_ticks = self.last_heard.get(&member).map_or(0, |tick| self.ticks - tick);
+        let awake_ticks = self.contacts.last_heard(member).map_or(0, |tick| self.ticks - tick);
         let absence = Absence {
             noticed_at: self.store_context.clock.monotonic(),
             earlier_ticks: awake_ticks.max(timeout + 1),
             is_store_silent: true,
         };
-        self.absent.insert(member, absence);
+        leader.absences.0.insert(member, absence);
 
         // Raft clears this flag only after an election timeout awake, and would request snapshots for the member.
         if let Some(progress) = self.raft_group.raft.mut_prs().get_mut(member.get()) {
@@ -65,21 +85,30 @@ impl Peer {
         }
     }
 
+    fn absence(&self, member: PeerId) -> Option<&Absence> {
+        self.role.leader()?.absences.0.get(&member)
+    }
+
     pub fn is_absent(&self, member: PeerId) -> bool {
-        self.absent.contains_key(&member)
+        self.absence(member).is_some()
+    }
+
+    pub(super) fn absent_members(&self) -> impl Iterator<Item = PeerId> {
+        self.role.leader().into_iter().flat_map(|leader| leader.absences.0.keys().copied())
     }
 
     pub fn has_absent_members(&self) -> bool {
-        !self.absent.is_empty()
+        self.absent_members().next().is_some()
     }
 
     /// Whether a member's absence is new, or has grown considerably since the last report. A store that stays down
     /// would otherwise make all its regions report at every request.
     pub fn has_absence_to_report(&self) -> bool {
-        let ticks_since_report = self.ticks_since(self.reported_at);
-        self.absent.keys().any(|member| {
-            let absent_ticks = self.absent_ticks(*member).unwrap_or(0);
-            !self.reported_unhealthy.contains(member)
+        let Some(leader) = self.role.leader() else { return false };
+        let ticks_since_report = self.ticks_since(leader.reports.reported_at());
+        self.absent_members().any(|member| {
+            let absent_ticks = self.absent_ticks(member).unwrap_or(0);
+            !leader.reports.unhealthy().contains(&member)
                 || ticks_since_report >= absent_ticks / REPORT_GROWTH_DIVISOR
         })
     }
@@ -91,12 +120,12 @@ impl Peer {
 
     /// Whether the member is absent and its store is still silent.
     pub(super) fn may_hibernate_without(&self, member: PeerId) -> bool {
-        self.absent.get(&member).is_some_and(|absence| absence.is_store_silent)
+        self.absence(member).is_some_and(|absence| absence.is_store_silent)
     }
 
     /// Returns for how many ticks an absent member has been silent, including the time spent in hibernation.
     pub(super) fn absent_ticks(&self, member: PeerId) -> Option<u64> {
-        let absence = self.absent.get(&member)?;
+        let absence = self.absence(member)?;
         Some(absence.earlier_ticks + self.ticks_since(absence.noticed_at))
     }
 

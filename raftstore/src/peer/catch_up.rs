@@ -14,9 +14,19 @@ use raft::eraftpb::Message;
 use super::Peer;
 use crate::message::credits::Credit;
 
+/// A leader's batches of old entries in flight.
+#[derive(Debug, Default)]
+pub(super) struct CatchUpBatches(Vec<CatchUpBatch>);
+
+impl CatchUpBatches {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 /// A batch of old entries in flight to a follower.
 #[derive(Debug)]
-pub(super) struct CatchUpBatch {
+struct CatchUpBatch {
     /// The follower's peer id.
     to: u64,
     /// The index of the batch's last entry.
@@ -30,9 +40,10 @@ pub(super) struct CatchUpBatch {
 impl Peer {
     /// Releases the credit of acknowledged and timed-out batches, then retries deferred reads.
     pub(super) fn continue_catch_up(&mut self) {
+        let Some(leader) = self.role.leader_mut() else { return };
         let raft = &self.raft_group.raft;
         let timeout = self.store_context.config.election_ticks as u64;
-        self.catch_up.retain(|batch| {
+        leader.catch_up.0.retain(|batch| {
             let progress = raft.prs().get(batch.to);
             let is_unacknowledged =
                 progress.is_some_and(|progress| progress.matched < batch.last_index);
@@ -58,13 +69,14 @@ impl Peer {
 
     /// Tracks an outgoing append if its entries were read from disk.
     pub(super) fn track_catch_up_batch(&mut self, message: &Message) {
+        let Some(leader) = self.role.leader_mut() else { return };
         let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
             return;
         };
 
         let indexes = first.index..=last.index;
         if let Some(credit) = self.raft_group.mut_store().catch_up.take_credit(indexes) {
-            self.catch_up.push(CatchUpBatch {
+            leader.catch_up.0.push(CatchUpBatch {
                 to: message.to,
                 last_index: last.index,
                 sent_at: self.ticks,
@@ -73,9 +85,8 @@ impl Peer {
         }
     }
 
-    /// Releases all credit and deferred reads after a change of role or term.
+    /// Drops the reads that no message has used, and their credit, after a change of role or term.
     pub(super) fn stop_catch_up(&mut self) {
-        self.catch_up.clear();
         let storage = self.raft_group.mut_store();
         storage.catch_up.release_unsent();
         drop(storage.catch_up.take_deferred());

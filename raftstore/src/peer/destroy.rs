@@ -24,8 +24,9 @@ use super::Peer;
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, WriteBatch, keys};
 use crate::message::effects::{Effects, OrphanedPeer};
-use crate::message::{ApplyMessage, BackgroundTask, LogTask};
+use crate::message::{ApplyMessage, BackgroundTask, LogTask, NewPeer, PeerOrigin, WorkerMessage};
 use crate::planted::planted_bug;
+use crate::region::size::SizeEstimate;
 use crate::region::state::{put_new_region, put_region_state, region_gone_state, tombstone_state};
 
 /// How many times a replica asks its peers about its membership before it asks the scheduler.
@@ -34,35 +35,56 @@ const PEER_CHECKS_MAX: u64 = 3;
 /// The number of the log task that deletes the log; higher than any other.
 const DESTROY_TASK: u64 = u64::MAX;
 
+/// Whether a replica is being destroyed, and to what end.
+#[derive(Debug, Default)]
+pub(super) struct Lifecycle {
+    stage: Stage,
+    plan: DestroyPlan,
+}
+
 /// How far a replica's destruction has progressed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lifecycle {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
     Alive,
     /// Waiting for the apply worker, log writes and any snapshot installation to finish.
-    Stopping {
-        applier_stopped: bool,
-    },
+    Stopping { applier_stopped: bool },
     /// The tombstone is being written and the log deleted.
     Destroying,
     /// The raft worker may drop the replica.
     Destroyed,
 }
 
-/// What a replica leaves behind, apart from its tombstone.
+/// What a destroyed replica leaves behind.
 #[derive(Debug, Default)]
-pub(super) struct DestroyPlan {
-    /// Whether the whole region no longer exists, so that its other replicas must be destroyed too.
-    pub(super) is_region_gone: bool,
-    /// New regions that take over parts of the replica's data ([`super::replace`]).
-    pub(super) successors: Vec<Arc<metapb::Region>>,
-    /// Writes that only the log has. They are stored in one batch with the tombstone and the successors.
-    pub(super) writes: WriteBatch,
+pub(super) enum DestroyPlan {
+    /// Only its own tombstone.
+    #[default]
+    Tombstone,
+    /// A tombstone for the whole region, which makes the other replicas destroy themselves too.
+    RegionGone,
+    /// Its tombstone, and new regions that take over parts of its data ([`super::replace`]).
+    Successors {
+        regions: Vec<Arc<metapb::Region>>,
+        /// Writes that only the log has. They are stored in one batch with the tombstone and the new regions.
+        writes: WriteBatch,
+    },
 }
 
 impl Peer {
-    /// Starts destroying the replica: responds to all pending requests and stops its applier (step 1).
+    /// Starts destroying a replica that leaves only its tombstone.
     pub(super) fn start_destroy(&mut self, reason: &'static str, effects: &mut Effects) {
-        if self.lifecycle != Lifecycle::Alive {
+        self.start_destroy_with(DestroyPlan::Tombstone, reason, effects);
+    }
+
+    /// Starts destroying the replica: responds to all pending requests and stops its applier (step 1).
+    pub(super) fn start_destroy_with(
+        &mut self,
+        plan: DestroyPlan,
+        reason: &'static str,
+        effects: &mut Effects,
+    ) {
+        if self.is_destroying() {
             return;
         }
         info!(self.store_context.logger, "destroying replica"; "region" => self.region().id, "peer" => self.peer.id,
@@ -72,9 +94,7 @@ impl Peer {
         self.store_context.lag_tracker.remove(self.region_id());
         self.refuse_unproposed_writes();
         self.refuse_pending_reads();
-        for proposal in std::mem::take(&mut self.proposals) {
-            proposal.waiters.unknown("the replica was removed before the command was decided");
-        }
+        self.proposals.abandon_all("the replica was removed before the command was decided");
 
         // An uninitialised replica was never registered with the apply worker.
         let applier_stopped = !self.is_initialised();
@@ -83,8 +103,8 @@ impl Peer {
                 .apply
                 .push(ApplyMessage::Remove { region_id: self.region_id(), serial: self.serial });
         }
-        self.lifecycle = Lifecycle::Stopping { applier_stopped };
-        self.recheck_snapshot_space();
+        self.lifecycle = Lifecycle { stage: Stage::Stopping { applier_stopped }, plan };
+        self.forget_snapshot_space();
         self.continue_destroy(effects);
     }
 
@@ -93,7 +113,7 @@ impl Peer {
         assert!(!self.is_initialised(), "replacing an initialised replica of {}", self.region());
         self.refuse_unproposed_writes();
         self.refuse_pending_reads();
-        self.lifecycle = Lifecycle::Destroyed;
+        self.lifecycle.stage = Stage::Destroyed;
     }
 
     /// Replies to all pending requests, because the store is stopping.
@@ -101,16 +121,14 @@ impl Peer {
         self.set_published_role(None);
         self.refuse_unproposed_writes();
         self.refuse_pending_reads();
-        for proposal in std::mem::take(&mut self.proposals) {
-            proposal.waiters.unknown("the store stopped before the command was decided");
-        }
+        self.proposals.abandon_all("the store stopped before the command was decided");
     }
 
     /// Handles another replica's claim that this one was removed.
     pub(super) fn handle_tombstone(&mut self, epoch: &metapb::RegionEpoch, effects: &mut Effects) {
         // Accept the claim only if its configuration is newer than any in which this replica is known to be a member.
         // Do not adopt its epoch: a region's epoch and peers must match, even in the tombstone.
-        let known_conf_ver = self.region().epoch().conf_ver.max(self.member_conf_ver);
+        let known_conf_ver = self.region().epoch().conf_ver.max(self.contacts.member_conf_ver());
         if epoch.conf_ver <= known_conf_ver {
             return;
         }
@@ -119,7 +137,7 @@ impl Peer {
 
     /// Called once the apply worker will no longer touch the region.
     pub(super) fn on_applier_stopped(&mut self, effects: &mut Effects) {
-        if let Lifecycle::Stopping { applier_stopped } = &mut self.lifecycle {
+        if let Stage::Stopping { applier_stopped } = &mut self.lifecycle.stage {
             *applier_stopped = true;
         }
         self.continue_destroy(effects);
@@ -127,22 +145,25 @@ impl Peer {
 
     /// Writes the tombstone and then deletes the log (step 2), once the replica is stopping and has nothing in flight.
     pub(super) fn continue_destroy(&mut self, effects: &mut Effects) {
-        let Lifecycle::Stopping { applier_stopped: true } = self.lifecycle else { return };
+        let Stage::Stopping { applier_stopped: true } = self.lifecycle.stage else { return };
         if !self.unpersisted.is_empty() || self.installing.is_some() {
             return;
         }
-        self.lifecycle = Lifecycle::Destroying;
+        self.lifecycle.stage = Stage::Destroying;
 
         let region_id = self.region_id();
-        let state = if self.destroy_plan.is_region_gone {
+        let state = if matches!(self.lifecycle.plan, DestroyPlan::RegionGone) {
             region_gone_state(self.region())
         } else {
             tombstone_state(self.region(), self.peer)
         };
         let id = region_id.get();
-        let mut batch = std::mem::take(&mut self.destroy_plan.writes);
-        for region in &self.destroy_plan.successors {
-            put_new_region(&mut batch, region, None);
+        let mut batch = WriteBatch::new();
+        if let DestroyPlan::Successors { regions, writes } = &mut self.lifecycle.plan {
+            batch = std::mem::take(writes);
+            for region in regions {
+                put_new_region(&mut batch, region, None);
+            }
         }
         put_region_state(&mut batch, &state);
         planted_bug!(TombstoneForgotten, batch = super::planted::delete_state(id));
@@ -162,30 +183,32 @@ impl Peer {
             "the replica of {} must be uninitialised and stopping",
             self.region()
         );
-        if matches!(self.lifecycle, Lifecycle::Destroying | Lifecycle::Destroyed) {
-            self.lifecycle = Lifecycle::Stopping { applier_stopped: true };
+        if matches!(self.lifecycle.stage, Stage::Destroying | Stage::Destroyed) {
+            self.lifecycle.stage = Stage::Stopping { applier_stopped: true };
         }
         self.continue_destroy(effects);
     }
 
     /// Whether log task `number` is the one that completes the destruction.
     pub(super) fn is_destroy_task(&self, number: u64) -> bool {
-        number == DESTROY_TASK && self.lifecycle == Lifecycle::Destroying
+        number == DESTROY_TASK && self.lifecycle.stage == Stage::Destroying
     }
 
     /// Removes the replica from the [store's meta](crate::shared::meta), starts its successors, and schedules the
     /// deletion of its data (step 3).
     pub(super) fn finish_destroy(&mut self, effects: &mut Effects) {
-        self.lifecycle = Lifecycle::Destroyed;
+        self.lifecycle.stage = Stage::Destroyed;
 
         let mut meta = self.store_context.meta.lock();
         let former_region = meta.region(self.region_id()).cloned();
         meta.remove(self.region_id(), self.peer.peer_id());
 
         // Register the successors under the same lock, so that no cleanup mistakes their data for a leftover.
-        for region in std::mem::take(&mut self.destroy_plan.successors) {
-            meta.set_region(region.clone(), region.peers[0].peer_id());
-            effects.workers.push(super::replace::create_peer_message(region));
+        if let DestroyPlan::Successors { regions, .. } = &mut self.lifecycle.plan {
+            for region in std::mem::take(regions) {
+                meta.set_region(region.clone(), region.peers[0].peer_id());
+                effects.workers.push(create_peer_message(region));
+            }
         }
         drop(meta);
 
@@ -195,12 +218,12 @@ impl Peer {
     }
 
     pub fn is_destroyed(&self) -> bool {
-        self.lifecycle == Lifecycle::Destroyed
+        self.lifecycle.stage == Stage::Destroyed
     }
 
     /// Whether destruction has started.
     pub fn is_destroying(&self) -> bool {
-        self.lifecycle != Lifecycle::Alive
+        self.lifecycle.stage != Stage::Alive
     }
 
     /// Whether a leader was heard from recently. `leader_id` is not enough: a learner keeps its last leader's forever.
@@ -211,24 +234,36 @@ impl Peer {
 
     /// Asks whether this replica is still a member, if it has had no leader for `stale-peer-timeout`.
     pub(super) fn tick_stale_peer_check(&mut self, effects: &mut Effects) {
-        self.leaderless_ticks =
-            if self.has_recent_leader() { 0 } else { self.leaderless_ticks + 1 };
+        let has_leader = self.has_recent_leader();
+        let leaderless_ticks = self.contacts.tick_leaderless(has_leader);
         let timeout = self.store_context.config.stale_peer_ticks;
-        if self.leaderless_ticks == 0 || !self.leaderless_ticks.is_multiple_of(timeout) {
+        if leaderless_ticks == 0 || !leaderless_ticks.is_multiple_of(timeout) {
             return;
         }
 
         let members = self.region().peers.iter().copied();
         let others: Vec<metapb::Peer> = members
-            .chain(self.peer_cache.values().copied())
+            .chain(self.contacts.senders())
             .filter(|peer| peer.store() != self.store_context.store_id)
             .collect();
         for other in others {
             self.send_extra(other, ExtraMessageType::MsgCheckStalePeer, effects);
         }
 
-        if self.leaderless_ticks.is_multiple_of(PEER_CHECKS_MAX * timeout) {
+        if leaderless_ticks.is_multiple_of(PEER_CHECKS_MAX * timeout) {
             effects.orphaned.push(OrphanedPeer { region_id: self.region_id(), peer: self.peer });
         }
     }
+}
+
+/// The message that starts a new region whose states are on disk.
+fn create_peer_message(region: Arc<metapb::Region>) -> WorkerMessage {
+    let peer = region.peers[0];
+    WorkerMessage::Create(Box::new(NewPeer {
+        region,
+        peer,
+        origin: PeerOrigin::Split { campaign: true, size: SizeEstimate::default() },
+        merge: None,
+        messages: Vec::new(),
+    }))
 }

@@ -58,6 +58,14 @@ impl Followers {
         self.activity.get(&follower)?.responded_at
     }
 
+    fn is_blocked(&self, follower: PeerId) -> bool {
+        self.activity.get(&follower).is_some_and(|activity| activity.is_blocked)
+    }
+
+    fn skips_heartbeats(&self, follower: PeerId) -> bool {
+        self.activity.get(&follower).is_some_and(|activity| activity.skips_heartbeats)
+    }
+
     /// Forgets all that is measured in ticks, which stop during hibernation.
     pub(super) fn on_hibernate(&mut self) {
         self.activity.clear();
@@ -81,12 +89,15 @@ impl Peer {
             {
                 // Stand in for the response to a heartbeat.
                 progress.recent_active = true;
-                self.last_heard.insert(id, self.ticks);
+                self.contacts.record_alive(id, self.ticks);
             }
 
             let skips_heartbeats =
                 is_covered || (!needs_all_responses && self.may_hibernate_without(id));
-            self.followers.activity.entry(id).or_default().skips_heartbeats = skips_heartbeats;
+            if let Some(leader) = self.role.leader_mut() {
+                leader.followers.activity.entry(id).or_default().skips_heartbeats =
+                    skips_heartbeats;
+            }
         }
 
         let log = &self.raft_group.raft.raft_log;
@@ -97,7 +108,9 @@ impl Peer {
 
     /// Ticks a leader's raft state machine, and drops the periodic heartbeats that are not needed.
     pub(super) fn tick_raft_as_leader(&mut self) {
-        if self.is_quorum_blocked() {
+        let Some(leader) = self.role.leader() else { return };
+        let followers = &leader.followers;
+        if !has_quorum(self.region(), |member| !followers.is_blocked(member.peer_id())) {
             // Raft would keep leading because heartbeats are acknowledged, and commit nothing.
             let term = self.raft_group.raft.term;
             return self.raft_group.raft.become_follower(term, raft::INVALID_ID);
@@ -106,12 +119,10 @@ impl Peer {
         let first_new = self.raft_group.raft.msgs.len();
         self.raft_group.tick();
 
-        let activity = &self.followers.activity;
-        let is_skipped =
-            |id| activity.get(&PeerId::new(id)).is_some_and(|follower| follower.skips_heartbeats);
         let messages = &mut self.raft_group.raft.msgs;
         for message in messages.split_off(first_new) {
-            if message.get_msg_type() != MessageType::MsgHeartbeat || !is_skipped(message.to) {
+            let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
+            if !is_heartbeat || !followers.skips_heartbeats(PeerId::new(message.to)) {
                 messages.push(message);
             }
         }
@@ -121,15 +132,11 @@ impl Peer {
     pub(super) fn on_send_failed(&mut self, follower: PeerId) {
         let stalled_ticks_max =
             STALL_TIMEOUTS_MAX * self.store_context.config.election_ticks as u64;
-        if let Some(activity) = self.followers.activity.get_mut(&follower) {
+        if let Some(leader) = self.role.leader_mut()
+            && let Some(activity) = leader.followers.activity.get_mut(&follower)
+        {
             activity.is_blocked = activity.stalled_ticks >= stalled_ticks_max;
         }
-    }
-
-    fn is_quorum_blocked(&self) -> bool {
-        let activity = &self.followers.activity;
-        let is_blocked = |id| activity.get(&id).is_some_and(|follower| follower.is_blocked);
-        !has_quorum(self.region(), |member| !is_blocked(member.peer_id()))
     }
 
     /// Whether a member is reachable, and has promised in the epoch in which its store supports this one.
@@ -137,7 +144,7 @@ impl Peer {
         !store.is_unreachable
             && !self.is_absent(member)
             && store.granted.is_some()
-            && self.lease.promise_of(member) == store.granted
+            && self.promise_of(member) == store.granted
     }
 
     /// Whether the leader must hear from the followers themselves, whatever is known about their stores.
@@ -146,7 +153,7 @@ impl Peer {
         self.store_context.config.hibernate_after_ticks == 0
             // A transfer overrides promises.
             || raft.lead_transferee.is_some()
-            || self.lease.is_revoked()
+            || self.is_lease_revoked()
             // Responses confirm reads without a lease, and the steps of a merge.
             || raft.pending_read_count() > 0
             || self.check_not_merging().is_err()
@@ -157,13 +164,15 @@ impl Peer {
     /// Counts a tick, and returns whether a member's acknowledgement is overdue.
     fn tick_stall_check(&mut self, member: &metapb::Peer) -> bool {
         planted_bug!(LostAppendIgnored, return false);
+        let is_absent = self.is_absent(member.peer_id());
+        let Some(leader) = self.role.leader_mut() else { return false };
+
         let raft = &self.raft_group.raft;
         let matched = raft.prs().get(member.id).map_or(0, |progress| progress.matched);
-        let activity = self.followers.activity.entry(member.peer_id()).or_default();
+        let activity = leader.followers.activity.entry(member.peer_id()).or_default();
         let has_advanced = matched > activity.matched;
         activity.matched = matched;
 
-        let is_absent = self.absent.contains_key(&member.peer_id());
         if has_advanced || is_absent || matched == raft.raft_log.last_index() {
             activity.stalled_ticks = 0;
             activity.is_blocked = false;
@@ -177,25 +186,23 @@ impl Peer {
 
     /// Whether all members get `MsgCommit`, as far as they are present.
     pub(super) fn can_announce_commits(&self) -> bool {
-        self.region().peers.iter().all(|member| {
-            member.id == self.peer.id
-                || self.is_absent(member.peer_id())
-                || self.gets_commits(member)
-        })
+        self.other_members()
+            .all(|member| self.is_absent(member.peer_id()) || self.gets_commits(member))
     }
 
     /// Whether a member has promised in this term.
     fn gets_commits(&self, member: &metapb::Peer) -> bool {
-        self.lease.promise_of(member.peer_id()).is_some()
+        self.promise_of(member.peer_id()).is_some()
     }
 
     /// On a leader, sends a new commit index to the followers that have promised. The others get heartbeats.
     pub(super) fn announce_commit(&mut self, effects: &mut Effects) {
+        let Some(leader) = self.role.leader_mut() else { return };
         let committed = self.raft_group.raft.raft_log.committed;
-        if !self.is_leader() || committed <= self.followers.announced_commit {
+        if committed <= leader.followers.announced_commit {
             return;
         }
-        self.followers.announced_commit = committed;
+        leader.followers.announced_commit = committed;
 
         let region = self.region().clone();
         for member in &region.peers {

@@ -99,27 +99,25 @@ struct DroppedAppend {
     matched: u64,
 }
 
-/// A replica's state for followers on full disks.
+/// A leader's state for followers on full disks.
 #[derive(Debug, Default)]
-pub(super) struct FullDiskState {
-    /// Leader: no entry after this index adds data.
+pub(super) struct FullDisks {
+    /// No entry after this index adds data.
     last_put_index: u64,
-    /// Leader: whether a follower is paused. Lets almost all rounds skip this module.
+    /// Whether a follower is paused. Lets almost all rounds skip this module.
     has_paused: bool,
-    /// Leader: by peer id, the index up to which a follower may catch up because that frees space (step 5).
+    /// By peer id, the index up to which a follower may catch up because that frees space (step 5).
     shrinking: BTreeMap<u64, u64>,
-    /// Leader: by peer id, the followers that have dropped an append (step 6).
+    /// By peer id, the followers that have dropped an append (step 6).
     dropped: BTreeMap<u64, DroppedAppend>,
-    /// Leader: the peer ids of the followers whose snapshots do not fit ([`super::snapshot_space`]).
+    /// The peer ids of the followers whose snapshots do not fit. [`super::snapshot_space`] maintains them.
     pub(super) without_snapshot_space: BTreeSet<u64>,
-    /// Follower: the applied index at which its copy of the region was last measured.
-    pub(super) measured_index: u64,
 }
 
-impl FullDiskState {
+impl FullDisks {
     /// The state of a new leader, whose empty first entry is at `first_index`. Any earlier entry may add data.
-    pub(super) fn for_leader(first_index: u64) -> FullDiskState {
-        FullDiskState { last_put_index: first_index - 1, ..FullDiskState::default() }
+    pub(super) fn new(first_index: u64) -> FullDisks {
+        FullDisks { last_put_index: first_index - 1, ..FullDisks::default() }
     }
 }
 
@@ -188,23 +186,37 @@ impl Peer {
 
     // ---- Replication --------------------------------------------------------------------------------
 
+    fn full_disks(&self) -> Option<&FullDisks> {
+        self.role.leader().map(|leader| &leader.full_disks)
+    }
+
+    fn has_paused_follower(&self) -> bool {
+        self.full_disks().is_some_and(|disks| disks.has_paused)
+    }
+
+    /// Whether this is a leader that may have a follower without space.
+    fn may_have_full_follower(&self) -> bool {
+        self.full_disks().is_some_and(|disks| {
+            !disks.without_snapshot_space.is_empty()
+                || self.store_context.disk_space.is_any_other_full()
+        })
+    }
+
     pub(super) fn is_follower_paused(&self, peer_id: u64) -> bool {
-        self.full_disks.has_paused && self.raft_group.raft.prs().get(peer_id).is_some_and(is_paused)
+        self.has_paused_follower() && self.raft_group.raft.prs().get(peer_id).is_some_and(is_paused)
     }
 
     /// Pauses the followers that have no space for the next entry. Must precede the proposal of an entry that adds
     /// data, because raft sends an entry as soon as it is proposed.
     pub(super) fn prepare_for_put(&mut self) {
-        self.full_disks.last_put_index = self.raft_group.raft.raft_log.last_index() + 1;
+        let Some(leader) = self.role.leader_mut() else { return };
+        leader.full_disks.last_put_index = self.raft_group.raft.raft_log.last_index() + 1;
         self.update_paused_followers();
     }
 
     /// Pauses and resumes followers (steps 2 to 6).
     pub(super) fn update_paused_followers(&mut self) {
-        let is_relevant = self.full_disks.has_paused
-            || !self.full_disks.without_snapshot_space.is_empty()
-            || self.store_context.disk_space.is_any_other_full();
-        if !is_relevant || !self.is_leader() {
+        if !self.has_paused_follower() && !self.may_have_full_follower() {
             return;
         }
         planted_bug!(FullFollowerReplicated, return);
@@ -212,7 +224,7 @@ impl Peer {
         let quorum = self.quorum_with_most_space();
         let region = self.region().clone();
         let own_id = self.peer.id;
-        self.full_disks.has_paused = false;
+        let mut has_paused = false;
         for follower in region.peers.iter().filter(|peer| peer.id != own_id) {
             let may_replicate = self.may_replicate_to(follower, quorum.contains(&follower.id));
             let Some(progress) = self.raft_group.raft.mut_prs().get_mut(follower.id) else {
@@ -223,8 +235,11 @@ impl Peer {
             } else if !may_replicate && !is_receiving_snapshot(progress) {
                 // A transfer in progress runs to its end. The receiver aborts it if space runs out.
                 progress.become_snapshot(PAUSED);
-                self.full_disks.has_paused = true;
+                has_paused = true;
             }
+        }
+        if let Some(leader) = self.role.leader_mut() {
+            leader.full_disks.has_paused = has_paused;
         }
 
         // Raft may have requested a snapshot just before the pause. It would be built in vain, and block log
@@ -234,7 +249,7 @@ impl Peer {
         let mut followers = self.raft_group.raft.prs().iter().map(|(_, progress)| progress);
         let needs_snapshot =
             |progress: &Progress| !is_paused(progress) && progress.next_idx <= truncated;
-        if self.full_disks.has_paused && !followers.any(needs_snapshot) {
+        if has_paused && !followers.any(needs_snapshot) {
             storage.outgoing.cancel();
         }
     }
@@ -269,17 +284,18 @@ impl Peer {
     /// Whether a follower may be sent its missing entries or a snapshot. `is_needed` means that there is no quorum
     /// without it.
     fn may_replicate_to(&self, follower: &metapb::Peer, is_needed: bool) -> bool {
+        let Some(disks) = self.full_disks() else { return true };
         let Some(progress) = self.raft_group.raft.prs().get(follower.id) else { return true };
         let storage = self.raft_group.store();
         let needs_snapshot = progress.next_idx <= storage.log.truncated().index;
-        let would_grow = needs_snapshot || progress.next_idx <= self.full_disks.last_put_index;
+        let would_grow = needs_snapshot || progress.next_idx <= disks.last_put_index;
 
         match self.disk_usage_rank(follower) {
             _ if self.lacks_snapshot_space(follower.id) => false,
             DiskUsage::Enough | DiskUsage::Short => true,
             _ if self.is_backing_off(follower.id) => false,
             DiskUsage::Full => {
-                let shrinks_until = self.full_disks.shrinking.get(&follower.id);
+                let shrinks_until = disks.shrinking.get(&follower.id);
                 let would_shrink = shrinks_until.is_some_and(|index| progress.matched < *index);
                 is_needed || !would_grow || would_shrink
             }
@@ -293,10 +309,12 @@ impl Peer {
 
     /// Reports a newly paused follower at once, so that the scheduler stops relying on it.
     pub(super) fn report_paused_followers(&mut self, effects: &mut Effects) {
+        let Some(leader) = self.role.leader() else { return };
         let is_unreported = |peer: &metapb::Peer| {
-            self.is_follower_paused(peer.id) && !self.reported_unhealthy.contains(&peer.peer_id())
+            self.is_follower_paused(peer.id)
+                && !leader.reports.unhealthy().contains(&peer.peer_id())
         };
-        if self.full_disks.has_paused && self.region().peers.iter().any(is_unreported) {
+        if leader.full_disks.has_paused && self.region().peers.iter().any(is_unreported) {
             self.report(effects);
         }
     }
@@ -339,6 +357,7 @@ impl Peer {
 
     /// Pauses a follower that has dropped an append, for [`BACKOFF_TIMEOUTS`] election timeouts.
     fn back_off(&mut self, peer_id: u64) {
+        let Some(leader) = self.role.leader_mut() else { return };
         let now = self.store_context.clock.monotonic();
         let pause =
             Duration::from_millis(BACKOFF_TIMEOUTS * self.store_context.config.election_ms());
@@ -346,8 +365,8 @@ impl Peer {
         let Some(progress) = followers.get(peer_id) else { return };
         let dropped = DroppedAppend { backoff_until: now + pause, matched: progress.matched };
 
-        self.full_disks.dropped.retain(|id, _| followers.get(*id).is_some());
-        self.full_disks.dropped.insert(peer_id, dropped);
+        leader.full_disks.dropped.retain(|id, _| followers.get(*id).is_some());
+        leader.full_disks.dropped.insert(peer_id, dropped);
         self.update_paused_followers();
     }
 
@@ -355,13 +374,13 @@ impl Peer {
     fn needs_dropped_append(&self, peer_id: u64) -> bool {
         let raft = &self.raft_group.raft;
         let Some(progress) = raft.prs().get(peer_id) else { return false };
-        let dropped = self.full_disks.dropped.get(&peer_id);
+        let dropped = self.full_disks().and_then(|disks| disks.dropped.get(&peer_id));
         progress.matched < raft.raft_log.last_index()
             && dropped.is_some_and(|dropped| progress.matched <= dropped.matched)
     }
 
     fn is_backing_off(&self, peer_id: u64) -> bool {
-        let dropped = self.full_disks.dropped.get(&peer_id);
+        let dropped = self.full_disks().and_then(|disks| disks.dropped.get(&peer_id));
         dropped.is_some_and(|dropped| self.store_context.clock.monotonic() < dropped.backoff_until)
     }
 
@@ -369,10 +388,10 @@ impl Peer {
 
     /// Refuses a write that would wait for a follower that has no space to catch up.
     pub(super) fn check_followers_have_space(&self) -> Result<(), Refusal> {
-        let space = &self.store_context.disk_space;
-        if !space.is_any_other_full() && self.full_disks.without_snapshot_space.is_empty() {
+        if !self.may_have_full_follower() {
             return Ok(());
         }
+        let space = &self.store_context.disk_space;
         space.admit_without(self.region(), |peer| peer.id != self.peer.id && self.is_stalled(peer))
     }
 
@@ -400,21 +419,23 @@ impl Peer {
             return;
         }
 
-        if self.full_disks.has_paused {
+        if self.has_paused_follower() {
             // Deletes would otherwise go unnoticed until the next periodic report.
             self.measure_if_due(effects);
         }
         self.recheck_snapshot_space();
 
+        let Some(leader) = self.role.leader_mut() else { return };
         let followers = self.raft_group.raft.prs();
-        self.full_disks.shrinking.retain(|id, index| {
+        leader.full_disks.shrinking.retain(|id, index| {
             followers.get(*id).is_some_and(|progress| progress.matched < *index)
         });
 
         // A follower that is catching up is asked too: its free space may no longer suffice.
+        let is_shrinking =
+            |id| self.full_disks().is_some_and(|disks| disks.shrinking.contains_key(&id));
         for peer in &self.region().peers {
-            if self.is_follower_paused(peer.id) || self.full_disks.shrinking.contains_key(&peer.id)
-            {
+            if self.is_follower_paused(peer.id) || is_shrinking(peer.id) {
                 self.send_extra(*peer, ExtraMessageType::MsgCatchUpLimitRequest, effects);
             }
         }
@@ -423,20 +444,17 @@ impl Peer {
     /// Sends the leader the region size below which catching up would free space here. If entries were applied since
     /// the last measurement, starts a new one instead, for the leader's next request.
     pub(super) fn send_catch_up_limit(&mut self, leader: metapb::Peer, effects: &mut Effects) {
-        if self.role != raft::StateRole::Follower {
+        if !self.is_initialised() || self.installing.is_some() || self.size.is_measuring() {
             return;
         }
-        let is_measuring = self.measurement.written.is_some();
-        if !self.is_initialised() || self.installing.is_some() || is_measuring {
-            return;
-        }
-        if self.full_disks.measured_index != self.applied.applied_index {
-            self.full_disks.measured_index = self.applied.applied_index;
+        let Some(follower) = self.role.follower_mut() else { return };
+        if follower.measured_index != self.apply.applied_index() {
+            follower.measured_index = self.apply.applied_index();
             return self.measure(effects);
         }
 
         // The snapshot must also fit in the free space, because the old copy stays until it is installed.
-        let local_bytes = self.size.region_size.bytes;
+        let local_bytes = self.size.bytes();
         let free_bytes = self.store_context.disk_space.receive_bytes_max();
         let bytes_max = (local_bytes - local_bytes / SAVING_DIVISOR).min(free_bytes);
         self.send_extra_message(leader, SpaceReport::CatchUpLimit(bytes_max).encode(), effects);
@@ -444,9 +462,6 @@ impl Peer {
 
     /// Handles the report of a follower whose copy of the region is at `version`.
     pub(super) fn note_space_report(&mut self, peer_id: u64, version: u64, report: SpaceReport) {
-        if !self.is_leader() {
-            return;
-        }
         let Some(progress) = self.raft_group.raft.prs().get(peer_id) else { return };
         let next_index = progress.next_idx;
 
@@ -455,17 +470,17 @@ impl Peer {
             SpaceReport::AppendDropped => return self.back_off(peer_id),
         };
 
-        if !self.size.is_upper_bound || self.size.region_size.bytes >= bytes_max {
-            self.full_disks.shrinking.remove(&peer_id);
-            return;
-        }
-
+        let would_shrink = self.size.estimate.is_upper_bound && self.size.bytes() < bytes_max;
         let is_in_log = next_index > self.raft_group.store().log.truncated().index;
         let may_use_log =
             version == self.region().epoch().version && !self.needs_dropped_append(peer_id);
-        if may_use_log || !is_in_log {
+
+        let Some(leader) = self.role.leader_mut() else { return };
+        if !would_shrink {
+            leader.full_disks.shrinking.remove(&peer_id);
+        } else if may_use_log || !is_in_log {
             let last_index = self.raft_group.raft.raft_log.last_index();
-            self.full_disks.shrinking.entry(peer_id).or_insert(last_index);
+            leader.full_disks.shrinking.entry(peer_id).or_insert(last_index);
         } else if self.is_follower_paused(peer_id) {
             // The log also has data that was deleted or split off since. Only a snapshot is sure to be smaller.
             self.propose_compaction(next_index, None);

@@ -15,10 +15,9 @@
 //! 1. A leader hibernates only after all members that are not absent have its whole log.
 //! 2. No replica hibernates through the silence or the restart of a store that it relies on.
 //!
+//! Asserted in `hibernate_as_leader`.
 //! Checked by `raft_seeds_hold`, `a_dead_leader_is_replaced_as_soon_as_if_no_replica_had_slept` and
 //! `a_replica_that_was_removed_in_its_sleep_does_not_stay`.
-
-use std::time::Duration;
 
 use raft::StateRole;
 use skerry_proto::metapb::{self, PeerRole};
@@ -28,7 +27,6 @@ use super::Peer;
 use crate::message::effects::Effects;
 use crate::planted::planted_bug;
 use crate::region::has_quorum;
-use crate::region::size::DataAmount;
 
 /// A hibernating follower checks its membership once in this many sweeps.
 const SWEEPS_PER_CHECK: u32 = 10;
@@ -36,28 +34,109 @@ const SWEEPS_PER_CHECK: u32 = 10;
 /// step may be waiting for one of its reports.
 const TIMEOUTS_AFTER_CHANGE: u64 = 3;
 
-/// A replica's hibernation state.
+/// Whether a replica hibernates. The methods of this type are all of its transitions:
+///
+/// ```text
+///          begin                   on_liveness_change
+/// Awake ----------> Hibernating <--------------------> AwaitingTurn
+///   ^                    |                                  |
+///   +------- end --------+----------------------------------+
+/// ```
+#[derive(Debug)]
+pub(super) enum Hibernation {
+    Awake(Idleness),
+    Hibernating(Period),
+    /// A follower or candidate has lost the store that it relied on, and waits for its turn to campaign.
+    AwaitingTurn {
+        period: Period,
+        /// The store's tick at which the loss was noticed.
+        lost_at: u64,
+    },
+}
+
+/// How close an awake replica is to hibernating.
 #[derive(Debug, Default)]
-pub(super) struct HibernateState {
-    /// The store's tick at which the replica started to hibernate, or `None` if it is awake.
-    since: Option<u64>,
-    /// The store that a hibernating replica relies on, and its incarnation. A leader needs none.
-    relies_on: Option<(StoreId, u64)>,
-    /// The store's tick at which the replica was found to have lost that store.
-    lost_at: Option<u64>,
-    /// Whether it is being woken for an election of its own, and not by a message or a request.
-    has_turn: bool,
+pub(super) struct Idleness {
     /// Consecutive ticks at which the replica was idle, with its log ending at `last_index`.
-    idle_ticks: u64,
+    ticks: u64,
     last_index: u64,
     /// Whether to hibernate at the end of this round.
     is_due: bool,
-    /// Candidate: the store of the member that has said that the leader is alive.
-    pub(super) dismissed_by: Option<StoreId>,
-    /// Leader: the tick of the last membership change since it woke.
-    pub(super) members_changed_at: Option<u64>,
-    /// How many sweeps have found the replica hibernating.
+    /// The tick of the last membership change since the replica woke.
+    members_changed_at: Option<u64>,
+}
+
+/// One period of hibernation.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Period {
+    /// The store's tick at which it began.
+    since: u64,
+    /// `None` for a leader, and for a replica whose election was postponed.
+    relies_on: Option<Reliance>,
+    /// How many sweeps have visited the replica.
     sweeps: u32,
+}
+
+/// A store whose silence or restart ends a replica's hibernation.
+#[derive(Clone, Copy, Debug)]
+struct Reliance {
+    store: StoreId,
+    incarnation: u64,
+}
+
+impl Default for Hibernation {
+    fn default() -> Hibernation {
+        Hibernation::Awake(Idleness::default())
+    }
+}
+
+impl Hibernation {
+    fn begin(&mut self, relies_on: Option<Reliance>, store_ticks: u64) {
+        *self = Hibernation::Hibernating(Period { since: store_ticks, relies_on, sweeps: 0 });
+    }
+
+    /// The store that was lost may also be back before the replica's turn has come.
+    fn on_liveness_change(&mut self, has_lost_store: bool, store_ticks: u64) {
+        match *self {
+            Hibernation::Hibernating(period) if has_lost_store => {
+                *self = Hibernation::AwaitingTurn { period, lost_at: store_ticks };
+            }
+            Hibernation::AwaitingTurn { period, .. } if !has_lost_store => {
+                *self = Hibernation::Hibernating(period);
+            }
+            _ => {}
+        }
+    }
+
+    fn end(&mut self) {
+        *self = Hibernation::default();
+    }
+
+    fn period(&self) -> Option<&Period> {
+        match self {
+            Hibernation::Awake(_) => None,
+            Hibernation::Hibernating(period) | Hibernation::AwaitingTurn { period, .. } => {
+                Some(period)
+            }
+        }
+    }
+
+    /// Counts a sweep, and returns whether a follower should check its membership at this one.
+    fn count_sweep(&mut self) -> bool {
+        match self {
+            Hibernation::Awake(_) => false,
+            Hibernation::Hibernating(period) | Hibernation::AwaitingTurn { period, .. } => {
+                period.sweeps += 1;
+                period.sweeps.is_multiple_of(SWEEPS_PER_CHECK)
+            }
+        }
+    }
+
+    pub(super) fn on_members_changed(&mut self, tick: u64) {
+        if let Hibernation::Awake(idleness) = self {
+            idleness.members_changed_at = Some(tick);
+        }
+    }
 }
 
 /// Why a hibernating replica must wake.
@@ -72,49 +151,52 @@ pub enum WakeReason {
 impl Peer {
     /// Whether the replica is hibernating, and so needs no ticks.
     pub fn is_hibernating(&self) -> bool {
-        self.hibernation.since.is_some()
+        self.hibernation.period().is_some()
     }
 
     /// Whether the replica has been awake within the last election timeout, or has served reads since its last report.
     pub fn was_recently_awake(&self) -> bool {
         let timeout = self.store_context.config.election_ticks as u64;
         let now = self.store_context.liveness.ticks();
-        self.hibernation.since.is_none_or(|since| now < since + timeout)
-            || self.read_flow.keys() > 0
+        self.hibernation.period().is_none_or(|period| now < period.since + timeout)
+            || self.reads.flow().keys() > 0
     }
 
-    /// Wakes the replica, and brings its election timer up to date.
+    /// Wakes the replica if it hibernates, and brings its election timer up to date.
     pub fn wake(&mut self) {
-        let Some(since) = self.hibernation.since else { return };
+        // A candidate may be what wakes a replica that awaits its turn. One more tick makes it ready to vote.
+        self.wake_with_overdue_ticks(1);
+    }
+
+    /// Wakes the replica because its turn has come. The time for which it has waited counts towards its election.
+    pub fn wake_in_turn(&mut self) {
+        let waited = match self.hibernation {
+            Hibernation::AwaitingTurn { lost_at, .. } => {
+                self.store_context.liveness.ticks() - lost_at
+            }
+            Hibernation::Awake(_) | Hibernation::Hibernating(_) => 0,
+        };
+        self.wake_with_overdue_ticks(waited);
+    }
+
+    /// `overdue_ticks` is how far past its stop the election timer runs, if the replica has been awaiting its turn.
+    fn wake_with_overdue_ticks(&mut self, overdue_ticks: u64) {
+        let Some(&Period { since, .. }) = self.hibernation.period() else { return };
         if self.is_leader() {
             // Followers get a whole election timeout to respond before raft checks for a quorum.
-            self.raft_group.raft.election_elapsed = 0;
+            self.election_timer().restart();
         } else if self.is_bound() || self.has_lost_its_store() {
             // The leader has sent nothing all that time. The latest tick may still be on its way to this replica.
             let ticks = self.store_context.liveness.ticks() - since;
-            self.advance_election_timer(ticks.saturating_sub(1));
-            if ticks > self.store_context.config.election_ticks as u64 {
-                self.make_up_for_waiting();
+            self.election_timer().advance_short_of_timeout(ticks.saturating_sub(1));
+            if self.awaits_election() && ticks > self.store_context.config.election_ticks as u64 {
+                self.election_timer().advance(overdue_ticks);
             }
-        } else if self.following.promise.term().is_some() && self.role == StateRole::Follower {
+        } else if self.following.promised_term().is_some() && self.role.follower().is_some() {
             // The epoch has ended, but the leader's store is back. Give the leader time to ask for a new promise.
-            self.raft_group.raft.election_elapsed = 0;
+            self.election_timer().restart();
         }
-        self.hibernation = HibernateState::default();
-    }
-
-    /// Runs the election timer past the timeout if the replica has had to wait for its turn. If its turn has not come,
-    /// it only becomes ready to vote, because another candidate may have woken it.
-    fn make_up_for_waiting(&mut self) {
-        let Some(lost_at) = self.hibernation.lost_at else { return };
-        let timeout = self.store_context.config.election_ticks;
-        let waited = self.store_context.liveness.ticks() - lost_at;
-        let waited = usize::try_from(waited).unwrap_or(timeout).min(timeout);
-        self.raft_group.raft.election_elapsed += if self.hibernation.has_turn { waited } else { 1 };
-    }
-
-    pub fn on_turn_to_wake(&mut self) {
-        self.hibernation.has_turn = true;
+        self.hibernation.end();
     }
 
     /// Orders the replicas that wait to campaign. The members of a region have different election timeouts, so their
@@ -134,7 +216,7 @@ impl Peer {
 
     /// Whether the replica campaigns although most of its region's voters are on unreachable stores.
     pub fn is_campaigning_without_quorum(&self) -> bool {
-        self.role == StateRole::PreCandidate && !self.has_reachable_quorum()
+        self.role.pre_candidate().is_some() && !self.has_reachable_quorum()
     }
 
     /// Whether an awake voter still lacks a leader, or a leader still lacks the promise of a reachable member.
@@ -146,8 +228,7 @@ impl Peer {
             return !self.is_bound();
         }
 
-        let mut others = self.region().peers.iter().filter(|member| member.id != self.peer.id);
-        others.any(|member| {
+        self.other_members().any(|member| {
             let store = self.store_context.liveness.status(member.store());
             !store.is_unreachable && !self.has_promised(member.peer_id(), &store)
         })
@@ -167,9 +248,10 @@ impl Peer {
     /// Tells a hibernating replica that the status of some store has changed. Returns whether it must wake.
     pub fn on_liveness_change(&mut self) -> Option<WakeReason> {
         if !self.is_leader() {
-            let lost_at = self.hibernation.lost_at.unwrap_or(self.store_context.liveness.ticks());
-            self.hibernation.lost_at = self.has_lost_its_store().then_some(lost_at);
-            return self.hibernation.lost_at.map(|_| WakeReason::Election);
+            let has_lost_store = self.has_lost_its_store();
+            self.hibernation
+                .on_liveness_change(has_lost_store, self.store_context.liveness.ticks());
+            return has_lost_store.then_some(WakeReason::Election);
         }
 
         self.update_absences();
@@ -181,12 +263,13 @@ impl Peer {
 
     /// Whether the replica hibernates only because its turn to campaign has not come.
     pub fn awaits_election(&self) -> bool {
-        self.hibernation.lost_at.is_some()
+        matches!(self.hibernation, Hibernation::AwaitingTurn { .. })
     }
 
     /// Whether a hibernating follower or candidate has no store to rely on, or that store is silent or has restarted.
     fn has_lost_its_store(&self) -> bool {
-        self.hibernation.relies_on.is_none_or(|(store, incarnation)| {
+        let relies_on = self.hibernation.period().and_then(|period| period.relies_on);
+        relies_on.is_none_or(|Reliance { store, incarnation }| {
             let status = self.store_context.liveness.status(store);
             status.supported.is_none() || status.incarnation != incarnation
         })
@@ -194,37 +277,17 @@ impl Peer {
 
     /// Called when the periodic sweep finds this replica hibernating. Returns whether it should wake.
     pub fn on_sweep(&mut self, effects: &mut Effects) -> bool {
-        self.hibernation.sweeps += 1;
-        let config = &self.store_context.config;
-        let interval = Duration::from_millis(config.report_ticks * config.tick_ms);
-        let age = self.store_context.clock.monotonic().saturating_sub(self.reported_at);
-
-        // A hibernating leader still reports: promptly if it has new traffic or absent members, otherwise rarely.
-        let has_traffic =
-            self.written_since_report != DataAmount::default() || self.read_flow.keys() > 0;
-        let intervals =
-            if has_traffic || self.has_absent_members() { 1 } else { self.idle_report_intervals() };
-
-        // A sweep may come a tick early. Half an interval of slack keeps it from skipping a report.
-        let slack = interval / 2;
-        if age + slack >= interval * intervals {
-            self.report(effects);
-            self.check_split_if_large(effects);
-        }
-
-        self.measure_if_due(effects);
-        self.check_contact(effects)
-    }
-
-    /// Looks for what store liveness cannot reveal, such as a missed removal. Returns whether the replica must wake.
-    fn check_contact(&mut self, effects: &mut Effects) -> bool {
+        let is_check_due = self.hibernation.count_sweep();
         if self.is_leader() {
+            self.report_in_hibernation(effects);
+            self.measure_if_due(effects);
             return false;
         }
 
+        // Store liveness cannot reveal that this replica has been removed.
         planted_bug!(RemovalUnnoticed, return false);
         if self.is_bound() {
-            if self.hibernation.sweeps.is_multiple_of(SWEEPS_PER_CHECK) {
+            if is_check_due {
                 self.send_leader_check(effects);
             }
             return false;
@@ -240,31 +303,39 @@ impl Peer {
         let is_idle = idle_ticks_min > 0 && self.may_hibernate();
         let last_index = self.raft_group.raft.raft_log.last_index();
 
-        let state = &mut self.hibernation;
-        if std::mem::replace(&mut state.last_index, last_index) != last_index {
-            state.idle_ticks = 0;
+        // A replica whose election was just postponed may still get one tick.
+        let Hibernation::Awake(idleness) = &mut self.hibernation else { return false };
+        if std::mem::replace(&mut idleness.last_index, last_index) != last_index {
+            idleness.ticks = 0;
         }
-        state.idle_ticks = if is_idle { state.idle_ticks + 1 } else { 0 };
-        state.is_due = is_idle && state.idle_ticks >= idle_ticks_min;
-        state.is_due
+        idleness.ticks = if is_idle { idleness.ticks + 1 } else { 0 };
+        idleness.is_due = is_idle && idleness.ticks >= idle_ticks_min;
+        idleness.is_due
     }
 
     /// Hibernates if that is due. Runs last in a round, because a request may have arrived after the tick.
     pub(super) fn try_hibernate(&mut self) {
-        let is_due = std::mem::take(&mut self.hibernation.is_due);
+        let Hibernation::Awake(idleness) = &mut self.hibernation else { return };
+        let is_due = std::mem::take(&mut idleness.is_due);
         if !is_due || !self.may_hibernate() || self.raft_group.has_ready() {
             return;
         }
+
         if self.is_leader() {
             self.hibernate_as_leader();
-        } else {
-            let store = self.hibernation.dismissed_by.unwrap_or(self.following.leader.store());
+        } else if let Some(store) = self.dismissed_by().or(self.following.leader_store()) {
             self.hibernate_relying_on(store);
         }
     }
 
     fn hibernate_as_leader(&mut self) {
-        self.followers.on_hibernate();
+        let has_whole_log =
+            |member: &metapb::Peer| self.is_absent(member.peer_id()) || self.has_whole_log(member);
+        assert!(self.other_members().all(has_whole_log), "a member lags (invariant 1)");
+
+        if let Some(leader) = self.role.leader_mut() {
+            leader.followers.on_hibernate();
+        }
 
         // No tick will notice that a follower has caught up.
         if self.has_absent_members() {
@@ -280,18 +351,30 @@ impl Peer {
         let status = self.store_context.liveness.status(store);
         if status.supported.is_some() {
             self.flush_follower_reads();
-            self.hibernate(Some((store, status.incarnation)));
+            self.hibernate(Some(Reliance { store, incarnation: status.incarnation }));
         } else {
-            self.hibernation.dismissed_by = None;
+            self.forget_dismissal();
         }
     }
 
-    fn hibernate(&mut self, relies_on: Option<(StoreId, u64)>) {
+    fn hibernate(&mut self, relies_on: Option<Reliance>) {
         // No tick will free the cache.
         self.evict_applied_entries();
 
-        let since = Some(self.store_context.liveness.ticks());
-        self.hibernation = HibernateState { since, relies_on, ..HibernateState::default() };
+        // A candidate tries again when it wakes, and needs a new dismissal then.
+        self.forget_dismissal();
+        self.hibernation.begin(relies_on, self.store_context.liveness.ticks());
+    }
+
+    /// The store of the member that has told this candidate that the region has a live leader.
+    fn dismissed_by(&self) -> Option<StoreId> {
+        self.role.pre_candidate()?.dismissed_by
+    }
+
+    pub(super) fn forget_dismissal(&mut self) {
+        if let Some(candidate) = self.role.pre_candidate_mut() {
+            candidate.dismissed_by = None;
+        }
     }
 
     fn may_hibernate(&self) -> bool {
@@ -300,16 +383,14 @@ impl Peer {
             StateRole::Follower => {
                 self.is_quiescent() && !self.needs_leader_check() && self.is_bound()
             }
-            StateRole::PreCandidate => {
-                self.hibernation.dismissed_by.is_some() && self.needs_no_ticks()
-            }
+            StateRole::PreCandidate => self.dismissed_by().is_some() && self.needs_no_ticks(),
             StateRole::Candidate => false,
         }
     }
 
     /// Whether the whole log is committed and applied, and nothing is in flight.
     fn is_quiescent(&self) -> bool {
-        self.applied.applied_index == self.raft_group.raft.raft_log.last_index()
+        self.apply.applied_index() == self.raft_group.raft.raft_log.last_index()
             && self.needs_no_ticks()
     }
 
@@ -319,30 +400,32 @@ impl Peer {
             && self.is_initialised()
             && self.is_idle()
             && !self.is_frozen()
-            && self.deferred_transfer.is_none()
+            && !self.has_deferred_transfer()
             && self.proposals.is_empty()
-            && self.pending_writes.is_empty()
-            && self.reads.is_empty()
+            && !self.has_pending_reads()
     }
 
     /// Whether a quiescent leader has nothing to do for its region.
     fn is_group_quiescent(&self) -> bool {
+        let Some(leader) = self.role.leader() else { return false };
         !self.needs_responses_from_all()
             && !self.is_changing_members()
             && !self.raft_group.store().outgoing.is_pending()
             // Only ticks release the credit of entries that an absent member never acknowledges.
-            && self.catch_up.is_empty()
+            && leader.catch_up.is_empty()
             && !self.awaits_catch_up_credit()
             // Stay awake to notify the scheduler that a follower has recovered, and to compact the log.
-            && self.reported_unhealthy.iter().all(|id| self.may_hibernate_without(*id))
+            && leader.reports.unhealthy().iter().all(|id| self.may_hibernate_without(*id))
             && self.due_compaction().is_none()
             && self.are_members_idle()
     }
 
     fn is_changing_members(&self) -> bool {
         let wait = TIMEOUTS_AFTER_CHANGE * self.store_context.config.election_ticks as u64;
-        let is_recent =
-            self.hibernation.members_changed_at.is_some_and(|tick| self.ticks < tick + wait);
+        let is_recent = matches!(
+            self.hibernation,
+            Hibernation::Awake(Idleness { members_changed_at: Some(tick), .. }) if self.ticks < tick + wait
+        );
         self.region().peers.iter().any(|member| match member.role() {
             PeerRole::Voter => false,
             PeerRole::Learner => is_recent,
@@ -352,14 +435,18 @@ impl Peer {
 
     /// Whether each other member is on an unreachable store, or has the whole log and expects no heartbeats.
     fn are_members_idle(&self) -> bool {
-        let raft = &self.raft_group.raft;
         let is_idle = |member: &metapb::Peer| {
             let store = self.store_context.liveness.status(member.store());
-            let matched = raft.prs().get(member.id).map(|progress| progress.matched);
-            matched == Some(raft.raft_log.last_index())
-                && self.has_promised(member.peer_id(), &store)
+            self.has_whole_log(member) && self.has_promised(member.peer_id(), &store)
         };
-        let mut others = self.region().peers.iter().filter(|member| member.id != self.peer.id);
-        others.all(|member| self.may_hibernate_without(member.peer_id()) || is_idle(member))
+        self.other_members()
+            .all(|member| self.may_hibernate_without(member.peer_id()) || is_idle(member))
+    }
+
+    fn has_whole_log(&self, member: &metapb::Peer) -> bool {
+        let raft = &self.raft_group.raft;
+        raft.prs()
+            .get(member.id)
+            .is_some_and(|progress| progress.matched == raft.raft_log.last_index())
     }
 }

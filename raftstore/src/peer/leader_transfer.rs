@@ -39,20 +39,22 @@ impl Peer {
 
     /// Starts another transfer if a failed one has left this leader without a lease.
     pub(super) fn tick_transfer_retry(&mut self) {
-        let raft = &self.raft_group.raft;
+        if !self.is_lease_revoked() || self.raft_group.raft.lead_transferee.is_some() {
+            return;
+        }
+
+        let Some(leader) = self.role.leader_mut() else { return };
         let retry_interval =
             TIMEOUTS_WITHOUT_LEASE * self.store_context.config.election_ticks as u64;
-        let has_failed = self.is_leader()
-            && self.lease.is_revoked()
-            && raft.lead_transferee.is_none()
-            && self.ticks - self.transfer_started_at >= retry_interval;
-
-        if has_failed {
-            StoreCounters::add(&self.store_context.counters.transfers_failed, 1);
-            let members = self.region().peers.clone();
-            self.try_transfer_leader(&members, "an earlier transfer failed");
-            self.transfer_started_at = self.ticks;
+        if self.ticks - leader.transfer_started_at < retry_interval {
+            return;
         }
+
+        // This counts as an attempt even if no follower is eligible.
+        leader.transfer_started_at = self.ticks;
+        StoreCounters::add(&self.store_context.counters.transfers_failed, 1);
+        let members = self.region().peers.clone();
+        self.try_transfer_leader(&members, "an earlier transfer failed");
     }
 
     /// Starts a transfer to the best of `candidates`. Returns `false` if none is eligible.

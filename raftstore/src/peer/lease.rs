@@ -7,6 +7,9 @@
 //! delayed indefinitely, and its receiver campaigns without waiting for an election timeout. Checked by
 //! `a_leader_that_lets_another_one_take_over_reads_nothing_by_the_lease_that_it_had` and
 //! `a_leader_whose_transfer_came_to_nothing_gets_into_a_term_in_which_it_may_read_alone`.
+//!
+//! **Invariant.** Lease reads stop before any follower is released, and until then use the members that the leader has
+//! last applied. Asserted in `release_followers`, `tick_release` and `assert_delegate_is_current`.
 
 use std::sync::Arc;
 
@@ -18,10 +21,18 @@ use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage, R
 use skerry_proto::types::PeerId;
 
 use super::Peer;
-use crate::lease::Epoch;
+use crate::lease::{Epoch, Lease};
 use crate::message::effects::Effects;
 use crate::shared::local_reader::ReadDelegate;
-use crate::shared::replica_table::ReplicaRole;
+
+/// A leader's lease, and its copy for other threads.
+#[derive(Debug, Default)]
+pub(super) struct LeaderLease {
+    promises: Lease,
+    /// The state with which other threads serve lease reads. It exists once the leader has applied an entry of its
+    /// term, and while the region is not frozen.
+    delegate: Option<Arc<ReadDelegate>>,
+}
 
 /// A term that a replica has stopped leading in, and whose followers may not know that.
 #[derive(Debug)]
@@ -36,8 +47,9 @@ impl Peer {
     /// the commit index, because a split can commit before it is durable here and handed to the apply worker. Splits
     /// from earlier terms are applied before a leader has any lease.
     pub(super) fn is_splitting(&self) -> bool {
-        self.proposed_split_index > self.applied.applied_index
-            && self.proposed_split_index <= self.raft_group.raft.raft_log.committed
+        let split_index = self.proposals.split_index();
+        split_index > self.apply.applied_index()
+            && split_index <= self.raft_group.raft.raft_log.committed
     }
 
     /// Whether this replica is the leader of `term`. Once it has been and is not, it never is again.
@@ -52,7 +64,7 @@ impl Peer {
                 self.store_context.liveness.status(to.store()).granted
             }
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
-                self.following.promise.epoch_in(message.term)
+                self.following.promised_epoch(message.term)
             }
             _ => None,
         }
@@ -63,43 +75,69 @@ impl Peer {
         if !self.leads_in(term) || self.region().peer_by_id(from).is_none() {
             return;
         }
-        self.followers.record_response(from, self.ticks);
+        let Some(leader) = self.role.leader_mut() else { return };
+        leader.followers.record_response(from, self.ticks);
 
         if let Some(epoch) = promise
-            && self.lease.promise_of(from) != promise
+            && leader.lease.promises.promise_of(from) != promise
         {
-            self.lease.on_promise(from, epoch);
+            leader.lease.promises.on_promise(from, epoch);
             self.publish_lease();
         }
     }
 
+    /// Returns the epoch of the promise that a member has made to this leader.
+    pub(super) fn promise_of(&self, member: PeerId) -> Option<Epoch> {
+        self.role.leader()?.lease.promises.promise_of(member)
+    }
+
     /// Gives up the lease because `MsgTimeoutNow` is being sent.
     pub(super) fn revoke_lease(&mut self) {
-        self.lease.revoke();
+        let Some(leader) = self.role.leader_mut() else { return };
+        leader.lease.promises.revoke();
         self.publish_lease();
     }
 
+    pub(super) fn is_lease_revoked(&self) -> bool {
+        self.role.leader().is_some_and(|leader| leader.lease.promises.is_revoked())
+    }
+
+    /// The state with which other threads serve lease reads, if they may.
+    pub(super) fn delegate(&self) -> Option<&ReadDelegate> {
+        self.role.leader()?.lease.delegate.as_deref()
+    }
+
+    /// The delegate, and the promises that give it a lease. `None` if no read may use a lease.
+    fn usable_lease(&self) -> Option<(&ReadDelegate, &Lease)> {
+        let lease = &self.role.leader()?.lease;
+        let delegate = lease.delegate.as_deref()?;
+        self.store_context.config.lease_reads.then_some((delegate, &lease.promises))
+    }
+
     fn publish_lease(&self) {
-        if let Some(delegate) = &self.delegate
-            && self.store_context.config.lease_reads
-        {
-            delegate.set_promises(self.lease.clone(), self.store_context.liveness.clone());
+        if let Some((delegate, promises)) = self.usable_lease() {
+            delegate.set_promises(promises.clone(), self.store_context.liveness.clone());
         }
     }
 
     /// Returns when the lease over the region's whole range expires, if there is or was one.
     pub(super) fn lease_expiry(&self) -> Option<MonotonicTime> {
-        if self.delegate.is_none() || self.is_splitting() || !self.store_context.config.lease_reads
-        {
+        let (_, promises) = self.usable_lease()?;
+        if self.is_splitting() {
             return None;
         }
-        self.store_context.liveness.lease_expiry(&self.lease, self.region(), self.peer.peer_id())
+        self.store_context.liveness.lease_expiry(promises, self.region(), self.peer.peer_id())
     }
 
     /// Releases the followers after this replica has stopped leading in `term`, unless another leader does that.
-    pub(super) fn release_followers(&mut self, term: u64, effects: &mut Effects) {
-        assert!(self.delegate.is_none(), "lease reads must stop before followers are released");
-        self.following.unconfirmed_release = Some(UnconfirmedRelease { term, ticks: 0 });
+    pub(super) fn release_followers(
+        &mut self,
+        term: u64,
+        lease: &LeaderLease,
+        effects: &mut Effects,
+    ) {
+        assert!(lease.delegate.is_none(), "lease reads must stop before followers are released");
+        self.unconfirmed_release = Some(UnconfirmedRelease { term, ticks: 0 });
 
         let raft = &self.raft_group.raft;
         let has_successor =
@@ -108,9 +146,9 @@ impl Peer {
             return;
         }
 
-        for member in self.region().peers.clone() {
-            if self.lease.promise_of(member.peer_id()).is_some() {
-                self.send_extra_message(member, release(term), effects);
+        for member in &self.region().peers {
+            if lease.promises.promise_of(member.peer_id()).is_some() {
+                self.send_extra_message(*member, release(term), effects);
             }
         }
     }
@@ -119,9 +157,9 @@ impl Peer {
     /// in liveness heartbeats: if those are lost too, the promises end anyway.
     pub(super) fn tick_release(&mut self) {
         if self.raft_group.raft.leader_id != INVALID_ID {
-            self.following.unconfirmed_release = None;
+            self.unconfirmed_release = None;
         }
-        let Some(unconfirmed) = &mut self.following.unconfirmed_release else { return };
+        let Some(unconfirmed) = &mut self.unconfirmed_release else { return };
         unconfirmed.ticks += 1;
         if !unconfirmed.ticks.is_multiple_of(self.store_context.config.election_ticks as u64) {
             return;
@@ -129,10 +167,11 @@ impl Peer {
 
         // This must not be the current term, which the replica may yet win.
         let term = unconfirmed.term;
-        let region = self.region();
-        for member in region.peers.iter().filter(|member| member.id != self.peer.id) {
+        assert!(!self.leads_in(term), "a leader must not release its own followers");
+
+        for member in self.other_members() {
             let release = Release {
-                region_id: region.id,
+                region_id: self.region().id,
                 from_peer_id: self.peer.id,
                 to_peer_id: member.id,
                 term,
@@ -143,60 +182,50 @@ impl Peer {
 
     /// Whether a view that includes index `applied` may be served at once.
     pub(super) fn has_lease(&self, now: MonotonicTime, applied: u64) -> bool {
-        self.delegate.as_ref().is_some_and(|delegate| delegate.can_serve(now, applied))
+        self.delegate().is_some_and(|delegate| delegate.can_serve(now, applied))
     }
 
     /// Publishes the leader's current region, term and applied index to reader threads.
     pub(super) fn update_delegate(&mut self) {
         let term = self.raft_group.raft.term;
-        if !self.is_leader() || self.applied_term != term || !self.may_serve_reads() {
+        if self.apply.applied_term() != term || !self.may_serve_reads() {
             return;
         }
+        let Some(leader) = self.role.leader_mut() else { return };
 
-        let region = self.region().clone();
-        let current = self.delegate.as_ref();
-        if current.is_none_or(|delegate| delegate.term != term || delegate.region != region) {
-            // Complete the new delegate before it gets the lease, because readers use it at once.
-            let delegate = ReadDelegate::new(region, self.peer, term, self.read_flow.clone());
-            let delegate = Arc::new(delegate);
-            delegate.raise_read_floor(self.reads.floor());
-            delegate.set_applied(self.applied.applied_index);
-            self.store_context.read_delegates.set(delegate.clone());
-            self.delegate = Some(delegate);
-            self.publish_lease();
+        let region = self.raft_group.store().region();
+        if let Some(delegate) = &leader.lease.delegate
+            && delegate.region == *region
+        {
+            return delegate.set_applied(self.apply.applied_index());
         }
 
-        let delegate = self.delegate.as_ref().expect("the delegate was set above");
-        delegate.set_applied(self.applied.applied_index);
+        // Complete the new delegate before it gets the lease, because readers use it at once.
+        let flow = self.reads.flow().clone();
+        let delegate = Arc::new(ReadDelegate::new(region.clone(), self.peer, term, flow));
+        delegate.raise_read_floor(leader.follower_reads.floor());
+        delegate.set_applied(self.apply.applied_index());
+        self.store_context.read_delegates.set(delegate.clone());
+        leader.lease.delegate = Some(delegate);
+        self.publish_lease();
+    }
+
+    /// Asserts that other threads compute the lease for this term, and from the members that were last applied.
+    pub(super) fn assert_delegate_is_current(&self) {
+        let Some(delegate) = self.delegate() else { return };
+        assert_eq!(delegate.term, self.raft_group.raft.term, "a lease has outlived its term");
+        assert_eq!(delegate.region.epoch(), self.region().epoch(), "a lease is for an old region");
     }
 
     /// Stops reads on callers' threads, so that they go through the worker again.
     pub(super) fn drop_delegate(&mut self) {
-        if self.delegate.take().is_some() {
+        let Some(leader) = self.role.leader_mut() else { return };
+        if leader.lease.delegate.take().is_some() {
             self.store_context.read_delegates.remove(self.region_id());
 
             // Withdraw the role now, not at the end of the round: proposals may get the reply *unknown* next, which
             // releases their in-memory locks.
             self.set_published_role(None);
-        }
-    }
-
-    /// Publishes this replica's role in the store's [replica table](crate::shared::replica_table). Called last in a
-    /// round, and so before the round's messages are sent.
-    pub fn publish_role(&mut self) {
-        let has_data = self.is_active() && self.is_initialised() && self.installing.is_none();
-        let term = self.raft_group.raft.term;
-        let is_leader = self.delegate.as_ref().is_some_and(|delegate| delegate.term == term);
-        let role = ReplicaRole { epoch: self.region().epoch(), term, is_leader };
-        let is_published = has_data && !self.is_frozen() && !self.policy().skips_change_feed;
-        self.set_published_role(is_published.then_some(role));
-    }
-
-    /// Updates the replica table if the role has changed. `None` withdraws the role.
-    pub(super) fn set_published_role(&mut self, role: Option<ReplicaRole>) {
-        if self.published_role != role {
-            self.published_role = role;
-            self.store_context.replicas.set_role(self.region_id(), role);
         }
     }
 }

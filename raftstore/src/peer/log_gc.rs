@@ -59,7 +59,7 @@ enum Compaction {
 #[derive(Debug, Default)]
 pub(super) struct LogRetention {
     /// The tick at which the latest snapshot build was requested.
-    pub(super) snapshot_requested_at: u64,
+    snapshot_requested_at: u64,
     /// The followers that have just received a snapshot, by peer id.
     followers: BTreeMap<u64, SnapshotHold>,
     /// Recent applied indexes, each with the time at which it was sampled, oldest first.
@@ -70,6 +70,13 @@ pub(super) struct LogRetention {
     last_index: u64,
     /// For how many ticks `last_index` has not changed.
     idle_ticks: u64,
+}
+
+impl LogRetention {
+    /// Starts timing a snapshot. The longer it takes to arrive, the longer the log waits for its receiver.
+    pub(super) fn on_snapshot_requested(&mut self, tick: u64) {
+        self.snapshot_requested_at = tick;
+    }
 }
 
 /// Keeps the entries after a snapshot while its receiver installs it.
@@ -99,7 +106,7 @@ impl Peer {
     pub(super) fn log_limit_factor(&self) -> u64 {
         let region_bytes_max = self.store_context.config.region_size_max.bytes();
         if self.policy().scales_log_limits {
-            (self.size.region_size.bytes / region_bytes_max).max(1)
+            (self.size.bytes() / region_bytes_max).max(1)
         } else {
             1
         }
@@ -129,7 +136,7 @@ impl Peer {
 
         // An unsent snapshot blocks truncation. Discard it if no follower needs it, or if the log has grown too long.
         let truncated = self.raft_group.store().log.truncated().index;
-        let applied = self.applied.applied_index;
+        let applied = self.apply.applied_index();
         if self.replicated_index() >= truncated || self.exceeds_log_limits(truncated, applied) {
             self.raft_group.store().outgoing.discard();
         }
@@ -158,7 +165,7 @@ impl Peer {
 
     /// Samples the applied index, and expires the samples that are older than [`RETENTION`].
     fn record_applied_index(&mut self) {
-        let index = self.applied.applied_index;
+        let index = self.apply.applied_index();
         let now = self.store_context.clock.monotonic();
         let LogRetention { recent, expired, .. } = &mut self.log_retention;
         if recent.back().map_or(*expired, |(index, _)| *index) < index {
@@ -182,7 +189,7 @@ impl Peer {
         }
 
         let truncated = self.raft_group.store().log.truncated().index;
-        let applied = self.applied.applied_index;
+        let applied = self.apply.applied_index();
         let is_forced = compaction == Compaction::Forced;
         let mut limit = if is_forced { (truncated + applied).div_ceil(2) } else { truncated };
         while self.exceeds_log_limits(limit, applied) {
@@ -195,12 +202,12 @@ impl Peer {
     pub(super) fn record_lag(&self) {
         let storage = self.raft_group.store();
         let mut lags = Lags::new();
-        for peer in self.region().peers.iter().filter(|peer| peer.id != self.peer.id) {
+        for peer in self.other_members() {
             let progress = self.raft_group.raft.prs().get(peer.id);
             let Some(matched) = progress.map(|progress| progress.matched) else { continue };
             let needs_snapshot = matched < storage.log.truncated().index;
             let bytes = if needs_snapshot {
-                self.size.region_size.bytes.max(lag::LAG_BYTES_MIN)
+                self.size.bytes().max(lag::LAG_BYTES_MIN)
             } else {
                 storage.bytes_after(matched)
             };
@@ -274,13 +281,13 @@ impl Peer {
         let log = &mut self.raft_group.mut_store().log;
 
         // Only followers can still need the entries that the apply worker has. Later ones will be read again.
-        log.evict(self.last_applying_index, if keeps_applied { bytes_max } else { 0 });
+        log.evict(self.apply.scheduled_index(), if keeps_applied { bytes_max } else { 0 });
         log.evict(u64::MAX, bytes_max);
     }
 
     /// Evicts all entries that were handed to the apply worker. Used when the region is idle.
     pub(super) fn evict_applied_entries(&mut self) {
-        self.raft_group.mut_store().log.evict(self.last_applying_index, 0);
+        self.raft_group.mut_store().log.evict(self.apply.scheduled_index(), 0);
     }
 
     /// The highest index that all peers have.
@@ -293,7 +300,7 @@ impl Peer {
     fn compaction_limit(&self) -> u64 {
         let storage = self.raft_group.store();
         let followers = self.raft_group.raft.prs();
-        let mut limit = self.applied.applied_index;
+        let mut limit = self.apply.applied_index();
 
         // A follower needs the entries after its snapshot, whether that is being built, sent or installed.
         if storage.outgoing.is_pending() {
@@ -322,7 +329,7 @@ impl Peer {
         }
 
         let store = self.raft_group.store();
-        let allowed = store.log.truncated().index + 1..=self.applied.applied_index;
+        let allowed = store.log.truncated().index + 1..=self.apply.applied_index();
         if !allowed.contains(&index) {
             let reason = format!("the compaction index must be in {allowed:?}");
             return Waiters::Admin(reply).refuse(Refusal::Admin(reason));

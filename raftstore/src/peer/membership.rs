@@ -47,7 +47,7 @@ impl Peer {
         match self.raft_group.propose_conf_change(data, change) {
             Ok(()) => {
                 self.track_proposal(Waiters::Admin(Some(reply)));
-                self.proposed_change_index = self.raft_group.raft.raft_log.last_index();
+                self.proposals.on_change_proposed(self.raft_group.raft.raft_log.last_index());
             }
             Err(_) => reply.refuse(self.dropped_proposal_refusal()),
         }
@@ -121,12 +121,13 @@ impl Peer {
             .filter(|peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter));
 
         // Messages from before this replica became leader do not show that their sender follows it.
-        let is_recent = |tick: &u64| *tick > self.leader_since && tick + timeout >= self.ticks;
+        let leader_since = self.role.leader().map_or(0, |leader| leader.since);
+        let is_recent = |tick: u64| tick > leader_since && tick + timeout >= self.ticks;
         let is_alive = |peer: &&metapb::Peer| {
             peer.id == self.peer.id
                 || self.region().peer_by_id(peer.peer_id()).is_none()
                 || (!self.is_absent(peer.peer_id())
-                    && self.last_heard.get(&peer.peer_id()).is_some_and(is_recent))
+                    && self.contacts.last_heard(peer.peer_id()).is_some_and(is_recent))
         };
 
         let voter_count = voters.clone().count();
@@ -151,14 +152,13 @@ impl Peer {
             return self.on_removed(region, effects);
         };
         self.peer = local_peer;
-        self.hibernation.members_changed_at = Some(self.ticks);
+        self.hibernation.on_members_changed(self.ticks);
 
         let is_new = |peer: &metapb::Peer| self.region().peer_by_id(peer.peer_id()).is_none();
         let has_new_member = region.peers.iter().any(is_new);
-        self.last_heard.retain(|id, _| region.peer_by_id(*id).is_some());
-        self.absent.retain(|id, _| region.peer_by_id(*id).is_some());
-        for peer in &region.peers {
-            self.last_heard.entry(peer.peer_id()).or_insert(self.ticks);
+        self.contacts.on_members_changed(&region, self.ticks);
+        if let Some(leader) = self.role.leader_mut() {
+            leader.absences.on_members_changed(&region);
         }
 
         self.raft_group.mut_store().set_region(region.clone());
@@ -244,7 +244,8 @@ impl Peer {
     }
 
     pub(super) fn begin_transfer(&mut self, transferee: metapb::Peer) {
-        self.transfer_started_at = self.ticks;
+        let Some(leader) = self.role.leader_mut() else { return };
+        leader.transfer_started_at = self.ticks;
         self.raft_group.transfer_leader(transferee.id);
     }
 
@@ -257,7 +258,7 @@ impl Peer {
         });
         let last_index = raft.raft_log.last_index();
         let matched_min =
-            self.proposed_change_index.max(last_index.saturating_sub(TRANSFER_LAG_MAX));
+            self.proposals.change_index().max(last_index.saturating_sub(TRANSFER_LAG_MAX));
 
         is_voter
             && !self.is_absent(peer.peer_id())

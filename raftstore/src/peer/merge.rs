@@ -34,6 +34,7 @@ use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, PeerState};
 use skerry_proto::types::PeerId;
 use slog::info;
 
+use super::destroy::DestroyPlan;
 use super::{Peer, epoch_not_match};
 use crate::message::effects::Effects;
 use crate::message::reply::{Refusal, Reply};
@@ -50,7 +51,7 @@ const LAG_MAX: u64 = 128;
 #[derive(Debug, Default)]
 pub(super) struct MergeState {
     /// The region's latest change, if that was a freeze or an absorb.
-    pub(super) step: Option<Step>,
+    step: Option<Step>,
     /// The tick at which `step` was adopted.
     since: u64,
     /// Whether this replica has completed its part of `step`.
@@ -59,6 +60,13 @@ pub(super) struct MergeState {
     done_versions: BTreeMap<PeerId, u64>,
     /// The tick and the kind of the latest request to the target.
     last_request: Option<(u64, Kind)>,
+}
+
+impl MergeState {
+    /// The step that is stored with the region.
+    pub(super) fn step(&self) -> Option<Step> {
+        self.step.clone()
+    }
 }
 
 /// A frozen source's view of the target on its own store.
@@ -138,12 +146,15 @@ impl Peer {
 
         let target = self.merge_target().expect("a frozen replica has a target").clone();
         let timeout = self.store_context.config.election_ticks as u64;
-        let is_overdue = self.ticks - self.merge.since.max(self.leader_since) > timeout;
+        let leader_since = self.role.leader().map_or(0, |leader| leader.since);
+        let is_overdue = self.ticks - self.merge.since.max(leader_since) > timeout;
         let state = self.local_target_state(&target);
         planted_bug!(ThawUnasked if is_overdue && state == TargetState::Ready, let state = TargetState::MovedOn);
 
         match state {
-            TargetState::HasAbsorbed => self.destroy_with_region("its region was merged", effects),
+            TargetState::HasAbsorbed => {
+                self.start_destroy_with(DestroyPlan::RegionGone, "its region was merged", effects)
+            }
             TargetState::Ready if self.is_leader() => {
                 self.merge.is_done = true;
                 let all_are_done =
@@ -230,14 +241,12 @@ impl Peer {
             // still exist elsewhere, so this must not become a tombstone that destroys other replicas.
             self.start_destroy("other regions have all its keys", effects);
         } else {
-            self.destroy_with_region("its region no longer exists", effects);
+            self.start_destroy_with(
+                DestroyPlan::RegionGone,
+                "its region no longer exists",
+                effects,
+            );
         }
-    }
-
-    /// Destroys this replica, with a tombstone which records that the whole region is gone.
-    fn destroy_with_region(&mut self, reason: &'static str, effects: &mut Effects) {
-        self.destroy_plan.is_region_gone = true;
-        self.start_destroy(reason, effects);
     }
 
     fn merge_target(&self) -> Option<&Region> {
@@ -318,7 +327,7 @@ impl Peer {
         self.propose_writes();
         let data = self.encode_admin(admin_request::Command::Merge(step));
         if self.propose(data, Waiters::Admin(reply)) {
-            self.proposed_change_index = self.raft_group.raft.raft_log.last_index();
+            self.proposals.on_change_proposed(self.raft_group.raft.raft_log.last_index());
         }
     }
 
@@ -345,7 +354,8 @@ impl Peer {
         }
 
         if kind == Kind::Absorb {
-            self.size = SizeEstimate { is_upper_bound: false, is_known: false, ..self.size };
+            self.size.estimate =
+                SizeEstimate { is_upper_bound: false, is_known: false, ..self.size.estimate };
             self.measure_if_due(effects);
         }
         self.update_delegate();

@@ -9,12 +9,15 @@
 //! 3. [`Peer::on_persisted`] runs after the log writer is done. It notifies raft and sends any held messages.
 //! 4. [`Peer::applied`] runs after the apply worker has replied to the clients. It adopts any region changes.
 //!
+//! [`Peer`] consists of parts with private fields, each defined in the file that has its rules. What only a leader, a
+//! follower or a candidate knows is in `role`, and is dropped when the role changes.
+//!
 //! Lagging followers catch up in bounded batches (`catch_up`). An overloaded disk delays neither heartbeats nor votes
 //! (`urgent`). A follower on a full disk lags until it has space (`full_disk`, `snapshot_space`).
 //!
 //! Followers promise not to vote (`promise`), which gives the leader its lease (`lease`) and saves most heartbeats
 //! (`followers`). Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate
-//! (`hibernate`), also without members on silent stores (`absent`).
+//! (`hibernate`), also without members on silent stores (`absent`). Both hold back elections (`election_timer`).
 //! Regions are divided (`split`), joined (`merge`) and moved (`membership`). Some have special rules (`policy`).
 //!
 //! **Invariants.**
@@ -28,43 +31,49 @@
 //!
 //! A replica knows nothing of workers, queues, threads or files.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use raft::eraftpb::{HardState, Message};
+use raft::eraftpb::HardState;
 use raft::{RawNode, StateRole};
-use skerry_base::time::{MonotonicTime, splitmix64};
+use skerry_base::time::MonotonicTime;
 use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, Term};
 use skerry_proto::{mergepb, metapb};
-use slog::{Drain as _, Level, LevelFilter, Logger, debug, info};
+use slog::{Drain as _, Level, LevelFilter, Logger, debug};
 
+use self::apply_progress::ApplyProgress;
 use self::cache::EntryCache;
+use self::contacts::Contacts;
 use self::destroy::Lifecycle;
+use self::hibernate::Hibernation;
+use self::lease::UnconfirmedRelease;
 use self::log::ReplicaLog;
+use self::log_gc::LogRetention;
+use self::measure::RegionSize;
+use self::merge::MergeState;
 use self::peer_storage::PeerStorage;
-use self::propose::PendingWrites;
-use self::read::ReadIndexQueue;
+use self::policy::Published;
+use self::promise::Following;
+use self::propose::Proposals;
+use self::read::Reads;
+use self::ready::Unpersisted;
+use self::role::Role;
+use self::snapshot::InstallingSnapshot;
 use crate::Result;
-use crate::lease::Lease;
 use crate::message::effects::Effects;
 use crate::message::reply::Refusal;
 use crate::message::{
     ApplyMessage, ApplyRegistration, ApplyResult, BackgroundTask, Command, CommandKind, NewPeer,
-    PeerOrigin, PeerSerial, Proposal, RegionChange, RequestContext,
+    PeerOrigin, PeerSerial, RegionChange, RequestContext,
 };
-use crate::planted::planted_bug;
-use crate::region::policy::RangeId;
-use crate::region::size::{DataAmount, FlowCounter, SizeEstimate};
 use crate::region::state::conf_state;
-use crate::shared::local_reader::ReadDelegate;
-use crate::shared::published::PublishedReplica;
-use crate::shared::replica_table::ReplicaRole;
-use crate::shared::store_context::{StoreContext, StoreCounters};
+use crate::shared::store_context::StoreContext;
 
 mod absent;
+mod apply_progress;
 mod cache;
 mod catch_up;
+mod contacts;
 mod destroy;
 mod election_timer;
 mod followers;
@@ -87,6 +96,7 @@ mod read;
 mod ready;
 mod replace;
 mod report;
+mod role;
 mod snapshot;
 mod snapshot_space;
 mod split;
@@ -107,83 +117,31 @@ pub struct Peer {
     serial: PeerSerial,
     peer: metapb::Peer,
     raft_group: RawNode<PeerStorage>,
-    /// The state last reported by the apply worker.
-    applied: RaftApplyState,
-    /// The term of the last applied entry.
-    applied_term: u64,
-    /// The index of the last entry handed to the apply worker.
-    last_applying_index: u64,
-    /// The index of the last proposed split, or 0 if there is none. While it is committed but not applied, the lease is
-    /// not used.
-    proposed_split_index: u64,
-    /// The index of the last proposed region change, or 0 if there is none. No other change is allowed until it is
-    /// applied.
-    proposed_change_index: u64,
-    pending_writes: PendingWrites,
-    /// Proposals that raft has accepted and that have not been handed to the apply worker, in order.
-    proposals: VecDeque<Proposal>,
-    reads: ReadIndexQueue,
-    /// Leader: the promises of this term.
-    lease: Lease,
-    followers: followers::Followers,
-    following: promise::Following,
-    /// The state with which other threads serve lease reads. Only a leader has one.
-    delegate: Option<Arc<ReadDelegate>>,
-    /// The number of log tasks created so far.
-    last_log_task: u64,
-    /// The tasks that were handed to the log writer and are not durable yet, in order.
-    unpersisted: VecDeque<ready::UnpersistedReady>,
-    log_retention: log_gc::LogRetention,
-    /// Batches of old entries in flight to lagging followers.
-    catch_up: Vec<catch_up::CatchUpBatch>,
-    full_disks: full_disk::FullDiskState,
-    /// A leader transfer (`MsgTimeoutNow`) deferred until this replica is idle, and the tick when it arrived.
-    deferred_transfer: Option<(u64, Message)>,
-    /// An accepted snapshot that is not in the data engine yet.
-    installing: Option<snapshot::InstallingSnapshot>,
-    lifecycle: Lifecycle,
-    /// What the replica leaves behind when it is destroyed.
-    destroy_plan: destroy::DestroyPlan,
-    merge: merge::MergeState,
-    /// Raft's role and term when [`Peer::handle_role_change`] last ran.
-    role: StateRole,
-    term: u64,
-    /// Ticks since the replica started.
+    /// The ticks since the replica started. They pause while it hibernates.
     ticks: u64,
-    /// Ticks without a leader.
-    leaderless_ticks: u64,
-    /// Addresses learned from messages, to reach senders that the region does not list.
-    peer_cache: BTreeMap<PeerId, metapb::Peer>,
-    /// The highest `conf_ver` at which another replica has addressed this one as a member, or 0 if there is none.
-    member_conf_ver: u64,
-    /// The tick at which this replica became leader.
-    leader_since: u64,
-    /// The tick of the last attempt to transfer leadership, or 0 if there is none.
-    transfer_started_at: u64,
-    /// The tick when each replica was last heard from.
-    last_heard: BTreeMap<PeerId, u64>,
-    /// Leader: the members that have not been heard from since their store went silent.
-    absent: BTreeMap<PeerId, absent::Absence>,
-    /// Replicas that the last report listed as pending or down.
-    reported_unhealthy: Vec<PeerId>,
-    report_history: report::ReportHistory,
-    /// Data written since the last split check.
-    written_since_split_check: DataAmount,
-    split_check: split::SplitCheckState,
-    /// The region's size.
-    size: SizeEstimate,
-    measurement: measure::MeasurementState,
-    /// Data written since the last report.
-    written_since_report: DataAmount,
-    /// Data read since the last report. Shared with reader threads.
-    read_flow: Arc<FlowCounter>,
-    /// When `written_since_report` and `read_flow` were last reset.
-    reported_at: MonotonicTime,
-    hibernation: hibernate::HibernateState,
-    /// This replica's entry in [`crate::shared::published`].
-    published: Option<(RangeId, PublishedReplica)>,
-    /// The role that was last written to the store's [replica table](crate::shared::replica_table).
-    published_role: Option<ReplicaRole>,
+    lifecycle: Lifecycle,
+
+    // Leadership.
+    role: Role,
+    following: Following,
+    /// A former leader's release of its followers, until it learns of a new leader.
+    unconfirmed_release: Option<UnconfirmedRelease>,
+    hibernation: Hibernation,
+    contacts: Contacts,
+
+    // Requests, and entries on their way to the disk and to the data engine.
+    proposals: Proposals,
+    reads: Reads,
+    unpersisted: Unpersisted,
+    apply: ApplyProgress,
+    log_retention: LogRetention,
+    /// An accepted snapshot that is not in the data engine yet.
+    installing: Option<InstallingSnapshot>,
+
+    // The region.
+    size: RegionSize,
+    merge: MergeState,
+    published: Published,
 }
 
 /// A replica's state, for invariant checks, status pages and tests.
@@ -241,50 +199,22 @@ impl Peer {
             store_context: store_context.clone(),
             serial,
             peer: new.peer,
-            applied,
-            applied_term,
-            last_applying_index: applied.applied_index,
-            proposed_split_index: 0,
-            proposed_change_index: 0,
-            pending_writes: PendingWrites::default(),
-            proposals: VecDeque::new(),
-            reads: ReadIndexQueue::default(),
-            lease: Lease::default(),
-            followers: followers::Followers::default(),
-            following: promise::Following::default(),
-            delegate: None,
-            last_log_task: 0,
-            unpersisted: VecDeque::new(),
-            log_retention: log_gc::LogRetention::default(),
-            catch_up: Vec::new(),
-            full_disks: full_disk::FullDiskState::default(),
-            deferred_transfer: None,
-            installing: None,
-            lifecycle: Lifecycle::Alive,
-            destroy_plan: destroy::DestroyPlan::default(),
-            merge: merge::MergeState::default(),
-            role: StateRole::Follower,
-            term: raft_group.raft.term,
             ticks: 0,
-            leaderless_ticks: 0,
-            peer_cache: BTreeMap::new(),
-            member_conf_ver: 0,
-            leader_since: 0,
-            transfer_started_at: 0,
-            last_heard: BTreeMap::new(),
-            absent: BTreeMap::new(),
-            reported_unhealthy: Vec::new(),
-            report_history: report::ReportHistory::default(),
-            written_since_split_check: DataAmount::default(),
-            split_check: split::SplitCheckState::default(),
-            size: new.origin.size_estimate(),
-            measurement: measure::MeasurementState::default(),
-            written_since_report: DataAmount::default(),
-            read_flow: Arc::default(),
-            reported_at: store_context.clock.monotonic(),
-            hibernation: hibernate::HibernateState::default(),
-            published: None,
-            published_role: None,
+            lifecycle: Lifecycle::default(),
+            role: Role::new(raft_group.raft.term),
+            following: Following::default(),
+            unconfirmed_release: None,
+            hibernation: Hibernation::default(),
+            contacts: Contacts::default(),
+            proposals: Proposals::default(),
+            reads: Reads::default(),
+            unpersisted: Unpersisted::default(),
+            apply: ApplyProgress::new(applied, applied_term),
+            log_retention: LogRetention::default(),
+            installing: None,
+            size: RegionSize::new(new.origin.size_estimate()),
+            merge: MergeState::default(),
+            published: Published::default(),
             raft_group,
         };
 
@@ -331,21 +261,21 @@ impl Peer {
             is_leader: raft.state == StateRole::Leader,
             leader: raft.leader_id,
             commit: raft.raft_log.committed,
-            applied: self.applied.applied_index,
+            applied: self.apply.applied_index(),
             truncated: self.raft_group.store().log.truncated().index,
             last_index: raft.raft_log.last_index(),
             is_installing: self.installing.is_some(),
             is_destroying: self.is_destroying(),
             lease: self.lease_expiry(),
             is_hibernating: self.is_hibernating(),
-            absent: self.absent.keys().copied().collect(),
-            merge: self.merge.step.clone(),
+            absent: self.absent_members().collect(),
+            merge: self.merge.step(),
         }
     }
 
     /// Advances raft and the replica's own timers by one tick.
     pub fn tick(&mut self, effects: &mut Effects) {
-        if self.lifecycle != Lifecycle::Alive {
+        if !self.is_active() {
             return;
         }
 
@@ -401,8 +331,7 @@ impl Peer {
         }
 
         let ApplyResult { state, term, changes, written, has_deletes, .. } = applied;
-        self.applied = state;
-        self.applied_term = term;
+        self.apply.on_applied(state, term);
         for change in changes {
             self.on_region_change(change, effects);
         }
@@ -417,8 +346,7 @@ impl Peer {
         self.retry_deferred_reads();
         self.serve_reads();
 
-        self.measurement.has_deletes |= has_deletes;
-        self.record_written(written, effects);
+        self.record_written(written, has_deletes, effects);
         self.step_deferred_transfer(effects);
     }
 
@@ -437,7 +365,7 @@ impl Peer {
             }
             RegionChange::Merge { region, step } => self.on_merge_applied(region, step, effects),
             RegionChange::Compacted { first } => {
-                let truncated = self.applied.truncated_state.unwrap_or_default();
+                let truncated = self.apply.state().truncated_state.unwrap_or_default();
                 self.raft_group.mut_store().truncate(truncated);
                 effects.background.push(BackgroundTask::CompactLog {
                     region_id: self.region_id(),
@@ -458,9 +386,9 @@ impl Peer {
             serial: self.serial,
             peer: self.peer,
             region: self.region().clone(),
-            merge: self.merge.step.clone(),
-            state: self.applied,
-            term: self.applied_term,
+            merge: self.merge.step(),
+            state: self.apply.state(),
+            term: self.apply.applied_term(),
         })));
     }
 
@@ -470,7 +398,7 @@ impl Peer {
 
     /// Whether the raft state machine may still be used (invariant 3).
     fn is_active(&self) -> bool {
-        self.lifecycle == Lifecycle::Alive
+        !self.is_destroying()
     }
 
     /// The leader as the replica knows it.
@@ -482,7 +410,7 @@ impl Peer {
     /// Looks a peer up among the region's members, and then among the senders of recent messages.
     fn find_peer(&self, id: PeerId) -> Option<metapb::Peer> {
         let member = self.region().peer_by_id(id).copied();
-        member.or_else(|| self.peer_cache.get(&id).copied())
+        member.or_else(|| self.contacts.sender(id))
     }
 
     /// The epoch to put in a message to `to`. The receiver takes its `conf_ver` as proof of membership, so non-members
@@ -496,79 +424,13 @@ impl Peer {
         }
     }
 
+    /// The region's members apart from this replica.
+    fn other_members(&self) -> impl Iterator<Item = &metapb::Peer> + Clone {
+        self.region().peers.iter().filter(|member| member.id != self.peer.id)
+    }
+
     fn not_leader(&self) -> Refusal {
         Refusal::NotLeader { region_id: self.region_id(), leader: self.leader() }
-    }
-
-    /// Replaces raft's random election timeout with a seeded one, so that runs are reproducible. Must follow every call
-    /// in which raft may have drawn a new timeout.
-    fn seed_election_timeout(&mut self) {
-        let raft = &self.raft_group.raft;
-        let random = [self.peer.id, raft.term, raft.state as u64]
-            .iter()
-            .fold(splitmix64(self.store_context.seed), |mixed, part| splitmix64(mixed ^ part));
-        let ticks_min = self.store_context.config.election_ticks;
-        let timeout = election_timer::election_timeout(
-            self.region(),
-            self.peer.id,
-            raft.term,
-            random,
-            ticks_min,
-        );
-        self.raft_group.raft.set_randomized_election_timeout(timeout);
-    }
-
-    /// If the role or term has changed, drops all state that depended on the old one.
-    fn handle_role_change(&mut self, effects: &mut Effects) {
-        let raft = &self.raft_group.raft;
-        let role = raft.state;
-        let term = raft.term;
-        if (role, term) == (self.role, self.term) {
-            return;
-        }
-
-        let was_leader = self.role == StateRole::Leader;
-        self.role = role;
-        let former_term = std::mem::replace(&mut self.term, term);
-        self.deferred_transfer = None;
-        self.hibernation.dismissed_by = None;
-        if role != StateRole::Follower {
-            self.full_disks.measured_index = 0;
-        }
-        self.drop_delegate();
-        if was_leader {
-            self.release_followers(former_term, effects);
-        }
-        self.lease = Lease::default();
-        self.followers = followers::Followers::default();
-        self.refuse_unproposed_writes();
-        self.reset_reads_on_role_change();
-        self.stop_catch_up();
-        self.recheck_snapshot_space();
-        self.absent.clear();
-        planted_bug!(AnswersAtStepDown if role != StateRole::Leader, planted::refuse_proposals(self));
-
-        if role == StateRole::Leader {
-            self.leader_since = self.ticks;
-            self.transfer_started_at = self.ticks;
-            StoreCounters::add(&self.store_context.counters.elections_won, 1);
-            info!(self.store_context.logger, "became leader of {}", self.region_id(); "term" => term);
-
-            self.last_heard =
-                self.region().peers.iter().map(|peer| (peer.peer_id(), self.ticks)).collect();
-
-            // Any entry of an earlier term may be a region change, so allow none until all of them are applied.
-            self.proposed_change_index = self.raft_group.raft.raft_log.last_index();
-            self.full_disks = full_disk::FullDiskState::for_leader(self.proposed_change_index);
-
-            self.check_split_if_large(effects);
-            self.measure_if_unknown(effects);
-            self.reset_flow();
-            self.report(effects);
-        } else if was_leader {
-            self.store_context.lag_tracker.remove(self.region_id());
-            info!(self.store_context.logger, "lost leadership of {}", self.region_id(); "term" => term);
-        }
     }
 
     /// Starts a new replica: campaigns if it may, then steps the messages that arrived before it existed.
@@ -579,7 +441,7 @@ impl Peer {
         effects: &mut Effects,
     ) -> Result<()> {
         debug!(self.store_context.logger, "replica started"; "region" => %self.region(), "peer" => %self.peer,
-            "applied" => self.applied.applied_index, "origin" => ?origin);
+            "applied" => self.apply.applied_index(), "origin" => ?origin);
         if origin == PeerOrigin::Disk {
             self.resume_installation(effects);
         }

@@ -30,7 +30,7 @@ pub(super) fn leave_joint(peer: &mut Peer) {
 
 /// `AnswersAtStepDown`: refuses proposals whose entries may still commit.
 pub(super) fn refuse_proposals(peer: &mut Peer) {
-    for proposal in std::mem::take(&mut peer.proposals) {
+    for proposal in peer.proposals.take_decided(u64::MAX, u64::MAX) {
         proposal.waiters.refuse(Refusal::StaleCommand);
     }
 }

@@ -4,40 +4,67 @@
 //! `MsgCheckLeader` if it may have missed a message, for example if entries stay uncommitted. It asks again until
 //! it gets the commit index, a release or a tombstone.
 //!
-//! **Invariant.** A bound follower neither votes nor campaigns, whatever becomes of its term. Checked by
+//! **Invariant.** A bound follower neither votes nor campaigns, whatever becomes of its term. Asserted in
+//! `step_raft` and `handle_role_change`. Checked by
 //! `a_bound_follower_does_not_vote_even_after_it_has_learned_of_a_later_term` and `raft_seeds_hold`.
 
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
-use raft::{CAMPAIGN_TRANSFER, INVALID_ID, StateRole};
+use raft::{CAMPAIGN_TRANSFER, StateRole};
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
+use skerry_proto::types::StoreId;
 
 use super::Peer;
-use super::lease::UnconfirmedRelease;
 use crate::lease::{Epoch, Promise};
 use crate::message::counts::peek_message_type;
 use crate::message::effects::Effects;
 use crate::planted::planted_bug;
 
-/// A replica's relation to its leader.
+/// A replica's relation to the leader that it last followed. It outlasts changes of role, because a promise that was
+/// released must not be made again.
 #[derive(Debug, Default)]
 pub(super) struct Following {
-    pub(super) promise: Promise,
-    /// The leader that has the promise.
-    pub(super) leader: metapb::Peer,
-    /// The term and the index of the newest `MsgCommit`, which may overtake its entries.
-    announced_commit: (u64, u64),
+    promise: Promise,
+    /// The leader that has the promise, or last had one.
+    leader: metapb::Peer,
+    /// The newest `MsgCommit`, which may overtake its entries.
+    announced_commit: Commit,
+}
+
+/// A commit index, and the term of the leader that has announced it. A later term is newer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Commit {
+    term: u64,
+    index: u64,
+}
+
+impl Following {
+    /// The term of the promise, unless it was released. Its epoch may have ended.
+    pub(super) fn promised_term(&self) -> Option<u64> {
+        self.promise.term()
+    }
+
+    /// The store of the leader that has an unreleased promise.
+    pub(super) fn leader_store(&self) -> Option<StoreId> {
+        self.promised_term().map(|_| self.leader.store())
+    }
+
+    /// Returns the epoch to confirm to the leader of `term`, if it has the promise.
+    pub(super) fn promised_epoch(&self, term: u64) -> Option<Epoch> {
+        self.promise.epoch_in(term)
+    }
+}
+
+/// What decides when a follower asks its leader. A message from the leader resets it.
+#[derive(Debug, Default)]
+pub(super) struct LeaderCheck {
     /// Whether to ask the leader until it responds.
-    must_check: bool,
+    is_requested: bool,
     /// Ticks awake since the leader was last heard from or asked.
     silent_ticks: u64,
     /// Ticks awake and bound since the leader was last heard from.
     ticks_without_contact: u64,
-    /// The tick at which a read last made this replica look for its leader.
-    searched_at: Option<u64>,
-    /// Former leader: the release of its followers, until it learns of a new leader.
-    pub(super) unconfirmed_release: Option<UnconfirmedRelease>,
 }
 
 impl Peer {
@@ -95,21 +122,20 @@ impl Peer {
         self.following.promise.release(promised_term);
 
         // Raft would ignore candidates until the leader has been silent for an election timeout.
-        let raft = &mut self.raft_group.raft;
-        if raft.leader_id == from {
-            raft.election_elapsed =
-                raft.election_elapsed.max(self.store_context.config.election_ticks);
+        if self.raft_group.raft.leader_id == from {
+            self.election_timer().skip_to_timeout();
         }
     }
 
     /// Records a leader's `MsgCommit`.
     pub(super) fn on_commit(&mut self, term: u64, index: u64) {
-        self.following.announced_commit = self.following.announced_commit.max((term, index));
+        self.following.announced_commit =
+            self.following.announced_commit.max(Commit { term, index });
     }
 
     /// Commits up to the announced index, once the log has the leader's own entry there.
     pub(super) fn adopt_announced_commit(&mut self) {
-        let (term, index) = self.following.announced_commit;
+        let Commit { term, index } = self.following.announced_commit;
         let raft = &mut self.raft_group.raft;
         if raft.state == StateRole::Follower
             && raft.term == term
@@ -121,41 +147,44 @@ impl Peer {
 
     /// Records a message from `sender`. If that is the leader, a requested leader check is no longer needed.
     pub(super) fn record_leader_contact(&mut self, sender: u64) {
-        if sender == self.raft_group.raft.leader_id {
-            self.following.silent_ticks = 0;
-            self.following.ticks_without_contact = 0;
-            self.following.must_check = false;
+        if sender == self.raft_group.raft.leader_id
+            && let Some(follower) = self.role.follower_mut()
+        {
+            follower.leader_check = LeaderCheck::default();
         }
     }
 
     /// Keeps a follower awake until its leader has confirmed that it still leads, and that this replica is a member.
     pub fn check_leader_soon(&mut self) {
-        self.following.must_check = true;
+        if let Some(follower) = self.role.follower_mut() {
+            follower.leader_check.is_requested = true;
+        }
     }
 
     /// Whether a bound follower has a reason to ask its leader.
     pub(super) fn needs_leader_check(&self) -> bool {
+        let Some(follower) = self.role.follower() else { return false };
         let raft = &self.raft_group.raft;
         let leader = self.region().peer_by_id(self.following.leader.peer_id());
         let awaits_commit = raft.raft_log.committed < raft.raft_log.last_index();
         // It may have missed its removal, and the sweep checks that only for replicas that hibernate.
-        let may_be_stale =
-            self.following.ticks_without_contact >= self.store_context.config.stale_peer_ticks;
+        let may_be_stale = follower.leader_check.ticks_without_contact
+            >= self.store_context.config.stale_peer_ticks;
 
         awaits_commit
-            || self.following.must_check
+            || follower.leader_check.is_requested
             || may_be_stale
             || raft.leader_id != self.following.leader.id
             // A leader that is demoted or removed does not campaign, so it does not repeat its release.
             || leader.is_none_or(metapb::Peer::is_learner)
-            || !self.reads.is_empty()
+            || self.has_pending_reads()
             || self.is_frozen()
     }
 
     /// Ticks the election timer of a replica that does not lead.
     pub(super) fn tick_election(&mut self) {
         if !self.may_vote() {
-            return self.advance_election_timer(1);
+            return self.election_timer().advance_short_of_timeout(1);
         }
 
         // Pause the election timer of a replica that must not become leader: raft asserts that a new leader's log is
@@ -165,35 +194,20 @@ impl Peer {
         }
     }
 
-    /// Lets time pass, but stops just before the timeout. An election then follows as soon as the promise ends.
-    pub(super) fn advance_election_timer(&mut self, ticks: u64) {
-        let raft = &mut self.raft_group.raft;
-        let ticks_left =
-            (self.store_context.config.election_ticks - 1).saturating_sub(raft.election_elapsed);
-        raft.election_elapsed += usize::try_from(ticks).unwrap_or(usize::MAX).min(ticks_left);
-    }
-
     /// Contacts a leader from which a message is overdue.
     pub(super) fn tick_following(&mut self, effects: &mut Effects) {
         let is_bound = self.is_bound();
         let leader = if is_bound { Some(self.following.leader) } else { self.leader() };
         let Some(leader) = leader else { return };
+        let Some(follower) = self.role.follower_mut() else { return };
         if is_bound {
-            self.last_heard.insert(leader.peer_id(), self.ticks);
-            self.following.ticks_without_contact += 1;
-            if !self.needs_leader_check() {
-                return;
-            }
+            // Store liveness stands in for the leader's heartbeats.
+            self.contacts.record_alive(leader.peer_id(), self.ticks);
+            follower.leader_check.ticks_without_contact += 1;
         }
-
-        let liveness = &self.store_context.liveness;
-        let two_heartbeats = 2 * self.store_context.config.heartbeat_ticks as u64;
-        self.following.silent_ticks += 1;
-        if self.following.silent_ticks < two_heartbeats + liveness.round_trip_ticks(leader.store())
-        {
+        if (is_bound && !self.needs_leader_check()) || !self.tick_leader_silence(leader) {
             return;
         }
-        self.following.silent_ticks = 0;
 
         if is_bound {
             self.send_leader_check(effects);
@@ -201,9 +215,24 @@ impl Peer {
 
         // Only a raft heartbeat renews a promise, or lets the leader find out that this replica has a later term.
         let needs_heartbeat = !is_bound || self.raft_group.raft.leader_id != leader.id;
-        if needs_heartbeat && !liveness.status(leader.store()).is_unreachable {
+        if needs_heartbeat && !self.store_context.liveness.status(leader.store()).is_unreachable {
             self.send_extra(leader, ExtraMessageType::MsgRegionWakeUp, effects);
         }
+    }
+
+    /// Counts a tick of waiting for `leader`. Returns `true` each time that its message is overdue again.
+    fn tick_leader_silence(&mut self, leader: metapb::Peer) -> bool {
+        let Some(follower) = self.role.follower_mut() else { return false };
+        let two_heartbeats = 2 * self.store_context.config.heartbeat_ticks as u64;
+        let round_trip = self.store_context.liveness.round_trip_ticks(leader.store());
+
+        let check = &mut follower.leader_check;
+        check.silent_ticks += 1;
+        let is_overdue = check.silent_ticks >= two_heartbeats + round_trip;
+        if is_overdue {
+            check.silent_ticks = 0;
+        }
+        is_overdue
     }
 
     pub(super) fn send_leader_check(&self, effects: &mut Effects) {
@@ -214,22 +243,6 @@ impl Peer {
             ..ExtraMessage::default()
         };
         self.send_extra_message(self.following.leader, check, effects);
-    }
-
-    /// Asks an unknown leader for a heartbeat while reads wait. After a restart, it may not come by itself for seconds.
-    pub(super) fn search_leader_for_reads(&mut self, effects: &mut Effects) {
-        if self.raft_group.raft.leader_id != INVALID_ID || self.reads.is_empty() {
-            return;
-        }
-        let interval = self.store_context.config.heartbeat_ticks as u64;
-        if self.following.searched_at.is_some_and(|tick| self.ticks < tick + interval) {
-            return;
-        }
-
-        self.following.searched_at = Some(self.ticks);
-        for member in self.region().peers.iter().filter(|member| member.id != self.peer.id) {
-            self.send_extra(*member, ExtraMessageType::MsgRegionWakeUp, effects);
-        }
     }
 
     /// Handles a member's message if that changes nothing here, and so need not wake the replica. Returns `false` if

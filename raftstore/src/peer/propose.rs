@@ -2,7 +2,7 @@
 //!
 //! 1. A command's peer id, term, epoch and keys are checked. If a check fails, it is refused and has no effect.
 //! 2. Writes of one round with the same epoch and term share one entry: one append, one share of an fsync, one apply.
-//! 3. A proposal waits in `proposals` until its index is committed, then goes to the apply worker with the entry.
+//! 3. A proposal waits in [`Proposals`] until its index is committed, then goes to the apply worker with the entry.
 //!
 //! **Invariant.** Once raft has accepted a proposal, only the apply worker can report success or failure: the entry may
 //! commit even after leadership is lost. The reply is *unknown* if the replica is destroyed, or if it has lost
@@ -11,6 +11,7 @@
 //! `a_write_that_no_leader_decides_about_is_unknown_after_a_while_and_answered_once` and
 //! `what_was_proposed_by_a_replica_or_store_that_ends_is_unknown`.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ fn bytes_against_limit(batch: &WriteBatch) -> usize {
 
 /// Writes that will share an entry.
 #[derive(Debug, Default)]
-pub(super) struct PendingWrites {
+struct PendingWrites {
     requests: Vec<Request>,
     replies: Vec<Reply<WriteReceipt>>,
     bytes: usize,
@@ -63,9 +64,65 @@ pub(super) struct PendingWrites {
     version: u64,
 }
 
-impl PendingWrites {
+/// A replica's commands that have not reached the apply worker. Those that raft has accepted outlast its leadership.
+#[derive(Debug, Default)]
+pub(super) struct Proposals {
+    /// The writes of this round, which raft has not seen yet.
+    unproposed: PendingWrites,
+    /// The proposals that raft has accepted, in order.
+    undecided: VecDeque<Proposal>,
+    change_index: u64,
+    split_index: u64,
+}
+
+impl Proposals {
     pub(super) fn is_empty(&self) -> bool {
-        self.replies.is_empty()
+        self.unproposed.replies.is_empty() && self.undecided.is_empty()
+    }
+
+    /// The index of the last proposed region change, or 0 if there is none. No other change is allowed until it is
+    /// applied.
+    pub(super) fn change_index(&self) -> u64 {
+        self.change_index
+    }
+
+    /// The index of the last proposed split, or 0 if there is none. While it is committed but not applied, the lease is
+    /// not used.
+    pub(super) fn split_index(&self) -> u64 {
+        self.split_index
+    }
+
+    pub(super) fn on_change_proposed(&mut self, index: u64) {
+        self.change_index = index;
+    }
+
+    pub(super) fn on_split_proposed(&mut self, index: u64) {
+        self.change_index = index;
+        self.split_index = index;
+    }
+
+    /// Takes the proposals that the entry at `index` and `term` settles: those up to its index or from earlier terms.
+    pub(super) fn take_decided(&mut self, index: u64, term: u64) -> Vec<Proposal> {
+        let is_decided = |proposal: &&Proposal| proposal.index <= index || proposal.term < term;
+        let count = self.undecided.iter().take_while(is_decided).count();
+        self.undecided.drain(..count).collect()
+    }
+
+    /// Replies *unknown* to the oldest proposals, for as long as they satisfy `condition`.
+    pub(super) fn abandon_while(
+        &mut self,
+        condition: impl Fn(&Proposal) -> bool,
+        reason: &'static str,
+    ) {
+        while self.undecided.front().is_some_and(&condition) {
+            let proposal = self.undecided.pop_front().expect("the queue is not empty");
+            proposal.waiters.unknown(reason);
+        }
+    }
+
+    /// Replies *unknown* to all proposals.
+    pub(super) fn abandon_all(&mut self, reason: &'static str) {
+        self.abandon_while(|_| true, reason);
     }
 }
 
@@ -84,14 +141,16 @@ impl Peer {
         let batch_bytes_max =
             self.store_context.config.entry_size_max.as_usize() / SHARED_ENTRY_DIVISOR;
         let bytes = entry_bytes(&batch);
-        if self.pending_writes.bytes + bytes > batch_bytes_max {
+        if self.proposals.unproposed.bytes + bytes > batch_bytes_max {
             self.propose_writes();
         }
 
-        self.pending_writes.version = self.region().epoch().version;
-        self.pending_writes.bytes += bytes;
-        self.pending_writes.requests.extend(batch.into_operations().into_iter().map(to_request));
-        self.pending_writes.replies.push(reply);
+        let version = self.region().epoch().version;
+        let writes = &mut self.proposals.unproposed;
+        writes.version = version;
+        writes.bytes += bytes;
+        writes.requests.extend(batch.into_operations().into_iter().map(to_request));
+        writes.replies.push(reply);
     }
 
     /// Checks that this replica may propose `batch`, and that all its keys are in the region.
@@ -132,11 +191,11 @@ impl Peer {
 
     /// Proposes the writes that were collected.
     pub(super) fn propose_writes(&mut self) {
-        if self.pending_writes.is_empty() {
+        if self.proposals.unproposed.replies.is_empty() {
             return;
         }
 
-        let writes = std::mem::take(&mut self.pending_writes);
+        let writes = std::mem::take(&mut self.proposals.unproposed);
         let waiters = Waiters::Write(writes.replies);
         if writes.version != self.region().epoch().version {
             // A split or merge was applied after the keys were checked.
@@ -158,7 +217,7 @@ impl Peer {
 
     /// Refuses the writes that were collected but not proposed, which certainly had no effect.
     pub(super) fn refuse_unproposed_writes(&mut self) {
-        let writes = std::mem::take(&mut self.pending_writes);
+        let writes = std::mem::take(&mut self.proposals.unproposed);
         let refusal = self.not_leader();
         Waiters::Write(writes.replies).refuse(refusal);
     }
@@ -180,7 +239,7 @@ impl Peer {
     /// Registers the waiters for the entry that raft has just appended.
     pub(super) fn track_proposal(&mut self, waiters: Waiters) {
         let raft = &self.raft_group.raft;
-        self.proposals.push_back(Proposal {
+        self.proposals.undecided.push_back(Proposal {
             index: raft.raft_log.last_index(),
             term: raft.term,
             proposed_at: self.store_context.clock.monotonic(),
@@ -200,10 +259,8 @@ impl Peer {
                 && now.saturating_sub(proposal.proposed_at) >= timeout
         };
 
-        while self.proposals.front().is_some_and(has_timed_out) {
-            let proposal = self.proposals.pop_front().expect("the queue is not empty");
-            proposal.waiters.unknown("leadership was lost, and the command is still undecided");
-        }
+        let reason = "leadership was lost, and the command is still undecided";
+        self.proposals.abandon_while(has_timed_out, reason);
     }
 
     /// The refusal for a proposal that raft dropped.
@@ -274,10 +331,10 @@ impl Peer {
 
     /// Checks that the log holds no region change that is not applied yet.
     pub(super) fn check_no_pending_change(&self) -> std::result::Result<(), Refusal> {
-        if self.applied_term != self.raft_group.raft.term {
+        if self.apply.applied_term() != self.raft_group.raft.term {
             return Err(Refusal::Busy("the leader has not applied an entry of its term yet"));
         }
-        if self.proposed_change_index > self.applied.applied_index {
+        if self.proposals.change_index() > self.apply.applied_index() {
             return Err(Refusal::Busy("another change of the region is under way"));
         }
         Ok(())

@@ -29,18 +29,22 @@
 //! `a_follower_that_can_serve_a_read_only_much_later_asks_again`.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft::eraftpb::Message;
 use raft::{INVALID_ID, RawNode, ReadOnlyOption, ReadState, StateRole};
 use skerry_base::time::MonotonicTime;
+use skerry_proto::raft_serverpb::ExtraMessageType;
 use skerry_proto::types::Term;
 
 use super::peer_storage::PeerStorage;
 use super::{Peer, check_context, epoch_not_match};
+use crate::message::effects::Effects;
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{Consistency, RegionView, RequestContext};
 use crate::planted::planted_bug;
+use crate::region::size::FlowCounter;
 
 /// Bytes of a round's context without a timestamp.
 const CONTEXT_BYTES: usize = 32;
@@ -81,12 +85,21 @@ struct ReadIndexRound {
 
 /// A replica's pending reads.
 #[derive(Debug, Default)]
-pub(super) struct ReadIndexQueue {
+pub(super) struct Reads {
     /// The reads that will form the next round.
     queued: Vec<PendingRead>,
     rounds: VecDeque<ReadIndexRound>,
     /// Rounds started so far. Makes each context unique.
     rounds_started: u64,
+    /// The tick at which a read last made this replica look for its leader.
+    searched_at: Option<u64>,
+    /// The data read since the last report. Shared with reader threads.
+    flow: Arc<FlowCounter>,
+}
+
+/// What a leader must remember about the reads of its followers.
+#[derive(Debug, Default)]
+pub(super) struct FollowerReads {
     /// The highest index that a follower may be serving reads from, or that of a committed split.
     floor: u64,
     /// When a follower read was last granted in this term.
@@ -95,14 +108,16 @@ pub(super) struct ReadIndexQueue {
     deferred: Vec<Message>,
 }
 
-impl ReadIndexQueue {
+impl FollowerReads {
     /// The index that the leader must have applied before it serves a lease read.
     pub(super) fn floor(&self) -> u64 {
         self.floor
     }
+}
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.queued.is_empty() && self.rounds.is_empty() && self.deferred.is_empty()
+impl Reads {
+    pub(super) fn flow(&self) -> &Arc<FlowCounter> {
+        &self.flow
     }
 
     fn take_all(&mut self) -> Vec<PendingRead> {
@@ -126,7 +141,7 @@ impl Peer {
         }
 
         // Read the applied index before taking the view. An apply worker may raise it, and the view must include it.
-        let applied = self.delegate.as_ref().map_or(0, |delegate| delegate.applied());
+        let applied = self.delegate().map_or(0, |delegate| delegate.applied());
         let view = self.store_context.engine.view();
         let now = self.store_context.clock.monotonic();
         if timestamp_of(consistency).is_none() && self.has_lease(now, applied) {
@@ -134,7 +149,7 @@ impl Peer {
                 data: view,
                 region: self.region().clone(),
                 term: Term::new(self.raft_group.raft.term),
-                reads: self.read_flow.clone(),
+                reads: self.reads.flow.clone(),
             });
         }
 
@@ -144,7 +159,25 @@ impl Peer {
 
     /// Whether any read waits for a read index, or for that index to be applied.
     pub fn has_pending_reads(&self) -> bool {
-        !self.reads.is_empty()
+        !self.reads.queued.is_empty()
+            || !self.reads.rounds.is_empty()
+            || self.role.leader().is_some_and(|leader| !leader.follower_reads.deferred.is_empty())
+    }
+
+    /// Asks an unknown leader for a heartbeat while reads wait. After a restart, it may not come by itself for seconds.
+    pub(super) fn search_leader_for_reads(&mut self, effects: &mut Effects) {
+        if self.raft_group.raft.leader_id != INVALID_ID || !self.has_pending_reads() {
+            return;
+        }
+        let interval = self.store_context.config.heartbeat_ticks as u64;
+        if self.reads.searched_at.is_some_and(|tick| self.ticks < tick + interval) {
+            return;
+        }
+
+        self.reads.searched_at = Some(self.ticks);
+        for member in self.other_members() {
+            self.send_extra(*member, ExtraMessageType::MsgRegionWakeUp, effects);
+        }
     }
 
     /// Checks that this replica may serve a read. Runs when the read arrives, and again when its round completes.
@@ -242,14 +275,17 @@ impl Peer {
         if is_prepared {
             // If raft rejects the request, the follower retries.
             self.request_read_index(|raft_group| drop(raft_group.step(message)));
-        } else if self.reads.deferred.len() < DEFERRED_MAX {
-            self.reads.deferred.push(message);
+        } else if let Some(leader) = self.role.leader_mut()
+            && leader.follower_reads.deferred.len() < DEFERRED_MAX
+        {
+            leader.follower_reads.deferred.push(message);
         }
     }
 
     /// Retries the held-back requests. Called after an apply and on every tick.
     pub(super) fn retry_deferred_reads(&mut self) {
-        for message in std::mem::take(&mut self.reads.deferred) {
+        let Some(leader) = self.role.leader_mut() else { return };
+        for message in std::mem::take(&mut leader.follower_reads.deferred) {
             self.step_read_index(message);
         }
     }
@@ -262,7 +298,7 @@ impl Peer {
             let round = rounds.iter_mut().find(|round| round.context == state.request_ctx);
             let Some(round) = round else { continue };
 
-            if refuses_when_lagging && state.index > self.applied.applied_index + FOLLOWER_LAG_MAX {
+            if refuses_when_lagging && state.index > self.apply.applied_index() + FOLLOWER_LAG_MAX {
                 for read in std::mem::take(&mut round.reads) {
                     read.reply.refuse(Refusal::Busy("this replica is catching up"));
                 }
@@ -277,7 +313,7 @@ impl Peer {
 
     /// Serves the rounds whose read index is applied.
     pub(super) fn serve_reads(&mut self) {
-        let applied = self.applied.applied_index;
+        let applied = self.apply.applied_index();
         let is_ready = |round: &ReadIndexRound| round.index.is_some_and(|index| index <= applied);
         if self.installing.is_some() || !self.reads.rounds.iter().any(is_ready) {
             return;
@@ -305,7 +341,7 @@ impl Peer {
                         data: view.clone(),
                         region: region.clone(),
                         term,
-                        reads: self.read_flow.clone(),
+                        reads: self.reads.flow.clone(),
                     });
                 }
                 Err(refusal) => read.reply.refuse(refusal),
@@ -317,18 +353,21 @@ impl Peer {
     /// whatever it has applied by then, including entries committed after the grant. A new leader needs no floor: it
     /// applies all of these before it has a lease.
     pub(super) fn update_read_floor(&mut self) {
+        let Some(leader) = self.role.leader() else { return };
+        let granted_at = leader.follower_reads.granted_at;
+
         // Followers that learn of a split's commit may elect leaders for parts of the range.
         let is_splitting = self.is_splitting();
         planted_bug!(LeaseSurvivesSplit, let is_splitting = false);
-        if is_splitting && self.is_leader() {
-            self.raise_read_floor(self.proposed_split_index);
+        if is_splitting {
+            self.raise_read_floor(self.proposals.split_index());
         }
 
-        if self.is_leader() && self.policy().publishes_replicas {
+        if self.policy().publishes_replicas {
             // Followers expose applied entries to watches without requesting a read index.
             return self.raise_read_floor(self.raft_group.raft.raft_log.committed);
         }
-        let Some(granted_at) = self.reads.granted_at else { return };
+        let Some(granted_at) = granted_at else { return };
 
         let since_grant = self.store_context.clock.monotonic().saturating_sub(granted_at);
         if since_grant <= ROUND_AGE_MAX + CLOCK_DRIFT_MARGIN {
@@ -338,14 +377,16 @@ impl Peer {
 
     /// Called just before a read index is sent to a follower.
     pub(super) fn grant_follower_read(&mut self) {
-        self.reads.granted_at = Some(self.store_context.clock.monotonic());
+        let Some(leader) = self.role.leader_mut() else { return };
+        leader.follower_reads.granted_at = Some(self.store_context.clock.monotonic());
         self.raise_read_floor(self.raft_group.raft.raft_log.committed);
     }
 
     /// Blocks lease reads until `index` is applied, because a follower may already have served it.
     fn raise_read_floor(&mut self, index: u64) {
-        self.reads.floor = self.reads.floor.max(index);
-        if let Some(delegate) = &self.delegate {
+        let Some(leader) = self.role.leader_mut() else { return };
+        leader.follower_reads.floor = leader.follower_reads.floor.max(index);
+        if let Some(delegate) = self.delegate() {
             delegate.raise_read_floor(index);
         }
     }
@@ -384,9 +425,6 @@ impl Peer {
 
     /// After a change of role or term, refuses leader reads and retries replica reads.
     pub(super) fn reset_reads_on_role_change(&mut self) {
-        self.reads.floor = 0;
-        self.reads.granted_at = None;
-        self.reads.deferred.clear();
         for read in self.reads.take_all() {
             match read.consistency {
                 Consistency::Replica | Consistency::ReplicaAt(_) => self.reads.queued.push(read),

@@ -22,36 +22,60 @@
 //! Checked by `a_voter_that_crashed_before_it_had_applied_a_swap_does_not_lead_without_the_new_one` and
 //! `what_is_committed_is_written_with_the_next_entries_and_not_alone`.
 
+use std::collections::VecDeque;
+
 use prost::bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
-use raft::{INVALID_ID, Ready, StateRole};
+use raft::{INVALID_ID, Ready};
 use skerry_proto::metapb::{self, PeerRole};
 use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 use skerry_proto::types::PeerId;
 
 use super::Peer;
 use crate::message::effects::Effects;
-use crate::message::{ApplyMessage, ApplyTask, LogTask, Proposal};
+use crate::message::{ApplyMessage, ApplyTask, LogTask};
 use crate::planted::planted_bug;
+
+/// A replica's tasks at the log writer.
+#[derive(Debug, Default)]
+pub(super) struct Unpersisted {
+    /// The tasks that are not durable yet, in order.
+    readies: VecDeque<UnpersistedReady>,
+    /// The number of the newest task.
+    last_task: u64,
+}
 
 /// A log task in flight, and the messages that wait for it.
 #[derive(Debug)]
-pub(super) struct UnpersistedReady {
+struct UnpersistedReady {
     /// The task's number.
     task: u64,
     /// The number of the newest Ready that this task completes, or 0 if it completes none.
     ready_number: u64,
     /// Whether the task writes a new term or vote.
-    pub(super) has_vote: bool,
+    has_vote: bool,
     /// Sent once the task is durable.
-    pub(super) messages: Vec<Message>,
+    messages: Vec<Message>,
 }
 
-impl UnpersistedReady {
-    /// A task that writes only a term or vote, and completes no Ready.
-    pub(super) fn vote(task: u64) -> UnpersistedReady {
-        UnpersistedReady { task, ready_number: 0, has_vote: true, messages: Vec::new() }
+impl Unpersisted {
+    pub(super) fn is_empty(&self) -> bool {
+        self.readies.is_empty()
+    }
+
+    /// Allocates the number of the next task.
+    fn next_task(&mut self) -> u64 {
+        self.last_task += 1;
+        self.last_task
+    }
+
+    /// Adds a task that writes only a term or vote, and completes no Ready. Returns its number.
+    pub(super) fn push_vote(&mut self) -> u64 {
+        let task = self.next_task();
+        let vote = UnpersistedReady { task, ready_number: 0, has_vote: true, messages: Vec::new() };
+        self.readies.push_back(vote);
+        task
     }
 }
 
@@ -72,8 +96,8 @@ impl Peer {
         self.search_leader_for_reads(effects);
         self.adopt_announced_commit();
 
-        // A tick may have changed the role. Drop the old role's lease and requests before sending anything.
-        self.handle_role_change(effects);
+        // A deposed leader's lease must be gone before anything is sent.
+        self.assert_role_is_current();
         self.choose_commit_broadcast();
 
         // Disk states, and the positions of followers, may have changed since the last round.
@@ -89,7 +113,6 @@ impl Peer {
             let ready = self.raft_group.ready();
             self.handle_ready(ready, effects);
             planted_bug!(AcknowledgeBeforePersist, super::planted::send_acknowledgements(effects));
-            self.handle_role_change(effects);
         }
 
         // A Ready had to wait. Heartbeats and votes cannot, or a slow disk would cause elections.
@@ -113,7 +136,7 @@ impl Peer {
     /// messages of an unbatched write. Only region changes, a new leader's first entry, and the writes of a region
     /// whose [policy](crate::region::policy) asks for it are broadcast at once. The latter use `MsgCommit` if they can.
     fn choose_commit_broadcast(&mut self) {
-        let can_wait = self.proposed_change_index <= self.applied.applied_index
+        let can_wait = self.proposals.change_index() <= self.apply.applied_index()
             && (!self.policy().broadcasts_commits || self.can_announce_commits());
         self.raft_group.skip_bcast_commit(can_wait);
     }
@@ -121,17 +144,9 @@ impl Peer {
     /// A Ready with a snapshot replaces the log and region, so it waits until no write or apply is in flight. A Ready
     /// with entries needs credit, which bounds the backlog of the log writer and the apply workers.
     fn may_take_ready(&self) -> bool {
-        let is_idle =
-            self.unpersisted.is_empty() && self.last_applying_index == self.applied.applied_index;
         self.installing.is_none()
-            && (self.raft_group.snap().is_none() || is_idle)
+            && (self.raft_group.snap().is_none() || self.is_idle())
             && (self.store_context.credits.has_capacity() || self.is_next_ready_without_entries())
-    }
-
-    /// Allocates the number of the next log task.
-    pub(super) fn next_task(&mut self) -> u64 {
-        self.last_log_task += 1;
-        self.last_log_task
     }
 
     /// Sends a Ready's messages, schedules its committed entries, and queues its log write.
@@ -147,7 +162,7 @@ impl Peer {
 
         let hard_state = ready.hs().cloned();
         let ready_number = ready.number();
-        let task = self.next_task();
+        let task = self.unpersisted.next_task();
 
         // Check this before `append` below replaces the storage's hard state.
         let has_vote =
@@ -180,7 +195,12 @@ impl Peer {
             // The log writer sends the acknowledgements. Other messages are held until it reports to `on_persisted`.
             let acknowledgements =
                 if must_sync { self.take_acknowledgements(&mut messages) } else { Vec::new() };
-            self.unpersisted.push_back(UnpersistedReady { task, ready_number, has_vote, messages });
+            self.unpersisted.readies.push_back(UnpersistedReady {
+                task,
+                ready_number,
+                has_vote,
+                messages,
+            });
             let task = LogTask::new(self.region_id(), self.serial, task, operations);
             let task = LogTask { must_sync, acknowledgements, credit, ..task };
             match data {
@@ -189,7 +209,7 @@ impl Peer {
                 Some(data) => effects.apply.push(ApplyMessage::SyncDataThenLog { data, task }),
                 None => effects.log.push(task),
             }
-        } else if let Some(newest) = self.unpersisted.back_mut() {
+        } else if let Some(newest) = self.unpersisted.readies.back_mut() {
             // Nothing to write, but the messages may acknowledge entries that an earlier task is still writing.
             newest.ready_number = ready_number;
             newest.messages.extend(messages);
@@ -217,7 +237,7 @@ impl Peer {
 
     /// Sends messages that promise only a term and a vote, as soon as those are durable.
     pub(super) fn send_after_vote(&mut self, responses: Vec<Message>, effects: &mut Effects) {
-        match self.unpersisted.iter_mut().rev().find(|task| task.has_vote) {
+        match self.unpersisted.readies.iter_mut().rev().find(|task| task.has_vote) {
             Some(vote) => vote.messages.extend(responses),
             None => self.send_all(responses, effects),
         }
@@ -231,8 +251,8 @@ impl Peer {
         }
 
         // Tasks complete in order, so all earlier ones are durable too.
-        while self.unpersisted.front().is_some_and(|first| first.task <= number) {
-            let done = self.unpersisted.pop_front().expect("the queue is not empty");
+        while self.unpersisted.readies.front().is_some_and(|first| first.task <= number) {
+            let done = self.unpersisted.readies.pop_front().expect("the queue is not empty");
             if self.is_active() {
                 self.raft_group.mut_store().log.persisted(done.task);
                 if self.raft_group.store().log.may_notify_raft() {
@@ -270,13 +290,13 @@ impl Peer {
         // Raft applies only entries that it knows to be durable here.
         raft.raft_log.committed > raft.raft_log.persisted
             || (self.is_leader() && self.commit_needs_own_disk())
-            || self.unpersisted.iter().any(holds_messages)
-            || !self.reads.is_empty()
+            || self.unpersisted.readies.iter().any(holds_messages)
+            || self.has_pending_reads()
             // The rest is rare: a new term, a change of the region or the leader, or a snapshot.
-            || self.applied_term != raft.term
-            || self.proposed_change_index > self.applied.applied_index
+            || self.apply.applied_term() != raft.term
+            || self.proposals.change_index() > self.apply.applied_index()
             || self.is_frozen()
-            || self.deferred_transfer.is_some()
+            || self.has_deferred_transfer()
             || self.installing.is_some()
             || self.raft_group.snap().is_some()
     }
@@ -284,14 +304,14 @@ impl Peer {
     /// Whether this leader's own write may complete a majority: it is the only voter, or a follower has been faster.
     fn commit_needs_own_disk(&self) -> bool {
         let raft = &self.raft_group.raft;
-        let others = || self.region().peers.iter().filter(|peer| peer.id != self.peer.id);
         let is_ahead = |peer: &metapb::Peer| {
             raft.prs()
                 .get(peer.id)
                 .is_some_and(|progress| progress.matched > raft.raft_log.committed)
         };
         !self.unpersisted.is_empty()
-            && (others().all(|peer| peer.role() != PeerRole::Voter) || others().any(is_ahead))
+            && (self.other_members().all(|peer| peer.role() != PeerRole::Voter)
+                || self.other_members().any(is_ahead))
     }
 
     /// Sends committed entries to the apply worker. `last_retained` is the last index that the current Ready does not
@@ -300,8 +320,7 @@ impl Peer {
         let Some(last) = entries.last() else { return };
         let last_index = last.index;
         let last_term = last.term;
-        assert_eq!(entries[0].index, self.last_applying_index + 1, "entries for apply have a gap");
-        self.last_applying_index = last_index;
+        self.apply.on_scheduled(&entries);
 
         let raft_log = &self.raft_group.raft.raft_log;
 
@@ -312,7 +331,7 @@ impl Peer {
         let commit_term = raft_log.term(commit_index).unwrap_or(last_term);
 
         let committed_at = self.store_context.clock.monotonic();
-        let proposals = self.take_proposals(last_index, last_term);
+        let proposals = self.proposals.take_decided(last_index, last_term);
         for proposal in &proposals {
             let latency = committed_at.saturating_sub(proposal.proposed_at);
             self.store_context.counters.latencies.commit.observe(latency.as_secs_f64());
@@ -328,16 +347,6 @@ impl Peer {
             credit: self.store_context.credits.for_apply(&entries),
             entries,
         })));
-    }
-
-    /// Takes the proposals that the entry at `index` and `term` settles: those up to its index or from earlier terms.
-    fn take_proposals(&mut self, index: u64, term: u64) -> Vec<Proposal> {
-        let is_decided = |proposal: &Proposal| proposal.index <= index || proposal.term < term;
-        let mut proposals = Vec::new();
-        while self.proposals.front().is_some_and(is_decided) {
-            proposals.extend(self.proposals.pop_front());
-        }
-        proposals
     }
 
     pub(super) fn send_all(&mut self, messages: Vec<Message>, effects: &mut Effects) {
@@ -357,9 +366,7 @@ impl Peer {
             // The target may win an election at any moment from now on, so the lease is no longer safe.
             MessageType::MsgTimeoutNow => self.revoke_lease(),
             // The follower may now serve entries that this leader has not applied, so lease reads must wait for them.
-            MessageType::MsgReadIndexResp if self.role == StateRole::Leader => {
-                self.grant_follower_read();
-            }
+            MessageType::MsgReadIndexResp => self.grant_follower_read(),
             _ => {}
         }
         effects.send.push(self.build_raft_message(to_peer, &message));

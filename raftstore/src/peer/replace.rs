@@ -14,12 +14,12 @@ use skerry_proto::repairpb::{Replacement, Replica};
 use slog::warn;
 
 use super::Peer;
+use super::destroy::DestroyPlan;
 use crate::Result;
 use crate::apply::extract_writes;
+use crate::engine::WriteBatch;
 use crate::message::effects::Effects;
-use crate::message::{NewPeer, PeerOrigin, WorkerMessage};
 use crate::region::next_version;
-use crate::region::size::SizeEstimate;
 
 impl Peer {
     /// Destroys this replica and creates the successors in `order`. Does nothing if the replica has changed since the
@@ -33,25 +33,29 @@ impl Peer {
         }
 
         // The lost majority may have committed the unapplied entries, so the successors get their writes too.
+        let mut writes = WriteBatch::new();
         if !successors.is_empty() {
             let log = &self.raft_group.store().log;
-            let first = self.applied.applied_index + 1;
+            let first = self.apply.applied_index() + 1;
             let end = log.last_index() + 1;
             let tail = if first < end { log.entries(first, end, usize::MAX) } else { Vec::new() };
-            self.destroy_plan.writes = extract_writes(self.region(), &tail)?;
+            writes = extract_writes(self.region(), &tail)?;
         }
 
         // A leader that is alive after all must not keep a lease that rests on this replica's promise.
-        if self.is_bound() {
-            self.store_context.liveness.withdraw_support(self.following.leader.store());
+        if self.is_bound()
+            && let Some(store) = self.following.leader_store()
+        {
+            self.store_context.liveness.withdraw_support(store);
         }
 
         for successor in &successors {
             warn!(self.store_context.logger, "rebuilding a region that has lost its majority";
                 "region" => self.region().id, "as" => %successor);
         }
-        self.destroy_plan.successors = successors.into_iter().map(Arc::new).collect();
-        self.start_destroy("its region has lost its majority", effects);
+        let regions = successors.into_iter().map(Arc::new).collect();
+        let plan = DestroyPlan::Successors { regions, writes };
+        self.start_destroy_with(plan, "its region has lost its majority", effects);
         Ok(())
     }
 
@@ -61,7 +65,7 @@ impl Peer {
         self.is_active()
             && self.is_idle()
             && self.raft_group.snap().is_none()
-            && log.committed == self.applied.applied_index
+            && log.committed == self.apply.applied_index()
             && inventory.peer.is_some_and(|peer| peer.id == self.peer.id)
             && (inventory.applied_index, inventory.last_index) == (log.committed, log.last_index())
     }
@@ -82,16 +86,4 @@ impl Peer {
             |pair: &[Region]| !pair[0].end_key.is_empty() && pair[0].end_key <= pair[1].start_key;
         successors.iter().all(is_valid) && successors.windows(2).all(is_ascending)
     }
-}
-
-/// The message that starts a new region whose states are on disk.
-pub(super) fn create_peer_message(region: Arc<Region>) -> WorkerMessage {
-    let peer = region.peers[0];
-    WorkerMessage::Create(Box::new(NewPeer {
-        region,
-        peer,
-        origin: PeerOrigin::Split { campaign: true, size: SizeEstimate::default() },
-        merge: None,
-        messages: Vec::new(),
-    }))
 }

@@ -29,17 +29,66 @@ const REPEAT_EVERY: u32 = 5;
 /// The number of report intervals between an idle leader's reports after [`REPEAT_PERIOD`].
 const IDLE_REPORT_EVERY: u32 = 60;
 
-/// When a leader's reports last told the scheduler something new.
+/// What a leader has reported so far, and what it has counted for its next report.
 #[derive(Debug, Default)]
-pub(super) struct ReportHistory {
-    /// The term and the epoch in the last report.
-    route: (u64, RegionEpoch),
+pub(super) struct Reports {
+    /// When the last report was sent, or else when the leader was elected.
+    reported_at: MonotonicTime,
+    /// The data written since then.
+    written: DataAmount,
+    /// The epoch in the last report.
+    epoch: Option<RegionEpoch>,
+    /// The replicas that the last report listed as pending or down.
+    unhealthy: Vec<PeerId>,
     /// The size in the last report.
     size_bytes: Option<u64>,
-    /// When the term, the epoch or the health of a member last changed.
+    /// When the leader was elected, or the epoch or the health of a member last changed.
     state_changed_at: MonotonicTime,
     /// When a report last had such a change, a new size or any traffic.
     changed_at: MonotonicTime,
+}
+
+impl Reports {
+    pub(super) fn new(elected_at: MonotonicTime) -> Reports {
+        Reports { reported_at: elected_at, ..Reports::default() }
+    }
+
+    pub(super) fn reported_at(&self) -> MonotonicTime {
+        self.reported_at
+    }
+
+    /// The replicas that the last report listed as pending or down.
+    pub(super) fn unhealthy(&self) -> &[PeerId] {
+        &self.unhealthy
+    }
+
+    pub(super) fn record_written(&mut self, written: DataAmount) {
+        self.written += written;
+    }
+
+    /// Starts a new interval, and notes how `report` differs from the previous one.
+    fn on_sent(&mut self, report: &RegionReport) {
+        let down = report.down.iter().map(|(id, _)| id);
+        let unhealthy: Vec<PeerId> = report.pending.iter().chain(down).copied().collect();
+        let epoch = Some(report.region.epoch());
+        let size_bytes = report.size.map(|size| size.region_size.bytes);
+        let has_traffic = report.written != DataAmount::default() || report.read.keys > 0;
+
+        let now = report.interval.end;
+        let has_new_state = epoch != self.epoch || unhealthy != self.unhealthy;
+        if has_new_state {
+            self.state_changed_at = now;
+        }
+        if has_new_state || has_traffic || size_bytes != self.size_bytes {
+            self.changed_at = now;
+        }
+
+        self.reported_at = now;
+        self.written = DataAmount::default();
+        self.epoch = epoch;
+        self.unhealthy = unhealthy;
+        self.size_bytes = size_bytes;
+    }
 }
 
 impl Peer {
@@ -71,66 +120,58 @@ impl Peer {
         }
     }
 
+    /// Reports for a hibernating leader: promptly if it has new traffic or absent members, otherwise rarely.
+    pub(super) fn report_in_hibernation(&mut self, effects: &mut Effects) {
+        let Some(leader) = self.role.leader() else { return };
+        let reports = &leader.reports;
+        let config = &self.store_context.config;
+        let now = self.store_context.clock.monotonic();
+
+        let has_traffic = reports.written != DataAmount::default() || self.reads.flow().keys() > 0;
+        // A lost split request is repeated together with a report.
+        let awaits_split =
+            !self.policy().never_splits && self.size.estimate.region_size.needs_split(config);
+        let intervals = if has_traffic || self.has_absent_members() {
+            1
+        } else if now < reports.changed_at + REPEAT_PERIOD || awaits_split {
+            REPEAT_EVERY
+        } else {
+            IDLE_REPORT_EVERY
+        };
+
+        // A sweep may come a tick early. Half an interval of slack keeps it from skipping a report.
+        let interval = Duration::from_millis(config.report_ticks * config.tick_ms);
+        let age = now.saturating_sub(reports.reported_at);
+        if age + interval / 2 >= interval * intervals {
+            self.report(effects);
+            self.check_split_if_large(effects);
+        }
+    }
+
     /// Reports now, if this replica is the leader.
     pub fn report(&mut self, effects: &mut Effects) {
-        if !self.is_leader() {
-            return;
-        }
-
-        let now = self.store_context.clock.monotonic();
-        let pending = self.pending_peers();
-        let down = self.down_peers();
-
+        let Some(leader) = self.role.leader() else { return };
         let report = RegionReport {
             region: skerry_proto::metapb::Region::clone(self.region()),
             leader: self.peer,
             term: self.raft_group.raft.term,
-            pending,
-            down,
+            pending: self.pending_peers(),
+            down: self.down_peers(),
             size: self.size_to_report(),
-            written: std::mem::take(&mut self.written_since_report),
-            read: self.read_flow.take(),
-            interval: std::mem::replace(&mut self.reported_at, now)..now,
+            written: leader.reports.written,
+            read: self.reads.flow().take(),
+            interval: leader.reports.reported_at..self.store_context.clock.monotonic(),
         };
-        self.record_report(&report);
+
+        if let Some(leader) = self.role.leader_mut() {
+            leader.reports.on_sent(&report);
+        }
         effects.reports.push(report);
-    }
-
-    /// Notes how `report` differs from the previous one.
-    fn record_report(&mut self, report: &RegionReport) {
-        let down = report.down.iter().map(|(id, _)| id);
-        let unhealthy: Vec<PeerId> = report.pending.iter().chain(down).copied().collect();
-        let route = (report.term, report.region.epoch());
-        let size_bytes = report.size.map(|size| size.region_size.bytes);
-        let has_traffic = report.written != DataAmount::default() || report.read.keys > 0;
-
-        let history = &mut self.report_history;
-        let has_new_state = route != history.route || unhealthy != self.reported_unhealthy;
-        if has_new_state {
-            history.state_changed_at = report.interval.end;
-        }
-        if has_new_state || has_traffic || size_bytes != history.size_bytes {
-            history.changed_at = report.interval.end;
-        }
-
-        history.route = route;
-        history.size_bytes = size_bytes;
-        self.reported_unhealthy = unhealthy;
     }
 
     /// Returns when this leader last reported a new term or epoch, or a change in the health of a member.
     pub fn state_changed_at(&self) -> MonotonicTime {
-        self.report_history.state_changed_at
-    }
-
-    /// Returns the number of report intervals after which an idle leader reports again.
-    pub(super) fn idle_report_intervals(&self) -> u32 {
-        let now = self.store_context.clock.monotonic();
-        let is_recent = now < self.report_history.changed_at + REPEAT_PERIOD;
-        // A lost split request is repeated together with a report.
-        let awaits_split = !self.policy().never_splits
-            && self.size.region_size.needs_split(&self.store_context.config);
-        if is_recent || awaits_split { REPEAT_EVERY } else { IDLE_REPORT_EVERY }
+        self.role.leader().map_or(MonotonicTime::ZERO, |leader| leader.reports.state_changed_at)
     }
 
     /// Periodically adds a follower's reads to the store's load. A region's report covers only reads at its leader.
@@ -142,21 +183,14 @@ impl Peer {
 
     /// Moves the reads counted so far to the store's count of follower reads.
     pub(super) fn flush_follower_reads(&self) {
-        let DataAmount { keys, bytes, .. } = self.read_flow.take();
+        let DataAmount { keys, bytes, .. } = self.reads.flow().take();
         self.store_context.follower_reads.record(keys, bytes);
-    }
-
-    /// Resets the traffic counters of a new leader. The previous leader has reported the writes so far, and the reads
-    /// so far were follower reads.
-    pub(super) fn reset_flow(&mut self) {
-        self.written_since_report = DataAmount::default();
-        self.flush_follower_reads();
-        self.reported_at = self.store_context.clock.monotonic();
     }
 
     /// Whether a replica that was reported as pending or down is neither any more.
     fn has_recovered_peer(&self) -> bool {
-        if self.reported_unhealthy.is_empty() || !self.is_leader() {
+        let Some(leader) = self.role.leader() else { return false };
+        if leader.reports.unhealthy.is_empty() {
             return false;
         }
 
@@ -164,7 +198,7 @@ impl Peer {
         let down = self.down_peers();
         let is_unhealthy =
             |id: &PeerId| pending.contains(id) || down.iter().any(|(down_id, _)| down_id == id);
-        !self.reported_unhealthy.iter().all(is_unhealthy)
+        !leader.reports.unhealthy.iter().all(is_unhealthy)
     }
 
     /// Whether a voter is pending or down, or the region has too few voters to survive the loss of one.
@@ -207,9 +241,9 @@ impl Peer {
     /// Replicas that have been silent for more than an election timeout, and for how many ticks.
     fn down_peers(&self) -> Vec<(PeerId, u64)> {
         let timeout = self.store_context.config.election_ticks as u64;
-        let others = self.last_heard.iter().filter(|(id, _)| id.get() != self.peer.id);
+        let others = self.contacts.all_last_heard().filter(|(id, _)| id.get() != self.peer.id);
         let silences =
-            others.map(|(id, tick)| (*id, self.absent_ticks(*id).unwrap_or(self.ticks - tick)));
+            others.map(|(id, tick)| (id, self.absent_ticks(id).unwrap_or(self.ticks - tick)));
         silences.filter(|(_, ticks)| *ticks > timeout).collect()
     }
 }

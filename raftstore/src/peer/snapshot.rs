@@ -30,15 +30,14 @@ use skerry_proto::{mergepb, metapb};
 use slog::{info, warn};
 
 use super::Peer;
+use super::apply_progress::ApplyProgress;
 use super::full_disk::is_receiving_snapshot;
-use super::measure::MeasurementState;
 use super::ready::is_append_response;
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, WriteBatch, keys};
 use crate::message::effects::Effects;
 use crate::message::{ApplyMessage, BackgroundTask, StoreMessage, WorkerMessage};
 use crate::planted::planted_bug;
-use crate::region::size::SizeEstimate;
 use crate::region::state::{
     conf_state, local_state, normal_state, put_region_state, region_gone_state,
 };
@@ -78,7 +77,7 @@ impl Peer {
             self.check_snapshot_space();
         }
         if self.raft_group.store().outgoing.start_build() {
-            self.log_retention.snapshot_requested_at = self.ticks;
+            self.log_retention.on_snapshot_requested(self.ticks);
             effects
                 .apply
                 .push(ApplyMessage::Snapshot { region_id: self.region_id(), serial: self.serial });
@@ -244,7 +243,7 @@ impl Peer {
         let index = metadata.index;
         let term = metadata.term;
         assert!(
-            index > self.applied.applied_index,
+            index > self.apply.applied_index(),
             "snapshot of {region} is not ahead of the applied index"
         );
 
@@ -312,10 +311,8 @@ impl Peer {
     /// Replies *unknown* to proposals up to `index`. The snapshot may or may not include them, and their entries will
     /// never be applied here.
     fn abandon_proposals_up_to(&mut self, index: u64) {
-        while self.proposals.front().is_some_and(|proposal| proposal.index <= index) {
-            let proposal = self.proposals.pop_front().expect("the queue is not empty");
-            proposal.waiters.unknown("its entry was superseded by a snapshot");
-        }
+        let reason = "its entry was superseded by a snapshot";
+        self.proposals.abandon_while(|proposal| proposal.index <= index, reason);
     }
 
     /// Starts loading the snapshot's files (step 4), if `task` is the one that made its acceptance durable.
@@ -341,14 +338,15 @@ impl Peer {
         }
 
         let region = self.region().clone();
-        let RaftTruncatedState { index, term } = self.applied.truncated_state.unwrap_or_default();
+        let RaftTruncatedState { index, term } =
+            self.apply.state().truncated_state.unwrap_or_default();
         // The acceptance is already durable, so it gets the number 0, which no task of this replica has.
         self.installing = Some(InstallingSnapshot {
             task: 0,
             id: SnapshotId { region_id: region.id, term, index },
             region,
-            merge: self.merge.step.clone(),
-            state: self.applied,
+            merge: self.merge.step(),
+            state: self.apply.state(),
             acknowledgements: Vec::new(),
         });
         self.on_snapshot_persisted(0, effects);
@@ -372,11 +370,8 @@ impl Peer {
         }
 
         self.set_merge(merge);
-        self.applied = state;
-        self.applied_term = state.commit_term;
-        self.size = SizeEstimate::default();
-        self.measurement = MeasurementState::default();
-        self.last_applying_index = state.applied_index;
+        self.apply = ApplyProgress::new(state, state.commit_term);
+        self.size.forget();
         self.peer =
             *region.peer_by_id(self.peer.peer_id()).expect("the snapshot lists this replica");
         effects.store.push(StoreMessage::Unpark(region.region_id()));

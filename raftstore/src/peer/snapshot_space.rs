@@ -25,7 +25,19 @@ const MARGIN_DIVISOR: u64 = 8;
 impl Peer {
     /// Whether a follower is paused because its snapshot does not fit.
     pub(super) fn lacks_snapshot_space(&self, peer_id: u64) -> bool {
-        self.full_disks.without_snapshot_space.contains(&peer_id)
+        let Some(leader) = self.role.leader() else { return false };
+        leader.full_disks.without_snapshot_space.contains(&peer_id)
+    }
+
+    /// Tells this leader and its store whether a follower's snapshot does not fit.
+    fn set_lacks_snapshot_space(&mut self, peer_id: u64, lacks_space: bool) {
+        let Some(leader) = self.role.leader_mut() else { return };
+        if lacks_space {
+            leader.full_disks.without_snapshot_space.insert(peer_id);
+        } else {
+            leader.full_disks.without_snapshot_space.remove(&peer_id);
+        }
+        self.store_context.disk_space.set_lacks_snapshot_space(PeerId::new(peer_id), lacks_space);
     }
 
     /// Pauses the followers for which a snapshot would be built in vain. That cancels the build if no other needs it.
@@ -38,20 +50,27 @@ impl Peer {
 
             warn!(self.store_context.logger, "a snapshot has to wait for disk space on its sender or receiver";
                 "region" => region.id, "store" => member.store_id);
-            self.full_disks.without_snapshot_space.insert(member.id);
-            self.store_context.disk_space.set_lacks_snapshot_space(member.peer_id(), true);
+            self.set_lacks_snapshot_space(member.id, true);
             self.update_paused_followers();
         }
     }
 
-    /// Lets the followers resume whose snapshots fit by now. Forgets all followers if this replica no longer leads.
+    /// Lets the followers resume whose snapshots fit by now.
     pub(super) fn recheck_snapshot_space(&mut self) {
-        for id in self.full_disks.without_snapshot_space.clone() {
+        let Some(leader) = self.role.leader() else { return };
+        for id in leader.full_disks.without_snapshot_space.clone() {
             let member = self.region().peer_by_id(PeerId::new(id));
             if !member.is_some_and(|member| self.needs_oversized_snapshot(member)) {
-                self.full_disks.without_snapshot_space.remove(&id);
-                self.store_context.disk_space.set_lacks_snapshot_space(PeerId::new(id), false);
+                self.set_lacks_snapshot_space(id, false);
             }
+        }
+    }
+
+    /// Withdraws what a leader has told its store about its followers, before it steps down or is destroyed.
+    pub(super) fn forget_snapshot_space(&mut self) {
+        let Some(leader) = self.role.leader() else { return };
+        for id in leader.full_disks.without_snapshot_space.clone() {
+            self.set_lacks_snapshot_space(id, false);
         }
     }
 
@@ -78,7 +97,7 @@ impl Peer {
     /// files include deleted data, so it is enough if either fits.
     fn snapshot_fits(&self, bytes_max: u64) -> bool {
         let is_unlimited = bytes_max == u64::MAX;
-        if is_unlimited || (self.size.is_upper_bound && self.size.region_size.bytes <= bytes_max) {
+        if is_unlimited || (self.size.estimate.is_upper_bound && self.size.bytes() <= bytes_max) {
             return true;
         }
 

@@ -37,8 +37,24 @@ const RECHECK_FACTOR: u64 = 2;
 /// What a replica remembers about its split checks.
 #[derive(Debug, Default)]
 pub(super) struct SplitCheckState {
+    /// The data written since a check was last due.
+    written: DataAmount,
     pending: Option<PendingCheck>,
     unsplittable: Option<Unsplittable>,
+}
+
+impl SplitCheckState {
+    /// The data written since a check was last due.
+    pub(super) fn written(&self) -> DataAmount {
+        self.written
+    }
+
+    pub(super) fn record_written(&mut self, written: DataAmount) {
+        self.written += written;
+        if let Some(pending) = &mut self.pending {
+            pending.written += written;
+        }
+    }
 }
 
 /// A split check whose result has not arrived yet.
@@ -76,8 +92,7 @@ impl Peer {
         self.propose_writes();
         let data = self.encode_admin(admin_request::Command::Splits(request));
         if self.propose(data, Waiters::Admin(Some(reply))) {
-            self.proposed_change_index = self.raft_group.raft.raft_log.last_index();
-            self.proposed_split_index = self.proposed_change_index;
+            self.proposals.on_split_proposed(self.raft_group.raft.raft_log.last_index());
         }
     }
 
@@ -130,14 +145,14 @@ impl Peer {
         self.store_context.meta.lock().split(&parts, parent_id);
 
         let is_leader = self.is_active() && self.is_leader();
-        let campaign = is_leader && self.applied_term == self.raft_group.raft.term;
-        let region_size = self.size.region_size / parts.len() as u64;
+        let campaign = is_leader && self.apply.applied_term() == self.raft_group.raft.term;
+        let region_size = self.size.estimate.region_size / parts.len() as u64;
 
         // Equal shares are a guess. It counts as known only on a leader, where a measurement soon corrects it.
         let size = SizeEstimate {
             region_size,
             is_upper_bound: false,
-            is_known: self.size.is_known && is_leader,
+            is_known: self.size.estimate.is_known && is_leader,
         };
 
         for child in created {
@@ -154,8 +169,8 @@ impl Peer {
             effects.background.push(BackgroundTask::CleanRange { range: child.bounds().into() });
         }
 
-        self.size = size;
-        self.written_since_split_check = DataAmount::default();
+        self.size.estimate = size;
+        self.size.split_check.written = DataAmount::default();
         if self.is_active() {
             self.check_split_if_large(effects);
             self.measure_if_assumed(effects);
@@ -165,19 +180,18 @@ impl Peer {
     }
 
     /// Accounts for written data, and requests a split check once enough has accumulated.
-    pub(super) fn record_written(&mut self, written: DataAmount, effects: &mut Effects) {
-        self.written_since_split_check += written;
-        self.size.region_size += written;
-        self.written_since_report += written;
-        if let Some(written_since_request) = &mut self.measurement.written {
-            *written_since_request += written;
-        }
-        if let Some(pending) = &mut self.split_check.pending {
-            pending.written += written;
-        }
+    pub(super) fn record_written(
+        &mut self,
+        written: DataAmount,
+        has_deletes: bool,
+        effects: &mut Effects,
+    ) {
+        self.size.record_written(written, has_deletes);
 
-        let threshold = self.store_context.config.split_check_size.bytes();
-        if self.is_leader() && self.written_since_split_check.bytes >= threshold {
+        let Some(leader) = self.role.leader_mut() else { return };
+        leader.reports.record_written(written);
+        if self.size.split_check.written.bytes >= self.store_context.config.split_check_size.bytes()
+        {
             self.request_split_check(effects);
         }
     }
@@ -185,7 +199,9 @@ impl Peer {
     /// Requests a split check if the region is estimated to be too large. One check yields only a few parts, and a
     /// previous leader may not have completed its split.
     pub(super) fn check_split_if_large(&mut self, effects: &mut Effects) {
-        if self.is_leader() && self.size.region_size.needs_split(&self.store_context.config) {
+        if self.is_leader()
+            && self.size.estimate.region_size.needs_split(&self.store_context.config)
+        {
             self.request_split_check(effects);
         }
     }
@@ -195,22 +211,22 @@ impl Peer {
         self.store_context.config = config;
 
         // The new settings may allow a split key that the old ones did not.
-        self.split_check.unsplittable = None;
-        if let Some(pending) = &mut self.split_check.pending {
+        self.size.split_check.unsplittable = None;
+        if let Some(pending) = &mut self.size.split_check.pending {
             pending.has_stale_config = true;
         }
         self.check_split_if_large(effects);
     }
 
     fn request_split_check(&mut self, effects: &mut Effects) {
-        self.written_since_split_check = DataAmount::default();
+        self.size.split_check.written = DataAmount::default();
         if self.policy().never_splits {
             // This makes the next periodic report measure the region instead.
-            self.size.is_upper_bound = false;
+            self.size.estimate.is_upper_bound = false;
             return;
         }
 
-        if let Some(pending) = &mut self.split_check.pending {
+        if let Some(pending) = &mut self.size.split_check.pending {
             pending.must_repeat = true;
             return;
         }
@@ -218,23 +234,23 @@ impl Peer {
         let kind = if self.is_still_unsplittable() {
             SplitCheckKind::AfterFirstKey
         } else {
-            self.split_check.unsplittable = None;
+            self.size.split_check.unsplittable = None;
             SplitCheckKind::BySize
         };
-        self.split_check.pending = Some(PendingCheck::default());
+        self.size.split_check.pending = Some(PendingCheck::default());
         effects.background.push(BackgroundTask::CheckSplit {
             region: self.region().clone(),
             kind,
-            size: self.size,
+            size: self.size.estimate,
         });
     }
 
     /// Whether a check has found no split key, and the region has changed too little since to be read again.
     fn is_still_unsplittable(&self) -> bool {
-        let Some(Unsplittable { version, bytes }) = self.split_check.unsplittable else {
+        let Some(Unsplittable { version, bytes }) = self.size.split_check.unsplittable else {
             return false;
         };
-        let size = self.size.region_size;
+        let size = self.size.estimate.region_size;
         let similar_sizes = bytes / RECHECK_FACTOR..bytes.saturating_mul(RECHECK_FACTOR);
 
         version == self.region().epoch().version
@@ -252,7 +268,7 @@ impl Peer {
         effects: &mut Effects,
     ) {
         // Even a stale result ends the pending check, or the region would never be checked again.
-        let request = self.split_check.pending.take_if(|_| kind != SplitCheckKind::Halve);
+        let request = self.size.split_check.pending.take_if(|_| kind != SplitCheckKind::Halve);
         if !self.is_active() {
             return;
         }
@@ -260,11 +276,12 @@ impl Peer {
         if epoch == self.region().epoch() {
             // A measurement may have arrived meanwhile, and the check may have missed data written while it ran.
             let has_new_size = kind != SplitCheckKind::AfterFirstKey;
-            if has_new_size && (size.is_upper_bound || !self.size.is_upper_bound) {
+            if has_new_size && (size.is_upper_bound || !self.size.estimate.is_upper_bound) {
                 let written = request
                     .as_ref()
-                    .map_or(self.written_since_split_check, |request| request.written);
-                self.size = SizeEstimate { region_size: size.region_size + written, ..size };
+                    .map_or(self.size.split_check.written, |request| request.written);
+                self.size.estimate =
+                    SizeEstimate { region_size: size.region_size + written, ..size };
             }
 
             let is_conclusive = kind == SplitCheckKind::BySize
@@ -274,7 +291,7 @@ impl Peer {
                 && keys.is_empty()
                 && size.region_size.needs_split(&self.store_context.config)
             {
-                self.split_check.unsplittable =
+                self.size.split_check.unsplittable =
                     Some(Unsplittable { version: epoch.version, bytes: size.region_size.bytes });
             }
 

@@ -12,11 +12,9 @@
 //! stops then too, before that leader overwrites what may be the last copy. Checked by
 //! `a_store_ends_if_a_new_leader_contradicts_a_committed_entry`.
 
-use std::collections::BTreeMap;
-
 use protobuf::Message as _;
 use raft::StateRole;
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::{HardState, Message, MessageType};
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 use skerry_proto::types::PeerId;
@@ -24,14 +22,12 @@ use slog::debug;
 
 use super::Peer;
 use super::full_disk::SpaceReport;
+use super::role::DeferredTransfer;
 use crate::lease::Epoch;
 use crate::message::effects::Effects;
 use crate::region::state::corrupted_log;
 use crate::shared::store_context::StoreCounters;
 use crate::{CorruptionKind, Error, Result};
-
-/// The most sender addresses to remember. A region has far fewer members.
-const CACHED_PEERS_MAX: usize = 32;
 
 impl Peer {
     /// Handles a message from another replica, already known to be for this store. An error means that the log has lost
@@ -99,7 +95,7 @@ impl Peer {
         self.record_leader_contact(from.id);
         match kind {
             MessageType::MsgAppend | MessageType::MsgHeartbeat => {
-                self.hibernation.dismissed_by = None;
+                self.forget_dismissal();
                 if let Some(epoch) = promise {
                     self.on_promise_request(from, term, epoch);
                 }
@@ -108,7 +104,7 @@ impl Peer {
                 self.on_response(from.peer_id(), term, promise);
             }
             MessageType::MsgRequestPreVote => {
-                self.hibernation.dismissed_by = None;
+                self.forget_dismissal();
                 // If this is the leader, the sender has missed that.
                 self.raft_group.ping();
             }
@@ -161,7 +157,7 @@ impl Peer {
         }
 
         // This replica is a member at the sender's `conf_ver`, so only a newer tombstone may destroy it.
-        self.member_conf_ver = self.member_conf_ver.max(epoch.conf_ver);
+        self.contacts.record_membership(epoch.conf_ver);
         true
     }
 
@@ -169,18 +165,13 @@ impl Peer {
     pub(super) fn is_recently_active(&self, from: PeerId) -> bool {
         let timeout = self.store_context.config.election_ticks as u64;
         !self.is_absent(from)
-            && self.last_heard.get(&from).is_some_and(|tick| tick + timeout >= self.ticks)
+            && self.contacts.last_heard(from).is_some_and(|tick| tick + timeout >= self.ticks)
     }
 
-    /// Records the sender's address and when it was last heard from. Any sender can claim to be a member, so only a few
-    /// non-members are kept. To an uninitialised replica, every sender is a non-member.
     fn record_sender(&mut self, from: metapb::Peer) {
-        self.peer_cache.insert(from.peer_id(), from);
-        self.last_heard.insert(from.peer_id(), self.ticks);
-        self.absent.remove(&from.peer_id());
-        let region = self.raft_group.store().region();
-        if let Some(evicted) = evict_non_member(&mut self.peer_cache, region) {
-            self.last_heard.remove(&evicted);
+        self.contacts.record_sender(from, self.raft_group.store().region(), self.ticks);
+        if let Some(leader) = self.role.leader_mut() {
+            leader.absences.on_message(from.peer_id());
         }
     }
 
@@ -214,9 +205,11 @@ impl Peer {
                 self.record_leader_contact(from.id);
                 self.on_commit(extra.term, extra.commit_index);
             }
-            ExtraMessageType::MsgLeaderAlive if self.role == StateRole::PreCandidate => {
-                self.hibernation.dismissed_by = Some(from.store());
-                self.following.unconfirmed_release = None;
+            ExtraMessageType::MsgLeaderAlive => {
+                if let Some(candidate) = self.role.pre_candidate_mut() {
+                    candidate.dismissed_by = Some(from.store());
+                    self.unconfirmed_release = None;
+                }
             }
             ExtraMessageType::MsgMerge => {
                 self.decide_merge(epoch, extra.merge.as_deref().cloned().unwrap_or_default())
@@ -355,8 +348,9 @@ impl Peer {
             // Campaigning now could use an old configuration, lead with entries that are not durable, or read entries
             // that a snapshot has replaced. Defer the message rather than drop it: the leader does not resend it, and
             // accepts no proposals until it gives up an election timeout later.
-            if self.role == StateRole::Follower {
-                self.deferred_transfer = Some((self.ticks, message));
+            if let Some(follower) = self.role.follower_mut() {
+                let transfer = DeferredTransfer { message, received_at: self.ticks };
+                follower.deferred_transfer = Some(Box::new(transfer));
             }
             return;
         }
@@ -373,9 +367,16 @@ impl Peer {
             return self.report_dropped_append(message.from, effects);
         }
 
+        let former_state = self.hard_state();
         if let Err(error) = self.raft_group.step(message) {
             debug!(self.store_context.logger, "raft rejected a message"; "kind" => ?kind, "error" => %error);
         }
+
+        // Leases rest on this, and on promises that a restart has erased.
+        assert!(
+            !self.has_voted_since(&former_state) || self.may_vote(),
+            "a vote has broken a promise"
+        );
 
         // Raft may have drawn a random timeout. Replace it to keep runs reproducible.
         self.seed_election_timeout();
@@ -388,11 +389,16 @@ impl Peer {
         self.handle_role_change(effects);
     }
 
+    /// Whether this replica has voted for another since it had `former_state`.
+    fn has_voted_since(&self, former_state: &HardState) -> bool {
+        let raft = &self.raft_group.raft;
+        let is_new = raft.term != former_state.term || raft.vote != former_state.vote;
+        is_new && raft.vote != raft::INVALID_ID && raft.vote != self.peer.id
+    }
+
     /// Whether no log write, apply task or snapshot installation is in flight.
     pub(super) fn is_idle(&self) -> bool {
-        self.unpersisted.is_empty()
-            && self.last_applying_index == self.applied.applied_index
-            && self.installing.is_none()
+        self.unpersisted.is_empty() && self.apply.is_idle() && self.installing.is_none()
     }
 
     /// Steps a deferred `MsgTimeoutNow` once the replica is idle. Drops it if an election timeout has passed, because
@@ -402,11 +408,16 @@ impl Peer {
             return;
         }
 
-        let Some((received_at, message)) = self.deferred_transfer.take() else { return };
+        let Some(follower) = self.role.follower_mut() else { return };
+        let Some(transfer) = follower.deferred_transfer.take() else { return };
         let age_max = self.store_context.config.election_ticks as u64;
-        if self.ticks - received_at < age_max {
-            self.step_raft(message, effects);
+        if self.ticks - transfer.received_at < age_max {
+            self.step_raft(transfer.message, effects);
         }
+    }
+
+    pub(super) fn has_deferred_transfer(&self) -> bool {
+        self.role.follower().is_some_and(|follower| follower.deferred_transfer.is_some())
     }
 
     /// Reports to raft that a message to peer `to` could not be delivered.
@@ -482,38 +493,4 @@ fn is_contiguous(message: &Message) -> bool {
         term = entry.term;
     }
     true
-}
-
-/// Evicts one non-member if there are too many addresses, and returns its id.
-fn evict_non_member(
-    addresses: &mut BTreeMap<PeerId, metapb::Peer>,
-    region: &metapb::Region,
-) -> Option<PeerId> {
-    if addresses.len() <= CACHED_PEERS_MAX {
-        return None;
-    }
-
-    let is_non_member = |id: &&PeerId| region.peer_by_id(**id).is_none();
-    let evicted = addresses.keys().find(is_non_member).copied()?;
-    addresses.remove(&evicted);
-    Some(evicted)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn of_strangers_only_a_few_are_remembered_and_members_always() {
-        let peer = |id| metapb::Peer { id, store_id: id, ..metapb::Peer::default() };
-        let region = metapb::Region { peers: vec![peer(3), peer(2_000)], ..Default::default() };
-        let mut addresses = BTreeMap::new();
-        for id in [3, 2_000].into_iter().chain(1_000..1_500) {
-            addresses.insert(PeerId::new(id), peer(id));
-            evict_non_member(&mut addresses, &region);
-        }
-        assert_eq!(addresses.len(), CACHED_PEERS_MAX);
-        assert!(region.peers.iter().all(|member| addresses.contains_key(&member.peer_id())));
-        assert!(addresses.contains_key(&PeerId::new(1_499)), "the newest may be a new leader");
-    }
 }

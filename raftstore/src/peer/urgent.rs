@@ -20,7 +20,7 @@ use raft::StateRole;
 use raft::eraftpb::Message;
 
 use super::Peer;
-use super::ready::{UnpersistedReady, is_urgent_response};
+use super::ready::is_urgent_response;
 use crate::message::LogTask;
 use crate::message::effects::Effects;
 
@@ -33,7 +33,7 @@ impl Peer {
         let log = &self.raft_group.raft.raft_log;
         log.unstable_entries().is_empty()
             && log.unstable_snapshot().is_none()
-            && !log.has_next_entries_since(self.last_applying_index)
+            && !log.has_next_entries_since(self.apply.scheduled_index())
     }
 
     /// Whether incoming entries must be dropped (step 3).
@@ -70,8 +70,7 @@ impl Peer {
     fn write_vote(&mut self, effects: &mut Effects) {
         let state = self.raft_group.raft.hard_state();
         let Some(operation) = self.raft_group.mut_store().log.vote(&state) else { return };
-        let task = self.next_task();
-        self.unpersisted.push_back(UnpersistedReady::vote(task));
+        let task = self.unpersisted.push_vote();
         effects.log.push(LogTask::new(self.region_id(), self.serial, task, vec![operation]));
     }
 }

@@ -297,11 +297,9 @@ impl RaftWorker {
         let PeerEntry { peer, mut flags, deferred_results } = self.peers.entry(region_id)?;
         flags.set(Flag::Dirty, true);
 
-        if peer.is_hibernating() {
-            peer.wake();
-            if flags.set(Flag::Awake, true) {
-                self.store_context.counters.replicas_hibernating.fetch_sub(1, Ordering::Relaxed);
-            }
+        peer.wake();
+        if flags.set(Flag::Awake, true) {
+            self.store_context.counters.replicas_hibernating.fetch_sub(1, Ordering::Relaxed);
         }
 
         flags.set(Flag::HasDeferredResults, false);

@@ -41,14 +41,14 @@ impl Queue {
         self.running.len()
     }
 
-    /// Takes up to `count` replicas that still have to wake, and gives each a turn of `ticks`.
+    /// Wakes up to `count` replicas that still have to wake, and gives each a turn of `ticks`.
     fn start(&mut self, peers: &mut PeerTable, count: usize, ticks: u64) -> Vec<RegionId> {
         let mut started = Vec::new();
         while started.len() < count {
             let Some(region_id) = self.waiting.pop_front() else { break };
             let Some(peer) = peers.get_mut(&region_id) else { continue };
             if peer.is_hibernating() && peer.on_liveness_change().is_some() {
-                peer.on_turn_to_wake();
+                peer.wake_in_turn();
                 self.running.push((region_id, ticks));
                 started.push(region_id);
             }
@@ -74,7 +74,7 @@ impl WakeQueue {
         self.version = None;
     }
 
-    /// Returns the regions to wake at this tick.
+    /// Wakes the replicas whose turn has come, and returns their regions for the worker to visit.
     pub(super) fn tick(
         &mut self,
         peers: &mut PeerTable,

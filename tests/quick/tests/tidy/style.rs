@@ -61,6 +61,22 @@ fn libraries_return_typed_errors() {
 }
 
 #[test]
+fn only_one_file_touches_the_election_timer() {
+    let mut violations = Vec::new();
+
+    for file in rust_files().iter().filter(|file| file.path.starts_with("raftstore/src/peer/")) {
+        let touches_timer = ["election_elapsed", "set_randomized_election_timeout"]
+            .iter()
+            .any(|name| file.text.contains(name));
+        if touches_timer != file.path.ends_with("/election_timer.rs") {
+            violations.push(file.path.clone());
+        }
+    }
+
+    assert_no_violations("raft's election timer is changed through `ElectionTimer`", violations);
+}
+
+#[test]
 fn modules_and_unit_tests_have_one_layout() {
     assert_no_violations(
         "modules follow docs/internals/style.md",
