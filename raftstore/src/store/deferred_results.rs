@@ -11,15 +11,8 @@
 //! latest. To the replica, a deferred result is therefore only the result of a slower disk. Checked by
 //! `a_follower_acknowledges_only_after_its_sync_and_then_applies_what_was_committed_meanwhile` and `raft_seeds_hold`.
 
-use super::peer_table::{Flag, PeerEntry};
-use crate::message::{ApplyResult, Persisted};
+use super::peer_table::{DeferredResult, Flag, PeerEntry};
 use crate::planted::planted_bug;
-
-/// A result of the log writer or of an apply worker.
-pub(super) enum DeferredResult {
-    Persisted(Persisted),
-    Applied(ApplyResult),
-}
 
 impl PeerEntry<'_> {
     /// Keeps a result for the replica's next visit. Returns whether the replica must be visited now.

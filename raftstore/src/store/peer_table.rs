@@ -8,7 +8,7 @@
 
 use skerry_proto::types::RegionId;
 
-use super::deferred_results::DeferredResult;
+use crate::message::{ApplyResult, Persisted};
 use crate::peer::{Peer, PeerStatus};
 use crate::region_map::RegionMap;
 
@@ -45,6 +45,12 @@ struct Slot {
     region_id: RegionId,
     peer: Box<Peer>,
     deferred_results: Vec<DeferredResult>,
+}
+
+/// A result of the log writer or of an apply worker, which [waits](super::deferred_results) in its replica's slot.
+pub(super) enum DeferredResult {
+    Persisted(Persisted),
+    Applied(ApplyResult),
 }
 
 /// A replica and what the table keeps for it. The fields can be borrowed separately.

@@ -27,8 +27,7 @@ use skerry_proto::repairpb::Replacement;
 use skerry_proto::types::RegionId;
 use slog::{info, warn};
 
-use super::deferred_results::DeferredResult;
-use super::peer_table::{Flag, PeerEntry, PeerTable};
+use super::peer_table::{DeferredResult, Flag, PeerEntry, PeerTable};
 use super::recover::StartRecord;
 use super::report_queue::ReportQueue;
 use super::wake_queue::{ELECTIONS_MAX, WakeQueue, postpone_elections_without_quorum};
