@@ -127,16 +127,14 @@ impl Cut {
             };
 
             // Raw writes wait from `Hold` to `Pin`. The timestamp is taken in between, so it matches the views.
-            let hold_start = client.runtime().now();
             broadcast(client, &participants, &hold).await.result?;
             let ts = client.timestamp().await?.get();
             let responses = broadcast_step(client, &participants, id, Step::Pin).await;
-            let write_pause = responses.held_for.unwrap_or(client.runtime().now() - hold_start);
 
             Ok(Cut {
                 id,
                 ts,
-                write_pause,
+                write_pause: responses.held_for,
                 round_trip,
                 regions: confirm_all(client, id, responses).await?,
                 stores: participants,
@@ -228,8 +226,8 @@ struct StepResponses {
     regions: Regions,
     /// The stores that have completed the step.
     stores: BTreeSet<StoreId>,
-    /// The longest time for which a store held raw writes, or `None` if some store did not report it.
-    held_for: Option<Duration>,
+    /// The longest time for which a store held raw writes. Only [`Step::Pin`] reports it.
+    held_for: Duration,
     /// How long the slowest successful response took.
     latency: Duration,
     /// The first failure.
@@ -263,7 +261,7 @@ async fn broadcast(
     let mut merged = StepResponses {
         regions: Vec::new(),
         stores: BTreeSet::new(),
-        held_for: Some(Duration::ZERO),
+        held_for: Duration::ZERO,
         latency: Duration::ZERO,
         result: Ok(()),
     };
@@ -272,11 +270,9 @@ async fn broadcast(
             Ok(response) => {
                 merged.stores.insert(*store);
                 merged.latency = merged.latency.max(latency);
+                merged.held_for =
+                    merged.held_for.max(Duration::from_micros(response.held_micros()));
                 merged.regions.extend(response.regions.into_iter().map(|region| (region, *store)));
-                merged.held_for = merged
-                    .held_for
-                    .zip(response.held_micros)
-                    .map(|(longest, micros)| longest.max(Duration::from_micros(micros)));
             }
             Err(error) if merged.result.is_ok() => {
                 merged.result = Err(Error::Busy(format!("store {}: {error}", store.get()).into()));

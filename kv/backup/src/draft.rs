@@ -20,10 +20,7 @@ use skerry_scheduler::state::history::HistoryStamp;
 
 use crate::error::Result;
 use crate::export::{ExportOutput, ExportTask, PieceHistory};
-use crate::manifest::{
-    ClusterMetadata, EtcdTenant, FORMAT_WITH_AUTH, FORMAT_WITHOUT_ETCD, Gap, MANIFEST_FORMAT,
-    Manifest, Piece, is_raw,
-};
+use crate::manifest::{ClusterMetadata, EtcdTenant, Gap, MANIFEST_FORMAT, Manifest, Piece, is_raw};
 use crate::meter::ProgressMeter;
 use crate::planted::planted_bug;
 use crate::repository::Repository;
@@ -261,7 +258,7 @@ impl Draft {
         let content = match base_save {
             None => self.to_manifest(),
             Some(_) => Manifest {
-                format: FORMAT_WITHOUT_ETCD,
+                format: MANIFEST_FORMAT,
                 since: self.since,
                 progress_ts: self.progress_ts,
                 pieces,
@@ -281,13 +278,7 @@ impl Draft {
     /// Returns the current state of the draft, from which [`Draft::from_unfinished`] can resume.
     pub(crate) fn to_manifest(&self) -> Manifest {
         Manifest {
-            format: if self.etcd_tenants.is_empty() {
-                FORMAT_WITHOUT_ETCD
-            } else if self.etcd_tenants.values().any(|tenant| tenant.auth_stamp != 0) {
-                FORMAT_WITH_AUTH
-            } else {
-                MANIFEST_FORMAT
-            },
+            format: MANIFEST_FORMAT,
             number: self.number,
             cluster_id: self.cluster_id,
             since: self.since,

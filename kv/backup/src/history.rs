@@ -25,7 +25,7 @@ pub struct Origin {
     /// The name of the object in messages, such as "backup 7".
     pub name: String,
     pub cluster_id: u64,
-    /// The position in the cluster's history. Version 0.1.0 writes no stamp.
+    /// The position in the cluster's history. The first backups and segments of an old location may have none.
     pub stamp: Option<HistoryStamp>,
     /// The timestamp at which the object was written.
     pub ts: u64,
@@ -66,7 +66,7 @@ impl Manifest {
 }
 
 impl Repository {
-    /// Returns the cluster that has claimed the location. Version 0.1.0 does not claim locations.
+    /// Returns the cluster that has claimed the location, if one has.
     pub(crate) async fn owner(&self) -> Result<Option<Origin>> {
         self.read_marker(OWNER_FILE).await
     }

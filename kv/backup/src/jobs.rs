@@ -34,11 +34,13 @@ use skerry_proto::kvrpcpb::Context;
 use skerry_proto::types::StoreId;
 
 use crate::access;
-use crate::manifest::{DataFile, MANIFEST_FORMAT, Manifest, Piece};
+use crate::manifest::{DataFile, Manifest, Piece};
 use crate::meter::ProgressMeter;
 use crate::range::KeySelection;
 use crate::repository::{Repository, local_directory};
 
+/// The format of an encoded [`Job`]. A store refuses any other, and the coordinator then runs the job itself.
+pub(crate) const JOB_FORMAT: u32 = 4;
 /// The jobs that one store runs at once. Each holds a few files in memory.
 pub const STORE_JOBS_MAX: usize = 4;
 /// A store aborts a job this long after the job has arrived.
@@ -193,8 +195,7 @@ impl StoreWorkers {
         }
 
         // The format lets a store of another release reject the job.
-        let job =
-            serde_json::to_vec(&(MANIFEST_FORMAT, make_job())).expect("all map keys are strings");
+        let job = serde_json::to_vec(&(JOB_FORMAT, make_job())).expect("all map keys are strings");
         let request = JobRequest { job: job.into(), ..template.clone() };
         let result = match client.run_backup_job(store, request, RESPONSE_TIMEOUT).await {
             Ok(response) if response.error.is_empty() => {

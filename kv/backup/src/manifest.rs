@@ -16,13 +16,10 @@ use skerry_scheduler::state::history::HistoryStamp;
 use crate::error::Error;
 use crate::text::join_truncated;
 
-/// The newest manifest format, which is written if an etcd tenant has users or roles. Older builds reject it, and so
-/// cannot restore the tenant without them.
-pub(crate) const FORMAT_WITH_AUTH: u32 = 5;
-/// The format written for any other manifest with etcd tenants. It also marks the jobs that are sent to stores.
-pub const MANIFEST_FORMAT: u32 = 4;
-/// The format written for a manifest without etcd tenants, so that builds without etcd support can read it.
-pub(crate) const FORMAT_WITHOUT_ETCD: u32 = 3;
+/// The format in which manifests are written.
+pub const MANIFEST_FORMAT: u32 = 5;
+/// The oldest format that can be read. The later ones only add fields: 4 the etcd tenants, and 5 their users and roles.
+pub(crate) const MANIFEST_FORMAT_MIN: u32 = 3;
 
 /// Describes one backup, and lists every file that is needed to restore it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -32,7 +29,7 @@ pub struct Manifest {
     /// Backups are numbered from 1, without gaps.
     pub number: u64,
     pub cluster_id: u64,
-    /// The backup's position in the history of its cluster. Version 0.1.0 writes no stamp.
+    /// The backup's position in the history of its cluster. The first backups of an old location may have none.
     pub stamp: Option<HistoryStamp>,
     /// The timestamp of the backup.
     pub ts: u64,
@@ -96,7 +93,7 @@ pub struct ClusterMetadata {
     pub clock_lead_ms: u64,
     /// The start and end of the last period in which timestamps were far ahead of the clock, in Unix milliseconds.
     pub timestamp_lead: Option<[u64; 2]>,
-    /// Whether the cluster may have deleted ranges without recording the deletions.
+    /// Whether the cluster may have deleted ranges without recording the deletions, as one with TiKV's PD does.
     pub lacks_deletion_records: bool,
     /// The scheduler's settings and placement rules, in human-readable form.
     pub settings: serde_json::Value,

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::Read as _;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ use url::Url;
 
 use crate::encryption::{EncryptionKey, sha256};
 use crate::error::{Error, Result};
-use crate::manifest::{DataFile, FORMAT_WITH_AUTH, Manifest};
+use crate::manifest::{DataFile, MANIFEST_FORMAT, MANIFEST_FORMAT_MIN, Manifest};
 
 const MANIFEST_DIRECTORY: &str = "backups";
 const DATA_DIRECTORY: &str = "data";
@@ -527,22 +528,21 @@ impl Repository {
         }
         let corrupted = |error: serde_json::Error| self.corruption_error(path, &error.to_string());
         let Header { format } = serde_json::from_slice(json).map_err(corrupted)?;
-        self.check_format(path, format, FORMAT_WITH_AUTH)?;
-
-        let mut manifest: Manifest = serde_json::from_slice(json).map_err(corrupted)?;
-        if format == 1 {
-            // Format 1 does not record gaps, so only the backup's own timestamp is safe to restore.
-            manifest.since = None;
-            manifest.cluster.lacks_deletion_records = true;
-        }
-        Ok(Some(manifest))
+        self.check_format(path, format, MANIFEST_FORMAT_MIN..=MANIFEST_FORMAT)?;
+        serde_json::from_slice(json).map(Some).map_err(corrupted)
     }
 
-    /// Fails if the file at `path` has a newer format than this version can read.
-    pub(crate) fn check_format(&self, path: &Path, format: u32, format_max: u32) -> Result<()> {
-        if format > format_max {
+    /// Fails unless the file at `path` has a format that this version can read.
+    pub(crate) fn check_format(
+        &self,
+        path: &Path,
+        format: u32,
+        supported: RangeInclusive<u32>,
+    ) -> Result<()> {
+        if !supported.contains(&format) {
+            let (min, max) = supported.into_inner();
             return Err(Error::Refused(format!(
-                "{}/{path} has format {format}, but at most {format_max} is supported; use the version that wrote it",
+                "{}/{path} has format {format}, but only {min} to {max} are supported; use the version that wrote it",
                 self.location
             )));
         }

@@ -8,8 +8,7 @@ use skerry_client::Client;
 
 use crate::cursor::ExportCursor;
 use crate::error::{Error, Result};
-use crate::jobs::Job;
-use crate::manifest::MANIFEST_FORMAT;
+use crate::jobs::{JOB_FORMAT, Job};
 use crate::meter::ProgressMeter;
 use crate::range::keyspace_from_id;
 use crate::repository::Repository;
@@ -26,7 +25,7 @@ pub fn serve_job<'a>(
     Box::pin(async move {
         let version_error =
             || Error::Refused("the job was sent by an incompatible version".to_string());
-        let Ok((MANIFEST_FORMAT, job)) = serde_json::from_slice(job) else {
+        let Ok((JOB_FORMAT, job)) = serde_json::from_slice(job) else {
             return Err(version_error());
         };
 

@@ -240,7 +240,6 @@ impl Service<'_> {
         let Service { cluster, schedule, .. } = *self;
         let repository = self.repository()?;
         check_is_probed(&repository, self.schedule).await?;
-        self.check_unstamped_log(&repository).await?;
         let interval_seconds = schedule.interval_seconds.max(1);
 
         // A backup that repairs another must not reuse any corrupted file.
@@ -319,7 +318,6 @@ impl Service<'_> {
         let BackupSchedule { url, set_ms, .. } = self.schedule;
         let repository = self.repository()?;
         check_is_probed(&repository, self.schedule).await?;
-        self.check_unstamped_log(&repository).await?;
 
         // If the log has vanished, do not start a new one. That would release the versions that the old log needs in
         // order to continue once it is back.
@@ -386,11 +384,7 @@ impl Service<'_> {
         // Open the repository each time, because a key file or a mount may have changed.
         let repository = self.repository()?.with_manifest_cache(cache.newest.clone());
 
-        let ownership_check = async {
-            Ownership::check(self.cluster, &repository).await?;
-            self.check_unstamped_log(&repository).await
-        };
-        if let Err(error) = ownership_check.await {
+        if let Err(error) = Ownership::check(self.cluster, &repository).await {
             return self.record_refusal(error, window).await;
         }
         window.refusal = None;
@@ -429,27 +423,6 @@ impl Service<'_> {
             self.cluster
                 .change_backups(BackupChange::MarkReplaced(ReplacedRecord { url, by_cluster_id }))
                 .await?;
-        }
-        Ok(())
-    }
-
-    /// Fails if a log written by version 0.1.0 belongs to another history.
-    ///
-    /// That version writes no stamps, but saves the number of each segment in the scheduler just after writing it. So
-    /// the log can be ahead of the saved number by at most one segment, if the scheduler stopped in between.
-    async fn check_unstamped_log(&self, repository: &Repository) -> Result<()> {
-        let Some(last_segment) =
-            repository.last_intact_header().await?.filter(|header| header.stamp.is_none())
-        else {
-            return Ok(());
-        };
-
-        let saved_number = self.cluster.backup_state().await?.log.map_or(0, |log| log.segment);
-        if saved_number > 0 && last_segment.number > saved_number + 1 {
-            return Err(Error::NotOwner {
-                location: repository.location().to_string(),
-                reason: OwnershipError::Diverged,
-            });
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use prost::Message as _;
 use skerry_proto::types::Ts;
 
 use super::segment::{
-    FORMAT, FORMAT_WITH_AUTH, SegmentEntry, SegmentHeader, StoredSegment, referenced_files,
+    SEGMENT_FORMATS, SegmentEntry, SegmentHeader, StoredSegment, referenced_files,
 };
 use crate::error::{Error, Result};
 use crate::history::Origin;
@@ -50,8 +50,7 @@ impl Repository {
         header: &SegmentHeader,
         entries: Vec<SegmentEntry>,
     ) -> Result<()> {
-        let has_auth = header.tenants.values().any(|tenant| tenant.auth_stamp != 0);
-        let format = if has_auth { FORMAT_WITH_AUTH } else { FORMAT };
+        let format = *SEGMENT_FORMATS.end();
         let stored = StoredSegment { format, head: serde_json::json!(header).to_string(), entries };
         let encode = move |repository: &Repository| {
             repository.seal(lz4_flex::block::compress_prepend_size(&stored.encode_to_vec()))
@@ -133,7 +132,7 @@ impl Repository {
                 .map_err(|error| corrupted(&error))?;
             let stored =
                 StoredSegment::decode(Bytes::from(encoded)).map_err(|error| corrupted(&error))?;
-            repository.check_format(&path, stored.format, FORMAT_WITH_AUTH)?;
+            repository.check_format(&path, stored.format, SEGMENT_FORMATS)?;
 
             let header: SegmentHeader =
                 serde_json::from_str(&stored.head).map_err(|error| corrupted(&error))?;

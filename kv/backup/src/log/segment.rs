@@ -4,6 +4,7 @@
 //! which a watch sends when it cannot list the changes.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::{Message, Oneof};
@@ -20,11 +21,8 @@ use crate::etcd::parse_parts;
 use crate::history::Origin;
 use crate::manifest::{ClusterMetadata, DataFile, Gap};
 
-/// The version of the segment format. Segments of a later version are refused.
-pub(super) const FORMAT: u32 = 1;
-/// The format once an etcd tenant has users or roles. Older builds reject it, and so cannot replay the log
-/// without them.
-pub(super) const FORMAT_WITH_AUTH: u32 = 2;
+/// The formats of segments that can be read. The last one is written, and the first lacks only users and roles.
+pub(super) const SEGMENT_FORMATS: RangeInclusive<u32> = 1..=2;
 
 /// The state of the log at the end of a segment.
 ///
@@ -35,7 +33,7 @@ pub struct SegmentHeader {
     /// Segments are numbered from 1, without gaps.
     pub number: u64,
     pub cluster_id: u64,
-    /// The segment's position in the history of the cluster. Version 0.1.0 writes none.
+    /// The segment's position in the history of the cluster. The first segments of an old log may have none.
     pub stamp: Option<HistoryStamp>,
     /// The timestamp at which the segment's run began.
     pub since: u64,
@@ -53,7 +51,7 @@ pub struct SegmentHeader {
     pub etcd_ts: u64,
     /// The resume token for the watch of each raw space, by the number of its [`Space`].
     pub tokens: BTreeMap<i32, String>,
-    /// Takes the place of `tokens` in most segments of a large cluster. Version 0.1.0 writes none.
+    /// Takes the place of `tokens` in most segments of a large cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_deltas: Option<TokenDeltas>,
     /// The etcd tenants, by id.

@@ -4,7 +4,7 @@
 //! cursors that differ from the base. A new base is written once the deltas since the last one add up to its size.
 //!
 //! Only a recorder that restarts reads tokens; a restore never does. If the base is gone, the recorder copies all raw
-//! keys again. So does a recorder of version 0.1.0, which ignores deltas.
+//! keys again.
 
 use std::collections::BTreeMap;
 

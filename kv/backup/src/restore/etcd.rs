@@ -48,8 +48,6 @@ pub(super) struct EtcdRestore {
     is_renamed: bool,
     /// Whether an existing tenant of the same name may be deleted.
     may_replace: bool,
-    /// Whether any store runs version 0.1.0, which accepts only certificates with a tenant's own id.
-    has_old_stores: bool,
     /// The tenant that is replaced.
     replaced: Option<EtcdTenantInfo>,
     /// The part of the log to replay after the backup, with the filter in its initial state.
@@ -202,11 +200,7 @@ impl EtcdRestore {
             return Ok(skipped);
         }
 
-        // Version 0.1.0 reports its split size, but not the maximum size of a region.
         let stores = cluster.stores().await?;
-        self.has_old_stores =
-            stores.iter().any(|store| store.split_size > 0 && store.region_size_max == 0);
-
         for existing in live_tenants(cluster).await? {
             let name = &existing.name;
             if self.has_tenant(name) && self.may_replace {
@@ -396,12 +390,9 @@ impl EtcdRestore {
         }
 
         let mut settings = parse_settings(&tenant.settings)?;
-        // A CA belongs to one tenant, so a copy does not get it.
         if self.is_renamed {
+            // A CA and certificates belong to one tenant, so a copy does not get them.
             settings.trusted_ca = None;
-        }
-
-        if self.has_old_stores || self.is_renamed {
             settings.certificate_id = None;
         } else if self.cluster_id == cluster.id() {
             // In another cluster, an unrelated tenant may once have had this name and id.

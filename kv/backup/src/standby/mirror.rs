@@ -95,7 +95,7 @@ impl<'a> Mirror<'a> {
         let ClusterMetadata { keyspaces, keyspace_settings, .. } = &manifest.cluster;
         self.update_keyspaces(keyspace_settings, keyspaces).await?;
 
-        // A record of version 0.1.0 lists no keyspaces.
+        // The saved record of a resumed restore may list no keyspaces.
         reached.keyspaces.clone_from(keyspaces);
         reached.record_written_keyspaces(report.contents.into_keys());
         let targets = self.targets(&reached.keyspace_id_map(&self.metadata));

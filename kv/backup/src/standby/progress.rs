@@ -29,7 +29,7 @@ pub(super) enum Stage {
     Restoring,
     /// The data is a consistent state of the other cluster.
     AtCheckpoint,
-    /// A step is being applied. Version 0.1.0 keeps no journal of it, so the step is then read again.
+    /// A step is being applied or, without a journal, must be read again.
     Replaying,
     /// A restart is being applied or, without a journal, must be read again. A standby that has lost data also enters
     /// this stage.
@@ -82,7 +82,7 @@ pub(super) struct AppliedState {
     #[serde(default)]
     pub(super) backup_end_ts: u64,
     pub(super) position: LogPosition,
-    /// The origin of the last applied backup or segment. Version 0.1.0 records none.
+    /// The origin of the last applied backup or segment. A record may lack it until its next step.
     pub(super) origin: Option<Origin>,
     /// How far the other cluster's timestamps were ahead of its clock.
     pub(super) clock_lead_ms: u64,
