@@ -132,24 +132,6 @@ impl Client {
         RawKeys(self.0.raw())
     }
 
-    /// Calls [`RawKeys::get`].
-    #[deprecated = "transactions do not see this key; write `raw().get`, or use a transaction"]
-    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
-        self.raw().get(key)
-    }
-
-    /// Calls [`RawKeys::put`].
-    #[deprecated = "transactions do not see this key; write `raw().put`, or use a transaction"]
-    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
-        self.raw().put(key, value)
-    }
-
-    /// Calls [`RawKeys::delete`].
-    #[deprecated = "transactions do not see this key; write `raw().delete`, or use a transaction"]
-    pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<()> {
-        self.raw().delete(key)
-    }
-
     /// Opens a watch. Fails with [`Error::TooOld`] if garbage collection has passed its start.
     ///
     /// ```no_run

@@ -88,14 +88,7 @@ impl InspectExt for Client {
             MvccGetByKeyRequest { context: None, key: codec.to_wire(key), limit: Some(limit) };
         let response = self.call_for_key(codec, &request.key, &request).await?;
         check_raw_error(response.error)?;
-
-        // A store of release 0.1.0 ignores the limit.
-        let mut info = response.info.unwrap_or_default();
-        if info.writes.len() as u64 > limit.versions {
-            info.writes.truncate(limit.versions as usize);
-            info.has_more = true;
-        }
-        Ok(history_from_wire(info, codec))
+        Ok(history_from_wire(response.info.unwrap_or_default(), codec))
     }
 
     async fn snapshot_at(&self, ts: Ts) -> Result<Transaction> {

@@ -125,10 +125,6 @@ impl<'a> RangeResolver<'a> {
                 self.wait_and_abort().await?;
             }
 
-            // A store of version 0.1.0 may have left out further locks of a committed transaction.
-            if has_ended && !page.is_paged {
-                continue;
-            }
             self.resolved_ts = self.resolved_ts.min(page.ts.into());
 
             let cursor = page.cursor.clone().unwrap_or_default();

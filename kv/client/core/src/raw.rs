@@ -42,24 +42,6 @@ impl Client {
     pub fn raw(&self) -> RawKeys<'_> {
         RawKeys { client: self }
     }
-
-    /// Calls [`RawKeys::get`].
-    #[deprecated = "transactions do not see this key; write `raw().get`, or use a transaction"]
-    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
-        self.raw().get(key).await
-    }
-
-    /// Calls [`RawKeys::put`].
-    #[deprecated = "transactions do not see this key; write `raw().put`, or use a transaction"]
-    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
-        self.raw().put(key, value).await
-    }
-
-    /// Calls [`RawKeys::delete`].
-    #[deprecated = "transactions do not see this key; write `raw().delete`, or use a transaction"]
-    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<()> {
-        self.raw().delete(key).await
-    }
 }
 
 impl<'a> RawKeys<'a> {
@@ -269,15 +251,9 @@ impl<'a> RawKeys<'a> {
         expected: Option<&[u8]>,
         new: Option<&[u8]>,
     ) -> Result<Swapped> {
-        let key = key.as_ref();
-        let mut request = self.swap_request(key, expected, new);
-        if expected.is_some() && new.is_some() {
-            request.keep_ttl = true;
-            // A store of version 0.1.0 ignores `keep_ttl`, and uses this instead.
-            let Some(seconds_left) = self.ttl(key).await? else { return Ok(Swapped::No(None)) };
-            request.ttl = seconds_left;
-        }
-        self.swap(request).await
+        let request = self.swap_request(key.as_ref(), expected, new);
+        let keep_ttl = expected.is_some() && new.is_some();
+        self.swap(RawCasRequest { keep_ttl, ..request }).await
     }
 
     fn swap_request(

@@ -11,9 +11,6 @@
 use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::types::Ts;
 
-/// A scheduler without timelines is asked again after this time, because it may have been upgraded.
-const RECHECK_INTERVAL_MS: u64 = 10_000;
-
 /// A point in the history of a cluster: a timestamp, and the timeline that it belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TimelinePoint {
@@ -95,16 +92,11 @@ impl TimelineTracker {
         self.invalidate();
     }
 
-    /// Adopts the scheduler's timeline after a successful check. `current` is `None` for a scheduler of version 0.1.0.
-    pub(super) fn finish_check(&mut self, current: Option<CheckTimelineResponse>) {
+    /// Adopts the scheduler's timeline after a successful check.
+    pub(super) fn finish_check(&mut self, current: CheckTimelineResponse) {
         self.is_checking = false;
-        if let Some(current) = current {
-            self.point.timeline = current.timeline;
-            self.ts_limit = current.ts_limit.into();
-        } else {
-            self.point = TimelinePoint::default();
-            self.ts_limit = Ts::compose(self.newest_ts.physical_ms() + RECHECK_INTERVAL_MS, 0);
-        }
+        self.point.timeline = current.timeline;
+        self.ts_limit = current.ts_limit.into();
         self.observe(self.newest_ts);
     }
 }
@@ -124,7 +116,7 @@ mod tests {
     /// Returns a history at timestamp 50 of timeline 1, whose limit is 100.
     fn confirmed() -> TimelineTracker {
         let mut history = TimelineTracker::default();
-        history.finish_check(Some(response(1, 100)));
+        history.finish_check(response(1, 100));
         history.observe(50.into());
         assert_eq!(history.begin_check(), None);
         history
@@ -136,7 +128,7 @@ mod tests {
         history.observe(100.into());
         assert_eq!(history.begin_check(), Some(point(1, 50)));
 
-        history.finish_check(Some(response(2, 200)));
+        history.finish_check(response(2, 200));
         assert!(history.is_confirmed());
         assert_eq!(history.point, point(2, 100));
     }
@@ -152,19 +144,16 @@ mod tests {
         assert_eq!(history.begin_check(), Some(point(1, 50)));
 
         history.invalidate();
-        history.finish_check(Some(response(1, 100)));
+        history.finish_check(response(1, 100));
         assert!(!history.is_confirmed());
     }
 
     #[test]
-    fn backups_and_old_schedulers_keep_the_old_tokens() {
-        let mut downgraded = confirmed();
-        downgraded.finish_check(None);
-        for mut history in [downgraded, TimelineTracker::disabled()] {
-            history.observe(500.into());
-            assert_eq!(history.begin_check(), None);
-            assert_eq!(history.point, TimelinePoint::default());
-        }
+    fn a_disabled_tracker_needs_no_check_and_adds_nothing_to_tokens() {
+        let mut history = TimelineTracker::disabled();
+        history.observe(500.into());
+        assert_eq!(history.begin_check(), None);
+        assert_eq!(history.point, TimelinePoint::default());
     }
 
     #[test]

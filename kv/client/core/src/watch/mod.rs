@@ -127,8 +127,7 @@ impl Client {
     pub async fn watch(&self, options: WatchOptions) -> Result<Watch> {
         let subject = Arc::new(WatchSubject::new(options, self.keyspace()));
         let now = self.timestamp().await?;
-        // A backup checks the history itself, by the `HistoryStamp`s in its files. Its tokens must also stay readable
-        // for version 0.1.0, which has no timelines.
+        // A backup checks the history itself, by the `HistoryStamp`s in its files.
         let history = if subject.options.is_bulk {
             TimelineTracker::disabled()
         } else {
@@ -382,7 +381,7 @@ impl Watch {
         self.resume_ts = None;
 
         self.history = TimelineTracker::default();
-        self.history.finish_check(Some(current));
+        self.history.finish_check(current);
         self.history.observe(now);
 
         // Raw spans are reloaded because they have no position.
@@ -603,6 +602,7 @@ impl Watch {
                 self.receive_regions(store, since, &reads, response)?;
             }
             (_, Ok(Reply::Timeline(current))) => self.history.finish_check(current),
+            (_, Ok(Reply::NoTimelines)) => self.history = TimelineTracker::disabled(),
             (_, Ok(Reply::Diverged(current, now))) => self.restart_from_snapshot(current, now),
             (RequestSlot::Reload, Ok(Reply::Page(page))) => {
                 self.scanned_pages += 1;

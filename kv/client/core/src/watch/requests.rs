@@ -83,7 +83,9 @@ pub(super) enum Reply {
     /// Old locks were resolved: the log up to the cursor's position has all commits of its range up to the timestamp.
     Resolved(Cursor, Ts),
     Deletions(DeletionsResponse),
-    Timeline(Option<CheckTimelineResponse>),
+    Timeline(CheckTimelineResponse),
+    /// The scheduler keeps no timelines, as PD does not.
+    NoTimelines,
     /// The cluster's history differs from that of the watch. The timestamp is a new one from the cluster.
     Diverged(CheckTimelineResponse, Ts),
     Region(Region),
@@ -353,7 +355,7 @@ impl InFlightRequests {
     pub(super) fn check_timeline(&mut self, point: TimelinePoint, newest: Ts) {
         self.start(RequestSlot::Timeline, move |client| async move {
             let response = client.transport().check_timeline(point.timeline, point.ts).await?;
-            let Some(response) = response else { return Ok(Reply::Timeline(None)) };
+            let Some(response) = response else { return Ok(Reply::NoTimelines) };
             if response.has_diverged {
                 return Ok(Reply::Diverged(response, client.timestamp().await?));
             }
@@ -363,7 +365,7 @@ impl InFlightRequests {
             if response.ts_limit <= newest.get() {
                 client.runtime().sleep(RETRY_DELAY).await;
             }
-            Ok(Reply::Timeline(Some(response)))
+            Ok(Reply::Timeline(response))
         });
     }
 
