@@ -13,7 +13,6 @@ use skerry_backup::etcd::first_revision;
 use skerry_base::backoff::Backoff;
 use skerry_base::size::format_size;
 use skerry_client_core::grpc::{SchedulerClient, describe_status, endpoint};
-use skerry_etcd::auth::{self, Action};
 use skerry_etcd::{Request, Response, TenantId};
 use skerry_net::DialerExt as _;
 use skerry_net::pool::ConnectionPool;
@@ -195,14 +194,6 @@ impl EtcdAdmin {
 
     /// Replaces the users and roles of a loading tenant.
     async fn load_auth(&self, tenant_id: u32, store: AuthStore) -> Result<()> {
-        // A store of version 0.1.0 would ignore them, and open the tenant to everybody. It refuses this command.
-        let probe = Command { request: Some(auth::request(Action::Status(Default::default()))) };
-        if let Err(status) = self.execute(tenant_id, probe).await
-            && status.code() == Code::InvalidArgument
-        {
-            return Err(Error::Refused(skerry_etcd::Error::AUTH_NEEDS_UPGRADE.to_string()));
-        }
-
         let load = Load { auth: Some(store), ..Load::default() };
         let result = self.execute(tenant_id, Command { request: Some(Request::Load(load)) }).await;
         result.map(drop).map_err(|status| status_to_error(&status))

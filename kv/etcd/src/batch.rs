@@ -404,10 +404,6 @@ impl BatchInput {
         let revision_min = if compacted.is_some() { newest_revision } else { newest_revision + 1 };
         require(*revision == 0 || *revision >= revision_min, Error::INVALID_LOAD)?;
 
-        // A store of an older format could not continue the steps of a history. That format also lacks users.
-        let has_history = !history.is_empty() || compacted.is_some();
-        require(!has_history || self.host.cluster.supports_auth(), Error::INVALID_LOAD)?;
-
         let new_leases: BTreeMap<_, _> = leases.iter().map(|lease| (lease.id, *lease)).collect();
         for kv in kvs {
             let is_lease_known = kv.lease == 0

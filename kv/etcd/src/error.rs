@@ -154,10 +154,6 @@ impl Error {
         FAILED_PRECONDITION,
         "skerry: only a new etcd tenant can be loaded, with valid revisions and leases",
     );
-    pub const AUTH_NEEDS_UPGRADE: Error = Error::new(
-        FAILED_PRECONDITION,
-        "skerry: users and roles need data format 6; run `skerry ctl upgrade finish`",
-    );
     pub const AUTH_STORE_FULL: Error = Error::new(
         RESOURCE_EXHAUSTED,
         "skerry: the users and roles are too large: delete some, or raise storage.entry-size-max",

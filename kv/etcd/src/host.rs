@@ -193,9 +193,6 @@ pub trait Cluster: Send + Sync {
     /// Whether a promoted standby has replaced this cluster, so that clients may only read.
     fn is_replaced(&self) -> bool;
 
-    /// Whether the cluster's data format guarantees that every store enforces permissions.
-    fn supports_auth(&self) -> bool;
-
     /// Returns the scheduler's record of the tenant, if this store has received it.
     fn tenant(&self, tenant: TenantId) -> Option<Arc<Tenant>>;
 

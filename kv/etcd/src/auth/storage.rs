@@ -46,7 +46,6 @@ pub(super) fn read_row(reader: &TenantReader) -> Result<AuthRow> {
 
 /// Adds `row` to the batch that `reader` belongs to. Changes nothing if it fails.
 pub(super) fn write_row(host: &Host, reader: &mut TenantReader, mut row: AuthRow) -> Result<()> {
-    require(host.cluster.supports_auth(), Error::AUTH_NEEDS_UPGRADE)?;
     require(row.store.encoded_len() <= host.config.load_bytes_max, Error::AUTH_STORE_FULL)?;
 
     // Disabling authentication revokes all tokens.

@@ -211,15 +211,6 @@ fn a_change_that_did_not_commit_grants_nothing() {
 }
 
 #[test]
-fn no_role_is_added_before_the_format_is_raised() {
-    let fixture = Fixture::new();
-    fixture.world().has_old_format = true;
-    let add = request(Action::RoleAdd(AuthRoleAddRequest { name: "app".into() }));
-    assert_eq!(error_of(&fixture, &TRUSTED, add), Some(Error::AUTH_NEEDS_UPGRADE));
-    assert_eq!(fixture.reader().auth_store(), Ok(None));
-}
-
-#[test]
 fn a_copy_gets_the_newest_permissions_and_no_tokens() {
     let source = guarded_tenant();
     let changes = |auth_stamp| {

@@ -54,7 +54,6 @@ pub(crate) struct World {
     pub(crate) view_delay: Option<Duration>,
     pub(crate) is_disk_full: bool,
     pub(crate) is_replaced: bool,
-    pub(crate) has_old_format: bool,
     /// The outcomes of the next writes. One that fails is not applied.
     pub(crate) writes: VecDeque<Result<()>>,
     /// How long the outcome of a write takes to arrive.
@@ -267,10 +266,6 @@ impl Replicas for Store {
 }
 
 impl Cluster for Store {
-    fn supports_auth(&self) -> bool {
-        !self.world.lock().has_old_format
-    }
-
     fn is_replaced(&self) -> bool {
         self.world.lock().is_replaced
     }

@@ -173,7 +173,7 @@ pub struct Node {
     disk_monitor: JoinHandle<()>,
     logger: Logger,
     /// Dropped last: the directory lock must outlive all writers.
-    directory: Arc<DataDirectory>,
+    _directory: Arc<DataDirectory>,
 }
 
 /// The running heartbeat task, and the handles for the final heartbeat, which announces the shutdown.
@@ -289,7 +289,7 @@ impl Node {
             heartbeat: None,
             tasks: Vec::new(),
             logger,
-            directory,
+            _directory: directory,
         };
 
         node.start_tasks(&connectivity, &txn, fence);

@@ -85,7 +85,6 @@ impl Node {
         let deps = etcd::EtcdServiceDeps {
             identity: self.repair_identity(),
             clock: self.raftstore.sources.clock.clone(),
-            directory: Arc::downgrade(&self.directory),
             replicas: EtcdReplicas::new(self.raftstore.storage.clone()),
             scheduler: self.scheduler(),
             resolver: self.raftstore.receiver.resolver.clone(),

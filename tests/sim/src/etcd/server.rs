@@ -283,10 +283,6 @@ impl Replicas for SimHost {
 }
 
 impl Cluster for SimHost {
-    fn supports_auth(&self) -> bool {
-        true
-    }
-
     fn is_replaced(&self) -> bool {
         false
     }

@@ -230,9 +230,6 @@ impl Source {
             {
                 return Ok(None);
             }
-            Err(status) if is_etcd_error(&status, skerry_etcd::Error::AUTH_NEEDS_UPGRADE) => {
-                return Ok(None);
-            }
             Err(status) => return Err(source_error(status)),
         };
 

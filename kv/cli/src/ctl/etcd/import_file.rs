@@ -12,16 +12,11 @@ use skerry_admin::etcd::{EtcdAdmin, LoadedHistory};
 use skerry_backup::ProgressMeter;
 use skerry_etcd::snapshot::{SnapshotError, SnapshotReader, SnapshotSummary, verify_checksum};
 use skerry_scheduler::api::etcd::EtcdTenantInfo;
-use skerry_scheduler::api::paths;
-use skerry_scheduler::api::responses::UpgradeStatus;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 
 use crate::ctl::output::CommandOutput;
 use crate::ctl::progress_display::{MIB, with_progress};
 use crate::error::{Error, Result};
-
-/// The first data format in which all stores can load a history. Older stores would ignore it.
-const HISTORY_FORMAT: u32 = 6;
 
 #[derive(Clone, Copy, Debug, Args)]
 #[group(skip)]
@@ -50,13 +45,6 @@ pub(super) async fn run(
     flags: FileFlags,
     is_json: bool,
 ) -> Result<(EtcdTenantInfo, CommandOutput)> {
-    let upgrade: UpgradeStatus = admin.http.get(paths::UPGRADE).await?;
-    if upgrade.format < HISTORY_FORMAT {
-        return Err(Error(
-            "a snapshot file can be imported only after `skerry ctl upgrade finish`".into(),
-        ));
-    }
-
     let explain = |error| file_error(path, error);
     let checked = with_progress(is_json, async |meter| check(path, flags, &meter)).await;
     let CheckedFile { file, summary, load_count } = checked.map_err(explain)?;

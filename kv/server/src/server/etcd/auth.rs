@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use skerry_etcd::auth::{self, Action, TOKEN_BYTES_MAX, TRUSTED};
 use skerry_etcd::host::Lane;
-use skerry_etcd::{Credentials, Error, Request, Response, Result};
+use skerry_etcd::{Credentials, Error, Response, Result};
 use skerry_net::admission::Reservation;
 use skerry_proto::etcdpb::AuthReply;
 use skerry_proto::etcdpb::auth_command::{CheckRoot, Login};
@@ -169,37 +169,9 @@ impl EtcdCall {
         credentials: &Credentials,
         action: Action,
     ) -> Result<(AuthReply, Reservation)> {
-        if let Some(reply) = self.reply_before_upgrade(&action).await? {
-            return Ok((reply, self.admitted.response_memory()));
-        }
-
         match self.service.execute(self.tenant, credentials, auth::request(action)).await? {
             (Response::Auth(reply), memory) => Ok((reply, memory)),
             _ => Err(UNEXPECTED_RESPONSE),
-        }
-    }
-
-    /// Responds like a tenant without users during an upgrade, because the leader may not know the command.
-    async fn reply_before_upgrade(&self, action: &Action) -> Result<Option<AuthReply>> {
-        if self.service.host.cluster.supports_auth() || self.credentials.requires_auth {
-            return Ok(None);
-        }
-
-        // Other stores may have learned of the new format sooner. An anonymous request shows whether they have used it.
-        let anonymous = Credentials::default();
-        let status = Request::Status(Default::default());
-        let header = match self.service.execute(self.tenant, &anonymous, status).await {
-            Ok((mut response, _)) => response.header_mut().take(),
-            Err(error) if error.is_access_denied() => return Ok(None),
-            Err(error) => return Err(error),
-        };
-
-        match action {
-            Action::CheckRoot(_) | Action::Status(_) | Action::Disable(_) => {
-                Ok(Some(AuthReply { header, revision: 1, ..AuthReply::default() }))
-            }
-            Action::Login(_) => Err(Error::AUTH_NOT_ENABLED),
-            _ => Err(Error::AUTH_NEEDS_UPGRADE),
         }
     }
 }

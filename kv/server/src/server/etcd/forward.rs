@@ -10,8 +10,8 @@
 //! `a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,7 +25,6 @@ use skerry_net::admission::UNACCOUNTED_BYTES_MAX;
 use skerry_proto::etcdpb::etcd_client::EtcdClient;
 use skerry_proto::etcdpb::{Command, ForwardRequest, ForwardResponse, Reply, Tenant};
 use skerry_proto::types::StoreId;
-use skerry_raftstore::engine::directory::DataDirectory;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -37,8 +36,6 @@ use super::{STOPPED, from_status};
 use crate::response_budget::{Attempt, ReservedMemory, ResponseBudget};
 use crate::scheduler_client::etcd::EtcdTenants;
 
-/// The first data format with users and roles. Older stores would ignore them, and serve every caller.
-const AUTH_FORMAT: u32 = 6;
 /// The largest command, and the largest reply, on the stream that all tenants share.
 const SHARED_BYTES_MAX: usize = 32 << 10;
 /// The factor by which the limit on the reply's size grows with each retry.
@@ -63,7 +60,6 @@ enum StreamKind {
 pub(super) struct CommandForwarder {
     tenants: Arc<EtcdTenants>,
     leaders: Arc<LeaderCache>,
-    directory: Weak<DataDirectory>,
     reply_bytes_max: usize,
     shared_streams: Mutex<BTreeMap<StoreId, StreamFuture>>,
 }
@@ -71,10 +67,6 @@ pub(super) struct CommandForwarder {
 impl Cluster for CommandForwarder {
     fn is_replaced(&self) -> bool {
         self.tenants.is_cluster_replaced()
-    }
-
-    fn supports_auth(&self) -> bool {
-        self.directory.upgrade().is_some_and(|directory| directory.manifest().format >= AUTH_FORMAT)
     }
 
     fn tenant(&self, tenant: TenantId) -> Option<Arc<Tenant>> {
@@ -126,16 +118,9 @@ impl CommandForwarder {
     pub(super) fn new(
         tenants: Arc<EtcdTenants>,
         leaders: Arc<LeaderCache>,
-        directory: Weak<DataDirectory>,
         reply_bytes_max: usize,
     ) -> CommandForwarder {
-        CommandForwarder {
-            tenants,
-            leaders,
-            directory,
-            reply_bytes_max,
-            shared_streams: Mutex::default(),
-        }
+        CommandForwarder { tenants, leaders, reply_bytes_max, shared_streams: Mutex::default() }
     }
 
     /// Sends the command once, and requests a larger budget if the leader has refused it because the reply would not

@@ -28,7 +28,7 @@
 //!
 //! Client deadlines are not tracked, because a client resets the stream of a call that it abandons.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use skerry_base::time::{ClusterClock, cores};
@@ -38,7 +38,6 @@ use skerry_net::admission::{Admission, Budget};
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::repairpb::Receiver as StoreIdentity;
 use skerry_proto::types::StoreId;
-use skerry_raftstore::engine::directory::DataDirectory;
 use skerry_storage::storage::ReadPool;
 use skerry_storage::storage::etcd::{EtcdReplicas, Observer, RangeId};
 use tokio::sync::watch::Sender;
@@ -113,8 +112,6 @@ pub(crate) struct EtcdServiceDeps {
     /// The ids of this store and of its cluster.
     pub(crate) identity: StoreIdentity,
     pub(crate) clock: Arc<ClusterClock>,
-    /// Records the cluster's data format.
-    pub(crate) directory: Weak<DataDirectory>,
     pub(crate) replicas: Arc<EtcdReplicas>,
     pub(crate) scheduler: Arc<SchedulerClient>,
     pub(crate) resolver: Arc<AddressResolver>,
@@ -189,7 +186,6 @@ impl EtcdService {
             cluster: Arc::new(CommandForwarder::new(
                 tenants.clone(),
                 leaders.clone(),
-                deps.directory,
                 response_bytes_max,
             )),
             runtime: runtime.clone(),
