@@ -115,6 +115,11 @@ pub enum OwnershipError {
     Replaced { by_cluster_id: u64 },
 
     #[error(
+        "was last written by a release before 0.2.0, which recorded no history; choose another location"
+    )]
+    TooOld,
+
+    #[error(
         "ignores conditional writes (If-None-Match), so two writers would overwrite each other's backups; use a \
           directory, or an object store that supports them"
     )]

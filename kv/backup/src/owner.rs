@@ -170,7 +170,8 @@ impl<'a> Ownership<'a> {
         Ok(())
     }
 
-    /// Returns the origins of the claim, the newest backup and the newest segment. Fails if the location is closed.
+    /// Returns the origins of the claim, the newest backup and the newest segment. Fails if the location is closed,
+    /// or too old.
     async fn read_newest(&mut self) -> Result<Vec<Origin>> {
         let repository = self.repository;
         if let Some(promotion) = repository.promotion().await? {
@@ -185,7 +186,14 @@ impl<'a> Ownership<'a> {
         let backup =
             repository.newest_intact_manifest(u64::MAX).await?.map(|manifest| manifest.origin());
         let segment = repository.last_intact_header().await?.map(|header| header.origin());
-        Ok([self.claim.clone(), backup, segment].into_iter().flatten().collect())
+        let origins: Vec<Origin> =
+            [self.claim.clone(), backup, segment].into_iter().flatten().collect();
+
+        // Without any stamp, nothing could tell this cluster from a diverged copy of it.
+        if !origins.is_empty() && origins.iter().all(|origin| origin.stamp.is_none()) {
+            return Err(self.refusal(OwnershipError::TooOld));
+        }
+        Ok(origins)
     }
 
     /// Has the scheduler confirm that the cluster's history contains all `origins`. Waits if too few stores have
