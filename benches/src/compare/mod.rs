@@ -248,7 +248,7 @@ fn scenarios(options: &Options, results: &mut Results, absent: &[String]) -> Res
 /// Runs the workloads of a job.
 fn load(options: &Options, job: &Job, more: &[&str]) -> Result<Vec<Sample>> {
     let seconds = options.seconds.to_string();
-    let words = [&["load"], job.words, more, &["--warm-up", "1", "--seconds", &seconds]].concat();
+    let words = [&["load"], job.words, more, &["--warm-up", "1", "--duration", &seconds]].concat();
     let mut found = run_bench(options, job, &words)?;
     let samples: Vec<Sample> =
         serde_json::from_value(found["results"].take()).map_err(|error| error.to_string())?;

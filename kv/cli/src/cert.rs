@@ -24,7 +24,7 @@ pub(super) struct Arguments {
     #[arg(long, global = true, default_value = "certs", value_name = "DIR")]
     dir: PathBuf,
     /// How long new certificates are valid, in days, such as 90d
-    #[arg(long = "validity", alias = "days", global = true, default_value_t = DEFAULT_VALIDITY_DAYS)]
+    #[arg(long = "validity", global = true, default_value_t = DEFAULT_VALIDITY_DAYS)]
     #[arg(value_name = "TIME", value_parser = parse_validity_days)]
     days: u64,
     #[command(subcommand)]

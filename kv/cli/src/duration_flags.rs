@@ -1,4 +1,4 @@
-//! Parsers for flags that take a duration such as `10m`. They also accept a bare number, as release 0.1.0 did.
+//! Parsers for flags that take a duration such as `10m`. A bare number counts seconds or, for certificates, days.
 
 use skerry_base::config::ReadableDuration;
 

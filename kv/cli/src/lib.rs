@@ -111,7 +111,7 @@ enum Command {
     #[command(subcommand)]
     Monitoring(monitoring::Command),
     /// Benchmark a running cluster, or one started for the purpose
-    Bench(bench::Arguments),
+    Bench(bench::LoadArguments),
     /// Watch a cluster split, balance itself or survive the death of a store
     Demo(demo::Arguments),
     /// Print a script that completes commands in a shell

@@ -492,7 +492,7 @@ fn replace_certificates(scene: &mut Scene) {
     let certificate = cluster.path(&format!("certs/nodes/{}/node.crt", scene.machine.host()));
     fs::copy(certificate, cluster.path("old.crt")).expect("it is there");
     let days = 400 + 2 * record().episodes.len() as u64;
-    cluster.cert(&format!("create --days {days}"));
+    cluster.cert(&format!("create --validity {days}d"));
     let are_in_use = within(HEALTH_TIMEOUT_SECONDS, || {
         let left = cluster.get("/verdict")["certificate_days_left"].take();
         let renewed = left.as_object().into_iter().flatten().filter(|(_, value)| {

@@ -44,7 +44,7 @@ fn every_workload_runs_against_a_cluster_and_its_figures_add_up() {
         .flag("--operations", "200")
         .flag("--scan-length", "10")
         .flag("--regions", "3")
-        .flag("--seconds", "45")
+        .flag("--duration", "45")
         .run_to_end();
     ended.assert_success();
     let results = results(&ended);
@@ -122,7 +122,7 @@ fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
         .flag("--clients", "4")
         .flag("--rate", "200")
         .flag("--operations", "800")
-        .flag("--seconds", "45")
+        .flag("--duration", "45")
         .start_until_logged("ops/s");
     cluster.signal(Signal::STOP);
     wait::sleep_for(Duration::from_millis(1_500));
@@ -145,7 +145,7 @@ async fn a_bank_from_which_money_is_stolen_is_found_out() {
     let process = bench(&["bank"])
         .flag("--scheduler-addr", scheduler.clone())
         .flag("--accounts", "12")
-        .flag("--seconds", "600")
+        .flag("--duration", "600")
         .start_until_logged("ops/s");
     let client = tikv_client::TransactionClient::new(vec![scheduler]).await.expect("a client");
     // Give the first account far more than the total. This may conflict with the benchmark's clients.
@@ -176,7 +176,7 @@ fn own_scheduler(process: &Process) -> String {
 
 #[test]
 fn an_interrupt_keeps_what_was_measured_and_leaves_nothing_running() {
-    let process = bench(&["put"]).flag("--seconds", "600").start_until_logged("ops/s");
+    let process = bench(&["put"]).flag("--duration", "600").start_until_logged("ops/s");
     let scheduler = own_scheduler(&process);
     let ended = process.stop();
     ended.assert_failed(&["interrupted", "partial"]);
@@ -197,7 +197,7 @@ fn servers_end_even_if_it_is_killed() {
     // Files that it cannot clean up are removed with the test's directory.
     let env = TestEnv::new();
     let launch = bench(&["put", "--separate"]).flag("--scratch", env.path(""));
-    let process = launch.flag("--seconds", "600").start_until_logged("ops/s");
+    let process = launch.flag("--duration", "600").start_until_logged("ops/s");
     let heard = process.stderr();
     let behind = heard.split("scheduler ").nth(1).expect("it has said where");
     let scheduler = behind.lines().next().expect("a line").to_string();
@@ -211,7 +211,7 @@ fn servers_end_even_if_it_is_killed() {
 #[test]
 fn batches_are_counted_and_the_started_servers_are_measured() {
     let ended = bench(&["put", "get", "--separate"])
-        .args("--api batch --batch-size 16 --value-size 1000 --operations 300 --seconds 45")
+        .args("--api batch --batch-size 16 --value-size 1000 --operations 300 --duration 45")
         .run_to_end();
     ended.assert_success();
 
@@ -240,8 +240,6 @@ fn impossible_runs_are_refused_with_the_reason() {
         ("scan --batch-size 2", "scan does not support batches"),
         ("get --keys 1000000000 --value-size 4000000", "MiB free"),
         ("txn-two-regions", "all keys lie in one region"),
-        ("scenario failover --trials 1", "make bench WHAT=scenario"),
-        ("scenario --help", "make bench WHAT=scenario"),
     ] {
         Launcher::new("bench").args(arguments).run_to_end().assert_refused(&[reason]);
     }
@@ -270,13 +268,12 @@ fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
     }
     for keys in ["1", "4"] {
         let hasty = first.clone().flag("--batch-size", keys).flag("--timeout", "1");
-        let ended = hasty.flag("--seconds", "1").run_to_end();
+        let ended = hasty.flag("--duration", "1").run_to_end();
         ended.assert_failed(&["no put operation succeeded"]);
         assert_eq!(number(&results(&ended), "operations"), 0.0);
     }
     // An interrupt does not wait for the clients to time out.
-    // This is the name that `--timeout` had in 0.1.0.
-    let patient = first.flag("--patience", "600").flag("--seconds", "600");
+    let patient = first.flag("--timeout", "600").flag("--duration", "600");
     let patient = patient.flag("--operations", "1000000").start_until_logged("0 ops/s");
     patient.stop().assert_failed(&["interrupted", "partial"]);
 }
@@ -285,7 +282,7 @@ fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
 fn a_server_that_dies_ends_the_run_with_a_table_of_partial_results() {
     let _env = TestEnv::new();
     let process =
-        Launcher::new("bench").args("put get --no-load --seconds 600").start_until_logged("ops/s");
+        Launcher::new("bench").args("put get --no-load --duration 600").start_until_logged("ops/s");
 
     // The playground is the benchmark's only child.
     let children = format!("/proc/{0}/task/{0}/children", process.id());

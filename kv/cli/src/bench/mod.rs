@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Args;
 use serde_json::json;
 
 use self::bank::Bank;
@@ -60,27 +60,6 @@ const DISK_COPIES_PER_STORE: u64 = 2;
 const DEFAULT_STORES: u16 = 3;
 /// The number of keys sampled to find out whether the key space spans several regions.
 const SAMPLE_KEYS: u32 = 64;
-
-#[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
-pub(super) struct Arguments {
-    #[command(subcommand)]
-    moved: Option<MovedCommand>,
-    #[command(flatten)]
-    load: LoadArguments,
-}
-
-// Subcommands of earlier releases. They accept any arguments, and only point to their replacement.
-#[derive(Debug, Subcommand)]
-enum MovedCommand {
-    /// Moved to the benchmarks in the source repository
-    #[command(hide = true, disable_help_flag = true)]
-    Scenario {
-        /// Ignored
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        _arguments: Vec<String>,
-    },
-}
 
 #[derive(Debug, Args)]
 pub struct LoadArguments {
@@ -157,7 +136,7 @@ pub struct LoadArguments {
     #[arg(long, default_value_t = 100, value_name = "COUNT")]
     scan_length: u32,
     /// How long each workload runs
-    #[arg(long = "duration", alias = "seconds")]
+    #[arg(long = "duration")]
     #[arg(default_value = "10s", value_name = "TIME", value_parser = parse_positive_seconds)]
     seconds: u32,
     /// How long clients work before they are measured
@@ -170,7 +149,7 @@ pub struct LoadArguments {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
     /// How long an operation is retried before it counts as failed
-    #[arg(long = "timeout", alias = "patience")]
+    #[arg(long = "timeout")]
     #[arg(default_value = "10s", value_name = "TIME", value_parser = parse_positive_seconds)]
     timeout_seconds: u32,
     /// Do not load keys; use those of an earlier run
@@ -342,15 +321,9 @@ fn check_disk_space(spec: &ServerSpec, params: &RunParams, workloads: &[Workload
 }
 
 /// Runs `skerry bench`.
-pub(super) fn run(arguments: Arguments) -> Result<()> {
-    if arguments.moved.is_some() {
-        let advice = "scenarios have moved to Skerry's source repository: run `make bench WHAT=scenario` there \
-                      (docs/reference/bench.md)";
-        return Err(Error(advice.to_string()));
-    }
-
+pub(super) fn run(arguments: LoadArguments) -> Result<()> {
     crate::process::build_runtime(crate::process::AUTO_THREADS)?
-        .block_on(run_load(&arguments.load.with_env_defaults()))
+        .block_on(run_load(&arguments.with_env_defaults()))
 }
 
 /// Runs the workloads and prints their results.

@@ -145,11 +145,6 @@ fn certificate_seconds_left<F>(
     warnings: &mut Vec<String>,
 ) -> BTreeMap<String, u64> {
     let mut seconds_left = verdict.certificate_seconds_left.clone();
-    // A scheduler of release 0.1.0 sends only whole days, and 0 days does not necessarily mean expired.
-    for (holder, days) in verdict.certificate_days_left.iter().filter(|(_, days)| **days > 0) {
-        seconds_left.entry(holder.clone()).or_insert(days.saturating_mul(DAY_S));
-    }
-
     if let Some(validity) = dialer().validity() {
         let now_s = SystemClock.wall_ms() / 1_000;
         let seconds = validity.own.seconds_left(now_s);

@@ -106,7 +106,7 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
     let ycsb = ycsb
         .flag("--keys", "1000")
         .flag("--clients", "2")
-        .flag("--seconds", "600")
+        .flag("--duration", "600")
         .start_until_logged("");
     let writer = client.clone();
     let transactions = repeat(&stop, move |number| {

@@ -53,7 +53,7 @@ pub(crate) struct Arguments {
     #[arg(long, requires = "etcd_tenant", conflicts_with_all = ["backup", "skip_log"])]
     revision: Option<i64>,
     /// Skip the keys of missing and corrupted files, and list their ranges
-    #[arg(long, aliases = ["skip-corrupt", "skip-damaged"])]
+    #[arg(long)]
     skip_corrupted: bool,
     /// Skip the keys whose values at that time are unknown because of a range deletion, and list their ranges
     #[arg(long)]

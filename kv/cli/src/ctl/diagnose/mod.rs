@@ -241,7 +241,7 @@ async fn fetch_processes(
             .iter()
             .map(|address| ProcessReport::fetch(normalize_address(address), Role::Scheduler)),
     );
-    // The store list is a fallback for schedulers that deny `/diagnostics` to this certificate, or predate it.
+    // The store list is a fallback for schedulers that deny `/diagnostics` to this certificate.
     let store_list = with_timeout(http.get::<StoreList>(paths::STORES));
     let (mut reports, store_list) = tokio::join!(scheduler_reports, store_list);
 

@@ -15,14 +15,12 @@ const CONSTANT_FIELDS: [&str; 9] =
 /// Health checks whose findings and events quote the URLs of backups and imports, or the responses of object stores.
 const UNREDACTED_CHECKS: [&str; 2] = ["backups", "alarms"];
 /// Modules, with their children, whose log lines quote the same. The raft library quotes messages with their entries.
-const UNREDACTED_MODULES: [&str; 5] = [
+const UNREDACTED_MODULES: [&str; 4] = [
     "raft",
     "skerry_backup",
     "skerry_admin::service",
     // Logs the alarms that commands raise.
     "skerry_scheduler::api::health",
-    // The backups of 0.1.0.
-    "skerry_cli::backup",
 ];
 
 /// What the strings of a document may contain, outside the fields listed above.
@@ -95,7 +93,7 @@ fn has_unredacted_origin(fields: &Map<String, Value>) -> bool {
         return UNREDACTED_CHECKS.contains(&check);
     }
 
-    // An event that 0.1.0 has saved may have any origin.
+    // An old saved event names no origin, and so may have any.
     fields.contains_key("at_ms") && fields.contains_key("text")
 }
 

@@ -57,7 +57,7 @@ impl Flags {
                 settings.retention_revisions = Some(count)
             }
             (Retention::Number(0), None) => settings.retention_ms = Some(0),
-            // etcd reads this as hours, and version 0.1.0 read it as revisions.
+            // etcd reads this as hours, but a count of revisions looks the same.
             (Retention::Number(number), None) => {
                 return Err(Error(format!(
                     "--auto-compaction-retention {number} is ambiguous; write {number}h for hours, or add \

@@ -65,7 +65,7 @@ pub(super) enum Command {
         #[arg(long, value_name = "NAME", value_parser = parse_tenant_name)]
         holder: Option<String>,
         /// How long the certificate is valid, in days, such as 90d
-        #[arg(long = "validity", alias = "days", default_value_t = DEFAULT_VALIDITY_DAYS)]
+        #[arg(long = "validity", default_value_t = DEFAULT_VALIDITY_DAYS)]
         #[arg(value_name = "TIME", value_parser = parse_validity_days)]
         days: u64,
     },
