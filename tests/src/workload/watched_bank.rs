@@ -1,4 +1,4 @@
-//! Transfers between accounts in three regions, and a mirror of them that is made from `skerry ctl watch`.
+//! Transfers between accounts in three regions, and a mirror of them that is made from `skerry ctl txn watch`.
 //!
 //! That consumer is killed again and again, and resumes from its last token. The mirror must have the bank's total
 //! after every commit and at every checkpoint. Each teller numbers its transfers, so a lost or repeated one shows too.
@@ -136,7 +136,7 @@ impl BankMirror {
     pub fn follow(ctl: Launcher, seed: u64, life_max: u64, reached: impl Fn(u64)) -> BankMirror {
         let mut mirror = BankMirror::default();
         let mut rng = Rng::for_purpose(seed, "mirror");
-        let mut launch = ctl.args("watch the-bank/ --prefix --json --from snapshot");
+        let mut launch = ctl.args("txn watch the-bank/ --prefix --json --from snapshot");
         while !mirror.pairs.contains_key(CLOSED_KEY) {
             let mut consumer = launch.spawn();
             let mut pending = Vec::new();

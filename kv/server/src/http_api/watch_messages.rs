@@ -1,4 +1,4 @@
-//! The JSON form of watch events, which the HTTP API and `skerry ctl watch` share.
+//! The JSON form of watch events, which the HTTP API and the verb `watch` of `skerry ctl` share.
 
 use serde::Serialize;
 use skerry_client::{Change, Event, Result, Ts, Watch};

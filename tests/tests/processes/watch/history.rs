@@ -163,7 +163,7 @@ fn a_start_becomes_too_old_unless_a_name_keeps_it() {
         until("it opens in time", || client.watch(options.clone().named("rust")).ok()?.token());
     put(&client, "k", "1");
     put(&client, "k", "2");
-    let resume = format!("watch k --from {token} --limit 2");
+    let resume = format!("txn watch k --from {token} --limit 2");
     let target = format!("GET /kv/watch/txn?from={token}");
     run(at, &format!("{resume} --name ctl"));
     block_on(async {
@@ -173,7 +173,7 @@ fn a_start_becomes_too_old_unless_a_name_keeps_it() {
             .await
     });
     assert!(matches!(client.watch(options.clone().raw().named("raw")), Err(Error::Invalid(_))));
-    ctl(at, "watch k --name a/b").assert_failed(&["letters"]);
+    ctl(at, "txn watch k --name a/b").assert_failed(&["letters"]);
 
     // Only the watch that is read moves on.
     let mut running = client.watch(options.clone().named("rust")).unwrap();

@@ -40,12 +40,14 @@ async fn a_stream_has_only_its_keyspace_resumes_by_its_id_and_ends_with_the_keys
         );
         streams.push(http);
     }
-    assert!(run(at, "watch k --keyspace shop --from snapshot --limit 1").ends_with("put\tk\ttxn"));
+    assert!(
+        run(at, "txn watch k --keyspace shop --from snapshot --limit 1").ends_with("put\tk\ttxn")
+    );
 
     admin("PUT", "/shop/state", r#"{"state": "DISABLED"}"#);
     assert_eq!(streams[1].receive_event().await.unwrap().1["status"], 403);
     assert_eq!(streams[1].receive_event().await, None);
-    ctl(at, "watch k --keyspace shop").assert_failed(&["not enabled"]);
+    ctl(at, "txn watch k --keyspace shop").assert_failed(&["not enabled"]);
 }
 
 #[tokio::test]

@@ -57,13 +57,13 @@ fn a_cluster_is_watched_by_the_library_and_by_ctl() {
 
     let token = client.watch(WatchOptions::range("k", "k2").raw()).unwrap().token().unwrap();
     client.raw().put("k2", "beyond").and(client.raw().put_with_ttl("k1", [0xff], 600)).unwrap();
-    let watch = |words: String| run(at, &format!("watch k k2 --raw --limit 1 --from {words}"));
+    let watch = |words: String| run(at, &format!("raw watch k k2 --limit 1 --from {words}"));
     assert_eq!(watch(format!("{token} --escaped")), "put\tk1\t\\xff");
     let event = parsed(watch(format!("{token} --json")).lines().last().unwrap());
     assert_eq!(event["changes"][0]["value"], json!({"base64": "/w=="}));
     assert!(event["changes"][0]["expires_at"].is_u64() && event["ts"].is_null(), "{event}");
-    ctl(at, &format!("watch other --raw --from {token}")).assert_failed(&["token"]);
-    ctl(at, "watch k --keyspace shop").assert_failed(&["API version 2"]);
+    ctl(at, &format!("raw watch other --from {token}")).assert_failed(&["token"]);
+    ctl(at, "txn watch k --keyspace shop").assert_failed(&["API version 2"]);
 }
 
 #[test]

@@ -19,7 +19,6 @@ use skerry_proto::etcd::DEFAULT_NAME;
 
 pub(super) use self::tenant::Tenant;
 pub(super) use self::verbs::Verb;
-use self::verbs::WatchArguments;
 use super::connection::Connection;
 use super::output::CommandOutput;
 use super::{lock_waits, locks};
@@ -50,16 +49,6 @@ pub(super) enum Command {
         scope: KeyspaceFlag,
         #[command(subcommand)]
         command: TxnCommand,
-    },
-    /// Print the changes of transactional keys as they happen, or with --raw those of raw keys
-    Watch {
-        #[command(flatten)]
-        arguments: WatchArguments,
-        /// Watch raw keys instead of transactional keys
-        #[arg(long)]
-        raw: bool,
-        #[command(flatten)]
-        scope: KeyspaceFlag,
     },
 }
 
@@ -99,10 +88,6 @@ pub(super) async fn run(
     let (scope, kind, verb) = match command {
         Command::Raw { scope, verb } => (scope, KeyKind::Raw, verb),
         Command::Txn { scope, command: TxnCommand::Verb(verb) } => (scope, KeyKind::Txn, verb),
-        Command::Watch { arguments, raw, scope } => {
-            let kind = if raw { KeyKind::Raw } else { KeyKind::Txn };
-            (scope, kind, Verb::Watch(arguments))
-        }
         Command::Txn { command: TxnCommand::Locks(arguments), .. } => {
             let listing = locks::run(arguments, &connection.client, schedulers);
             return connection.explain_failure(listing).await;
