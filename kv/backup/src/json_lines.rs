@@ -6,6 +6,8 @@
 //! ```
 //!
 //! A key or value that is not UTF-8 is given in base64. `expires_at` is in seconds since 1970.
+//!
+//! The verbs `scan` and `load` of `ctl` use the same lines. They work on one kind of key, so they need no `kind`.
 
 use std::io::{BufRead as _, BufReader, Write};
 use std::path::PathBuf;
@@ -13,7 +15,8 @@ use std::path::PathBuf;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, LocalBoxStream, StreamExt as _, TryStreamExt as _};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde_json::json;
 use skerry_proto::backuppb::Space;
 
 use crate::error::{Error, Result};
@@ -24,25 +27,21 @@ use crate::range::KeySelection;
 use crate::target::Pair;
 
 /// One line of a file. The key and the value are each given either as text or in base64.
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line {
-    kind: KeyKind,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<KeyKind>,
     key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<u64>,
 }
 
-#[derive(Serialize, Deserialize)]
+/// The kind of key that a line has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum KeyKind {
+pub enum KeyKind {
     Raw,
     Txn,
 }
@@ -62,7 +61,7 @@ pub fn export<'a>(
         let mut count = 0;
         while let Some(pair) = pairs.try_next().await? {
             meter.consume((pair.key.len() + pair.value.len()) as u64).await;
-            writeln!(output, "{}", encode_line(pair)).map_err(write_error)?;
+            writeln!(output, "{}", encode_line(&pair)).map_err(write_error)?;
             count += 1;
         }
 
@@ -97,28 +96,27 @@ impl PairSource for JsonLinesFile {
     }
 }
 
-pub(crate) fn encode_line(Pair { space, key, value, expires_at }: Pair) -> String {
-    let text_or_base64 = |bytes| match String::from_utf8(bytes) {
-        Ok(text) => (Some(text), None),
-        Err(error) => (None, Some(BASE64_STANDARD.encode(error.as_bytes()))),
-    };
-    let (key, key_base64) = text_or_base64(key);
-    let (value, value_base64) = text_or_base64(value.into());
+pub(crate) fn encode_line(Pair { space, key, value, expires_at }: &Pair) -> String {
+    let kind = if is_raw(*space) { "raw" } else { "txn" };
+    let mut members = encode_fields(&[("kind", kind.as_bytes()), ("key", key), ("value", value)]);
+    if *expires_at != 0 {
+        members += &format!(r#","expires_at":{expires_at}"#);
+    }
+    format!("{{{members}}}")
+}
 
-    let line = Line {
-        kind: if is_raw(space) { KeyKind::Raw } else { KeyKind::Txn },
-        key,
-        key_base64,
-        value,
-        value_base64,
-        expires_at: (expires_at != 0).then_some(expires_at),
+/// Encodes named fields as the members of a JSON object, in the given order and without the braces.
+pub fn encode_fields(fields: &[(&str, &[u8])]) -> String {
+    let encode = |(name, bytes): &(&str, &[u8])| match str::from_utf8(bytes) {
+        Ok(text) => format!(r#""{name}":{}"#, json!(text)),
+        Err(_) => format!(r#""{name}_base64":"{}""#, BASE64_STANDARD.encode(bytes)),
     };
-    serde_json::to_string(&line).expect("strings and numbers always serialize")
+    fields.iter().map(encode).collect::<Vec<_>>().join(",")
 }
 
 /// Why a line cannot be decoded. `name` is the affected field: `key` or `value`.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LineError {
+pub enum LineError {
     #[error(transparent)]
     Read(std::io::Error),
 
@@ -133,14 +131,22 @@ pub(crate) enum LineError {
 
     #[error("only a raw key can expire")]
     TransactionalExpiry,
+
+    #[error("it has no kind; `load` reads such lines")]
+    MissingKind,
+
+    #[error("it has another kind of key, or an expiry; `import` reads such lines")]
+    NotLoadable,
 }
 
+/// Decodes a line for `import`, which must name its kind of key.
 pub(crate) fn decode_line(line: &str) -> Result<Pair, LineError> {
     let line: Line = serde_json::from_str(line).map_err(LineError::Json)?;
     let space = match (line.kind, line.expires_at) {
-        (KeyKind::Raw, _) => Space::Raw,
-        (KeyKind::Txn, None) => Space::Transactional,
-        (KeyKind::Txn, Some(_)) => return Err(LineError::TransactionalExpiry),
+        (None, _) => return Err(LineError::MissingKind),
+        (Some(KeyKind::Raw), _) => Space::Raw,
+        (Some(KeyKind::Txn), None) => Space::Transactional,
+        (Some(KeyKind::Txn), Some(_)) => return Err(LineError::TransactionalExpiry),
     };
 
     Ok(Pair {
@@ -149,6 +155,17 @@ pub(crate) fn decode_line(line: &str) -> Result<Pair, LineError> {
         value: decode_field("value", line.value, line.value_base64)?.into(),
         expires_at: line.expires_at.unwrap_or(0),
     })
+}
+
+/// Decodes a line for `load`, which writes keys of one `kind` (`None` for etcd keys) that never expire.
+pub fn decode_pair(line: &[u8], kind: Option<KeyKind>) -> Result<skerry_client::Pair, LineError> {
+    let line: Line = serde_json::from_slice(line).map_err(LineError::Json)?;
+    if (line.kind.is_some() && line.kind != kind) || line.expires_at.is_some() {
+        return Err(LineError::NotLoadable);
+    }
+
+    let key = decode_field("key", line.key, line.key_base64)?;
+    Ok((key, decode_field("value", line.value, line.value_base64)?))
 }
 
 /// Decodes the field `name`, of which exactly one form must be present.

@@ -333,7 +333,7 @@ fn plain_lines_are_as_their_header_shows_them() {
     assert_eq!(shown.clone().count(), 2);
     for (line, pair) in shown.map(|rest| format!("{{{rest}")).zip(pairs) {
         assert_eq!(json_lines::decode_line(&line).unwrap(), pair);
-        assert_eq!(json_lines::encode_line(pair), line);
+        assert_eq!(json_lines::encode_line(&pair), line);
     }
     let refused = json_lines::decode_line(r#"{"kind":"raw","key":"k"}"#).unwrap_err();
     assert_eq!(refused.to_string(), "it must have either value or value_base64");

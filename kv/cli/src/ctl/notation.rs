@@ -7,7 +7,7 @@
 //! | output to a terminal | text as it is, and `\xNN` for what a terminal cannot show | the same escapes |
 //!
 //! A pair is one line: the key, a tab and the value. If its exact bytes would not be one such line, the line is a JSON
-//! object instead. That has no tab, so `load` cannot take one form for the other.
+//! object instead, as `export` writes it ([`json_lines`]). That has no tab, so `load` cannot confuse the two.
 //!
 //! **Invariant.** With the same flag on both sides, `load` stores exactly the pairs that `scan` has written to a pipe.
 //! Checked by `any_pair_is_read_as_it_was_written`.
@@ -16,10 +16,10 @@ use std::ffi::OsStr;
 use std::io::{IsTerminal as _, stdout};
 
 use clap::Args;
-use serde_json::{Map, Value};
+use skerry_backup::json_lines::{self, KeyKind, LineError};
 use skerry_client::Pair;
 
-use crate::output::text::{bytes_from_json, bytes_to_json, escape, printable, unescape};
+use crate::output::text::{escape, printable, unescape};
 
 /// The flag that turns escapes on.
 #[derive(Clone, Copy, Debug, Default, Args)]
@@ -39,16 +39,12 @@ impl Notation {
         arguments.iter().map(|argument| self.parse(argument)).collect()
     }
 
-    /// Parses a line that [`OutputFormat::line`] has written for a pair, without its line break.
-    pub(super) fn parse_pair(self, line: &[u8]) -> Option<Pair> {
-        if let Some(tab) = line.iter().position(|byte| *byte == b'\t') {
-            return Some((self.parse_bytes(&line[..tab]), self.parse_bytes(&line[tab + 1..])));
+    /// Parses a line that `scan` or `export` has written, without its line break. `kind` is `None` for etcd keys.
+    pub(super) fn parse_pair(self, line: &[u8], kind: Option<KeyKind>) -> Result<Pair, LineError> {
+        match line.iter().position(|byte| *byte == b'\t') {
+            Some(tab) => Ok((self.parse_bytes(&line[..tab]), self.parse_bytes(&line[tab + 1..]))),
+            None => json_lines::decode_pair(line, kind),
         }
-
-        // A line of `export` has more fields, whose meaning must not be dropped.
-        let object: Map<String, Value> = serde_json::from_slice(line).ok()?;
-        let field = |name| bytes_from_json(object.get(name)?);
-        field("key").zip(field("value")).filter(|_| object.len() == 2)
     }
 
     /// Returns the format for standard output.
@@ -83,7 +79,7 @@ impl OutputFormat {
             bytes.contains(&b'\n') || (*name != "value" && bytes.contains(&b'\t'))
         };
         if self == OutputFormat::Exact && fields.iter().any(breaks_line) {
-            return format!("{}\n", fields_to_json(fields)).into();
+            return format!("{{{}}}\n", json_lines::encode_fields(fields)).into();
         }
 
         let columns: Vec<Vec<u8>> = fields.iter().map(|(_, bytes)| self.field(bytes)).collect();
@@ -115,10 +111,6 @@ impl OutputFormat {
     }
 }
 
-pub(super) fn fields_to_json(fields: &[(&str, &[u8])]) -> Value {
-    fields.iter().map(|(name, bytes)| (*name, bytes_to_json(bytes))).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::collection::vec;
@@ -140,7 +132,7 @@ mod tests {
                 let line = line.strip_suffix(b"\n").unwrap();
 
                 prop_assert!(!line.contains(&b'\n'));
-                let pair = Notation { escaped }.parse_pair(line);
+                let pair = Notation { escaped }.parse_pair(line, None).ok();
                 prop_assert_eq!(pair, Some((key.clone(), value.clone())));
             }
         }
@@ -153,9 +145,17 @@ mod tests {
     }
 
     #[test]
-    fn a_line_of_another_format_is_refused() {
-        for line in ["a 1", r#"{"key":"a"}"#, r#"{"kind":"raw","key":"a","value":"1"}"#] {
-            assert_eq!(Notation::default().parse_pair(line.as_bytes()), None, "{line}");
+    fn an_exported_line_is_read_unless_a_part_of_it_would_be_dropped() {
+        let parse =
+            |line: &str| Notation::default().parse_pair(line.as_bytes(), Some(KeyKind::Raw));
+
+        let pair = parse(r#"{"kind":"raw","key":"a","value_base64":"/w=="}"#).unwrap();
+        assert_eq!(pair, (b"a".to_vec(), vec![0xff]));
+
+        let other_kind = r#"{"kind":"txn","key":"a","value":"1"}"#;
+        let expiring = r#"{"kind":"raw","key":"a","value":"1","expires_at":9}"#;
+        for line in [other_kind, expiring] {
+            assert!(matches!(parse(line), Err(LineError::NotLoadable)), "{line}");
         }
     }
 }

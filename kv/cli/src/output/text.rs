@@ -86,14 +86,6 @@ pub(crate) fn bytes_to_json(bytes: &[u8]) -> Value {
     }
 }
 
-/// The inverse of [`bytes_to_json`].
-pub(crate) fn bytes_from_json(json: &Value) -> Option<Vec<u8>> {
-    match json {
-        Value::String(text) => Some(text.clone().into()),
-        other => BASE64_STANDARD.decode(other["base64"].as_str()?).ok(),
-    }
-}
-
 /// No cell is padded beyond this. `format!` panics at a width above 65,535.
 const COLUMN_WIDTH_MAX: usize = 1_000;
 

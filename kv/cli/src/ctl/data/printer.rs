@@ -3,11 +3,13 @@
 use std::io::{self, ErrorKind, Write as _};
 use std::ops::ControlFlow;
 
+use serde_json::Value;
 use skerry_client::Pair;
 
-use crate::ctl::notation::{Notation, OutputFormat, fields_to_json};
+use crate::ctl::notation::{Notation, OutputFormat};
 use crate::ctl::output::CommandOutput;
 use crate::error::{Error, Result};
+use crate::output::text::bytes_to_json;
 
 /// Output is written in chunks of at least this size. So a short scan that fails prints nothing.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -40,7 +42,9 @@ impl PairPrinter {
         let fields = if self.keys_only { &pair[..1] } else { &pair };
         if self.is_json {
             let separator = if self.count == 0 { "" } else { "," };
-            self.unwritten.extend(format!("{separator}{}", fields_to_json(fields)).bytes());
+            let object: Value =
+                fields.iter().map(|(name, bytes)| (*name, bytes_to_json(bytes))).collect();
+            self.unwritten.extend(format!("{separator}{object}").bytes());
         } else {
             self.unwritten.extend(self.format.line(fields));
         }

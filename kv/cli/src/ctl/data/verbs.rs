@@ -50,7 +50,7 @@ pub(in crate::ctl) enum Verb {
     },
     /// Print the changes of a key, a range or a prefix as they happen
     Watch(WatchArguments),
-    /// Load keys from a file, one per line as `scan` prints them: KEY, a tab, VALUE
+    /// Load keys from a file, one per line: KEY, a tab and VALUE as `scan` prints them, or JSON as `export` writes it
     Load {
         /// The file to read; - is standard input
         file: String,

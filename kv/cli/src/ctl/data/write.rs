@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use futures_util::TryStreamExt as _;
 use serde_json::json;
+use skerry_backup::json_lines::{self, LineError};
 use skerry_client::{Pair, Scan, Swapped, Transaction};
 
 use super::read::Reader;
@@ -60,7 +61,12 @@ impl Context<'_> {
 
     /// Writes the pairs in a file. Only transactional keys are written atomically, but a failed load can be repeated.
     pub(super) async fn load(&mut self, file: &str, notation: Notation) -> Result<CommandOutput> {
-        let pairs = parse_pairs(&self.read_file(file)?, notation)?;
+        let kind = match self.kind {
+            KeyKind::Raw => Some(json_lines::KeyKind::Raw),
+            KeyKind::Txn => Some(json_lines::KeyKind::Txn),
+            KeyKind::Etcd(_) => None,
+        };
+        let pairs = parse_pairs(&self.read_file(file)?, notation, kind)?;
         let count = pairs.len();
         match self.kind {
             KeyKind::Raw => self.connection.client.raw().put_many(pairs).await?,
@@ -221,12 +227,18 @@ async fn swap(
     Ok(Swapped::Yes)
 }
 
-/// Parses lines as `scan` prints them: the key, a tab, the value. For a duplicate key, the last value wins.
-fn parse_pairs(text: &[u8], notation: Notation) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+/// Parses lines as `scan` or `export` writes them. For a duplicate key, the last value wins.
+fn parse_pairs(
+    text: &[u8],
+    notation: Notation,
+    kind: Option<json_lines::KeyKind>,
+) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
     let lines = (1..).zip(text.split(|byte| *byte == b'\n'));
     let parse = |(number, line): (usize, &[u8])| {
-        let pair = notation.parse_pair(line);
-        pair.ok_or_else(|| Error(format!("line {number} is not a key, a tab and a value")))
+        notation.parse_pair(line, kind).map_err(|error| match error {
+            LineError::Json(_) => Error(format!("line {number} is not a key, a tab and a value")),
+            error => Error(format!("line {number}: {error}")),
+        })
     };
     lines.filter(|(_, line)| !line.is_empty()).map(parse).collect()
 }
@@ -237,7 +249,7 @@ mod tests {
 
     #[test]
     fn lines_are_what_a_scan_prints() {
-        let parse = |text: &[u8]| parse_pairs(text, Notation::default());
+        let parse = |text: &[u8]| parse_pairs(text, Notation::default(), None);
 
         let pairs = parse(b"a\t1\n\nb\\x00\xff\t\na\t2\tx\n\t3").unwrap();
         let expected: [(&[u8], &[u8]); 3] = [(b"a", b"2\tx"), (b"b\\x00\xff", b""), (b"", b"3")];
