@@ -108,6 +108,7 @@ impl OtherSystem for Etcd {
                 address,
                 ready_line: None,
                 status_addresses: Vec::new(),
+                etcd_address: None,
             }
         };
         Ok((0..count).map(command).collect())

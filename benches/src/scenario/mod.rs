@@ -77,6 +77,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         has_tls: arguments.tls,
         program: arguments.program.clone(),
         system: arguments.system(),
+        schedulers: 1,
         stores,
         has_separate_processes: true,
         settings: match &arguments.config {

@@ -48,9 +48,11 @@ impl Drop for Process {
 
 impl Supervisor {
     /// Creates the scratch directory in `parent`. If `has_tls`, also creates certificates in it.
-    pub(crate) fn new(parent: &Path, prefix: &str, has_tls: bool) -> Result<Supervisor> {
-        let directory =
-            tempfile::Builder::new().prefix(prefix).tempdir_in(parent).map_err(|error| {
+    pub(crate) fn new(parent: &Path, has_tls: bool) -> Result<Supervisor> {
+        let directory = tempfile::Builder::new()
+            .prefix("skerry-servers-")
+            .tempdir_in(parent)
+            .map_err(|error| {
                 Error(format!("cannot create a scratch directory in {}: {error}", parent.display()))
             })?;
         if has_tls {

@@ -216,6 +216,7 @@ impl LoadArguments {
         };
         Ok(ServerSpec {
             system: self.target,
+            schedulers: 1,
             stores: self.stores(),
             has_separate_processes: self.separate,
             has_tls: self.tls,

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skerry_base::hex::to_hex;
 use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 use skerry_server::scheduler_client::SchedulerClient;
 
@@ -67,10 +68,6 @@ pub async fn pre_split(
     let seconds = (SystemClock.monotonic() - started_at).as_secs_f64();
     eprintln!("split into {count} regions in {seconds:.1} s");
     Ok(())
-}
-
-fn to_hex(key: &[u8]) -> String {
-    key.iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
 /// Splits at each of the hexadecimal `split_keys` that is not a region boundary yet.

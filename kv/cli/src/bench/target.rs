@@ -56,6 +56,8 @@ pub struct ServerCommand {
     pub ready_line: Option<&'static str>,
     /// Status addresses of the Skerry stores in this process.
     pub status_addresses: Vec<String>,
+    /// Where a Skerry store in a process of its own serves etcd's API.
+    pub etcd_address: Option<String>,
 }
 
 /// A client of an [`OtherSystem`].

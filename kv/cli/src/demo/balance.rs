@@ -7,12 +7,13 @@
 
 use std::time::Duration;
 
+use skerry_base::hex::to_hex;
 use skerry_base::time::splitmix64;
 
 use super::clients::ClientLoad;
-use super::cluster::REPLICAS;
 use super::cluster_view::ClusterView;
 use super::runner::{DemoRunner, StopReason};
+use crate::bench::servers::REPLICAS;
 use crate::error::Error;
 
 /// Declares stores down much sooner than in production, and moves few replicas at a time so that they can be watched.
@@ -43,7 +44,8 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
     runner.start_clients(LOAD).await?;
 
     let before = runner.view().clone();
-    let new_address = runner.cluster().add_store()?;
+    let new_store = runner.cluster().add_store()?;
+    let new_address = runner.cluster().address(&new_store)?;
     runner.set_caption(format!(
         "a store joins at {new_address}: replicas move to it until the stores are balanced"
     ));
@@ -59,7 +61,7 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
         "store {} is killed; after 4 s without a heartbeat its {victim_replicas} replicas are rebuilt elsewhere",
         victim.id
     ));
-    runner.cluster().kill(&victim.address);
+    runner.kill(&victim.address)?;
     let repair_time = runner
         .run_until_quiet(|view| view.replica_count(victim.id) == 0 && is_healthy(view, stores))
         .await?;
@@ -98,10 +100,8 @@ pub(super) async fn prepare_cluster(
     runner
         .set_caption(format!("the keys are split into {regions} regions, which are then balanced"));
     // Client keys consist of hex digits, so split that range evenly. The API takes each key hex-encoded once more.
-    let split_key = |number: usize| {
-        let digits = format!("{:04x}", number * 0x1_0000 / regions);
-        digits.bytes().map(|byte| format!("{byte:02X}")).collect::<String>()
-    };
+    let split_key =
+        |number: usize| to_hex(format!("{:04x}", number * 0x1_0000 / regions).as_bytes());
     let split_keys: Vec<String> = (1..regions).map(split_key).collect();
     let outcome = runner.split(split_keys).await?;
     if outcome.decoded.processed_percentage != 100 {

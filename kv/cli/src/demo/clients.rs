@@ -103,10 +103,13 @@ pub(super) struct Verification {
 
 impl DemoClients {
     /// Connects to the cluster and starts one writing task per client.
-    pub(super) async fn start(scheduler: &str, load: ClientLoad, seed: u64) -> Result<DemoClients> {
-        let schedulers = [scheduler.to_string()];
+    pub(super) async fn start(
+        schedulers: &[String],
+        load: ClientLoad,
+        seed: u64,
+    ) -> Result<DemoClients> {
         let cluster =
-            LoadClient::connect(&schedulers, RpcMode::Unary, CONNECTIONS, WRITE_TIMEOUT).await?;
+            LoadClient::connect(schedulers, RpcMode::Unary, CONNECTIONS, WRITE_TIMEOUT).await?;
         let shared = Arc::new(Shared {
             cluster,
             load,

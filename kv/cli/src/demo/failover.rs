@@ -51,7 +51,7 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
         victim.id
     ));
     runner.reset_latency_max();
-    runner.cluster().kill(&victim.address);
+    runner.kill(&victim.address)?;
     let election_time = runner
         .run_until(|view, _| view.leader_count(victim.id) == 0 && view.up_stores().count() < stores)
         .await?;
@@ -60,7 +60,7 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
     let stats_after = runner.client_stats();
 
     runner.set_caption(format!("store {} is started again and catches up", victim.id));
-    runner.cluster().start_server(&victim.address)?;
+    runner.restart(&victim.address)?;
     let catch_up_time = runner.run_until(|view, _| is_healthy(view, stores)).await?;
 
     runner.set_caption("reading back every acknowledged write");

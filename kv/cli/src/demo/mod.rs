@@ -5,7 +5,7 @@
 //! * *failover*: the store with the most leaders is killed while clients write, and no acknowledged write is lost;
 //! * *watch*: the leader of an etcd tenant is killed, and no watcher misses an event.
 //!
-//! Each starts its own cluster in a scratch directory ([`cluster`]), shows it as the scheduler reports it
+//! Each starts its own cluster of processes in a scratch directory, shows it as the scheduler reports it
 //! ([`cluster_view`], [`frame`]), prints a summary and cleans up. Output is full-screen on a terminal and plain text
 //! otherwise ([`screen`]). The [`runner`] runs the steps in [`split`], [`balance`], [`failover`] and [`watch`].
 
@@ -13,12 +13,13 @@ use clap::{Args, ValueEnum};
 
 use self::runner::{DemoRunner, StopReason};
 use self::screen::Screen;
+use crate::bench::servers::commands::ServerSpec;
+use crate::bench::target::System;
 use crate::error::{Error, Result};
 use crate::process::print_stdout;
 
 mod balance;
 mod clients;
-mod cluster;
 mod cluster_view;
 mod failover;
 mod frame;
@@ -29,8 +30,14 @@ mod split;
 mod watch;
 
 /// Configuration of every demo: frequent heartbeats keep the display current.
-const COMMON_CONFIG: &str =
-    "[server]\nstore-heartbeat-interval = '200ms'\nregion-heartbeat-interval = '500ms'\n";
+const COMMON_CONFIG: &str = "
+[log]
+level = 'warn'
+
+[server]
+store-heartbeat-interval = '200ms'
+region-heartbeat-interval = '500ms'
+";
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -115,11 +122,18 @@ async fn run_scenario(arguments: &Arguments) -> std::result::Result<String, Stop
         return Err(Error("--scheduler applies only to the failover demo".to_string()).into());
     }
 
-    let schedulers = if scheduler { scheduler_failover::SCHEDULERS } else { 1 };
-    let config = [COMMON_CONFIG, demo.config()].concat();
+    let spec = ServerSpec {
+        system: System::Skerry,
+        schedulers: if scheduler { scheduler_failover::SCHEDULERS } else { 1 },
+        stores,
+        has_separate_processes: true,
+        has_tls: tls,
+        program: None,
+        settings: [COMMON_CONFIG, demo.config()].concat(),
+        scratch: std::env::temp_dir(),
+    };
     let screen = Screen::open(arguments.plain, arguments.json)?;
-    let mut runner =
-        DemoRunner::start(demo.title(), seed, schedulers, stores, &config, tls, screen)?;
+    let mut runner = DemoRunner::start(demo.title(), seed, &spec, screen)?;
 
     let summary = match demo {
         Scenario::Split => split::run(&mut runner, stores).await?,

@@ -4,7 +4,7 @@
 //! 2. A step has a caption and a condition. [`DemoRunner::run_until`] displays the cluster until the condition holds.
 //!    On a timeout the demo fails and reports the last state.
 //! 3. The user may quit at any time ([`StopReason::Quit`]). Dropping the runner stops the cluster and restores the
-//!    terminal.
+//!    terminal. No process or file outlives the demo. Checked by `q_leaves_the_terminal_as_it_was_and_nothing_behind`.
 
 use std::time::Duration;
 
@@ -14,10 +14,11 @@ use skerry_scheduler::api::responses::SplitOutcome;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::clients::{ClientLoad, ClientStats, DemoClients, Verification};
-use super::cluster::DemoCluster;
 use super::cluster_view::ClusterView;
 use super::frame::{self, Scene};
 use super::screen::Screen;
+use crate::bench::servers::Servers;
+use crate::bench::servers::commands::ServerSpec;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, WithJson, http_client};
 use crate::process::{StopSignals, print_stdout};
@@ -53,7 +54,7 @@ pub(super) struct DemoRunner {
     // Dropped in this order: the clients, then the terminal, then the cluster.
     clients: Option<DemoClients>,
     screen: Screen,
-    cluster: DemoCluster,
+    cluster: Servers,
     http: HttpClient,
     signals: Signals,
     scene: Scene,
@@ -81,22 +82,19 @@ impl Signals {
 }
 
 impl DemoRunner {
-    /// Starts a cluster of `stores` stores.
+    /// Starts the cluster, without waiting for it to be ready.
     pub(super) fn start(
         title: &str,
         seed: u64,
-        schedulers: usize,
-        stores: u16,
-        config: &str,
-        has_tls: bool,
+        spec: &ServerSpec,
         screen: Screen,
     ) -> Result<DemoRunner> {
         let hangup = signal(SignalKind::hangup())
             .map_err(|error| Error(format!("cannot install the SIGHUP handler: {error}")))?;
         let signals = Signals { stop: StopSignals::install()?, hangup };
 
-        let cluster = DemoCluster::start(schedulers, stores, config, has_tls)?;
-        let http = http_client(cluster.schedulers());
+        let cluster = Servers::start(spec)?;
+        let http = http_client(cluster.addresses());
         Ok(DemoRunner {
             clients: None,
             screen,
@@ -111,8 +109,18 @@ impl DemoRunner {
     }
 
     /// The cluster's processes.
-    pub(super) fn cluster(&mut self) -> &mut DemoCluster {
+    pub(super) fn cluster(&mut self) -> &mut Servers {
         &mut self.cluster
+    }
+
+    /// Kills the process at `address` with SIGKILL.
+    pub(super) fn kill(&mut self, address: &str) -> Result<()> {
+        self.cluster.kill(&self.cluster.name_at(address)?)
+    }
+
+    /// Starts the killed process at `address` again, on its data.
+    pub(super) fn restart(&mut self, address: &str) -> Result<()> {
+        self.cluster.restart(&self.cluster.name_at(address)?)
     }
 
     /// The cluster's state at the last poll.
@@ -250,8 +258,8 @@ impl DemoRunner {
     }
 
     pub(super) async fn start_clients(&mut self, load: ClientLoad) -> Result<()> {
-        let scheduler = self.cluster.scheduler().to_string();
-        self.clients = Some(DemoClients::start(&scheduler, load, self.scene.seed).await?);
+        let schedulers = self.cluster.addresses();
+        self.clients = Some(DemoClients::start(&schedulers, load, self.scene.seed).await?);
         Ok(())
     }
 
@@ -312,7 +320,7 @@ impl DemoRunner {
             "demo": self.scene.title,
             "seed": self.scene.seed,
             "seconds": self.scene.elapsed.as_secs_f64(),
-            "scheduler": self.cluster.scheduler(),
+            "scheduler": self.cluster.addresses()[0],
             "facts": self.results,
             "view": self.scene.view.json(),
         })

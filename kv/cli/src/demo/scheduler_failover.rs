@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::http::{HttpClient, http_client, member_address, missing_members};
 use crate::security::dialer;
 
-pub(super) const SCHEDULERS: usize = 3;
+pub(super) const SCHEDULERS: u16 = 3;
 
 /// How often the scheduler group is checked for missing members.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -27,19 +27,19 @@ const POLLS_MAX: u32 = 300;
 /// Runs the demo and returns its summary.
 pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
     let stores = usize::from(stores);
-    let http = http_client(runner.cluster().schedulers());
+    let schedulers = runner.cluster().addresses();
+    let http = http_client(schedulers.clone());
     prepare_cluster(runner, stores, REGIONS_PER_STORE * stores).await?;
     wait_for_all_members(runner, &http).await?;
 
-    let client =
-        Client::connect_with(runner.cluster().scheduler(), dialer()).await.map_err(Error::from)?;
+    let client = Client::connect_with(&schedulers[0], dialer()).await.map_err(Error::from)?;
     let victim = leader_address(&http).await?;
     runner.set_caption(format!("clients write; of three schedulers, the one at {victim} leads"));
     runner.start_clients(LOAD).await?;
     runner.run_for(WRITE_DURATION).await?;
 
     let ts_before = client.timestamp().await.map_err(Error::from)?;
-    runner.cluster().kill(&victim);
+    runner.kill(&victim)?;
     let killed_at = SystemClock.monotonic();
     let ts_after = client.timestamp().await.map_err(Error::from)?;
     let gap_ms = milliseconds(SystemClock.monotonic() - killed_at);
@@ -54,7 +54,7 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
     runner.run_for(WRITE_DURATION).await?;
 
     runner.set_caption("the killed scheduler is started again and catches up");
-    runner.cluster().start_server(&victim)?;
+    runner.restart(&victim)?;
     wait_for_all_members(runner, &http).await?;
 
     runner.set_caption("reading back every acknowledged write");
@@ -78,7 +78,7 @@ async fn wait_for_all_members(
     http: &HttpClient,
 ) -> Result<(), StopReason> {
     let mut polls = 0;
-    while let Some(missing) = missing_members(http, SCHEDULERS).await {
+    while let Some(missing) = missing_members(http, SCHEDULERS.into()).await {
         polls += 1;
         if polls > POLLS_MAX {
             return Err(Error(format!("timed out: {missing}")).into());

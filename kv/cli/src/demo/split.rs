@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use super::balance::wait_for_startup;
 use super::clients::ClientLoad;
-use super::cluster::REPLICAS;
 use super::cluster_view::ClusterView;
 use super::runner::{DemoRunner, StopReason};
+use crate::bench::servers::REPLICAS;
 
 /// Regions split at a tiny size, so that a short demo writes enough for many splits.
 pub(super) const CONFIG: &str = r#"

@@ -79,7 +79,7 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
 
     runner
         .set_caption(format!("{stores} clients write to an etcd tenant, and {watchers} watch it"));
-    let clients = Arc::new(Clients::new(runner.cluster().etcd_addresses(), watchers));
+    let clients = Arc::new(Clients::new(&runner.cluster().etcd_addresses(), watchers));
     let mut writers: JoinSet<_> = (0..stores).map(|index| clients.clone().write(index)).collect();
     let _watchers: JoinSet<_> = (0..watchers).map(|index| clients.clone().watch(index)).collect();
     let first_revision = 1;
@@ -91,7 +91,7 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
     runner.set_caption(format!(
         "store {leader}, which leads the tenant, is killed; its watchers resume elsewhere"
     ));
-    runner.cluster().kill(&address);
+    runner.kill(&address)?;
     // Each writer may have one write in flight. A revision beyond those must come from a new leader.
     let failover_revision = clients.revision() + stores as i64 + 1;
     clients
@@ -101,7 +101,7 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
         .await?;
 
     runner.set_caption(format!("store {leader} is started again and catches up"));
-    runner.cluster().start_server(&address)?;
+    runner.restart(&address)?;
     clients.run_until(runner, SAMPLE_INTERVAL, failover_revision, is_all_up).await?;
 
     runner.set_caption("writes have stopped; each watcher's events are compared with the writes");

@@ -1,5 +1,5 @@
-//! The command lines of a benchmark's servers. Skerry runs on loopback, as a playground or as a scheduler and one
-//! process per store. A system that Skerry is compared with supplies its own command lines.
+//! The command lines of the servers of a benchmark or a demo. Skerry runs on loopback, as a playground or with one
+//! process per scheduler and store. A system that Skerry is compared with supplies its own command lines.
 
 use std::ffi::OsString;
 use std::ops::Range;
@@ -10,10 +10,12 @@ use crate::error::{Error, Result};
 use crate::security;
 use crate::supervisor::free_ports;
 
-/// The range searched for free ports: below the ephemeral ports.
+/// The range searched for free ports: below the ephemeral ports, so a killed server can bind its port again.
 pub const PORTS: Range<u16> = 21_000..32_000;
-/// The scheduler's name in the list of servers.
+/// The start of a scheduler's name in the list of servers.
 pub(super) const SCHEDULER: &str = "scheduler";
+/// The ports of a store in a process of its own: for clients, for its status, and for etcd's API.
+pub(super) const STORE_PORTS: u16 = 3;
 /// The configuration file of Skerry servers.
 const CONFIG_FILE: &str = "settings.toml";
 /// Printed by Skerry servers when they are ready.
@@ -23,6 +25,8 @@ const READY_LINE: &str = "Ready:";
 #[derive(Clone, Debug)]
 pub struct ServerSpec {
     pub system: System,
+    /// Number of Skerry's schedulers. More than one needs separate processes.
+    pub schedulers: u16,
     /// Number of stores, or of members of another system.
     pub stores: u16,
     /// Whether each server has its own process, as in production. Otherwise all run in one playground.
@@ -51,13 +55,6 @@ pub(super) fn server_commands(spec: &ServerSpec, directory: &Path) -> Result<Vec
         }
         System::Other(other) => other.commands(spec.stores, directory),
     }
-}
-
-/// Returns the first of a new cluster's consecutive free ports: the scheduler's port, then the stores' client ports,
-/// then their status ports.
-fn find_cluster_ports(store_count: u16) -> Result<u16> {
-    let is_already_assigned = |_port: u16| false;
-    free_ports(PORTS, 1 + 2 * store_count, is_already_assigned)
 }
 
 fn loopback_address(port: u16) -> String {
@@ -89,7 +86,8 @@ fn with_paths(mut args: Vec<OsString>, directory: &Path, data_name: &str) -> Vec
 /// Returns the command for one process that runs the scheduler and all stores.
 fn playground_command(spec: &ServerSpec, directory: &Path) -> Result<ServerCommand> {
     let stores = spec.stores;
-    let first_port = find_cluster_ports(stores)?;
+    // The scheduler's port is followed by the stores' client ports, and then by their status ports.
+    let first_port = free_ports(PORTS, 1 + 2 * stores, |_| false)?;
     let first_status_port = first_port + 1 + stores;
     let scheduler = loopback_address(first_port);
     let store = loopback_address(first_port + 1);
@@ -107,53 +105,57 @@ fn playground_command(spec: &ServerSpec, directory: &Path) -> Result<ServerComma
         status_addresses: (0..stores)
             .map(|number| loopback_address(first_status_port + number))
             .collect(),
+        etcd_address: None,
     })
 }
 
-/// Returns the scheduler's command, followed by one command per store.
+/// Returns one command per scheduler, followed by one per store.
 fn separate_commands(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
-    let first_port = find_cluster_ports(spec.stores)?;
-    let scheduler = loopback_address(first_port);
+    let first_port = free_ports(PORTS, spec.schedulers + STORE_PORTS * spec.stores, |_| false)?;
+    let first_store_port = first_port + spec.schedulers;
+    let schedulers: Vec<String> = (first_port..first_store_port).map(loopback_address).collect();
+    let members = schedulers.join(",");
 
-    let args = to_args(["scheduler", "--addr", &scheduler]);
-    let mut commands = vec![ServerCommand {
-        name: SCHEDULER.to_string(),
-        program: skerry_binary(spec)?,
-        args: with_paths(args, directory, SCHEDULER),
-        address: scheduler.clone(),
-        ready_line: Some(READY_LINE),
-        status_addresses: Vec::new(),
-    }];
+    let mut commands = Vec::new();
+    for (address, number) in schedulers.into_iter().zip(1..) {
+        let name = format!("{SCHEDULER}-{number}");
+        let mut args = to_args(["scheduler", "--addr", &address]);
+        if spec.schedulers > 1 {
+            args.extend(to_args(["--join", &members]));
+        }
+        commands.push(ServerCommand {
+            args: with_paths(args, directory, &name),
+            name,
+            program: skerry_binary(spec)?,
+            address,
+            ready_line: Some(READY_LINE),
+            status_addresses: Vec::new(),
+            etcd_address: None,
+        });
+    }
 
-    for number in 1..=spec.stores {
-        let port = first_port + number;
-        commands.push(store_command(
-            spec,
-            number,
-            &scheduler,
-            port,
-            port + spec.stores,
-            directory,
-        )?);
+    for index in 0..spec.stores {
+        let port = first_store_port + STORE_PORTS * index;
+        commands.push(store_command(spec, index + 1, &members, port, directory)?);
     }
     Ok(commands)
 }
 
-/// Returns the command for a Skerry store.
+/// Returns the command for a Skerry store, which uses [`STORE_PORTS`] ports from `first_port` on.
 pub(super) fn store_command(
     spec: &ServerSpec,
     number: u16,
-    scheduler: &str,
-    port: u16,
-    status_port: u16,
+    schedulers: &str,
+    first_port: u16,
     directory: &Path,
 ) -> Result<ServerCommand> {
-    let address = loopback_address(port);
-    let status = loopback_address(status_port);
+    let address = loopback_address(first_port);
+    let status = loopback_address(first_port + 1);
+    let etcd = loopback_address(first_port + 2);
     let name = format!("store-{number}");
 
     let mut args = to_args(["server", "--addr", &address, "--status-addr", &status]);
-    args.extend(["--scheduler-addr", scheduler].map(OsString::from));
+    args.extend(to_args(["--etcd-addr", &etcd, "--scheduler-addr", schedulers]));
     Ok(ServerCommand {
         args: with_paths(args, directory, &name),
         name,
@@ -161,5 +163,6 @@ pub(super) fn store_command(
         address,
         ready_line: Some(READY_LINE),
         status_addresses: vec![status],
+        etcd_address: Some(etcd),
     })
 }

@@ -1,9 +1,9 @@
-//! Server processes that live for one benchmark: Skerry (one process or several), or a system that it is compared
-//! with. Their command lines are in [`commands`].
+//! Server processes that live for one benchmark or demo: Skerry (one process or several), or a system that it is
+//! compared with. Their command lines are in [`commands`].
 //!
 //! 1. [`Servers::start`] starts every process under a `Supervisor`.
 //! 2. [`Servers::wait_until_ready`] waits until clients can be served.
-//! 3. A scenario may [`Servers::kill`] and [`Servers::restart`] one of them.
+//! 3. A scenario or a demo may [`Servers::kill`] and [`Servers::restart`] one of them.
 //! 4. Dropping [`Servers`] kills the processes and removes the directory.
 //!
 //! **Invariant.** Processes are started by the main thread (see [`crate::supervisor`]). Checked by
@@ -27,7 +27,7 @@ use crate::supervisor::{Supervisor, free_ports};
 pub mod commands;
 
 /// The default number of replicas per region. A cluster with fewer stores has one replica on each.
-const REPLICAS: u16 = 3;
+pub(crate) const REPLICAS: usize = 3;
 /// Polling interval while waiting for readiness.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long servers may take to become ready.
@@ -35,10 +35,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// A scan limit that is high enough to list all regions.
 const REGIONS_MAX: i32 = 1 << 20;
 
-/// The server processes of one benchmark.
+/// The server processes of one benchmark or demo.
 pub struct Servers {
     spec: ServerSpec,
-    /// All servers in start order, including killed ones. For Skerry, the first one runs the scheduler.
+    /// All servers in start order, including killed ones. For Skerry, the first ones run the schedulers.
     servers: Vec<ServerCommand>,
     supervisor: Supervisor,
 }
@@ -46,7 +46,7 @@ pub struct Servers {
 impl Servers {
     /// Starts all servers without waiting for them to be ready.
     pub fn start(spec: &ServerSpec) -> Result<Servers> {
-        let mut supervisor = Supervisor::new(&spec.scratch, "skerry-bench-", spec.has_tls)?;
+        let mut supervisor = Supervisor::new(&spec.scratch, spec.has_tls)?;
         let servers = commands::server_commands(spec, supervisor.directory())?;
         for command in &servers {
             supervisor.start(&command.name, &command.program, &command.args)?;
@@ -54,11 +54,11 @@ impl Servers {
         Ok(Servers { spec: spec.clone(), servers, supervisor })
     }
 
-    /// The addresses that clients connect to first: the scheduler's, or those of all members.
+    /// The addresses that clients connect to first: those of the schedulers, or of all members.
     pub fn addresses(&self) -> Vec<String> {
         let addresses = self.servers.iter().map(|server| server.address.clone());
         match self.spec.system {
-            System::Skerry => addresses.take(1).collect(),
+            System::Skerry => addresses.take(self.spec.schedulers.into()).collect(),
             System::Other(_) => addresses.collect(),
         }
     }
@@ -66,12 +66,24 @@ impl Servers {
     /// The names of the servers that hold data, in start order.
     pub fn stores(&self) -> Vec<String> {
         let names = self.servers.iter().map(|server| server.name.clone());
-        names.filter(|name| name != commands::SCHEDULER).collect()
+        names.filter(|name| !name.starts_with(commands::SCHEDULER)).collect()
     }
 
     /// Returns the client address of the server `name`.
     pub fn address(&self, name: &str) -> Result<String> {
         Ok(self.servers[self.index_of(name)?].address.clone())
+    }
+
+    /// Returns the name of the server with this client address.
+    pub fn name_at(&self, address: &str) -> Result<String> {
+        let server = self.servers.iter().find(|server| server.address == address);
+        let name = server.map(|server| server.name.clone());
+        name.ok_or_else(|| Error(format!("no server was started at {address}")))
+    }
+
+    /// The addresses at which the stores serve etcd's API, if each has its own process.
+    pub(crate) fn etcd_addresses(&self) -> Vec<String> {
+        self.servers.iter().filter_map(|server| server.etcd_address.clone()).collect()
     }
 
     /// The total resource usage of the running servers.
@@ -146,17 +158,11 @@ impl Servers {
 
     /// Starts another Skerry store and returns its name.
     pub fn add_store(&mut self) -> Result<String> {
-        let scheduler = self.address(commands::SCHEDULER)?;
+        let schedulers = self.addresses().join(",");
         let number = self.stores().len() as u16 + 1;
-        let first_port = free_ports(commands::PORTS, 2, |port| self.uses_port(port))?;
-        let command = commands::store_command(
-            &self.spec,
-            number,
-            &scheduler,
-            first_port,
-            first_port + 1,
-            self.supervisor.directory(),
-        )?;
+        let port = free_ports(commands::PORTS, commands::STORE_PORTS, |port| self.uses_port(port))?;
+        let command =
+            commands::store_command(&self.spec, number, &schedulers, port, self.directory())?;
 
         self.supervisor.start(&command.name, &command.program, &command.args)?;
         let name = command.name.clone();
@@ -168,8 +174,8 @@ impl Servers {
     fn uses_port(&self, port: u16) -> bool {
         let suffix = format!(":{port}");
         self.servers.iter().any(|server| {
-            let status_addresses = server.status_addresses.iter();
-            status_addresses.chain([&server.address]).any(|address| address.ends_with(&suffix))
+            let others = server.status_addresses.iter().chain(&server.etcd_address);
+            others.chain([&server.address]).any(|address| address.ends_with(&suffix))
         })
     }
 
@@ -201,7 +207,7 @@ impl Servers {
     async fn probe(&self) -> Result<()> {
         match self.spec.system {
             System::Skerry => {
-                let replicas = usize::from(self.spec.stores.min(REPLICAS));
+                let replicas = usize::from(self.spec.stores).min(REPLICAS);
                 check_replicated(&self.addresses(), replicas).await
             }
             System::Other(other) => {
