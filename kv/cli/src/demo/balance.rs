@@ -11,7 +11,7 @@ use skerry_base::hex::to_hex;
 use skerry_base::time::splitmix64;
 
 use super::clients::ClientLoad;
-use super::cluster_view::ClusterView;
+use super::cluster_view::{ClusterView, Region};
 use super::runner::{DemoRunner, StopReason};
 use crate::bench::servers::REPLICAS;
 use crate::error::Error;
@@ -43,7 +43,7 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
     prepare_cluster(runner, stores, REGIONS_PER_STORE * stores).await?;
     runner.start_clients(LOAD).await?;
 
-    let before = runner.view().clone();
+    let before = runner.view().regions.clone();
     let new_store = runner.cluster().add_store()?;
     let new_address = runner.cluster().address(&new_store)?;
     runner.set_caption(format!(
@@ -53,10 +53,11 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
         runner.run_until_quiet(|view| is_healthy(view, stores + 1) && is_balanced(view)).await?;
     let moved_replicas = count_new_replicas(&before, runner.view());
 
-    let before = runner.view().clone();
-    let victim_index = splitmix64(runner.seed()) as usize % before.stores.len();
-    let victim = before.stores[victim_index].clone();
-    let victim_replicas = before.replica_count(victim.id);
+    let view = runner.view();
+    let before = view.regions.clone();
+    let victim_index = splitmix64(runner.seed()) as usize % view.stores.len();
+    let victim = view.stores[victim_index].clone();
+    let victim_replicas = view.replica_count(victim.id);
     runner.set_caption(format!(
         "store {} is killed; after 4 s without a heartbeat its {victim_replicas} replicas are rebuilt elsewhere",
         victim.id
@@ -144,10 +145,10 @@ pub(super) fn is_fully_replicated(view: &ClusterView) -> bool {
 }
 
 /// Counts the replicas in `after` that are on a store where their region had none in `before`.
-fn count_new_replicas(before: &ClusterView, after: &ClusterView) -> usize {
+fn count_new_replicas(before: &[Region], after: &ClusterView) -> usize {
     let mut count = 0;
     for region in &after.regions {
-        let old_region = before.regions.iter().find(|old| old.id == region.id);
+        let old_region = before.iter().find(|old| old.id == region.id);
         for replica in &region.replicas {
             if old_region.is_none_or(|old| old.replica(replica.store).is_none()) {
                 count += 1;

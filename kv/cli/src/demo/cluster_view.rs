@@ -21,18 +21,18 @@ const FINISHED_OPERATOR_SECONDS: u64 = 20;
 const FINISHED_OPERATORS_MAX: usize = 32;
 
 /// The cluster's state at one poll.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Default)]
 pub(super) struct ClusterView {
     /// Sorted by id.
     pub(super) stores: Vec<Store>,
     /// Sorted by key.
     pub(super) regions: Vec<Region>,
     /// Running operators.
-    pub(super) operators: Vec<Operator>,
+    pub(super) operators: Vec<OperatorInfo>,
     /// Finished operators, the newest first.
-    pub(super) finished_operators: Vec<Operator>,
+    pub(super) finished_operators: Vec<FinishedOperatorInfo>,
     /// What each balancer decided last.
-    pub(super) balancers: Vec<Balancer>,
+    pub(super) balancers: Vec<BalancerDiagnosis>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -73,27 +73,6 @@ pub(super) enum ReplicaState {
     Lost,
 }
 
-/// A sequence of steps by which the scheduler changes one region, for example to move a replica.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Operator {
-    pub(super) region: u64,
-    pub(super) name: String,
-    pub(super) reason: String,
-    pub(super) steps: Vec<String>,
-    pub(super) completed_steps: usize,
-    /// The outcome, once finished.
-    pub(super) outcome: Option<String>,
-}
-
-/// The last decision of one of the scheduler's balancers.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Balancer {
-    pub(super) name: String,
-    pub(super) summary: String,
-    /// The first reason that blocked the balancer.
-    pub(super) blocked_reason: Option<String>,
-}
-
 impl ClusterView {
     /// Fetches the current state from the scheduler's HTTP API.
     pub(super) async fn poll(http: &HttpClient) -> Result<ClusterView> {
@@ -109,18 +88,16 @@ impl ClusterView {
         let mut view = ClusterView {
             stores: stores.into_iter().map(convert_store).collect(),
             regions: regions.regions.into_iter().map(convert_region).collect(),
-            operators: operators.into_iter().map(convert_operator).collect(),
-            finished_operators: finished.into_iter().map(convert_finished_operator).collect(),
-            balancers: balancers.into_iter().map(convert_balancer).collect(),
+            operators,
+            finished_operators: finished.into_iter().rev().take(FINISHED_OPERATORS_MAX).collect(),
+            balancers,
         };
-        view.finished_operators.reverse();
-        view.finished_operators.truncate(FINISHED_OPERATORS_MAX);
         view.mark_lost();
         Ok(view)
     }
 
     /// Marks replicas on disconnected stores as lost, even if their leaders have not noticed yet.
-    pub(super) fn mark_lost(&mut self) {
+    fn mark_lost(&mut self) {
         let is_unreachable =
             |store: &&Store| matches!(store.state, Liveness::Disconnected | Liveness::Down);
         let unreachable_stores: Vec<u64> =
@@ -241,28 +218,5 @@ fn convert_region(info: RegionInfo) -> Region {
         version: info.epoch.version,
         leader,
         replicas,
-    }
-}
-
-fn convert_operator(info: OperatorInfo) -> Operator {
-    Operator {
-        region: info.region_id,
-        name: info.desc,
-        reason: info.why,
-        steps: info.steps,
-        completed_steps: info.done,
-        outcome: None,
-    }
-}
-
-fn convert_finished_operator(info: FinishedOperatorInfo) -> Operator {
-    Operator { outcome: Some(info.ending), ..convert_operator(info.operator) }
-}
-
-fn convert_balancer(diagnosis: BalancerDiagnosis) -> Balancer {
-    Balancer {
-        name: diagnosis.name.trim_end_matches("-scheduler").to_string(),
-        summary: diagnosis.summary,
-        blocked_reason: diagnosis.reasons.into_iter().next(),
     }
 }

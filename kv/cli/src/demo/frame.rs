@@ -18,10 +18,11 @@ use ratatui::layout::{Constraint, Layout};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Paragraph};
+use skerry_scheduler::api::responses::OperatorInfo;
 use skerry_scheduler::state::stores::Liveness;
 
 use super::clients::ClientStats;
-use super::cluster_view::{ClusterView, Operator, Region, ReplicaState, Store};
+use super::cluster_view::{ClusterView, Region, ReplicaState, Store};
 
 /// The lines or columns that a panel's border takes, on both sides together.
 const BORDER: u16 = 2;
@@ -43,7 +44,7 @@ const COLOURS: [Color; 6] =
 const SPARKLINE_LEVELS: [&str; 9] = [" ", "▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"];
 
 /// One moment of a demo.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Default)]
 pub(super) struct Scene {
     pub(super) title: String,
     pub(super) seed: u64,
@@ -282,7 +283,9 @@ fn scheduler_lines(view: &ClusterView, height: usize) -> Vec<Line<'static>> {
     let running = view.operators.len();
     let visible = running.min(height.div_ceil(2));
     for operator in view.operators.iter().take(visible) {
-        lines.push(operator_line("▶", Color::Yellow, operator));
+        let step = operator.steps.get(operator.done).map_or("ending", String::as_str);
+        let progress = format!("{step} ({} of {} steps done)", operator.done, operator.steps.len());
+        lines.push(operator_line("▶", Color::Yellow, operator, &progress));
     }
     if running > visible {
         lines.push(Line::from(format!(" … and {} more", running - visible)));
@@ -290,42 +293,38 @@ fn scheduler_lines(view: &ClusterView, height: usize) -> Vec<Line<'static>> {
 
     let dim = Style::new().fg(Color::DarkGray);
     for balancer in view.balancers.iter().filter(|balancer| !balancer.summary.is_empty()) {
-        let blocked_reason = match &balancer.blocked_reason {
+        let blocked_reason = match balancer.reasons.first() {
             Some(reason) => format!(" ({reason})"),
             None => String::new(),
         };
-        let text = format!(" ○ {}: {}{blocked_reason}", balancer.name, balancer.summary);
+        let name = balancer.name.trim_end_matches("-scheduler");
+        let text = format!(" ○ {name}: {}{blocked_reason}", balancer.summary);
         lines.push(Line::styled(text, dim));
     }
 
-    for operator in &view.finished_operators {
-        let is_done = operator.outcome.as_deref() == Some("done");
+    for finished in &view.finished_operators {
+        let is_done = finished.ending == "done";
         let (mark, colour) = if is_done { ("✓", Color::Green) } else { ("✗", Color::Red) };
-        lines.push(operator_line(mark, colour, operator));
+        lines.push(operator_line(mark, colour, &finished.operator, &finished.ending));
     }
 
     lines.truncate(height);
     lines
 }
 
-fn operator_line(mark: &'static str, colour: Color, operator: &Operator) -> Line<'static> {
-    let step_count = operator.steps.len();
-    let progress = match (&operator.outcome, operator.steps.get(operator.completed_steps)) {
-        (Some(outcome), _) => outcome.clone(),
-        (None, step) => format!(
-            "{} ({} of {step_count} steps done)",
-            step.map_or("ending", String::as_str),
-            operator.completed_steps
-        ),
-    };
-
+fn operator_line(
+    mark: &str,
+    colour: Color,
+    operator: &OperatorInfo,
+    progress: &str,
+) -> Line<'static> {
     Line::from(vec![
         Span::styled(format!(" {mark} "), Style::new().fg(colour)),
         Span::styled(
-            format!("{} of region {}", operator.name, operator.region),
+            format!("{} of region {}", operator.desc, operator.region_id),
             Style::new().add_modifier(Modifier::BOLD),
         ),
-        Span::from(format!(", because {}: {progress}", operator.reason)),
+        Span::from(format!(", because {}: {progress}", operator.why)),
     ])
 }
 
@@ -388,9 +387,9 @@ pub(super) fn status_line(scene: &Scene) -> String {
         stores.join(", ")
     );
 
-    if let Some(Operator { name, region, reason, .. }) = view.operators.first() {
+    if let Some(OperatorInfo { desc, region_id, why, .. }) = view.operators.first() {
         let count = view.operators.len();
-        text += &format!("; {count} under way: {name} of region {region}, because {reason}");
+        text += &format!("; {count} under way: {desc} of region {region_id}, because {why}");
     }
     if let Some(stats) = &scene.client_stats {
         let rate = stats.rates.last().copied().unwrap_or(0);
@@ -407,9 +406,10 @@ mod tests {
 
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
+    use skerry_scheduler::api::responses::{BalancerDiagnosis, FinishedOperatorInfo};
 
     use super::super::clients::Verification;
-    use super::super::cluster_view::{Balancer, Replica};
+    use super::super::cluster_view::Replica;
     use super::*;
 
     #[derive(goldenscript::Command)]
@@ -543,25 +543,28 @@ mod tests {
                 Command::Region { id, stores } => self.region(*id, stores),
                 Command::Regions { count, stores } => self.add_regions(*count, *stores),
                 Command::Operator { region, name, why, done, ending, steps } => {
-                    let operator = Operator {
-                        region: *region,
-                        name: name.clone(),
-                        reason: why.clone(),
+                    let operator = OperatorInfo {
+                        region_id: *region,
+                        desc: name.clone(),
+                        why: why.clone(),
                         steps: steps.clone(),
-                        completed_steps: *done,
-                        outcome: ending.clone(),
+                        done: *done,
+                        ..OperatorInfo::default()
                     };
-                    if ending.is_some() {
-                        view.finished_operators.push(operator);
-                    } else {
-                        view.operators.push(operator);
+                    match ending.clone() {
+                        Some(ending) => {
+                            let finished = FinishedOperatorInfo { operator, ending, ended_ms: 0 };
+                            view.finished_operators.push(finished);
+                        }
+                        None => view.operators.push(operator),
                     }
                 }
                 Command::Balancer { name, summary, obstacle } => {
-                    view.balancers.push(Balancer {
+                    view.balancers.push(BalancerDiagnosis {
                         name: name.clone(),
                         summary: summary.clone(),
-                        blocked_reason: obstacle.clone(),
+                        reasons: obstacle.iter().cloned().collect(),
+                        ..BalancerDiagnosis::default()
                     });
                 }
                 Command::Clients { acknowledged, longest, rates } => {
