@@ -22,4 +22,4 @@ pub(crate) mod repair_queue;
 pub(crate) mod rules;
 pub(crate) mod spread;
 
-pub use self::rules::RuleEdit;
+pub use self::rules::{ConstraintOp, LabelConstraint, Role, Rule, RuleEdit};

@@ -5,17 +5,16 @@
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use serde::{Deserialize, Serialize};
 use serde_json::json;
-use skerry_base::hex::to_hex;
 use skerry_client_core::keys::KeyCodec;
 use skerry_proto::boundary::SHORT_KEY_BYTES;
 use skerry_proto::codec::encode_bytes;
 use skerry_scheduler::api::paths;
+use skerry_scheduler::schedule::{ConstraintOp, LabelConstraint, Rule};
 use skerry_server::scheduler_client::SchedulerClient;
 
 use super::notation::Notation;
-use super::output::{CommandOutput, output_from_json, text_row};
+use super::output::{CommandOutput, format_value, output_from_json, text_row};
 use super::region_keys;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, WithJson};
@@ -86,69 +85,28 @@ pub(super) struct NewRule {
     overrides: bool,
 }
 
-/// The fields of PD's format that the list shows.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ListedRule {
-    group_id: String,
-    id: String,
-    index: i64,
-    #[serde(rename = "override")]
-    overrides: bool,
-    #[serde(with = "skerry_base::hex")]
-    start_key: Bytes,
-    #[serde(with = "skerry_base::hex")]
-    end_key: Bytes,
-    role: String,
-    count: u32,
-    label_constraints: Vec<Constraint>,
+/// Parses the value of `--label`.
+fn parse_constraint(text: &str) -> LabelConstraint {
+    let split = |values: &str| values.split(',').map(String::from).collect();
+    let (key, op, values) = if let Some((key, values)) = text.split_once("!=") {
+        (key, ConstraintOp::NotIn, split(values))
+    } else if let Some((key, values)) = text.split_once('=') {
+        (key, ConstraintOp::In, split(values))
+    } else if let Some(key) = text.strip_prefix('!') {
+        (key, ConstraintOp::NotExists, Vec::new())
+    } else {
+        (text, ConstraintOp::Exists, Vec::new())
+    };
+    LabelConstraint { key: key.to_string(), op, values }
 }
 
-/// A condition on one label of a store, in PD's format.
-#[derive(Serialize, Deserialize)]
-#[serde(tag = "op", rename_all = "camelCase")]
-enum Constraint {
-    In {
-        key: String,
-        #[serde(default)]
-        values: Vec<String>,
-    },
-    NotIn {
-        key: String,
-        #[serde(default)]
-        values: Vec<String>,
-    },
-    Exists {
-        key: String,
-    },
-    NotExists {
-        key: String,
-    },
-}
-
-impl Constraint {
-    /// Parses the value of `--label`.
-    fn parse(text: &str) -> Constraint {
-        let split = |values: &str| values.split(',').map(String::from).collect();
-        if let Some((key, values)) = text.split_once("!=") {
-            Constraint::NotIn { key: key.to_string(), values: split(values) }
-        } else if let Some((key, values)) = text.split_once('=') {
-            Constraint::In { key: key.to_string(), values: split(values) }
-        } else if let Some(key) = text.strip_prefix('!') {
-            Constraint::NotExists { key: key.to_string() }
-        } else {
-            Constraint::Exists { key: text.to_string() }
-        }
-    }
-
-    /// Formats the condition as `--label` takes it.
-    fn text(&self) -> String {
-        match self {
-            Constraint::In { key, values } => format!("{key}={}", values.join(",")),
-            Constraint::NotIn { key, values } => format!("{key}!={}", values.join(",")),
-            Constraint::Exists { key } => key.clone(),
-            Constraint::NotExists { key } => format!("!{key}"),
-        }
+/// Formats a constraint as `--label` takes it.
+fn format_constraint(LabelConstraint { key, op, values }: &LabelConstraint) -> String {
+    match op {
+        ConstraintOp::In => format!("{key}={}", values.join(",")),
+        ConstraintOp::NotIn => format!("{key}!={}", values.join(",")),
+        ConstraintOp::Exists => key.clone(),
+        ConstraintOp::NotExists => format!("!{key}"),
     }
 }
 
@@ -165,20 +123,20 @@ pub(super) async fn run(
 }
 
 async fn list(http: &HttpClient, scheduler: &SchedulerClient) -> Result<CommandOutput> {
-    let WithJson::<Vec<ListedRule>> { decoded: rules, json } = http.get(paths::RULES).await?;
+    let WithJson::<Vec<Rule>> { decoded: rules, json } = http.get(paths::RULES).await?;
     let formatter = region_keys::formatter(scheduler).await?;
 
     let heading = ["group", "id", "start", "end", "role", "count", "index", "override", "labels"];
     let mut rows = vec![text_row(&heading)];
     for rule in rules {
-        let labels: Vec<String> = rule.label_constraints.iter().map(Constraint::text).collect();
+        let labels: Vec<String> = rule.label_constraints.iter().map(format_constraint).collect();
         let [start, end] = region_keys::format_range(&formatter, &rule.start_key, &rule.end_key);
         rows.push(vec![
             rule.group_id,
             rule.id,
             start,
             end,
-            rule.role,
+            format_value(&json!(rule.role)),
             rule.count.to_string(),
             rule.index.to_string(),
             rule.overrides.to_string(),
@@ -193,21 +151,20 @@ async fn set(
     http: &HttpClient,
     scheduler: &SchedulerClient,
 ) -> Result<CommandOutput> {
-    let constraints: Vec<Constraint> =
-        rule.label.iter().map(|text| Constraint::parse(text)).collect();
     // An overriding rule must rank above the rules that it overrides, whose index is 0 by default.
     let default_index = if rule.overrides { 1 } else { 0 };
-    let mut body = json!({
-        "group_id": rule.name.group,
-        "id": rule.name.id,
-        "index": rule.index.unwrap_or(default_index),
-        "override": rule.overrides,
-        "role": rule.role,
-        "count": rule.count,
-        "label_constraints": constraints,
-        "location_labels": rule.location_labels,
-        "isolation_level": rule.isolation_level.unwrap_or_default(),
-    });
+    let mut body = Rule {
+        group_id: rule.name.group,
+        id: rule.name.id,
+        index: rule.index.unwrap_or(default_index),
+        overrides: rule.overrides,
+        role: serde_json::from_value(rule.role.into())?,
+        count: rule.count,
+        label_constraints: rule.label.iter().map(|text| parse_constraint(text)).collect(),
+        location_labels: rule.location_labels,
+        isolation_level: rule.isolation_level.unwrap_or_default(),
+        ..Rule::default()
+    };
 
     // A rule that says nothing about keys covers the whole cluster, not only the default keyspace.
     if rule.start.is_some() || rule.end.is_some() || rule.keyspace.is_some() || rule.raw {
@@ -215,15 +172,15 @@ async fn set(
             region_keys::codec_for_keyspace(scheduler, rule.keyspace.as_deref(), rule.raw).await?;
         let start = codec.to_wire(&rule.notation.parse(rule.start.unwrap_or_default()));
         let end = codec.to_wire_end(&rule.notation.parse(rule.end.unwrap_or_default()));
-        body["start_key"] = encode_bound(codec, &start)?.into();
-        body["end_key"] = encode_bound(codec, &end)?.into();
+        body.start_key = encode_bound(codec, &start)?;
+        body.end_key = encode_bound(codec, &end)?;
     }
     Ok(output_from_json(http.post(paths::RULES, &[body]).await?))
 }
 
 async fn delete(Name { id, group }: Name, http: &HttpClient) -> Result<CommandOutput> {
     // PD's API reports success for an unknown rule, which would hide a typing error.
-    let rules: Vec<ListedRule> = http.get(paths::RULES).await?;
+    let rules: Vec<Rule> = http.get(paths::RULES).await?;
     if !rules.iter().any(|rule| rule.group_id == group && rule.id == id) {
         return Err(Error(format!(
             "there is no rule {group}/{id}; `skerry ctl rule list` lists all"
@@ -235,9 +192,9 @@ async fn delete(Name { id, group }: Name, http: &HttpClient) -> Result<CommandOu
 }
 
 /// Converts one end of a range, with its keyspace prefix, to the form that PD's API takes.
-fn encode_bound(codec: KeyCodec, key: &[u8]) -> Result<String> {
+fn encode_bound(codec: KeyCodec, key: &[u8]) -> Result<Bytes> {
     if key.is_empty() {
-        return Ok(String::new());
+        return Ok(Bytes::new());
     }
 
     // With API version 1, raw keys are compared with region boundaries without being encoded. A long key sorts far from
@@ -250,5 +207,5 @@ fn encode_bound(codec: KeyCodec, key: &[u8]) -> Result<String> {
             escape(key)
         )));
     }
-    Ok(to_hex(&encoded))
+    Ok(encoded.into())
 }

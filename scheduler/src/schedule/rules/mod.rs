@@ -34,7 +34,7 @@ mod rule;
 pub use self::config::RuleEdit;
 pub(crate) use self::config::{GroupBundle, RuleConfig};
 pub(crate) use self::fit::{FitReplica, LeaderPreference, RegionFit};
-pub(crate) use self::rule::{Role, Rule};
+pub use self::rule::{ConstraintOp, LabelConstraint, Role, Rule};
 
 /// Limits the number of rules, since all are written as one row and indexed under the cluster's mutex.
 const RULES_MAX: usize = 4_096;

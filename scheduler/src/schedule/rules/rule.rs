@@ -32,7 +32,7 @@ pub enum Role {
 /// The comparison of a label constraint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-enum ConstraintOp {
+pub enum ConstraintOp {
     In,
     /// Also matches a store without the label.
     NotIn,
@@ -43,10 +43,10 @@ enum ConstraintOp {
 /// A condition on one label of a store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabelConstraint {
-    key: String,
-    op: ConstraintOp,
+    pub key: String,
+    pub op: ConstraintOp,
     #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "is_unset")]
-    values: Vec<String>,
+    pub values: Vec<String>,
 }
 
 impl LabelConstraint {
