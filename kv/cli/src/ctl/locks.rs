@@ -2,24 +2,21 @@
 //! `ctl health` warns about.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
 use skerry_client::{Client, KeyspaceId, Ts};
-use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
 use skerry_client_core::{ClientExt as _, LocksExt as _};
 use skerry_proto::codec::{keyspace_of, next_prefix};
 use skerry_proto::kvrpcpb::{LockInfo, Op};
 
-use super::connection::REGIONS_MAX;
+use super::connection::{Connection, REGIONS_MAX};
 use super::notation::Notation;
 use super::output::{CommandOutput, text_row};
 use crate::error::{Error, Result};
 use crate::output::text::{bytes_to_json, escape, escape_truncated, table};
-use crate::security::dialer;
 
 /// How long `ctl health` searches for the key of a lock.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,8 +66,7 @@ struct LockScanner {
 
 pub(super) async fn run(
     arguments: Arguments,
-    client: &Client,
-    schedulers: &[String],
+    Connection { client, scheduler, .. }: &Connection,
 ) -> Result<CommandOutput> {
     let mut scanner =
         LockScanner { client: client.clone(), start: Bytes::new(), end: Bytes::new() };
@@ -80,7 +76,6 @@ pub(super) async fn run(
         }
 
         // The keyspace may be in any state, because the locks of a disabled keyspace still matter.
-        let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
         let id = scheduler.keyspace(name).await?.id.and_then(|id| KeyspaceId::try_from(id).ok());
         let id = id.ok_or_else(|| Error(format!("there is no keyspace {name}")))?;
         scanner.client = client.in_keyspace(Some(id));
@@ -122,12 +117,11 @@ pub(super) async fn add_to_health(report: &mut CommandOutput, schedulers: &[Stri
 
 /// Returns the start timestamp and the key of a region's oldest lock that changes data.
 async fn oldest_in_region(region_id: u64, schedulers: &[String]) -> Result<Option<(u64, Vec<u8>)>> {
-    let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer()).await?);
+    let Connection { client, scheduler, .. } = Connection::open(schedulers).await?;
     let region_infos = scheduler.scan_regions(b"", REGIONS_MAX).await?;
     let mut regions = region_infos.into_iter().filter_map(|info| info.region);
     let Some(region) = regions.find(|region| region.id == region_id) else { return Ok(None) };
 
-    let client = Client::from_scheduler(scheduler, GrpcOptions::UNARY).await?;
     let start = client.txn_codec().first_key_from(&region.start_key);
     let end = client.txn_codec().first_key_from(&region.end_key);
     let scanner = LockScanner { client, start, end };

@@ -89,8 +89,7 @@ pub(super) async fn run(
         Command::Raw { scope, verb } => (scope, KeyKind::Raw, verb),
         Command::Txn { scope, command: TxnCommand::Verb(verb) } => (scope, KeyKind::Txn, verb),
         Command::Txn { command: TxnCommand::Locks(arguments), .. } => {
-            let listing = locks::run(arguments, &connection.client, schedulers);
-            return connection.explain_failure(listing).await;
+            return connection.explain_failure(locks::run(arguments, &connection)).await;
         }
         Command::Txn { scope, command: TxnCommand::Waits(arguments) } => {
             return lock_waits::run(arguments, scope.keyspace.as_deref(), &connection).await;
