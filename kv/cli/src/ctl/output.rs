@@ -1,7 +1,10 @@
 //! The output of a `ctl` command, as text and as JSON.
 
+use std::io::{ErrorKind, Write as _};
+
 use serde_json::{Value, json};
 
+use crate::error::{Error, Result};
 use crate::process::print_stdout;
 
 /// A command's output in both formats. `--json` chooses which to print.
@@ -21,6 +24,17 @@ impl CommandOutput {
         } else {
             print_stdout(&self.text);
         }
+    }
+}
+
+/// Prints keys or values, which need not be valid UTF-8. Returns `false` if the reader has had enough, as `head` does.
+/// Any other failure, such as a full disk, is an error.
+pub(super) fn print_bytes(bytes: &[u8]) -> Result<bool> {
+    let mut stdout = std::io::stdout().lock();
+    match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
+        Err(error) => Err(Error(format!("cannot print the output: {error}"))),
     }
 }
 

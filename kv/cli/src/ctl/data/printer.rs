@@ -1,14 +1,13 @@
 //! Prints pairs while they are read, so that a scan of any size needs little memory.
 
-use std::io::{self, ErrorKind, Write as _};
 use std::ops::ControlFlow;
 
 use serde_json::Value;
 use skerry_client::Pair;
 
 use crate::ctl::notation::{Notation, OutputFormat};
-use crate::ctl::output::CommandOutput;
-use crate::error::{Error, Result};
+use crate::ctl::output::{CommandOutput, print_bytes};
+use crate::error::Result;
 use crate::output::text::bytes_to_json;
 
 /// Output is written in chunks of at least this size. So a short scan that fails prints nothing.
@@ -21,14 +20,15 @@ pub(super) struct PairPrinter {
     keys_only: bool,
     count: usize,
     unwritten: Vec<u8>,
-    write_error: Option<io::Error>,
+    /// The result of the last [`print_bytes`].
+    accepts_more: Result<bool>,
 }
 
 impl PairPrinter {
     pub(super) fn new(is_json: bool, notation: Notation, keys_only: bool) -> PairPrinter {
         let format = notation.output_format();
         let unwritten = if is_json { b"[".to_vec() } else { Vec::new() };
-        PairPrinter { is_json, format, keys_only, count: 0, unwritten, write_error: None }
+        PairPrinter { is_json, format, keys_only, count: 0, unwritten, accepts_more: Ok(true) }
     }
 
     /// Returns the number of pairs so far.
@@ -51,31 +51,24 @@ impl PairPrinter {
         self.count += 1;
 
         if self.unwritten.len() >= CHUNK_BYTES {
-            self.flush();
+            self.accepts_more = print_bytes(&self.unwritten);
+            self.unwritten.clear();
         }
-        if self.write_error.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if matches!(self.accepts_more, Ok(true)) {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
     }
 
-    /// Ends the output. A full disk is an error, but a reader that has had enough, such as `head`, is not.
+    /// Ends the output. Fails if any of it could not be written.
     pub(super) fn finish(mut self) -> Result<CommandOutput> {
         if self.is_json {
             self.unwritten.extend(b"]\n");
         }
-        self.flush();
-
-        match self.write_error {
-            Some(error) if error.kind() != ErrorKind::BrokenPipe => {
-                Err(Error(format!("cannot print the keys: {error}")))
-            }
-            _ => Ok(CommandOutput::NONE),
+        if self.accepts_more? {
+            print_bytes(&self.unwritten)?;
         }
-    }
-
-    fn flush(&mut self) {
-        let mut stdout = io::stdout().lock();
-        if let Err(error) = stdout.write_all(&self.unwritten).and_then(|()| stdout.flush()) {
-            self.write_error = Some(error);
-        }
-        self.unwritten.clear();
+        Ok(CommandOutput::NONE)
     }
 }

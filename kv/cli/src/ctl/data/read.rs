@@ -1,7 +1,6 @@
 //! The verbs that read: `get`, `scan`, `count` and `ttl`.
 
 use std::collections::BTreeMap;
-use std::io::{ErrorKind, Write as _};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use super::printer::PairPrinter;
 use super::verbs::{GetArguments, ReadPoint, ScanArguments, warn_about_wildcards};
 use super::{Context, KeyKind, Tenant, single_key};
 use crate::ctl::notation::OutputFormat;
-use crate::ctl::output::CommandOutput;
+use crate::ctl::output::{CommandOutput, print_bytes};
 use crate::error::{Error, Result};
 use crate::output::text::bytes_to_json;
 
@@ -158,7 +157,7 @@ impl Context<'_> {
             keys.iter().filter_map(|key| Some((key.clone(), values.get(key)?.clone()))).collect();
         match pairs.as_slice() {
             [] => Err(self.not_found(&keys).await),
-            [(_, value)] if bytes => print_bytes(value),
+            [(_, value)] if bytes => print_bytes(value).map(|_| CommandOutput::NONE),
             [(_, value)] if keys.len() == 1 && !keys_only => {
                 self.print_value(value, notation.output_format())
             }
@@ -186,7 +185,7 @@ impl Context<'_> {
         if self.is_shell && format == OutputFormat::Exact {
             output.push(b'\n');
         }
-        print_bytes(&output)
+        print_bytes(&output).map(|_| CommandOutput::NONE)
     }
 
     pub(super) async fn scan(&self, arguments: ScanArguments) -> Result<CommandOutput> {
@@ -263,16 +262,5 @@ impl Context<'_> {
             (Some(txn), None) => Ok(Reader::OpenTxn(txn)),
             _ => Reader::open(&self.connection.client, self.kind, at).await,
         }
-    }
-}
-
-/// Writes a value directly to standard output, because it need not be valid UTF-8.
-fn print_bytes(value: &[u8]) -> Result<CommandOutput> {
-    let mut stdout = std::io::stdout().lock();
-    match stdout.write_all(value).and_then(|()| stdout.flush()) {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            Err(Error(format!("cannot print the value: {error}")))
-        }
-        _ => Ok(CommandOutput::NONE),
     }
 }

@@ -1,6 +1,6 @@
 //! The verb `watch`: prints changes until its limit is reached or standard output is closed.
 
-use std::io::{ErrorKind, IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use skerry_server::http_api::watch_messages::{
 use super::verbs::WatchArguments;
 use super::{Context, KeyKind, Tenant};
 use crate::ctl::notation::OutputFormat;
-use crate::ctl::output::CommandOutput;
+use crate::ctl::output::{CommandOutput, print_bytes};
 use crate::error::{Error, Result};
 use crate::output::text::bytes_to_json;
 
@@ -194,9 +194,8 @@ impl EventPrinter {
     }
 
     fn write(&mut self, text: &[u8]) -> Result<()> {
-        match std::io::stdout().write_all(text) {
-            Err(error) if error.kind() == ErrorKind::BrokenPipe => self.remaining = 0,
-            result => result?,
+        if !print_bytes(text)? {
+            self.remaining = 0;
         }
         Ok(())
     }
