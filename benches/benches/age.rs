@@ -212,8 +212,8 @@ fn start(arguments: &Arguments, env: &TestEnv) -> (Process, Vec<Process>) {
     let replicas = arguments.stores.min(3);
     let blobs = if arguments.blob_files { "[rocksdb]\nenable-blob-files = true\n" } else { "" };
     let config = env.write_file("age.toml", &format!(
-        "[storage]\nmemory-usage-limit = '{memory}MiB'\ndisk-reserve-size = '0B'\n[gc]\npoll-interval-ms = 1000\n\
-         [scheduler]\ngc-life-time-ms = {life}\ngc-interval-ms = {life}\nreplicas-max = {replicas}\n{blobs}"
+        "[storage]\nmemory-usage-limit = '{memory}MiB'\ndisk-reserve-size = '0B'\n[gc]\npoll-interval = '1s'\n\
+         [scheduler]\ngc-life-time = '{life}ms'\ngc-interval = '{life}ms'\nreplicas-max = {replicas}\n{blobs}"
     ));
     let program = arguments.program.clone().unwrap_or_else(process::binary);
     let start =

@@ -73,8 +73,6 @@ skerry_base::section! {
         stable cert_allowed_cn: Vec<String> = Vec::new(),
         /// The alternative names that are allowed. See `cert-allowed-cn`.
         stable cert_allowed_san: Vec<String> = Vec::new(),
-        /// How often the four files, and the names in this section, are read. Changes are used without a restart.
-        advanced reload_interval_ms as "reload-interval": u32 = 1_000,
         /// Lets a new data directory be served beyond loopback without requiring TLS. Flag: `--insecure`.
         stable insecure: bool = false,
         /// Connections that the process accepts on all ports but etcd's, at most half of its limit of open files.
@@ -89,6 +87,11 @@ skerry_base::section! {
         advanced handshake_timeout_ms as "handshake-timeout": u32 = 10_000,
         /// How long a peer may leave its responses unread before its connection is closed.
         stable write_timeout_ms as "write-timeout": u32 = 60_000,
+    }
+    without keys {
+        /// How often the four files, and the names in this section, are read. Short, so that a revocation takes effect
+        /// at once. Only tests change it.
+        reload_interval_ms: u32 = 1_000,
     }
 }
 
@@ -167,7 +170,6 @@ impl SecurityConfig {
         }
 
         let numbers = [
-            ("reload-interval", self.reload_interval_ms),
             ("connections-max", self.connections_max),
             ("connections-per-address-max", self.connections_per_address_max),
             ("etcd-connections-max", self.etcd_connections_max),

@@ -57,8 +57,6 @@ type HandlerResult = Result<Response<Body>, Infallible>;
 pub struct HttpServer {
     /// The requests that an HTTP/2 connection may have open.
     pub streams_max: u32,
-    /// How error messages refer to `streams_max`.
-    pub streams_limit_name: &'static str,
     /// The buffer of an HTTP/1 connection, and so the longest head of a request. With `None`, only HTTP/2 is served.
     pub http1_buffer_bytes: Option<usize>,
     /// The limit for the sum of all large HTTP/2 windows. Further connections get the usual window.
@@ -75,7 +73,6 @@ impl Default for HttpServer {
     fn default() -> HttpServer {
         HttpServer {
             streams_max: 128,
-            streams_limit_name: "the limit of this port",
             // This is hyper's default.
             http1_buffer_bytes: Some(408 << 10),
             large_windows_bytes_max: 0,
@@ -157,8 +154,8 @@ impl HttpServer {
     /// Counts the refusal of a request beyond `streams_max`, and returns its response.
     fn too_many_streams(&self, request: &Request<Body>, peer: Option<&Peer>) -> Response<Body> {
         let message = format!(
-            "this connection has {} open requests, which is {}; end some, or use another connection",
-            self.streams_max, self.streams_limit_name
+            "this connection has {} open requests, which is the limit; end some, or use another connection",
+            self.streams_max
         );
         if let Some(peer) = peer {
             peer.0.counters.record_refusal(RefusalReason::Streams, peer.0.address, &message);

@@ -22,7 +22,7 @@ antiAffinity: soft
 backup: {url: 's3://bucket/path', credentialsSecret: s3, keySecret: key}
 monitoring: {serviceMonitor: true, labels: {release: prometheus}}
 config:
-  scheduler: {store-down-ms: 1800000}
+  scheduler: {max-store-down-time: 30m}
   server: {labels: {disk: nvme}}
   storage: {heal-corruption: false, disk-reserve-size: 2GiB}
 listenHost: '[::]'

@@ -170,7 +170,7 @@ impl TestEnv {
         let ports = Addresses { scheduler: port(free_port()), store, status };
         let still = self.write_file(
             "still.toml",
-            "[scheduler]\nleader-schedule-limit = 0\n[storage]\nlock-wait-ms = 60000\n",
+            "[scheduler]\nleader-schedule-limit = 0\n[storage]\nlock-wait-timeout = '1m'\n",
         );
         Launcher::new("playground")
             .flag("--config", still)

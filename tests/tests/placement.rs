@@ -90,9 +90,9 @@ impl Size {
         let disconnected = self.down_ms / 2;
         let down = self.down_ms;
         format!(
-            "[server]\nstore-heartbeat-interval-ms = 300\nregion-heartbeat-interval-ms = 2000\n\
-             [scheduler]\nstore-disconnected-ms = {disconnected}\nstore-down-ms = {down}\n\
-             high-space-percent = 100\nlow-space-percent = 100\n"
+            "[server]\nstore-heartbeat-interval = '300ms'\n\
+             [scheduler]\nstore-disconnect-timeout = '{disconnected}ms'\nmax-store-down-time = '{down}ms'\n\
+             high-space-ratio = 1\nlow-space-ratio = 1\n"
         )
     }
 }

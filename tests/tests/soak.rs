@@ -94,8 +94,8 @@ async fn storm(cluster: &Cluster, time: Duration, draw: &mut u64, faults: &mut F
 /// Regions as small as in the tests of that crate. Old locks are resolved by the stores after some seconds: this client
 /// cannot get past a secondary lock whose primary was never written (tikv/client-rust#543), or an expired lock of an
 /// async commit (tikv/client-rust#528), and a killed store leaves such locks.
-const CONFIGURATION: &str = "[raftstore]\nregion-keys-max = 10\nsplit-keys = 7\nsplit-check-size = \"1B\"\n\
-                             [scheduler]\ngc-life-time-ms = 10000\ngc-interval-ms = 5000\n";
+const CONFIGURATION: &str = "[raftstore]\nregion-keys-max = 10\n\
+                             [scheduler]\ngc-life-time = '10s'\ngc-interval = '5s'\n";
 
 fn count(scheduler: SocketAddr) -> u64 {
     let (_, body) = client::http(scheduler, "GET", "/pd/api/v1/regions");

@@ -56,20 +56,6 @@ impl SectionValidator {
         }
     }
 
-    /// Like `at_least`, where the maximum depends on another setting.
-    pub fn at_most<T: PartialOrd + Display>(
-        &mut self,
-        name: &str,
-        value: T,
-        allowed: RangeInclusive<T>,
-        reason: &str,
-    ) {
-        if !allowed.is_empty() && !allowed.contains(&value) {
-            let maximum = format!("{} ({reason})", allowed.end());
-            self.report_out_of_range(name, &value, allowed.start(), &maximum);
-        }
-    }
-
     fn report_out_of_range(
         &mut self,
         name: &str,

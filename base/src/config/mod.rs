@@ -1,9 +1,10 @@
-//! The building blocks of the configuration: section declarations, sizes, durations, range checks and spelling
-//! suggestions.
+//! The building blocks of the configuration: section declarations, sizes, durations, range checks, removed
+//! settings and spelling suggestions.
 
 mod byte_size;
 mod check;
 mod duration;
+mod removed;
 mod section;
 pub mod spelling;
 
@@ -12,4 +13,5 @@ pub use check::SectionValidator;
 pub use duration::{
     DEFAULT_TICK_MS, DurationField, ParseDurationError, ReadableDuration, TimeUnit,
 };
+pub use removed::RemovedSetting;
 pub use section::{Section, Setting, Stability};

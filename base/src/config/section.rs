@@ -1,4 +1,4 @@
-//! Declares a section of the configuration file, so that each setting has one name, one default and one text.
+//! Declares a section of the configuration file, so that a setting's key, default and description are written once.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -10,9 +10,9 @@ use super::{DEFAULT_TICK_MS, DurationField, TimeUnit};
 ///
 /// Each setting is `stable` or `advanced` (see [`Stability`]).
 ///
-/// A duration is an integer field whose name has its unit: `_ms`, `_seconds` or `_ticks`. `as` gives the name under
-/// which users write it as text, such as `"10s"`. Serde knows only the field, which is what processes store and send to
-/// each other; the text is converted where users enter and read it.
+/// A duration is an integer field whose name has its unit: `_ms`, `_seconds` or `_ticks`. `as` gives the setting's
+/// name. Users write its value as text, such as `"10s"`, which is converted where they enter and read it. Processes
+/// store and exchange the field, so **renaming a field changes a wire format** (see [`Setting::wire_name`]).
 ///
 /// ```text
 /// section! {
@@ -46,8 +46,8 @@ macro_rules! section {
         })?
     ) => {
         $(#[doc = $about])+
-        #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-        #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
+        #[derive(Clone, Debug, PartialEq, serde::Serialize)]
+        #[serde(rename_all = "kebab-case")]
         pub struct $config {
             $($(#[doc = $text])+ pub $field: $type,)+
             $($($(#[$comment])+ #[serde(skip)] pub $skipped: $skipped_type,)+)?
@@ -62,6 +62,19 @@ macro_rules! section {
         impl $config {
             /// The TOML table.
             pub const SECTION: &'static str = $name;
+
+            /// Sets the field of `setting`, which must be one of this section. A duration takes its integer.
+            pub fn set<'de, D: serde::Deserializer<'de>>(
+                &mut self,
+                setting: &$crate::config::Setting,
+                value: D,
+            ) -> ::std::result::Result<(), D::Error> {
+                match setting.wire_name.replace('-', "_").as_str() {
+                    $(stringify!($field) => self.$field = serde::Deserialize::deserialize(value)?,)+
+                    field => unreachable!("{field} is not a field of [{}]", $name),
+                }
+                Ok(())
+            }
 
             /// Returns this section of the configuration reference.
             pub fn reference() -> $crate::config::Section {
@@ -110,8 +123,8 @@ pub struct Setting {
     pub section: &'static str,
     /// The key in that table.
     pub name: String,
-    /// The name that serde uses. It differs from `name` only for a duration, where it includes the unit and takes an
-    /// integer. Release 0.1.0 has only this name, so it is accepted wherever `name` is.
+    /// The name under which processes store and exchange the value, which is that of its field. It differs from `name`
+    /// only for a duration, whose value is then an integer. Users cannot set a value by this name.
     pub wire_name: String,
     /// How to convert the value, if this is a duration.
     pub duration: Option<DurationField>,
@@ -168,11 +181,6 @@ impl Setting {
             default: format!("\"{}\"", unit.duration(default.into())),
             ..self
         }
-    }
-
-    /// Whether `name` is the setting's name or its wire name.
-    pub fn is_named(&self, name: &str) -> bool {
-        self.name == name || self.wire_name == name
     }
 
     /// Returns the name with its section.

@@ -9,12 +9,7 @@ const BYTES_PER_EXTRA_EDIT: usize = 3;
 pub fn nearest<'a>(word: &str, words: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let distances = words.into_iter().map(|candidate| (edits(word, candidate), candidate));
     let (distance, candidate) = distances.min_by_key(|(distance, _)| *distance)?;
-    (distance <= edit_distance_max(word)).then_some(candidate)
-}
-
-/// Returns the largest edit distance from `word` that still counts as a typo.
-pub fn edit_distance_max(word: &str) -> usize {
-    1 + word.len() / BYTES_PER_EXTRA_EDIT
+    (distance <= 1 + word.len() / BYTES_PER_EXTRA_EDIT).then_some(candidate)
 }
 
 #[cfg(test)]

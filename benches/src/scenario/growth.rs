@@ -34,9 +34,9 @@ const PAGE: usize = 100;
 const LARGE_VALUE_MIB: u64 = 4;
 /// The pause after each of those values, in which a split check can run.
 const OVERWRITE_PAUSE: Duration = Duration::from_millis(100);
-/// Settings under which no region is ever checked for a split.
+/// Settings under which a region is checked for a split only after 2 GiB of writes.
 const NO_SPLIT_CHECKS: &str =
-    "[raftstore]\nsplit-check-size = '32GiB'\nsplit-size = '32GiB'\nregion-size-max = '64GiB'\n";
+    "[raftstore]\nregion-keys-max = 1000000000\nsplit-size = '32GiB'\nregion-size-max = '64GiB'\n";
 
 /// Returns four sizes up to `last`, each `factor` times the one before.
 fn steps(last: u64, factor: u64) -> impl Iterator<Item = u64> {

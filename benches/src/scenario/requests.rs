@@ -37,8 +37,7 @@ const RETURN_TIME_PER_REGION: Duration = Duration::from_millis(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The thread counts that a store chooses on a machine with 64 cores.
-const POOLS_OF_64_CORES: &str =
-    "[raftstore]\nworkers = 16\napply-workers = 16\n[server]\nworker-threads = 32\n";
+const POOLS_OF_64_CORES: &str = "[raftstore]\nworkers = 16\n[server]\nworker-threads = 32\n";
 
 /// The servers' CPU time in one phase.
 struct CpuTimes {

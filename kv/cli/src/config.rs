@@ -13,7 +13,7 @@ use slog::{Discard, Logger, o};
 
 use crate::cert::bare_host;
 use crate::error::{Error, Result};
-use crate::flags::{SecurityFlags, locate_data};
+use crate::flags::{SecurityFlags, locate_data, print_warnings};
 use crate::process::print_stdout;
 
 #[derive(Debug, Subcommand)]
@@ -64,6 +64,7 @@ pub(super) fn run(command: Command) -> Result<()> {
 fn check(file: &Path, flags: &SecurityFlags) -> Result<Vec<String>> {
     let problems_with_lines = load::check(file)?;
     let Ok(mut loaded) = load::read(Some(file)) else { return Ok(problems_with_lines) };
+    print_warnings(&loaded);
 
     // Flags can supply paths that the file lacks. If they change nothing, prefer the messages with line numbers.
     let problems_without_flags = loaded.config.problems();

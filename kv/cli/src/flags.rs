@@ -40,12 +40,21 @@ impl CommonFlags {
     /// Loads the configuration, and records which keys were set explicitly.
     pub(crate) fn load(&self) -> Result<LoadedConfig> {
         let mut loaded = load::read(self.config.as_deref())?;
+        print_warnings(&loaded);
+
         if let Some(level) = self.log_level {
             loaded.config.log.level = level.into();
             loaded.explicit_keys.insert("log.level".to_string());
         }
         self.security.apply(&mut loaded.config.security)?;
         Ok(loaded)
+    }
+}
+
+/// Prints the warnings about a configuration file. They cannot be logged, because the logger is set up from that file.
+pub(crate) fn print_warnings(loaded: &LoadedConfig) {
+    for warning in &loaded.warnings {
+        eprintln!("skerry: warning: {warning}");
     }
 }
 

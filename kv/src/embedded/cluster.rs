@@ -12,7 +12,6 @@
 //!
 //! Unlike a standalone cluster, an embedded database cannot remove servers.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -105,7 +104,7 @@ fn sized_config(settings: &Settings) -> Config {
 
     let share = budget / u64::from(settings.servers);
     config.storage.memory_usage_limit = ByteSize(share);
-    let mut loaded = LoadedConfig { config, explicit_keys: BTreeSet::new() };
+    let mut loaded = LoadedConfig { config, ..LoadedConfig::default() };
     loaded.size_for_machine(share, time::cores() / usize::from(settings.servers));
     loaded.config
 }

@@ -111,8 +111,6 @@ pub(super) enum SettingsError {
     GcLifeTimeTooLong(ReadableDuration),
     #[error("gcLifeTime: {0}")]
     GcLifeTimeMalformed(ParseDurationError),
-    #[error("gcLifeTime and gcLifeTimeMs are the same setting; set only one of the two")]
-    GcLifeTimeTwice,
 }
 
 /// The YAML schema.
@@ -128,8 +126,6 @@ struct SettingsFile {
     memory_budget: Option<ByteSize>,
     debug: Option<bool>,
     gc_life_time: Option<String>,
-    /// How release 0.1.0 spells `gc_life_time`.
-    gc_life_time_ms: Option<u64>,
     trust_clock: Option<bool>,
 }
 
@@ -202,13 +198,8 @@ impl Settings {
     fn parse(text: &str) -> Result<Settings, SettingsError> {
         let file: SettingsFile = serde_saphyr::from_str(text)
             .map_err(|error| SettingsError::Yaml(one_line(&error.without_snippet().to_string())))?;
-        let gc_life_time = match (&file.gc_life_time, file.gc_life_time_ms) {
-            (Some(_), Some(_)) => return Err(SettingsError::GcLifeTimeTwice),
-            (Some(text), None) => {
-                Some(text.parse::<ReadableDuration>().map_err(SettingsError::GcLifeTimeMalformed)?)
-            }
-            (None, millis) => millis.map(ReadableDuration::from_millis),
-        };
+        let gc_life_time = file.gc_life_time.map(|text| text.parse::<ReadableDuration>());
+        let gc_life_time = gc_life_time.transpose().map_err(SettingsError::GcLifeTimeMalformed)?;
 
         let defaults = Settings::default();
         let settings = Settings {
@@ -294,7 +285,7 @@ mod tests {
     #[test]
     fn the_mode_decides_whose_values_count() {
         let text = "mode: config\nserversNum: 3\naddress: 10.0.0.1\nport: 4000\npersistPath: /d\ndebug: true\n\
-            gcLifeTimeMs: 5000\ntrustClock: true\n";
+            gcLifeTime: 5s\ntrustClock: true\n";
         let expected = Settings {
             insecure: false,
             servers: 3,
@@ -306,9 +297,7 @@ mod tests {
             gc_life_time: Duration::from_secs(5),
             trust_clock: true,
         };
-        assert_eq!(Settings::parse(text), Ok(expected.clone()));
-        let with_unit = text.replace("gcLifeTimeMs: 5000", "gcLifeTime: 5s");
-        assert_eq!(Settings::parse(&with_unit), Ok(expected));
+        assert_eq!(Settings::parse(text), Ok(expected));
         let text = text.replace("mode: config", "mode: default");
         assert_eq!(Settings::parse(&text), Ok(Settings::default()));
         let short = Settings::parse("mode: config\npersistPath: here\n");
@@ -330,10 +319,9 @@ mod tests {
             ("mode: config\naddress: \"\"\n", "address"),
             ("mode: config\npersistPath: \"\"\n", "persistPath"),
             ("mode: default\nserversNum: 4\n", "1, 3 or 5"),
-            ("mode: config\ngcLifeTimeMs: 31536000001\n", "a year"),
+            ("mode: config\ngcLifeTime: 366d\n", "a year"),
             ("mode: config\ngcLifeTime: 600\n", "600 has no unit"),
-            ("mode: config\ngcLifeTime: 1s\ngcLifeTimeMs: 1000\n", "only one"),
-            ("mode: config\ngcLifeTimeMs: -1\n", "line 2"),
+            ("mode: config\ngcLifeTimeMs: 1000\n", "line 2"),
         ];
         for (text, word) in cases {
             let reason = Settings::parse(text).expect_err(text).to_string();

@@ -17,7 +17,7 @@ mod tests;
 
 pub use raft_engine::RaftEngineConfig;
 pub use raftstore::{RaftConfig, RawBoundaries};
-pub use rocks::{Compression, LEVELS, RocksConfig};
+pub use rocks::{Compression, RocksConfig};
 
 /// Joins any problems into one error.
 fn problems_to_result(problems: &[String]) -> Result<()> {

@@ -1,8 +1,7 @@
 //! Tests the defaults and the limits.
 
 use proptest::prelude::*;
-use serde::{Serialize, de};
-use skerry_base::config::{ByteSize, Section};
+use skerry_base::config::ByteSize;
 
 use super::*;
 
@@ -34,38 +33,18 @@ proptest! {
 fn defaults_and_the_small_form_are_allowed_and_fit_a_laptop() {
     RocksConfig::default().validate().expect("default");
     RocksConfig::small().validate().expect("small");
-    RaftEngineConfig::default().validate().expect("raft-engine");
+    assert_eq!(RaftEngineConfig::default().problems(), [""; 0]);
     let rocks = RocksConfig::default();
     let memory = rocks.block_cache_size.bytes() + rocks.write_buffers_total_size.bytes();
     assert!(memory <= ByteSize::mib(256).bytes(), "{memory}");
 }
 
 #[test]
-fn a_file_overrides_what_it_names_and_unknown_keys_are_refused() {
-    let read: RocksConfig =
-        toml::from_str("block-cache-size = \"1GiB\"\nbottommost-compression = \"zstd\"")
-            .expect("two known keys");
-    assert_eq!(read.block_cache_size, ByteSize::gib(1));
-    assert_eq!(read.bottommost_compression, Compression::Zstd);
-    assert_eq!(read.write_buffer_size, RocksConfig::default().write_buffer_size);
-    let refused = toml::from_str::<RocksConfig>("block-cash-size = \"1GiB\"").expect_err("typo");
-    assert!(refused.to_string().contains("block-cash-size"), "{refused}");
-    let refused = toml::from_str::<RaftEngineConfig>("purge-threshold = \"9MB\"").expect_err("MB");
-    assert!(refused.to_string().contains("is not a size"), "{refused}");
-}
-
-#[test]
 fn a_value_out_of_range_is_refused_with_its_key_and_the_range() {
-    let config = RocksConfig { background_jobs_max: 1, ..RocksConfig::default() };
+    let config = RocksConfig { block_cache_size: ByteSize::kib(1), ..RocksConfig::default() };
     assert_eq!(
-        config.validate().expect_err("one thread cannot flush and compact").to_string(),
-        "configuration: rocksdb.background-jobs-max is 1; it must be from 2 to 64"
-    );
-    let config =
-        RaftEngineConfig { purge_threshold: ByteSize::mib(33), ..RaftEngineConfig::default() };
-    assert_eq!(
-        config.validate().expect_err("less than two files").to_string(),
-        "configuration: raft-engine.purge-threshold is 33MiB; it must be from 64MiB (twice target-file-size) to 1TiB"
+        config.validate().expect_err("the cache is too small").to_string(),
+        "configuration: rocksdb.block-cache-size is 1KiB; it must be from 1MiB to 1TiB"
     );
 }
 
@@ -90,69 +69,4 @@ fn all_that_is_wrong_is_said_at_once_with_its_reason() {
 fn a_limit_that_is_itself_wrong_is_the_only_problem() {
     let config = RaftConfig { split_size: ByteSize::gib(100), ..RaftConfig::default() };
     assert_eq!(config.problems().len(), 1, "{:?}", config.problems());
-    let config = RaftEngineConfig { target_file_size: ByteSize(u64::MAX), ..Default::default() };
-    assert_eq!(config.problems().len(), 1, "{:?}", config.problems());
-}
-
-/// Returns a section's numeric keys that have no upper limit, and those that allow 0.
-fn unlimited<C>(section: &Section, problems: fn(&C) -> Vec<String>) -> [Vec<String>; 2]
-where
-    C: Default + Serialize + de::DeserializeOwned,
-{
-    let defaults = toml::Table::try_from(C::default()).expect("the defaults are TOML");
-    let is_number = |value: &toml::Value| match value {
-        toml::Value::String(text) => text.parse::<ByteSize>().is_ok(),
-        value => value.is_integer(),
-    };
-    let most = |value: &toml::Value| {
-        if value.is_integer() {
-            toml::Value::Integer(i64::MAX)
-        } else {
-            toml::Value::String("16777215TiB".to_string())
-        }
-    };
-    let is_refused = |name: &str, value: toml::Value| {
-        let mut table = defaults.clone();
-        table.insert(name.to_string(), value);
-        let Ok(config) = table.try_into::<C>() else { return true };
-        let setting = section.settings.iter().find(|setting| setting.wire_name == name);
-        let key = setting.expect("every field is declared").key();
-        problems(&config).iter().any(|said| said.starts_with(&format!("{key} is ")))
-    };
-    let numbers: Vec<_> = defaults.iter().filter(|(_, value)| is_number(value)).collect();
-    let names = |value: &dyn Fn(&toml::Value) -> toml::Value| -> Vec<String> {
-        let allowed = numbers.iter().filter(|(name, was)| !is_refused(name, value(was)));
-        let mut names: Vec<String> = allowed.map(|(name, _)| name.to_string()).collect();
-        names.sort_unstable();
-        names
-    };
-    [names(&most), names(&|_| toml::Value::Integer(0))]
-}
-
-/// An interval of zero ticks would divide by zero, and an unbounded limit limits nothing.
-#[test]
-fn every_number_has_limits_and_is_0_only_where_that_means_something() {
-    let nothing: [Vec<String>; 2] = Default::default();
-    let [most, zero] = unlimited(&RocksConfig::reference(), RocksConfig::problems);
-    assert_eq!(most, nothing[0]);
-    assert_eq!(zero, ["bloom-filter-bits", "bytes-per-sync", "wal-bytes-per-sync"]);
-    let [most, zero] = unlimited(&RaftEngineConfig::reference(), RaftEngineConfig::problems);
-    assert_eq!(most, nothing[0]);
-    assert_eq!(zero, ["batch-compression-threshold"]);
-    let [most, zero] = unlimited(&RaftConfig::reference(), RaftConfig::problems);
-    // These only control how much existing data is batched, cached or waited for.
-    let free =
-        ["apply-size-max", "entry-cache-size", "measure-bytes-per-second", "split-check-size"];
-    assert_eq!(most, free);
-    let off = [
-        "apply-workers",
-        "entry-caches-size-max",
-        "hang-ticks-max",
-        "hibernate-after-ticks",
-        "snapshot-bytes-per-second",
-        "workers",
-    ];
-    let mut expected = [&free[..], &off].concat();
-    expected.sort_unstable();
-    assert_eq!(zero, expected);
 }

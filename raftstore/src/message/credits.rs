@@ -14,6 +14,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use skerry_base::config::ByteSize;
+
 use crate::config::RaftConfig;
 
 /// A fixed cost per task, which bounds the number of tasks too.
@@ -22,7 +24,7 @@ const TASK_BYTES: usize = 256;
 const ENTRY_BYTES: usize = 64;
 
 /// One raft worker's limits and their current usage.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Credits {
     log: Arc<Account>,
     apply: Arc<Account>,
@@ -40,14 +42,18 @@ pub(crate) struct StageProgress {
 #[derive(Debug, Default)]
 struct Account {
     bytes: AtomicUsize,
-    bytes_max: AtomicUsize,
+    bytes_max: usize,
     /// How many credits have been released.
     released: AtomicU64,
 }
 
 impl Account {
+    fn new(size_max: ByteSize) -> Arc<Account> {
+        Arc::new(Account { bytes_max: size_max.as_usize(), ..Account::default() })
+    }
+
     fn has_capacity(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) < self.bytes_max.load(Ordering::Relaxed)
+        self.bytes.load(Ordering::Relaxed) < self.bytes_max
     }
 }
 
@@ -60,15 +66,11 @@ pub struct Credit {
 
 impl Credits {
     pub fn new(config: &RaftConfig) -> Credits {
-        let credits = Credits::default();
-        credits.set_limits(config);
-        credits
-    }
-
-    pub(crate) fn set_limits(&self, config: &RaftConfig) {
-        self.log.bytes_max.store(config.log_waiting_size_max.as_usize(), Ordering::Relaxed);
-        self.apply.bytes_max.store(config.apply_waiting_size_max.as_usize(), Ordering::Relaxed);
-        self.catch_up.bytes_max.store(config.catch_up_size_max.as_usize(), Ordering::Relaxed);
+        Credits {
+            log: Account::new(config.log_waiting_size_max),
+            apply: Account::new(config.apply_waiting_size_max),
+            catch_up: Account::new(config.catch_up_size_max),
+        }
     }
 
     /// Whether a Ready with entries may be taken from raft. That Ready may overshoot the limits.
@@ -131,7 +133,6 @@ impl Drop for Credit {
 #[cfg(test)]
 mod tests {
     use raft::eraftpb::Entry;
-    use skerry_base::config::ByteSize;
 
     use super::*;
 

@@ -10,7 +10,7 @@
 //! Checked by `in_the_place_of_a_replica_that_was_removed_only_a_newer_one_begins` and
 //! `nothing_is_left_of_a_replica_that_goes_whenever_its_store_loses_power`.
 //!
-//! A replica may also have missed its own removal. If it has had no leader for `stale-peer-timeout`, it asks its peers
+//! A replica may also have missed its own removal. If it has had no leader for `stale_peer_ticks`, it asks its peers
 //! whether it is still a member. Eventually it asks the scheduler, because all the stores it knows may be gone.
 
 use std::sync::Arc;
@@ -232,7 +232,7 @@ impl Peer {
         self.is_leader() || self.is_recently_active(leader)
     }
 
-    /// Asks whether this replica is still a member, if it has had no leader for `stale-peer-timeout`.
+    /// Asks whether this replica is still a member, if it has had no leader for `stale_peer_ticks`.
     pub(super) fn tick_stale_peer_check(&mut self, effects: &mut Effects) {
         let has_leader = self.has_recent_leader();
         let leaderless_ticks = self.contacts.tick_leaderless(has_leader);

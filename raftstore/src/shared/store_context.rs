@@ -35,7 +35,7 @@ pub struct StoreContext {
     pub incarnation: u64,
     /// The only source of randomness.
     pub seed: u64,
-    /// Only raft workers, their replicas and the background worker see changes of [`RaftConfig::ONLINE`].
+    /// Only raft workers, their replicas and the background worker see changes of online settings.
     pub config: Arc<RaftConfig>,
     /// Data and states of regions.
     pub engine: Arc<dyn Engine>,

@@ -119,7 +119,7 @@ pub enum Busy {
 #[derive(Debug)]
 pub struct SnapManager {
     directory: PathBuf,
-    limits: Mutex<ActivityLimits>,
+    limits: ActivityLimits,
     /// No I/O or callback runs under this lock.
     registry: Mutex<Registry>,
 }
@@ -145,14 +145,9 @@ impl SnapManager {
             .map_err(|error| crate::Error::directory(directory, error))?;
         Ok(Arc::new(SnapManager {
             directory: directory.to_path_buf(),
-            limits: Mutex::new(limits),
+            limits,
             registry: Mutex::default(),
         }))
-    }
-
-    /// Changes the limits. Activities in progress continue, even if they exceed the new limits.
-    pub(crate) fn set_limits(&self, limits: ActivityLimits) {
-        *self.limits.lock() = limits;
     }
 
     pub fn directory(&self) -> &Path {
@@ -173,7 +168,7 @@ impl SnapManager {
         registry.check_conflicts(id, activity)?;
 
         let count = registry.count_against_limit(activity);
-        if count >= self.limits.lock().for_activity(activity) {
+        if count >= self.limits.for_activity(activity) {
             return Err(Busy::Limit(count, activity));
         }
 

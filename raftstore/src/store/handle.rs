@@ -191,12 +191,11 @@ impl StoreHandle {
         }
     }
 
-    /// Applies the settings of `new_config` that are listed in [`RaftConfig::ONLINE`]. `new_config` must be valid.
+    /// Applies the settings of `new_config` that can change while a store runs. `new_config` must be valid.
     pub fn reconfigure(&self, new_config: &RaftConfig) {
         let Router { store_context, workers, background, .. } = &*self.router;
         let config = Arc::new(store_context.config.with_online(new_config));
 
-        store_context.snapshots.set_limits(super::snapshot_limits(&config));
         store_context.snapshot_rates.set_rate(config.snapshot_bytes_per_second.bytes());
         *self.router.raw_boundaries.lock() = config.raw_boundaries;
 

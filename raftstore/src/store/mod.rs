@@ -8,7 +8,7 @@
 //! | --- | --- | --- |
 //! | raft worker | `workers` | commands, messages, ticks, results |
 //! | log writer | 1 | log tasks |
-//! | apply worker | `apply-workers` | committed entries |
+//! | apply worker | `workers` | committed entries |
 //! | store worker | 1 | messages for unknown regions |
 //! | background | 1 | slow work |
 //! | snapshot builder | 1 | snapshots to build |

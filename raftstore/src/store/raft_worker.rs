@@ -210,7 +210,6 @@ impl RaftWorker {
     }
 
     fn reconfigure(&mut self, config: Arc<RaftConfig>, effects: &mut Effects) {
-        self.store_context.credits.set_limits(&config);
         for peer in self.peers.values_mut() {
             peer.reconfigure(config.clone(), effects);
         }

@@ -92,7 +92,6 @@ fn operator_reason(name: &str) -> &'static str {
         "lead-by-rule" => "a placement rule wants another leader",
         "remove-by-rule" => "no placement rule needs the replica",
         "split-by-rule" => "its keys have different placement rules",
-        "split-by-size" => "the region exceeds the size limit",
         "merge-region" => "the region is small, and so is its neighbour",
         "remove-corrupted-replica" => "its store has found it corrupted",
         "split-at-keys" => "a split was requested there",

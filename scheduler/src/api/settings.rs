@@ -1,16 +1,14 @@
 //! `/config`: the placement settings, named and grouped as in PD.
 //!
 //! * The group `replication` has `max-replicas`, `location-labels` and `isolation-level`; `schedule` has the rest.
-//! * As in PD, labels are written `zone,host` and durations `10m0s`. A list and `max-store-down-time-ms` also work.
+//! * As in PD, labels are written `zone,host` and durations `10m0s`. A list of labels also works.
 //! * A request lists only the settings to change, and is applied atomically. A name may be prefixed with its group:
-//!   `schedule.leader-schedule-limit`. The configuration file's names are accepted too ([`crate::config::names`]).
+//!   `schedule.leader-schedule-limit`. [`crate::config::names`] has the names.
 //! * A change overrides the configuration file, even after a restart; null resets a setting to the file's value. `file`
 //!   shows the file's values of overridden settings.
 //! * `?ttlSecond=300` makes a change temporary (see [`crate::config::effective`]); 0 ends it. Such changes appear only
 //!   under `temporary`, so that a tool that reads a group and writes it back does not make them durable.
 //! * `/config/stores` is a Skerry extension: the [overrides](crate::cluster::overrides) of the stores' settings.
-
-use std::time::Duration;
 
 use axum::Router;
 use axum::body::Bytes;
@@ -29,20 +27,14 @@ use super::text::format_exact_duration;
 use crate::cluster::overrides::{OverridesChange, OverridesStatus};
 use crate::cluster::{Cluster, Decision};
 use crate::config::SchedulerConfig;
-use crate::config::names::{self, OnlineDuration, SettingAlias};
+use crate::config::names::{self, MAX_REPLICAS};
 use crate::config::settings::ScheduleSettings;
-
-/// The number of replicas that a region should have. It is stored in the cluster's metadata, not among the settings.
-const REPLICAS_SETTING: &str = "max-replicas";
 
 /// A switch that is always on. PD writes it as a string, and its tools check it before they set a rule.
 const RULES_SETTING: &str = "enable-placement-rules";
 
 /// The other settings of the group `replication`.
 const REPLICATION_SETTINGS: [&str; 2] = ["location-labels", "isolation-level"];
-
-/// PD's names of the settings whose value is a duration with a unit. In [`ScheduleSettings`] they end in `-ms`.
-const DURATION_SETTINGS: [&str; 2] = ["max-store-down-time", "split-merge-interval"];
 
 /// The group names that may precede the name of a setting in a request.
 const GROUP_PREFIXES: [&str; 4] = ["schedule.", "replication.", "scheduler.", "pd-server."];
@@ -76,14 +68,14 @@ struct SettingGroups {
 /// Converts the settings to PD's groups, names and formats.
 fn groups(settings: &ScheduleSettings, replicas: u32) -> SettingGroups {
     let mut schedule = settings.to_map();
-    for name in DURATION_SETTINGS {
-        let duration_ms = schedule.remove(&format!("{name}-ms")).and_then(|value| value.as_u64());
-        let duration = Duration::from_millis(duration_ms.unwrap_or_default());
-        schedule.insert(name.to_string(), format_exact_duration(duration).into());
+    for (name, stored_name, field) in names::online_durations() {
+        let count = schedule.remove(stored_name).and_then(|value| value.as_u64());
+        let duration = field.unit.duration(count.unwrap_or_default());
+        schedule.insert(name.to_string(), format_exact_duration(duration.into()).into());
     }
 
     let mut replication = Map::new();
-    replication.insert(REPLICAS_SETTING.to_string(), replicas.into());
+    replication.insert(MAX_REPLICAS.to_string(), replicas.into());
     replication.insert(RULES_SETTING.to_string(), "true".into());
     for name in REPLICATION_SETTINGS {
         if let Some(value) = schedule.remove(name) {
@@ -169,7 +161,7 @@ async fn change(State(api): State<Api>, uri: Uri, body: Bytes) -> ApiResult<Stri
     let SettingsChange { replicas, settings, ignored } =
         translate_change(parse_body(&body)?, api.leader_state.config.replicas_max)?;
     if ttl.is_some() && replicas.is_some() {
-        return Err(bad_request(format!("{REPLICAS_SETTING} cannot be changed temporarily")));
+        return Err(bad_request(format!("{MAX_REPLICAS} cannot be changed temporarily")));
     }
 
     let decision = api.leader_state.decide(move |cluster, now| {
@@ -191,7 +183,7 @@ async fn change(State(api): State<Api>, uri: Uri, body: Bytes) -> ApiResult<Stri
     if !ignored.is_empty() {
         let names = ignored.join(", ");
         // Log the names too, because pd-ctl does not print the response.
-        warn!(api.leader_state.logger, "these PD settings have no effect here"; "names" => &names);
+        warn!(api.leader_state.logger, "these settings have no effect here"; "names" => &names);
         message += &format!(" Without effect here: {names}.");
     }
     Ok(Json(message))
@@ -201,7 +193,7 @@ async fn change(State(api): State<Api>, uri: Uri, body: Bytes) -> ApiResult<Stri
 struct SettingsChange {
     replicas: Option<u32>,
     settings: Map<String, Value>,
-    /// Names of PD's settings that do nothing here.
+    /// Names of PD's settings that do nothing here, and of removed settings.
     ignored: Vec<String>,
 }
 
@@ -214,28 +206,23 @@ fn translate_change(
     let mut settings = Map::new();
     let mut ignored = Vec::new();
     let defaults = ScheduleSettings::default().to_map();
+    let durations = names::online_durations();
 
     for (name, value) in body {
-        // Normalise first, so that the rest sees only the names and units of `/config`.
+        // Normalise first, so that the rest sees only the names of `/config`.
         let key =
             GROUP_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(&name);
-        let (key, value) = match SettingAlias::by_file_name(key) {
-            Some(alias) if value.is_null() => (alias.online, value),
-            Some(alias) => (alias.online, alias.to_online(&value)?),
-            None => (key, value),
-        };
+        let key = names::api_name(key);
 
         // A fixed switch may be set to the value that it already has, which changes nothing.
         if names::is_fixed(key, &value)? {
             continue;
         }
 
-        if let Some(duration) = OnlineDuration::find(key) {
-            let count = duration.to_count(key, &value)?;
-            // A duration has two names, so a request can contain it twice.
-            if settings.insert(duration.stored_name.to_string(), count).is_some() {
-                return Err(bad_request(format!("{} is given twice", duration.setting.name)));
-            }
+        if let Some((_, stored_name, field)) = durations.iter().find(|(name, ..)| *name == key) {
+            let count = (!value.is_null()).then(|| field.parse_json(&value)).transpose();
+            let count = count.map_err(|error| bad_request(format!("{key}: {error}")))?;
+            settings.insert(stored_name.to_string(), count.into());
             continue;
         }
 
@@ -246,12 +233,10 @@ fn translate_change(
                 settings.extend(nested.settings);
                 ignored.extend(nested.ignored);
             }
-            (REPLICAS_SETTING, Value::Null) => replicas = Some(replicas_max),
-            (REPLICAS_SETTING, _) => {
+            (MAX_REPLICAS, Value::Null) => replicas = Some(replicas_max),
+            (MAX_REPLICAS, _) => {
                 let Some(count) = value.as_u64().and_then(|count| u32::try_from(count).ok()) else {
-                    return Err(bad_request(format!(
-                        "{REPLICAS_SETTING} is {value}, not a number"
-                    )));
+                    return Err(bad_request(format!("{MAX_REPLICAS} is {value}, not a number")));
                 };
                 replicas = Some(count);
             }
@@ -264,7 +249,7 @@ fn translate_change(
                 let switch = text.parse().map_or(value.clone(), Value::Bool);
                 settings.insert(name.to_string(), switch);
             }
-            (name, _) if defaults.contains_key(name) => {
+            (name, _) if names::is_online(name) => {
                 settings.insert(name.to_string(), value);
             }
             (name, _) if names::has_no_effect(name) => ignored.push(name.to_string()),

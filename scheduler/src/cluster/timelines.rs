@@ -8,7 +8,7 @@
 //! **Invariant.** A point outside the history never becomes a part of it, however far later leaders raise the limit.
 //! Checked by `a_rollback_loses_the_timestamps_after_its_snapshot_for_good`.
 //!
-//! The check is not exact. The limit is saved up to `tso-window` ahead, so the history in a snapshot of a running
+//! The check is not exact. The limit is saved up to `tso_window_ms` ahead, so the history in a snapshot of a running
 //! scheduler also includes the timestamps that were issued up to that long after the snapshot.
 
 use skerry_proto::gcpb::{CheckTimelineRequest, CheckTimelineResponse};

@@ -16,7 +16,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
+use skerry_base::config::RemovedSetting;
 
+use crate::config::names::find_removed;
 use crate::config::settings::ScheduleSettings;
 use crate::state::moment::Moment;
 use crate::{Error, Result};
@@ -80,6 +82,16 @@ impl LayeredSettings {
         &self.overrides
     }
 
+    /// The removed settings among the durable overrides. They are ignored, and dropped with the next change.
+    pub fn removed_overrides(&self) -> impl Iterator<Item = RemovedSetting> {
+        self.overrides.keys().filter_map(|name| find_removed(name))
+    }
+
+    /// Applies `overrides` to the file's settings, except those of removed settings.
+    fn file_with(&self, overrides: &Map<String, Value>) -> Result<ScheduleSettings> {
+        self.file.with_changes(overrides.iter().filter(|(name, _)| find_removed(name).is_none()))
+    }
+
     /// Why the overrides are ignored, if they conflict with the file.
     pub fn conflict(&self) -> Option<&str> {
         self.conflict.as_deref()
@@ -98,7 +110,7 @@ impl LayeredSettings {
         }
 
         // Validate the overrides together, and keep only those that differ from the file.
-        let merged = self.file.with_changes(&overrides)?.to_map();
+        let merged = self.file_with(&overrides)?.to_map();
         Ok(merged.into_iter().filter(|(name, value)| file[name] != *value).collect())
     }
 
@@ -111,7 +123,7 @@ impl LayeredSettings {
 
     /// Applies persisted overrides. The file may have changed since; if they conflict, only the file applies.
     pub fn install(&mut self, overrides: Map<String, Value>) {
-        let merged = self.file.with_changes(&overrides);
+        let merged = self.file_with(&overrides);
         self.conflict = merged.as_ref().err().map(ToString::to_string);
         self.durable = merged.unwrap_or_else(|_| self.file.clone());
         self.overrides = overrides;

@@ -6,7 +6,6 @@ use std::time::Duration;
 use skerry_base::config::TimeUnit::Milliseconds;
 use skerry_base::config::{ByteSize, SectionValidator};
 
-use self::names::ALIASES;
 use self::settings::ScheduleSettings;
 use crate::gc::GcSchedule;
 use crate::state::host::host_name;
@@ -46,11 +45,6 @@ skerry_base::section! {
         stable strict_timestamps: bool = false,
         /// Replicas that every region should have, if there are enough stores. Recorded at bootstrap.
         stable replicas_max: u32 = 3,
-        /// Timestamps are allocated from memory up to a persisted limit, which is set this far ahead. After a crash,
-        /// timestamps may run ahead of the clock by this much.
-        advanced tso_window_ms as "tso-window": u64 = 3_000,
-        /// The number of region and peer ids that one disk write reserves. After a crash, the unused ones are skipped.
-        advanced id_batch: u64 = 1_000,
         /// The time without a heartbeat after which a store is shown as disconnected and gets no new replicas.
         advanced store_disconnected_ms as "store-disconnect-timeout": u64 = 20_000,
         /// The time without a heartbeat after which a store is shown as down, and its replicas are rebuilt on other
@@ -77,16 +71,11 @@ skerry_base::section! {
         /// Replicas of 20 MiB or more that may be added to, and removed from, a store per minute. Smaller ones count
         /// less.
         stable store_limit: u32 = 60,
-        /// Disk usage in percent above which a store gets fewer replicas than others.
-        advanced high_space_percent: u32 = 75,
-        /// Disk usage in percent above which a store is given no more replicas, however many are missing elsewhere. At
-        /// least `high-space-percent`.
-        advanced low_space_percent: u32 = 85,
-        /// Difference between stores, in percent of their average, up to which nothing is moved.
-        advanced balance_tolerance_percent: u32 = 5,
-        /// Size in MiB at which the scheduler asks a store to split a region; 0 leaves it to the stores, which have
-        /// their own thresholds.
-        advanced split_size_mib: u64 = 0,
+        /// The used fraction of its disk above which a store gets fewer replicas than others.
+        advanced high_space_ratio: f64 = 0.75,
+        /// The used fraction of its disk above which a store is given no more replicas, however many are missing
+        /// elsewhere. At least `high-space-ratio`.
+        advanced low_space_ratio: f64 = 0.85,
         /// A region of at most this many MiB is merged into a neighbour; 0 merges none.
         advanced max_merge_region_size: u64 = 54,
         /// A region with more keys than this is not merged, however small they are.
@@ -99,24 +88,29 @@ skerry_base::section! {
         /// How long a region must be hot before the scheduler moves its replicas, or splits it, to even out the load.
         /// If 0, only leaders are moved.
         advanced hot_region_seconds as "hot-region-delay": u64 = 300,
-        /// The time between checks for repairs, balancing and operator timeouts.
-        advanced schedule_interval_ms as "schedule-interval": u64 = 100,
         /// How long old versions stay readable, which also limits the duration of a transaction. If 0, garbage is
         /// collected only at a client's request.
         stable gc_life_time_ms as "gc-life-time": u64 = 600_000,
         /// The time from one round of garbage collection to the next.
         stable gc_interval_ms as "gc-interval": u64 = 600_000,
-        /// The time between messages that only keep a store's heartbeat stream open.
-        advanced keepalive_interval_ms as "keepalive-interval": u64 = 60_000,
-        /// The time between writes of changed regions. Later heartbeats restore any changes lost in a crash.
-        advanced region_save_ms as "region-save-interval": u64 = 1_000,
-        /// The maximum size of a request. The gRPC calls of clients may have at most 4 MiB.
-        advanced request_size_max: ByteSize = ByteSize::mib(64),
-        /// Concurrent requests per connection; further ones fail with RESOURCE_EXHAUSTED.
-        advanced requests_per_connection_max: u32 = 16_384,
     }
     without keys {
-        /// The wire names of the settings in the file. Set by the binary, so that the log can point out runtime changes
+        /// Timestamps are allocated from memory up to a persisted limit, which is set this far ahead. After a crash,
+        /// timestamps may run ahead of the clock by this much.
+        tso_window_ms: u64 = 3_000,
+        /// The number of region and peer ids that one disk write reserves. After a crash, the unused ones are skipped.
+        id_batch: u64 = 1_000,
+        /// The time between checks for repairs, balancing and operator timeouts.
+        schedule_interval_ms: u64 = 100,
+        /// The time between messages that only keep a store's heartbeat stream open.
+        keepalive_interval_ms: u64 = 60_000,
+        /// The time between writes of changed regions. Later heartbeats restore any changes lost in a crash.
+        region_save_ms: u64 = 1_000,
+        /// The maximum size of a request. The gRPC calls of clients have a lower limit.
+        request_size_max: ByteSize = ByteSize::mib(64),
+        /// Concurrent requests per connection; further ones fail with RESOURCE_EXHAUSTED.
+        requests_per_connection_max: u32 = 16_384,
+        /// The names of the settings in the file. Set by the binary, so that the log can point out runtime changes
         /// that override them.
         given: BTreeSet<String> = BTreeSet::new(),
         /// The schemes of the members' URLs. Set by the binary, from `[security]`.
@@ -149,8 +143,6 @@ impl SchedulerConfig {
         let mut check = SectionValidator::new(Self::SECTION);
         check.problems.extend(self.address_problems());
         check.within("replicas-max", self.replicas_max, 1..=REPLICAS_LIMIT);
-        check.duration_within("tso-window", self.tso_window_ms, 100..=60_000, Milliseconds);
-        check.within("id-batch", self.id_batch, 1..=1_000_000);
 
         check.duration_within(
             "store-disconnect-timeout",
@@ -164,45 +156,15 @@ impl SchedulerConfig {
         let reason = "the value of store-disconnect-timeout";
         check.at_least("max-store-down-time", down_time, allowed, reason);
 
-        let high = self.high_space_percent;
-        let low = self.low_space_percent;
-        check.at_most("high-space-percent", high, 0..=low, "the value of low-space-percent");
-        check.within("low-space-percent", low, 1..=100);
-
-        check.duration_within(
-            "schedule-interval",
-            self.schedule_interval_ms,
-            10..=10_000,
-            Milliseconds,
-        );
         check.duration_within("gc-life-time", self.gc_life_time_ms, 0..=365 * DAY_MS, Milliseconds);
         check.duration_within("gc-interval", self.gc_interval_ms, 100..=DAY_MS, Milliseconds);
 
-        // The down time, and the settings that have a different name in the file, were checked above.
-        let is_checked = |problem: &String| {
-            problem.starts_with("max-store-down-time")
-                || ALIASES.iter().any(|alias| problem.starts_with(alias.online))
-        };
+        // The down time was checked above, against a stricter limit.
+        let is_checked = |problem: &String| problem.starts_with("max-store-down-time");
         let schedule_problems =
             self.settings().problems().into_iter().filter(|problem| !is_checked(problem));
         check.problems.extend(schedule_problems.map(|problem| format!("scheduler.{problem}")));
 
-        check.duration_within(
-            "keepalive-interval",
-            self.keepalive_interval_ms,
-            10..=HOUR_MS,
-            Milliseconds,
-        );
-        check.duration_within(
-            "region-save-interval",
-            self.region_save_ms,
-            10..=60_000,
-            Milliseconds,
-        );
-
-        let allowed_sizes = ByteSize::mib(1)..=ByteSize::gib(2);
-        check.within("request-size-max", self.request_size_max, allowed_sizes);
-        check.within("requests-per-connection-max", self.requests_per_connection_max, 8..=65_536);
         check.problems
     }
 
@@ -261,10 +223,8 @@ impl SchedulerConfig {
             max_pending_peer_count: self.max_pending_peer_count,
             store_limit: self.store_limit,
             max_store_down_time_ms: self.store_down_ms,
-            high_space_ratio: f64::from(self.high_space_percent) / 100.0,
-            low_space_ratio: f64::from(self.low_space_percent) / 100.0,
-            balance_tolerance_percent: self.balance_tolerance_percent,
-            split_size_mib: self.split_size_mib,
+            high_space_ratio: self.high_space_ratio,
+            low_space_ratio: self.low_space_ratio,
             max_merge_region_size: self.max_merge_region_size,
             max_merge_region_keys: self.max_merge_region_keys,
             merge_schedule_limit: self.merge_schedule_limit,

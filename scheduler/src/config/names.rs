@@ -1,39 +1,25 @@
-//! Settings that have two names. The configuration file uses Skerry's; `/config` and `skerry ctl config` use PD's, so
-//! that PD's tools work. Both places accept both names: [`ALIASES`] lists them, and [`SettingAlias`] converts values
-//! between their units. A duration also has a wire name, which takes an integer: see [`OnlineDuration`].
+//! The names of the scheduler's settings in `/config`. They are those of the configuration file, except that PD's
+//! tools need `max-replicas` for `replicas-max`. Both places accept both of these.
 
 use serde_json::Value;
 use skerry_base::config::spelling::nearest;
-use skerry_base::config::{DurationField, Setting};
+use skerry_base::config::{DurationField, RemovedSetting, Setting};
 
 use crate::config::SchedulerConfig;
 use crate::config::settings::ScheduleSettings;
 use crate::{Error, Result};
 
-/// One setting with both of its names.
-#[derive(Debug)]
-pub struct SettingAlias {
-    /// The name in section `[scheduler]` of the configuration file.
-    pub file: &'static str,
-    /// The name in `/config`, where the setting can be changed at runtime.
-    pub online: &'static str,
-    unit: Unit,
-}
+/// PD's name for the number of replicas that a region should have.
+pub(crate) const MAX_REPLICAS: &str = "max-replicas";
+/// The name of the same setting in the configuration file.
+const REPLICAS_MAX: &str = "replicas-max";
 
-/// How the values of the two names differ.
-#[derive(Clone, Copy, Debug)]
-enum Unit {
-    /// The same integer under both names.
-    Count,
-    /// A percentage in the file, a ratio in `/config`.
-    Ratio,
-}
-
-/// The settings that PD calls by another name.
-pub static ALIASES: [SettingAlias; 3] = [
-    SettingAlias { file: "replicas-max", online: "max-replicas", unit: Unit::Count },
-    SettingAlias { file: "high-space-percent", online: "high-space-ratio", unit: Unit::Ratio },
-    SettingAlias { file: "low-space-percent", online: "low-space-ratio", unit: Unit::Ratio },
+/// The durations that can be changed at runtime: the name of each, and the key under which a change is stored, as an
+/// integer, in [`ScheduleSettings`].
+const ONLINE_DURATIONS: [(&str, &str); 3] = [
+    ("max-store-down-time", "max-store-down-time-ms"),
+    ("split-merge-interval", "split-merge-interval-ms"),
+    ("hot-region-delay", "hot-region-seconds"),
 ];
 
 /// PD settings for features that Skerry lacks. Tools set them along with others, and rejecting one would fail the whole
@@ -111,125 +97,47 @@ pub fn is_fixed(name: &str, value: &Value) -> Result<bool> {
     Err(Error::InvalidValue(format!("{name} is always {state}: {reason}")))
 }
 
-/// Whether `name` is a PD setting that is safe to ignore.
+/// Whether `name` is a PD setting that is safe to ignore, or a removed setting.
 pub fn has_no_effect(name: &str) -> bool {
-    IGNORED_SETTINGS.contains(&name)
+    IGNORED_SETTINGS.contains(&name) || find_removed(name).is_some()
 }
 
-impl SettingAlias {
-    /// Finds the setting that has this name in the file.
-    pub fn by_file_name(name: &str) -> Option<&'static SettingAlias> {
-        ALIASES.iter().find(|alias| alias.file == name)
-    }
-
-    /// Finds the setting that has this name in `/config`.
-    pub fn by_online_name(name: &str) -> Option<&'static SettingAlias> {
-        ALIASES.iter().find(|alias| alias.online == name)
-    }
-
-    /// Converts a value from the file's unit to that of `/config`.
-    pub fn to_online(&self, value: &Value) -> Result<Value> {
-        let invalid =
-            |expected| Error::InvalidValue(format!("{} is {value}, not {expected}", self.file));
-        match self.unit {
-            Unit::Count if value.is_u64() => Ok(value.clone()),
-            Unit::Count => Err(invalid("a number")),
-            Unit::Ratio => {
-                let percent = value.as_f64().ok_or_else(|| invalid("a percentage"))?;
-                Ok((percent / 100.0).into())
-            }
-        }
-    }
-
-    /// Converts a value from the unit of `/config` to that of the file.
-    pub fn to_file(&self, value: &Value) -> Result<Value> {
-        let invalid =
-            |expected| Error::InvalidValue(format!("{} is {value}, not {expected}", self.online));
-        match self.unit {
-            Unit::Count if value.is_u64() => Ok(value.clone()),
-            Unit::Count => Err(invalid("a number")),
-            Unit::Ratio => {
-                let percent =
-                    value.as_f64().ok_or_else(|| invalid("a fraction like 0.75"))? * 100.0;
-                let rounded = percent.round();
-                // Allow for floating-point error: 0.29 * 100 is not exactly 29.
-                let is_whole = (percent - rounded).abs() < 1e-6 && (0.0..=100.0).contains(&rounded);
-                if is_whole {
-                    Ok((rounded as u64).into())
-                } else {
-                    Err(invalid("a fraction in whole percent, like 0.75"))
-                }
-            }
-        }
-    }
+/// Returns the name that a setting has in the configuration file.
+pub fn file_name(name: &str) -> &str {
+    if name == MAX_REPLICAS { REPLICAS_MAX } else { name }
 }
 
-/// The durations that can be changed at runtime: the name of each, and its key in [`ScheduleSettings`].
-const ONLINE_DURATIONS: [(&str, &str); 3] = [
-    ("max-store-down-time", "max-store-down-time-ms"),
-    ("split-merge-interval", "split-merge-interval-ms"),
-    ("hot-region-delay", "hot-region-seconds"),
-];
-
-/// A duration that can be changed at runtime.
-#[derive(Debug)]
-pub struct OnlineDuration {
-    pub setting: Setting,
-    pub field: DurationField,
-    /// The key under which a change is stored.
-    pub(crate) stored_name: &'static str,
+/// Returns the name that a setting has in `/config`.
+pub fn api_name(name: &str) -> &str {
+    if name == REPLICAS_MAX { MAX_REPLICAS } else { name }
 }
 
-impl OnlineDuration {
-    /// Finds a duration by its name or its wire name.
-    pub fn find(name: &str) -> Option<OnlineDuration> {
-        let setting = find_setting(name)?;
-        let &(_, stored_name) =
-            ONLINE_DURATIONS.iter().find(|(online, _)| *online == setting.name)?;
-        Some(OnlineDuration { field: setting.duration?, setting, stored_name })
-    }
-
-    /// Converts a value that was given under `name` to an integer. Null, which resets a setting, stays null.
-    pub fn to_count(&self, name: &str, value: &Value) -> Result<Value> {
-        let is_wire_name = name == self.setting.wire_name;
-        if value.is_null() || (is_wire_name && value.is_u64()) {
-            return Ok(value.clone());
-        }
-        if is_wire_name {
-            return Err(Error::InvalidValue(format!(
-                "{name} is {value}, not a whole number; {} takes a duration",
-                self.setting.name
-            )));
-        }
-
-        match self.field.parse_json(value) {
-            Ok(count) => Ok(count.into()),
-            Err(error) => Err(Error::InvalidValue(format!("{name}: {error}"))),
-        }
-    }
+/// Returns the name, the stored name and the unit of each duration that can be changed at runtime.
+pub(crate) fn online_durations() -> [(&'static str, &'static str, DurationField); 3] {
+    ONLINE_DURATIONS.map(|(name, stored_name)| {
+        let field = find_setting(name).and_then(|setting| setting.duration);
+        (name, stored_name, field.expect("it is declared as a duration"))
+    })
 }
 
-/// Finds a setting of `[scheduler]` by its name, its wire name or PD's name.
-pub(crate) fn find_setting(name: &str) -> Option<Setting> {
-    let name = SettingAlias::by_online_name(name).map_or(name, |alias| alias.file);
-    SchedulerConfig::reference().settings.into_iter().find(|setting| setting.is_named(name))
+fn find_setting(name: &str) -> Option<Setting> {
+    SchedulerConfig::reference().settings.into_iter().find(|setting| setting.name == name)
 }
 
-/// The `/config` name of a file setting, if it can be changed at runtime.
-pub fn to_online_name(file: &str) -> Option<&str> {
-    if let Some(alias) = SettingAlias::by_file_name(file) {
-        return Some(alias.online);
-    }
-    online_names().iter().any(|name| name == file).then_some(file)
+/// Finds a removed setting of `[scheduler]`.
+pub(crate) fn find_removed(name: &str) -> Option<RemovedSetting> {
+    RemovedSetting::find(&format!("{}.{name}", SchedulerConfig::SECTION))
+}
+
+/// Whether a setting can be changed at runtime.
+pub fn is_online(name: &str) -> bool {
+    online_names().iter().any(|online| online == api_name(name))
 }
 
 /// The `/config` names of all runtime settings.
 fn online_names() -> Vec<String> {
     let mut names: Vec<String> = ScheduleSettings::default().to_map().keys().cloned().collect();
-
-    // Some aliases are keys of `ScheduleSettings` too, and must not be listed twice.
-    names.retain(|name| SettingAlias::by_online_name(name).is_none());
-    names.extend(ALIASES.iter().map(|alias| alias.online.to_string()));
+    names.push(MAX_REPLICAS.to_string());
 
     for (name, stored_name) in ONLINE_DURATIONS {
         names.retain(|other| other != stored_name);
@@ -246,9 +154,11 @@ pub fn unknown_setting_message(name: &str) -> String {
         );
     }
 
+    let settings = SchedulerConfig::reference().settings;
     let online = online_names();
-    let names = online.iter().map(String::as_str).chain(ALIASES.iter().map(|alias| alias.file));
-    match nearest(name, names) {
+    let by_wire_name = settings.iter().find(|setting| setting.wire_name == name);
+    let by_spelling = nearest(name, online.iter().map(String::as_str));
+    match by_wire_name.map(|setting| setting.name.as_str()).or(by_spelling) {
         Some(suggestion) => format!("unknown setting {name:?}; did you mean {suggestion}?"),
         None => format!("unknown setting {name:?}; `skerry ctl config show` lists all settings"),
     }
@@ -256,66 +166,29 @@ pub fn unknown_setting_message(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn nothing_is_called_without_effect_that_can_be_set() {
         let online = online_names();
         assert!(!online.iter().any(|name| has_no_effect(name)));
+        assert!(has_no_effect("balance-tolerance-percent"), "it was removed");
     }
 
     #[test]
-    fn a_value_survives_the_way_to_the_other_name_and_back() {
-        let cases = [
-            ("replicas-max", json!(5), json!(5)),
-            ("high-space-percent", json!(29), json!(0.29)),
-            ("low-space-percent", json!(100), json!(1.0)),
-        ];
-        for (name, file, online) in cases {
-            let alias = SettingAlias::by_file_name(name).expect(name);
-            assert_eq!(alias.to_online(&file).expect(name), online);
-            assert_eq!(alias.to_file(&online).expect(name), file);
-        }
-    }
-
-    #[test]
-    fn a_value_in_a_wrong_unit_is_refused_by_the_name_that_was_used() {
-        let refused = |name: &str, value: Value| match SettingAlias::by_file_name(name) {
-            Some(alias) => alias.to_online(&value).expect_err(name).to_string(),
-            None => SettingAlias::by_online_name(name)
-                .expect(name)
-                .to_file(&value)
-                .expect_err(name)
-                .to_string(),
-        };
-        for (name, value) in [("high-space-ratio", json!(75)), ("low-space-ratio", json!(0.755))] {
-            let refused = refused(name, value);
-            assert!(refused.starts_with(&format!("{name} is ")), "{refused}");
-        }
-    }
-
-    /// A setting either has the same name everywhere or is listed in `ALIASES`.
-    #[test]
-    fn every_setting_that_can_be_changed_is_in_the_file_under_a_name_that_is_known() {
-        let file = SchedulerConfig::reference().settings;
+    fn every_setting_that_can_be_changed_is_in_the_file() {
         for name in online_names().iter().filter(|name| *name != "halt-scheduling") {
-            let in_file = SettingAlias::by_online_name(name).map_or(&name[..], |alias| alias.file);
-            assert!(
-                file.iter().any(|setting| setting.name == in_file),
-                "{name} is not in the file"
-            );
-            assert_eq!(to_online_name(in_file), Some(&name[..]));
+            assert!(find_setting(file_name(name)).is_some(), "{name} is not in the file");
+            assert!(is_online(file_name(name)), "{name}");
         }
-        assert_eq!(to_online_name("gc-life-time"), None);
+        assert!(!is_online("gc-life-time"));
     }
 
     #[test]
     fn an_unknown_name_is_answered_with_what_was_meant() {
         assert!(unknown_setting_message("store-limits").ends_with("did you mean store-limit?"));
         assert!(unknown_setting_message("store-down-time").ends_with("mean max-store-down-time?"));
-        assert!(unknown_setting_message("gc-life-time-ms").contains("configuration file"));
+        assert!(unknown_setting_message("gc-life-time").contains("configuration file"));
         assert_eq!(
             unknown_setting_message("moon-phase"),
             "unknown setting \"moon-phase\"; `skerry ctl config show` lists all settings"

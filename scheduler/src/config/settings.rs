@@ -26,8 +26,6 @@ pub struct ScheduleSettings {
     pub max_store_down_time_ms: u64,
     pub high_space_ratio: f64,
     pub low_space_ratio: f64,
-    pub balance_tolerance_percent: u32,
-    pub split_size_mib: u64,
     pub max_merge_region_size: u64,
     pub max_merge_region_keys: u64,
     pub merge_schedule_limit: u32,
@@ -123,8 +121,6 @@ impl ScheduleSettings {
         check_range("max-store-down-time in seconds", down_seconds, 1.0, 30.0 * 86_400.0);
         check_range("high-space-ratio", self.high_space_ratio, 0.0, self.low_space_ratio);
         check_range("low-space-ratio", self.low_space_ratio, 0.01, 1.0);
-        let tolerance = f64::from(self.balance_tolerance_percent);
-        check_range("balance-tolerance-percent", tolerance, 1.0, 50.0);
 
         problems.extend(self.label_problem());
         problems

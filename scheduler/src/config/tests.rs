@@ -10,34 +10,26 @@ fn refusal(change: impl FnOnce(&mut SchedulerConfig)) -> String {
 }
 
 #[test]
-fn a_file_overrides_what_it_names_and_unknown_keys_are_refused() {
-    let read: SchedulerConfig =
-        serde_json::from_str(r#"{"tso-window-ms": 500}"#).expect("a known key");
-    assert_eq!(read, SchedulerConfig { tso_window_ms: 500, ..SchedulerConfig::default() });
-    let refused = serde_json::from_str::<SchedulerConfig>(r#"{"tso-windows-ms": 500}"#);
-    assert!(refused.expect_err("a typo").to_string().contains("tso-windows-ms"));
-}
-
-#[test]
 fn what_operators_may_change_begins_as_the_file_says_it() {
-    let default = serde_json::to_value(SchedulerConfig::default()).expect("serialise");
-    let mut file = default.as_object().expect("a table").clone();
     // Give every numeric setting a different value, so that a mix-up shows.
-    let numbers = file.values_mut().filter(|value| value.is_number());
-    for (value, number) in numbers.zip(1..) {
-        *value = number.into();
+    let mut config = SchedulerConfig {
+        location_labels: vec!["zone".to_string(), "host".to_string()],
+        isolation_level: "zone".to_string(),
+        ..SchedulerConfig::default()
+    };
+    let defaults = serde_json::json!(config);
+    for (setting, number) in SchedulerConfig::reference().settings.iter().zip(1..) {
+        if defaults[&setting.wire_name].is_number() {
+            config.set(setting, serde_json::json!(number)).expect("it takes a number");
+        }
     }
-    file["location-labels"] = vec!["zone", "host"].into();
-    file["isolation-level"] = "zone".into();
-    let config: SchedulerConfig = serde_json::from_value(file.clone().into()).expect("a file");
+
+    let file = serde_json::json!(config).as_object().expect("a table").clone();
     let settings = config.settings().to_map();
     let has_one_name = |name: &&String| file.contains_key(*name);
     assert!(settings.keys().filter(has_one_name).count() > 8);
     for name in settings.keys().filter(has_one_name) {
         assert_eq!(settings[name], file[name], "{name}");
-    }
-    for pair in ALIASES.iter().filter(|pair| settings.contains_key(pair.online)) {
-        assert_eq!(settings[pair.online], pair.to_online(&file[pair.file]).expect(pair.file));
     }
     assert_eq!(settings["max-store-down-time-ms"], file["store-down-ms"]);
 }
@@ -73,4 +65,30 @@ fn an_address_that_clients_cannot_connect_to_is_not_advertised() {
     config.validate().expect("others are told another address");
     let refused = refusal(|config| config.advertise_addr = "[::]:2379".to_string());
     assert!(refused.contains("cannot connect to [::]:2379"), "{refused}");
+}
+
+#[test]
+fn saved_overrides_of_removed_settings_are_ignored_and_can_be_cleared() {
+    let to_map = |value: serde_json::Value| value.as_object().expect("an object").clone();
+    let mut settings = effective::LayeredSettings::new(ScheduleSettings::default());
+
+    // Release 0.2.0 saves these after `ctl config set split-size-mib 64` and `ctl config set hot-region-delay 2m`.
+    settings
+        .install(to_map(serde_json::json!({ "split-size-mib": 64, "hot-region-seconds": 120 })));
+    assert_eq!(settings.conflict(), None);
+    assert_eq!(settings.current().hot_region_seconds, 120);
+    let warnings: Vec<_> =
+        settings.removed_overrides().map(|removed| removed.to_string()).collect();
+    assert_eq!(
+        warnings,
+        [
+            "scheduler.split-size-mib was removed and has no effect; use raftstore.split-size instead"
+        ]
+    );
+
+    let cleared = settings.overrides_with(&to_map(serde_json::json!({ "split-size-mib": null })));
+    assert_eq!(
+        cleared.expect("it is known"),
+        to_map(serde_json::json!({ "hot-region-seconds": 120 }))
+    );
 }

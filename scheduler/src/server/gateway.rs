@@ -61,7 +61,7 @@ use super::{etcd_compat, gc, keyspaces, pd_service, scheduling_thread};
 use crate::api::responses::ErrorResponse;
 use crate::api::{self, is_grpc, paths};
 use crate::config::SchedulerConfig;
-use crate::config::names::find_setting;
+use crate::config::names::file_name;
 use crate::leader_state::LeaderState;
 use crate::state::backup::LocationProbe;
 
@@ -258,7 +258,6 @@ impl Gateway {
         };
         let server = HttpServer {
             streams_max: self.config.requests_per_connection_max,
-            streams_limit_name: "scheduler.requests-per-connection-max",
             stop_timeout: STOP_GRACE,
             ..HttpServer::default()
         };
@@ -537,10 +536,13 @@ fn log_overridden(leader_state: &LeaderState) {
             file"; "reason" => reason);
     }
 
+    for removed in cluster.schedule_settings().removed_overrides() {
+        warn!(logger, "{}", removed; "set_by" => "skerry ctl config set");
+    }
+
     for setting in api::overridden_settings(&cluster, &leader_state.config) {
         let name = &setting.name;
-        let is_in_file = find_setting(name)
-            .is_some_and(|declared| leader_state.config.given.contains(&declared.wire_name));
+        let is_in_file = leader_state.config.given.contains(file_name(name));
         let value = setting.value.to_string();
         let file = setting.file.to_string();
         let unset_command = format!("skerry ctl config unset {name}");

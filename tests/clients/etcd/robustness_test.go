@@ -104,7 +104,7 @@ func TestRobustness(t *testing.T) {
 		fault, load := faults[i%len(faults)], traffics[i%len(traffics)]
 		t.Run(fmt.Sprint(i, "-", fault.name), func(t *testing.T) {
 			t.Parallel()
-			c := cluster.Start(t, cluster.Options{Size: 3, Proxies: true, Config: []string{"raftstore.tick-ms = 40"}})
+			c := cluster.Start(t, cluster.Options{Size: 3, Proxies: true, Config: []string{"raftstore.tick-interval = '40ms'"}})
 			h := history{t: t, tenant: c.Create(t, "default", "--watch-progress-notify-interval", "200ms"), load: load}
 			h.logger = zaptest.NewLogger(t, zaptest.Level(zap.ErrorLevel))
 			h.record(func() {

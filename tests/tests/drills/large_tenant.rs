@@ -20,8 +20,7 @@ const VALUE_BYTES: usize = 256 << 10;
 /// 6 GiB take as long at this rate as 32 GiB at the default.
 const FULL: &str = "snapshot-bytes-per-second = \"19200KiB\"";
 /// The clients write more than the log may keep while the snapshot is under way.
-const SHORT: &str =
-    "snapshot-bytes-per-second = \"16MiB\"\nlog-gc-ticks = 2\nlog-gc-count-max = 50";
+const SHORT: &str = "snapshot-bytes-per-second = \"16MiB\"\nlog-gc-count-max = 50";
 
 #[test]
 fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {

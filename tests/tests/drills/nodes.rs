@@ -11,7 +11,7 @@ use crate::is_full_size;
 
 /// Makes the short form notice a lost store sooner.
 const QUICK: &str =
-    "server.store-heartbeat-interval-ms = 500\nscheduler.store-disconnected-ms = 3000";
+    "server.store-heartbeat-interval = '500ms'\nscheduler.store-disconnect-timeout = '3s'";
 
 fn until_healthy(cluster: &Cluster) {
     cluster.wait_until_schedulers_healthy();

@@ -38,14 +38,14 @@ pub(crate) const MET_CORRUPTION: &str = "healing-started";
 const CONFIGURATION: &str = r#"
 security.limited-clients = [{ name = "hostile", start = "m", end = "n" }]
 raftstore = { split-size = "24MiB", region-size-max = "36MiB", log-gc-size-max = "18MiB" }
-raft-engine = { purge-threshold = "64MiB", target-file-size = "8MiB" }
-rocksdb.wal-total-size-max = "64MiB"
+raft-engine.purge-threshold = "64MiB"
+rocksdb.write-buffer-size = "8MiB"
 
 [scheduler]
-gc-life-time-ms = 90000
-gc-interval-ms = 30000
+gc-life-time = '90s'
+gc-interval = '30s'
 max-merge-region-size = 8
-split-merge-interval-ms = 86400000
+split-merge-interval = '1d'
 location-labels = ["zone"]
 "#;
 

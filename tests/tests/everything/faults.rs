@@ -388,7 +388,7 @@ fn scrub(cluster: &Deployment, nodes: &[usize], meanwhile: impl FnOnce()) {
     let configure = |machine: &Instance, words| {
         cluster.ctl(words).flag("--store", machine.store_address().to_string()).run_to_end()
     };
-    let begin = |machine| configure(machine, "config set scrub-interval-seconds 2");
+    let begin = |machine| configure(machine, "config set scrub-interval 2s");
     for machine in machines() {
         begin(machine);
     }
@@ -412,7 +412,7 @@ fn scrub(cluster: &Deployment, nodes: &[usize], meanwhile: impl FnOnce()) {
                 break;
             }
         }
-        configure(machine, "config unset scrub-interval-seconds");
+        configure(machine, "config unset scrub-interval");
     }
 }
 

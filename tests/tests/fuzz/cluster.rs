@@ -28,7 +28,7 @@ pub(crate) const LIMITED: &str = "limited";
 pub(crate) const TENANT: &str = "etcd:own:1";
 
 const COLLECTING: &str =
-    "scheduler.gc-life-time-ms = 2000\nscheduler.gc-interval-ms = 500\ngc.poll-interval-ms = 100";
+    "scheduler.gc-life-time = '2s'\nscheduler.gc-interval = '500ms'\ngc.poll-interval = '100ms'";
 
 /// Makes a call as the owner, until the leader of `key` responds.
 macro_rules! ask {
@@ -72,9 +72,9 @@ impl Cluster {
             authority.issue(name, &CertSubject::client(name, 100)).expect("the directory is ours");
         }
         let config = format!(
-            "security.limited-clients = [{{ name = '{LIMITED}', {} }}]\nstorage.lock-wait-ms = 10\n{}",
+            "security.limited-clients = [{{ name = '{LIMITED}', {} }}]\nstorage.lock-wait-timeout = '10ms'\n{}",
             keys.limit(),
-            if collects { COLLECTING } else { "scheduler.gc-life-time-ms = 0" }
+            if collects { COLLECTING } else { "scheduler.gc-life-time = '0s'" }
         );
         let mut launch = env
             .replicated_playground()

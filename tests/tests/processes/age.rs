@@ -11,9 +11,8 @@ use skerry_tests::slow_disk::SlowDisk;
 use skerry_tests::wait;
 use tokio::task::JoinSet;
 
-const SHORT_LIFE: &str = "scheduler.gc-life-time-ms = 1000\nscheduler.gc-interval-ms = 1000\n\
-    gc.poll-interval-ms = 100\nstorage.resolved-ts-interval-ms = 100\nrocksdb.write-buffer-size = '1MiB'\n\
-    rocksdb.target-file-size = '1MiB'";
+const SHORT_LIFE: &str = "scheduler.gc-life-time = '1s'\nscheduler.gc-interval = '1s'\n\
+    gc.poll-interval = '100ms'\nstorage.resolved-ts-interval = '100ms'\nrocksdb.write-buffer-size = '1MiB'";
 
 fn key(number: u64) -> String {
     format!("k{number:06}")

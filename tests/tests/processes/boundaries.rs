@@ -16,7 +16,7 @@ const KEYS: [&str; 6] = ["a", "m", "session.", "session/", "session/7", "t"];
 /// Of 1 kB each: ten times the size of a region.
 const SESSIONS: usize = 3_000;
 const SMALL_REGIONS: &str = r#"
-raftstore = { split-size = "200KiB", region-size-max = "300KiB", split-check-size = "16KiB", report-ticks = 10 }
+raftstore = { split-size = "200KiB", region-size-max = "300KiB", report-interval = '1s' }
 scheduler = { replicas-max = 1 }
 "#;
 

@@ -17,10 +17,8 @@ use skerry_tests::wait::until;
 use skerry_tests::workload::Ledger;
 
 /// Regions split early, and logs are truncated without waiting for followers.
-const SMALL: &str = "[raftstore]\n\
-    split-check-size = \"64KiB\"\nsplit-size = \"256KiB\"\nregion-size-max = \"384KiB\"\n\
-    log-gc-ticks = 5\nlog-gc-threshold = 10\nlog-gc-count-max = 30\n\
-    snapshot-collect-ticks = 5\nsnapshot-keep-ticks = 20\n";
+const SMALL: &str =
+    "[raftstore]\nsplit-size = \"256KiB\"\nregion-size-max = \"384KiB\"\nlog-gc-count-max = 30\n";
 
 /// A store misses the splits of its regions, and no replica still has the log that it needs.
 #[test]
@@ -128,7 +126,7 @@ fn remains(directory: &Path) -> Remains {
 #[test]
 fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
     // The director acts only on reports, and a sleeping leader reports only every five minutes.
-    let awake = "hibernate-after-ticks = 0\n[server]\nregion-heartbeat-interval-ms = 500\n";
+    let awake = "hibernate-after = 0\nreport-interval = '1s'\n";
     let mut cluster = Cluster::builder()
         .separate_processes(1, 3)
         .config(&format!("{SMALL}{awake}"))

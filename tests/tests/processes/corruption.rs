@@ -22,8 +22,7 @@ const PAIRS: usize = 200;
 const VICTIM: usize = 2;
 
 /// Small files of the log, so that there are several.
-const RAFT_ENGINE: &str =
-    "[raft-engine]\ntarget-file-size = \"64KiB\"\npurge-threshold = \"64MiB\"\n";
+const RAFT_ENGINE: &str = "[raft-engine]\npurge-threshold = \"1MiB\"\n";
 const ROCKSDB: &str = "[raft-engine]\nenable = false\n";
 
 /// A cluster and its acknowledged writes.

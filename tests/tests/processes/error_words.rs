@@ -21,7 +21,7 @@ const SAFE_POINT: u64 = 100;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_have_the_words_that_clients_look_for() {
-    let configuration = "[scheduler]\ngc-life-time-ms = 0\n[gc]\npoll-interval-ms = 100\n";
+    let configuration = "[scheduler]\ngc-life-time = '0s'\n[gc]\npoll-interval = '100ms'\n";
     let cluster = Cluster::builder().separate_processes(1, 1).config(configuration).start();
     let leader =
         RegionLeader::for_key(cluster.address(), b"k", ApiVersion::V1).await.expect("a leader");

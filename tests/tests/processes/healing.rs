@@ -19,8 +19,8 @@ use skerry_tests::wait::{Stopwatch, until};
 use skerry_tests::workload::Ledger;
 
 const VICTIM: usize = 2;
-const CONFIGURATION: &str = "[scheduler]\nstore-disconnected-ms = 6000\n\
-    [storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\nscrub-interval-seconds = 1\n";
+const CONFIGURATION: &str = "[scheduler]\nstore-disconnect-timeout = '6s'\n\
+    [storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\nscrub-interval = '1s'\n";
 
 struct Scenario {
     cluster: Cluster,

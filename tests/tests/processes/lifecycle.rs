@@ -11,8 +11,7 @@ use skerry_tests::link_shape::LinkShape;
 use skerry_tests::process::{Addresses, Launcher, Process, TestEnv, ctl};
 use skerry_tests::wait::{Stopwatch, sleep_for_async, until, until_async};
 
-const QUICK: &str =
-    "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n";
+const QUICK: &str = "[server]\nstore-heartbeat-interval = '200ms'\n";
 
 fn store(env: &TestEnv, scheduler: SocketAddr, name: &str) -> Launcher {
     env.named_server(scheduler, name)
@@ -144,7 +143,8 @@ fn a_node_also_waits_for_the_schedulers() {
 #[test]
 fn only_a_drained_store_rejoins() {
     let env = TestEnv::new();
-    let settings = format!("{QUICK}[scheduler]\nreplicas-max = 1\nstore-disconnected-ms = 2000\n");
+    let settings =
+        format!("{QUICK}[scheduler]\nreplicas-max = 1\nstore-disconnect-timeout = '2s'\n");
     let scheduler =
         env.scheduler().flag("--config", env.write_file("scheduler.toml", &settings)).start();
     let address = scheduler.addresses().scheduler;

@@ -7,8 +7,7 @@ use skerry_tests::wait::until;
 use skerry_tests::workload::{KeyPattern, Ledger, Workload};
 
 /// Logs are truncated without waiting for followers, so a store that was away needs a snapshot.
-const SHORT_LOGS: &str =
-    "[raftstore]\nlog-gc-ticks = 5\nlog-gc-threshold = 10\nlog-gc-count-max = 100\n";
+const SHORT_LOGS: &str = "[raftstore]\nlog-gc-count-max = 100\n";
 const LARGE_VALUE_BYTES: usize = 1 << 20;
 
 /// Starts writers of small values. No key is written twice, so no later write hides a loss.

@@ -136,8 +136,7 @@ fn a_lost_majority_is_recovered_from_one_member() {
 /// It cannot know whether it is deposed, and goes on as leader for an election timeout. The test plays the store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_no_follower_confirms_instructs_no_region() {
-    // No write of region rows may be under way: it would hang, and hold up the instruction too.
-    let config = "[scheduler]\nstrict-timestamps = true\nregion-save-ms = 60000";
+    let config = "[scheduler]\nstrict-timestamps = true";
     let cluster = Cluster::builder().separate_processes(3, 0).config(config).start();
     let region = |conf_ver, role: PeerRole| Region {
         id: 2,

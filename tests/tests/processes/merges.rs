@@ -11,8 +11,8 @@ const REGIONS: usize = 1_000;
 /// More than [`CONFIGURATION`] allows a region that is merged.
 const KEYS_PER_REGION: usize = 30;
 
-const CONFIGURATION: &str = "[raftstore]\nreport-ticks = 20\n\
-    [scheduler]\nmax-merge-region-keys = 20\nsplit-merge-interval-ms = 0\nmerge-schedule-limit = 0\n";
+const CONFIGURATION: &str = "[raftstore]\nreport-interval = '2s'\n\
+    [scheduler]\nmax-merge-region-keys = 20\nsplit-merge-interval = '0s'\nmerge-schedule-limit = 0\n";
 
 /// The keys of one of the regions that [`split_evenly`] makes.
 fn keys_of(region: usize) -> impl Iterator<Item = String> {

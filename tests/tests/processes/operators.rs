@@ -26,8 +26,7 @@ fn places(region: &Value) -> (Vec<u64>, Option<u64>) {
 #[test]
 fn a_person_moves_replicas_and_empties_a_store() {
     let env = TestEnv::new();
-    let config =
-        "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n";
+    let config = "[server]\nstore-heartbeat-interval = '200ms'\n";
     let process = env
         .replicated_playground()
         .flag("--stores", "4")

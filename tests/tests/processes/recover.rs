@@ -6,7 +6,7 @@ use skerry_tests::process::{ProcessOutput, ctl};
 use skerry_tests::wait::{WAIT_TIMEOUT, until};
 use skerry_tests::workload::{KeyPattern, Ledger, Workload};
 
-const CONFIGURATION: &str = "[scheduler]\nstore-disconnected-ms = 6000\n";
+const CONFIGURATION: &str = "[scheduler]\nstore-disconnect-timeout = '6s'\n";
 
 #[test]
 fn the_last_store_of_three_carries_on_and_the_lost_ones_are_refused() {

@@ -190,7 +190,7 @@ fn a_region_that_grows_is_cut_and_its_clients_go_on() {
     let env = TestEnv::new();
     let small = env.write_file(
         "small.toml",
-        "[raftstore]\nsplit-check-size = \"64KiB\"\nsplit-size = \"256KiB\"\nregion-size-max = \"384KiB\"\n",
+        "[raftstore]\nsplit-size = \"256KiB\"\nregion-size-max = \"384KiB\"\n",
     );
     let launch = env.replicated_playground().flag("--config", small);
     let process = launch.start();

@@ -16,7 +16,7 @@ const SYNC: Duration = Duration::from_millis(700);
 /// Starts a playground that logs JSON, with more settings.
 fn start(env: &TestEnv, disk: &SlowDisk, more: &str) -> Process {
     let settings = format!(
-        "[server]\nstore-heartbeat-interval-ms = 500\n[log]\nlevel = \"info\"\nformat = \"json\"\n{more}"
+        "[server]\nstore-heartbeat-interval = '500ms'\n[log]\nlevel = \"info\"\nformat = \"json\"\n{more}"
     );
     let launch = env.playground().flag("--config", env.write_file("skerry.toml", &settings));
     launch.environment(disk.environment()).start()

@@ -39,7 +39,7 @@ fn until_resolved_beyond(cluster: &Cluster, ts: u64) -> u64 {
 async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer() {
     let configuration = "[scheduler]\nleader-schedule-limit = 0\n\
         [raftstore]\nhibernate-after = \"1s\"\n\
-        [storage]\ndisk-reserve-size = \"0B\"\nresolved-ts-interval-ms = 100\n";
+        [storage]\ndisk-reserve-size = \"0B\"\nresolved-ts-interval = '100ms'\n";
     let cluster = Cluster::builder().separate_processes(1, 3).config(configuration).start();
     let written = commit(&cluster, "old").await;
     let follower = (cluster.leader() + 1) % 3;

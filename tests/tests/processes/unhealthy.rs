@@ -8,8 +8,7 @@ use skerry_tests::process::{Launcher, Process, TestEnv, ctl};
 use skerry_tests::wait;
 
 /// Stores send five heartbeats a second.
-const QUICK: &str =
-    "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n";
+const QUICK: &str = "[server]\nstore-heartbeat-interval = '200ms'\n";
 
 fn json(address: SocketAddr, words: &str) -> Value {
     let ended = ctl(address, &format!("--json {words}"));
@@ -33,7 +32,7 @@ fn answers(address: SocketAddr, id: u64) -> bool {
 #[test]
 fn missing_stores_are_named() {
     let env = TestEnv::new();
-    let settings = "[scheduler]\nstore-disconnected-ms = 2000\nleader-schedule-limit = 0\n";
+    let settings = "[scheduler]\nstore-disconnect-timeout = '2s'\nleader-schedule-limit = 0\n";
     let settings = env.write_file("scheduler.toml", &format!("{QUICK}{settings}"));
     let scheduler = env.scheduler().flag("--config", settings);
     let scheduler = scheduler.start();

@@ -36,7 +36,6 @@ level = 'warn'
 
 [server]
 store-heartbeat-interval = '200ms'
-region-heartbeat-interval = '500ms'
 ";
 
 #[derive(Debug, Args)]

@@ -16,7 +16,6 @@ use crate::bench::servers::REPLICAS;
 /// Regions split at a tiny size, so that a short demo writes enough for many splits.
 pub(super) const CONFIG: &str = r#"
 [raftstore]
-split-check-size = "64KiB"
 split-size = "320KiB"
 region-size-max = "448KiB"
 "#;

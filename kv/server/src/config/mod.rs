@@ -3,7 +3,7 @@
 //! A setting goes through these steps:
 //!
 //! 1. [`load`] reads the file and reports, all at once, unknown keys (with file, line and the closest known key) and
-//!    values of the wrong type;
+//!    values of the wrong type. It ignores removed settings with a warning;
 //! 2. command-line flags override the file, and `sizing` fits the remaining keys to the machine;
 //! 3. [`Config::problems`] validates all values and the constraints between them, before anything is opened or bound;
 //! 4. each component receives its part of the struct. Only the keys in [`online`] change afterwards.
@@ -15,7 +15,7 @@
 
 use std::sync::LazyLock;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserializer, Serialize};
 use skerry_base::config::{ByteSize, ReadableDuration, Section, Setting};
 use skerry_etcd::host::request_bytes_max_for_entry;
 use skerry_net::SecurityConfig;
@@ -39,8 +39,8 @@ pub use sections::{ResponseCompression, ServerConfig, StorageConfig};
 pub use sizing::BUDGET_MIN;
 
 /// The configuration of one process. A playground uses all sections; a scheduler or a store uses only its own.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub struct Config {
     pub log: LogConfig,
     pub server: ServerConfig,
@@ -79,6 +79,36 @@ impl Config {
         problems.extend(self.raftstore.problems());
         problems.extend(self.scheduler.problems());
         problems
+    }
+
+    /// Sets the field of `setting`, and those that are derived from it. A duration takes the integer of its field.
+    fn set<'de, D: Deserializer<'de>>(
+        &mut self,
+        setting: &Setting,
+        value: D,
+    ) -> Result<(), D::Error> {
+        match setting.section {
+            LogConfig::SECTION => self.log.set(setting, value)?,
+            ServerConfig::SECTION => self.server.set(setting, value)?,
+            SecurityConfig::SECTION => self.security.set(setting, value)?,
+            StorageConfig::SECTION => self.storage.set(setting, value)?,
+            RocksConfig::SECTION => {
+                self.rocksdb.set(setting, value)?;
+                self.rocksdb.derive_values();
+            }
+            RaftEngineConfig::SECTION => {
+                self.raft_engine.set(setting, value)?;
+                self.raft_engine.derive_values();
+            }
+            RaftConfig::SECTION => {
+                self.raftstore.set(setting, value)?;
+                self.raftstore.derive_values();
+            }
+            GcConfig::SECTION => self.gc.set(setting, value)?,
+            SchedulerConfig::SECTION => self.scheduler.set(setting, value)?,
+            section => unreachable!("[{section}] is not a section"),
+        }
+        Ok(())
     }
 
     /// Normalizes all addresses.
@@ -153,12 +183,14 @@ impl Config {
         SETTINGS.as_slice()
     }
 
-    /// Finds a setting by `section.name`, where the name may be its wire name.
+    /// Finds a setting by `section.name`.
     pub fn setting(key: &str) -> Option<&'static Setting> {
-        let (section, name) = key.split_once('.')?;
-        Config::settings()
-            .iter()
-            .find(|setting| setting.section == section && setting.is_named(name))
+        Config::settings().iter().find(|setting| setting.key() == key)
+    }
+
+    /// Finds a setting by the key under which processes store and exchange its value.
+    fn setting_by_wire_key(wire_key: &str) -> Option<&'static Setting> {
+        Config::settings().iter().find(|setting| setting.wire_key() == wire_key)
     }
 
     /// Returns the reference of every section, in the order of the file.

@@ -14,9 +14,8 @@
 //!
 //! A store saves no overrides, so it uses only its file until the scheduler first responds.
 
-use serde::Deserialize;
 use serde_json::{Value, json};
-use skerry_raftstore::config::RaftConfig;
+use skerry_base::config::RemovedSetting;
 use skerry_scheduler::cluster::overrides::SettingValues;
 
 use super::Config;
@@ -28,8 +27,8 @@ pub const LOG_LEVEL: &str = "log.level";
 const STORE_SECTIONS: [&str; 7] =
     ["log", "server", "storage", "rocksdb", "raft-engine", "raftstore", "gc"];
 
-/// The wire keys that can be overridden, in addition to those in [`RaftConfig::ONLINE`].
-const ONLINE_KEYS: [&str; 17] = [
+/// The wire keys that can be overridden. Those of `[raftstore]` must also be listed in `RaftConfig::with_online`.
+const ONLINE_KEYS: [&str; 20] = [
     LOG_LEVEL,
     "server.slow-request-ms",
     "storage.lock-wait-ms",
@@ -39,12 +38,15 @@ const ONLINE_KEYS: [&str; 17] = [
     "storage.scrub-interval-seconds",
     "rocksdb.block-cache-size",
     "rocksdb.write-buffer-size",
-    "rocksdb.write-buffers-max",
-    "rocksdb.write-buffers-total-size",
-    "rocksdb.level0-slowdown-files",
-    "rocksdb.level0-stop-files",
-    "rocksdb.pending-compaction-slowdown-size",
-    "rocksdb.pending-compaction-stop-size",
+    "raftstore.log-gc-count-max",
+    "raftstore.log-gc-size-max",
+    "raftstore.split-size",
+    "raftstore.region-size-max",
+    "raftstore.region-keys-max",
+    "raftstore.raw-boundaries",
+    "raftstore.report-ticks",
+    "raftstore.hibernate-after-ticks",
+    "raftstore.snapshot-bytes-per-second",
     "gc.poll-interval-ms",
     "gc.io-bytes-per-second",
 ];
@@ -60,10 +62,7 @@ pub enum InvalidValue {
 
 /// Whether the setting with this wire key can be overridden.
 pub fn is_online(key: &str) -> bool {
-    match key.strip_prefix("raftstore.") {
-        Some(name) => RaftConfig::ONLINE.iter().any(|field| field.replace('_', "-") == name),
-        None => ONLINE_KEYS.contains(&key),
-    }
+    ONLINE_KEYS.contains(&key)
 }
 
 impl Config {
@@ -81,23 +80,26 @@ impl Config {
     }
 
     /// Returns a copy with `values` applied, which have the form of [`Config::values`]. Checks only types, and skips
-    /// unknown keys. Fields that are not serialized are reset to their defaults.
+    /// unknown keys.
     pub fn with_values(&self, values: &SettingValues) -> Result<Config, InvalidValue> {
-        let mut tree = json!(self);
+        let tree = json!(self);
+        let mut config = self.clone();
         for (key, text) in values {
-            let pointer = format!("/{}", key.replace('.', "/"));
-            let Some(slot) = tree.pointer_mut(&pointer) else { continue };
+            let Some(setting) = Config::setting_by_wire_key(key) else { continue };
+            let old_value = &tree[setting.section][&setting.wire_name];
 
             // A string setting stays a string, even if its text looks like a number.
-            let parsed =
-                text.parse::<Value>().ok().filter(|value| value.is_string() || !slot.is_string());
+            let parsed = text
+                .parse::<Value>()
+                .ok()
+                .filter(|value| value.is_string() || !old_value.is_string());
             // This is checked here because serde's error would name a Rust type.
-            if slot.is_u64() && !parsed.as_ref().is_some_and(Value::is_u64) {
+            if old_value.is_u64() && !parsed.as_ref().is_some_and(Value::is_u64) {
                 return Err(InvalidValue::NotAWholeNumber(text.clone()));
             }
-            *slot = parsed.unwrap_or_else(|| json!(text));
+            config.set(setting, parsed.unwrap_or_else(|| json!(text)))?;
         }
-        Ok(Config::deserialize(tree)?)
+        Ok(config)
     }
 
     /// Returns the configuration with `overrides` applied, and the reason for each key that was refused. The overrides
@@ -108,7 +110,11 @@ impl Config {
         // Problems that exist without the overrides are no reason to refuse them.
         let existing_problems = self.problems();
         for key in overrides.keys().filter(|key| !is_online(key)) {
-            refused.insert(key.clone(), format!("this release cannot change {key} while it runs"));
+            let reason = match RemovedSetting::find(key) {
+                Some(removed) => removed.to_string(),
+                None => format!("this release cannot change {key} while it runs"),
+            };
+            refused.insert(key.clone(), reason);
         }
 
         for section in STORE_SECTIONS {

@@ -9,7 +9,7 @@ use std::fmt::Write;
 use skerry_base::config::{Section, Setting, Stability};
 use skerry_net::SecurityConfig;
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_scheduler::config::names::{ALIASES, SettingAlias, to_online_name};
+use skerry_scheduler::config::names::{self, file_name};
 
 use super::Config;
 use super::keys::suggestion;
@@ -34,15 +34,6 @@ pub fn markdown() -> String {
     push_tables(&mut text, Stability::Advanced);
 
     text.push_str(ONLINE_SECTION);
-    for alias in &ALIASES {
-        let SettingAlias { file, online, .. } = alias;
-        push(&mut text, format_args!("| `{file}` | `{online}` | {} |\n", alias_example(alias)));
-    }
-
-    text.push_str(WIRE_NAMES_SECTION);
-    for setting in Config::settings().iter().filter(|setting| setting.duration.is_some()) {
-        push(&mut text, format_args!("| `{}` | `{}` |\n", setting.key(), setting.wire_name));
-    }
     text
 }
 
@@ -70,8 +61,8 @@ fn push_tables(text: &mut String, stability: Stability) {
     }
 }
 
-/// Describes `keys` for a terminal, or all keys if the list is empty. Each item is a key or its alias, with or without
-/// the section, or a whole section. An unknown key fails with a suggestion.
+/// Describes `keys` for a terminal, or all keys if the list is empty. Each item is a key, with or without
+/// its section, or a whole section. An unknown key fails with a suggestion.
 pub fn explain_keys(keys: &[String]) -> Result<String, UnknownKey> {
     let mut settings = Config::settings().to_vec();
     settings.sort_by_key(|setting| setting.stability);
@@ -84,10 +75,10 @@ pub fn explain_keys(keys: &[String]) -> Result<String, UnknownKey> {
     }
     for key in keys {
         let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
-        let name = SettingAlias::by_online_name(name).map_or(name, |alias| alias.file);
+        let name = file_name(name);
         let matches_key = |setting: &&Setting| match section {
-            "" => setting.is_named(name) || setting.section == name,
-            section => setting.is_named(name) && setting.section == section,
+            "" => setting.name == name || setting.section == name,
+            section => setting.name == name && setting.section == section,
         };
 
         let length_before = text.len();
@@ -104,7 +95,7 @@ pub fn explain_keys(keys: &[String]) -> Result<String, UnknownKey> {
 /// Returns the name by which `skerry ctl config set` changes a setting, if it can.
 fn online_name(setting: &Setting) -> Option<String> {
     match setting.section {
-        SchedulerConfig::SECTION => to_online_name(&setting.name).map(str::to_string),
+        SchedulerConfig::SECTION => names::is_online(&setting.name).then(|| setting.name.clone()),
         _ => is_online(&setting.wire_key()).then(|| setting.key()),
     }
 }
@@ -122,10 +113,7 @@ fn explain_setting(text: &mut String, setting: &Setting) {
 
     let change = match online_name(setting) {
         Some(online) => {
-            let note = if online.ends_with(name) { "" } else { " (its other name)" };
-            format!(
-                "`skerry ctl config set {online} VALUE`{note} changes it while the cluster runs."
-            )
+            format!("`skerry ctl config set {online} VALUE` changes it while the cluster runs.")
         }
         None if is_reloaded(setting) => {
             "A change of the file takes effect without a restart.".to_string()
@@ -141,20 +129,6 @@ fn explain_setting(text: &mut String, setting: &Setting) {
     for line in word_wrap(description).into_iter().chain([stability, change]) {
         push(text, format_args!("    {line}\n"));
     }
-}
-
-/// Shows the default of a setting that has two names, in the unit of each name.
-fn alias_example(alias: &SettingAlias) -> String {
-    let settings = SchedulerConfig::reference().settings;
-    let setting = settings
-        .iter()
-        .find(|setting| setting.name == alias.file)
-        .expect("every alias names a setting");
-
-    let file_value: serde_json::Value =
-        setting.default.parse().expect("the default of an aliased setting is a number");
-    let online_value = alias.to_online(&file_value).expect("the default is valid");
-    format!("`{file_value}` is `{}`", online_value.to_string().trim_matches('"'))
 }
 
 /// Renders a TOML file with every key at its default, each below its description.
@@ -224,12 +198,12 @@ and values that contradict each other are rejected with an error that names them
 unit: `B`, `KiB`, `MiB`, `GiB`, `TiB`; 0 needs none. Addresses may begin with `http://`.
 
 Durations are written with the units `ms`, `s`, `m`, `h` and `d`, such as `\"500ms\"`, `\"10s\"` or `\"1h30m\"`; 0 needs
-none. The [names of release 0.1.0](#durations-as-integers) still work.
+none.
 
 A key marked *online* can be [changed while the cluster runs](#changed-while-the-cluster-runs).
 One marked *reload* takes effect when the file changes. The others need a restart.
 
-A name begins with its subject, and its unit follows: `-ticks`, `-percent`, `-mib` or
+A name begins with its subject, and its unit follows: `-ticks` or
 `-bytes-per-second`; a `-size` has the unit in its value. A limit then ends in `-max` or `-min`. Settings that are taken
 over from TiKV, PD or RocksDB keep their names and units, such as `memory-usage-limit` and `max-snapshot-count`.
 ";
@@ -247,17 +221,6 @@ These tune the implementation. A minor release may change or remove them, so rea
 set any.
 ";
 
-const WIRE_NAMES_SECTION: &str = "
-## Durations as integers
-
-Each duration has a second name, which includes a unit and takes an integer. A duration is rounded up to that unit.
-Files and `skerry ctl config` accept either name, but not both at once. Use the second in a file that release 0.1.0 must
-read too. It is also the name in a store's `/config`, in events and in backups.
-
-| as a duration | as an integer |
-| --- | --- |
-";
-
 const ONLINE_SECTION: &str = "
 ## Changed while the cluster runs
 
@@ -268,9 +231,12 @@ const ONLINE_SECTION: &str = "
 and marked in the last column of `skerry ctl config show`. `replicas-max` is recorded when the cluster is created:
 a later change in the file takes effect only after `skerry ctl config unset replicas-max`.
 
-These settings have a second name, which PD's tools use. The file, `config set`, `config get` and HTTP
-accept either name, each with its own unit:
+PD's tools know `replicas-max` as `max-replicas`. The file, `config set`, `config get` and HTTP accept both names.
 
-| in the file | of PD | by default |
-| --- | --- | --- |
+A store's `/config`, events and backups show a duration as an integer, under a key that names its unit.
+
+## Removed settings
+
+A setting that an earlier release had is ignored with a warning. Delete it from the file. If it was changed online,
+`skerry ctl config unset NAME` deletes the saved value.
 ";

@@ -73,22 +73,13 @@ skerry_base::section! {
         /// connections half of it. Resource groups share this memory, and wait when they exceed their share. At least
         /// `request-size-max`; values below 16 MiB count as 16 MiB.
         advanced requests_in_flight_size_max: ByteSize = ByteSize::mib(256),
-        /// Requests that one connection may have open at a time; further ones fail with RESOURCE_EXHAUSTED.
-        advanced streams_per_connection_max: u32 = 16_384,
-        /// The time without traffic on a connection after which the server pings the client.
-        advanced keepalive_interval_seconds as "keepalive-interval": u32 = 60,
-        /// How long a client has to answer a ping before its connection is closed.
-        advanced keepalive_timeout_seconds as "keepalive-timeout": u32 = 20,
         /// Threads that serve requests. 0 means one per core up to four, and then one per two cores.
         advanced worker_threads: u32 = 0,
         /// How long shutdown waits for requests in flight; afterwards they are aborted.
         stable stop_timeout_ms as "stop-timeout": u32 = 5_000,
         /// How often the store sends a heartbeat to the scheduler. The scheduler considers it disconnected after 20
-        /// seconds.
+        /// seconds. Regions that are awake report with every fourth heartbeat, and at once when they change.
         advanced store_heartbeat_interval_ms as "store-heartbeat-interval": u32 = 3_000,
-        /// How often the store reports each unchanged region to the scheduler; changes are reported at once. In a
-        /// replicated store, this does not apply to hibernating regions.
-        advanced region_heartbeat_interval_ms as "region-heartbeat-interval": u32 = 10_000,
         /// A request that takes this long is logged at level `info`, with the time of each of its waits, and may appear
         /// in the web UI. 0 turns both off.
         stable slow_request_ms as "slow-request-threshold": u32 = 300,
@@ -223,19 +214,6 @@ impl ServerConfig {
             "the value of request-size-max",
         );
 
-        check.within("streams-per-connection-max", self.streams_per_connection_max, 1..=100_000);
-        check.duration_within(
-            "keepalive-interval",
-            self.keepalive_interval_seconds,
-            1..=86_400,
-            Seconds,
-        );
-        check.duration_within(
-            "keepalive-timeout",
-            self.keepalive_timeout_seconds,
-            1..=86_400,
-            Seconds,
-        );
         check.within("worker-threads", self.worker_threads, 0..=1_024);
         check.duration_within("stop-timeout", self.stop_timeout_ms, 0..=600_000, Milliseconds);
 
@@ -244,12 +222,6 @@ impl ServerConfig {
             "store-heartbeat-interval",
             self.store_heartbeat_interval_ms,
             100..=10_000,
-            Milliseconds,
-        );
-        check.duration_within(
-            "region-heartbeat-interval",
-            self.region_heartbeat_interval_ms,
-            100..=60_000,
             Milliseconds,
         );
     }
@@ -275,15 +247,8 @@ skerry_base::section! {
         stable entry_size_max: ByteSize = ByteSize::mib(8),
         /// Maximum size of the keys and values in one response; a larger one is refused, never truncated.
         advanced response_size_max: ByteSize = ByteSize::mib(64),
-        /// Threads for scans, checksums and large batches. Short reads that wait for the disk have up to 32 times as
-        /// many, at most 256.
-        advanced read_threads: u32 = 2,
-        /// How many reads for the `read-threads` are accepted at a time; further ones wait.
-        advanced pending_reads_max: u32 = 1_024,
         /// How many writes are accepted at a time; further ones wait.
         advanced pending_writes_max: u32 = 4_096,
-        /// Maximum size of the keys and values in all accepted writes; further ones wait. At least `entry-size-max`.
-        advanced pending_writes_size_max: ByteSize = ByteSize::mib(64),
         /// The longest that a lock request waits for another transaction, even if its client asks for more. The client
         /// then checks whether the holder is alive, and retries at the region's current leader.
         advanced lock_wait_ms as "lock-wait-timeout": u32 = 1_000,
@@ -306,15 +271,21 @@ skerry_base::section! {
         /// other replicas. The first begins at most an hour after the start; 0 turns them off.
         stable scrub_interval_seconds as "scrub-interval": u32 = 7 * 86_400,
     }
+    without keys {
+        /// Threads for scans, checksums and large batches. Their number follows from the cores.
+        read_threads: usize = 2,
+        /// Maximum size of the keys and values in all accepted writes; further ones wait. It follows from the memory
+        /// budget.
+        pending_writes_size_max: ByteSize = ByteSize::mib(64),
+    }
 }
 
 impl StorageConfig {
     /// Limits on pending writes.
     pub fn write_permits(&self) -> Arc<Permits> {
-        Permits::for_writes(
-            self.pending_writes_max as usize,
-            self.pending_writes_size_max.as_usize(),
-        )
+        // The largest write must fit.
+        let size_max = self.pending_writes_size_max.max(self.entry_size_max);
+        Permits::for_writes(self.pending_writes_max as usize, size_max.as_usize())
     }
 
     /// Limits on raw requests.
@@ -322,8 +293,8 @@ impl StorageConfig {
         RawLimits {
             key_bytes_max: self.key_size_max.as_usize(),
             response_bytes_max: self.response_size_max.as_usize(),
-            read_threads: self.read_threads as usize,
-            pending_reads_max: self.pending_reads_max as usize,
+            read_threads: self.read_threads,
+            ..RawLimits::default()
         }
     }
 
@@ -359,15 +330,7 @@ impl StorageConfig {
             ByteSize::mib(1)..=ByteSize::gib(1),
         );
 
-        check.within("read-threads", self.read_threads, 1..=256);
-        check.within("pending-reads-max", self.pending_reads_max, 1..=1_000_000);
         check.within("pending-writes-max", self.pending_writes_max, 1..=1_000_000);
-        check.at_least(
-            "pending-writes-size-max",
-            self.pending_writes_size_max,
-            self.entry_size_max..=ByteSize::gib(64),
-            "the value of entry-size-max",
-        );
 
         check.duration_within("lock-wait-timeout", self.lock_wait_ms, 1..=60_000, Milliseconds);
         check.duration_within(

@@ -42,12 +42,6 @@ const RAFT_QUEUE_DIVISOR: u64 = 64;
 const ENTRY_CACHES_DIVISOR: u64 = 32;
 const HTTP_BUDGET_DIVISOR: u64 = 128;
 
-// RocksDB's other sizes follow from the size of one write buffer.
-const WRITE_BUFFERS_IN_MEMORY: u64 = 4;
-const WRITE_BUFFERS_IN_WAL: u64 = 8;
-const WRITE_BUFFERS_IN_BASE_LEVEL: u64 = 4;
-const FILES_PER_WRITE_BUFFER: u64 = 2;
-
 /// How many responses of the largest size fit into the memory for responses in flight.
 const LARGEST_RESPONSES_IN_FLIGHT: u64 = 2;
 
@@ -86,7 +80,7 @@ struct Sizing<'a> {
     /// The store's memory budget in bytes.
     budget: u64,
     cores: u64,
-    /// The wire keys that the file sets, which must not be changed.
+    /// The keys that the file sets, which must not be changed.
     explicit_keys: &'a BTreeSet<String>,
 }
 
@@ -95,22 +89,10 @@ impl Sizing<'_> {
         let Config { storage, rocksdb, raft_engine, gc, .. } = config;
         let Sizing { budget, cores, .. } = *self;
 
-        self.set_count("storage.read-threads", &mut storage.read_threads, (cores / 2).max(2));
-        self.set_count(
-            "rocksdb.background-jobs-max",
-            &mut rocksdb.background_jobs_max,
-            (cores / 2).max(2),
-        );
-        self.set_count(
-            "raft-engine.recovery-threads",
-            &mut raft_engine.recovery_threads,
-            cores.min(16),
-        );
-        self.set_count(
-            "rocksdb.open-files-max",
-            &mut rocksdb.open_files_max,
-            (budget / MIB * OPEN_FILES_PER_BUDGET_MIB).min(1_000_000),
-        );
+        storage.read_threads = (cores / 2).max(2) as usize;
+        rocksdb.background_jobs_max = (cores / 2).max(2) as u32;
+        raft_engine.recovery_threads = cores.min(16) as u32;
+        rocksdb.open_files_max = (budget / MIB * OPEN_FILES_PER_BUDGET_MIB).min(1_000_000) as u32;
         self.set_size(
             "gc.io-bytes-per-second",
             &mut gc.io_bytes_per_second,
@@ -127,43 +109,12 @@ impl Sizing<'_> {
             &mut rocksdb.block_cache_size,
             budget.saturating_sub(UNCACHED_BYTES) / 8 * BLOCK_CACHE_EIGHTHS,
         );
-
-        // One write buffer must fit into both totals, whichever of the three settings the file has fixed.
-        let buffers_key = "rocksdb.write-buffers-total-size";
-        let wal_key = "rocksdb.wal-total-size-max";
-        let buffer_size_max = self
-            .explicit_limit(buffers_key, rocksdb.write_buffers_total_size)
-            .min(self.explicit_limit(wal_key, rocksdb.wal_total_size_max));
-        let preferred_buffer_size =
-            (budget / WRITE_BUFFER_DIVISOR).min(8 * MIB * cores.clamp(4, 16));
-        let buffer_size = self.set_size(
+        self.set_size(
             "rocksdb.write-buffer-size",
             &mut rocksdb.write_buffer_size,
-            preferred_buffer_size.min(buffer_size_max),
+            (budget / WRITE_BUFFER_DIVISOR).min(8 * MIB * cores.clamp(4, 16)),
         );
-        self.set_size(
-            buffers_key,
-            &mut rocksdb.write_buffers_total_size,
-            (WRITE_BUFFERS_IN_MEMORY * preferred_buffer_size).max(buffer_size),
-        );
-        self.set_size(
-            wal_key,
-            &mut rocksdb.wal_total_size_max,
-            (WRITE_BUFFERS_IN_WAL * preferred_buffer_size).max(buffer_size),
-        );
-
-        // One table file must fit into the base level.
-        let file_size_max = self.explicit_limit("rocksdb.level-base-size", rocksdb.level_base_size);
-        let file_size = self.set_size(
-            "rocksdb.target-file-size",
-            &mut rocksdb.target_file_size,
-            (preferred_buffer_size / FILES_PER_WRITE_BUFFER).min(file_size_max),
-        );
-        self.set_size(
-            "rocksdb.level-base-size",
-            &mut rocksdb.level_base_size,
-            (WRITE_BUFFERS_IN_BASE_LEVEL * preferred_buffer_size).max(file_size),
-        );
+        rocksdb.derive_values();
     }
 
     fn size_queues(&self, config: &mut Config) {
@@ -188,64 +139,38 @@ impl Sizing<'_> {
             (in_flight_size / LARGEST_RESPONSES_IN_FLIGHT).min(64 * MIB),
         );
 
-        self.set_size(
-            "storage.pending-writes-size-max",
-            &mut storage.pending_writes_size_max,
-            (budget / PENDING_WRITES_DIVISOR).min(16 * MIB * cores.max(4)).max(entry_size),
-        );
-        self.set_count(
-            "security.etcd-connections-max",
-            &mut security.etcd_connections_max,
-            (budget / ETCD_CONNECTIONS_DIVISOR / ETCD_CONNECTION_BYTES).min(65_536),
-        );
+        storage.pending_writes_size_max =
+            whole_mib((budget / PENDING_WRITES_DIVISOR).min(16 * MIB * cores.max(4)));
+        if !self.explicit_keys.contains("security.etcd-connections-max") {
+            let connections = budget / ETCD_CONNECTIONS_DIVISOR / ETCD_CONNECTION_BYTES;
+            security.etcd_connections_max = connections.min(65_536) as u32;
+        }
 
         // Each worker has its own queues, so the number of workers must be known first.
         *raftstore = raftstore.clone().for_cores(cores as usize);
         let queue_size = (budget / RAFT_QUEUE_DIVISOR / raftstore.workers as u64)
             .min(64 * MIB)
             .max(raftstore.message_size_max.bytes());
-        self.set_size(
-            "raftstore.messages-waiting-size-max",
-            &mut raftstore.messages_waiting_size_max,
-            queue_size.max(entry_size.saturating_mul(2)),
-        );
-        self.set_size(
-            "raftstore.log-waiting-size-max",
-            &mut raftstore.log_waiting_size_max,
-            queue_size,
-        );
-        self.set_size(
-            "raftstore.apply-waiting-size-max",
-            &mut raftstore.apply_waiting_size_max,
-            queue_size,
-        );
-        self.set_size(
-            "raftstore.entry-caches-size-max",
-            &mut raftstore.entry_caches_size_max,
-            (budget / ENTRY_CACHES_DIVISOR).min(16 * MIB * cores.max(4)),
-        );
+        raftstore.messages_waiting_size_max =
+            whole_mib(queue_size.max(entry_size.saturating_mul(2)));
+        raftstore.log_waiting_size_max = whole_mib(queue_size);
+        raftstore.apply_waiting_size_max = whole_mib(queue_size);
+        raftstore.entry_caches_size_max =
+            whole_mib((budget / ENTRY_CACHES_DIVISOR).min(16 * MIB * cores.max(4)));
     }
 
     /// Sets a size, rounded up to whole MiB, unless the file sets `key`. Returns the size in effect.
     fn set_size(&self, key: &str, setting: &mut ByteSize, bytes: u64) -> u64 {
         if !self.explicit_keys.contains(key) {
-            *setting = ByteSize(bytes.div_ceil(MIB).saturating_mul(MIB));
+            *setting = whole_mib(bytes);
         }
         setting.bytes()
     }
+}
 
-    /// Sets a count, unless the file sets `key`.
-    fn set_count(&self, key: &str, setting: &mut u32, count: u64) {
-        if !self.explicit_keys.contains(key) {
-            *setting = count as u32;
-        }
-    }
-
-    /// Returns the upper bound that `setting` puts on a derived size, rounded down to whole MiB. There is no bound
-    /// unless the file sets `key`.
-    fn explicit_limit(&self, key: &str, setting: ByteSize) -> u64 {
-        if self.explicit_keys.contains(key) { setting.bytes() / MIB * MIB } else { u64::MAX }
-    }
+/// Rounds up to whole MiB.
+fn whole_mib(bytes: u64) -> ByteSize {
+    ByteSize(bytes.div_ceil(MIB).saturating_mul(MIB))
 }
 
 #[cfg(test)]
@@ -293,13 +218,8 @@ mod tests {
     fn a_file_that_is_valid_is_so_on_any_machine_and_is_obeyed() {
         for text in [
             "rocksdb.write-buffer-size = '128MiB'",
-            "rocksdb.write-buffers-total-size = '32MiB'",
-            "rocksdb.wal-total-size-max = '32MiB'",
-            "rocksdb.level-base-size = '16MiB'",
-            "rocksdb.target-file-size = '128MiB'",
             "storage.entry-size-max = '60MiB'",
             "server.request-size-max = '256MiB'",
-            "raftstore.message-size-max = '32MiB'",
         ] {
             fitted(text, 512, 1);
             fitted(text, 1 << 20, 64);

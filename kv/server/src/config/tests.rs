@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 
+use skerry_base::config::RemovedSetting;
+
 use super::*;
 
 /// Parses one file per command.
@@ -57,7 +59,8 @@ impl goldenscript::Runner for Runner {
         let settings = settings(&loaded.config);
         let changed = settings.difference(&defaults).map(|setting| format!("{setting}\n"));
         let given: Vec<String> = loaded.explicit_keys.into_iter().collect();
-        Ok(format!("given: {}\n{}", given.join(", "), changed.collect::<String>()))
+        let warnings = loaded.warnings.iter().map(|warning| format!("warning: {warning}\n"));
+        Ok(format!("given: {}\n{}", given.join(", "), changed.chain(warnings).collect::<String>()))
     }
 }
 
@@ -102,6 +105,7 @@ fn scripts() -> std::io::Result<()> {
         "settings",
         "all_at_once",
         "other_names",
+        "removed",
         "online",
     ] {
         goldenscript::run(&mut Runner, format!("src/config/scripts/{script}"))?;
@@ -147,52 +151,85 @@ fn the_default_file_reads_as_the_defaults() {
 }
 
 #[test]
-fn every_setting_of_the_first_release_keeps_its_meaning() {
-    let text = include_str!("defaults-0.1.0.toml");
-    let config = load::parse("old.toml", text).unwrap().config;
-    assert_eq!(config.problems(), [""; 0]);
+fn the_default_file_of_the_oldest_release_loads_with_a_warning_for_each_removed_setting() {
+    let text = include_str!("defaults-0.2.0.toml");
+    let loaded = load::parse("old.toml", text).unwrap();
+    assert_eq!(loaded.config, Config::default());
 
-    // The serialized form is also what processes of that release read.
-    let serialized = settings(&config);
-    for (section, values) in text.parse::<toml::Table>().unwrap() {
-        for (name, value) in values.as_table().unwrap() {
-            let line = format!("{section}.{name} = {value}");
-            assert!(serialized.contains(&line), "{line}");
-        }
+    let keys = text.lines().filter(|line| line.contains(" = ")).count();
+    assert_eq!(loaded.explicit_keys.len() + loaded.warnings.len(), keys);
+}
+
+#[test]
+fn no_setting_is_listed_as_removed() {
+    for setting in Config::settings() {
+        assert_eq!(RemovedSetting::find(&setting.key()), None);
+        assert_eq!(RemovedSetting::find(&setting.wire_key()), None);
     }
 }
 
 #[test]
-fn every_duration_takes_one_of_its_two_spellings() {
+fn a_duration_needs_a_unit_and_is_refused_under_its_wire_name() {
     for setting in Config::settings() {
         let key = setting.key();
         assert!(!key.ends_with("-ms") && !key.ends_with("-seconds"), "{key} is a duration");
         let Some(field) = setting.duration else { continue };
 
-        let as_text = format!("{key} = '{}'\n", field.format(17));
-        let as_integer = format!("{} = 17\n", setting.wire_key());
-        let config = load::parse("test", &as_text).unwrap().config;
-        assert_ne!(config, Config::default());
-        assert_eq!(config, load::parse("test", &as_integer).unwrap().config);
+        let loaded = load::parse("test", &format!("{key} = '{}'", field.format(17))).unwrap();
+        assert!(settings(&loaded.config).contains(&format!("{} = 17", setting.wire_key())));
 
-        let both = load::problems("test", &format!("{as_text}{as_integer}"));
-        assert!(both[0].contains("set only one"), "{both:?}");
         let bare = load::problems("test", &format!("{key} = 17"));
         assert!(bare[0].contains(&format!("{key}: 17 has no unit")), "{bare:?}");
+        let wire = load::problems("test", &format!("{} = 17", setting.wire_key()));
+        assert!(wire[0].contains(&format!("set {key} to a duration")), "{wire:?}");
     }
 }
 
 #[test]
 fn durations_are_converted_with_the_configured_tick() {
-    for tick in ["tick-ms = 40", "tick-interval = '40ms'"] {
-        let text = format!("[raftstore]\nreport-interval = '100ms'\n{tick}");
-        let config = load::parse("test", &text).unwrap().config;
-        assert_eq!(config.raftstore.report_ticks, 3);
+    let text = "[raftstore]\nreport-interval = '100ms'\ntick-interval = '40ms'";
+    let config = load::parse("test", text).unwrap().config;
+    assert_eq!(config.raftstore.report_ticks, 3);
+    assert_eq!(keys::display_value("raftstore.report-interval", "3", &config.values()), "120ms");
+}
 
-        let file = config.values();
-        assert_eq!(keys::display_value("raftstore.report-interval", "3", &file), "120ms");
-        assert_eq!(keys::display_value("raftstore.report-ticks", "3", &file), "3");
+#[test]
+fn an_override_changes_the_values_that_follow_from_it_and_keeps_the_sizes_for_the_machine() {
+    let mut loaded = load::LoadedConfig::default();
+    loaded.size_for_machine(64 << 30, 16);
+    let overrides = [("rocksdb.write-buffer-size".to_string(), "8MiB".to_string())];
+
+    let (config, _) = loaded.config.apply_overrides(&overrides.into());
+    assert_eq!(config.rocksdb.write_buffers_total_size, ByteSize::mib(32));
+    assert_eq!(config.rocksdb.open_files_max, loaded.config.rocksdb.open_files_max);
+    assert_eq!(config.raftstore, loaded.config.raftstore);
+}
+
+/// An interval of zero ticks would divide by zero, and an unbounded limit limits nothing.
+#[test]
+fn every_number_of_the_raftstore_has_limits_and_is_0_only_where_that_means_something() {
+    let sections =
+        [RocksConfig::reference(), RaftEngineConfig::reference(), RaftConfig::reference()];
+    let mut may_be_zero = Vec::new();
+    for setting in sections.iter().flat_map(|section| &section.settings) {
+        let largest = match setting.default.trim_matches('"') {
+            _ if setting.duration.is_some() => "'100000000d'",
+            default if default.parse::<u64>().is_ok() => "9223372036854775807",
+            default if default.parse::<ByteSize>().is_ok() => "'16777215TiB'",
+            _ => continue,
+        };
+
+        let key = setting.key();
+        let is_allowed = |value| load::problems("test", &format!("{key} = {value}")).is_empty();
+        assert!(!is_allowed(largest), "{key} has no upper limit");
+        if is_allowed("0") {
+            may_be_zero.push(setting.name.as_str());
+        }
     }
+    assert_eq!(
+        may_be_zero,
+        ["workers", "hang-exit-timeout", "hibernate-after", "snapshot-bytes-per-second"]
+    );
 }
 
 /// Like the golden scripts, the reference is regenerated when UPDATE_GOLDENFILES is 1.

@@ -52,7 +52,7 @@ use crate::config::{Config, ServerConfig};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::metrics::requests::SlowLog;
-use crate::scheduler_client::heartbeats::{HeartbeatIntervals, Heartbeats, StatsSource};
+use crate::scheduler_client::heartbeats::{Heartbeats, StatsSource};
 use crate::scheduler_client::timestamps::{RetryingTimestamps, poll_timestamps};
 use crate::scheduler_client::{SchedulerClient, SchedulerError, check_old_copy};
 use crate::server;
@@ -454,15 +454,11 @@ impl Node {
             }
         }
 
-        let intervals = HeartbeatIntervals {
-            store: milliseconds(config.server.store_heartbeat_interval_ms),
-            region: milliseconds(config.server.region_heartbeat_interval_ms),
-        };
         let reports = reports.take().expect("heartbeats are started only once");
         let heartbeats = Heartbeats::new(
             Arc::clone(scheduler),
             stats_source.clone(),
-            intervals,
+            milliseconds(config.server.store_heartbeat_interval_ms),
             reports,
             self.logger.clone(),
         );

@@ -66,13 +66,8 @@ pub(crate) trait StatsSource: Send + Sync {
     fn on_region_heartbeat_response(&self, response: pdpb::RegionHeartbeatResponse);
 }
 
-/// Heartbeat intervals.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct HeartbeatIntervals {
-    pub store: Duration,
-    /// The interval for regions that have not changed.
-    pub region: Duration,
-}
+/// Regions that are awake and unchanged report with one of this many store heartbeats. A change is reported at once.
+const HEARTBEATS_PER_REGION_REPORT: u32 = 4;
 
 /// The result of a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,14 +82,14 @@ enum HeartbeatResult {
 pub(crate) struct Heartbeats {
     scheduler: Arc<SchedulerClient>,
     stats_source: Arc<dyn StatsSource>,
-    intervals: HeartbeatIntervals,
+    interval: Duration,
     logger: Logger,
     /// Reports from replicas. May be closed.
     reports: mpsc::Receiver<pdpb::RegionHeartbeatRequest>,
     /// The region heartbeat stream, or `None` if a new one has to be opened.
     stream: Option<RegionHeartbeatStream>,
-    /// Time until the next periodic region report.
-    region_report_countdown: Duration,
+    /// Heartbeats until the next periodic region report.
+    region_report_countdown: u32,
     /// The result of the last heartbeat, so that only changes are logged.
     last_result: HeartbeatResult,
     /// The addresses last passed to [`StatsSource::save_schedulers`].
@@ -109,7 +104,7 @@ impl Heartbeats {
     pub(crate) fn new(
         scheduler: Arc<SchedulerClient>,
         stats_source: Arc<dyn StatsSource>,
-        intervals: HeartbeatIntervals,
+        interval: Duration,
         reports: mpsc::Receiver<pdpb::RegionHeartbeatRequest>,
         logger: Logger,
     ) -> Heartbeats {
@@ -119,18 +114,18 @@ impl Heartbeats {
             has_dropped_reports: false,
             scheduler,
             stats_source,
-            intervals,
+            interval,
             logger,
             reports,
             stream: None,
-            region_report_countdown: Duration::ZERO,
+            region_report_countdown: 0,
             last_result: HeartbeatResult::Accepted,
         }
     }
 
     /// Runs until the future is dropped.
     pub(crate) async fn run(mut self) {
-        let mut ticks = tokio::time::interval(self.intervals.store);
+        let mut ticks = tokio::time::interval(self.interval);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let closed =
@@ -153,7 +148,7 @@ impl Heartbeats {
                     }
 
                     if self.last_result == HeartbeatResult::Unreachable {
-                        ticks.reset_after(RETRY_DELAY.min(self.intervals.store));
+                        ticks.reset_after(RETRY_DELAY.min(self.interval));
                     } else if self.stats_source.take_config_changed() {
                         ticks.reset_immediately();
                     }
@@ -169,7 +164,7 @@ impl Heartbeats {
         if self.stream_failures == STREAM_FAILURES_MAX {
             warn!(self.logger, "region reports are refused; can this store reach every scheduler?");
         }
-        if self.stream_failures < STREAM_FAILURES_MAX { REOPEN_DELAY } else { self.intervals.store }
+        if self.stream_failures < STREAM_FAILURES_MAX { REOPEN_DELAY } else { self.interval }
     }
 
     /// Forwards a replica's report. Drops it if the stream is missing or full.
@@ -208,13 +203,12 @@ impl Heartbeats {
             self.stream = Some(RegionHeartbeatStream::open(&self.scheduler, store_id, on_response));
         }
 
-        if needs_stream || self.region_report_countdown.is_zero() {
+        if needs_stream || self.region_report_countdown == 0 {
             let include_hibernating = std::mem::take(&mut self.has_dropped_reports) || needs_stream;
             self.stats_source.request_region_reports(include_hibernating);
-            self.region_report_countdown = self.intervals.region;
+            self.region_report_countdown = HEARTBEATS_PER_REGION_REPORT;
         }
-        self.region_report_countdown =
-            self.region_report_countdown.saturating_sub(self.intervals.store);
+        self.region_report_countdown -= 1;
 
         let stats = self.stats_source.store_stats();
         let sent_at = SystemClock.monotonic();
@@ -317,17 +311,16 @@ mod tests {
         fn on_region_heartbeat_response(&self, _: pdpb::RegionHeartbeatResponse) {}
     }
 
-    /// Regions are reported on every third tick.
+    /// Regions are reported on every fourth tick.
     async fn heartbeats() -> (Heartbeats, FakeScheduler, Arc<FakeStore>) {
         let scheduler = FakeScheduler::default();
         let store = Arc::new(FakeStore::default());
-        let intervals =
-            HeartbeatIntervals { store: Duration::from_secs(1), region: Duration::from_secs(3) };
+        let interval = Duration::from_secs(1);
         let (_, reports) = mpsc::channel(1);
         let stats_source = Arc::clone(&store) as Arc<dyn StatsSource>;
         let client = scheduler.client().await;
         (
-            Heartbeats::new(client, stats_source, intervals, reports, discard_logger()),
+            Heartbeats::new(client, stats_source, interval, reports, discard_logger()),
             scheduler,
             store,
         )
@@ -342,14 +335,14 @@ mod tests {
             ..pdpb::RegionHeartbeatRequest::default()
         };
         heartbeats.forward(report(3));
-        for _ in 0..7 {
+        for _ in 0..9 {
             heartbeats.tick().await.expect("the scheduler is there");
         }
         heartbeats.forward(report(4));
-        assert_eq!(*store.report_requests.lock(), [(0, true), (3, false), (6, false)]);
+        assert_eq!(*store.report_requests.lock(), [(0, true), (4, false), (8, false)]);
         assert_eq!(
             (scheduler.call_count("put_store"), scheduler.call_count("store_heartbeat")),
-            (1, 7)
+            (1, 9)
         );
         wait_until("the reports are there", || scheduler.state().heartbeats.len() == 1).await;
         let result = scheduler.state().heartbeats.clone();
@@ -381,7 +374,7 @@ mod tests {
         let (sender, reports) = mpsc::channel(10_000);
         while sender.try_send(pdpb::RegionHeartbeatRequest::default()).is_ok() {}
         heartbeats.reports = reports;
-        heartbeats.intervals.store = Duration::from_millis(1);
+        heartbeats.interval = Duration::from_millis(1);
         heartbeats.stats_source =
             Arc::new(FakeStore { delay: Duration::from_millis(20), ..FakeStore::default() });
         tokio::spawn(heartbeats.run());
@@ -399,10 +392,10 @@ mod tests {
         for _ in 0..=crate::scheduler_client::QUEUED_HEARTBEATS_MAX {
             heartbeats.forward(pdpb::RegionHeartbeatRequest::default());
         }
-        for _ in 0..4 {
+        for _ in 0..6 {
             heartbeats.tick().await.expect("the scheduler is there");
         }
-        assert_eq!(*store.report_requests.lock(), [(0, true), (3, true), (6, false)]);
+        assert_eq!(*store.report_requests.lock(), [(0, true), (4, true), (8, false)]);
     }
 
     /// The scheduler may have restarted and know nothing.

@@ -72,6 +72,13 @@ const LISTED_SERVICES: &[&str] = &[
     "tikvpb.Tikv",
 ];
 
+/// The requests that one connection may have open. A client may send all its calls and watches over one connection.
+const STREAMS_PER_CONNECTION_MAX: u32 = 16_384;
+/// A client that has been silent for this long is pinged, so that a dead one does not keep its connection.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a client has to respond to a ping. This is gRPC's default.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// The size limit of a lock wait report: a key plus the client's tag.
 const DEADLOCK_REQUEST_BYTES_MAX: usize = 128 << 10;
 
@@ -212,13 +219,12 @@ pub async fn serve(
 /// Returns the settings of the store's port. The etcd port adds HTTP/1 to them.
 fn http_server(config: &ServerConfig) -> HttpServer {
     HttpServer {
-        streams_max: config.streams_per_connection_max,
-        streams_limit_name: "server.streams-per-connection-max",
+        streams_max: STREAMS_PER_CONNECTION_MAX,
         http1_buffer_bytes: None,
         // This is half of the budget for data that is buffered in connections.
         large_windows_bytes_max: config.requests_in_flight_size_max.as_usize() / 4,
-        keepalive_interval: Duration::from_secs(config.keepalive_interval_seconds.into()),
-        keepalive_timeout: Duration::from_secs(config.keepalive_timeout_seconds.into()),
+        keepalive_interval: KEEPALIVE_INTERVAL,
+        keepalive_timeout: KEEPALIVE_TIMEOUT,
         stop_timeout: Duration::from_millis(config.stop_timeout_ms.into()),
     }
 }

@@ -104,7 +104,7 @@ impl SplitCheck<'_> {
     }
 
     /// Returns the boundary after the versions of the region's start key, if there are any and at least
-    /// `split-check-size` of other data follows them. Uses only the engine's sizes, so it reads no pairs from disk.
+    /// `split_check_size` of other data follows them. Uses only the engine's sizes, so it reads no pairs from disk.
     ///
     /// A key that is too large for a region ends up as a start key, because [`Self::run`] splits in front of it.
     pub(super) fn boundary_after_first_key(&self) -> Result<Option<Bytes>> {

@@ -24,6 +24,7 @@ use skerry_proto::raft_serverpb::RaftLocalState;
 use super::pending_bounds::PendingBounds;
 use super::{LogBounds, LogEngine, LogOperation, corrupted, out_of_bounds_error};
 use crate::config::RocksConfig;
+use crate::engine::rocks::options::{BYTES_PER_SYNC, WAL_BYTES_PER_SYNC};
 use crate::engine::{Durability, files, torn_manifest, torn_wal};
 use crate::{Error, Result};
 
@@ -276,8 +277,8 @@ fn options(config: &RocksConfig) -> Options {
     options.set_max_background_jobs(i32::try_from(config.background_jobs_max).unwrap_or(i32::MAX));
     options.set_target_file_size_base(config.target_file_size.bytes());
     options.set_max_bytes_for_level_base(config.level_base_size.bytes());
-    options.set_wal_bytes_per_sync(config.wal_bytes_per_sync.bytes());
-    options.set_bytes_per_sync(config.bytes_per_sync.bytes());
+    options.set_wal_bytes_per_sync(WAL_BYTES_PER_SYNC);
+    options.set_bytes_per_sync(BYTES_PER_SYNC);
     // The log is much smaller than the data, so a fraction of the limit keeps all its files open.
     options.set_max_open_files(
         i32::try_from(config.open_files_max / OPEN_FILES_DIVISOR).unwrap_or(i32::MAX),

@@ -50,7 +50,7 @@ mod blobs;
 mod compaction_check;
 mod corrupted_table;
 mod expiry;
-mod options;
+pub(super) mod options;
 mod reclaim;
 mod statistics;
 mod table;
@@ -63,9 +63,6 @@ const OPERATION_OVERHEAD_BYTES: usize = 16;
 
 /// Runs of up to this many dead keys are not cached: stepping over them costs about as much as a few seeks.
 const EMPTY_RANGE_STEPS_MIN: u64 = 64;
-
-/// RocksDB starts to compact level 0 when it has this many files.
-const LEVEL0_COMPACTION_FILES: u32 = 4;
 
 /// The data engine on RocksDB.
 pub struct RocksEngine {
@@ -169,8 +166,8 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// Applies the settings that can change online: the sizes of the block cache and the write buffers, and the limits
-    /// that stall writers. Blocks on disk I/O.
+    /// Applies the settings that can change online: the sizes of the block cache and the write buffers. Blocks on disk
+    /// I/O.
     pub fn reconfigure(&self, config: &RocksConfig) -> Result<()> {
         let directory = self.database.path();
         let disk =
@@ -383,10 +380,10 @@ impl Engine for RocksEngine {
     fn is_behind_with_compaction(&self, family: ColumnFamily) -> Result<bool> {
         let property = |name: &PropName| int_property(&self.database, family, name);
 
-        // The limits are half of those at which RocksDB slows writes down. But the file limit must be high enough to
+        // The limits are half of those at which RocksDB slows writes down. The file limit is still high enough to
         // trigger a compaction, or the engine would never catch up.
-        let files_max = (self.config.level0_slowdown_files / 2).max(LEVEL0_COMPACTION_FILES);
-        let pending_bytes_max = self.config.pending_compaction_slowdown_size.bytes() / 2;
+        let files_max = options::LEVEL0_SLOWDOWN_FILES.unsigned_abs() / 2;
+        let pending_bytes_max = options::PENDING_COMPACTION_SLOWDOWN_SIZE.bytes() / 2;
         Ok(property(&num_files_at_level(0))? >= u64::from(files_max)
             || property(ESTIMATE_PENDING_COMPACTION_BYTES)? > pending_bytes_max)
     }

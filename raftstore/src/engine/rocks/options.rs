@@ -18,6 +18,21 @@ const RAFT_BUFFER_DIVISOR: u64 = 32;
 /// The fewest allocation units per memtable. RocksDB measures how full a memtable is by its allocated memory.
 const ARENA_BLOCKS_MIN: u64 = 8;
 
+/// The write buffers of a column family. Writers wait when all but the one being filled are still being flushed.
+const WRITE_BUFFERS_MAX: i32 = 4;
+/// The files in level 0 of one column family at which writers are slowed down. This is RocksDB's default.
+pub(super) const LEVEL0_SLOWDOWN_FILES: i32 = 20;
+/// The bytes awaiting compaction at which writers are slowed down. This is RocksDB's default.
+pub(super) const PENDING_COMPACTION_SLOWDOWN_SIZE: ByteSize = ByteSize::gib(64);
+
+/// Table files are passed to the disk in steps of this size while they are written, which smooths the load.
+pub(crate) const BYTES_PER_SYNC: u64 = 1 << 20;
+/// The same for the write-ahead log. This does not make a write durable.
+pub(crate) const WAL_BYTES_PER_SYNC: u64 = 512 << 10;
+
+/// With this many bits per key, a bloom filter avoids 99 % of the disk reads for keys that do not exist.
+const BLOOM_FILTER_BITS: f64 = 10.0;
+
 /// Limits for RocksDB's info log (`LOG`): enough for the last few days.
 const INFO_LOG_FILE_BYTES: usize = 4 << 20;
 const INFO_LOG_FILES: usize = 4;
@@ -67,8 +82,8 @@ pub(super) fn database(config: &RocksConfig, shared: &SharedMemory, create: bool
     options.set_write_buffer_manager(&shared.write_buffers);
     options.set_max_open_files(i32::try_from(config.open_files_max).unwrap_or(i32::MAX));
     options.set_max_background_jobs(i32::try_from(config.background_jobs_max).unwrap_or(i32::MAX));
-    options.set_bytes_per_sync(config.bytes_per_sync.bytes());
-    options.set_wal_bytes_per_sync(config.wal_bytes_per_sync.bytes());
+    options.set_bytes_per_sync(BYTES_PER_SYNC);
+    options.set_wal_bytes_per_sync(WAL_BYTES_PER_SYNC);
     options.set_max_total_wal_size(config.wal_total_size_max.bytes());
 
     // Recover up to the first torn record, since a power loss can tear unsynced writes. A synced WAL that is missing or
@@ -88,7 +103,7 @@ pub(super) fn database(config: &RocksConfig, shared: &SharedMemory, create: bool
 }
 
 /// Returns the options of a column family that can change while it is open, under their RocksDB names.
-pub(super) fn online(config: &RocksConfig, family: ColumnFamily) -> [(&'static str, String); 7] {
+pub(super) fn online(config: &RocksConfig, family: ColumnFamily) -> [(&'static str, String); 2] {
     let write_buffer = match family {
         // Locks are short-lived: a put and its delete cancel out in the memtable or the next flush. Both are inserts,
         // which are faster in a memtable that nearly fits in the CPU cache.
@@ -102,11 +117,6 @@ pub(super) fn online(config: &RocksConfig, family: ColumnFamily) -> [(&'static s
     [
         ("write_buffer_size", write_buffer.bytes()),
         ("arena_block_size", ARENA_BLOCK_BYTES_MAX.min(write_buffer.bytes() / ARENA_BLOCKS_MIN)),
-        ("max_write_buffer_number", config.write_buffers_max.into()),
-        ("level0_slowdown_writes_trigger", config.level0_slowdown_files.into()),
-        ("level0_stop_writes_trigger", config.level0_stop_files.into()),
-        ("soft_pending_compaction_bytes_limit", config.pending_compaction_slowdown_size.bytes()),
-        ("hard_pending_compaction_bytes_limit", config.pending_compaction_stop_size.bytes()),
     ]
     .map(|(name, value)| (name, value.to_string()))
 }
@@ -122,6 +132,10 @@ pub(super) fn family(
     let mut options = Options::default()
         .get_options_from_string(online + RANGE_TOMBSTONES_MAX)
         .expect("RocksDB accepts these option names");
+
+    options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
+    options.set_level_zero_slowdown_writes_trigger(LEVEL0_SLOWDOWN_FILES);
+    options.set_soft_pending_compaction_bytes_limit(PENDING_COMPACTION_SLOWDOWN_SIZE.as_usize());
 
     options.set_level_compaction_dynamic_level_bytes(true);
     options.set_target_file_size_base(config.target_file_size.bytes());
@@ -205,10 +219,8 @@ fn table(
     // Family `write` filters by prefix, so it need not add every version as well.
     table.set_whole_key_filtering(family != ColumnFamily::Write);
     table.set_block_size(config.block_size.as_usize());
-    if config.bloom_filter_bits > 0 {
-        let is_block_based = false;
-        table.set_bloom_filter(f64::from(config.bloom_filter_bits), is_block_based);
-    }
+    let is_block_based = false;
+    table.set_bloom_filter(BLOOM_FILTER_BITS, is_block_based);
 
     // Partition the indexes and filters of the large families, so that a cache miss loads only 4 KiB of them.
     if !matches!(family, ColumnFamily::Lock | ColumnFamily::Raft) {

@@ -457,7 +457,7 @@ fn open(
     open_with(config(), store_id, engine, log, directory, clock)
 }
 
-/// Opens a store with other values for [`RaftConfig::ONLINE`], and changes them once its replicas exist. So each test
+/// Opens a store with the defaults of the online settings, and changes them once its replicas exist. So each test
 /// of such a setting also shows that a change takes effect.
 fn open_with(
     config: RaftConfig,
@@ -473,13 +473,7 @@ fn open_with(
         log: log.clone(),
         snapshots: directory.path().to_path_buf(),
         clock: Arc::new(clock.clone()),
-        config: config.with_online(&RaftConfig {
-            read_wait_ticks: 1,
-            unknown_after_ticks: 1,
-            // A sole voter leads, and measures its region, as soon as it starts.
-            measure_bytes_per_second: config.measure_bytes_per_second,
-            ..RaftConfig::default()
-        }),
+        config: config.with_online(&RaftConfig::default()),
         policies: POLICIES,
         seed: store_id,
         logger: Logger::root(slog::Discard, slog::o!()),

@@ -75,7 +75,7 @@ fn a_region_that_grows_is_read_when_it_may_be_too_large_and_not_at_every_look() 
     assert!(cluster.scans() <= 1 + 40 / 8 + 1, "{}", cluster.scans());
 }
 
-/// Regression: the split was requested again only after another split-check-size bytes were written.
+/// Regression: the split was requested again only after another `split_check_size` bytes were written.
 #[test]
 fn a_split_that_the_scheduler_has_not_heard_of_is_asked_for_again_without_another_write() {
     let mut cluster = Cluster::new(1, 1);

@@ -5,7 +5,7 @@ use crate::schedule::filter::FilterReason;
 use crate::schedule::operator::limits::StoreLimitKind;
 
 /// The operator names of checkers.
-const CHECKS: [&str; 21] = [
+const CHECKS: [&str; 20] = [
     "remove-boundary",
     "merge-region",
     "remove-corrupted-replica",
@@ -26,7 +26,6 @@ const CHECKS: [&str; 21] = [
     "replace-offline-replica",
     "remove-extra-learner",
     "move-to-better-place",
-    "split-by-size",
 ];
 
 /// The operator names of balancers, besides the balancers' own names.

@@ -122,9 +122,6 @@ fn a_tenant_is_neither_split_nor_merged_until_its_data_is_gone() {
         world.delete(&tenants[at]);
     }
     world.hours(2);
-    let limit =
-        [("split-size-mib".to_string(), serde_json::Value::from(100))].into_iter().collect();
-    world.cluster.install(vec![Change::Settings(limit)], now);
     world.regions.get_mut(&id).unwrap().report.approximate_size = 1 << 30;
     world.all_report();
     // Before it, behind it, and behind the last id that was used.

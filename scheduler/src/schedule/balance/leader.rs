@@ -49,7 +49,7 @@ pub(super) fn plan(
         return None;
     };
 
-    let tolerance = mean(&scored) * f64::from(view.settings.balance_tolerance_percent) / 100.0;
+    let tolerance = mean(&scored) * super::TOLERANCE_PERCENT / 100.0;
     let start_threshold = tolerance.max(LEADERS_MIN);
     // At a difference of one leader, a transfer would only swap the two stores.
     let stop_threshold = (tolerance * STOP_RATIO).max(1.0);

@@ -46,6 +46,10 @@ mod slow;
 /// How many random regions of a store a balancer tries for one plan.
 const SAMPLES_PER_STORE: usize = 10;
 
+/// The difference between stores, in percent of their average, up to which no leader or replica is moved. Without a
+/// tolerance, every split would cause a move.
+const TOLERANCE_PERCENT: f64 = 5.0;
+
 /// Bytes per second at which a region counts as busy. Well below [`HOT_RATE`], so that a region whose rate hovers
 /// around that value is not moved back and forth.
 const BUSY_RATE: u64 = HOT_RATE / 2;

@@ -76,7 +76,7 @@ pub(super) fn plan(
         return None;
     };
 
-    let tolerance = mean(&scored) * f64::from(view.settings.balance_tolerance_percent) / 100.0;
+    let tolerance = mean(&scored) * super::TOLERANCE_PERCENT / 100.0;
     let start_threshold = tolerance.max(REGIONS_MIN * average_weight(view, &scored));
     let stop_threshold = tolerance * STOP_RATIO;
     let difference_min = scores.lower_bound(fullest, 0) - scores.upper_bound(emptiest, 0);

@@ -230,7 +230,7 @@ fn check_raw_boundaries(source: &Region, target: &Region) -> Result<(), BlockRea
     Ok(())
 }
 
-/// Checks that neither the stores nor the scheduler would split the merged region.
+/// Checks that the stores would not split the merged region.
 pub(super) fn check_merged_size(
     view: &ClusterView<'_>,
     source: &RegionRecord,
@@ -245,11 +245,7 @@ pub(super) fn check_merged_size(
     let would_split =
         |stats: &StoreStats| exceeds(bytes, stats.split_size) || exceeds(keys, stats.split_keys);
     let mut stores = target.region.peers.iter().filter_map(|peer| store_stats(view, peer));
-    if stores.any(would_split) || exceeds(bytes / MIB, view.settings.split_size_mib) {
-        Err(BlockReason::WouldSplit(target.id()))
-    } else {
-        Ok(())
-    }
+    if stores.any(would_split) { Err(BlockReason::WouldSplit(target.id())) } else { Ok(()) }
 }
 
 /// Whether the limits on moves allow the replicas that the source needs on the target's stores.

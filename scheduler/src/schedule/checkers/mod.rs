@@ -8,9 +8,8 @@
 //! 3. [`replica`]: fixes the number of voters, replaces those on down or offline stores, improves placement, and
 //!    removes surplus learners. Where placement rules apply, [`rule`] runs instead.
 //! 4. [`etcd`]: splits off the regions of new etcd tenants.
-//! 5. [`check_split`]: splits a region that exceeds the configured size.
-//! 6. [`boundary`]: merges regions across a boundary that transactional clients cannot decode.
-//! 7. [`merge`]: merges a small region into a neighbour, if nothing else is wrong with it.
+//! 5. [`boundary`]: merges regions across a boundary that transactional clients cannot decode.
+//! 6. [`merge`]: merges a small region into a neighbour, if nothing else is wrong with it.
 //!
 //! **Invariant.** The first two depend only on the region and always run. The others compare stores, so they wait for
 //! [`ClusterView::is_prepared`]; otherwise they would mistake the first store that reports for the only one.
@@ -18,7 +17,6 @@
 
 use std::fmt;
 
-use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::region::is_joint;
 
@@ -163,7 +161,7 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     }
 
     let placement = if view.has_only_default_rule(record) { replica::check } else { rule::check };
-    let when_prepared = [placement, etcd::check, check_split];
+    let when_prepared = [placement, etcd::check];
     let checkers = always.iter().chain(&when_prepared);
     match first_actionable(checkers.map(|checker| checker(view, record))) {
         CheckResult::Healthy => check_merges(view, record),
@@ -189,30 +187,6 @@ fn check_joint(_: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
         kind: OperatorKind::Replica,
         priority: Priority::Repair,
         task: OperatorTask::Step(Step::LeaveJoint),
-    })
-}
-
-/// Requests a split of regions that have reached `split-size-mib`. Stores split at their own threshold; this setting
-/// makes regions smaller across the cluster at once. The store picks the split key.
-fn check_split(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
-    let limit = view.settings.split_size_mib;
-    if limit == 0
-        || record.size_mib < limit
-        || record.is_etcd_tenant()
-        || view.is_indivisible(record)
-    {
-        return CheckResult::Healthy;
-    }
-
-    CheckResult::Schedule(Plan {
-        region: record.id(),
-        name: "split-by-size",
-        kind: OperatorKind::Split,
-        priority: Priority::Repair,
-        task: OperatorTask::Step(Step::Split {
-            policy: CheckPolicy::Approximate,
-            keys: Vec::new(),
-        }),
     })
 }
 

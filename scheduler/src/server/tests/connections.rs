@@ -87,7 +87,7 @@ async fn a_connection_that_asks_for_too_much_at_once_gets_an_error_until_a_reque
     let ask = GetGcSafePointRequest { header: served.header() };
     let refusal = with_timeout(client.clone().get_gc_safe_point(ask.clone())).await.unwrap_err();
     assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
-    assert!(refusal.message().contains("scheduler.requests-per-connection-max"), "{refusal}");
+    assert!(refusal.message().contains("8 open requests, which is the limit"), "{refusal}");
     // Other connections are served meanwhile.
     served.region("any").await;
 

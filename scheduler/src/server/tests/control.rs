@@ -349,7 +349,7 @@ async fn what_is_set_wins_over_the_file_until_it_is_taken_back() {
         json!({ "max-store-down-time": "2m0s", "max-replicas": 1, "halt-scheduling": false });
     assert_eq!(whole["file"], said);
 
-    let back = json!({ "store-down-ms": null, "max-replicas": null });
+    let back = json!({ "max-store-down-time": null, "max-replicas": null });
     assert_done(&served, "POST", "/config", back).await;
     let served = served.restart_with(file).await;
     let whole = get(&served, "/config").await;
@@ -364,8 +364,8 @@ async fn a_file_that_contradicts_what_was_set_holds_alone() {
     let served = cluster_of_four().await;
     assert_done(&served, "POST", "/config", json!({ "high-space-ratio": 0.8 })).await;
     let file = SchedulerConfig {
-        high_space_percent: 50,
-        low_space_percent: 60,
+        high_space_ratio: 0.5,
+        low_space_ratio: 0.6,
         ..SchedulerConfig::default()
     };
     let served = served.restart_with(file).await;
@@ -380,25 +380,25 @@ async fn a_file_that_contradicts_what_was_set_holds_alone() {
 async fn settings_are_known_by_their_names_in_the_file_too() {
     let served = cluster_of_four().await;
     let change = json!({
-        "replicas-max": 5, "scheduler.store-down-ms": 90_000, "high-space-percent": 70,
-        "low-space-percent": 80, "hot-region-delay": "2m",
+        "replicas-max": 5, "scheduler.max-store-down-time": "90s", "high-space-ratio": 0.7,
+        "low-space-ratio": 0.8, "hot-region-delay": "2m",
     });
     assert_done(&served, "POST", "/config", change).await;
     let whole = get(&served, "/config").await;
     assert_eq!(whole["replication"]["max-replicas"], 5);
     let schedule = &whole["schedule"];
-    assert_eq!(schedule["hot-region-seconds"], 120);
+    assert_eq!(schedule["hot-region-delay"], "2m0s");
     assert_eq!(schedule["max-store-down-time"], "1m30s");
     assert_eq!(
         (&schedule["high-space-ratio"], &schedule["low-space-ratio"]),
         (&json!(0.7), &json!(0.8))
     );
     let refusals = [
-        (r#"{"store-down-ms": "soon"}"#, "store-down-ms is \"soon\", not a whole number"),
+        (r#"{"store-down-ms": 5}"#, "did you mean max-store-down-time?"),
         (r#"{"hot-region-delay": 5}"#, "hot-region-delay: 5 has no unit"),
-        (r#"{"hot-region-delay": "5s", "hot-region-seconds": 5}"#, "given twice"),
+        (r#"{"hot-region-seconds": 5}"#, "did you mean hot-region-delay?"),
         (r#"{"max-replica": 5}"#, "did you mean max-replicas?"),
-        (r#"{"gc-life-time-ms": 5}"#, "gc-life-time-ms needs a restart"),
+        (r#"{"gc-life-time": "5s"}"#, "gc-life-time needs a restart"),
     ];
     let refusals = refusals.map(|(body, words)| ("POST", "/config", body, 400, words));
     assert_refused(&served, &refusals).await;

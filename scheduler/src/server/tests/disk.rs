@@ -268,7 +268,7 @@ fn a_cluster_has_its_id_for_good_from_the_first_moment_on() {
         Scheduler::open(config, Arc::clone(engine) as Arc<_>, clock, logger)
     };
     let engine = Arc::new(MemoryEngine::new());
-    let wrong = SchedulerConfig { tso_window_ms: 0, ..SchedulerConfig::default() };
+    let wrong = SchedulerConfig { replicas_max: 0, ..SchedulerConfig::default() };
     assert!(open(&engine, wrong).is_err(), "what cannot work is refused");
     let first = open(&engine, SchedulerConfig::default()).expect("open").cluster_id();
     let engine = Arc::new(engine.crash(0));

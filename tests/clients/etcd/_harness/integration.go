@@ -32,12 +32,10 @@ import (
 const tickMs = 25
 
 var settings = []string{
-	fmt.Sprint("raftstore.tick-ms = ", tickMs),
+	fmt.Sprintf(`raftstore.tick-interval = "%dms"`, tickMs),
 	// These keep their usual times.
-	fmt.Sprint("raftstore.read-wait-ticks = ", 5000/tickMs),
-	fmt.Sprint("raftstore.unknown-after-ticks = ", 5000/tickMs),
-	fmt.Sprint("raftstore.hang-ticks = ", 2000/tickMs),
-	fmt.Sprint("raftstore.hang-ticks-max = ", 60000/tickMs),
+	`raftstore.hang-timeout = "2s"`,
+	`raftstore.hang-exit-timeout = "1m"`,
 	// The tests expect a leader to stay where they have found it.
 	"scheduler.leader-schedule-limit = 0",
 	"scheduler.hot-region-schedule-limit = 0",
@@ -56,7 +54,7 @@ func (c *Cluster) settingsFor(t testutil.TB) []string {
 	if strings.HasPrefix(t.Name(), "TestV3LeaseCheckpoint") {
 		// etcd's interval begins with each lease, so the test waits only a tenth longer. Skerry's is of all leases.
 		seconds := int(c.Cfg.LeaseCheckpointInterval.Seconds()) / 10
-		lines = append(lines, fmt.Sprint("server.etcd-lease-checkpoint-seconds = ", seconds))
+		lines = append(lines, fmt.Sprintf(`server.etcd-lease-checkpoint-interval = "%ds"`, seconds))
 	}
 	if c.Cfg.PeerTLS != nil && c.Cfg.ClientTLS == nil {
 		lines = append(lines, `security.mode = "prefer"`)

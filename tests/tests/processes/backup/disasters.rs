@@ -151,7 +151,7 @@ fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probe
     EtcdTestClient::new(source.etcd_address()).put("k", "v").unwrap();
     run(from, "keyspace rename old shop");
     run(from, "quota set keyspace/shop 7GiB");
-    run(from, "config set server.slow-request-ms 777");
+    run(from, "config set server.slow-request-threshold 777ms");
     until("it is reported", || (json(from, "etcd show default")["revision"] == 2).then_some(()));
     reach(beside, "standby", now(from));
     source.kill();

@@ -306,7 +306,8 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
 
 #[test]
 fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
-    let gc = "[scheduler]\ngc-life-time-ms = 5000\ngc-interval-ms = 1000\n[gc]\npoll-interval-ms = 200\n";
+    let gc =
+        "[scheduler]\ngc-life-time = '5s'\ngc-interval = '1s'\n[gc]\npoll-interval = '200ms'\n";
     let source = Cluster::builder().separate_processes(3, 1).config(gc).build();
     source.store(0).set_flag("--scheduler-addr", &source.endpoints());
     source.start();

@@ -46,7 +46,7 @@ async fn a_wrong_delete_is_undone_from_the_moment_before_it() {
 async fn a_deleted_range_does_not_return_and_collected_versions_cost_only_their_moments() {
     let env = TestEnv::new();
     let quick =
-        "[scheduler]\ngc-life-time-ms = 1000\ngc-interval-ms = 200\n[gc]\npoll-interval-ms = 100\n";
+        "[scheduler]\ngc-life-time = '1s'\ngc-interval = '200ms'\n[gc]\npoll-interval = '100ms'\n";
     let (_process, at) =
         started(env.playground().flag("--config", env.write_file("quick.toml", quick)));
     let folder = place(&env, "backups");

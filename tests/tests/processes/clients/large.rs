@@ -16,8 +16,7 @@ const REGIONS_MIN: usize = 10;
 
 /// Three stores whose regions are small.
 async fn start(env: &TestEnv) -> Cluster {
-    let limits = "[scheduler]\nleader-schedule-limit = 0\n[raftstore]\nregion-keys-max = 10\nsplit-keys = 7\n\
-                  split-check-size = \"1B\"\n";
+    let limits = "[scheduler]\nleader-schedule-limit = 0\n[raftstore]\nregion-keys-max = 10\n";
     let config_file = env.write_file("small-regions.toml", limits);
     let process = env.replicated_playground().flag("--config", config_file).start();
     let api_version = ApiVersion::V1;

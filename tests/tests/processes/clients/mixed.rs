@@ -12,13 +12,12 @@ const PAIRS: usize = 2_000;
 /// On both sides of the raw keys, and with their prefix.
 const NEIGHBOURS: [&str; 5] = ["a", "session.", "session/", "session/7", "t"];
 const CONFIGURATION: &str = r#"
-scheduler = { replicas-max = 1, split-merge-interval-ms = 0, gc-life-time-ms = 2000, gc-interval-ms = 500 }
+scheduler = { replicas-max = 1, split-merge-interval = '0s', gc-life-time = '2s', gc-interval = '500ms' }
 [raftstore]
 raw-boundaries = "allow"
 split-size = "200KiB"
 region-size-max = "300KiB"
-split-check-size = "16KiB"
-report-ticks = 10
+report-interval = '1s'
 "#;
 
 /// Waits until the number of boundaries at raw keys is as wanted.

@@ -19,7 +19,7 @@ use super::forwarding::{OUTSIDER, client, leader, start_with};
 const PAIRS: usize = 160;
 const VALUE_BYTES: usize = 200 << 10;
 const SMALL_MEMORY: &str = "response-size-max = '1MiB'\n\
-                            [security]\nwrite-timeout-ms = 600000\n\
+                            [security]\nwrite-timeout = '10m'\n\
                             [server]\nrequest-size-max = '16MiB'\nrequests-in-flight-size-max = '16MiB'";
 
 fn value(number: usize) -> Bytes {

@@ -17,7 +17,7 @@ use super::forwarding::client;
 /// timeout frees any of that during a test.
 fn start(keys: usize, value_bytes: usize) -> Cluster {
     let config = "[scheduler]\nreplicas-max = 1\nleader-schedule-limit = 0\nregion-schedule-limit = 0\n\
-                  [security]\nwrite-timeout-ms = 600000\n\
+                  [security]\nwrite-timeout = '10m'\n\
                   [storage]\ndisk-reserve-size = 0\ndisk-free-min = 0\n\
                   [server]\nrequest-size-max = '16MiB'\nrequests-in-flight-size-max = '16MiB'";
     let mut cluster = Cluster::builder().separate_processes(1, 1).config(config).start();

@@ -13,8 +13,7 @@ use skerry_tests::cluster::{Cluster, ClusterBuilder};
 use skerry_tests::process::ctl;
 use skerry_tests::wait::until;
 
-const QUICK: &str =
-    "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 1000\n";
+const QUICK: &str = "[server]\nstore-heartbeat-interval = '200ms'\n";
 
 fn builder(stores: usize) -> ClusterBuilder {
     Cluster::builder().separate_processes(1, stores).config(QUICK)

@@ -14,7 +14,7 @@ fn an_etcd_client_at_the_schedulers_port_is_refused_and_changes_nothing() {
     let location = cluster.env().path("backups").display().to_string();
     cluster.ctl_ok(&format!("backup every 1h {location}"));
     cluster.ctl_ok("quota set keyspace/DEFAULT 7GiB");
-    cluster.ctl_ok("config set server.slow-request-ms 777");
+    cluster.ctl_ok("config set server.slow-request-threshold 777ms");
 
     let etcd = EtcdTestClient::new(cluster.address());
     let delete_all = DeleteRangeRequest { key: "/".into(), range_end: "0".into(), prev_kv: false };

@@ -19,8 +19,7 @@ use tikv_client::{Config, Snapshot, TimestampExt, TransactionClient, Transaction
 mod outcomes;
 
 /// A cluster that collects only on request, and then up to the present.
-const BY_HAND: &str =
-    "[scheduler]\nleader-schedule-limit = 0\ngc-life-time-ms = 0\n\n[gc]\npoll-interval-ms = 100\n";
+const BY_HAND: &str = "[scheduler]\nleader-schedule-limit = 0\ngc-life-time = '0s'\n\n[gc]\npoll-interval = '100ms'\n";
 
 fn launch(env: &TestEnv, config: &str) -> Launcher {
     env.replicated_playground().flag("--config", env.write_file("gc.toml", config))
@@ -347,8 +346,8 @@ async fn a_service_that_needs_old_versions_keeps_them() {
 async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
     const KEYS: usize = 1_000;
     let env = TestEnv::new();
-    let config = "[scheduler]\nleader-schedule-limit = 0\ngc-life-time-ms = 0\n\n\
-                  [gc]\npoll-interval-ms = 100\nio-bytes-per-second = \"80KiB\"\n";
+    let config = "[scheduler]\nleader-schedule-limit = 0\ngc-life-time = '0s'\n\n\
+                  [gc]\npoll-interval = '100ms'\nio-bytes-per-second = \"80KiB\"\n";
     let launch = launch(&env, config);
     let process = launch.start();
     let address = process.addresses().scheduler;

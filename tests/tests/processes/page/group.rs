@@ -12,7 +12,7 @@ use super::{Page, browser, each};
 
 /// One replica, and nothing moves unless the test says so.
 const STILL: &str = "[scheduler]\nreplicas-max = 1\nregion-schedule-limit = 0\nleader-schedule-limit = 0\n\
-    [server]\nstore-heartbeat-interval-ms = 500\n[storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\n";
+    [server]\nstore-heartbeat-interval = '500ms'\n[storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\n";
 
 #[test]
 fn a_follower_shows_the_cluster_while_schedulers_die() {

@@ -27,7 +27,7 @@ use super::{Page, browser, each};
 const FIRST_ID: u64 = 1_000_000;
 /// The imaginary stores obey no instruction, and send only one heartbeat.
 const STILL: &str = "[scheduler]\nleader-schedule-limit = 0\nregion-schedule-limit = 0\nhot-region-schedule-limit = 0\n\
-    store-disconnected-ms = 600000\n";
+    store-disconnect-timeout = '10m'\n";
 
 fn report(number: u64, count: u64, store_count: u64) -> RegionHeartbeatRequest {
     let key = |number: u64| {

@@ -23,9 +23,9 @@ use skerry_tests::wait::{sleep_for, until};
 use super::{Page, browser, each};
 use crate::shell::{enter, open_shell};
 
-const QUICK: &str = "[scheduler]\nstore-disconnected-ms = 10000\n\
-    [server]\nstore-heartbeat-interval-ms = 2000\nregion-heartbeat-interval-ms = 2000\nslow-request-ms = 1\n\
-    [storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\n";
+const QUICK: &str = "[scheduler]\nstore-disconnect-timeout = '10s'\n\
+    [server]\nstore-heartbeat-interval = '2s'\nslow-request-threshold = '1ms'\n\
+    [storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\n[raftstore]\nreport-interval = '2s'\n";
 
 /// The store that the tour cuts off.
 const ISOLATED_STORE: u64 = 3;

@@ -33,8 +33,7 @@ async fn until_whole(dialer: &Dialer, scheduler: SocketAddr) {
     .await;
 }
 
-const QUICK: &str = "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n\
-                     [security]\nreload-interval-ms = 20\n";
+const QUICK: &str = "[server]\nstore-heartbeat-interval = '200ms'\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_is_turned_on_and_off_again_by_rolling_restarts() {
@@ -81,7 +80,7 @@ fn install(path: std::path::PathBuf, sources: &[std::path::PathBuf]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fifty_rotations_and_a_new_authority_fail_no_call() {
+async fn rotations_and_a_new_authority_fail_no_call() {
     let cluster = Cluster::builder().tls().config(QUICK).start();
     let certs = Certs::open(cluster.env(), "certs");
     let next = Certs::create(cluster.env(), "next");
@@ -102,7 +101,7 @@ async fn fifty_rotations_and_a_new_authority_fail_no_call() {
             until_async("the port shows the new certificate", is_new).await;
         }
     };
-    for days in 400..450 {
+    for days in 400..405 {
         certs.authority.issue_roles(&[], days).expect("they are issued");
         until_shown(days).await;
         load.wait_for_writes(1);

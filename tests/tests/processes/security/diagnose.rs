@@ -62,7 +62,7 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
         let env = TestEnv::new();
         let certs = Certs::create(&env, "certs");
         let config = format!(
-            "log = {{ level = 'debug', redact = {redact} }}\nserver.slow-request-ms = 1\n\
+            "log = {{ level = 'debug', redact = {redact} }}\nserver.slow-request-threshold = '1ms'\n\
              [security]\nmode = 'prefer'\nlimited-clients = [{{ name = 'a', start = 'canary' }}]\n"
         );
         let launch = certs.secure(env.playground(), &config);

@@ -36,7 +36,7 @@ async fn idle_connections_and_half_handshakes_are_bounded_and_harm_no_other_clie
     let env = TestEnv::new();
     let certs = Certs::create(&env, "certs");
     let config = format!(
-        "[server]\nkeepalive-interval-seconds = 600\n[security]\nhandshake-timeout-ms = 600000\n\
+        "[security]\nhandshake-timeout = '10m'\n\
          connections-max = {limit}\nconnections-per-address-max = {limit}\n"
     );
     let process = certs.secure(env.playground(), &config).start();

@@ -28,7 +28,7 @@ impl Cluster {
         certs.authority.issue("shop", &CertSubject::client("shop", 1)).expect("a certificate");
         let config = "server = { request-size-max = '9MiB', requests-in-flight-size-max = '16MiB' }\n\
             scheduler = { leader-schedule-limit = 0, region-schedule-limit = 0, replica-schedule-limit = 0 }\n\
-            security = { reload-interval-ms = 100, limited-clients = [{ name = 'shop', start = 's', end = 't' }] }";
+            security = { limited-clients = [{ name = 'shop', start = 's', end = 't' }] }";
         let scheduler = certs.secure(env.scheduler(), config).start();
         let at = scheduler.addresses().scheduler;
         let [target, proxy] =

@@ -13,7 +13,7 @@ use super::*;
 fn start(env: &TestEnv, mode: &str) -> (Certs, Process) {
     let certs = Certs::create(env, "certs");
     let config = format!(
-        "server.store-heartbeat-interval-ms = 300\n[security]\nmode = '{mode}'\nwrite-timeout-ms = 600000\n\
+        "server.store-heartbeat-interval = '300ms'\n[security]\nmode = '{mode}'\nwrite-timeout = '10m'\n\
          limited-clients = [{{ name = 'a', start = 'a/', end = 'a0' }}, {{ name = 'b', start = 'a/', end = 'c' }}]"
     );
     drop(["a", "b"].map(|name| issue(&certs, name)));

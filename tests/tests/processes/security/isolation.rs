@@ -46,7 +46,7 @@ impl Cluster {
         let certs = Certs::create(&env, "certs");
         let dialers = [issue(&certs, "a"), issue(&certs, "b"), certs.dialer("client")];
         let config = format!(
-            "storage.lock-wait-ms = 50000\n[security]\nmode = 'accept'\nlimited-clients = [{limits}]"
+            "storage.lock-wait-timeout = '50s'\n[security]\nmode = 'accept'\nlimited-clients = [{limits}]"
         );
         let process = certs.secure(env.playground(), &config).start();
         let scheduler = process.addresses().scheduler;

@@ -65,9 +65,7 @@ fn short_lived_certificates_are_healthy_and_roles_change_without_a_restart() {
     issue(&env, "alice", "root", RSA, "subjectAltName=URI:spiffe://example/ops/alice");
     issue(&env, "shop", "root", P256, "extendedKeyUsage=clientAuth");
     let configure = |more: &str| {
-        let text = format!(
-            "[scheduler]\nreplicas-max = 1\n[security]\nreload-interval-ms = 50\n{ROLES}\n{more}"
-        );
+        let text = format!("[scheduler]\nreplicas-max = 1\n[security]\n{ROLES}\n{more}");
         std::fs::rename(env.write_file("new.toml", &text), env.path("skerry.toml")).unwrap();
     };
     configure("");

@@ -49,7 +49,7 @@ async fn beyond_its_quota_a_scope_reads_and_deletes_and_others_write() {
     for (version, stores, scope) in [("1", "3", "client/a"), ("2", "1", "keyspace/shop")] {
         let env = TestEnv::new();
         let certs = Certs::create(&env, "certs");
-        let config = "server.store-heartbeat-interval-ms = 300\nscheduler.leader-schedule-limit = 0\n\
+        let config = "server.store-heartbeat-interval = '300ms'\nscheduler.leader-schedule-limit = 0\n\
             [security]\nmode = 'accept'\n\
             limited-clients = [{ name = 'a', start = 'a/', end = 'a0' }, { name = 'b', start = 'a/', end = 'c' }]";
         let launch = certs

@@ -109,7 +109,7 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
     let env = TestEnv::new();
     let certs = Certs::create(&env, "certs");
     let peers = bad_peers(&env, &certs);
-    let config = "[security]\nhandshake-timeout-ms = 3000\n";
+    let config = "[security]\nhandshake-timeout = '3s'\n";
     let processes = certs.secure(env.scheduler(), config).start();
     let processes =
         [certs.secure(env.server(processes.addresses().scheduler), config).start(), processes];

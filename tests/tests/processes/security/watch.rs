@@ -11,8 +11,8 @@ use super::*;
 fn start(env: &TestEnv, write_timeout_ms: u32) -> (Certs, Process, SocketAddr) {
     let certs = Certs::create(env, "certs");
     let config = format!(
-        "storage.memory-usage-limit = '512MiB'\n[security]\nreload-interval-ms = 20\n\
-         write-timeout-ms = {write_timeout_ms}\nlimited-clients = [{{ name = 'a', start = 'a/', end = 'a0' }}]"
+        "storage.memory-usage-limit = '512MiB'\n[security]\n\
+         write-timeout = '{write_timeout_ms}ms'\nlimited-clients = [{{ name = 'a', start = 'a/', end = 'a0' }}]"
     );
     issue(&certs, "a");
     let launch = certs.secure(env.playground(), &config);

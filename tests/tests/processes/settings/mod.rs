@@ -26,9 +26,9 @@ fn a_setting_that_was_changed_wins_over_the_file_says_so_and_goes_back() {
     let process = launch.start();
     let address = process.addresses().scheduler;
     let get = |key: &str| told(address, &format!("config get {key}"));
-    assert_eq!(get("store-down-ms"), "600000");
-    told(address, "config set store-down-ms 90000");
-    told(address, "config set high-space-percent 70");
+    assert_eq!(get("max-store-down-time"), "10m0s");
+    told(address, "config set max-store-down-time 90s");
+    told(address, "config set high-space-ratio 0.7");
     assert_eq!(get("max-store-down-time"), "1m30s");
     assert_eq!(get("high-space-ratio"), "0.7");
     process.stop().assert_success();
@@ -43,17 +43,16 @@ fn a_setting_that_was_changed_wins_over_the_file_says_so_and_goes_back() {
     assert!(!said.contains("high-space-ratio"), "the file says nothing about it: {said}");
     let shown = told(address, "config show");
     assert!(shown.lines().any(|line| line.contains("1m30s") && line.ends_with("10m0s")), "{shown}");
-    let back = told(address, "config unset store-down-ms");
-    assert_eq!(back, "store-down-ms is 600000 again, as the configuration says");
+    let back = told(address, "config unset max-store-down-time");
+    assert_eq!(back, "max-store-down-time is 10m0s again, as the configuration says");
     process.stop().assert_success();
 
     let process = launch.start();
     assert_eq!(get("max-store-down-time"), "10m0s");
     assert!(!process.stderr().contains("wins over"), "{}", process.stderr());
     told(address, "config set hot-region-delay 2m");
-    assert_eq!(get("hot-region-delay"), "2m");
-    assert_eq!(get("hot-region-seconds"), "120");
-    ctl(address, "config get gc-life-time-ms").assert_refused(&["configuration file"]);
+    assert_eq!(get("hot-region-delay"), "2m0s");
+    ctl(address, "config get gc-life-time").assert_refused(&["configuration file"]);
     ctl(address, "config set store-limits 7").assert_refused(&["store-limit?"]);
     process.stop().assert_success();
 }
@@ -146,16 +145,33 @@ fn a_file_is_told_everything_that_is_wrong_with_it_at_once() {
 }
 
 #[test]
-fn a_key_is_explained_by_either_of_its_names() {
-    let explained = config(&["explain", "store-down-ms"]);
+fn a_removed_setting_is_ignored_with_a_warning() {
+    const WARNING: &str = "rocksdb.block-size was removed and has no effect";
+    let env = TestEnv::new();
+    let file = env.write_file("old.toml", "[rocksdb]\nblock-size = \"4KiB\"\n");
+
+    let checked = config(&["check", &file.display().to_string()]);
+    checked.assert_success();
+    assert!(checked.stderr.contains(WARNING), "{checked:?}");
+
+    let process = env.playground().flag("--config", &file).start();
+    assert!(process.stderr().contains(WARNING), "{}", process.stderr());
+
+    let changed = ctl(process.addresses().scheduler, "config set block-size 4KiB");
+    changed.assert_success();
+    assert!(changed.stderr.contains(WARNING), "{changed:?}");
+}
+
+#[test]
+fn a_key_is_explained_with_or_without_its_section() {
+    let explained = config(&["explain", "max-store-down-time"]);
     explained.assert_success();
     assert!(
         explained.stdout.starts_with("scheduler.max-store-down-time = \"10m\"\n"),
         "{explained:?}"
     );
     assert!(explained.stdout.contains("config set max-store-down-time"), "{explained:?}");
-    assert_eq!(config(&["explain", "max-store-down-time"]).stdout, explained.stdout);
-    assert_eq!(config(&["explain", "scheduler.store-down-ms"]).stdout, explained.stdout);
+    assert_eq!(config(&["explain", "scheduler.max-store-down-time"]).stdout, explained.stdout);
     assert!(config(&["explain", "gc"]).stdout.contains("gc.io-bytes-per-second"));
     assert!(config(&["explain"]).stdout.contains("server.addr"));
     config(&["explain", "server.adr"]).assert_refused(&["server.addr"]);

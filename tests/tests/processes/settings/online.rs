@@ -76,19 +76,20 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
         ("block-cache-size 1KiB", "from 1MiB"),
         ("block-cache-size 1GB", "not a size"),
         ("log.level loud", "debug"),
-        ("lock-wait-ms -1", r#"storage.lock-wait-ms: "-1" is not a whole number"#),
+        ("region-keys-max -1", r#"raftstore.region-keys-max: "-1" is not a whole number"#),
+        ("lock-wait-ms 5", "did you mean storage.lock-wait-timeout?"),
         ("lock-wait-timeout 5", "5 has no unit"),
         ("log-level debug", "did you mean log.level?"),
         ("tick-interval 50ms", "needs a restart"),
         ("security.mode accept", "needs a restart"),
-        ("id-batch 5", "needs a restart"),
+        ("gc-interval 5s", "needs a restart"),
         ("store-limit 5 --store 1", "leave out --store"),
         ("log.level debug --store 999", "no store 999"),
     ] {
         ctl(at, &format!("config set {words}")).assert_failed(&[reason]);
     }
     assert!(set(&first, "report-interval 30s").contains("is 30s on all stores"));
-    assert_eq!(told(at, "config get report-ticks"), "300");
+    assert_eq!(told(at, "config get report-interval"), "30s");
     set(&first, "region-size-max 1GiB");
     second.kill();
     assert!(set(&first, "split-size 500MiB").contains(&format!("store {id} is not responding")));
@@ -118,7 +119,7 @@ fn a_store_refuses_overrides_that_ctl_has_not_checked() {
     assert_eq!(post(r#"{"store": 99, "values": {}}"#), 400);
     assert_eq!(post(&format!(r#"{{"values": {{"a": "{}"}}}}"#, "a".repeat(9_000))), 400);
     let body = r#"{"values": {"raftstore.split-size": "0", "storage.data-dir": "/x", "log.level": "[]",
-        "storage.lock-wait-ms": "7"}}"#;
+        "storage.lock-wait-ms": "7", "raftstore.log-gc-ticks": "5"}}"#;
     assert_eq!(post(body), 200);
     until("it has refused", || {
         told(at, "config show").contains("store 1 refuses log.level").then_some(())
@@ -128,7 +129,9 @@ fn a_store_refuses_overrides_that_ctl_has_not_checked() {
     assert_eq!(config["raftstore"]["split-size"], "96MiB");
     assert_ne!(config["storage"]["data-dir"], "/x");
     assert_eq!(config["storage"]["lock-wait-ms"], 7);
-    assert!(!told(at, "config unset split-size data-dir log.level").contains("refuses"));
+    assert!(
+        !told(at, "config unset split-size data-dir log.level log-gc-interval").contains("refuses")
+    );
 }
 
 #[test]
@@ -193,28 +196,15 @@ async fn the_engine_and_the_regions_take_new_sizes() {
     let env = TestEnv::new();
     let process =
         configured(&env, env.playground(), "raftstore.report-interval = '10000s'").start();
-    let options = [
-        ("write-buffer-size 1MiB", "write_buffer_size=1048576"),
-        ("write-buffers-max 7", "max_write_buffer_number=7"),
-        ("level0-stop-files 77", "level0_stop_writes_trigger=77"),
-        ("level0-slowdown-files 55", "level0_slowdown_writes_trigger=55"),
-        ("pending-compaction-slowdown-size 1GiB", "soft_pending_compaction_bytes_limit=1073741824"),
-        ("pending-compaction-stop-size 2GiB", "hard_pending_compaction_bytes_limit=2147483648"),
-    ];
-    for (words, option) in options {
-        set(&process, words);
-        let files = std::fs::read_dir(env.path("data/store-1/data")).expect("the engine").flatten();
-        let newest = files
-            .map(|entry| entry.path())
-            .filter(|path| path.to_string_lossy().contains("OPTIONS-"))
-            .max();
-        let written = std::fs::read_to_string(newest.expect("RocksDB writes one")).expect("text");
-        assert!(written.lines().filter(|line| line.trim() == option).count() >= 3, "{option}");
-    }
+    set(&process, "write-buffer-size 1MiB");
+    let files = std::fs::read_dir(env.path("data/store-1/data")).expect("the engine").flatten();
+    let newest = files
+        .map(|entry| entry.path())
+        .filter(|path| path.to_string_lossy().contains("OPTIONS-"))
+        .max();
+    let written = std::fs::read_to_string(newest.expect("RocksDB writes one")).expect("text");
+    assert!(written.lines().filter(|line| line.trim() == "write_buffer_size=1048576").count() >= 3);
 
-    // Neither family fills its buffer, so only the total can cause a flush.
-    set(&process, "write-buffer-size 8MiB");
-    set(&process, "write-buffers-total-size 8MiB");
     let client = RawClient::connect_when_ready(process.addresses().scheduler).await;
     for key in 0..30 {
         told(process.addresses().scheduler, &format!("txn put t{key} {}", "v".repeat(100_000)));
@@ -241,7 +231,7 @@ async fn the_engine_and_the_regions_take_new_sizes() {
 fn background_work_starts_and_changes_its_pace() {
     let env = TestEnv::new();
     let file = "log.level = 'info'\nstorage = { scrub-interval = '0s', resolved-ts-interval = '0s' }\n\
-        raftstore = { measure-bytes-per-second = 0, report-interval = '500ms' }\n\
+        raftstore.report-interval = '500ms'\n\
         gc = { io-bytes-per-second = '1B', poll-interval = '15s' }\n\
         scheduler = { gc-life-time = '1s', gc-interval = '500ms' }";
     let process = configured(&env, env.playground(), file).start();
@@ -254,7 +244,7 @@ fn background_work_starts_and_changes_its_pace() {
     until_metric(&process, "skerry_raft_sleeping_replicas", |count| count == 0);
     set(&process, "scrub-interval 1s");
     until_logged(&process, "the background check has found no corruption");
-    told(at, "config unset scrub-interval-seconds");
+    told(at, "config unset scrub-interval");
     set(&process, "disk-reserve-size 1MiB");
     until_metric(&process, "skerry_disk_reserve_bytes", |bytes| bytes == 1 << 20);
 
@@ -263,14 +253,6 @@ fn background_work_starts_and_changes_its_pace() {
     assert_eq!(resolved(), None);
     set(&process, "resolved-ts-interval 200ms");
     until("a timestamp is resolved", resolved);
-
-    let keys = || api(&process, "regions")["regions"][0]["approximate_keys"].as_u64();
-    for _ in 0..9 {
-        told(at, "raw put k v");
-    }
-    until("each write counts", || keys().filter(|keys| *keys >= 9));
-    set(&process, "measure-bytes-per-second 1MiB");
-    until("the region is measured", || keys().filter(|keys| *keys < 9));
 
     // With the old values, these reports would take minutes, and a pass over the long key hours.
     set(&process, "poll-interval 50ms");

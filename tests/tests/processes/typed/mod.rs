@@ -57,7 +57,7 @@ struct Stage<'a> {
 
 impl<'a> Stage<'a> {
     fn new(env: &'a TestEnv, grammar: &'a Grammar) -> Stage<'a> {
-        let quick = "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n\
+        let quick = "[server]\nstore-heartbeat-interval = '200ms'\n\
                      [scheduler]\nleader-schedule-limit = 0\n";
         let launch = env.replicated_playground().flag("--stores", "4");
         let cluster = launch.flag("--config", env.write_file("quick.toml", quick)).start();

@@ -126,7 +126,7 @@ fn range_deletions_and_a_restore_reach_open_watches_and_resumed_ones() {
 #[test]
 fn once_the_log_has_passed_a_token_raw_keys_reload_and_commits_are_still_exact() {
     let env = TestEnv::new();
-    let config = "[raftstore]\nlog-gc-ticks = 1\nlog-gc-threshold = 2\nlog-gc-count-max = 4";
+    let config = "[raftstore]\nlog-gc-count-max = 4";
     let launch = env.playground().flag("--config", env.write_file("skerry.toml", config));
     let mut process = Some(launch.start());
     let client = connect(launch.addresses().scheduler);
@@ -156,7 +156,7 @@ fn once_the_log_has_passed_a_token_raw_keys_reload_and_commits_are_still_exact()
 fn a_start_becomes_too_old_unless_a_name_keeps_it() {
     let env = TestEnv::new();
     let config =
-        "scheduler = { gc-life-time-ms = 3000, gc-interval-ms = 200 }\ngc.poll-interval-ms = 100";
+        "scheduler = { gc-life-time = '3s', gc-interval = '200ms' }\ngc.poll-interval = '100ms'";
     let (_process, at, client) = start(&env, config);
     let options = WatchOptions::prefix("k");
     let token =

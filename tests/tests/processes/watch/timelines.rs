@@ -8,7 +8,7 @@ use skerry_tests::corruption::copy_directory;
 
 use super::*;
 
-/// The default of `scheduler.tso-window`.
+/// How far ahead the scheduler reserves timestamps.
 const TSO_WINDOW_MS: u64 = 3_000;
 
 /// Returns mirrors that have all keys so far, and keep only their tokens.

@@ -290,11 +290,11 @@ async fn a_store_tells_how_it_is_and_what_it_can_promise() {
         ("region-max-size", "region-size-max"),
         ("region-split-size", "split-size"),
         ("region-max-keys", "region-keys-max"),
-        ("region-split-keys", "split-keys"),
     ] {
         let theirs = &page["coprocessor"][theirs];
         let ours = &page["raftstore"][ours];
         assert!(!ours.is_null() && theirs == ours, "{theirs} and {ours}");
     }
+    assert_eq!(page["coprocessor"]["region-split-keys"], 960_000);
     cluster.stop();
 }

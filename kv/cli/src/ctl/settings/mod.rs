@@ -2,10 +2,13 @@
 //! placement settings, and [`stores`] the settings of stores.
 
 use clap::{Args, Subcommand};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
+use skerry_base::config::RemovedSetting;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::responses::ConfigResponse;
-use skerry_scheduler::config::names::{self, OnlineDuration, SettingAlias};
+use skerry_scheduler::config::SchedulerConfig;
+use skerry_scheduler::config::names;
+use skerry_server::config::Config;
 
 use super::output::{CommandOutput, format_value, output_from_json, text_row};
 use super::store_name::StoreName;
@@ -60,23 +63,40 @@ pub(super) async fn run(
 
     match command {
         Command::Show => show(store, http).await,
-        Command::Get { key } => match resolve_store_key(&key, store)? {
-            Some(key) => stores::get(&key, store, http).await,
-            None => Ok(output_from_json(find_setting(&http.get(paths::CONFIG).await?, &key)?)),
+        Command::Get { key } => match resolve_key(&key, store)? {
+            SettingKind::Store(key) => stores::get(&key, store, http).await,
+            SettingKind::Scheduler => {
+                Ok(output_from_json(find_setting(&http.get(paths::CONFIG).await?, &key)?))
+            }
+            SettingKind::Removed(removed) => Err(Error(removed.to_string())),
         },
-        Command::Set { key, value } => match resolve_store_key(&key, store)? {
-            Some(key) => stores::change([(key, Some(value))].into(), store, http).await,
-            None => {
+        Command::Set { key, value } => match resolve_key(&key, store)? {
+            SettingKind::Store(key) => {
+                stores::change([(key, Some(value))].into(), store, http).await
+            }
+            SettingKind::Scheduler => {
                 // Input that is not valid JSON, such as `10s`, is sent as a string.
                 let value = serde_json::from_str(&value).unwrap_or(Value::String(value));
-                let body = change_request([(key, value)])?;
-                Ok(output_from_json(http.post(paths::CONFIG, &body).await?))
+                Ok(output_from_json(http.post(paths::CONFIG, &json!({ key: value })).await?))
+            }
+            SettingKind::Removed(removed) => {
+                eprintln!("skerry: warning: {removed}");
+                Ok(CommandOutput { text: String::new(), json: Value::Null })
             }
         },
         Command::Unset { keys } => {
             let mut store_keys = Vec::new();
             for key in &keys {
-                store_keys.extend(resolve_store_key(key, store)?);
+                match resolve_key(key, store)? {
+                    SettingKind::Store(key) => store_keys.push(key),
+                    // An older release may have saved a value.
+                    SettingKind::Removed(removed)
+                        if removed.section != SchedulerConfig::SECTION =>
+                    {
+                        store_keys.push(removed.wire_key());
+                    }
+                    SettingKind::Scheduler | SettingKind::Removed(_) => {}
+                }
             }
 
             if store_keys.is_empty() {
@@ -91,13 +111,28 @@ pub(super) async fn run(
     }
 }
 
-/// Returns the full key if `name` is a store setting. Any other name gives `None`, or an error with `--store`.
-fn resolve_store_key(name: &str, store: Option<u64>) -> Result<Option<String>> {
-    let key = stores::resolve_key(name)?;
-    if key.is_none() && store.is_some() {
-        return Err(Error(format!("{name} is not a setting of stores; leave out --store")));
+/// What a name on the command line refers to.
+enum SettingKind {
+    /// A setting of stores, with its full key.
+    Store(String),
+    /// Any other name, which the scheduler checks.
+    Scheduler,
+    Removed(RemovedSetting),
+}
+
+/// Finds out what `name` refers to. With `--store`, fails if that is the scheduler.
+fn resolve_key(name: &str, store: Option<u64>) -> Result<SettingKind> {
+    // Without its section, a removed setting may have the name of one that exists.
+    let exists = Config::settings().iter().any(|setting| setting.name == name);
+    if !exists && let Some(removed) = RemovedSetting::find(name) {
+        return Ok(SettingKind::Removed(removed));
     }
-    Ok(key)
+
+    match stores::resolve_key(name)? {
+        Some(key) => Ok(SettingKind::Store(key)),
+        None if store.is_none() => Ok(SettingKind::Scheduler),
+        None => Err(Error(format!("{name} is not a setting of stores; leave out --store"))),
+    }
 }
 
 /// Lists the online settings of the scheduler and all stores, or only those of `store`.
@@ -110,12 +145,8 @@ async fn show(store: Option<u64>, http: &HttpClient) -> Result<CommandOutput> {
     for (group, settings) in [("replication", &config.replication), ("schedule", &config.schedule)]
     {
         for (key, value) in settings {
-            let name =
-                OnlineDuration::find(key).map_or(key.clone(), |duration| duration.setting.name);
-            let file_value =
-                config.file.get(key).map(|value| format_setting(&with_unit(key, value)));
-            let value = format_value(&with_unit(key, value));
-            rows.push(vec![group.to_string(), name, value, file_value.unwrap_or_default()]);
+            let file_value = config.file.get(key).map(format_setting).unwrap_or_default();
+            rows.push(vec![group.to_string(), key.clone(), format_value(value), file_value]);
         }
     }
 
@@ -133,47 +164,23 @@ async fn show(store: Option<u64>, http: &HttpClient) -> Result<CommandOutput> {
 
 /// Resets scheduler settings, and reports the values that they have afterwards.
 async fn unset(keys: Vec<String>, http: &HttpClient) -> Result<CommandOutput> {
-    let body = change_request(keys.iter().map(|key| (key.clone(), Value::Null)))?;
+    let body: Map<_, _> = keys.iter().map(|key| (key.clone(), Value::Null)).collect();
     http.post(paths::CONFIG, &body).await?;
 
     let config: ConfigResponse = http.get(paths::CONFIG).await?;
     let mut text = String::new();
     let mut json = Map::new();
     for key in keys {
+        if let Some(removed) = RemovedSetting::find(&key) {
+            text += &format!("{removed}\n");
+            continue;
+        }
+
         let value = find_setting(&config, &key)?;
         text += &format!("{key} is {} again, as the configuration says\n", format_setting(&value));
         json.insert(key, value);
     }
     Ok(CommandOutput { text, json: json.into() })
-}
-
-/// Builds the body of a change. Durations are sent as integers, which schedulers of every release accept.
-fn change_request(
-    changes: impl IntoIterator<Item = (String, Value)>,
-) -> Result<Map<String, Value>> {
-    let mut body = Map::new();
-    for (key, value) in changes {
-        let name = without_section(&key);
-        if let Some(duration) = OnlineDuration::find(name) {
-            let count = duration.to_count(name, &value)?;
-            body.insert(duration.setting.wire_name, count);
-        } else {
-            body.insert(key, value);
-        }
-    }
-    Ok(body)
-}
-
-fn without_section(key: &str) -> &str {
-    key.rsplit_once('.').map_or(key, |(_, name)| name)
-}
-
-/// Turns a duration that the scheduler reports as an integer into text. Other values stay as they are.
-fn with_unit(name: &str, value: &Value) -> Value {
-    match (OnlineDuration::find(name), value.as_u64()) {
-        (Some(duration), Some(count)) => duration.field.format(count).into(),
-        _ => value.clone(),
-    }
 }
 
 /// Formats a value. An empty one is shown as "nothing", so that it does not look absent.
@@ -182,29 +189,9 @@ fn format_setting(value: &Value) -> String {
     if text.is_empty() { "nothing".to_string() } else { text }
 }
 
-/// Looks up a setting in the scheduler's response. `key` may be its name in the API or in the configuration file, and
-/// the value is returned in the unit that belongs to that name.
+/// Looks up a setting in the scheduler's response. `key` may have its section.
 fn find_setting(config: &ConfigResponse, key: &str) -> Result<Value> {
-    let short_name = without_section(key);
-
-    // The response has each duration under only one of its two names.
-    if let Some(OnlineDuration { setting, field, .. }) = OnlineDuration::find(short_name)
-        && !config.schedule.contains_key(short_name)
-    {
-        if let Some(count) = config.schedule.get(&setting.wire_name) {
-            return Ok(with_unit(short_name, count));
-        }
-        if let Some(text) = config.schedule.get(&setting.name) {
-            return Ok(field.parse_json(text)?.into());
-        }
-    }
-
-    let alias = SettingAlias::by_file_name(short_name);
-    let name = alias.map_or(short_name, |alias| alias.online);
+    let name = names::api_name(key.rsplit_once('.').map_or(key, |(_, name)| name));
     let value = config.replication.get(name).or_else(|| config.schedule.get(name));
-    let value = value.ok_or_else(|| Error(names::unknown_setting_message(short_name)))?;
-    match alias {
-        None => Ok(value.clone()),
-        Some(alias) => alias.to_file(value).map_err(|error| Error(error.to_string())),
-    }
+    value.cloned().ok_or_else(|| Error(names::unknown_setting_message(name)))
 }

@@ -29,14 +29,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const TYPO_EDITS_MAX: usize = 2;
 
 /// Returns `section.key` if `name` is a store setting, with or without its section, and fails if it looks like a
-/// misspelled one. A duration keeps the spelling that was given, because that decides how its value is written.
+/// misspelled one.
 pub(super) fn resolve_key(name: &str) -> Result<Option<String>> {
     let settings = Config::settings().iter().filter(|setting| setting.section != "scheduler");
-    let candidates = settings.flat_map(|setting| {
-        [&setting.name, &setting.wire_name].map(|spelling| {
-            let key = format!("{}.{spelling}", setting.section);
-            (edits(name, &key).min(edits(name, spelling)), key)
-        })
+    let candidates = settings.map(|setting| {
+        let key = setting.key();
+        let distance = edits(name, &key).min(edits(name, &setting.name));
+        // A wire name is not accepted, but leads to its setting as a typo does.
+        let is_wire_name = name == setting.wire_name || name == setting.wire_key();
+        (if is_wire_name { distance.min(TYPO_EDITS_MAX) } else { distance }, key)
     });
 
     match candidates.min_by_key(|(distance, _)| *distance) {
@@ -58,7 +59,7 @@ async fn fetch_status(store: Option<u64>, http: &HttpClient) -> Result<Overrides
     }
 }
 
-/// Returns the value that a store uses, in the notation of `key`: an override that it has accepted, or else the value
+/// Returns the value that a store uses for `key`: an override that it has accepted, or else the value
 /// from its configuration file.
 fn effective_value(store: &StoreSettings, key: &str) -> Option<String> {
     let wire_key = wire_key(key);
@@ -150,9 +151,7 @@ pub(super) async fn show(
         for ((value, file), stores) in groups {
             rows.push(vec![stores, key.clone(), value, file.unwrap_or_default()]);
         }
-
-        // Scripts may look for either spelling in the JSON.
-        keys.extend([key, wire_key]);
+        keys.push(key);
     }
     Ok(problem_report(&status, &keys))
 }
@@ -251,7 +250,7 @@ fn to_wire_value(key: &str, text: String, stores: &[StoreSettings]) -> Result<St
         tick_intervals.dedup();
         let [tick_interval] = tick_intervals[..] else {
             return Err(Error(format!(
-                "{key}: the stores have not reported a common raftstore.tick-interval; set {wire_key} instead"
+                "{key}: the stores have not reported a common raftstore.tick-interval"
             )));
         };
         field = field.with_tick_ms(tick_interval);

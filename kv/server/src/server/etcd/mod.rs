@@ -201,7 +201,7 @@ impl EtcdService {
             host,
             tenants,
             leaders,
-            relays: relay::new_pool(config.server.streams_per_connection_max),
+            relays: relay::new_pool(super::STREAMS_PER_CONNECTION_MAX),
             activities: ActivityRegistry::default(),
             logins: Logins::new(cores(), deps.clock),
             runtime,

@@ -294,7 +294,8 @@ fn open_engine(directory: &Path, config: &RaftEngineConfig) -> Result<raft_engin
         // After a crash the end of the newest file may be torn. Anywhere else it is corruption.
         recovery_mode: RecoveryMode::TolerateTailCorruption,
         recovery_threads: config.recovery_threads as usize,
-        batch_compression_threshold: ReadableSize(config.batch_compression_threshold.bytes()),
+        // 0 turns compression off, which saves CPU time.
+        batch_compression_threshold: ReadableSize(0),
         target_file_size: ReadableSize(config.target_file_size.bytes()),
         purge_threshold: ReadableSize(config.purge_threshold.bytes()),
         enable_log_recycle: false,

@@ -169,7 +169,7 @@ async fn a_small_request_that_would_take_much_memory_is_refused_by_the_name_of_a
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_accept_no_responses_take_only_their_shares_and_are_cut_off() {
-    let site = Site::start("security.write-timeout-ms = 5000").await;
+    let site = Site::start("security.write-timeout = '5s'").await;
     let get = RawGetRequest { context: site.context(), key: "big".into(), ..Default::default() };
     let mut calls = JoinSet::new();
     let channel = site.deaf();
@@ -267,7 +267,7 @@ async fn connections_whose_requests_wait_unread_are_closed_beyond_a_budget() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
     let mut cluster = Cluster::builder().separate_processes(1, 0).start();
-    let config = cluster.env().write_file("follower.toml", "security.write-timeout-ms = 600000");
+    let config = cluster.env().write_file("follower.toml", "security.write-timeout = '10m'");
     let follower = cluster.add_scheduler();
     follower.set_flag("--config", &config.to_string_lossy());
     follower.start();
