@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use crossbeam_channel::{Sender, bounded};
 use skerry_admin::service::{BackupService, probe_location};
-use skerry_admin::store::open_stores;
 use skerry_base::config::ByteSize;
 use skerry_base::time::{self, Clock, ClusterClock, SystemClock};
 use skerry_client::Client;
@@ -358,7 +357,7 @@ async fn start_stores(
     // Startup is never cancelled: the caller blocks until the database is open.
     let (_cancel, cancelled) = watch::channel(false);
     let options = StartOptions { api_version: Some(API_VERSION), cancelled };
-    multi_store::start(open_stores(store_specs).await?, &options, nodes).await?;
+    multi_store::start(multi_store::open(store_specs).await?, &options, nodes).await?;
 
     let client = nodes[0].scheduler();
     let replicated = async {

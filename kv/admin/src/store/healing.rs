@@ -12,7 +12,7 @@
 //! Checked by `a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old`.
 
 use std::path::Path;
-use std::sync::{Arc, Once};
+use std::sync::Once;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -30,13 +30,12 @@ use skerry_server::Error as ServerError;
 use skerry_server::config::Config;
 use skerry_server::node::Connectivity;
 use skerry_server::node::engines::StoreEngines;
-use skerry_server::node::multi_store::{self, StoreSpec};
+use skerry_server::node::marker::{Marker, may_run_unhealed, unsafe_corruption_recorder};
 use slog::{Logger, error, warn};
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
 use super::error::StartError;
-use super::marker::Marker;
 use crate::http::{HttpClient, decode_json};
 
 type Result<T> = std::result::Result<T, StartError>;
@@ -69,23 +68,6 @@ fn remedy_for(kind: &CorruptionKind) -> Remedy {
         | CorruptionKind::Other => Remedy::WipeStore,
         CorruptionKind::Diverged { region_id } => Remedy::ReportDivergence { region_id },
         CorruptionKind::Unknown => Remedy::Stop,
-    }
-}
-
-/// Whether a store that could not heal may run again. That is safe only if it will detect the corruption again before
-/// it uses the data. Otherwise it might vote, or respond wrongly.
-fn may_run_unhealed(kind: &CorruptionKind) -> bool {
-    match kind {
-        CorruptionKind::Table { .. }
-        | CorruptionKind::File { .. }
-        | CorruptionKind::Record
-        | CorruptionKind::RaftLog { .. }
-        | CorruptionKind::OldCopy
-        | CorruptionKind::Other => true,
-        CorruptionKind::LostEntries { .. }
-        | CorruptionKind::Diverged { .. }
-        | CorruptionKind::Outvoted { .. }
-        | CorruptionKind::Unknown => false,
     }
 }
 
@@ -137,44 +119,6 @@ pub(super) fn restart_on_corruption(directory: &Path, restart: fn() -> io::Resul
 /// corruption that must prevent the next start, so that an operator can still repair a file and start the store.
 pub(super) fn record_unsafe_corruption(directory: &Path) {
     set_alarm(unsafe_corruption_recorder(directory));
-}
-
-fn unsafe_corruption_recorder(directory: &Path) -> impl Fn(&Corruption) + Send + Sync + use<> {
-    let marker = Marker::new(directory);
-    let first = Once::new();
-    move |corruption: &Corruption| {
-        if !may_run_unhealed(&corruption.kind) {
-            first.call_once(|| {
-                // The caller exits with the corruption as its reason, even if this fails.
-                let _ = marker.write(corruption);
-            });
-        }
-    }
-}
-
-/// Opens the stores of a playground or an embedded database. They share a process, so they cannot restart to heal. Each
-/// records the corruption with which it must not run again, and is refused while that record exists.
-pub async fn open_stores(
-    specs: Vec<StoreSpec>,
-) -> skerry_server::Result<Vec<(StoreSpec, StoreEngines)>> {
-    for spec in &specs {
-        let marker = Marker::new(&spec.directory);
-        if let Some(corruption) = marker.read()
-            && !may_run_unhealed(&corruption.kind)
-        {
-            return Err(ServerError::Startup(format!(
-                "{corruption}. The store cannot run until the corruption recorded in {} is resolved, and it can heal \
-                 only in a server process of its own",
-                marker.path.display()
-            )));
-        }
-    }
-
-    let mut stores = multi_store::open(specs).await?;
-    for (spec, engines) in &mut stores {
-        engines.corruption_recorder = Some(Arc::new(unsafe_corruption_recorder(&spec.directory)));
-    }
-    Ok(stores)
 }
 
 /// Opens the engines of one store, and heals them if necessary.

@@ -3,7 +3,6 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `error` | why a store does not start, or stops without consent |
-//! | `marker` | the file that records corruption across a restart |
 //! | `healing` | replaces corrupted data from the store's peers |
 //! | `restarts` | readiness, and one restart at a time |
 //!
@@ -23,14 +22,12 @@ use slog::{Logger, warn};
 use tokio::sync::watch;
 
 pub use self::error::{StartError, StopError};
-pub use self::healing::open_stores;
 use self::healing::{Healer, record_unsafe_corruption, restart_on_corruption};
 pub use self::restarts::RestartCoordinator;
 use crate::http::HttpClient;
 
 mod error;
 mod healing;
-mod marker;
 mod restarts;
 #[cfg(test)]
 mod tests;

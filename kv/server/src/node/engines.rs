@@ -20,7 +20,7 @@ use crate::error::Result;
 /// A store's open data directory and engines.
 pub struct StoreEngines {
     /// Is called before corruption in a replica of this store ends the process.
-    pub corruption_recorder: Option<Alarm>,
+    pub(super) corruption_recorder: Option<Alarm>,
     pub(super) engine: Arc<RocksEngine>,
     pub(super) log: Arc<dyn LogEngine>,
     pub(super) sources: ReportSources,

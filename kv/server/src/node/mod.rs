@@ -74,6 +74,7 @@ pub mod in_process;
 mod leader_transfer;
 pub mod limits;
 mod listeners;
+pub mod marker;
 pub mod member;
 pub(crate) mod membership;
 mod memory;

@@ -7,6 +7,7 @@
 //! 4. [`stop`] stops them one at a time.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use skerry_base::time::fatal;
@@ -18,9 +19,10 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::engines::StoreEngines;
+use super::marker::{Marker, may_run_unhealed, unsafe_corruption_recorder};
 use super::{Connectivity, Node, leader_check, membership};
 use crate::config::Config;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::scheduler_client::SchedulerClient;
 
 /// The limit for listing all regions. One process never has this many.
@@ -45,12 +47,27 @@ pub struct StartOptions {
     pub cancelled: watch::Receiver<bool>,
 }
 
-/// Opens the data of all stores, or returns the first error.
+/// Opens the data of all stores, or returns the first error. They share a process, so they cannot restart to heal. Each
+/// records the corruption with which it must not run again, and is refused while that record exists.
 pub async fn open(specs: Vec<StoreSpec>) -> Result<Vec<(StoreSpec, StoreEngines)>> {
+    for spec in &specs {
+        let marker = Marker::new(&spec.directory);
+        if let Some(corruption) = marker.read()
+            && !may_run_unhealed(&corruption.kind)
+        {
+            return Err(Error::Startup(format!(
+                "{corruption}. The store cannot run until the corruption recorded in {} is resolved, and it can heal \
+                 only in a server process of its own",
+                marker.path.display()
+            )));
+        }
+    }
+
     let open = |spec: StoreSpec| {
         spawn_blocking(move || {
             let StoreSpec { config, directory, connectivity, logger } = &spec;
-            let engines = StoreEngines::open(config, connectivity, directory, logger)?;
+            let mut engines = StoreEngines::open(config, connectivity, directory, logger)?;
+            engines.corruption_recorder = Some(Arc::new(unsafe_corruption_recorder(directory)));
             Ok((spec, engines))
         })
     };

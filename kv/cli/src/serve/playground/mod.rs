@@ -11,11 +11,10 @@
 
 use std::path::{Path, PathBuf};
 
-use skerry_admin::store::open_stores;
 use skerry_net::authority::CertDirectory;
 use skerry_server::config::address::local_dial_address;
 use skerry_server::node::engines::StoreEngines;
-use skerry_server::node::multi_store::{StartOptions, StoreSpec};
+use skerry_server::node::multi_store::{self, StartOptions, StoreSpec};
 use skerry_server::node::{Connectivity, PortFlags, bind_scheduler, data_dir, member};
 use slog::Logger;
 use tokio::net::TcpListener;
@@ -131,7 +130,7 @@ async fn run_cluster(mut plan: Plan, files: &PlaygroundFiles, logger: Logger) ->
         };
         move || configs.into_iter().zip(1..).map(open).collect::<skerry_server::Result<Vec<_>>>()
     });
-    let opened_stores = open_stores(store_specs).await;
+    let opened_stores = multi_store::open(store_specs).await;
     // If both fail, only the schedulers' error is reported.
     let opened_schedulers = opening_schedulers
         .await

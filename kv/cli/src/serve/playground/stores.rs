@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use skerry_admin::store::open_stores;
 use skerry_net::{IsolationSwitch, Security};
 use skerry_server::config::Config;
 use skerry_server::node::engines::StoreEngines;
@@ -173,7 +172,7 @@ impl Stores {
         options: &StartOptions,
     ) -> Result<()> {
         let spec = self.bind(index, &mut config, PORT_FLAGS).await?;
-        let opened = open_stores(vec![spec]).await?;
+        let opened = multi_store::open(vec![spec]).await?;
         self.start(opened, options).await
     }
 

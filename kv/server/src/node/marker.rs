@@ -5,34 +5,66 @@
 //! version, however the message is worded.
 
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::{fs, io};
 
 use skerry_raftstore::engine::files::replace_file;
 use skerry_raftstore::{Corruption, CorruptionKind};
 
+/// Whether a store that could not heal may run again. That is safe only if it will detect the corruption again before
+/// it uses the data. Otherwise it might vote, or respond wrongly.
+pub fn may_run_unhealed(kind: &CorruptionKind) -> bool {
+    match kind {
+        CorruptionKind::Table { .. }
+        | CorruptionKind::File { .. }
+        | CorruptionKind::Record
+        | CorruptionKind::RaftLog { .. }
+        | CorruptionKind::OldCopy
+        | CorruptionKind::Other => true,
+        CorruptionKind::LostEntries { .. }
+        | CorruptionKind::Diverged { .. }
+        | CorruptionKind::Outvoted { .. }
+        | CorruptionKind::Unknown => false,
+    }
+}
+
+/// Returns a function that records in `directory` only the corruption with which its store must not run again.
+pub fn unsafe_corruption_recorder(directory: &Path) -> impl Fn(&Corruption) + Send + Sync + use<> {
+    let marker = Marker::new(directory);
+    let first = Once::new();
+    move |corruption: &Corruption| {
+        if !may_run_unhealed(&corruption.kind) {
+            first.call_once(|| {
+                // The caller exits with the corruption as its reason, even if this fails.
+                let _ = marker.write(corruption);
+            });
+        }
+    }
+}
+
 /// The marker file of one data directory. The file need not exist.
 #[derive(Clone)]
-pub(super) struct Marker {
-    pub(super) path: PathBuf,
+pub struct Marker {
+    pub path: PathBuf,
 }
 
 impl Marker {
-    pub(super) fn new(directory: &Path) -> Marker {
+    pub fn new(directory: &Path) -> Marker {
         Marker { path: directory.join("DAMAGED") }
     }
 
     /// Returns the recorded corruption, or `None` if the file is missing, empty or unreadable.
-    pub(super) fn read(&self) -> Option<Corruption> {
+    pub fn read(&self) -> Option<Corruption> {
         let bytes = fs::read(&self.path).ok().filter(|bytes| !bytes.is_empty())?;
         Some(decode(&String::from_utf8_lossy(&bytes), &self.path.with_file_name("data")))
     }
 
     /// Replaces the file atomically.
-    pub(super) fn write(&self, corruption: &Corruption) -> io::Result<()> {
+    pub fn write(&self, corruption: &Corruption) -> io::Result<()> {
         replace_file(&self.path, encode(corruption).as_bytes())
     }
 
-    pub(super) fn remove(&self) -> io::Result<()> {
+    pub fn remove(&self) -> io::Result<()> {
         fs::remove_file(&self.path)
     }
 }
