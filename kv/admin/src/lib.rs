@@ -2,6 +2,8 @@
 //! for the command line and for an embedded cluster. It also has the procedures in which a server uses the admin API
 //! itself, such as healing (replacing a store's corrupted replicas).
 //!
+//! An application uses only [`BACKUPS`]. Everything else is internal to Skerry.
+//!
 //! Layers, from the bottom:
 //!
 //! | module | purpose |
@@ -12,7 +14,8 @@
 //! | `http` | the client of the scheduler's JSON interface |
 //! | `etcd` | the admin client for etcd tenants |
 //! | `cluster` | combines these clients into the interface that backups, restores and standbys use |
-//! | `service`, `worker` | run the backup schedule in a scheduler, and its jobs in a store |
+//! | `worker` | runs backup jobs in a store |
+//! | `service` | runs the backup schedule in a scheduler |
 //! | `store` | heals a store, lets it rejoin, and coordinates its restarts |
 //! | `recover` | collects the information from the stores that rebuilds a lost scheduler |
 //!
@@ -31,3 +34,4 @@ pub mod worker;
 
 pub use cluster::{AdminClient, open_location, open_or_create_location};
 pub use error::{Error, Result};
+pub use service::BACKUPS;

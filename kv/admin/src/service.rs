@@ -15,12 +15,14 @@ use skerry_base::time;
 use skerry_net::Dialer;
 use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::state::backup::{LocationProbe, ProbeStep};
+use skerry_server::node::backups::Backups;
 use slog::{Logger, warn};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{AdminClient, open_location, open_or_create_location};
+use crate::worker;
 
 /// How often a scheduler checks whether it is the leader and has a backup schedule.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,6 +30,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// How long a step of a probe may take. The client of an object store would retry for minutes.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Lets an embedded cluster run scheduled backups. Pass it to `Db::with_backups` of the crate `skerry-kv`.
+pub const BACKUPS: Backups = Backups {
+    probe_location,
+    start_worker: worker::start,
+    run_schedule: |address, leader_state, logger| {
+        let service = BackupService { address, dialer: Dialer::default(), logger };
+        Box::pin(service.run(move || leader_state.upgrade()))
+    },
+};
 
 /// The task that runs scheduled backups, as a client of the scheduler in the same process.
 #[derive(Clone)]

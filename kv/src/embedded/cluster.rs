@@ -12,25 +12,27 @@
 //!
 //! Unlike a standalone cluster, an embedded database cannot remove servers.
 
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Sender, bounded};
-use skerry_admin::service::{BackupService, probe_location};
 use skerry_base::config::ByteSize;
 use skerry_base::time::{self, Clock, ClusterClock, SystemClock};
 use skerry_client::Client;
-use skerry_net::{Dialer, Security};
+use skerry_net::Security;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::directory::MANIFEST;
 use skerry_scheduler::config::SchedulerConfig;
+use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::server::Scheduler;
 use skerry_server::Error as ServerError;
 use skerry_server::config::Config;
 use skerry_server::config::address::local_dial_address;
 use skerry_server::config::load::LoadedConfig;
+use skerry_server::node::backups::Backups;
 use skerry_server::node::in_process::{InProcessTransport, LocalStores};
 use skerry_server::node::multi_store::{self, StartOptions, StoreSpec};
 use skerry_server::node::{Connectivity, Listeners, Node, PortFlags, bind_scheduler, data_dir};
@@ -46,7 +48,7 @@ use super::scheduler::{
     EmbeddedScheduler, LocalTimestamps, SchedulerListener, in_process_listener, keep_saving_time,
 };
 use super::settings::Settings;
-use super::{Error, Result, from_server_error};
+use super::{Error, Result, from_server_error, no_backups};
 
 /// The hint shown when a port is in use.
 const PORT_HINT: &str = "`port` in the configuration";
@@ -78,6 +80,8 @@ pub(super) struct ClusterSpec {
     pub(super) stores: Vec<Config>,
     /// The source of timestamps.
     pub(super) clock: Arc<dyn Clock>,
+    /// Runs scheduled backups, if the application has supplied it.
+    pub(super) backups: Option<Backups>,
     /// Whether to start even if the clock is behind the saved time.
     trust_clock: bool,
     path: PathBuf,
@@ -187,6 +191,7 @@ impl ClusterSpec {
         Ok(ClusterSpec {
             stores,
             clock: Arc::new(ClusterClock::new(Arc::new(SystemClock))),
+            backups: None,
             trust_clock: settings.trust_clock,
             path: path.clone(),
             logger,
@@ -231,7 +236,10 @@ async fn serve(
     }
     embedded_scheduler.scheduler.leader_state.save_trusted_time().await?;
 
-    embedded_scheduler.scheduler.probe_location = Some(probe_location);
+    embedded_scheduler.scheduler.probe_location = match spec.backups {
+        Some(backups) => Some(backups.probe_location),
+        None => Some(no_backups::refuse_location),
+    };
     let handle = embedded_scheduler.scheduler.clone();
     let leader_state = Arc::downgrade(&handle.leader_state);
     let has_ports = matches!(listener, SchedulerListener::Tcp(_));
@@ -254,23 +262,14 @@ async fn serve(
     let serve_result = match start_result {
         Ok(stores) => {
             // Only a cluster with ports can be given a backup schedule.
-            if has_ports {
-                for node in &nodes {
-                    node.enable_backup_jobs(skerry_admin::worker::start);
-                }
-            }
-            let backups = BackupService {
-                address: local_dial_address(&config.addr),
-                dialer: Dialer::default(),
-                logger: spec.logger.clone(),
-            };
+            let backups = run_backups(spec, &config.addr, &leader_state, &nodes);
 
             // An error on either channel means that the library dropped its end, so shut down.
             if started.send(stores).is_ok() {
                 tokio::select! {
                     _ = stopped => {}
                     never = keep_saving_time(&leader_state, &spec.logger) => match never {},
-                    never = backups.run(|| leader_state.upgrade()), if has_ports => match never {},
+                    never = backups, if has_ports => match never {},
                 }
             }
             Ok(())
@@ -282,6 +281,27 @@ async fn serve(
     let stop_result = multi_store::stop(nodes).await;
     let _ = stop.send(());
     serve_result.and(stop_result).and(scheduler_result(scheduler.await))
+}
+
+/// Runs the backup schedule of the scheduler that listens at `address`, for as long as it is polled.
+async fn run_backups(
+    spec: &ClusterSpec,
+    address: &str,
+    leader_state: &Weak<LeaderState>,
+    nodes: &[Node],
+) -> Infallible {
+    let Some(backups) = spec.backups else {
+        if let Some(leader_state) = leader_state.upgrade() {
+            no_backups::report_schedule(&leader_state, &spec.logger).await;
+        }
+        return std::future::pending().await;
+    };
+
+    for node in nodes {
+        node.enable_backup_jobs(backups.start_worker);
+    }
+    let address = local_dial_address(address);
+    (backups.run_schedule)(address, leader_state.clone(), spec.logger.clone()).await
 }
 
 /// Returns the result of the scheduler's task, treating a panic as an error.

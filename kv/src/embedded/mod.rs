@@ -38,6 +38,7 @@
 //! | `cluster` | the stores and their scheduler, on their own runtime |
 //! | `scheduler` | the embedded scheduler, and in-process connections to it |
 //! | `log_bridge` | passes log records to the application's logger |
+//! | `no_backups` | refuses backup schedules, unless [`Db::with_backups`] has opened the database |
 //! | `barrier` | keeps old versions for longer |
 
 #![warn(missing_docs)]
@@ -61,6 +62,7 @@ use self::log_bridge::LogBridge;
 mod barrier;
 mod cluster;
 mod log_bridge;
+mod no_backups;
 mod scheduler;
 pub mod settings;
 #[cfg(test)]
@@ -71,6 +73,7 @@ pub use skerry_client::{
     Change, CommitMode, Dialer, Error, ErrorDetails, ErrorKind, Event, Options, Pair, Quota,
     Result, Scan, Start, Swapped, TryStreamExt, WatchOptions,
 };
+pub use skerry_server::node::backups::Backups;
 
 pub use barrier::Barrier;
 pub use settings::Settings;
@@ -116,18 +119,37 @@ impl Db {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn with(settings: &Settings) -> Result<Db> {
+        Db::open_with(settings, None)
+    }
+
+    /// Like [`Db::with`], but a database of several servers also runs scheduled backups. Their code is in the crate
+    /// `skerry-admin`, because it has many dependencies.
+    ///
+    /// ```no_run
+    /// # use skerry_kv::embedded::*;
+    /// let db = Db::with_backups(&Settings::at("./db").with_servers(3), skerry_admin::BACKUPS)?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn with_backups(settings: &Settings, backups: Backups) -> Result<Db> {
+        Db::open_with(settings, Some(backups))
+    }
+
+    fn open_with(settings: &Settings, backups: Option<Backups>) -> Result<Db> {
         settings
             .check()
             .map_err(|error| Error::Invalid(ErrorDetails::from_source(ErrorKind::Other, error)))?;
 
-        if !settings.debug {
-            let logger = Logger::root(LogBridge, o!());
-            return Db::start(ClusterSpec::from_settings(settings, logger)?, None);
-        }
+        let logging = settings
+            .debug
+            .then(|| logging::start(&LogConfig { level: LogLevel::Debug, ..LogConfig::default() }));
+        let logger = match &logging {
+            Some(logging) => logging.logger.clone(),
+            None => Logger::root(LogBridge, o!()),
+        };
 
-        let logging = logging::start(&LogConfig { level: LogLevel::Debug, ..LogConfig::default() });
-        let spec = ClusterSpec::from_settings(settings, logging.logger.clone())?;
-        Db::start(spec, Some(logging))
+        let mut spec = ClusterSpec::from_settings(settings, logger)?;
+        spec.backups = backups;
+        Db::start(spec, logging)
     }
 
     fn start(spec: ClusterSpec, logging: Option<Logging>) -> Result<Db> {

@@ -5,6 +5,7 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use skerry_admin::BACKUPS;
 use skerry_kv::embedded::{Db, Error, Settings};
 use skerry_tests::process::{TestEnv, ctl, free_ports};
 use tikv_client::{RawClient, TransactionClient};
@@ -213,17 +214,44 @@ fn an_embedded_cluster_runs_its_backup_schedule_also_after_it_is_opened_again() 
     let env = TestEnv::new();
     let folder = env.path("backups").display().to_string();
     let (file, port) = config(&env, 3);
+    let settings = Settings::read(&file).expect("the file is valid");
     let scheduler = ([127, 0, 0, 1], port).into();
-    let db = Db::from_config(&file).expect("three servers start");
+    let db = Db::with_backups(&settings, BACKUPS).expect("three servers start");
     ctl(scheduler, &format!("backup every 1s {folder}")).assert_success();
     db.close().expect("it closes");
 
-    let db = Db::from_config(&file).expect("it opens again");
+    let db = Db::with_backups(&settings, BACKUPS).expect("it opens again");
     db.raw().put("apple", "red").expect("a put");
     skerry_tests::wait::until("a backup has the key", || {
         ctl(scheduler, &format!("backup describe {folder}")).stdout.contains("1 raw").then_some(())
     });
     ctl(scheduler, &format!("backup restore {folder} --into-prefix copy/")).assert_success();
     assert_eq!(db.raw().get("copy/apple"), Ok(Some(b"red".to_vec())));
+    db.close().expect("it closes");
+}
+
+#[test]
+fn an_embedded_cluster_without_backups_refuses_a_new_schedule_and_reports_an_existing_one() {
+    let env = TestEnv::new();
+    let (file, port) = config(&env, 3);
+    let settings = Settings::read(&file).expect("the file is valid");
+    let scheduler = ([127, 0, 0, 1], port).into();
+    let set_schedule = format!("backup every 1h {}", env.path("backups").display());
+
+    let db = Db::with(&settings).expect("three servers start");
+    let refusal = ctl(scheduler, &set_schedule);
+    assert!(refusal.stderr.contains("Db::with_backups"), "{}", refusal.stderr);
+    // The command makes a manual backup itself.
+    ctl(scheduler, &format!("backup create {}", env.path("manual").display())).assert_success();
+    db.close().expect("it closes");
+
+    let db = Db::with_backups(&settings, BACKUPS).expect("it opens with backups");
+    ctl(scheduler, &set_schedule).assert_success();
+    db.close().expect("it closes");
+
+    let db = Db::with(&settings).expect("a schedule does not keep it from opening");
+    skerry_tests::wait::until("the status says why no backups are made", || {
+        ctl(scheduler, "backup status").stdout.contains("Db::with_backups").then_some(())
+    });
     db.close().expect("it closes");
 }

@@ -63,6 +63,7 @@ use crate::tasks::gc::{GcTask, GcTaskDeps, LeaderCheck};
 use crate::tasks::resolved_ts::ResolvedTsAdvancer;
 use crate::tasks::scrub::Scrubber;
 
+pub mod backups;
 pub(crate) mod corruption;
 pub mod data_dir;
 mod disk;
