@@ -13,6 +13,7 @@
 //! | --- | --- |
 //! | `error` | the error of a command |
 //! | `output` | keys, values, tables and progress bars for a terminal |
+//! | `passwords` | the hashes of etcd's passwords |
 //! | `process` | the runtime, the standard output and the signals of this process |
 //! | `duration_flags` | parsers for flags that take a duration |
 //! | `tls_flags` | `--cacert`, `--cert` and `--key` |
@@ -65,6 +66,7 @@ pub mod load_client;
 mod manual;
 mod monitoring;
 pub mod output;
+mod passwords;
 pub mod process;
 pub mod security;
 mod serve;

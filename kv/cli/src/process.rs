@@ -6,15 +6,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock, cores};
+use skerry_net::profiling;
 use skerry_server::config::Config;
 use skerry_server::logging::{self, Logging};
 use skerry_server::node::limits;
+use skerry_server::server::hooks::Hooks;
 use slog::Logger;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};
+use crate::passwords;
 
 /// The thread count that makes [`build_runtime`] derive the number of workers from the CPU cores.
 pub(crate) const AUTO_THREADS: u32 = 0;
@@ -53,9 +56,16 @@ where
     F: Future<Output = Result<()>>,
 {
     limits::disable_huge_pages();
-    skerry_net::profiling::set_memory_limit(limits::memory_limit());
+    profiling::set_memory_limit(limits::memory_limit());
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     skerry_base::time::spawn("skerry-trim", trim_heap);
+
+    let hooks = Hooks {
+        serve_profile: |uri| Box::pin(profiling::serve(uri)),
+        hash_password: passwords::hash_password,
+        verify_password: passwords::verify_password,
+    };
+    hooks.install();
 
     let logging: Logging = logging::start(&config.log);
     let runtime = build_runtime(config.server.worker_threads)?;

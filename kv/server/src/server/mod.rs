@@ -47,13 +47,12 @@ mod dispatch;
 mod encoding;
 pub(crate) mod etcd;
 mod forwarding;
+pub mod hooks;
 pub mod kv_service;
 mod memory_retry;
 pub mod probes;
 pub(crate) mod repair;
 pub(crate) mod status;
-
-pub use self::etcd::hash_password as hash_etcd_password;
 
 use deadlocks::DeadlockService;
 use dispatch::Dispatcher;

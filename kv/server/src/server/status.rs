@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use serde_json::{Value, json};
-use skerry_net::{HttpServer, Security, profiling};
+use skerry_net::{HttpServer, Security};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::server::with_cross_site_guard;
 use tokio::net::TcpListener;
@@ -22,6 +22,7 @@ use tonic::service::Routes;
 use tower::Layer as _;
 
 use super::diagnostics::Diagnostics;
+use super::hooks;
 use crate::config::Config;
 use crate::metrics::Metrics;
 
@@ -89,7 +90,7 @@ fn router(state: StatusState) -> Router {
         .route("/status", get(status))
         .route("/config", get(config))
         .route(paths::DIAGNOSTICS, get(diagnostics))
-        .route(profiling::PATH, get(profiling::serve))
+        .route(hooks::PROFILE_PATH, get(hooks::serve_profile))
         .fallback(not_found)
         .with_state(state.clone());
     with_cross_site_guard(router, &state.address, &state.allowed_hosts)

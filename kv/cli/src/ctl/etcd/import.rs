@@ -25,7 +25,6 @@ use skerry_proto::etcdserverpb::{
 use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 use skerry_server::config::address::normalize_address;
-use skerry_server::server::hash_etcd_password;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -34,6 +33,7 @@ use super::import_file::{self, FileFlags};
 use crate::ctl::output::CommandOutput;
 use crate::ctl::progress_display::with_progress;
 use crate::error::{Error, Result};
+use crate::passwords::hash_password;
 
 /// The key limit of the first page. etcd cannot limit a page by bytes, so the limit of each later page is doubled or
 /// halved, depending on the size of the previous one.
@@ -237,7 +237,7 @@ impl Source {
             && let Some(user) = store.users.iter_mut().find(|user| user.name == name)
         {
             user.password =
-                hash_etcd_password(password).map_err(|error| Error(error.to_string()))?.into();
+                hash_password(password).map_err(|error| Error(error.to_string()))?.into();
         }
         Ok(Some(store))
     }

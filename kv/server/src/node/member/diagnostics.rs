@@ -7,7 +7,6 @@ use std::time::Duration;
 use axum::Json;
 use axum::routing::get;
 use serde_json::json;
-use skerry_net::profiling;
 use skerry_proto::metapb::StoreState;
 use skerry_raftstore::engine::Engine;
 use skerry_scheduler::api::paths;
@@ -23,6 +22,7 @@ use crate::error::Result;
 use crate::logging;
 use crate::node::shutdown_signal;
 use crate::server::diagnostics::Diagnostics;
+use crate::server::hooks;
 
 const LOG_LEVEL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -64,7 +64,7 @@ impl SchedulerMember {
         routes
             .into_axum_router()
             .route(paths::DIAGNOSTICS, get(handler))
-            .route(profiling::PATH, get(profiling::serve))
+            .route(hooks::PROFILE_PATH, get(hooks::serve_profile))
             .into()
     }
 

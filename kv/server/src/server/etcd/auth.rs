@@ -21,8 +21,8 @@ use skerry_proto::etcdserverpb::{
 };
 
 use super::call::{EtcdCall, Session, UNEXPECTED_RESPONSE, decode};
-use super::logins::{hash_password, verify_password};
 use super::methods::unsupported_method;
+use crate::server::hooks::{hash_password, verify_password};
 
 pub(super) const AUTH_PREFIX: &str = "/etcdserverpb.Auth/";
 /// The header in which gRPC clients send their token. JSON clients use `authorization`.

@@ -82,7 +82,6 @@ mod watch;
 mod watch_memory;
 
 pub(super) use self::export::ExportService;
-pub use self::logins::hash_password;
 pub(super) use self::receiver::ForwardService;
 
 /// The streams and waiting calls budgeted for each allowed connection: one for watches, and one for leases.
