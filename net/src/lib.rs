@@ -46,7 +46,7 @@
 //! | `impersonation` | calls that a node makes on behalf of its caller |
 //! | `auth_layer` | checks each request, and keeps the audit log |
 //! | `admission_layer` | admission in front of a router |
-//! | `reflection`, `profiling` | gRPC server reflection; CPU profiles |
+//! | `reflection` | gRPC server reflection |
 //! | `server` | the HTTP server of every port |
 //!
 //! **Invariant.** In the mode `require`, no request reaches a handler unless the table has its path and the peer has a
@@ -109,8 +109,6 @@ mod impersonation;
 mod limits;
 #[cfg(feature = "server")]
 mod peer;
-#[cfg(feature = "server")]
-pub mod profiling;
 #[cfg(feature = "server")]
 pub mod proxy;
 #[cfg(feature = "server")]

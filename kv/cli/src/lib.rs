@@ -13,7 +13,7 @@
 //! | --- | --- |
 //! | `error` | the error of a command |
 //! | `output` | keys, values, tables and progress bars for a terminal |
-//! | `passwords` | the hashes of etcd's passwords |
+//! | `passwords`, `profiling` | the hashes of etcd's passwords; CPU profiles |
 //! | `process` | the runtime, the standard output and the signals of this process |
 //! | `duration_flags` | parsers for flags that take a duration |
 //! | `tls_flags` | `--cacert`, `--cert` and `--key` |
@@ -68,6 +68,7 @@ mod monitoring;
 pub mod output;
 mod passwords;
 pub mod process;
+mod profiling;
 pub mod security;
 mod serve;
 pub mod supervisor;

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock, cores};
-use skerry_net::profiling;
 use skerry_server::config::Config;
 use skerry_server::logging::{self, Logging};
 use skerry_server::node::limits;
@@ -17,7 +16,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};
-use crate::passwords;
+use crate::{passwords, profiling};
 
 /// The thread count that makes [`build_runtime`] derive the number of workers from the CPU cores.
 pub(crate) const AUTO_THREADS: u32 = 0;

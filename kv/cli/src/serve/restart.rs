@@ -9,11 +9,11 @@ use std::{env, fs, io};
 
 use rustix::io::{FdFlags, fcntl_setfd};
 use skerry_base::time::{Clock as _, SystemClock};
-use skerry_net::profiling::without_profiling;
 use skerry_raftstore::out_of_space;
 use slog::{Logger, warn};
 
 use crate::process::is_stopping;
+use crate::profiling::without_profiling;
 
 /// Passes the error to the new run of a process that has run out of disk space.
 const DISK_ERROR_VARIABLE: &str = "SKERRY_RESTARTED_AFTER";

@@ -21,16 +21,17 @@ use flate2::write::GzEncoder;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use skerry_base::time::{Clock, SystemClock};
-use skerry_net::profiling;
 use skerry_scheduler::api::paths::{self, PREFIX};
 use skerry_scheduler::api::responses::StoreList;
 use skerry_server::config::address::normalize_address;
 use skerry_server::server::diagnostics::{Diagnostics, version};
+use skerry_server::server::hooks::PROFILE_PATH;
 
 use self::redact::{Sensitivity, redact};
 use super::output::CommandOutput;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, decode_json, get_ok_body, get_ok_bytes, member_address};
+use crate::profiling;
 
 mod redact;
 
@@ -222,7 +223,7 @@ impl ProcessReport {
             return;
         }
 
-        let path = format!("{}?seconds={seconds}", profiling::PATH);
+        let path = format!("{PROFILE_PATH}?seconds={seconds}");
         let limit = Duration::from_secs(seconds) + PROFILE_TIMEOUT;
         let response = tokio::time::timeout(limit, get_ok_bytes(&self.address, &path)).await;
         self.profile = Some(response.unwrap_or_else(|elapsed| Err(elapsed.into())));

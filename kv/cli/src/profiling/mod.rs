@@ -24,10 +24,8 @@ use tokio::sync::watch;
 
 use self::format::StackTime;
 
-/// The path at which schedulers and status ports serve profiles. etcd and TiKV use the same one.
-pub const PATH: &str = "/debug/pprof/profile";
 /// The duration of the longest profile. The memory for its stacks grows with its duration.
-pub const SECONDS_MAX: u64 = 60;
+pub(crate) const SECONDS_MAX: u64 = 60;
 const DEFAULT_SECONDS: u64 = 10;
 
 /// Samples per second of CPU time. It is not a round number, so that sampling is not in step with periodic work.
@@ -87,8 +85,8 @@ impl ProfileError {
     }
 }
 
-/// Handles a request for [`PATH`], whose query parameter `seconds` sets the duration.
-pub async fn serve(uri: Uri) -> Response {
+/// Handles a request for a profile. Its query parameter `seconds` sets the duration.
+pub(crate) async fn serve(uri: Uri) -> Response {
     match profile(uri.query().unwrap_or_default()).await {
         Ok(body) => ([(header::CONTENT_TYPE, "application/octet-stream")], body).into_response(),
         Err(error) => {
@@ -98,13 +96,13 @@ pub async fn serve(uri: Uri) -> Response {
 }
 
 /// Sets the size at which the operating system would kill this process. A profile that could reach it is refused.
-pub fn set_memory_limit(bytes: u64) {
+pub(crate) fn set_memory_limit(bytes: u64) {
     MEMORY_LIMIT.store(bytes, Ordering::Relaxed);
 }
 
 /// Cancels any running profile, and starts none until `action` returns. A process must `exec` only in this way: the
 /// timer would survive without its signal handler, and kill the new program.
-pub fn without_profiling<T>(action: impl FnOnce() -> T) -> T {
+pub(crate) fn without_profiling<T>(action: impl FnOnce() -> T) -> T {
     let mut sampler = SAMPLER.lock();
     *sampler = None;
     CANCELLED.notify_all();
