@@ -1,7 +1,10 @@
-//! Passes the log records of the servers to the application's logger, through the `log` crate.
+//! Passes the log records of the servers to the application's logger, through the `log` crate, or prints them.
 
 use std::fmt::{self, Write as _};
+use std::io::{self, Write as _};
 
+use skerry_base::time::{Clock as _, SystemClock};
+use skerry_scheduler::api::format_rfc3339;
 use slog::{Drain, KV as _, Key, Level, Never, OwnedKVList, Record};
 
 /// Forwards each record with its module as the target, and with its fields appended to the message.
@@ -23,16 +26,39 @@ impl Drain for LogBridge {
             return Ok(());
         }
 
-        // The message is worth logging even if a field cannot be formatted.
-        let mut fields = Fields(String::new());
-        let _ = record.kv().serialize(record, &mut fields);
-        let _ = values.serialize(record, &mut fields);
-        log::log!(target: record.module(), level, "{}{}", record.msg(), fields.0);
+        log::log!(target: record.module(), level, "{}", message_with_fields(record, values));
         Ok(())
     }
 }
 
-/// Collects fields as ` key=value`.
+/// Prints each record as one line on stderr, for the setting `debug`.
+pub(super) struct StderrDrain;
+
+impl Drain for StderrDrain {
+    type Ok = ();
+    type Err = Never;
+
+    /// Ignores write errors: there is nowhere to report them.
+    fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
+        if record.level().is_at_least(Level::Debug) {
+            let time = format_rfc3339(SystemClock.wall_ms());
+            let line =
+                format!("{time} {} {}\n", record.level(), message_with_fields(record, values));
+            let _ = io::stderr().write_all(line.as_bytes());
+        }
+        Ok(())
+    }
+}
+
+fn message_with_fields(record: &Record<'_>, values: &OwnedKVList) -> String {
+    // The message is worth logging even if a field cannot be formatted.
+    let mut fields = Fields(record.msg().to_string());
+    let _ = record.kv().serialize(record, &mut fields);
+    let _ = values.serialize(record, &mut fields);
+    fields.0
+}
+
+/// Appends fields as ` key=value`.
 struct Fields(String);
 
 impl slog::Serializer for Fields {

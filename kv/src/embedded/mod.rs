@@ -37,7 +37,7 @@
 //! | [`settings`] | the YAML file |
 //! | `cluster` | the stores and their scheduler, on their own runtime |
 //! | `scheduler` | the embedded scheduler, and in-process connections to it |
-//! | `log_bridge` | passes log records to the application's logger |
+//! | `log_bridge` | passes log records to the application's logger, or to stderr |
 //! | `no_backups` | refuses backup schedules, unless [`Db::with_backups`] has opened the database |
 //! | `barrier` | keeps old versions for longer |
 
@@ -51,13 +51,13 @@ use std::sync::Arc;
 use skerry_client::blocking::Client;
 use skerry_client_core::blocking::block_on;
 use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient, scheduler_client};
+use skerry_proto::redaction::Redaction;
 use skerry_raftstore::Error as StoreError;
 use skerry_server::Error as ServerError;
-use skerry_server::logging::{self, LogConfig, LogLevel, Logging};
 use slog::{Logger, o};
 
 use self::cluster::{ClusterSpec, EmbeddedCluster};
-use self::log_bridge::LogBridge;
+use self::log_bridge::{LogBridge, StderrDrain};
 
 mod barrier;
 mod cluster;
@@ -84,8 +84,6 @@ pub struct Db {
     scheduler: Arc<SchedulerClient>,
     /// `None` if the servers run elsewhere or have stopped.
     cluster: Option<EmbeddedCluster>,
-    /// Dropped last, so that the shutdown is logged.
-    _logging: Option<Logging>,
 }
 
 impl Db {
@@ -139,23 +137,23 @@ impl Db {
             .check()
             .map_err(|error| Error::Invalid(ErrorDetails::from_source(ErrorKind::Other, error)))?;
 
-        let logging = settings
-            .debug
-            .then(|| logging::start(&LogConfig { level: LogLevel::Debug, ..LogConfig::default() }));
-        let logger = match &logging {
-            Some(logging) => logging.logger.clone(),
-            None => Logger::root(LogBridge, o!()),
+        let logger = if settings.debug {
+            // As in a server's log, the user's keys and values are hidden.
+            Redaction::Hidden.apply();
+            Logger::root(StderrDrain, o!())
+        } else {
+            Logger::root(LogBridge, o!())
         };
 
         let mut spec = ClusterSpec::from_settings(settings, logger)?;
         spec.backups = backups;
-        Db::start(spec, logging)
+        Db::start(spec)
     }
 
-    fn start(spec: ClusterSpec, logging: Option<Logging>) -> Result<Db> {
+    fn start(spec: ClusterSpec) -> Result<Db> {
         let (cluster, client) = EmbeddedCluster::open(spec)?;
         let scheduler = Arc::clone(&cluster.scheduler);
-        Ok(Db { client: client.into(), scheduler, cluster: Some(cluster), _logging: logging })
+        Ok(Db { client: client.into(), scheduler, cluster: Some(cluster) })
     }
 
     /// Connects to a running cluster: `HOST:PORT` of its scheduler, or several separated by commas.
@@ -177,7 +175,7 @@ impl Db {
             Arc::clone(&scheduler),
             GrpcOptions::STREAM,
         ))?;
-        Ok(Db { client: client.into(), scheduler, cluster: None, _logging: None })
+        Ok(Db { client: client.into(), scheduler, cluster: None })
     }
 
     /// Finishes the requests in progress and releases the directory. Open watches end with [`Error::Open`].

@@ -10,7 +10,7 @@ const DAY_MS: u64 = 86_400_000;
 fn open_and_close(settings: &Settings, wall_ms: u64) -> Result<()> {
     let mut plan = ClusterSpec::from_settings(settings, Logger::root(Discard, o!()))?;
     plan.clock = Arc::new(ManualClock::at(wall_ms));
-    Db::start(plan, None)?.close()
+    Db::start(plan)?.close()
 }
 
 #[test]

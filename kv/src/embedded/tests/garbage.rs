@@ -26,7 +26,7 @@ fn open_by(home: &TempDir, clock: &ManualClock, io_bytes_per_second: u64) -> Db 
     plan.stores[0].gc =
         GcConfig { poll_interval_ms: 2, io_bytes_per_second: ByteSize(io_bytes_per_second) };
     plan.clock = Arc::new(clock.clone());
-    Db::start(plan, None).expect("a directory of our own opens")
+    Db::start(plan).expect("a directory of our own opens")
 }
 
 fn clock() -> ManualClock {
