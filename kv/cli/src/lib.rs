@@ -13,7 +13,7 @@
 //! | --- | --- |
 //! | `error` | the error of a command |
 //! | `output` | keys, values, tables and progress bars for a terminal |
-//! | `passwords`, `profiling` | the hashes of etcd's passwords; CPU profiles |
+//! | `logging`, `passwords`, `profiling` | a server's log; the hashes of etcd's passwords; CPU profiles |
 //! | `process` | the runtime, the standard output and the signals of this process |
 //! | `duration_flags` | parsers for flags that take a duration |
 //! | `tls_flags` | `--cacert`, `--cert` and `--key` |
@@ -63,6 +63,7 @@ mod flags;
 mod help;
 pub mod http;
 pub mod load_client;
+mod logging;
 mod manual;
 mod monitoring;
 pub mod output;

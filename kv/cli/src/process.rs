@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock, cores};
 use skerry_server::config::Config;
-use skerry_server::logging::{self, Logging};
 use skerry_server::node::limits;
 use skerry_server::server::hooks::Hooks;
 use slog::Logger;
@@ -16,6 +15,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};
+use crate::logging::{self, Logging};
 use crate::{passwords, profiling};
 
 /// The thread count that makes [`build_runtime`] derive the number of workers from the CPU cores.

@@ -1,12 +1,12 @@
 //! Structured logs on stderr: one line per event, as text or JSON.
 //!
 //! User keys and values are logged only if the operator changes `log.redact`: call sites wrap them in
-//! [`Redacted`], which prints a question mark. Lines go through a bounded queue to one writer thread. If the terminal
-//! is too slow, lines are dropped and counted, so a request never waits for logging. The latest lines also stay
-//! in memory, for `skerry ctl diagnose`.
+//! [`Redacted`], which prints a question mark. The latest lines also stay in memory, for `skerry ctl diagnose`.
+//!
+//! The program assembles its logger from these parts, in `kv/cli/src/logging.rs`.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{BufWriter, IsTerminal as _, Write};
+use std::io::Write;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
@@ -14,11 +14,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skerry_base::time::{Clock, SystemClock};
 pub use skerry_proto::redaction::Redacted;
-use skerry_proto::redaction::Redaction;
-use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record};
+use slog::{Drain, KV, Key, Level, Never, OwnedKVList, Record};
 
-/// How many lines may wait for the writer thread; above that they are dropped and counted.
-const QUEUED_LINES_MAX: usize = 4_096;
 /// How many lines of each level stay in memory, so that debug lines cannot displace warnings.
 const RECENT_LINES_MAX: usize = 500;
 /// The strings in a line that stays in memory are truncated to this length.
@@ -52,6 +49,11 @@ impl LogLevel {
             LogLevel::Info => Level::Info,
             LogLevel::Debug => Level::Debug,
         }
+    }
+
+    /// Returns the level that the process logs at if this one is configured. The cluster may have overridden it.
+    pub fn effective(self) -> Level {
+        Level::from_usize(LEVEL_OVERRIDE.load(Ordering::Relaxed)).unwrap_or(self.to_slog())
     }
 }
 
@@ -97,56 +99,6 @@ skerry_base::section! {
     }
 }
 
-/// The logger and the guard of its writer thread. Dropping it flushes all queued lines.
-pub struct Logging {
-    pub logger: Logger,
-    // Dropped last: joins the writer thread after it has emptied its queue.
-    _writer: slog_async::AsyncGuard,
-}
-
-/// Starts logging to stderr. Call once per process, before starting anything else.
-pub fn start(config: &LogConfig) -> Logging {
-    match config.redact {
-        Redact::Hide(true) => Redaction::Hidden.apply(),
-        Redact::Hide(false) => Redaction::Shown.apply(),
-        Redact::Marker(_) => Redaction::Marked.apply(),
-    }
-
-    match config.format {
-        LogFormat::Text if std::io::stderr().is_terminal() => {
-            let decorator = slog_term::TermDecorator::new().stderr().build();
-            let format = slog_term::FullFormat::new(decorator).use_utc_timestamp().build();
-            start_async(format.ignore_res(), config.level)
-        }
-        LogFormat::Text => {
-            // The format flushes after each line. Without a buffer, every word would be a system call.
-            let decorator = slog_term::PlainDecorator::new(BufWriter::new(std::io::stderr()));
-            let format = slog_term::FullFormat::new(decorator).use_utc_timestamp().build();
-            start_async(format.ignore_res(), config.level)
-        }
-        LogFormat::Json => start_async(JsonDrain::new(std::io::stderr()), config.level),
-    }
-}
-
-/// Wraps `drain` in the queue and the level filter.
-fn start_async<D>(drain: D, level: LogLevel) -> Logging
-where
-    D: Drain<Ok = (), Err = Never> + Send + 'static,
-{
-    let drains = slog::Duplicate(RecentLinesDrain, drain).ignore_res();
-    let (queue, writer) = slog_async::Async::new(drains)
-        .chan_size(QUEUED_LINES_MAX)
-        .overflow_strategy(slog_async::OverflowStrategy::DropAndReport)
-        .thread_name("logging".to_string())
-        .build_with_guard();
-
-    let filtered = queue.filter(move |record| {
-        let overridden = Level::from_usize(LEVEL_OVERRIDE.load(Ordering::Relaxed));
-        record.level().is_at_least(overridden.unwrap_or(level.to_slog()))
-    });
-    Logging { logger: Logger::root(filtered.ignore_res(), slog::o!()), _writer: writer }
-}
-
 /// Sets or removes the override of `log.level` for a store or, with `None`, a scheduler. A process has one level: the
 /// most detailed among the overrides of its stores, or else that of its scheduler.
 pub(crate) fn override_level(store_id: Option<u64>, level: Option<LogLevel>) {
@@ -169,8 +121,8 @@ pub(crate) fn recent_lines() -> Vec<Value> {
     lines
 }
 
-/// Fills [`RECENT_LINES`].
-struct RecentLinesDrain;
+/// Keeps the latest lines in memory.
+pub struct RecentLinesDrain;
 
 impl Drain for RecentLinesDrain {
     type Ok = ();
@@ -215,7 +167,7 @@ impl std::fmt::Display for Escaped<'_> {
 }
 
 /// Writes each record as one JSON object on a line. Numbers and booleans keep their JSON type.
-struct JsonDrain<W: Write> {
+pub struct JsonDrain<W: Write> {
     output: Mutex<W>,
 }
 
@@ -223,7 +175,7 @@ struct JsonDrain<W: Write> {
 impl<W: Write> std::panic::RefUnwindSafe for JsonDrain<W> {}
 
 impl<W: Write> JsonDrain<W> {
-    fn new(output: W) -> JsonDrain<W> {
+    pub fn new(output: W) -> JsonDrain<W> {
         JsonDrain { output: Mutex::new(output) }
     }
 }
@@ -307,7 +259,8 @@ mod tests {
     #[test]
     fn a_json_line_carries_level_message_and_typed_pairs() {
         let drain = std::sync::Arc::new(JsonDrain::new(Vec::new()));
-        let logger = Logger::root(std::sync::Arc::clone(&drain).fuse(), slog::o!("store" => 7u64));
+        let logger =
+            slog::Logger::root(std::sync::Arc::clone(&drain).fuse(), slog::o!("store" => 7u64));
         slog::warn!(logger, "two\nlines"; "key" => %Escaped(b"a\0"), "store" => 8u64);
         drop(logger);
         let text = String::from_utf8(drain.output.lock().clone()).unwrap();
