@@ -24,7 +24,7 @@
 //! | `certificates`, `access_table`, `counters` | parse certificates; the role that each path needs; count refusals |
 //! | `diagnosis` | explains why a certificate cannot be used |
 //! | `cert_directory` | the files in a directory of certificates |
-//! | `authority` | issues and revokes certificates |
+//! | `authority` | issues and revokes certificates; needs the feature `authority` |
 //! | `config` | the section `[security]` |
 //! | `admission`, `limits` | bound the memory of messages, and the number of connections |
 //! | `roles` | what a peer may do |
@@ -64,8 +64,8 @@
 //! Not supported: passwords or tokens, which TiKV's clients cannot send; limits on request rates; closing a
 //! connection because its certificate has expired since the handshake.
 
-// The modules that both ends share have parts that only a server calls.
-#![cfg_attr(not(feature = "server"), allow(dead_code, unreachable_pub))]
+// The modules that both ends share have parts that only a server or the authority calls.
+#![cfg_attr(not(feature = "authority"), allow(dead_code, unreachable_pub))]
 
 pub mod access_table;
 mod cert_directory;
@@ -97,7 +97,7 @@ pub mod admission;
 mod admission_layer;
 #[cfg(feature = "server")]
 mod auth_layer;
-#[cfg(feature = "server")]
+#[cfg(feature = "authority")]
 pub mod authority;
 #[cfg(feature = "server")]
 mod connection;
