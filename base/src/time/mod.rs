@@ -171,6 +171,11 @@ impl Drop for PanicGuard {
 /// if stderr is a file, so it gets one second.
 #[allow(clippy::disallowed_methods)] // `spawn` would call `fatal` again if the thread failed to start.
 pub fn fatal(message: &str) -> ! {
+    #[allow(unsafe_code, reason = "any thread may call it at any time, with any number")]
+    unsafe extern "C" {
+        safe fn _exit(code: std::ffi::c_int) -> !;
+    }
+
     let line = format!("skerry: fatal: {message}");
     let (sender, printed) = crossbeam_channel::bounded(1);
     let printer = std::thread::Builder::new().name("last-words".to_string()).spawn(move || {
@@ -181,7 +186,7 @@ pub fn fatal(message: &str) -> ! {
     if printer.is_ok() {
         let _ = printed.recv_timeout(Duration::from_secs(1));
     }
-    signal_hook::low_level::exit(1)
+    _exit(1)
 }
 
 /// Returns the cluster's time in seconds, against which expiry is measured; 0 if it is not known.
