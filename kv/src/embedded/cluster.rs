@@ -261,7 +261,6 @@ async fn serve(
 
     let serve_result = match start_result {
         Ok(stores) => {
-            // Only a cluster with ports can be given a backup schedule.
             let backups = run_backups(spec, &config.addr, &leader_state, &nodes);
 
             // An error on either channel means that the library dropped its end, so shut down.
@@ -269,6 +268,7 @@ async fn serve(
                 tokio::select! {
                     _ = stopped => {}
                     never = keep_saving_time(&leader_state, &spec.logger) => match never {},
+                    // Only a cluster with ports can be given a backup schedule.
                     never = backups, if has_ports => match never {},
                 }
             }

@@ -40,12 +40,9 @@ impl Drain for StderrDrain {
 
     /// Ignores write errors: there is nowhere to report them.
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
-        if record.level().is_at_least(Level::Debug) {
-            let time = format_rfc3339(SystemClock.wall_ms());
-            let line =
-                format!("{time} {} {}\n", record.level(), message_with_fields(record, values));
-            let _ = io::stderr().write_all(line.as_bytes());
-        }
+        let time = format_rfc3339(SystemClock.wall_ms());
+        let line = format!("{time} {} {}\n", record.level(), message_with_fields(record, values));
+        let _ = io::stderr().write_all(line.as_bytes());
         Ok(())
     }
 }

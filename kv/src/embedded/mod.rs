@@ -54,7 +54,8 @@ use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient, sched
 use skerry_proto::redaction::Redaction;
 use skerry_raftstore::Error as StoreError;
 use skerry_server::Error as ServerError;
-use slog::{Logger, o};
+use skerry_server::logging::RecentLinesDrain;
+use slog::{Drain as _, Duplicate, Level, Logger, o};
 
 use self::cluster::{ClusterSpec, EmbeddedCluster};
 use self::log_bridge::{LogBridge, StderrDrain};
@@ -140,7 +141,8 @@ impl Db {
         let logger = if settings.debug {
             // As in a server's log, the user's keys and values are hidden.
             Redaction::Hidden.apply();
-            Logger::root(StderrDrain, o!())
+            let drains = Duplicate(RecentLinesDrain, StderrDrain).ignore_res();
+            Logger::root(drains.filter_level(Level::Debug).ignore_res(), o!())
         } else {
             Logger::root(LogBridge, o!())
         };
