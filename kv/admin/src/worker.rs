@@ -4,7 +4,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use skerry_backup::jobs::{JOB_TIMEOUT, STORE_JOBS_MAX};
 use skerry_backup::serve::serve_job;
@@ -13,6 +12,7 @@ use skerry_client::{Client, Options};
 use skerry_client_core::ClientExt as _;
 use skerry_client_core::grpc::{GrpcOptions, GrpcTransport, SchedulerClient};
 use skerry_proto::backuppb::{JobRequest, JobResponse};
+use skerry_server::server::kv_service::BackupWorker;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -36,11 +36,8 @@ struct OpenRepository {
     repository: Repository,
 }
 
-/// Runs one job.
-pub type RunJob = Box<dyn Fn(JobRequest) -> BoxFuture<'static, JobResponse> + Send + Sync>;
-
 /// Creates a store's backup worker, and returns the function that runs a job on it.
-pub fn start(scheduler: Arc<SchedulerClient>) -> RunJob {
+pub fn start(scheduler: Arc<SchedulerClient>) -> BackupWorker {
     let client = Client::new(Arc::new(GrpcTransport::new(scheduler, GrpcOptions::UNARY)), None);
     let client = client.with_options(Options::default().with_attempt_timeout(ATTEMPT_TIMEOUT));
     let worker = Arc::new(Worker {
