@@ -5,7 +5,8 @@
 //! * Stdout is for programs: a line that begins with `Ready:`, or the requested output. Logs go to stderr.
 //! * SIGINT and SIGTERM stop a process cleanly; a second signal ends it at once.
 //!
-//! The public modules are for the benchmarks in `benches/`. They are not a stable API.
+//! The public modules are for the benchmarks in `benches/`. They are not a stable API. An application uses only
+//! [`process::install_hooks`].
 //!
 //! Each module uses only the modules in earlier rows:
 //!

@@ -49,15 +49,10 @@ pub(crate) fn check_stdout() -> Result<()> {
     Ok(())
 }
 
-/// Runs `serving` on a new runtime with logging; returns when it has stopped.
-pub(crate) fn serve<F>(config: &Config, serving: impl FnOnce(Logger) -> F) -> Result<()>
-where
-    F: Future<Output = Result<()>>,
-{
-    limits::disable_huge_pages();
+/// Lets all servers in this process serve CPU profiles and check the passwords of etcd's users. An application may
+/// call it for its embedded database.
+pub fn install_hooks() {
     profiling::set_memory_limit(limits::memory_limit());
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    skerry_base::time::spawn("skerry-trim", trim_heap);
 
     let hooks = Hooks {
         serve_profile: |uri| Box::pin(profiling::serve(uri)),
@@ -65,6 +60,17 @@ where
         verify_password: passwords::verify_password,
     };
     hooks.install();
+}
+
+/// Runs `serving` on a new runtime with logging; returns when it has stopped.
+pub(crate) fn serve<F>(config: &Config, serving: impl FnOnce(Logger) -> F) -> Result<()>
+where
+    F: Future<Output = Result<()>>,
+{
+    limits::disable_huge_pages();
+    install_hooks();
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    skerry_base::time::spawn("skerry-trim", trim_heap);
 
     let logging: Logging = logging::start(&config.log);
     let runtime = build_runtime(config.server.worker_threads)?;

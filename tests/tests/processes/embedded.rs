@@ -255,3 +255,23 @@ fn an_embedded_cluster_without_backups_refuses_a_new_schedule_and_reports_an_exi
     });
     db.close().expect("it closes");
 }
+
+#[test]
+fn an_embedded_cluster_has_a_profiler_once_its_application_installs_the_hooks() {
+    let env = TestEnv::new();
+    let (file, port) = config(&env, 3);
+    let scheduler = ([127, 0, 0, 1], port).into();
+    let db = Db::from_config(&file).expect("three servers start");
+
+    // Only a profiler knows that this duration is invalid, and it need not run to say so.
+    let request_profile =
+        || skerry_tests::client::http(scheduler, "GET", "/debug/pprof/profile?seconds=0");
+    let (status, body) = request_profile();
+    assert_eq!(status, 501, "{body}");
+    assert!(body.contains("install_hooks"), "{body}");
+
+    skerry_cli::process::install_hooks();
+    let (status, body) = request_profile();
+    assert_eq!(status, 400, "{body}");
+    db.close().expect("it closes");
+}

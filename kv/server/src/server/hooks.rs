@@ -1,7 +1,7 @@
 //! What the `skerry` program supplies to all servers in its process: a CPU profiler, and bcrypt for the etcd port.
 //!
-//! An embedded database has no etcd port, and leaves profiling to its application. So it installs no hooks, and
-//! compiles none of their dependencies.
+//! An embedded database has no etcd port, and few applications want its profiler. So the library installs no hooks,
+//! and compiles none of their dependencies.
 
 use std::sync::OnceLock;
 
@@ -42,8 +42,7 @@ impl Hooks {
 
 pub(crate) async fn serve_profile(uri: Uri) -> Response {
     let Some(hooks) = INSTALLED.get() else {
-        let error =
-            "an embedded database has no profiler; profile its application, for example with perf";
+        let error = "an embedded database has no profiler; use perf, or call `skerry_cli::process::install_hooks`";
         return (StatusCode::NOT_IMPLEMENTED, Json(json!({ "error": error }))).into_response();
     };
     (hooks.serve_profile)(uri).await
