@@ -28,6 +28,9 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 const CLIENT_CRATES: [&str; 5] =
     ["skerry-base", "skerry-proto", "skerry-net", "skerry-client-core", "skerry-client"];
 
+/// The most crates that an application compiles for the library. It has room for the differences between platforms.
+const LIBRARY_CRATES_MAX: usize = 255;
+
 /// The number of accounts in the guide's bank, and of concurrent callers.
 const ACCOUNTS: usize = 4;
 const OPENING_BALANCE: usize = 1_000;
@@ -83,11 +86,15 @@ impl Project {
         cargo
     }
 
-    /// Returns the names of all crates that a build compiles.
-    fn crates(&self) -> BTreeSet<String> {
+    /// Returns the names of all dependencies that a build compiles, each once for every version of it.
+    fn crates(&self) -> Vec<String> {
         self.write("Cargo.lock", &snippets::read_repository_file("Cargo.lock"));
         let tree = checked_output(&mut self.cargo("tree --offline --prefix none"));
-        tree.lines().filter_map(|line| line.split(' ').next()).map(String::from).collect()
+
+        // The first line is the project itself. `(*)` marks a crate that was listed before.
+        let packages: BTreeSet<&str> =
+            tree.lines().skip(1).map(|line| line.trim_end_matches(" (*)")).collect();
+        packages.iter().filter_map(|package| package.split(' ').next()).map(String::from).collect()
     }
 
     /// Builds a program and returns its path. Optimising it would take five times as long.
@@ -105,10 +112,22 @@ impl Project {
 fn only_the_library_needs_rocksdb_libclang_protoc_raft_and_prometheus() {
     let client = Project::of(CLIENT, "kv/client").crates();
     let library = Project::of(LIBRARY, "kv").crates();
-    assert!(client.contains("skerry-client"), "{client:?}");
+    assert!(client.contains(&"skerry-client".to_string()), "{client:?}");
     for name in ["librocksdb-sys", "clang-sys", "protobuf-build", "raft", "prometheus"] {
-        assert!(library.contains(name) && !client.contains(name), "{name}");
+        let name = name.to_string();
+        assert!(library.contains(&name) && !client.contains(&name), "{name}");
     }
+}
+
+#[test]
+fn the_library_leaves_the_heavy_dependencies_to_the_program() {
+    let library = Project::of(LIBRARY, "kv").crates();
+
+    let heavy = ["age", "bcrypt", "object_store", "pprof", "rcgen", "reqwest", "slog-term"];
+    for name in heavy.into_iter().chain(["skerry-workspace-hack"]) {
+        assert!(!library.contains(&name.to_string()), "{name}");
+    }
+    assert!(library.len() <= LIBRARY_CRATES_MAX, "{} crates: {library:?}", library.len());
 }
 
 #[test]
