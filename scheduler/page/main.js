@@ -55,9 +55,6 @@ async function refresh() {
     const [overview, activity] = await Promise.all([
       get("overview"), get("activity"), strip.load(), refreshPlayground(get),
     ]);
-    // During an upgrade, the leader may be of an older release than these files.
-    overview.machines ??= [];
-    overview.events ??= [];
     if (!overview.stores.some(({ id }) => String(id) === chosen.store)) chosen.store = "";
     const path = () => `history?${new URLSearchParams(chosen)}`;
     const asked = path();

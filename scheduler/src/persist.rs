@@ -28,7 +28,7 @@
 //! | `k` id | `keyspacepb.KeyspaceMeta` | at bootstrap |
 //! | `n` id | `etcdpb.Tenant` | when it is created or changed |
 //! | `p` id | both safe points of a keyspace, as JSON | when a client raises one |
-//! | `q` key | the id of the region that starts at this key, 8 bytes | like `r`, from data format 6 on |
+//! | `q` key | the id of the region that starts at this key, 8 bytes | like `r` |
 //! | `r` id | `metapb.Region` | a moment after heartbeats have changed it |
 //! | `s` id | `metapb.Store` | when a store registers with something new |
 //! | `t` | limit of timestamps in milliseconds, 8 bytes | ahead of use, about once a second |
@@ -43,8 +43,8 @@
 //! | `v` id | since when a store has been silent, in Unix milliseconds | when it is disconnected |
 //! | `y` | temporary settings and pauses of balancers, as JSON | when one is set |
 //!
-//! Version 0.1.0 kept the records among the clients' pairs. They become typed rows when they are loaded, and no client
-//! changes them. Their keys on disk are unchanged, so that schedulers of both versions can form a group.
+//! The records are stored among the clients' pairs, but become typed rows when they are loaded. An old directory may
+//! also hold pairs with keys that are not served. They stay on disk, and no client can reach them.
 //!
 //! Numbers are big-endian. A [`Change`] is one row; the cluster decides changes, this file makes them
 //! durable, and then the cluster installs them. Start-up installs the same changes, read back.
@@ -88,7 +88,7 @@ use crate::state::stores::StoreTuning;
 use crate::{Error, Result};
 
 /// The key prefix of the etcd pairs that hold a [`Record`].
-pub(crate) const RECORD_PREFIX: &str = "/skerry/";
+const RECORD_PREFIX: &str = "/skerry/";
 
 /// One durable fact, and the row it is stored in.
 #[derive(Clone, Debug, PartialEq)]
@@ -577,8 +577,6 @@ fn encode_record(record: &Record) -> (Vec<u8>, Option<Vec<u8>>) {
     let pair = KeyValue {
         key: format!("{RECORD_PREFIX}{name}").into(),
         value: encode_json(&value).into(),
-        // To version 0.1.0, a pair of version 0 does not exist.
-        version: 1,
         ..KeyValue::default()
     };
     (etcd_key(&pair.key), (!value.is_null()).then(|| pair.encode_to_vec()))

@@ -9,7 +9,6 @@ export const backups = {
   title: "Backups",
   isWide: true,
   render({ overview: { backups: state, now_ms } }) {
-    if (!state) return note("The leading scheduler is of an older release, which does not report backups here.");
     return h("div.cards",
       state.replaced_by && replacedCard(state),
       state.standby && standbyCard(state),

@@ -456,7 +456,7 @@ pub struct HealthResponse<F = Finding> {
     pub leaderless_regions: usize,
     /// The days until each certificate expires, by holder.
     pub certificate_days_left: BTreeMap<String, u64>,
-    /// The seconds until each certificate expires, by holder. Release 0.1.0 does not send this field.
+    /// The seconds until each certificate expires, by holder.
     pub certificate_seconds_left: BTreeMap<String, u64>,
     /// Set whenever backups are scheduled.
     pub recovery_point: Option<RecoveryPointInfo>,

@@ -44,7 +44,7 @@ pub struct ReleaseRequest {
     pub address: String,
     /// A description of the corrupted data. It contains no user keys.
     pub what: String,
-    /// Shown to operators. Stores of version 0.1.0 do not send it.
+    /// Shown to operators, if the store knows it.
     pub kind: Option<CorruptionKind>,
     /// The corrupted replicas, or `None` for all replicas of the store.
     pub replicas: Option<Vec<CorruptedReplica>>,

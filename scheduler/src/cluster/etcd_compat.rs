@@ -1,16 +1,36 @@
 //! Serves the etcd keys of TiKV's clients, including the special keys in which client libraries look for the txn safe
 //! points of the cluster and of each keyspace. Writing such a key requests garbage collection up to its value.
-//! `etcd_access.rs` defines which keys are served.
+//!
+//! Only the keys below [`TIKV_PREFIXES`] are served. The scheduler listens on etcd's default port, so ordinary etcd
+//! clients connect to it by mistake, and no backup would contain their keys.
 
-use serde_json::{Value, json};
+use skerry_proto::codec::next_prefix;
+use skerry_proto::etcdserverpb::request_op::Request;
 use skerry_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 
 use super::{Cluster, Decision};
 use crate::cluster::etcd_keys::EtcdKeys;
 use crate::gc::GcScope;
-use crate::persist::{Change, RECORD_PREFIX};
+use crate::persist::Change;
 use crate::state::moment::Moment;
 use crate::{Error, Result};
+
+/// The prefixes under which TiKV's clients and tools keep their keys.
+const TIKV_PREFIXES: [&str; 5] = [
+    // The safe point of client-go, and the keys of TiDB, BR, Lightning and TiCDC.
+    "/tidb/",
+    // The per-keyspace variants of the `/tidb/` keys.
+    "/keyspaces/tidb/",
+    // TiKV-CDC.
+    "/tikv/cdc",
+    // The addresses of TiDB's components.
+    "/topology/",
+    // The host mapping of the Java client.
+    "/client/url-mapping/",
+];
+
+/// The key that `etcdctl endpoint health` reads.
+const HEALTH_KEY: &[u8] = b"health";
 
 /// The key that holds the cluster's txn safe point, as a decimal timestamp.
 const SAFE_POINT_KEY: &str = "/tidb/store/gcworker/saved_safe_point";
@@ -25,18 +45,7 @@ impl Cluster {
 
     /// Serves etcd's `Range` call.
     pub fn etcd_range(&self, request: &RangeRequest) -> Result<RangeResponse> {
-        if request.range_end.is_empty() && request.key.starts_with(RECORD_PREFIX.as_bytes()) {
-            let mut keys = self.etcd_keys.clone();
-            let record = self.record_for_old_ctl(&request.key);
-            if let Some(value) = record.as_ref().filter(|value| !value.is_null()) {
-                keys.overlay(request.key.clone(), value.to_string().into());
-            }
-            // Version 0.1.0 has also accepted the keys of clients below this prefix.
-            if record.is_some() || keys.keys().any(|key| key == &request.key[..]) {
-                return keys.range(request);
-            }
-        }
-        self.check_etcd_read(&request.key, &request.range_end)?;
+        check_read(&request.key, &request.range_end)?;
 
         // Build only the requested safe point key: every client polls its own, and there can be thousands of keyspaces.
         let is_single_key = request.range_end.is_empty();
@@ -46,7 +55,7 @@ impl Cluster {
 
     /// Serves etcd's `Txn` call. A write to a safe point key advances that safe point.
     pub fn etcd_txn(&self, request: &TxnRequest, now: Moment) -> Result<Decision<TxnResponse>> {
-        self.check_etcd_txn(request)?;
+        check_txn(request)?;
 
         let (response, writes) = self.etcd_view(|_| true).txn(request)?;
         let mut changes = Vec::with_capacity(writes.len());
@@ -75,23 +84,9 @@ impl Cluster {
         Ok(Decision { response, changes })
     }
 
-    /// Returns the record with this key, if `skerry ctl` of version 0.1.0 reads it. Null means that it is not set.
-    fn record_for_old_ctl(&self, key: &[u8]) -> Option<Value> {
-        let records = &self.records;
-        let value = match str::from_utf8(key).ok()?.strip_prefix(RECORD_PREFIX)? {
-            "backup/schedule" => json!(records.backup_schedule),
-            "backup/status" => json!(records.backup_status),
-            "backup/log" => json!(records.backup_log),
-            "backup/standby" => json!(records.standby),
-            name => json!(records.restores.get(name.strip_prefix("restore/")?)),
-        };
-        Some(value)
-    }
-
     /// Returns a copy of the keys as clients see them, with the safe point keys that `includes_scope` selects.
     fn etcd_view(&self, includes_scope: impl Fn(GcScope) -> bool) -> EtcdKeys {
-        // Records of a newer release are loaded as ordinary pairs, and must be hidden from clients.
-        let mut keys = self.etcd_keys.without_prefix(RECORD_PREFIX);
+        let mut keys = self.etcd_keys.clone();
 
         let safe_points = &self.gc.safe_points;
         let keyspaces =
@@ -104,6 +99,44 @@ impl Cluster {
         }
         keys
     }
+}
+
+/// Fails unless all operations are allowed. Checks both branches, so that the comparisons do not affect the result.
+fn check_txn(request: &TxnRequest) -> Result<()> {
+    for compare in &request.compare {
+        check_read(&compare.key, &compare.range_end)?;
+    }
+
+    for operation in request.success.iter().chain(&request.failure) {
+        match &operation.request {
+            Some(Request::RequestRange(read)) => check_read(&read.key, &read.range_end)?,
+            Some(Request::RequestPut(put)) => check_served(&put.key, &[])?,
+            Some(Request::RequestDeleteRange(delete)) => {
+                check_served(&delete.key, &delete.range_end)?
+            }
+            // `EtcdKeys` never runs a nested transaction.
+            Some(Request::RequestTxn(_)) | None => {}
+        }
+    }
+    Ok(())
+}
+
+/// Like [`check_served`], but also allows a health probe.
+fn check_read(key: &[u8], end: &[u8]) -> Result<()> {
+    if key == HEALTH_KEY && end.is_empty() { Ok(()) } else { check_served(key, end) }
+}
+
+/// Fails unless all keys of a range have one of the [`TIKV_PREFIXES`]. As in etcd, an empty `end` selects only `key`,
+/// and a zero byte selects all keys from `key` on.
+fn check_served(key: &[u8], end: &[u8]) -> Result<()> {
+    let is_within =
+        |prefix: &[u8]| key.starts_with(prefix) && end != [0] && *end <= *next_prefix(prefix);
+    if TIKV_PREFIXES.iter().any(|prefix| is_within(prefix.as_bytes())) {
+        return Ok(());
+    }
+
+    // The server appends the address of the real etcd port.
+    Err(Error::Malformed("only the keys of TiKV's clients and tools are served here".to_string()))
 }
 
 fn safe_point_key(scope: GcScope) -> String {

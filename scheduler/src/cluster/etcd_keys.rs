@@ -52,17 +52,6 @@ impl EtcdKeys {
         self.revision = self.revision.max(revision);
     }
 
-    pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.pairs.keys().map(|key| &key[..])
-    }
-
-    /// Returns a copy without the pairs below `prefix`.
-    pub(crate) fn without_prefix(&self, prefix: &str) -> EtcdKeys {
-        let mut copy = self.clone();
-        copy.pairs.retain(|key, _| !key.starts_with(prefix.as_bytes()));
-        copy
-    }
-
     /// Adds a pair whose value is stored elsewhere, such as a safe point, so that requests can see it.
     pub(crate) fn overlay(&mut self, key: Bytes, value: Bytes) {
         self.overlay_count += 1;

@@ -49,8 +49,6 @@ const PROGRESS_MS_MIN: u64 = 100;
 const TIME_MS_MAX: u64 = 3_650 * 24 * 3_600_000;
 /// The highest limit on the operations of a transaction. Hardly more fit into a request.
 const TXN_OPS_MAX: u32 = 100_000;
-/// The first data format in which all processes know a tenant's CA, its limit of operations, and its replacement.
-const EXTENDED_RECORD_FORMAT: u32 = 6;
 
 /// The tenant settings that an operator chooses. `None` leaves a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,13 +109,6 @@ impl EtcdSettings {
 
     /// Applies these settings to `tenant`, validates the result and saves it.
     fn apply(self, cluster: &Cluster, mut tenant: Tenant) -> Result<Decision<Tenant>> {
-        if self.trusted_ca.is_some()
-            || self.client_cert_auth.is_some()
-            || self.max_txn_ops.is_some()
-        {
-            cluster.check_extended_records("this setting")?;
-        }
-
         if let Some(pem) = self.trusted_ca {
             cluster.check_tenant_ca(&tenant, &pem)?;
             tenant.trusted_ca = pem;
@@ -191,9 +182,6 @@ impl Cluster {
         self.check_bootstrapped()?;
         check_name(&name).map_err(invalid)?;
         self.check_not_replaced()?;
-        if replaces.is_some() {
-            self.check_extended_records("replacing an etcd tenant")?;
-        }
         // A standby must not get a tenant that serves clients at once, not even from its writer.
         if !needs_load {
             self.check_not_standby()?;
@@ -252,16 +240,6 @@ impl Cluster {
         settings: EtcdSettings,
     ) -> Result<Decision<Tenant>> {
         settings.apply(self, self.etcd_tenant(name)?.clone())
-    }
-
-    /// Fails while an older process may run, which would ignore or drop the fields of a record that `feature` uses.
-    fn check_extended_records(&self, feature: &str) -> Result<()> {
-        if self.format() < EXTENDED_RECORD_FORMAT {
-            return Err(invalid(format!(
-                "{feature} is available once the upgrade is finished; see `skerry ctl upgrade`"
-            )));
-        }
-        Ok(())
     }
 
     /// Checks that `pem` is a valid CA file for `tenant`. The authority selects the tenant, so it cannot be shared.

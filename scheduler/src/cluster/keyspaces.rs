@@ -14,7 +14,8 @@ use crate::state::moment::Moment;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyspaceSource {
     User,
-    /// The keyspace is copied by a restore or a standby. No limit applies, because version 0.1.0 had none.
+    /// The keyspace is copied by a restore or a standby. No limit applies, because every backup must be
+    /// restorable, even one whose keyspaces are older than the limits.
     Backup,
 }
 

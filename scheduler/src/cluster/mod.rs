@@ -55,7 +55,6 @@ use crate::config::effective::LayeredSettings;
 use crate::config::{REPLICAS_LIMIT, SchedulerConfig};
 use crate::gc::{GcCoordinator, GcSchedule};
 use crate::persist::Change;
-use crate::recovery::rebuild::assume_deleted_before;
 use crate::schedule::balance::Balancers;
 use crate::schedule::budget::WorkBudget;
 use crate::schedule::operator::OperatorController;
@@ -77,7 +76,6 @@ pub mod alarms;
 pub mod backups;
 pub(crate) mod control;
 pub mod corruption;
-mod etcd_access;
 pub(crate) mod etcd_compat;
 pub(crate) mod etcd_keys;
 pub mod etcd_tenants;
@@ -110,9 +108,6 @@ pub use self::steps::Instruction;
 
 /// A gap between events must exceed this many ticks to count as a pause of the process. A gap of one tick is normal.
 const PAUSE_TICKS_MIN: u32 = 2;
-
-/// The first data format with an index of start keys. Older schedulers would take its rows for corruption.
-const START_INDEX_FORMAT: u32 = 6;
 
 /// The most ids one request may take: plenty for a split or bootstrap, far too few to exhaust the sequence.
 pub const IDS_PER_REQUEST_MAX: u64 = 1 << 20;
@@ -271,11 +266,6 @@ impl Cluster {
         cluster.ids.skip_to_bound();
         cluster.load_manual_learners();
         cluster.inherited_watermark_ms = cluster.watermark().timestamp_limit_ms;
-
-        // A scheduler that was rebuilt by release 0.1.0 has no format, and kept range deletions only in memory.
-        if cluster.format == format::UNMARKED {
-            cluster.install(vec![assume_deleted_before(cluster.timestamp_limit_ms)], now);
-        }
         cluster
     }
 
@@ -565,7 +555,6 @@ impl Cluster {
         let existing = self.stores.get(StoreId::new(store.id));
         let is_unchanged = existing.is_some_and(|record| record.store == store);
         let mut changes = self.record_rolled_back_store(&store)?;
-        changes.extend(self.record_initial_locations(&store));
         if !is_unchanged {
             changes.push(Change::Store(store));
         }
@@ -741,9 +730,6 @@ impl Cluster {
 
     /// Returns up to `limit` changes that bring the index of start keys on disk up to date.
     pub(crate) fn take_index_changes(&mut self, limit: usize) -> Vec<Change> {
-        if self.format < START_INDEX_FORMAT {
-            return Vec::new();
-        }
         let starts = std::iter::from_fn(|| self.regions.take_unsaved_start());
         starts.take(limit).map(|(key, id)| Change::RegionStart(key, id)).collect()
     }

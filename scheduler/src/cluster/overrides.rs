@@ -41,8 +41,6 @@ pub struct OverridesStatus {
 pub struct StoreSettings {
     pub id: u64,
     pub is_responding: bool,
-    /// Whether the store runs a release that ignores overrides.
-    pub is_too_old: bool,
     pub file: SettingValues,
     pub overrides: SettingValues,
     pub refused: SettingValues,
@@ -102,7 +100,6 @@ impl Cluster {
             StoreSettings {
                 id: record.store.id,
                 is_responding: record.heartbeat_age(now) <= self.disconnect_timeout,
-                is_too_old: record.heartbeat.is_some() && record.settings.is_none(),
                 file: settings.file,
                 overrides: settings.overrides,
                 refused: settings.refused,

@@ -55,7 +55,7 @@ impl OwnerCheck {
 /// The origin of an object in a backup location.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StampedObject {
-    /// `None` for an object of version 0.1.0, which writes no stamps.
+    /// `None` for an object without a stamp, which is older than all stamped ones.
     pub stamp: Option<HistoryStamp>,
     /// A timestamp from the time at which the object was written.
     pub ts: u64,
@@ -141,30 +141,6 @@ impl Cluster {
         Ok(Decision { response, changes })
     }
 
-    /// Returns the change that records where all stores are, just before the first one registers from a new host or
-    /// path. This is needed for backup schedules from version 0.1.0, which recorded no store locations.
-    pub(super) fn record_initial_locations(&self, store: &Store) -> Option<Change> {
-        let previous = &self.stores.get(StoreId::new(store.id))?.store;
-        let has_moved =
-            !registered_location(previous).is_same_location(&registered_location(store));
-        if !has_moved
-            || !self.records.ownership.stores.is_empty()
-            || self.records.backup_schedule.is_none()
-        {
-            return None;
-        }
-
-        let stores = self
-            .stores
-            .iter()
-            .map(|record| (record.store.id, registered_location(&record.store)))
-            .collect();
-        Some(Change::Record(Record::Ownership(Ownership {
-            stores,
-            ..self.records.ownership.clone()
-        })))
-    }
-
     /// Returns the changes that record a rollback of `store`, if its directory is older than at the last stamp.
     pub(super) fn record_rolled_back_store(&self, store: &Store) -> Result<Vec<Change>> {
         let mut ownership = self.records.ownership.clone();
@@ -245,17 +221,15 @@ impl Cluster {
 /// Returns the store's location and generation, or `None` if it has not sent this scheduler a heartbeat.
 fn reported_location(record: &StoreRecord) -> Option<StoreLocation> {
     record.heartbeat.as_ref()?;
-    Some(StoreLocation {
-        generation: record.report.generation,
-        ..registered_location(&record.store)
-    })
-}
+    let Store { address, deploy_path, .. } = &record.store;
 
-/// Returns the host and data directory with which the store registered. The generation is 0, which means unknown.
-fn registered_location(store: &Store) -> StoreLocation {
     // The port is ignored, because a playground may choose a new one at each start.
-    let host = store.address.rsplit_once(':').map_or(store.address.as_str(), |(host, _)| host);
-    StoreLocation { host: host.to_string(), data_dir: store.deploy_path.clone(), generation: 0 }
+    let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
+    Some(StoreLocation {
+        host: host.to_string(),
+        data_dir: deploy_path.clone(),
+        generation: record.report.generation,
+    })
 }
 
 /// Returns the reason why the cluster does not own a location with these objects, or `None` if it does.

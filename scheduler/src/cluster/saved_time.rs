@@ -41,7 +41,7 @@ impl Cluster {
             return saved_ms;
         }
 
-        // A rebuilt scheduler and the data of version 0.1.0 have no saved time, so estimate it from the timestamps.
+        // A new or rebuilt scheduler has no saved time, so estimate it from the timestamps.
         match self.timestamp_lead {
             Some([start_ms, end_ms]) if end_ms >= self.timestamp_limit_ms => start_ms,
             _ => self.timestamp_limit_ms.saturating_sub(LIMIT_LEAD_MS),

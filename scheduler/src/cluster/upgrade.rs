@@ -9,9 +9,7 @@
 //! **Invariant.** Every store that is registered, or registers later, can read the cluster's format.
 //! Checked by `no_store_reads_less_than_the_format_of_the_cluster`.
 
-use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::Store;
-use skerry_proto::region::KeyBounds;
 use skerry_raftstore::engine::format;
 
 use super::{Cluster, Decision, invalid};
@@ -54,17 +52,7 @@ impl Cluster {
             return Err(invalid(format!("these stores still run an older release: {stores}")));
         }
 
-        let mut changes = Vec::new();
-        if self.format < target {
-            changes.push(Change::Format(target));
-        }
-
-        // With a recorded format, `Cluster::restore` no longer assumes lost range deletions. So save that assumption.
-        if self.format == format::UNMARKED
-            && let Some(newest_ts) = self.range_deletions.keys().last()
-        {
-            changes.push(Change::RangeDeletion(RangeDeletion::new(KeyBounds::ALL, *newest_ts)));
-        }
+        let changes = if self.format < target { vec![Change::Format(target)] } else { vec![] };
         Ok(Decision { response: target, changes })
     }
 

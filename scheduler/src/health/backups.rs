@@ -154,7 +154,7 @@ fn check_location(
         return Some(Finding::fault(format!("The backups in {url} have a gap"), advice));
     }
 
-    // A schedule that version 0.1.0 has set was never inspected.
+    // Until the first inspection, count from when this leader could have begun it.
     let checked_ms = match window.checked_ms {
         0 => schedule.set_ms.max(leading_since_ms),
         checked_ms => checked_ms,

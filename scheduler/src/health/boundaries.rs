@@ -11,7 +11,7 @@ use crate::schedule::checkers::boundary::violates_policy;
 use crate::state::region_tree::RegionRecord;
 
 pub(super) fn findings(inputs: &HealthInputs) -> Vec<Finding> {
-    // During an upgrade, the advice would name a setting that some stores do not have.
+    // The setting is unknown until a store has reported it.
     if inputs.raw_boundaries == RawBoundaries::Unreported {
         return Vec::new();
     }

@@ -136,7 +136,6 @@ fn replicas(inputs: &HealthInputs) -> Vec<Finding> {
 fn backup_coverage(inputs: &HealthInputs) -> Vec<Finding> {
     let mut findings =
         backups::findings(&inputs.backups, inputs.leading_since_ms, inputs.now.wall_ms);
-    findings.extend(foreign_etcd_keys(inputs));
     findings
 }
 
@@ -301,21 +300,6 @@ fn old_lock(inputs: &HealthInputs) -> Option<Finding> {
         regions: vec![lock.region_id],
         ..finding.with_command(suggest("List the locks", "txn locks"))
     })
-}
-
-/// Warns about keys that an etcd client has written to the scheduler instead of to an etcd tenant.
-fn foreign_etcd_keys(inputs: &HealthInputs) -> Option<Finding> {
-    let count = inputs.foreign_etcd_keys;
-    if count == 0 {
-        return None;
-    }
-
-    let title = "The scheduler holds etcd keys that are in no backup";
-    let advice = format!(
-        "An etcd client has written to the scheduler's port (keys: {count}). Copy its keys to the etcd port of a \
-         store, usually 20200. When you have checked the copy, delete them at the scheduler's port."
-    );
-    Some(Finding::warning(title, advice).with_subject("etcd-keys"))
 }
 
 /// Reports the certificate that most urgently needs renewal, if its renewal is overdue.

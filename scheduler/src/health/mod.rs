@@ -145,8 +145,6 @@ pub struct HealthInputs {
     corruptions: Vec<CorruptionReport>,
     alarms: Vec<Alarm>,
     oldest_lock: Option<OldLock>,
-    /// The number of keys that etcd clients have written to the scheduler's port instead of a store's.
-    foreign_etcd_keys: usize,
 }
 
 /// Returns the oldest lock that a responding store reports, with its quota scopes named for operators.
@@ -197,7 +195,6 @@ impl HealthInputs {
             corruptions: cluster.corruptions(now).collect(),
             alarms: cluster.alarms(now),
             oldest_lock: oldest_lock(cluster, now),
-            foreign_etcd_keys: cluster.foreign_etcd_keys().count(),
         }
     }
 
@@ -257,14 +254,10 @@ impl HealthInputs {
                 lifetime_s: report.certificate_lifetime_s,
             };
             certificates.push((&node[..], validity));
-
-            // Release 0.1.0 reports no lifetime, and the earliest expiry of all roots, even of unused ones.
-            if report.authority_lifetime_s > 0 {
-                authorities.push(Validity {
-                    expiry_s: report.authority_expiry_s,
-                    lifetime_s: report.authority_lifetime_s,
-                });
-            }
+            authorities.push(Validity {
+                expiry_s: report.authority_expiry_s,
+                lifetime_s: report.authority_lifetime_s,
+            });
         }
 
         let now_s = self.now.wall_ms / 1_000;

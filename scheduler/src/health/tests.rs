@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use skerry_proto::etcdserverpb::KeyValue;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{DiskUsage, Peer, Region, RegionEpoch, Store};
 use skerry_proto::nodepb::{NodeReport, OldLock, Share, StoreReport, Usage, Watermark};
@@ -256,12 +255,12 @@ fn a_certificate_is_judged_by_the_share_of_its_lifetime_that_is_left() {
         (DAY, 4 * HOUR, "Warning: The certificate of a has 4 hours left"),
         (DAY, HOUR, "Fault: The certificate of a has 60 minutes left"),
         (HOUR, HOUR / 3, ""),
-        // A node of release 0.1.0 must not hold up its own upgrade.
-        (0, 23 * HOUR, "Warning: The certificate of a has 23 hours left"),
     ] {
         let node = NodeReport {
             certificate_expiry_s: left_s + 1,
             certificate_lifetime_s: lifetime_s,
+            authority_expiry_s: 3_650 * DAY,
+            authority_lifetime_s: 3_650 * DAY,
             ..Default::default()
         };
         let inputs = HealthInputs { nodes: vec![("a".into(), node)], ..inputs(&cluster(""), 0) };
@@ -471,20 +470,4 @@ fn the_names_of_watches_are_plain_and_few() {
     for (name, checkpoint) in [("0", Some(2)), ("0", None), ("new", Some(2))] {
         assert!(set_watch(cluster, name, checkpoint, 2));
     }
-}
-
-#[test]
-fn foreign_etcd_keys_are_a_warning_until_they_are_deleted() {
-    let cluster = &mut cluster("");
-    for key in ["/tidb/note", "/config/a"] {
-        let pair = KeyValue { key: key.into(), ..KeyValue::default() };
-        cluster.install(vec![Change::EtcdKey(pair)], at(0));
-    }
-    assert_eq!(
-        after(cluster, 1, leading()),
-        "Warning: The scheduler holds etcd keys that are in no backup"
-    );
-
-    cluster.install(vec![Change::EtcdKeyRemoved("/config/a".into())], at(1));
-    assert_eq!(after(cluster, 1, leading()), "");
 }

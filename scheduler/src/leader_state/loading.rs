@@ -1,6 +1,6 @@
 //! Loads the saved regions. A large cluster loads them in the background, so that the time to the first timestamp does
 //! not depend on their number. Meanwhile a lookup reads the few regions that it needs from the disk, through an index
-//! of start keys. It waits only if it is large, or if the index is incomplete, as it is right after an upgrade.
+//! of start keys. It waits only if it is large, or if the index is incomplete, as it may be after a crash.
 //!
 //! **Invariant.** No decision sees the regions before all are loaded: stores would look empty. Ticks start afterwards,
 //! and the gateway holds all requests except lookups and those that need no region.

@@ -206,14 +206,7 @@ impl MajorityClock {
 
     /// Records the vote in another member's hello message.
     pub fn on_hello(&self, hello: &HelloMessage) {
-        let &HelloMessage { process, wall_ms, .. } = hello;
-        // An older release sends only its wall clock.
-        let report = hello.node.clone().unwrap_or_else(|| NodeReport {
-            process,
-            wall_ms,
-            steady_ms: wall_ms,
-            ..Default::default()
-        });
+        let Some(report) = hello.node.clone() else { return };
 
         // An operator may have confirmed another time since this member last led.
         if hello.leads

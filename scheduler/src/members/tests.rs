@@ -7,6 +7,7 @@ use std::time::Duration;
 use skerry_base::time::{Clock, ManualClock};
 use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::metapb::{self, Peer, PeerRole, Region};
+use skerry_proto::nodepb::NodeReport;
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::types::{ClusterId, PeerId, StoreId};
@@ -140,6 +141,11 @@ fn a_clock_that_is_ahead_of_most_others_founds_nothing() {
     );
 }
 
+fn hello_with_clock(address: &str, wall_ms: u64) -> HelloMessage {
+    let node = NodeReport { process: 2, wall_ms, steady_ms: wall_ms, ..NodeReport::default() };
+    HelloMessage { wall_ms, node: Some(node), ..hello(address, 2) }
+}
+
 #[test]
 fn one_wrong_clock_is_outvoted() {
     const RIGHT: u64 = 1_000_000;
@@ -159,7 +165,7 @@ fn one_wrong_clock_is_outvoted() {
         let machine = ManualClock::at(own);
         let clock = MajorityClock::new(Arc::new(machine.clone()), "a:1", 1);
         for &(address, wall_ms) in others {
-            clock.on_hello(&HelloMessage { wall_ms, ..hello(address, 2) });
+            clock.on_hello(&hello_with_clock(address, wall_ms));
         }
         let found = [0, 5_000].map(|passed| {
             machine.advance_ms(passed);
@@ -175,7 +181,7 @@ fn a_tie_is_disputed_until_a_third_clock_breaks_it() {
     let machine = ManualClock::at(9_000_000);
     let clock = MajorityClock::new(Arc::new(machine.clone()), "a:1", 1);
     let found = [("b:1", 1_000_000), ("c:1", 9_000_000)].map(|(address, wall_ms)| {
-        clock.on_hello(&HelloMessage { wall_ms, ..hello(address, 2) });
+        clock.on_hello(&hello_with_clock(address, wall_ms));
         clock.settle(&["b:1"], 0);
         (
             clock.wall_ms(),

@@ -62,7 +62,7 @@ pub struct StoreRecoveryInfo {
     pub wall_ms: u64,
     /// Below this timestamp it may have collected versions.
     pub safe_point: u64,
-    /// The data format that its directory is marked with. Version 0.1.0 does not report it, which gives 0.
+    /// The data format that its directory is marked with.
     pub format: u32,
     /// Whether it refuses clients because its cluster is a standby.
     pub is_standby: bool,

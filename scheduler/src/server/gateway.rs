@@ -410,8 +410,8 @@ impl Gateway {
     }
 }
 
-/// Whether `status` is [`no_leader`] or [`outcome_unknown`]. It may come from a member that runs 0.1.0, which marks
-/// these two by nothing but their text.
+/// Whether `status` is [`no_leader`] or [`outcome_unknown`]. When they come from another member, only their text
+/// identifies them.
 fn is_leader_loss(status: &Status) -> bool {
     [no_leader(), outcome_unknown()].iter().any(|known| known.message() == status.message())
 }

@@ -89,7 +89,7 @@ pub struct Sample {
 /// A store's state at the end of a step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct Gauges {
-    /// The mean CPU usage over the step. A store of an older release does not report it.
+    /// The mean CPU usage over the step, if the store has reported it.
     pub used_cores: Option<f64>,
     pub resident_bytes: u64,
     pub stored_bytes: u64,

@@ -101,7 +101,7 @@ pub enum ProbeStep {
 #[serde(default)]
 pub struct BackupStatus {
     pub url: String,
-    /// The [`BackupSchedule::set_ms`] of the schedule that made this attempt. An older release records none.
+    /// The [`BackupSchedule::set_ms`] of the schedule that made this attempt.
     pub set_ms: Option<u64>,
     pub began_ms: u64,
     pub ended_ms: u64,

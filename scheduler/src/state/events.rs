@@ -42,7 +42,7 @@ pub struct Event {
     pub at_ms: u64,
     pub level: Severity,
     pub text: String,
-    /// The health check that found the problem, or `cluster` for other events. Empty if 0.1.0 has saved the event.
+    /// The health check that found the problem, or `cluster` for other events. Empty in old saved events.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub origin: String,
 }

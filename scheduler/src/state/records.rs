@@ -151,7 +151,7 @@ impl Record {
             "links/members" => Record::MemberLinkFaults(from_slice(json)?),
             "timelines" => Record::Timelines(from_slice(json)?),
             "backup/ownership" => Record::Ownership(from_slice(json)?),
-            // Version 0.1.0 ends a schedule by writing null.
+            // An old directory may hold null in place of a schedule that was stopped.
             "backup/schedule" => Record::BackupSchedule(from_slice(json)?),
             "backup/status" => Record::BackupStatus(from_slice(json)?),
             "backup/log" => Record::BackupLog(Some(from_slice(json)?)),

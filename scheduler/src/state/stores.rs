@@ -39,7 +39,7 @@ pub struct StoreRecord {
     pub report: StoreReport,
     /// The stored bytes of each quota scope, from the last heartbeat that included them.
     pub usage: Option<Arc<Usage>>,
-    /// The store's settings, from the last heartbeat. An older release sends none.
+    /// The store's settings, from the last heartbeat.
     pub settings: Option<Arc<skerry_proto::nodepb::Settings>>,
     /// The regions whose last report named this store as the leader, but which it no longer leads, and since when. They
     /// are derived from store heartbeats, because a leader does not report that it steps down.

@@ -71,7 +71,7 @@ pub struct MachineRow {
     /// The names of the stores and the scheduler that run in the process.
     pub runs: Vec<String>,
     pub is_responding: bool,
-    /// `None` if the process has not reported, or is of an older release.
+    /// `None` if the process has not reported.
     pub usage: Option<ProcessUsage>,
 }
 

@@ -7,8 +7,6 @@ use skerry_proto::etcdserverpb::{
 
 use super::fixture::{Fixture, at};
 use crate::persist::Change;
-use crate::state::backup::{BackupSchedule, BackupStatus, LogStatus, RestoreRecord, StandbyRecord};
-use crate::state::records::Record;
 
 fn range(key: &str, end: &'static str) -> RangeRequest {
     RangeRequest { key: key.to_string().into(), range_end: end.into(), ..RangeRequest::default() }
@@ -75,38 +73,12 @@ fn only_the_etcd_keys_of_tikv_are_served() {
 }
 
 #[test]
-fn foreign_keys_of_the_first_release_can_be_read_and_deleted() {
+fn other_keys_on_the_disk_are_not_served() {
     let mut fixture = Fixture::new();
-    for key in ["/config/a", "/config/b", "note", "/skerry/unknown"] {
+    for key in ["/config/a", "/skerry/unknown"] {
         fixture.install(vec![Change::EtcdKey(KeyValue { key: key.into(), ..KeyValue::default() })]);
-    }
-    assert_eq!(count(&fixture, "\0", "\0"), Some(3));
-    assert_eq!(count(&fixture, "/skerry/unknown", ""), Some(1));
-    for refused in [put("note"), delete("/", "0"), delete("/skerry/unknown", "")] {
-        assert!(!run(&mut fixture, refused));
-    }
 
-    assert!(run(&mut fixture, delete("/config/", "/config0")));
-    assert!(run(&mut fixture, delete("note", "")));
-    assert_eq!(count(&fixture, "\0", "\0"), None);
-}
-
-#[test]
-fn an_old_ctl_reads_the_records_of_backups() {
-    let mut fixture = Fixture::new();
-    for record in [
-        Record::BackupSchedule(Some(BackupSchedule::default())),
-        Record::BackupStatus(BackupStatus::default()),
-        Record::BackupLog(Some(LogStatus::default())),
-        Record::Standby(Some(StandbyRecord::default())),
-        Record::Restore("ab12".into(), Some(RestoreRecord::default())),
-    ] {
-        let (name, value) = record.encode();
-        let key = format!("/skerry/{name}");
-        assert_eq!(count(&fixture, &key, ""), Some(0));
-
-        fixture.install(vec![Change::Record(record)]);
-        let found = fixture.cluster.etcd_range(&range(&key, "")).unwrap();
-        assert_eq!(found.kvs[0].value, value.to_string());
+        assert_eq!(count(&fixture, key, ""), None);
+        assert!(!run(&mut fixture, delete(key, "")));
     }
 }

@@ -169,8 +169,6 @@ fn a_scheduler_without_its_records_finds_them_before_it_creates_a_tenant() {
 #[test]
 fn a_tenant_is_replaced_in_one_step_and_only_by_its_loaded_replacement() {
     let (mut world, tenants) = world_with(&["other"]);
-    let now = world.now();
-    world.cluster.install(vec![Change::Format(6)], now);
     let old = world.create("shop", r#","max_txn_ops":500"#).unwrap();
     let new = world.create("new", r#","needs_load":true,"replaces":2"#).unwrap();
     world.hours(1);

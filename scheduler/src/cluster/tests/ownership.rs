@@ -11,7 +11,6 @@ use super::fixture::{Fixture, STORE_IDS, at, store};
 use crate::cluster::backups::BackupChange;
 use crate::cluster::ownership::{OwnerCheck, OwnerVerdict, StampedObject};
 use crate::persist::Change;
-use crate::state::backup::BackupSchedule;
 
 const GENERATION: u64 = 50;
 /// When all objects are written.
@@ -154,20 +153,6 @@ fn a_rolled_back_scheduler_recalls_only_the_stamps_that_its_stores_have_lived_th
             assert_eq!(write(&mut old_copy, &mut location), expected);
         }
     }
-}
-
-#[test]
-fn a_copy_of_the_first_release_is_noticed_although_it_has_never_stamped() {
-    let mut fixture = Fixture::new();
-    let schedule = BackupSchedule { interval_seconds: 1, ..BackupSchedule::default() };
-    assert!(fixture.change(BackupChange::SetSchedule(schedule)));
-    for id in STORE_IDS {
-        let copy = Store { deploy_path: "/copy".into(), ..store(id) };
-        fixture.decide(|cluster| cluster.put_store(Some(copy), at(0))).unwrap();
-    }
-
-    let mut location = Some(StampedObject { stamp: None, ts: 1 });
-    assert_eq!(write(&mut with_heartbeats(fixture), &mut location), Err(OwnerVerdict::Moved));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The scheduler's records on disk, also as version 0.1.0 wrote them.
+//! The scheduler's records on disk, also in their oldest forms.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::state::backup::{RecoveryWindow, ReplacedRecord};
 use crate::state::history::{Ownership, StoreLocation, Timeline};
 use crate::state::records::Record;
 
-/// The name and value of each kind of record that version 0.1.0 has.
+/// The names and values of records that lack later fields. A row keeps this form until it is written again.
 const OLD_ROWS: [(&str, &str); 11] = [
     ("alarms/a", r#"{"name":"a","title":"Lost","advice":"Look"}"#),
     ("events", r#"{"events":[{"at_ms":1,"level":"info","text":"up"}],"subjects":{"s":["a","b"]}}"#),
@@ -52,7 +52,7 @@ fn reload(changes: &[Change]) -> Result<Vec<Change>> {
     storage.load()
 }
 
-/// Writes a row as a client's pair, as version 0.1.0 does, and loads it.
+/// Writes a row as a pair with revisions, which old rows have, and loads it.
 fn load_old(name: &str, json: &'static str) -> Result<Record> {
     let pair = KeyValue {
         key: format!("/skerry/{name}").into(),
@@ -68,7 +68,7 @@ fn load_old(name: &str, json: &'static str) -> Result<Record> {
 }
 
 #[test]
-fn rows_of_the_first_release_load_as_records_and_keep_every_field() {
+fn old_rows_load_as_records_and_keep_every_field() {
     for (name, json) in OLD_ROWS {
         let (new_name, new_value) = load_old(name, json).unwrap().encode();
         assert_eq!(new_name, name);

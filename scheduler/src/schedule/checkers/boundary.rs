@@ -1,5 +1,5 @@
-//! Merges regions across a boundary that TiKV's transactional clients cannot decode. Such boundaries come from release
-//! 0.1.0, or from a time when `raftstore.raw-boundaries` was `allow`.
+//! Merges regions across a boundary that TiKV's transactional clients cannot decode. Stores make them while
+//! `raftstore.raw-boundaries` is `allow`.
 //!
 //! Unlike [`merge`], this does not wait for regions to be small, old or idle. If the result is too large, its leader
 //! splits it at encoded keys. Raw keys with one long prefix cannot be split like that, so their regions are joined only

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skerry_raftstore::engine::{Durability, Engine, format};
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use tokio::time::timeout;
 
 use super::harness::{region, store};
@@ -14,7 +14,7 @@ use crate::server::pd_service::query_regions;
 use crate::state::region_tree::RegionTree;
 
 /// Starts a scheduler whose disk has too many regions to load inline. Region 100 + n starts at key n.
-async fn start_with_many_regions(data_format: u32) -> Served {
+async fn start_with_many_regions() -> Served {
     let served = Served::start().await;
     served.bootstrap().await;
 
@@ -23,20 +23,22 @@ async fn start_with_many_regions(data_format: u32) -> Served {
         let end = format!("{:05}", number + 1);
         Change::Region(region(100 + number, 2, &start, &end))
     };
-    let mut rows: Vec<Change> = (0..=INLINE_REGIONS_MAX as u64).map(row).collect();
-    rows.push(Change::Format(data_format));
+    let rows: Vec<Change> = (0..=INLINE_REGIONS_MAX as u64).map(row).collect();
     Storage::new(Arc::clone(&served.engine) as Arc<_>)
         .write(&rows, Durability::Synced)
         .expect("write");
     served.lose_power().await
 }
 
-/// Lets the scheduler load and save its regions, and then begin loading again. The test decides when that finishes.
-async fn reload(served: &Served) {
-    let leader_state = &served.leader_state;
-    leader_state.wait_for_regions().await.expect("it leads");
-    leader_state.save_regions().await.expect("it leads");
+/// Lets the scheduler load its regions, and save their index.
+async fn wait_until_saved(served: &Served) {
+    served.leader_state.wait_for_regions().await.expect("it leads");
+    served.leader_state.save_regions().await.expect("it leads");
+}
 
+/// Makes the scheduler begin loading its regions again. The test decides when that finishes.
+fn reload(served: &Served) {
+    let leader_state = &served.leader_state;
     leader_state.cluster().replace_regions(RegionTree::default());
     let saved = SavedRegions { layout: Layout::Single, view: served.engine.view() };
     leader_state.begin_loading(saved).expect("the rows are valid");
@@ -44,8 +46,9 @@ async fn reload(served: &Served) {
 
 #[tokio::test]
 async fn routes_are_served_from_the_index_before_the_regions_are_loaded() {
-    let served = start_with_many_regions(format::NEWEST).await;
-    reload(&served).await;
+    let served = start_with_many_regions().await;
+    wait_until_saved(&served).await;
+    reload(&served);
     let mut client = served.client().await;
 
     assert_eq!(served.region("00007a").await.region.expect("it is saved").id, 107);
@@ -71,9 +74,14 @@ async fn routes_are_served_from_the_index_before_the_regions_are_loaded() {
 
 #[tokio::test]
 async fn timestamps_are_served_before_the_regions_are_loaded() {
-    // This format has no index, so lookups have to wait.
-    let served = start_with_many_regions(format::OLDEST).await;
-    reload(&served).await;
+    let served = start_with_many_regions().await;
+    wait_until_saved(&served).await;
+
+    // Without the index, lookups have to wait.
+    let mut batch = WriteBatch::new();
+    batch.delete_range(ColumnFamily::Raft, KeyRange { start: "q".into(), end: "r".into() });
+    served.engine.write(batch, Durability::Synced).expect("write");
+    reload(&served);
 
     let mut client = served.client().await;
     let register = |id| PutStoreRequest { header: served.header(), store: Some(store(id)) };
@@ -98,7 +106,7 @@ async fn timestamps_are_served_before_the_regions_are_loaded() {
 #[test]
 fn routes_are_served_while_the_cluster_is_locked() {
     let runtime = tokio::runtime::Runtime::new().expect("threads");
-    let served = runtime.block_on(start_with_many_regions(format::NEWEST));
+    let served = runtime.block_on(start_with_many_regions());
     runtime.block_on(served.leader_state.wait_for_regions()).expect("it leads");
 
     let _cluster = served.leader_state.cluster();

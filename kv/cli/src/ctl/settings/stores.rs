@@ -78,8 +78,6 @@ fn is_current(store: &StoreSettings, overrides: &Overrides) -> bool {
 fn describe_problem(store: &StoreSettings, overrides: &Overrides) -> Option<String> {
     let reason = if !store.is_responding {
         "is not responding; it applies changes when it is back".to_string()
-    } else if store.is_too_old {
-        "runs an older release; it applies changes when it is upgraded".to_string()
     } else if !is_current(store, overrides) {
         "has not confirmed its settings yet".to_string()
     } else if !store.refused.is_empty() {
@@ -270,8 +268,7 @@ async fn wait_for_status(
     let mut deadline = std::pin::pin!(tokio::time::sleep(CONFIRM_TIMEOUT));
     loop {
         let status = fetch_status(store, http).await?;
-        let mut awaited =
-            status.stores.iter().filter(|settings| settings.is_responding && !settings.is_too_old);
+        let mut awaited = status.stores.iter().filter(|settings| settings.is_responding);
         if awaited.all(|settings| condition(settings, &status.overrides)) {
             return Ok(status);
         }
