@@ -23,8 +23,9 @@ use crate::config::effective::LayeredSettings;
 use crate::persist::Change;
 use crate::schedule::balance::{BalancerName, BalancerSpec, BalancerStatus};
 use crate::schedule::checkers::merge;
-use crate::schedule::checkers::replica::transferee_candidates;
-use crate::schedule::filter::{check_leader_target, check_placement, check_placement_among};
+use crate::schedule::filter::{
+    check_leader_target, check_placement, check_placement_among, transferee_candidates,
+};
 use crate::schedule::operator::{
     EndStatus, FinishedOperator, Operator, OperatorKind, OperatorTask, Plan, Priority, Step,
     TargetPlacement,

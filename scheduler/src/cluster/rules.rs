@@ -7,7 +7,7 @@ use skerry_proto::metapb;
 use super::{Cluster, Decision, invalid, limits};
 use crate::Result;
 use crate::persist::Change;
-use crate::schedule::checkers::replica::is_fully_replicated;
+use crate::schedule::filter::is_fully_replicated;
 use crate::schedule::rules::{RegionFit, Rule, RuleEdit, Rules};
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;

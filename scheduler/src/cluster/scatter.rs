@@ -26,10 +26,10 @@ use super::etcd_tenants::TENANT_SPLIT_REFUSAL;
 use super::{Cluster, Decision};
 use crate::Result;
 use crate::persist::Change;
-use crate::schedule::checkers::replica::{is_fully_replicated, transferee_candidates};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{
-    FilterReason, check_leader_target, check_placement, check_placement_among, is_worse_fit,
+    FilterReason, check_leader_target, check_placement, check_placement_among, is_fully_replicated,
+    is_worse_fit, transferee_candidates,
 };
 use crate::schedule::location::{Crowding, isolation_violation};
 use crate::schedule::operator::{

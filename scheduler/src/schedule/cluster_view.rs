@@ -234,16 +234,6 @@ impl<'a> ClusterView<'a> {
             && !self.must_leave_full_disk(record, peer)
     }
 
-    /// The stores of a region's voters, leaving out `except`.
-    pub fn voter_stores(
-        &self,
-        record: &RegionRecord,
-        except: Option<StoreId>,
-    ) -> Vec<&'a StoreRecord> {
-        let stores = record.voters().map(Peer::store);
-        stores.filter(|id| Some(*id) != except).filter_map(|id| self.stores.get(id)).collect()
-    }
-
     /// The stores of a region's voters and learners, leaving out `except`.
     pub fn peer_stores(
         &self,

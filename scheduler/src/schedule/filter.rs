@@ -12,7 +12,7 @@
 
 use std::fmt;
 
-use skerry_proto::metapb::{DiskUsage, Peer};
+use skerry_proto::metapb::{DiskUsage, Peer, PeerRole};
 use skerry_proto::types::StoreId;
 
 use crate::schedule::cluster_view::{ClusterView, crowding};
@@ -337,6 +337,55 @@ pub(crate) fn check_leader_target(
         return Err(FilterReason::Unhealthy);
     }
     view.stores.get(store).map_or(Ok(()), |store| check_responsive(view, store))
+}
+
+/// Stores that may take over leadership when the leader's replica moves, fewest leaders first.
+pub(crate) fn transferee_candidates(view: &ClusterView<'_>, record: &RegionRecord) -> Vec<StoreId> {
+    let may_lead = |peer: &&Peer| check_leader_target(view, record, peer).is_ok();
+    let mut transferees: Vec<StoreId> = record.voters().filter(may_lead).map(Peer::store).collect();
+    let score = |store: &StoreId| view.leader_score(*store, 0);
+    transferees.sort_by(|a, b| score(a).total_cmp(&score(b)).then(a.cmp(b)));
+    transferees
+}
+
+/// Whether a balancer may transfer the region's leadership: every replica is either settled and healthy, or dead.
+/// Missing replicas do not matter, as there may never be stores for them.
+pub(crate) fn is_stable(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
+    let is_acceptable = |peer: &Peer| {
+        view.is_dead(record, peer)
+            || (has_stable_role(view, record, peer) && record.is_peer_healthy(peer))
+    };
+    let has_leader = record.leader.is_some_and(|leader| view.is_reachable(leader.store()));
+    has_leader && record.region.peers.iter().all(is_acceptable)
+}
+
+/// Whether the region has exactly the required replicas, all healthy, so that a balancer may move one. The replica on
+/// `leaving_store` may be unhealthy.
+pub(crate) fn is_fully_replicated(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    leaving_store: Option<StoreId>,
+) -> bool {
+    let peers = &record.region.peers;
+    let is_acceptable = |peer: &Peer| {
+        has_stable_role(view, record, peer)
+            && (Some(peer.store()) == leaving_store || record.is_peer_healthy(peer))
+    };
+    let has_leader = record.leader.is_some_and(|leader| view.is_reachable(leader.store()));
+    let is_complete = view.fit(record).map_or(peers.len() == view.replicas_max, |fit| {
+        let has_uniform_rules = view.rules.boundaries(record.region.bounds()).next().is_none();
+        has_uniform_rules
+            && fit.unsatisfied_rules().next().is_none()
+            && fit.assigned_count() == peers.len()
+    });
+    has_leader && is_complete && peers.iter().all(is_acceptable)
+}
+
+/// Whether a replica is in a permanent role: a voter, or a learner where the rules require learners.
+fn has_stable_role(view: &ClusterView<'_>, record: &RegionRecord, peer: &Peer) -> bool {
+    let wants_learners =
+        || view.rules.for_key(&record.region.start_key).any(|rule| !rule.is_voting());
+    peer.role() == PeerRole::Voter || (peer.is_learner() && wants_learners())
 }
 
 /// Whether the voter `peer` is on a store that is being drained, but is otherwise fit to lead while it sends a

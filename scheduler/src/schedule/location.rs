@@ -83,24 +83,25 @@ pub(crate) fn count_locations(stores: &Stores, labels: &[String]) -> Vec<usize> 
     (0..labels.len()).map(count_at_level).collect()
 }
 
-/// Whether replicas on `stores` are divided as evenly as possible among the locations of every level. If so, no move
-/// can spread them better. `location_counts` is the result of [`count_locations`].
-pub(crate) fn is_evenly_spread(
-    stores: &[&StoreRecord],
-    labels: &[String],
+/// Whether replicas on `stores` obey the isolation level, and are divided as evenly as possible among the locations of
+/// every level. If so, no move can spread them better. `location_counts` is the result of [`count_locations`].
+pub(crate) fn is_evenly_spread<'a>(
+    stores: impl Iterator<Item = &'a StoreRecord> + Clone,
+    Topology { labels, isolation_level }: Topology<'_>,
     location_counts: &[usize],
 ) -> bool {
     for (level, location_count) in (0..labels.len()).zip(location_counts) {
         let mut used_count = 0;
         let mut fewest = usize::MAX;
         let mut most = 0;
-        for (index, store) in stores.iter().enumerate() {
-            let is_near = |other: &&StoreRecord| {
+        for (index, store) in stores.clone().enumerate() {
+            let is_near = |other: &StoreRecord| {
                 labels[..=level].iter().all(|key| other.label(key) == store.label(key))
             };
             // Count each location once, at its first replica.
-            if !stores[..index].iter().any(is_near) {
-                let replica_count = 1 + stores[index + 1..].iter().copied().filter(is_near).count();
+            if !stores.clone().take(index).any(is_near) {
+                let later = stores.clone().skip(index + 1);
+                let replica_count = 1 + later.filter(|other| is_near(other)).count();
                 used_count += 1;
                 fewest = fewest.min(replica_count);
                 most = most.max(replica_count);
@@ -111,7 +112,7 @@ pub(crate) fn is_evenly_spread(
         if most <= 1 {
             return true;
         }
-        if used_count < *location_count || most > fewest + 1 {
+        if labels[level] == isolation_level || used_count < *location_count || most > fewest + 1 {
             return false;
         }
     }

@@ -61,8 +61,11 @@ pub(crate) fn choose_store<L: Ord>(
         }
     }
 
-    // A store that has a learner already saves a snapshot.
-    let needs_data = |store: &StoreId| record.region.peer_on_store(*store).is_none();
+    // A store that has a learner already saves a snapshot. A learner that has caught up also saves the wait for it.
+    let needs_data = |store: &StoreId| {
+        let learner = record.region.peer_on_store(*store);
+        (learner.is_none(), learner.is_none_or(|peer| !record.is_peer_healthy(peer)))
+    };
     let score = |store: &StoreId| view.region_score(*store, 0);
     let best = eligible
         .into_iter()
@@ -71,7 +74,7 @@ pub(crate) fn choose_store<L: Ord>(
 }
 
 /// Returns the worst location that [`choose_store`] accepts, or `None` if no store is worth waiting for.
-pub(crate) fn worst_acceptable_location<'a, L: Ord>(
+fn worst_acceptable_location<'a, L: Ord>(
     candidates: &'a [Candidate<L>],
     current: Option<&'a L>,
 ) -> Option<&'a L> {

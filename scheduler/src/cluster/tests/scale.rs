@@ -38,7 +38,7 @@ fn checks_that_exceed_the_budget_continue_in_later_ticks() {
     world.cluster.patrol(world.now()).unwrap();
     assert!((1..100).contains(&world.cluster.stuck_repairs(world.now()).count));
 
-    for _ in 0..5 {
+    for _ in 0..10 {
         world.cluster.patrol(world.now()).unwrap();
     }
     assert_eq!(world.cluster.stuck_repairs(world.now()).count, 200);

@@ -19,9 +19,8 @@ use super::{
     BALANCED_SOON_MESSAGE, BUSY_RATE, BalancerReport, Hysteresis, SAMPLES_PER_STORE,
     describe_distribution, is_schedulable, mean, sort_by_score, stores_up,
 };
-use crate::schedule::checkers::replica::is_stable;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::filter::check_leader_target;
+use crate::schedule::filter::{check_leader_target, is_stable};
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, Step};
 use crate::state::region_tree::RegionRecord;
 

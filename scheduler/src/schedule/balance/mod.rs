@@ -29,8 +29,8 @@ use serde::{Deserialize, Serialize};
 use skerry_base::random::Rng;
 use skerry_proto::types::{RegionId, StoreId};
 
-use crate::schedule::checkers::replica::{is_fully_replicated, is_stable};
 use crate::schedule::cluster_view::{ClusterView, operator_limit};
+use crate::schedule::filter::{is_fully_replicated, is_stable};
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan};
 use crate::state::moment::Moment;
 use crate::state::region_tree::{HOT_RATE, RegionRecord};

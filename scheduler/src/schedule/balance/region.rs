@@ -27,10 +27,10 @@ use super::{
     has_no_operator, mean, sort_by_score, stores_up,
 };
 use crate::schedule::budget::SCORES_PER_UNIT;
-use crate::schedule::checkers::replica::{is_fully_replicated, transferee_candidates};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{
-    check_replica_source, check_replica_target, check_snapshot_sender, reduces_isolation,
+    check_replica_source, check_replica_target, check_snapshot_sender, is_fully_replicated,
+    reduces_isolation, transferee_candidates,
 };
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, TargetPlacement};
 use crate::schedule::spread::nearer_sender;

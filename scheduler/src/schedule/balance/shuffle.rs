@@ -6,10 +6,10 @@ use skerry_proto::types::StoreId;
 
 use super::leader::transfer_plan;
 use super::{BalancerReport, SAMPLES_PER_STORE, has_no_operator, stores_up};
-use crate::schedule::checkers::replica::{is_fully_replicated, transferee_candidates};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{
-    check_leader_target, check_replica_target, check_snapshot_sender, reduces_isolation,
+    check_leader_target, check_replica_target, check_snapshot_sender, is_fully_replicated,
+    reduces_isolation, transferee_candidates,
 };
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, TargetPlacement};
 use crate::state::region_tree::RegionRecord;

@@ -3,7 +3,7 @@
 use skerry_proto::metapb::Peer;
 
 use super::merge;
-use super::replica::REPLACE_DOWN;
+use super::rule::REPLACE_DOWN;
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::{Operator, Step};
 use crate::state::region_tree::RegionRecord;

@@ -1,19 +1,19 @@
 //! Promotes or removes learners that no running operator is responsible for, as after a scheduler restart.
 //!
 //! 1. A learner that has caught up, on a store that is up, is promoted if the region lacks voters and no store has
-//!    a better location. Under placement rules [`super::rule`] decides on promotions instead.
+//!    a better location. This applies only under the default rule: other rules may require the learner.
 //! 2. A learner is removed if its store is down or being emptied, or its leader has not heard from it for the down
 //!    timeout. Otherwise the region would wait for the learner forever.
 //! 3. A learner is also removed if it is *starved*: its snapshot has not arrived within the timeout for the region's
 //!    size. Manually added learners are exempt. The failure counts against its store
 //!    ([`crate::state::stores::ReplicaArrivals`]), and the region gets its replica elsewhere.
 //!
-//! A learner that is still catching up is left alone. [`super::replica`] removes surplus learners.
+//! A learner that is still catching up is left alone. [`super::rule`] removes surplus learners.
 
 use skerry_proto::metapb::Peer;
 
 use super::CheckResult;
-use super::replica::has_best_location;
+use super::rule::is_best_new_voter;
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::{
     OperatorKind, OperatorTask, Plan, Priority, Step, TargetPlacement,
@@ -42,7 +42,7 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     if let Some(learner) = caught_up
         && lacks_voters
         && view.has_only_default_rule(record)
-        && has_best_location(view, record, learner)
+        && is_best_new_voter(view, record, learner)
     {
         return plan("promote-learner", OperatorTask::Step(Step::PromoteLearner(*learner)));
     }

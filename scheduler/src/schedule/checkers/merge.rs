@@ -25,10 +25,10 @@ use skerry_proto::types::{KeyspaceId, RegionId, StoreId};
 use skerry_raftstore::region::{is_joint, precedes};
 
 use super::CheckResult;
-use super::replica::transferee_candidates;
 use crate::schedule::cluster_view::{ClusterView, crowding, operator_limit};
 use crate::schedule::filter::{
     FilterReason, check_placement_among, check_snapshot_sender, check_target_load,
+    transferee_candidates,
 };
 use crate::schedule::operator::{
     Operator, OperatorKind, OperatorTask, Plan, Priority, Step, TargetPlacement,

@@ -5,8 +5,8 @@
 //!
 //! 1. [`check_joint`]: leaves a joint configuration, which blocks all other changes.
 //! 2. [`learner`]: promotes a caught-up learner if a voter is missing; removes learners that are dead or get no data.
-//! 3. [`replica`]: fixes the number of voters, replaces those on down or offline stores, improves placement, and
-//!    removes surplus learners. Where placement rules apply, [`rule`] runs instead.
+//! 3. [`rule`]: makes the replicas obey the placement rules. It adds missing replicas, replaces those on down or
+//!    offline stores, removes surplus ones, and spreads them.
 //! 4. [`etcd`]: splits off the regions of new etcd tenants.
 //! 5. [`boundary`]: merges regions across a boundary that transactional clients cannot decode.
 //! 6. [`merge`]: merges a small region into a neighbour, if nothing else is wrong with it.
@@ -32,7 +32,6 @@ mod cancel;
 pub(crate) mod etcd;
 pub(crate) mod learner;
 pub(crate) mod merge;
-pub(crate) mod replica;
 pub(crate) mod rule;
 
 /// A checker's result.
@@ -160,8 +159,7 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
         return first_actionable(always.iter().map(|checker| checker(view, record)));
     }
 
-    let placement = if view.has_only_default_rule(record) { replica::check } else { rule::check };
-    let when_prepared = [placement, etcd::check];
+    let when_prepared = [rule::check, etcd::check];
     let checkers = always.iter().chain(&when_prepared);
     match first_actionable(checkers.map(|checker| checker(view, record))) {
         CheckResult::Healthy => check_merges(view, record),

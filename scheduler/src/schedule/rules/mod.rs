@@ -11,7 +11,7 @@
 //!
 //! The rule `pd/default` is there from the start. Its count, location labels and isolation level *are* the settings
 //! `max-replicas`, `location-labels` and `isolation-level`. Where it applies alone and without constraints, a region is
-//! *plain*: [`crate::schedule::checkers::replica`] checks it, and no fit is computed.
+//! *plain*: no fit is computed for it unless it needs a repair.
 //!
 //! **Invariant.** Every key has a rule for a replica that may lead, and at most one for a leader.
 //! Checked by `every_key_needs_a_rule_that_may_lead_and_at_most_one_that_must`.

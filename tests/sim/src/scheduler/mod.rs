@@ -4,7 +4,7 @@
 //! The operator picks one region, as last reported, and takes one step: leave a joint configuration, promote a learner,
 //! bring the voters to three, move a replica, swap two at once, split the region, or transfer its leadership. Its
 //! information is deliberately stale, so steps may be refused. Once everything has healed it stops, and the scheduler's
-//! replica checker repairs the rest: in response to reports, as in production, and occasionally unprompted.
+//! rule checker repairs the rest: in response to reports, as in production, and occasionally unprompted.
 //!
 //! In scheduler-driven runs the scheduler places replicas from the start (`placement`), and the operator only splits
 //! regions. In some of them a store leaves and another joins (`store_replacement`). In all runs, stores send heartbeats

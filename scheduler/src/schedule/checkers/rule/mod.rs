@@ -11,6 +11,9 @@
 //! 6. *Spread* the replicas of a rule by its location labels. Only the patrol, the periodic sweep over all regions,
 //!    checks this.
 //!
+//! A *plain* region has only the default rule. Nearly all regions are plain and healthy, and [`needs_no_change`]
+//! recognises those without computing a fit. The operators and messages for plain regions do not mention rules.
+//!
 //! **Invariant.** A voter is removed without replacement only when all voter slots are filled, and a healthy voter only
 //! while all others are healthy too. So an unsatisfiable rule costs neither a replica nor the quorum.
 //! Checked by `rule_shortage`.
@@ -23,17 +26,16 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::StoreId;
 
-use super::replica::{
-    REPLACE_DOWN, REPLACE_FULL, REPLACE_OFFLINE, is_fully_replicated, transferee_candidates,
-};
 use super::{BlockedRepair, CheckResult, first_actionable};
+use crate::planted::planted_bug;
 use crate::schedule::budget::RULE_FIT_UNITS;
 use crate::schedule::cluster_view::{ClusterView, crowding_after};
 use crate::schedule::filter::{
-    FilterReason, StoreRefusal, check_leader_target, check_replica_target, check_snapshot_sender,
-    check_store_up,
+    FilterReason, StoreRefusal, check_leader_target, check_placement_among, check_replica_target,
+    check_snapshot_sender, check_store_up, check_target_load, is_fully_replicated,
+    transferee_candidates,
 };
-use crate::schedule::location::Crowding;
+use crate::schedule::location::{Crowding, is_evenly_spread};
 use crate::schedule::operator::{
     OperatorKind, OperatorTask, Plan, Priority, Step, TargetPlacement,
 };
@@ -42,14 +44,24 @@ use crate::schedule::spread::{Candidate, choose_store};
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::StoreRecord;
 
+mod planted;
+
+/// The name of the operator that replaces a dead replica.
+pub(super) const REPLACE_DOWN: &str = "replace-down-replica";
+/// The name of the operator that replaces a replica on a full disk.
+const REPLACE_FULL: &str = "replace-full-replica";
+/// The name of the operator that replaces a replica on a store that is being emptied.
+const REPLACE_OFFLINE: &str = "replace-offline-replica";
+
 /// The maximum number of keys in one split. If there are more, the last region is split again.
 const SPLIT_KEYS_MAX: usize = 64;
 
 /// Plans the most urgent change that brings the region closer to its placement rules.
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
-    let (Some(fit), Some(leader)) = (view.fit(record), record.leader) else {
+    if view.has_only_default_rule(record) && needs_no_change(view, record) {
         return CheckResult::Healthy;
-    };
+    }
+    let Some(checker) = RuleChecker::new(view, record) else { return CheckResult::Healthy };
 
     let boundaries = view.rules.boundaries(record.region.bounds());
     let keys: Vec<_> =
@@ -66,7 +78,6 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
         });
     }
 
-    let checker = RuleChecker { view, record, leader: leader.store(), fit };
     let steps = [
         RuleChecker::fill_or_change_roles,
         RuleChecker::fix_leader,
@@ -74,6 +85,38 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
         RuleChecker::improve_location,
     ];
     first_actionable(steps.iter().map(|step| step(&checker)))
+}
+
+/// Whether a plain region is as it should be, or only waits for a learner. This allocates nothing, and looks at no
+/// other store, because it runs for every heartbeat and every region of the patrol.
+fn needs_no_change(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
+    let peers = &record.region.peers;
+    let staying_count = record.voters().filter(|peer| !view.must_leave(record, peer)).count();
+    if staying_count < view.replicas_max {
+        // A learner that is catching up will become the missing voter, so no second one is added.
+        let is_catching_up = |peer: &Peer| {
+            peer.is_learner() && !record.is_peer_healthy(peer) && !view.is_starved(record, peer)
+        };
+        return peers.iter().any(is_catching_up);
+    }
+
+    let stores = peers.iter().filter_map(|peer| view.stores.get(peer.store()));
+    peers.len() == view.replicas_max
+        && (view.is_heartbeat
+            || view.settings.location_labels.is_empty()
+            || is_evenly_spread(stores, view.settings.into(), view.location_counts))
+}
+
+/// Whether `learner` is the replica that a free voter slot should get.
+pub(super) fn is_best_new_voter(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    learner: &Peer,
+) -> bool {
+    let Some(checker) = RuleChecker::new(view, record) else { return false };
+    let is_voter = true;
+    let best = checker.choose_replica(&checker.fit, is_voter);
+    best.is_ok_and(|replica| replica.store.id() == learner.store())
 }
 
 /// Whether a repair has found a store that is worth waiting for.
@@ -91,6 +134,8 @@ struct RuleChecker<'a> {
     leader: StoreId,
     /// The current assignment of replicas to rules.
     fit: RegionFit<'a>,
+    /// Whether only the default rule applies.
+    is_plain: bool,
 }
 
 /// A sequence of role changes that [`RuleChecker::change_roles`] may extend.
@@ -104,13 +149,24 @@ struct RoleChain<'a> {
 }
 
 impl<'a> RuleChecker<'a> {
+    /// Returns `None` if the region has no leader, without which it cannot be changed.
+    fn new(view: &'a ClusterView<'a>, record: &'a RegionRecord) -> Option<RuleChecker<'a>> {
+        Some(RuleChecker {
+            view,
+            record,
+            leader: record.leader?.store(),
+            fit: view.match_rules(record),
+            is_plain: view.has_only_default_rule(record),
+        })
+    }
+
     /// Fills a free slot, and falls back to changing roles if no store can be expected to take the replica.
     fn fill_or_change_roles(&self) -> CheckResult {
         let fill_result = self.fill_slots();
         let CheckResult::Blocked(blocked) = &fill_result else { return fill_result };
 
         // A change of roles may put two voters into one zone, so waiting for a store is better.
-        if should_wait(&blocked.refusals) {
+        if self.is_plain || should_wait(&blocked.refusals) {
             return fill_result;
         }
         first_actionable([fill_result, self.change_roles()].into_iter())
@@ -127,11 +183,13 @@ impl<'a> RuleChecker<'a> {
 
     /// Plans to add a replica for an unsatisfied rule, and to remove a voter that this makes redundant.
     fn fill_slot(&self, rule: &Rule) -> CheckResult {
+        planted_bug!(DeadReplicaDropped if planted::dead_voter(self).is_some(), return planted::drop_dead_voter(self));
+
         let replica = match self.choose_replica(&self.fit, rule.is_voting()) {
             Ok(replica) => replica,
             Err(refusals) => {
                 return CheckResult::Blocked(BlockedRepair::new(
-                    format!("add a replica for {rule}"),
+                    self.describe_fill(rule),
                     refusals,
                 ));
             }
@@ -145,7 +203,8 @@ impl<'a> RuleChecker<'a> {
         let is_redundant =
             |peer: &Peer| replica.is_voter && !peer.is_learner() && !self.is_needed_copy(peer);
         let Some(redundant) = self.redundant_peer(&new_fit, is_redundant) else {
-            return CheckResult::Schedule(self.plan("add-by-rule", goal));
+            let name = if self.is_plain { "make-up-replica" } else { "add-by-rule" };
+            return CheckResult::Schedule(self.plan(name, goal));
         };
 
         let name = if !self.view.must_leave(self.record, redundant) {
@@ -158,6 +217,27 @@ impl<'a> RuleChecker<'a> {
             REPLACE_OFFLINE
         };
         CheckResult::Schedule(self.plan(name, goal.without(redundant.store())))
+    }
+
+    /// Describes the filling of a slot of `rule`, for a repair that is blocked.
+    fn describe_fill(&self, rule: &Rule) -> String {
+        let RuleChecker { view, record, fit, .. } = self;
+        if !self.is_plain {
+            return format!("add a replica for {rule}");
+        }
+
+        let voter_count = record.voters().count();
+        match self.redundant_peer(fit, |peer| !peer.is_learner()) {
+            Some(peer) if voter_count >= view.replicas_max => {
+                let state = if view.must_leave_full_disk(record, peer) {
+                    "full".to_string()
+                } else {
+                    view.liveness(peer.store()).to_string().to_lowercase()
+                };
+                format!("replace {peer} (its store is {state})")
+            }
+            _ => format!("add a replica to the existing {voter_count}"),
+        }
     }
 
     /// Whether the region has too few voters, and `peer` is one that works or only lacks disk space. Such a voter is
@@ -176,6 +256,15 @@ impl<'a> RuleChecker<'a> {
         is_voter: bool,
     ) -> Result<FitReplica<'a>, Vec<StoreRefusal>> {
         let RuleChecker { view, record, leader, .. } = *self;
+        let check_sender = || {
+            check_snapshot_sender(view, record, leader)
+                .map_err(|reason| vec![StoreRefusal { store: leader, reason }])
+        };
+
+        // Without a learner, any target needs a snapshot. If the leader cannot send one, skip comparing the stores.
+        if !record.region.peers.iter().any(Peer::is_learner) {
+            check_sender()?;
+        }
 
         // The rules decide the location. Where they do not care, the voters of all rules are kept apart.
         let replaced = self.redundant_peer(fit, |peer| {
@@ -210,8 +299,7 @@ impl<'a> RuleChecker<'a> {
 
         // Promoting an existing learner needs no snapshot.
         if fit.replica_on(best).is_none() {
-            check_snapshot_sender(view, record, leader)
-                .map_err(|reason| vec![StoreRefusal { store: leader, reason }])?;
+            check_sender()?;
         }
         let store = view.stores.get(best).expect("every candidate is a known store");
         Ok(FitReplica { store, is_voter })
@@ -220,7 +308,9 @@ impl<'a> RuleChecker<'a> {
     /// Checks that the store of `replica` can take a replica now, or has a learner to promote.
     fn check_available(&self, replica: FitReplica<'a>) -> Result<(), FilterReason> {
         let Some(learner) = self.record.region.peer_on_store(replica.store.id()) else {
-            return check_replica_target(self.view, self.record, replica.store, None);
+            // The fit has checked the isolation level, without the replicas that must leave.
+            check_placement_among(self.view, self.record, replica.store, None, Vec::new)?;
+            return check_target_load(self.view, self.record, replica.store);
         };
 
         check_store_up(self.view, learner.store())?;
@@ -241,7 +331,10 @@ impl<'a> RuleChecker<'a> {
         }
 
         let existing = self.record.region.peer_on_store(replica.store.id());
-        if existing.is_some_and(|peer| !(replica.is_voter && peer.is_learner())) {
+        let is_promotable = |peer: &Peer| {
+            replica.is_voter && peer.is_learner() && !self.view.is_starved(self.record, peer)
+        };
+        if existing.is_some_and(|peer| !is_promotable(peer)) {
             // If the store is down or being emptied, that explains better why its replica does not count.
             return match check_store_up(self.view, replica.store.id()) {
                 Err(reason) if !reason.is_temporary() => Err(reason),
@@ -332,6 +425,11 @@ impl<'a> RuleChecker<'a> {
 
     /// Plans a leader transfer if the rules prefer another voter to the current leader.
     fn fix_leader(&self) -> CheckResult {
+        // The default rule prefers no voter. A leader that must leave hands over when it is replaced.
+        if self.is_plain {
+            return CheckResult::Healthy;
+        }
+
         let current_preference = self.fit.leader_preference(self.leader);
         let mut refusals = Vec::new();
         let mut eligible = Vec::new();
@@ -386,10 +484,14 @@ impl<'a> RuleChecker<'a> {
             ));
         }
 
-        CheckResult::Schedule(self.plan(
-            "remove-by-rule",
-            TargetPlacement::from_region(self.record).without(peer.store()),
-        ))
+        let name = match (self.is_plain, peer.is_learner()) {
+            (false, _) => "remove-by-rule",
+            (true, false) => "remove-extra-replica",
+            (true, true) => "remove-extra-learner",
+        };
+        let goal = TargetPlacement::from_region(self.record).without(peer.store());
+        planted_bug!(TwoRemovals if !peer.is_learner(), let goal = planted::remove_another(self, goal, peer));
+        CheckResult::Schedule(self.plan(name, goal))
     }
 
     /// Replaces a surplus voter on a store that is being emptied, if the spread depends on it and another store can
@@ -443,7 +545,7 @@ impl<'a> RuleChecker<'a> {
 
     /// Whether a replica may be removed without replacement. See the module's invariant.
     fn can_remove(&self, peer: &Peer) -> bool {
-        let RuleChecker { view, record, leader, fit } = self;
+        let RuleChecker { view, record, leader, fit, .. } = self;
         // While a voter slot is free, even a misplaced replica is a copy that the region needs.
         if fit.unsatisfied_rules().any(Rule::is_voting) {
             return false;
@@ -483,9 +585,9 @@ impl<'a> RuleChecker<'a> {
                 Some((value, score, peer))
             });
 
-        // Among replicas of equal value, choose the one on the fullest store.
-        let (_, _, peer) = ranked.min_by(|(value_a, score_a, _), (value_b, score_b, _)| {
-            value_a.cmp(value_b).then(score_b.total_cmp(score_a))
+        // Among replicas of equal value, choose the one on the fullest store, and then the newest.
+        let (_, _, peer) = ranked.min_by(|(value_a, score_a, a), (value_b, score_b, b)| {
+            value_a.cmp(value_b).then(score_b.total_cmp(score_a)).then(b.id.cmp(&a.id))
         })?;
         Some(peer)
     }
@@ -503,16 +605,18 @@ impl<'a> RuleChecker<'a> {
                 && check_replica_target(view, self.record, to, Some(*from)).is_ok()
         };
         let moves = self.better_location_moves().into_iter().filter(is_possible);
-        let ranked = moves.map(|(from, to)| {
-            let crowding = self.fit.with_move(from, to).crowding();
-            (crowding, view.region_score(to.id(), 0), from, to.id())
-        });
-        let best = ranked.min_by(|(crowding_a, score_a, ..), (crowding_b, score_b, ..)| {
-            crowding_a.cmp(crowding_b).then(score_a.total_cmp(score_b))
+        let ranked =
+            moves.map(|(from, to)| (self.fit.with_move(from, to).crowding(), from, to.id()));
+
+        // Among moves of equal gain, choose the emptiest target, and then the fullest source.
+        let by_score = |a, b| view.region_score(a, 0).total_cmp(&view.region_score(b, 0));
+        let best = ranked.min_by(|(crowding_a, from_a, to_a), (crowding_b, from_b, to_b)| {
+            let by_source = by_score(*from_b, *from_a).then(from_b.cmp(from_a));
+            crowding_a.cmp(crowding_b).then(by_score(*to_a, *to_b)).then(by_source)
         });
 
         // Only a strict gain counts, so that these moves end.
-        if let Some((crowding, _, from, to)) = best
+        if let Some((crowding, from, to)) = best
             && crowding < self.fit.crowding()
         {
             let plan = self.plan(
@@ -531,7 +635,15 @@ impl<'a> RuleChecker<'a> {
             return CheckResult::Healthy;
         };
         let action = format!("move the replica on {store} out of {location}");
-        CheckResult::Blocked(BlockedRepair::new(action, Vec::new()))
+        let targets = view.stores.iter().filter(|target| !target.is_tombstone());
+        let refusals = targets.filter_map(|target| {
+            let reason = check_replica_target(view, self.record, target, Some(store)).err()?;
+            Some(StoreRefusal { store: target.id(), reason })
+        });
+        let sender_refusal = check_snapshot_sender(view, self.record, self.leader)
+            .err()
+            .map(|reason| StoreRefusal { store: self.leader, reason });
+        CheckResult::Blocked(BlockedRepair::new(action, refusals.chain(sender_refusal).collect()))
     }
 
     /// Returns the moves, as source and target, after which a replica would have fewer others of its rule nearby.
