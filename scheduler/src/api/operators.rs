@@ -17,7 +17,7 @@ use super::requests::OperatorRequest;
 use super::responses::{Explanation, FinishedOperatorInfo, OperatorInfo};
 use super::routing::get;
 use crate::Error;
-use crate::cluster::control::AdminRequest;
+use crate::cluster::placement::control::AdminRequest;
 use crate::leader_state::region_admin;
 use crate::schedule::operator::{FinishedOperator, Operator, Step};
 use crate::schedule::rules::Role;

@@ -26,7 +26,7 @@ use super::responses::{RegionInfo, RegionList, SplitOutcome};
 use super::routing::{get, post};
 use super::text::{percent_decode, to_hex};
 use crate::Error;
-use crate::cluster::summaries::RegionFault;
+use crate::cluster::placement::summaries::RegionFault;
 use crate::leader_state::region_admin;
 use crate::state::region_tree::RegionRecord;
 

@@ -12,8 +12,8 @@ use skerry_proto::metapb::{self, Peer};
 use skerry_proto::pdpb::{Member, PeerStats};
 
 use super::text::{format_duration, format_rfc3339, format_size, to_hex};
-use crate::cluster::store_lifecycle::DrainProgress;
-use crate::cluster::summaries::StoreSummary;
+use crate::cluster::placement::store_lifecycle::DrainProgress;
+use crate::cluster::placement::summaries::StoreSummary;
 use crate::cluster::watches::NamedWatch;
 use crate::health::Finding;
 use crate::state::backup::{BackupState, LogStatus};

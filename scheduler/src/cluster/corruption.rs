@@ -20,7 +20,7 @@ use skerry_proto::types::{PeerId, RegionId, StoreId};
 use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::region::is_joint;
 
-use super::store_lifecycle::{store_changes, to_destroyed, to_offline};
+use super::placement::store_lifecycle::{store_changes, to_destroyed, to_offline};
 use super::{Cluster, Decision, invalid};
 use crate::Result;
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, TargetPlacement};

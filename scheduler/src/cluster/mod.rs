@@ -51,6 +51,7 @@ use skerry_proto::types::{ClusterId, PeerId, RegionId, StoreId};
 use skerry_raftstore::engine::format;
 
 use self::etcd_keys::EtcdKeys;
+use self::placement::{patrol, scatter};
 use crate::config::effective::LayeredSettings;
 use crate::config::{REPLICAS_LIMIT, SchedulerConfig};
 use crate::gc::{GcCoordinator, GcSchedule};
@@ -74,37 +75,27 @@ use crate::{Error, Result};
 
 pub mod alarms;
 pub mod backups;
-pub(crate) mod control;
 pub mod corruption;
 pub(crate) mod etcd_compat;
 pub(crate) mod etcd_keys;
 pub mod etcd_tenants;
-pub(crate) mod explain;
-pub(crate) mod failover;
 pub(crate) mod gc;
 pub(crate) mod keyspaces;
 pub(crate) mod limits;
-mod links;
 pub mod overrides;
 pub mod ownership;
-mod patrol;
+pub mod placement;
 pub mod quotas;
 pub(crate) mod range_deletions;
 pub mod restarts;
-mod rules;
 pub mod saved_time;
-pub(crate) mod scatter;
 pub(crate) mod stale_copy;
-pub(crate) mod steps;
-pub(crate) mod store_lifecycle;
-pub(crate) mod summaries;
-mod timelines;
 pub(crate) mod upgrade;
 pub(crate) mod watches;
 
 pub use self::keyspaces::KeyspaceSource;
-pub use self::patrol::StuckRepairs;
-pub use self::steps::Instruction;
+pub use self::placement::patrol::StuckRepairs;
+pub use self::placement::steps::Instruction;
 
 /// A gap between events must exceed this many ticks to count as a pause of the process. A gap of one tick is normal.
 const PAUSE_TICKS_MIN: u32 = 2;

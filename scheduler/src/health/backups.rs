@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Finding, FindingLevel, suggest};
-use crate::cluster::explain::format_short_duration;
+use crate::cluster::placement::explain::format_short_duration;
 use crate::state::backup::{
     BackupSchedule, BackupState, BackupStatus, LogStatus, RETRY_INTERVAL, STANDBY_RESTORE,
 };

@@ -13,10 +13,10 @@ use super::{
     Finding, FindingLevel, HealthInputs, RegionCondition, SuggestedCommand, count_phrase, suggest,
 };
 use crate::cluster::corruption::HealingState;
-use crate::cluster::explain::format_short_duration;
+use crate::cluster::placement::explain::format_short_duration;
+use crate::cluster::placement::summaries::StoreSummary;
 use crate::cluster::quotas::QuotaUsage;
 use crate::cluster::saved_time::{ClockConflict, is_behind};
-use crate::cluster::summaries::StoreSummary;
 use crate::cluster::watches::named_watches;
 use crate::gc::GcPhase;
 use crate::health::backups;

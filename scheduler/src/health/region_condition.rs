@@ -9,7 +9,7 @@ use skerry_proto::types::{RegionId, StoreId};
 
 use crate::Result;
 use crate::cluster::Cluster;
-use crate::cluster::summaries::{FaultCheck, RegionFault};
+use crate::cluster::placement::summaries::{FaultCheck, RegionFault};
 use crate::planted::planted_bug;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;

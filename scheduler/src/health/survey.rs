@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::{Finding, HealthInputs, RegionCondition};
 use crate::Result;
-use crate::cluster::summaries::{FaultCheck, RegionFault};
+use crate::cluster::placement::summaries::{FaultCheck, RegionFault};
 use crate::state::moment::Moment;
 
 /// Fewer regions are surveyed anew for each request.

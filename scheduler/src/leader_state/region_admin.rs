@@ -10,7 +10,7 @@ use skerry_proto::types::RegionId;
 
 use super::LeaderState;
 use crate::cluster::Cluster;
-use crate::cluster::scatter::BatchOutcome;
+use crate::cluster::placement::scatter::BatchOutcome;
 use crate::schedule::operator::EndStatus;
 use crate::{Error, Result};
 

@@ -1,7 +1,7 @@
 //! The `skerry ctl` commands that the web UI offers for copying. The tests in `tests/tests/processes/page/` check that
 //! every command they see can be parsed.
 
-use crate::cluster::summaries::StoreSummary;
+use crate::cluster::placement::summaries::StoreSummary;
 use crate::health::{SuggestedCommand, suggest};
 use crate::leader_state::members::MemberStatus;
 use crate::schedule::balance::{BalancerName, BalancerStatus};

@@ -21,7 +21,7 @@ use crate::api::input::{QueryParameters, bad_request, parse_store_id};
 use crate::api::nodes::NodeStatus;
 use crate::api::responses::{FinishedOperatorInfo, OperatorInfo};
 use crate::cluster::gc::GcStatus;
-use crate::cluster::summaries::StoreSummary;
+use crate::cluster::placement::summaries::StoreSummary;
 use crate::cluster::watches::named_watches;
 use crate::health::{HealthInputs, suggest};
 use crate::leader_state::members::MemberStatus;

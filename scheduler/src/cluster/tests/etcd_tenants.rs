@@ -6,8 +6,8 @@ use skerry_proto::pdpb::CheckPolicy;
 use super::model::Truth;
 use super::world::World;
 use super::*;
-use crate::cluster::control::AdminRequest;
 use crate::cluster::etcd_tenants::{NewEtcdTenant, TENANT_SPLIT_REFUSAL, TENANTS_MAX};
+use crate::cluster::placement::control::AdminRequest;
 
 /// Returns three stores with one region.
 fn three_stores() -> World {

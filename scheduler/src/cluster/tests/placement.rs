@@ -12,7 +12,7 @@ use super::model::Truth;
 use super::rules::parse_edit;
 use super::world::{Traffic, World};
 use super::*;
-use crate::cluster::control::AdminRequest;
+use crate::cluster::placement::control::AdminRequest;
 use crate::schedule::balance::BalancerName;
 use crate::schedule::operator::limits::StoreLimitKind;
 
@@ -652,7 +652,7 @@ fn parse_wish(text: &str) -> AdminRequest {
     }
 }
 
-fn print_several(several: &crate::cluster::scatter::BatchOutcome) -> String {
+fn print_several(several: &crate::cluster::placement::scatter::BatchOutcome) -> String {
     let failed = several.failed.iter().map(|(id, reason)| format!("{id}: {reason}\n"));
     format!("{}% {:?}\n{}", several.percentage(), several.succeeded, failed.collect::<String>())
 }

@@ -23,8 +23,8 @@ use std::time::Duration;
 use skerry_proto::metapb::{Peer, RegionEpoch};
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::{Cluster, Decision};
 use crate::Result;
+use crate::cluster::{Cluster, Decision};
 use crate::persist::Change;
 use crate::planted::planted_bug;
 use crate::schedule::balance;
@@ -41,7 +41,7 @@ use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 
 /// Operators that one balancer, or the patrol, may start in one tick.
-pub(super) const OPERATORS_PER_TICK_MAX: usize = 64;
+pub(in crate::cluster) const OPERATORS_PER_TICK_MAX: usize = 64;
 
 /// Percent of the regions that must have reported before stores are compared.
 const REPORTED_PERCENT: usize = 80;
@@ -157,7 +157,7 @@ impl Cluster {
     }
 
     /// The read-only view for checkers and balancers.
-    pub(super) fn view(&self, now: Moment) -> ClusterView<'_> {
+    pub(in crate::cluster) fn view(&self, now: Moment) -> ClusterView<'_> {
         ClusterView {
             stores: &self.stores,
             regions: &self.regions,
@@ -186,7 +186,11 @@ impl Cluster {
     }
 
     /// Runs the checkers, subject to the operator limits.
-    pub(super) fn run_checkers(&self, record: &RegionRecord, now: Moment) -> CheckResult {
+    pub(in crate::cluster) fn run_checkers(
+        &self,
+        record: &RegionRecord,
+        now: Moment,
+    ) -> CheckResult {
         self.run_checkers_with(record, &self.view(now))
     }
 
@@ -222,7 +226,7 @@ impl Cluster {
     }
 
     /// Starts an operator for `plan`: allocates its peer ids and charges the store limits.
-    pub(super) fn start_operator(
+    pub(in crate::cluster) fn start_operator(
         &mut self,
         mut plan: Plan,
         record: &RegionRecord,
@@ -283,7 +287,7 @@ impl Cluster {
     }
 
     /// Sets `is_prepared` once enough regions and stores have reported. It stays set until a restart.
-    pub(super) fn update_prepared(&mut self, now: Moment) {
+    pub(in crate::cluster) fn update_prepared(&mut self, now: Moment) {
         let reported = self.regions.reported_count();
         let total = self.regions.len();
         let has_enough_regions = total > 0 && reported * 100 >= total * REPORTED_PERCENT;
@@ -393,7 +397,7 @@ fn has_slot(view: &ClusterView<'_>, plan: &Plan, record: &RegionRecord) -> bool 
 }
 
 /// Drops all changes of the id bound except the last, which is the highest.
-pub(super) fn keep_last_id_bound(changes: Vec<Change>) -> Vec<Change> {
+pub(in crate::cluster) fn keep_last_id_bound(changes: Vec<Change>) -> Vec<Change> {
     let is_bound = |change: &Change| matches!(change, Change::IdBound(_));
     let last_bound = changes.iter().rposition(is_bound);
     changes

@@ -21,9 +21,9 @@ use std::collections::BTreeSet;
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::Cluster;
 use super::steps::OPERATORS_PER_TICK_MAX;
 use crate::Result;
+use crate::cluster::Cluster;
 use crate::config::settings::ScheduleSettings;
 use crate::persist::Change;
 use crate::schedule::checkers::{BlockedRepair, CheckResult};
@@ -56,7 +56,7 @@ pub struct StuckRepairs {
 
 /// The patrol's position and speed.
 #[derive(Debug, Default)]
-pub(super) struct Patrol {
+pub(in crate::cluster) struct Patrol {
     /// The last region checked, or 0 at the start of a pass.
     cursor: RegionId,
     /// The store and the last region checked by the sweep over stores that are down or being emptied.
@@ -83,12 +83,12 @@ struct CheckInputs {
 
 impl Patrol {
     /// Returns to full speed after a change that may affect any region, even those already checked in this pass.
-    pub(super) fn speed_up(&mut self) {
+    pub(in crate::cluster) fn speed_up(&mut self) {
         self.has_found_work = true;
         self.is_idle = false;
     }
 
-    pub(super) fn location_counts(&self) -> &[usize] {
+    pub(in crate::cluster) fn location_counts(&self) -> &[usize] {
         &self.location_counts
     }
 
@@ -119,7 +119,7 @@ impl Patrol {
 
 impl Cluster {
     /// Retries queued repairs, then checks the next batch of regions.
-    pub(super) fn patrol(&mut self, now: Moment) -> Result<Vec<Change>> {
+    pub(in crate::cluster) fn patrol(&mut self, now: Moment) -> Result<Vec<Change>> {
         let inputs = self.patrol_inputs(now);
         self.patrol.update_inputs(inputs);
         if !self.patrol.is_idle {

@@ -22,6 +22,8 @@ use crate::state::history::{HistoryStamp, Ownership, StoreLocation, Timeline};
 use crate::state::records::Record;
 use crate::state::stores::StoreRecord;
 
+mod timelines;
+
 /// The most timelines that are remembered. A location that was last written in an older one is no longer recognised.
 const TIMELINES_MAX: usize = 1_000;
 /// The most timelines in a stamp. Few are needed: two branches can only meet in a location just after their fork.

@@ -17,8 +17,8 @@ use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::split_limits;
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::etcd_tenants::TENANT_SPLIT_REFUSAL;
-use super::{Cluster, Decision, invalid, limits};
+use crate::cluster::etcd_tenants::TENANT_SPLIT_REFUSAL;
+use crate::cluster::{Cluster, Decision, invalid, limits};
 use crate::config::effective::LayeredSettings;
 use crate::persist::Change;
 use crate::schedule::balance::{BalancerName, BalancerSpec, BalancerStatus};
@@ -267,7 +267,7 @@ impl Cluster {
     }
 
     /// Stops tracking manually added learners that were promoted or removed. Waits while the region has an operator.
-    pub(super) fn prune_manual_learners(&mut self, record: &RegionRecord) {
+    pub(in crate::cluster) fn prune_manual_learners(&mut self, record: &RegionRecord) {
         if self.operators.get(record.id()).is_some() {
             return;
         }
@@ -280,7 +280,7 @@ impl Cluster {
     }
 
     /// Returns the change that saves the manually added learners, if they have changed since the last save.
-    pub(super) fn manual_learners_change(&self) -> Option<Change> {
+    pub(in crate::cluster) fn manual_learners_change(&self) -> Option<Change> {
         let mut learners = BTreeSet::new();
         for (region, stores) in &self.manual_learners {
             for store in stores {
@@ -293,7 +293,7 @@ impl Cluster {
     }
 
     /// Resumes tracking the learners that were added under an earlier leader.
-    pub(super) fn load_manual_learners(&mut self) {
+    pub(in crate::cluster) fn load_manual_learners(&mut self) {
         for learner in &self.records.manual_learners {
             let stores = self.manual_learners.entry(RegionId::new(learner.region_id)).or_default();
             stores.insert(StoreId::new(learner.store_id));

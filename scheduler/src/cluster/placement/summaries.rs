@@ -6,9 +6,9 @@ use std::sync::Arc;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::types::StoreId;
 
-use super::Cluster;
 use super::store_lifecycle::DrainProgress;
 use crate::Result;
+use crate::cluster::Cluster;
 use crate::schedule::operator::limits::StoreLimitKind;
 use crate::schedule::rules::Rules;
 use crate::state::moment::Moment;

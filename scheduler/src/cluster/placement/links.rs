@@ -2,7 +2,7 @@
 
 use skerry_proto::types::StoreId;
 
-use super::Cluster;
+use crate::cluster::Cluster;
 use crate::state::links::{LinkMonitor, SavedFaults};
 use crate::state::moment::Moment;
 
@@ -33,7 +33,7 @@ impl Cluster {
     }
 
     /// Evaluates the links, after a store has reported them.
-    pub(super) fn update_links(&mut self, now: Moment) {
+    pub(in crate::cluster) fn update_links(&mut self, now: Moment) {
         let timeouts = self.store_timeouts();
         self.stores.update_links(now, timeouts);
 

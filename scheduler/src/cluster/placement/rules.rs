@@ -4,8 +4,8 @@
 use serde_json::Map;
 use skerry_proto::metapb;
 
-use super::{Cluster, Decision, invalid, limits};
 use crate::Result;
+use crate::cluster::{Cluster, Decision, invalid, limits};
 use crate::persist::Change;
 use crate::schedule::filter::is_fully_replicated;
 use crate::schedule::rules::{RegionFit, Rule, RuleEdit, Rules};
@@ -59,7 +59,7 @@ impl Cluster {
     }
 
     /// Updates the default rule from the settings that it mirrors. Call it whenever either may have changed.
-    pub(super) fn sync_default_rule(&mut self) {
+    pub(in crate::cluster) fn sync_default_rule(&mut self) {
         let replicas_max = self.meta.map_or(1, |settings| settings.max_peer_count);
         self.rules.sync_default_rule(replicas_max, self.schedule_settings.current());
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::Cluster;
+use crate::cluster::Cluster;
 use crate::schedule::checkers::CheckResult;
 use crate::schedule::filter;
 use crate::schedule::operator::{OperatorTask, catch_up_timeout};

@@ -22,9 +22,9 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_proto::{boundary, split_limits};
 
-use super::etcd_tenants::TENANT_SPLIT_REFUSAL;
-use super::{Cluster, Decision};
 use crate::Result;
+use crate::cluster::etcd_tenants::TENANT_SPLIT_REFUSAL;
+use crate::cluster::{Cluster, Decision, invalid};
 use crate::persist::Change;
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{
@@ -66,7 +66,7 @@ const GROUP_NAME_BYTES_MAX: usize = 1_024;
 
 /// Recently used scatter groups.
 #[derive(Debug, Default)]
-pub(super) struct ScatterGroups {
+pub(in crate::cluster) struct ScatterGroups {
     /// Each group with the time of its last use.
     by_name: BTreeMap<String, (Moment, ScatterGroup)>,
 }
@@ -153,7 +153,7 @@ impl Cluster {
     ) -> Result<Decision<BatchOutcome>> {
         self.check_bootstrapped()?;
         if group_name.len() > GROUP_NAME_BYTES_MAX {
-            return Err(super::invalid(format!(
+            return Err(invalid(format!(
                 "the name of a group may have at most {GROUP_NAME_BYTES_MAX} bytes"
             )));
         }
@@ -244,7 +244,7 @@ impl Cluster {
     /// Checks a client's request for [`Cluster::split_at`] against the limits on keys and on replicas per store. It
     /// assumes the worst case, in which all new regions are on the store with the most replicas.
     pub fn check_client_split(&self, keys: &[Bytes]) -> Result<()> {
-        split_limits::check_keys(keys).map_err(super::invalid)?;
+        split_limits::check_keys(keys).map_err(invalid)?;
 
         let is_new = |key: &&Bytes| {
             self.regions.by_key(key).is_some_and(|record| {
@@ -265,13 +265,13 @@ impl Cluster {
             .map(|store| self.regions.store_totals(store.id()).replicas.len())
             .max();
         split_limits::check_replicas(&new_keys, replica_count_max.unwrap_or(0) + pending_splits)
-            .map_err(super::invalid)
+            .map_err(invalid)
     }
 
     /// Returns the boundary that a request to split at `key` gets, or the error with which a leader would refuse it.
     /// `formatter` decides whether that error shows the key.
     /// The result is a copy: a slice would keep its whole request for as long as the operator is remembered.
-    pub(super) fn boundary_for(
+    pub(in crate::cluster) fn boundary_for(
         &self,
         key: &[u8],
         policy: RawBoundaries,
@@ -280,17 +280,17 @@ impl Cluster {
         let region =
             self.regions.by_key(key).map_or(KeyBounds::ALL, |record| record.region.bounds());
         if is_reserved(key) && key != region.start {
-            return Err(super::invalid(TENANT_SPLIT_REFUSAL));
+            return Err(invalid(TENANT_SPLIT_REFUSAL));
         }
 
         boundary::for_request(key, region, policy).map_err(|error| match error {
-            BoundaryError::Raw(key) => super::invalid(format!(
+            BoundaryError::Raw(key) => invalid(format!(
                 "a split at the raw key \"{}\" would break TiKV's transactional clients. Split at an encoded key, or \
                  at a key of up to eight bytes. A cluster of API version 1 without such clients can set \
                  raftstore.raw-boundaries to allow",
                 (formatter.escape)(&key)
             )),
-            BoundaryError::Misleading => super::invalid(error.to_string()),
+            BoundaryError::Misleading => invalid(error.to_string()),
         })
     }
 

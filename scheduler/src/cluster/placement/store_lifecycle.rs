@@ -21,7 +21,7 @@ use skerry_proto::metapb::{self, NodeState, StoreLabel, StoreState};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::StoreId;
 
-use super::{Cluster, Decision, invalid, limits};
+use crate::cluster::{Cluster, Decision, invalid, limits};
 use crate::persist::Change;
 use crate::planted::planted_bug;
 use crate::schedule::checkers::CheckResult;
@@ -146,7 +146,7 @@ impl Cluster {
     }
 
     /// Refuses a registration that would add one store too many, or make a store's record too large.
-    pub(super) fn check_store_limits(&self, store: &metapb::Store) -> Result<()> {
+    pub(in crate::cluster) fn check_store_limits(&self, store: &metapb::Store) -> Result<()> {
         limits::STORE_BYTES.check(store.encoded_len())?;
         let Some(existing) = self.stores.get(StoreId::new(store.id)) else {
             return limits::STORES.check(self.stores.iter().count() + 1);
@@ -282,7 +282,7 @@ impl Cluster {
     }
 
     /// Turns emptied offline stores into tombstones. Also tracks the initial region counts for [`DrainProgress`].
-    pub(super) fn bury_empty_stores(&mut self, now: Moment) -> Vec<Change> {
+    pub(in crate::cluster) fn bury_empty_stores(&mut self, now: Moment) -> Vec<Change> {
         let timeouts = self.store_timeouts();
         let offline: Vec<StoreId> = self
             .stores
@@ -308,7 +308,7 @@ impl Cluster {
     }
 
     /// Returns the tombstone of a store that has no replicas by the scheduler's records.
-    pub(super) fn bury_empty_store(&self, store: &metapb::Store) -> metapb::Store {
+    pub(in crate::cluster) fn bury_empty_store(&self, store: &metapb::Store) -> metapb::Store {
         let is_buried =
             self.stores.get(StoreId::new(store.id)).is_some_and(StoreRecord::is_tombstone);
         assert!(self.is_prepared || is_buried, "store {} may have unreported replicas", store.id);
@@ -331,7 +331,7 @@ impl Cluster {
     }
 
     /// Registers a new store at the address of an old one, if allowed. Returns `None` if this is not such a takeover.
-    pub(super) fn take_over_address(
+    pub(in crate::cluster) fn take_over_address(
         &self,
         store: &metapb::Store,
         now: Moment,
@@ -389,7 +389,10 @@ impl Cluster {
 
     /// Registers a new store with the labels, weights and limits of the destroyed one whose address it takes.
     /// Returns `None` if the store is not new, or has no such predecessor.
-    pub(super) fn inherit_store_settings(&self, store: &metapb::Store) -> Option<Vec<Change>> {
+    pub(in crate::cluster) fn inherit_store_settings(
+        &self,
+        store: &metapb::Store,
+    ) -> Option<Vec<Change>> {
         let id = StoreId::new(store.id);
         if self.stores.get(id).is_some() {
             return None;
@@ -419,14 +422,14 @@ impl Cluster {
     }
 
     /// Whether the store has sent a heartbeat to this leader, and shows no sign of having stopped since.
-    pub(super) fn is_responding(&self, id: StoreId, now: Moment) -> bool {
+    pub(in crate::cluster) fn is_responding(&self, id: StoreId, now: Moment) -> bool {
         self.stores.get(id).is_some_and(|record| {
             record.heartbeat.is_some() && !record.is_silent(now, self.store_timeouts())
         })
     }
 
     /// Whether a region has no leader on another store, or no healthy majority without `store`.
-    pub(super) fn depends_on_store(
+    pub(in crate::cluster) fn depends_on_store(
         &self,
         record: &RegionRecord,
         store: StoreId,
@@ -448,12 +451,12 @@ fn labels_bytes(store: &metapb::Store) -> usize {
 }
 
 /// Returns the change that saves `after`, or nothing if the store is unchanged.
-pub(super) fn store_changes(before: &StoreRecord, after: metapb::Store) -> Vec<Change> {
+pub(in crate::cluster) fn store_changes(before: &StoreRecord, after: metapb::Store) -> Vec<Change> {
     if before.store == after { vec![] } else { vec![Change::Store(after)] }
 }
 
 /// Returns a copy of `store` that is being removed. A disk that was declared destroyed stays so.
-pub(super) fn to_offline(store: &metapb::Store) -> metapb::Store {
+pub(in crate::cluster) fn to_offline(store: &metapb::Store) -> metapb::Store {
     metapb::Store {
         state: StoreState::Offline.into(),
         node_state: NodeState::Removing.into(),
@@ -462,7 +465,7 @@ pub(super) fn to_offline(store: &metapb::Store) -> metapb::Store {
 }
 
 /// Returns a copy of `store` that is being removed, with its disk declared destroyed.
-pub(super) fn to_destroyed(store: &metapb::Store) -> metapb::Store {
+pub(in crate::cluster) fn to_destroyed(store: &metapb::Store) -> metapb::Store {
     metapb::Store { physically_destroyed: true, ..to_offline(store) }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde_json::Map;
 use skerry_proto::types::RegionId;
 
-use super::{Cluster, Decision};
+use crate::cluster::{Cluster, Decision};
 use crate::persist::{Change, TemporarySettings};
 use crate::state::member_list::MemberList;
 use crate::state::moment::Moment;
@@ -24,18 +24,18 @@ impl Cluster {
     }
 
     /// Whether this scheduler is a member of a replicated group.
-    pub(super) fn is_group(&self) -> bool {
+    pub(in crate::cluster) fn is_group(&self) -> bool {
         !self.member_list.members.is_empty()
     }
 
     /// Returns the change that saves the store of the region's leader, or `None` for a single scheduler.
-    pub(super) fn last_leader_change(&self, id: RegionId) -> Option<Change> {
+    pub(in crate::cluster) fn last_leader_change(&self, id: RegionId) -> Option<Change> {
         let leader = self.regions.get(id).and_then(|record| record.likely_leader());
         self.is_group().then(|| Change::LastLeader(id, leader.map(|peer| peer.store())))
     }
 
     /// In a group, returns a change for each store that has stopped or resumed sending heartbeats.
-    pub(super) fn silence_changes(&self, now: Moment) -> impl Iterator<Item = Change> {
+    pub(in crate::cluster) fn silence_changes(&self, now: Moment) -> impl Iterator<Item = Change> {
         self.stores.iter().filter(|_| self.is_group()).filter_map(move |store| {
             let silence = store.heartbeat_age(now);
             let is_silent = silence > self.disconnect_timeout && !store.is_tombstone();
@@ -74,7 +74,7 @@ impl Cluster {
 
     /// Applies saved temporary settings and pauses. Skips those that are no longer valid: a balancer may have been
     /// removed, and this member's configuration file may differ.
-    pub(super) fn install_temporary_settings(
+    pub(in crate::cluster) fn install_temporary_settings(
         &mut self,
         TemporarySettings { settings, pauses }: TemporarySettings,
         now: Moment,

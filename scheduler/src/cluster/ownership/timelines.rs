@@ -14,7 +14,7 @@
 use skerry_proto::gcpb::{CheckTimelineRequest, CheckTimelineResponse};
 use skerry_proto::types::Ts;
 
-use super::{Cluster, Decision};
+use crate::cluster::{Cluster, Decision};
 use crate::persist::Change;
 use crate::state::history::{HistoryStamp, Timeline};
 use crate::state::records::Record;
