@@ -75,7 +75,7 @@ impl Pure {
             pure.add_store(id);
         }
         // Skip the low ids, so the scheduler never allocates one that this benchmark made up.
-        pure.decide(|cluster, _| cluster.allocate_ids(1_000));
+        pure.decide(|cluster, _| cluster.placement.allocate_ids(1_000));
         pure
     }
 
@@ -109,9 +109,9 @@ impl Pure {
             let leader = report.leader.expect("it was given one").store();
             let id = RegionId::new(report.region.as_ref().map_or(0, |region| region.id));
             // If the region is being moved, fetch the operator's next step for its leader.
-            let is_taken = self.cluster.region_heartbeat(report, now).is_ok();
-            if is_taken && self.cluster.needs_step(id, now) {
-                let told = self.decide(|cluster, now| cluster.next_step(id, leader, now));
+            let is_taken = self.cluster.placement.region_heartbeat(report, now).is_ok();
+            if is_taken && self.cluster.placement.needs_step(id, now) {
+                let told = self.decide(|cluster, now| cluster.placement.next_step(id, leader, now));
                 self.told += u64::from(told.is_some());
             }
         }
@@ -129,9 +129,9 @@ impl Pure {
         let began = clock.monotonic();
         self.decide(|cluster, now| cluster.tick(now));
         for store in 1..=stores {
-            let _ = self.cluster.take_queued_steps(StoreId::new(store), usize::MAX);
+            let _ = self.cluster.placement.take_queued_steps(StoreId::new(store), usize::MAX);
         }
-        let _ = self.cluster.take_region_changes();
+        let _ = self.cluster.placement.take_region_changes();
         self.ticking = self.ticking.max(clock.monotonic() - began);
     }
 }

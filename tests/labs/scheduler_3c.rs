@@ -131,13 +131,13 @@ impl Known {
     fn accepts(&mut self, place: usize, change: impl FnOnce(&mut RegionHeartbeatRequest)) {
         change(&mut self.reports[place]);
         let report = self.reports[place].clone();
-        self.cluster.region_heartbeat(report, NOW).expect("the report is not stale");
+        self.cluster.placement.region_heartbeat(report, NOW).expect("the report is not stale");
         self.check();
     }
 
     /// A report that is stale changes nothing.
     fn refuses(&mut self, report: RegionHeartbeatRequest) {
-        let refused = self.cluster.region_heartbeat(report, NOW);
+        let refused = self.cluster.placement.region_heartbeat(report, NOW);
         assert!(matches!(refused, Err(Error::StaleRegion(_))), "{refused:?}");
         self.check();
     }
@@ -147,17 +147,21 @@ impl Known {
         for report in &self.reports {
             let region = of(report);
             assert_shows(self.by_id(region.id).as_ref(), report);
-            let by_key = self.cluster.region_by_key(&region.start_key).expect("bootstrapped");
+            let by_key =
+                self.cluster.placement.region_by_key(&region.start_key).expect("bootstrapped");
             assert_shows(by_key.as_deref(), report);
         }
-        assert_eq!(self.cluster.region_count().expect("bootstrapped"), self.reports.len());
+        assert_eq!(
+            self.cluster.placement.region_count().expect("bootstrapped"),
+            self.reports.len()
+        );
         for store in 1..=3 {
             self.check_store(StoreId::new(store));
         }
     }
 
     fn check_store(&self, store: StoreId) {
-        let held = self.cluster.store_totals(store).expect("bootstrapped");
+        let held = self.cluster.placement.store_totals(store).expect("bootstrapped");
         let is_here = |report: &&RegionHeartbeatRequest| of(report).peer_on_store(store).is_some();
         let here: Vec<_> = self.reports.iter().filter(is_here).collect();
         let ids = |reports: &mut dyn Iterator<Item = &&RegionHeartbeatRequest>| {
@@ -184,12 +188,17 @@ impl Known {
     }
 
     fn by_id(&self, id: u64) -> Option<RegionRecord> {
-        let found = self.cluster.region_by_id(RegionId::new(id)).expect("bootstrapped");
+        let found = self.cluster.placement.region_by_id(RegionId::new(id)).expect("bootstrapped");
         found.map(|record| RegionRecord::clone(&record))
     }
 
     fn pending_on(&self, store: u64) -> usize {
-        self.cluster.store_totals(StoreId::new(store)).expect("bootstrapped").pending.len()
+        self.cluster
+            .placement
+            .store_totals(StoreId::new(store))
+            .expect("bootstrapped")
+            .pending
+            .len()
     }
 }
 
@@ -302,7 +311,7 @@ fn test_region_change_approximate_size_3c() {
 fn test_region_counts_3c() {
     let known = Known::new();
     for store in 1..=3 {
-        let held = known.cluster.store_totals(StoreId::new(store)).expect("bootstrapped");
+        let held = known.cluster.placement.store_totals(StoreId::new(store)).expect("bootstrapped");
         assert_eq!((held.replicas.len(), held.leaders.len()), (3, 1));
     }
 }
@@ -310,7 +319,7 @@ fn test_region_counts_3c() {
 #[test]
 fn test_region_get_regions_3c() {
     let known = Known::new();
-    let found = known.cluster.scan(KeyBounds::ALL, usize::MAX).expect("bootstrapped");
+    let found = known.cluster.placement.scan(KeyBounds::ALL, usize::MAX).expect("bootstrapped");
     assert_eq!(found.len(), known.reports.len());
     for (record, report) in found.iter().zip(&known.reports) {
         assert_shows(Some(record), report);
@@ -325,7 +334,7 @@ fn test_region_get_stores_3c() {
         let stores: Vec<StoreId> = record.region.peers.iter().map(Peer::store).collect();
         assert_eq!(stores, of(report).peers.iter().map(Peer::store).collect::<Vec<_>>());
         for store in stores {
-            known.cluster.store(store).expect("the store is registered");
+            known.cluster.placement.store(store).expect("the store is registered");
             let peer = record.region.peer_on_store(store).expect("it is listed there");
             assert_eq!(
                 record.has_leader_on(store),
@@ -343,7 +352,7 @@ fn test_region_get_stores_info_3c() {
         known.accepts(place, |report| report.approximate_size = size * MIB);
     }
     for store in (1..=3).map(StoreId::new) {
-        let held = known.cluster.store_totals(store).expect("bootstrapped");
+        let held = known.cluster.placement.store_totals(store).expect("bootstrapped");
         assert_eq!((held.replicas.len(), held.leaders.len(), held.size_mib), (3, 1, 60));
         let led = held.leaders.iter().map(|id| known.by_id(id.get()).expect("known").size_mib);
         assert_eq!(led.sum::<u64>(), 10 * store.get());
@@ -352,12 +361,15 @@ fn test_region_get_stores_info_3c() {
 
 /// The region that has `key`, as its leader reported it, or none.
 fn at(cluster: &Cluster, key: &str) -> Option<Region> {
-    let found = cluster.region_by_key(key.as_bytes()).expect("bootstrapped");
+    let found = cluster.placement.region_by_key(key.as_bytes()).expect("bootstrapped");
     found.map(|record| record.region.clone())
 }
 
 fn hears(cluster: &mut Cluster, region: &Region) {
-    cluster.region_heartbeat(report(region.clone()), NOW).expect("the report is not stale");
+    cluster
+        .placement
+        .region_heartbeat(report(region.clone()), NOW)
+        .expect("the report is not stale");
 }
 
 /// Both parts of a split carry the new version. In the course the new region begins with version 1, below that of
@@ -373,7 +385,7 @@ fn test_heartbeat_split_3c() {
     let right = region(1, (2, 1), (b"m", b""), &[1]);
     let left = region(2, (2, 1), (b"", b"m"), &[1]);
     let unproven = report(region(2, (1, 1), (b"", b"m"), &[1]));
-    let refused = cluster.region_heartbeat(unproven, NOW);
+    let refused = cluster.placement.region_heartbeat(unproven, NOW);
     assert!(matches!(refused, Err(Error::StaleRegion(_))), "{refused:?}");
     hears(&mut cluster, &left);
     assert_eq!(at(&cluster, "a"), Some(left.clone()));
@@ -413,10 +425,10 @@ impl Part {
     fn check(&self, cluster: &Cluster, others_have_spoken: bool) {
         let owner = |place: u16| {
             let key = u8::try_from(place).expect("a place below the end is a byte");
-            let found = cluster.region_by_key(&[key]).expect("bootstrapped");
+            let found = cluster.placement.region_by_key(&[key]).expect("bootstrapped");
             found.map(|record| record.region.clone())
         };
-        let known = cluster.region_by_id(RegionId::new(self.id)).expect("bootstrapped");
+        let known = cluster.placement.region_by_id(RegionId::new(self.id)).expect("bootstrapped");
         assert_eq!(known.map(|record| record.region.clone()), Some(self.region()));
         assert_eq!(owner(self.start), Some(self.region()));
         assert_eq!(owner(self.end - 1), Some(self.region()));
@@ -463,7 +475,7 @@ fn test_region_split_and_merge_3c() {
         for part in parts.iter() {
             part.check(&cluster, true);
         }
-        assert_eq!(cluster.region_count().expect("bootstrapped"), parts.len());
+        assert_eq!(cluster.placement.region_count().expect("bootstrapped"), parts.len());
     }
     assert!(newest > 128, "the first seven rounds alone make 128 of one");
 }

@@ -41,11 +41,13 @@ impl Balanced {
     fn new(replicas: u32) -> Balanced {
         let mut cluster = cluster_of(1);
         for balancer in [BalancerName::BalanceLeader, BalancerName::BalanceHotRegion] {
-            carry_out(&mut cluster, NOW, |cluster| cluster.remove_balancer(balancer, None));
+            carry_out(&mut cluster, NOW, |cluster| {
+                cluster.placement.remove_balancer(balancer, None)
+            });
         }
         let settings = json!({ "replica-schedule-limit": 0, "region-schedule-limit": 1 });
         let settings = settings.as_object().expect("written so a line above");
-        carry_out(&mut cluster, NOW, |cluster| cluster.change_settings(settings));
+        carry_out(&mut cluster, NOW, |cluster| cluster.placement.change_settings(settings));
         let stores = BTreeSet::from([1]);
         let silent = BTreeSet::new();
         let mut lab = Balanced { cluster, now: NOW, stores, silent, reports: 0 };
@@ -55,7 +57,9 @@ impl Balanced {
 
     fn set_replicas(&mut self, replicas: u32) {
         let settings = metapb::Cluster { id: CLUSTER.get(), max_peer_count: replicas };
-        carry_out(&mut self.cluster, self.now, |cluster| cluster.put_meta(Some(settings)));
+        carry_out(&mut self.cluster, self.now, |cluster| {
+            cluster.placement.put_meta(Some(settings))
+        });
     }
 
     /// Gives a store ballast worth `count` usual regions, as `pieces` regions of whole MiB.
@@ -96,16 +100,18 @@ impl Balanced {
     }
 
     fn hears(&mut self, report: RegionHeartbeatRequest) {
-        self.cluster.region_heartbeat(report, self.now).expect("the report is sound");
+        self.cluster.placement.region_heartbeat(report, self.now).expect("the report is sound");
     }
 
     /// Stores stay silent until they count as down.
     fn take_down(&mut self, stores: &[u64]) {
         self.silent.extend(stores);
-        let end = self.now.monotonic + self.cluster.store_timeouts().down + Duration::from_secs(1);
+        let end = self.now.monotonic
+            + self.cluster.placement.store_timeouts().down
+            + Duration::from_secs(1);
         while self.now.monotonic < end {
             self.now.monotonic += Duration::from_secs(1);
-            self.cluster.detect_pause(self.now);
+            self.cluster.placement.detect_pause(self.now);
         }
     }
 
@@ -118,9 +124,9 @@ impl Balanced {
             }
             let now = self.now;
             carry_out(&mut self.cluster, now, |cluster| cluster.tick(now));
-            let begun = self.cluster.operators().expect("bootstrapped").next().cloned();
+            let begun = self.cluster.placement.operators().expect("bootstrapped").next().cloned();
             if let Some(operator) = begun {
-                let ended = self.cluster.cancel_operator(operator.region, "seen", now);
+                let ended = self.cluster.placement.cancel_operator(operator.region, "seen", now);
                 ended.expect("it was running a line above");
                 return Some(operator);
             }
@@ -133,7 +139,7 @@ impl Balanced {
         let operator = self.begun().expect("the stores are uneven");
         assert_eq!((operator.name, operator.kind), ("balance-region", OperatorKind::Region));
         assert_eq!(operator.region, RegionId::new(id));
-        let record = self.cluster.region_by_id(operator.region).expect("bootstrapped");
+        let record = self.cluster.placement.region_by_id(operator.region).expect("bootstrapped");
         let record = record.expect("it was chosen just now");
 
         let before = sorted_peers(&record.region.peers);
@@ -177,7 +183,9 @@ fn test_replicas1_3c() {
 
     // A store that is being drained is no target, so the second store is now the emptiest.
     let now = lab.now;
-    carry_out(&mut lab.cluster, now, |cluster| cluster.remove_store(StoreId::new(1), false, now));
+    carry_out(&mut lab.cluster, now, |cluster| {
+        cluster.placement.remove_store(StoreId::new(1), false, now)
+    });
     lab.ballast(2, 6, 20);
     lab.moves(2, 4, 2);
 

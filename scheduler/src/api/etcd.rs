@@ -104,7 +104,7 @@ impl EtcdTenantInfo {
     fn new(cluster: &Cluster, tenant: &Tenant) -> EtcdTenantInfo {
         let id = TenantId(tenant.id);
         let usage = cluster.etcd_tenants().usage(tenant);
-        let region = cluster.etcd_region(id);
+        let region = cluster.placement.etcd_region(id);
 
         let state = if cluster.etcd_tenants().get(id).is_none() {
             EtcdTenantState::Deleted
@@ -170,7 +170,7 @@ async fn list(State(api): State<Api>) -> ApiResult<Vec<EtcdTenantInfo>> {
 
 async fn show(State(api): State<Api>, Path(name): Path<String>) -> ApiResult<EtcdTenantInfo> {
     let cluster = api.leader_state.cluster();
-    Ok(Json(EtcdTenantInfo::new(&cluster, cluster.etcd_tenant(&name)?)))
+    Ok(Json(EtcdTenantInfo::new(&cluster, cluster.etcd_tenants().require(&name)?)))
 }
 
 /// Creates a tenant, and waits up to [`WAIT_MAX`] for its region to be split off.
@@ -182,9 +182,12 @@ async fn create(State(api): State<Api>, uri: Uri, body: Bytes) -> ApiResult<Etcd
 
     api.wait_until(|| state.cluster().knows_all_etcd_tenants()).await;
     let decision = state.decide(|cluster, now| {
-        cluster.check_standby_writer(writer)?;
+        cluster.backups().check_standby_writer(writer)?;
         // Even a read with `ctl` creates the default tenant, whose name the restore may be about to use.
-        if new_tenant.name == DEFAULT_NAME && !new_tenant.needs_load && cluster.is_restoring(now) {
+        if new_tenant.name == DEFAULT_NAME
+            && !new_tenant.needs_load
+            && cluster.backups().is_restoring(now)
+        {
             return Err(Error::InvalidValue(RESTORE_IN_PROGRESS.to_string()));
         }
         cluster.create_etcd_tenant(new_tenant, entropy())
@@ -209,7 +212,7 @@ async fn change(
         return Err(bad_request("the request contains no setting"));
     }
 
-    let tenant = state.decide(|cluster, _| cluster.change_etcd_tenant(&name, settings)).await?;
+    let tenant = state.decide(|cluster, _| cluster.etcd_tenants().change(&name, settings)).await?;
     Ok(Json(EtcdTenantInfo::new(&state.cluster(), &tenant)))
 }
 
@@ -229,7 +232,7 @@ async fn replace(
         let tenants = cluster.etcd_tenants();
         let Some(new) = tenants.get(id) else { return true };
         let old = tenants.get(TenantId(new.replaces));
-        cluster.is_etcd_tenant_loaded(id) && old.is_none_or(|old| tenants.usage(old).is_some())
+        cluster.etcd_tenants().is_loaded(id) && old.is_none_or(|old| tenants.usage(old).is_some())
     })
     .await;
     let tenant = state.decide(|cluster, _| cluster.replace_etcd_tenant(&name, id)).await?;
@@ -247,7 +250,7 @@ async fn delete(
     let state = &api.leader_state;
 
     let decision = state.decide(|cluster, _| {
-        cluster.check_standby_writer(writer)?;
+        cluster.backups().check_standby_writer(writer)?;
         cluster.delete_etcd_tenant(&name)
     });
     let tenant = decision.await?;

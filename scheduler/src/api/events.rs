@@ -59,7 +59,8 @@ pub(crate) async fn record_events(leader_state: Arc<LeaderState>, address: &str,
         // A new leader cannot know that a store is silent until the disconnect timeout has passed.
         let is_settled = {
             let cluster = api.leader_state.cluster();
-            inputs.now.since(cluster.started_at()) > cluster.store_timeouts().disconnected
+            inputs.now.since(cluster.placement.started_at())
+                > cluster.placement.store_timeouts().disconnected
         };
         let mut observations = problems.observe(findings, is_settled, now_ms);
         for node in api.nodes(&inputs) {
@@ -92,7 +93,12 @@ impl Api {
             let text = format!("Scheduler {leader} became the leader");
             observations.insert(
                 "leader".into(),
-                info_observation(&leader, cluster.started_at().wall_ms, text, String::new()),
+                info_observation(
+                    &leader,
+                    cluster.placement.started_at().wall_ms,
+                    text,
+                    String::new(),
+                ),
             );
         }
 

@@ -35,7 +35,7 @@ pub(super) fn router() -> Router<Api> {
 /// Declares a store lost, so that it can never rejoin the cluster.
 async fn declare_lost(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<String> {
     let id = parse_store_id(&id)?;
-    api.leader_state.decide(move |cluster, now| cluster.declare_lost(id, now)).await?;
+    api.leader_state.decide(move |cluster, now| cluster.placement.declare_lost(id, now)).await?;
     Ok(Json("The store will be rejected from now on.".to_string()))
 }
 

@@ -88,8 +88,8 @@ async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> 
 fn hottest_regions(api: &Api, limit: usize) -> crate::Result<Vec<(StoreId, Arc<RegionRecord>)>> {
     let cluster = api.leader_state.cluster();
     let mut regions = Vec::new();
-    for store in cluster.stores()? {
-        for record in cluster.hot_regions(store.id(), limit) {
+    for store in cluster.placement.stores()? {
+        for record in cluster.placement.hot_regions(store.id(), limit) {
             regions.push((store.id(), record));
         }
     }

@@ -156,7 +156,7 @@ async fn rename(
     let writer = standby_writer(&uri)?;
 
     let decision = api.leader_state.decide(move |cluster, _| {
-        cluster.check_standby_writer(writer)?;
+        cluster.backups().check_standby_writer(writer)?;
         cluster.rename_keyspace(&name, &new_name)
     });
     Ok(Json(KeyspaceInfo::new(decision.await?)))
@@ -174,7 +174,7 @@ async fn set_state(
         .ok_or_else(|| bad_request(format!("unknown keyspace state {state:?}")))?;
 
     let decision = api.leader_state.decide(move |cluster, now| {
-        cluster.check_standby_writer(writer)?;
+        cluster.backups().check_standby_writer(writer)?;
         cluster.set_keyspace_state(&name, state, now)
     });
     Ok(Json(KeyspaceInfo::new(decision.await?)))

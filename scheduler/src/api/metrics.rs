@@ -163,14 +163,14 @@ fn leader_samples(api: &Api) -> Vec<MetricSample> {
 }
 
 fn store_samples(cluster: &Cluster, now: Moment) -> Result<Vec<MetricSample>> {
-    let mut summaries = cluster.store_summaries(now)?;
+    let mut summaries = cluster.placement.store_summaries(now)?;
     summaries.retain(|summary| summary.liveness != Liveness::Tombstone);
 
     let mut samples = Vec::new();
     for gauge in STORE_GAUGES {
         for summary in &summaries {
             let id = summary.record.id();
-            let value = (gauge.value)(summary, cluster.store_totals(id)?);
+            let value = (gauge.value)(summary, cluster.placement.store_totals(id)?);
             let sample = MetricSample::new(gauge.name, gauge.help, value);
             samples.push(sample.with_label("store", id.get()));
         }
@@ -191,7 +191,8 @@ fn operator_samples(cluster: &Cluster, _: Moment) -> Result<Vec<MetricSample>> {
     let name = "skerry_scheduler_operators";
     let help = "Operators that are running.";
     for kind in OPERATOR_KINDS {
-        let running = cluster.operators()?.filter(|operator| operator.kind == kind).count();
+        let running =
+            cluster.placement.operators()?.filter(|operator| operator.kind == kind).count();
         samples.push(MetricSample::new(name, help, running as u64).with_label("kind", kind.name()));
     }
 
@@ -199,8 +200,11 @@ fn operator_samples(cluster: &Cluster, _: Moment) -> Result<Vec<MetricSample>> {
     let help = "Operators that have finished.";
     for kind in OPERATOR_KINDS {
         for (result, is_done) in [("done", true), ("abandoned", false)] {
-            let sample =
-                MetricSample::new(name, help, cluster.finished_operator_count(kind, is_done));
+            let sample = MetricSample::new(
+                name,
+                help,
+                cluster.placement.finished_operator_count(kind, is_done),
+            );
             samples.push(sample.with_label("kind", kind.name()).with_label("result", result));
         }
     }
@@ -211,7 +215,7 @@ fn gc_samples(cluster: &Cluster, now: Moment) -> Result<Vec<MetricSample>> {
     let gc = cluster.gc_status(now)?;
     // A timestamp of 0 was never set, so it has lagged for at least as long as this leader has led.
     let lag = |ts: u64| match ts {
-        0 => now.since(cluster.started_at()).as_secs(),
+        0 => now.since(cluster.placement.started_at()).as_secs(),
         ts => now.wall_ms.saturating_sub(Ts::from(ts).physical_ms()) / 1_000,
     };
 
@@ -237,7 +241,7 @@ fn gc_samples(cluster: &Cluster, now: Moment) -> Result<Vec<MetricSample>> {
         MetricSample::new(
             "skerry_scheduler_resolved_ts_lag_seconds",
             "The age of the newest timestamp at which every replica serves stale reads.",
-            lag(cluster.resolved_ts()?),
+            lag(cluster.placement.resolved_ts()?),
         ),
     ])
 }

@@ -61,7 +61,7 @@ async fn operators(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal
         kinds.is_empty() || kinds.iter().any(|kind| kind == operator.kind.name())
     };
     let running: Vec<Operator> =
-        api.leader_state.cluster().operators()?.filter(matches_kind).cloned().collect();
+        api.leader_state.cluster().placement.operators()?.filter(matches_kind).cloned().collect();
 
     if !parameters.is_enabled("object") {
         let descriptions: Vec<_> = running.iter().map(Operator::to_string).collect();
@@ -123,8 +123,14 @@ async fn records(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal> 
     // The cluster lists the newest operator first.
     let is_recent =
         |finished: &&FinishedOperator| finished.finished_at.wall_ms / 1_000 >= from_seconds;
-    let mut finished: Vec<FinishedOperator> =
-        api.leader_state.cluster().finished_operators()?.take_while(is_recent).cloned().collect();
+    let mut finished: Vec<FinishedOperator> = api
+        .leader_state
+        .cluster()
+        .placement
+        .finished_operators()?
+        .take_while(is_recent)
+        .cloned()
+        .collect();
     finished.reverse();
 
     if parameters.is_enabled("object") {
@@ -143,11 +149,12 @@ fn describe_finished(finished: &FinishedOperator) -> String {
 async fn operator(State(api): State<Api>, Path(region): Path<String>) -> ApiResult<String> {
     let region = parse_region_id(&region)?;
     let cluster = api.leader_state.cluster();
-    if let Some(running) = cluster.operator(region)? {
+    if let Some(running) = cluster.placement.operator(region)? {
         return Ok(Json(running.to_string()));
     }
 
     let latest = cluster
+        .placement
         .finished_operators()?
         .find(|finished| finished.operator.region == region)
         .ok_or(Error::NoOperator(region.get()))?;
@@ -157,19 +164,20 @@ async fn operator(State(api): State<Api>, Path(region): Path<String>) -> ApiResu
 async fn cancel(State(api): State<Api>, Path(region): Path<String>) -> ApiResult<String> {
     let region = parse_region_id(&region)?;
     let mut cluster = api.leader_state.cluster();
-    if cluster.operator(region)?.is_none() {
+    if cluster.placement.operator(region)?.is_none() {
         return Err(Error::NoOperator(region.get()).into());
     }
 
-    cluster.cancel_operator(region, "by hand", api.leader_state.now())?;
+    cluster.placement.cancel_operator(region, "by hand", api.leader_state.now())?;
     Ok(Json("The pending operator is canceled.".to_string()))
 }
 
 async fn cancel_all(State(api): State<Api>) -> ApiResult<String> {
     let mut cluster = api.leader_state.cluster();
-    let regions: Vec<RegionId> = cluster.operators()?.map(|operator| operator.region).collect();
+    let regions: Vec<RegionId> =
+        cluster.placement.operators()?.map(|operator| operator.region).collect();
     for region in &regions {
-        cluster.cancel_operator(*region, "by hand", api.leader_state.now())?;
+        cluster.placement.cancel_operator(*region, "by hand", api.leader_state.now())?;
     }
     Ok(Json(format!("{} operators are cancelled.", regions.len())))
 }
@@ -177,7 +185,7 @@ async fn cancel_all(State(api): State<Api>) -> ApiResult<String> {
 /// Explains why a region is, or is not, being scheduled. This is a Skerry extension.
 async fn explain(State(api): State<Api>, Path(region): Path<String>) -> ApiResult<Value> {
     let region = parse_region_id(&region)?;
-    let lines = api.leader_state.cluster().explain(region, api.leader_state.now())?;
+    let lines = api.leader_state.cluster().placement.explain(region, api.leader_state.now())?;
     Ok(Json(to_sorted_json(Explanation { region_id: region.get(), lines })))
 }
 
@@ -300,7 +308,7 @@ async fn add(State(api): State<Api>, body: Bytes) -> ApiResult<String> {
     });
 
     api.leader_state
-        .decide(move |cluster, now| cluster.add_operator(region, &admin_request, now))
+        .decide(move |cluster, now| cluster.placement.add_operator(region, &admin_request, now))
         .await?;
     api.leader_state.wake_streams();
     Ok(response)

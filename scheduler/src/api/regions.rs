@@ -73,7 +73,7 @@ async fn regions(State(api): State<Api>) -> ApiResult<RegionList> {
 }
 
 async fn count(State(api): State<Api>) -> ApiResult<Value> {
-    let count = api.leader_state.cluster().region_count()?;
+    let count = api.leader_state.cluster().placement.region_count()?;
     Ok(Json(json!({ "count": count })))
 }
 
@@ -150,12 +150,12 @@ async fn by_keyspace(
 async fn siblings(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<RegionList> {
     let id = parse_region_id(&id)?;
     let cluster = api.leader_state.cluster();
-    let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
+    let record = cluster.placement.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
 
-    let previous = cluster.region_before_key(&record.region.start_key)?;
+    let previous = cluster.placement.region_before_key(&record.region.start_key)?;
     let next = match &record.region.end_key[..] {
         [] => None,
-        end => cluster.region_by_key(end)?,
+        end => cluster.placement.region_by_key(end)?,
     };
     drop(cluster);
 
@@ -169,7 +169,8 @@ async fn check(State(api): State<Api>, Path(fault): Path<String>) -> ApiResult<R
     };
 
     build_blocking(move || {
-        let fault_check = api.leader_state.cluster().fault_check(api.leader_state.now())?;
+        let fault_check =
+            api.leader_state.cluster().placement.fault_check(api.leader_state.now())?;
         let mut records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
         records.retain(|record| fault_check.has_fault(fault, record));
         records.sort_unstable_by_key(|record| record.id());
@@ -274,7 +275,7 @@ async fn top(State(api): State<Api>, Path(order): Path<String>, uri: Uri) -> Api
 
 async fn by_id(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<RegionInfo> {
     let id = parse_region_id(&id)?;
-    let record = api.leader_state.cluster().region_by_id(id)?;
+    let record = api.leader_state.cluster().placement.region_by_id(id)?;
     let record = record.ok_or(Error::UnknownRegion(id.get()))?;
     Ok(Json(RegionInfo::new(&record)))
 }
@@ -286,7 +287,7 @@ async fn by_key(State(api): State<Api>, uri: Uri) -> ApiResult<RegionInfo> {
     // Clients use query escaping, where a plus is a space.
     let key = percent_decode(&escaped.replace('+', " "));
 
-    let Some(record) = api.leader_state.cluster().region_by_key(&key)? else {
+    let Some(record) = api.leader_state.cluster().placement.region_by_key(&key)? else {
         let message = format!("no known region contains key {}", to_hex(&key));
         return Err(Refusal(StatusCode::NOT_FOUND, message));
     };

@@ -47,13 +47,13 @@ type MessageResult = ApiResult<&'static str>;
 
 /// Applies all `edits`, or none of them if one is invalid.
 async fn edit(api: &Api, edits: Vec<RuleEdit>) -> MessageResult {
-    api.leader_state.decide(move |cluster, _| cluster.edit_rules(edits)).await?;
+    api.leader_state.decide(move |cluster, _| cluster.placement.edit_rules(edits)).await?;
     Ok(Json("The placement rules are updated."))
 }
 
 /// Returns a copy of all rule groups with their rules.
 fn rule_config(api: &Api) -> crate::Result<RuleConfig> {
-    Ok(api.leader_state.cluster().rules()?.config().clone())
+    Ok(api.leader_state.cluster().placement.rules()?.config().clone())
 }
 
 // ---- Rules ------------------------------------------------------------------------------------------
@@ -131,19 +131,19 @@ async fn batch(State(api): State<Api>, body: Bytes) -> MessageResult {
 async fn by_region(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<Vec<Rule>> {
     let id = parse_region_id(&id)?;
     let cluster = api.leader_state.cluster();
-    let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
-    Ok(Json(cluster.rules()?.for_key(&record.region.start_key).cloned().collect()))
+    let record = cluster.placement.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
+    Ok(Json(cluster.placement.rules()?.for_key(&record.region.start_key).cloned().collect()))
 }
 
 /// Shows which of a region's peers satisfy each rule. The peers that no rule needs are orphans.
 async fn fit(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<Value> {
     let id = parse_region_id(&id)?;
     let cluster = api.leader_state.cluster();
-    let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
+    let record = cluster.placement.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
 
     let mut fits = Vec::new();
     let mut orphans = record.region.peers.clone();
-    for (rule, stores) in cluster.fit(&record, api.leader_state.now()).assignments() {
+    for (rule, stores) in cluster.placement.fit(&record, api.leader_state.now()).assignments() {
         let is_assigned = |peer: &mut Peer| stores.iter().any(|store| store.id() == peer.store());
         let peers: Vec<_> =
             orphans.extract_if(.., is_assigned).map(|peer| PeerInfo::new(&peer)).collect();
@@ -166,7 +166,9 @@ async fn replicated(State(api): State<Api>, uri: Uri) -> MessageResult {
         let records = api.leader_state.regions_in(range, usize::MAX)?;
         let now = api.leader_state.now();
         let is_replicated = covers(&records, range)
-            && records.iter().all(|record| api.leader_state.cluster().is_replicated(record, now));
+            && records
+                .iter()
+                .all(|record| api.leader_state.cluster().placement.is_replicated(record, now));
         Ok(if is_replicated { "REPLICATED" } else { "INPROGRESS" })
     })
     .await

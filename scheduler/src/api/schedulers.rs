@@ -60,7 +60,7 @@ async fn schedulers(State(api): State<Api>, uri: Uri) -> ApiResult<Vec<String>> 
         }
     };
 
-    let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
+    let statuses = api.leader_state.cluster().placement.balancers(api.leader_state.now())?;
     let matching =
         statuses.iter().filter(|status| !only_paused || status.pause_remaining.is_some());
     Ok(Json(matching.map(|status| full_name(status.spec.name)).collect()))
@@ -82,7 +82,7 @@ impl BalancerDiagnosis {
 }
 
 async fn diagnoses(State(api): State<Api>) -> ApiResult<Vec<BalancerDiagnosis>> {
-    let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
+    let statuses = api.leader_state.cluster().placement.balancers(api.leader_state.now())?;
     Ok(Json(statuses.into_iter().map(BalancerDiagnosis::new).collect()))
 }
 
@@ -96,7 +96,7 @@ async fn diagnosis(
 /// Returns the status of the balancer `name`, or an error if it is unknown or disabled.
 fn enabled_balancer(api: &Api, name: &str) -> Result<BalancerStatus, Refusal> {
     let name = parse_name(name)?;
-    let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
+    let statuses = api.leader_state.cluster().placement.balancers(api.leader_state.now())?;
     statuses
         .into_iter()
         .find(|status| status.spec.name == name)
@@ -114,7 +114,7 @@ async fn add(State(api): State<Api>, body: Bytes) -> ApiResult<String> {
     let request: NewBalancer = parse_body(&body)?;
     let name = parse_name(&request.name)?;
     let store = request.store_id.map(StoreId::new);
-    api.leader_state.decide(move |cluster, _| cluster.add_balancer(name, store)).await?;
+    api.leader_state.decide(move |cluster, _| cluster.placement.add_balancer(name, store)).await?;
     Ok(Json("The scheduler is created.".to_string()))
 }
 
@@ -127,7 +127,9 @@ async fn remove(State(api): State<Api>, Path(text): Path<String>) -> ApiResult<S
         None => (parse_name(&text)?, None),
     };
 
-    api.leader_state.decide(move |cluster, _| cluster.remove_balancer(name, store)).await?;
+    api.leader_state
+        .decide(move |cluster, _| cluster.placement.remove_balancer(name, store))
+        .await?;
     Ok(Json("The scheduler is removed.".to_string()))
 }
 
@@ -143,7 +145,7 @@ fn store_ranges(spec: &BalancerSpec) -> Value {
 }
 
 async fn configurations(State(api): State<Api>) -> ApiResult<Value> {
-    let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
+    let statuses = api.leader_state.cluster().placement.balancers(api.leader_state.now())?;
     let entries =
         statuses.iter().map(|status| (full_name(status.spec.name), store_ranges(&status.spec)));
     Ok(Json(entries.collect::<Map<_, _>>().into()))
@@ -173,7 +175,7 @@ async fn add_store(
         ));
     }
 
-    api.leader_state.decide(move |cluster, _| cluster.add_balancer(name, store)).await?;
+    api.leader_state.decide(move |cluster, _| cluster.placement.add_balancer(name, store)).await?;
     Ok(Json("The scheduler has been applied to the store.".to_string()))
 }
 
@@ -183,7 +185,9 @@ async fn remove_store(
 ) -> ApiResult<String> {
     let name = parse_name(&name)?;
     let store = Some(parse_store_id(&store)?);
-    api.leader_state.decide(move |cluster, _| cluster.remove_balancer(name, store)).await?;
+    api.leader_state
+        .decide(move |cluster, _| cluster.placement.remove_balancer(name, store))
+        .await?;
     Ok(Json("The store is removed from the scheduler.".to_string()))
 }
 
@@ -198,15 +202,15 @@ async fn pause(State(api): State<Api>, Path(name): Path<String>, body: Bytes) ->
     let selected = if name == "all" { None } else { Some(parse_name(&name)?) };
 
     let decision = api.leader_state.decide(|cluster, now| {
-        let statuses = cluster.balancers(now)?;
+        let statuses = cluster.placement.balancers(now)?;
         let names = match selected {
             Some(name) => vec![name],
             None => statuses.iter().map(|status| status.spec.name).collect(),
         };
         for name in names {
-            cluster.pause_balancer(name, Duration::from_secs(delay), now)?;
+            cluster.placement.pause_balancer(name, Duration::from_secs(delay), now)?;
         }
-        Ok(cluster.save_temporary_settings(now))
+        Ok(cluster.placement.save_temporary_settings(now))
     });
     decision.await?;
     Ok(Json("Pause or resume the scheduler successfully.".to_string()))

@@ -90,7 +90,10 @@ fn groups(settings: &ScheduleSettings, replicas: u32) -> SettingGroups {
 
 /// Returns the cluster's settings in PD's groups, without temporary overrides.
 fn durable_groups(cluster: &Cluster) -> crate::Result<SettingGroups> {
-    Ok(groups(cluster.schedule_settings().durable(), cluster.meta()?.max_peer_count))
+    Ok(groups(
+        cluster.placement.schedule_settings().durable(),
+        cluster.placement.meta()?.max_peer_count,
+    ))
 }
 
 /// A setting whose value differs from the configuration file.
@@ -108,7 +111,7 @@ pub(crate) fn overridden_settings(
     config: &SchedulerConfig,
 ) -> Vec<OverriddenSetting> {
     let Ok(durable) = durable_groups(cluster) else { return Vec::new() };
-    let file = groups(cluster.schedule_settings().file(), config.replicas_max);
+    let file = groups(cluster.placement.schedule_settings().file(), config.replicas_max);
 
     // Both come from `groups`, so they have the same names in the same order.
     let durable_values = durable.schedule.into_iter().chain(durable.replication);
@@ -128,7 +131,7 @@ async fn full_config(State(api): State<Api>) -> ApiResult<Value> {
     let file = overridden.into_iter().map(|setting| (setting.name, setting.file)).collect();
 
     let mut temporary = Map::new();
-    for (name, value, ttl) in cluster.schedule_settings().temporary(now) {
+    for (name, value, ttl) in cluster.placement.schedule_settings().temporary(now) {
         let entry = json!({ "value": value, "seconds_left": ttl.as_secs() });
         temporary.insert(name.to_string(), entry);
     }
@@ -152,7 +155,7 @@ async fn replication(State(api): State<Api>) -> ApiResult<Value> {
 
 /// Returns the lowest version among the stores.
 async fn cluster_version(State(api): State<Api>) -> ApiResult<String> {
-    Ok(Json(api.leader_state.cluster().version()?))
+    Ok(Json(api.leader_state.cluster().placement.version()?))
 }
 
 /// Changes the settings in the body: durably or, with `?ttlSecond=`, temporarily.
@@ -166,14 +169,14 @@ async fn change(State(api): State<Api>, uri: Uri, body: Bytes) -> ApiResult<Stri
 
     let decision = api.leader_state.decide(move |cluster, now| {
         if let Some(ttl) = ttl {
-            cluster.change_settings_temporarily(&settings, ttl, now)?;
-            return Ok(cluster.save_temporary_settings(now));
+            cluster.placement.change_settings_temporarily(&settings, ttl, now)?;
+            return Ok(cluster.placement.save_temporary_settings(now));
         }
 
-        let mut changes = cluster.change_settings(&settings)?.changes;
+        let mut changes = cluster.placement.change_settings(&settings)?.changes;
         if let Some(max_peer_count) = replicas {
-            let meta = metapb::Cluster { max_peer_count, ..cluster.meta()? };
-            changes.extend(cluster.put_meta(Some(meta))?.changes);
+            let meta = metapb::Cluster { max_peer_count, ..cluster.placement.meta()? };
+            changes.extend(cluster.placement.put_meta(Some(meta))?.changes);
         }
         Ok(Decision { response: (), changes })
     });

@@ -36,8 +36,12 @@ async fn upgrade(State(api): State<Api>) -> ApiResult<Value> {
     };
 
     let cluster = api.leader_state.cluster();
-    let stores =
-        cluster.stores()?.filter(|record| !record.is_tombstone()).map(store_format).collect();
+    let stores = cluster
+        .placement
+        .stores()?
+        .filter(|record| !record.is_tombstone())
+        .map(store_format)
+        .collect();
     Ok(Json(to_sorted_json(UpgradeStatus {
         format: cluster.format(),
         newest_format: format::NEWEST,
@@ -60,7 +64,7 @@ async fn status(State(api): State<Api>) -> Json<Value> {
     let now_ms = api.leader_state.wait_for_time().await;
     let timestamp_lead = api.leader_state.cluster().timestamp_lead();
     let format = api.leader_state.cluster().format();
-    let started_ms = api.leader_state.cluster().started_at().wall_ms;
+    let started_ms = api.leader_state.cluster().placement.started_at().wall_ms;
 
     Json(to_sorted_json(SchedulerStatus {
         version: format!("v{COMPATIBLE_VERSION}"),
@@ -75,7 +79,7 @@ async fn status(State(api): State<Api>) -> Json<Value> {
 }
 
 async fn cluster(State(api): State<Api>) -> ApiResult<Value> {
-    let meta = api.leader_state.cluster().meta()?;
+    let meta = api.leader_state.cluster().placement.meta()?;
     Ok(Json(json!({ "id": meta.id, "max_peer_count": meta.max_peer_count })))
 }
 
@@ -83,12 +87,12 @@ async fn cluster(State(api): State<Api>) -> ApiResult<Value> {
 /// it has more than one region.
 async fn cluster_status(State(api): State<Api>) -> ApiResult<Value> {
     let cluster = api.leader_state.cluster();
-    let required_voters = cluster.rules()?.voters_at(b"");
-    let first_region = cluster.region_by_key(b"")?;
+    let required_voters = cluster.placement.rules()?.voters_at(b"");
+    let first_region = cluster.placement.region_by_key(b"")?;
     let is_replicated = first_region.is_some_and(|record| {
         record.voters().count() >= required_voters && record.pending_peers.is_empty()
     });
-    let is_initialized = is_replicated || cluster.region_count()? > 1;
+    let is_initialized = is_replicated || cluster.placement.region_count()? > 1;
 
     // The default keyspace is created at bootstrap.
     let bootstrap_seconds = cluster.keyspace_by_id(DEFAULT_ID)?.created_at;

@@ -40,7 +40,8 @@ pub(super) fn router() -> Router<Api> {
 /// Lists the stores that are in one of `states`.
 async fn list_by_state(api: Api, states: Vec<Liveness>) -> ApiResult<StoreList> {
     build_blocking(move || {
-        let summaries = api.leader_state.cluster().store_summaries(api.leader_state.now())?;
+        let summaries =
+            api.leader_state.cluster().placement.store_summaries(api.leader_state.now())?;
         let matching = summaries.iter().filter(|summary| states.contains(&summary.liveness));
         let stores: Vec<_> = matching.map(StoreInfo::new).collect();
         Ok(StoreList { count: stores.len(), stores })
@@ -96,7 +97,8 @@ fn parse_liveness(text: &str) -> Result<Liveness, Refusal> {
 async fn store(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<StoreInfo> {
     let id = parse_store_id(&id)?;
     build_blocking(move || {
-        let summary = api.leader_state.cluster().store_summary(id, api.leader_state.now())?;
+        let summary =
+            api.leader_state.cluster().placement.store_summary(id, api.leader_state.now())?;
         Ok(StoreInfo::new(&summary))
     })
     .await
@@ -105,7 +107,7 @@ async fn store(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<Stor
 /// Lists the distinct labels of all stores.
 async fn labels(State(api): State<Api>) -> ApiResult<Vec<Value>> {
     let cluster = api.leader_state.cluster();
-    let labels = cluster.stores()?.flat_map(|record| &record.store.labels);
+    let labels = cluster.placement.stores()?.flat_map(|record| &record.store.labels);
     let distinct: BTreeSet<_> = labels.map(|label| (&label.key, &label.value)).collect();
     Ok(Json(distinct.iter().map(|(key, value)| json!({ "key": key, "value": value })).collect()))
 }
@@ -122,7 +124,7 @@ async fn by_label(State(api): State<Api>, uri: Uri) -> ApiResult<StoreList> {
     let matches = |label: &StoreLabel| {
         label.key.to_lowercase().contains(&name) && label.value.to_lowercase().contains(&value)
     };
-    let summaries = api.leader_state.cluster().store_summaries(api.leader_state.now())?;
+    let summaries = api.leader_state.cluster().placement.store_summaries(api.leader_state.now())?;
     let matching =
         summaries.iter().filter(|summary| summary.record.store.labels.iter().any(matches));
     let stores: Vec<_> = matching.map(StoreInfo::new).collect();
@@ -131,7 +133,7 @@ async fn by_label(State(api): State<Api>, uri: Uri) -> ApiResult<StoreList> {
 
 /// Returns the limits of all stores except tombstones, by store id.
 async fn limits(State(api): State<Api>) -> ApiResult<BTreeMap<u64, StoreLimitInfo>> {
-    let summaries = api.leader_state.cluster().store_summaries(api.leader_state.now())?;
+    let summaries = api.leader_state.cluster().placement.store_summaries(api.leader_state.now())?;
     let alive = summaries.iter().filter(|summary| summary.liveness != Liveness::Tombstone);
     Ok(Json(alive.map(|summary| (summary.record.store.id, StoreLimitInfo::new(summary))).collect()))
 }
@@ -147,8 +149,9 @@ async fn remove(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> Api
 
 /// Marks a store as offline. The response warns if its replicas cannot all be moved away.
 async fn set_offline(api: &Api, id: StoreId, is_destroyed: bool) -> ApiResult<String> {
-    let decision =
-        api.leader_state.decide(|cluster, now| cluster.remove_store(id, is_destroyed, now));
+    let decision = api
+        .leader_state
+        .decide(|cluster, now| cluster.placement.remove_store(id, is_destroyed, now));
     let warning = decision.await?;
     api.leader_state.wake_streams();
 
@@ -165,7 +168,9 @@ async fn set_state(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> 
     let state = QueryParameters::from_uri(&uri).values("state").next().unwrap_or_default();
     match StoreState::from_str_name(&state) {
         Some(StoreState::Up) => {
-            api.leader_state.decide(|cluster, _| cluster.cancel_store_removal(id)).await?;
+            api.leader_state
+                .decide(|cluster, _| cluster.placement.cancel_store_removal(id))
+                .await?;
             Ok(Json("The store's state is updated.".to_string()))
         }
         Some(StoreState::Offline) => {
@@ -180,7 +185,7 @@ async fn set_state(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> 
 }
 
 async fn remove_tombstones(State(api): State<Api>) -> ApiResult<String> {
-    let count = api.leader_state.decide(|cluster, _| cluster.remove_tombstones()).await?;
+    let count = api.leader_state.decide(|cluster, _| cluster.placement.remove_tombstones()).await?;
     Ok(Json(format!("{count} tombstones are removed.")))
 }
 
@@ -203,12 +208,12 @@ async fn set_labels(
             .iter()
             .map(|(key, value)| StoreLabel { key: key.clone(), value: value.clone() })
             .collect();
-        for StoreLabel { key, .. } in &cluster.store(id)?.store.labels {
+        for StoreLabel { key, .. } in &cluster.placement.store(id)?.store.labels {
             if deletes_others && !is_reserved_label(key) && !new_labels.contains_key(key) {
                 labels.push(StoreLabel { key: key.clone(), value: String::new() });
             }
         }
-        cluster.set_labels(id, &labels)
+        cluster.placement.set_labels(id, &labels)
     });
     decision.await?;
     Ok(Json("The store's label is updated.".to_string()))
@@ -225,7 +230,7 @@ async fn delete_label(
     let id = parse_store_id(&id)?;
 
     let label = StoreLabel { key, value: String::new() };
-    api.leader_state.decide(move |cluster, _| cluster.set_labels(id, &[label])).await?;
+    api.leader_state.decide(move |cluster, _| cluster.placement.set_labels(id, &[label])).await?;
     Ok(Json("The store's label is deleted.".to_string()))
 }
 
@@ -238,10 +243,10 @@ async fn set_weights(
     let request: WeightsRequest = parse_body(&body)?;
 
     let decision = api.leader_state.decide(move |cluster, _| {
-        let tuning = cluster.store(id)?.tuning;
+        let tuning = cluster.placement.store(id)?.tuning;
         let leader = request.leader.unwrap_or(tuning.leader_weight);
         let region = request.region.unwrap_or(tuning.region_weight);
-        cluster.set_weights(id, leader, region)
+        cluster.placement.set_weights(id, leader, region)
     });
     decision.await?;
     Ok(Json("The store's weight is updated.".to_string()))
@@ -269,9 +274,9 @@ impl StoreLimitRequest {
     ) -> crate::Result<Decision<()>> {
         let mut changes = Vec::new();
         for store in stores {
-            let record = cluster.store(*store)?;
+            let record = cluster.placement.store(*store)?;
             if self.labels.iter().all(|(key, value)| record.label(key) == Some(value)) {
-                changes.extend(cluster.set_limit(*store, kinds, self.rate)?.changes);
+                changes.extend(cluster.placement.set_limit(*store, kinds, self.rate)?.changes);
             }
         }
         Ok(Decision { response: (), changes })
@@ -298,7 +303,7 @@ async fn set_limits(State(api): State<Api>, body: Bytes) -> ApiResult<String> {
     let kinds = request.limit_kinds()?;
 
     let decision = api.leader_state.decide(move |cluster, _| {
-        let alive = cluster.stores()?.filter(|record| !record.is_tombstone());
+        let alive = cluster.placement.stores()?.filter(|record| !record.is_tombstone());
         let stores: Vec<StoreId> = alive.map(|record| record.id()).collect();
         request.decide(&kinds, &stores, cluster)
     });

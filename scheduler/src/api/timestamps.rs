@@ -69,15 +69,15 @@ async fn min_resolved_ts(State(api): State<Api>, uri: Uri) -> ApiResult<Value> {
     let scope = QueryParameters::from_uri(&uri).values("scope").next().unwrap_or_default();
     let cluster = api.leader_state.cluster();
 
-    let mut lowest = cluster.resolved_ts()?;
+    let mut lowest = cluster.placement.resolved_ts()?;
     let mut stores = BTreeMap::new();
     if scope == "cluster" {
-        let live_stores = cluster.stores()?.filter(|store| !store.is_tombstone());
+        let live_stores = cluster.placement.stores()?.filter(|store| !store.is_tombstone());
         stores.extend(live_stores.map(|store| (store.id().get(), store.resolved_ts)));
     } else if !scope.is_empty() {
         for text in scope.split(',') {
             let id = parse_store_id(text)?;
-            let store = cluster.store(id).ok().filter(|store| !store.is_tombstone());
+            let store = cluster.placement.store(id).ok().filter(|store| !store.is_tombstone());
             stores.insert(id.get(), store.map_or(u64::MAX, |store| store.resolved_ts));
         }
         lowest = stores.values().copied().fold(u64::MAX, u64::min);
@@ -90,7 +90,7 @@ async fn store_min_resolved_ts(
     State(api): State<Api>,
     Path(store): Path<String>,
 ) -> ApiResult<Value> {
-    let ts = api.leader_state.cluster().store(parse_store_id(&store)?)?.resolved_ts;
+    let ts = api.leader_state.cluster().placement.store(parse_store_id(&store)?)?.resolved_ts;
     Ok(resolved_ts_response(ts, &BTreeMap::new()))
 }
 

@@ -6,7 +6,7 @@
 use super::{Cluster, Decision, invalid};
 use crate::Result;
 use crate::persist::Change;
-use crate::state::backup::{RestoreRecord, STANDBY_RESTORE};
+use crate::state::backup::RestoreRecord;
 use crate::state::moment::Moment;
 pub use crate::state::records::Alarm;
 use crate::state::records::{LOST_MAJORITY, OLD_SCHEDULER, REBUILT_SCHEDULER, Record};
@@ -26,7 +26,7 @@ impl Cluster {
 
     /// Returns the saved alarms, followed by one for each interrupted restore.
     pub fn alarms(&self, now: Moment) -> Vec<Alarm> {
-        let restore_alarms = self.interrupted_restores(now).map(|(name, restore)| Alarm {
+        let restore_alarms = self.backups.interrupted_restores(now).map(|(name, restore)| Alarm {
             name: format!("restore-{name}"),
             title: format!("The {} was interrupted", restore.describe()),
             advice: "Only a part of its keys is written. Keep applications away from them, and repeat the command \
@@ -57,7 +57,7 @@ impl Cluster {
     /// Removes all alarms, and returns them. An interrupted restore can still be resumed.
     pub fn disarm_alarms(&self, now: Moment) -> Decision<Vec<Alarm>> {
         let removed = self.records.alarms.keys().map(|name| Record::Alarm(name.clone(), None));
-        let disarmed = self.interrupted_restores(now).map(|(name, restore)| {
+        let disarmed = self.backups.interrupted_restores(now).map(|(name, restore)| {
             Record::Restore(
                 name.clone(),
                 Some(RestoreRecord { is_disarmed: true, ..restore.clone() }),
@@ -66,13 +66,5 @@ impl Cluster {
 
         let changes = removed.chain(disarmed).map(Change::Record).collect();
         Decision { response: self.alarms(now), changes }
-    }
-
-    /// Returns the restores that have stopped without finishing and have not been disarmed, with their names.
-    fn interrupted_restores(&self, now: Moment) -> impl Iterator<Item = (&String, &RestoreRecord)> {
-        // A standby serves no clients, and its health is reported by a separate finding.
-        self.records.restores.iter().filter(move |(name, restore)| {
-            *name != STANDBY_RESTORE && !restore.is_disarmed && !restore.is_running(now.wall_ms)
-        })
     }
 }

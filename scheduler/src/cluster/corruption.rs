@@ -134,7 +134,7 @@ impl Cluster {
         request: &ReleaseRequest,
         now: Moment,
     ) -> Result<Decision<ReleaseResponse>> {
-        let store_record = self.store(store)?.clone();
+        let store_record = self.placement.store(store)?.clone();
         if request.cluster_id != self.id.get() || request.address != store_record.store.address {
             let reason = format!("{store} of this cluster is at {}", store_record.store.address);
             return Ok(Decision { response: ReleaseResponse::Refused(reason), changes: vec![] });
@@ -163,7 +163,7 @@ impl Cluster {
                 // For a whole store, only the regions' own reports prove that none has moved there unnoticed.
                 let is_about_to_wipe = request.replicas.is_none() && regions.is_empty();
                 let reason = "some keys are in no region that has reported".to_string();
-                (is_about_to_wipe && !self.regions.are_all_keys_reported())
+                (is_about_to_wipe && !self.placement.region_tree().are_all_keys_reported())
                     .then_some(ReleaseResponse::Waiting { left: 1, reason })
             }),
         };
@@ -177,7 +177,7 @@ impl Cluster {
 
         // Every region has committed the removal, so no quorum counts on this data any more.
         if regions.is_empty() {
-            let tombstone = self.bury_empty_store(&to_destroyed(&store_record.store));
+            let tombstone = self.placement.bury_empty_store(&to_destroyed(&store_record.store));
             if is_whole_store {
                 changes.extend(store_changes(&store_record, tombstone));
             }
@@ -191,12 +191,18 @@ impl Cluster {
 
         let batch: Vec<_> = regions
             .iter()
-            .filter(|record| self.operators.can_start(record.id(), Priority::Admin))
+            .filter(|record| {
+                self.placement.view(now).operators.can_start(record.id(), Priority::Admin)
+            })
             .take(REMOVALS_PER_REQUEST_MAX)
             .collect();
         // Steps cannot be built in a joint configuration. A checker ends that state, and the store retries.
         for record in batch.into_iter().filter(|record| !is_joint(&record.region)) {
-            changes.extend(self.start_operator(removal_plan(record, store), record, now)?);
+            changes.extend(self.placement.start_operator(
+                removal_plan(record, store),
+                record,
+                now,
+            )?);
         }
 
         let reason = "their regions have not removed them yet".to_string();
@@ -233,13 +239,15 @@ impl Cluster {
         request: &ReleaseRequest,
     ) -> Vec<Arc<RegionRecord>> {
         let Some(replicas) = &request.replicas else {
-            let all = self.regions.store_totals(store).replicas.iter();
-            return all.filter_map(|id| self.regions.get(id)).cloned().collect();
+            return self.placement.region_tree().on_store(store).cloned().collect();
         };
 
         let mut regions = Vec::new();
         for replica in replicas {
-            let Some(record) = self.regions.get(RegionId::new(replica.region_id)) else { continue };
+            let Some(record) = self.placement.region_tree().get(RegionId::new(replica.region_id))
+            else {
+                continue;
+            };
             // A record that is older than the replica may predate its addition, so its absence there proves nothing.
             let is_behind = record.region.epoch().conf_ver < replica.conf_ver;
             if is_behind || record.region.peer_by_id(PeerId::new(replica.peer_id)).is_some() {
@@ -252,8 +260,8 @@ impl Cluster {
     /// Whether the replica's region is unknown because it has yet to report, and not because it was merged into a
     /// region of a higher version.
     fn is_region_unreported(&self, replica: &CorruptedReplica) -> bool {
-        let successor = self.regions.by_key(&replica.start_key);
-        self.regions.get(RegionId::new(replica.region_id)).is_none()
+        let successor = self.placement.region_tree().by_key(&replica.start_key);
+        self.placement.region_tree().get(RegionId::new(replica.region_id)).is_none()
             && successor.is_none_or(|record| record.region.epoch().version <= replica.version)
     }
 
@@ -271,8 +279,10 @@ impl Cluster {
             return Some(ReleaseResponse::Refused(format!("{} has no other replica", record.id())));
         }
 
-        let reason = if self.is_prepared {
-            let record = regions.iter().find(|record| self.depends_on_store(record, store, now))?;
+        let reason = if self.placement.is_prepared() {
+            let record = regions
+                .iter()
+                .find(|record| self.placement.depends_on_store(record, store, now))?;
             format!("{} has no healthy majority without this store", record.id())
         } else {
             "too few regions have reported to the scheduler".to_string()
@@ -284,8 +294,8 @@ impl Cluster {
     pub fn corruptions(&self, now: Moment) -> impl Iterator<Item = CorruptionReport> {
         self.corruptions.iter().filter_map(move |(id, corruption)| {
             let age = now.since(corruption.reported_at);
-            let timeouts = self.store_timeouts();
-            let store = self.stores.get(*id);
+            let timeouts = self.placement.store_timeouts();
+            let store = self.placement.store_records().get(*id);
             let is_store_silent =
                 store.is_some_and(|store| !store.is_tombstone() && store.is_silent(now, timeouts));
 

@@ -90,7 +90,7 @@ impl Cluster {
 
         let safe_points = &self.gc.safe_points;
         let keyspaces =
-            self.has_keyspaces().then(|| self.keyspaces.live_ids()).into_iter().flatten();
+            self.placement.has_keyspaces().then(|| self.keyspaces.live_ids()).into_iter().flatten();
         for scope in keyspaces.map(Some).chain([None]).filter(|scope| includes_scope(*scope)) {
             let safe_point = scope.map_or(safe_points.txn(), |id| safe_points.for_keyspace(id).txn);
             if safe_point > 0 {

@@ -11,32 +11,29 @@
 //! **Invariant.** Neither the id nor the name of a forgotten tenant is reused, and its region is not merged.
 //! Checked by `a_scheduler_without_its_records_finds_them_before_it_creates_a_tenant`.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 use skerry_net::tenant_ca::TenantCa;
 use skerry_proto::etcd::{
     QUOTA_BYTES_DEFAULT, QUOTA_BYTES_MAX, TXN_OPS_DEFAULT, TenantId, check_name,
 };
-use skerry_proto::etcdpb::{Cursor, Report, SyncResponse, Tenant};
+use skerry_proto::etcdpb::{Cursor, Report, SyncResponse, Tenant, Usage};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
 
+use super::placement::Placement;
 use super::{Cluster, Decision, invalid};
 use crate::persist::Change;
-use crate::schedule::checkers::{self, CheckResult};
-use crate::state::etcd_tenants::EtcdTenants;
-use crate::state::moment::Moment;
-use crate::state::region_tree::RegionRecord;
+use crate::state::region_tree::RegionTree;
 use crate::{Error, Result};
 
 /// The most tenants in a cluster. Every store keeps all records, and receives them in one response.
 pub const TENANTS_MAX: usize = 10_000;
 
-/// The error for a requested split inside the tenants' key range.
-pub(super) const TENANT_SPLIT_REFUSAL: &str =
-    "the range of etcd's tenants is split only to create one";
+/// The number of changes that are remembered. A store that has missed more gets all records again.
+const RECENT_CHANGES_MAX: usize = 1_024;
+
 /// The error for creating the default tenant during a restore.
 pub(crate) const RESTORE_IN_PROGRESS: &str =
     "a backup is being restored; try again when that has ended";
@@ -108,9 +105,9 @@ impl EtcdSettings {
     }
 
     /// Applies these settings to `tenant`, validates the result and saves it.
-    fn apply(self, cluster: &Cluster, mut tenant: Tenant) -> Result<Decision<Tenant>> {
+    fn apply(self, tenants: &EtcdTenants, mut tenant: Tenant) -> Result<Decision<Tenant>> {
         if let Some(pem) = self.trusted_ca {
-            cluster.check_tenant_ca(&tenant, &pem)?;
+            tenants.check_ca(&tenant, &pem)?;
             tenant.trusted_ca = pem;
         }
         if let Some(is_required) = self.client_cert_auth {
@@ -151,56 +148,130 @@ impl EtcdSettings {
     }
 }
 
-impl Cluster {
-    pub fn etcd_tenants(&self) -> &EtcdTenants {
-        &self.etcd_tenants
+/// All etcd tenants, with the recent changes that stores need to keep their copies current.
+#[derive(Debug, Default)]
+pub struct EtcdTenants {
+    records: BTreeMap<TenantId, Tenant>,
+    /// An index of `records` by tenant name.
+    ids: BTreeMap<String, TenantId>,
+    /// The highest tenant id that was ever assigned.
+    id_max: u32,
+    /// The number of changes since this scheduler became the leader.
+    sequence: u64,
+    /// The tenant of each recent change, newest first.
+    changed: VecDeque<TenantId>,
+    /// The latest report from each tenant's leader.
+    usage: BTreeMap<TenantId, Usage>,
+    /// Whether it is certain that no region holds a tenant without a record.
+    is_complete: bool,
+    /// The ids whose regions are known to hold no tenant. Needed only until `is_complete` is set.
+    vacant: BTreeSet<TenantId>,
+}
+
+impl EtcdTenants {
+    pub fn get(&self, id: TenantId) -> Option<&Tenant> {
+        self.records.get(&id)
     }
 
-    pub fn etcd_tenant(&self, name: &str) -> Result<&Tenant> {
+    pub fn by_name(&self, name: &str) -> Option<&Tenant> {
+        self.get(*self.ids.get(name)?)
+    }
+
+    /// Returns the tenant's usage, or `None` until its leader has reported.
+    pub fn usage(&self, tenant: &Tenant) -> Option<Usage> {
+        self.usage.get(&TenantId(tenant.id)).copied()
+    }
+
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Tenant> {
+        self.records.values()
+    }
+
+    /// Adds or replaces a durable record. `None` removes the tenant.
+    pub(super) fn install(&mut self, id: TenantId, record: Option<Tenant>) {
+        if let Some(old) = self.records.remove(&id) {
+            self.ids.remove(&old.name);
+        }
+
+        if let Some(record) = record {
+            self.ids.insert(record.name.clone(), id);
+            self.records.insert(id, record);
+        } else {
+            self.usage.remove(&id);
+        }
+
+        self.sequence += 1;
+        self.changed.push_front(id);
+        self.changed.truncate(RECENT_CHANGES_MAX);
+    }
+
+    /// Returns the tenants that have changed after `sequence`, or `None` if not all of those changes are remembered.
+    fn changed_since(&self, sequence: u64) -> Option<BTreeSet<TenantId>> {
+        let count = usize::try_from(self.sequence.checked_sub(sequence)?).ok()?;
+        if count > self.changed.len() {
+            return None;
+        }
+        Some(self.changed.iter().take(count).copied().collect())
+    }
+
+    pub(super) fn install_id_max(&mut self, id_max: u32) {
+        self.id_max = id_max;
+    }
+
+    /// Like [`EtcdTenants::by_name`], but fails if there is no such tenant.
+    pub fn require(&self, name: &str) -> Result<&Tenant> {
         check_name(name).map_err(invalid)?;
-        self.etcd_tenants.by_name(name).ok_or_else(|| Error::UnknownEtcdTenant(name.to_string()))
+        self.by_name(name).ok_or_else(|| Error::UnknownEtcdTenant(name.to_string()))
     }
 
     /// Returns the tenant that `region` belongs to, if any.
-    pub fn etcd_tenant_in(&self, region: &Region) -> Option<&Tenant> {
-        self.etcd_tenants.get(TenantId::from_region(region)?)
+    pub fn in_region(&self, region: &Region) -> Option<&Tenant> {
+        self.get(TenantId::from_region(region)?)
     }
 
-    /// Returns the tenant's region, once it is split off.
-    pub fn etcd_region(&self, id: TenantId) -> Option<&Arc<RegionRecord>> {
-        let record = self.regions.by_key(&id.start_key())?;
-        (TenantId::from_region(&record.region) == Some(id)).then_some(record)
+    pub fn change(&self, name: &str, settings: EtcdSettings) -> Result<Decision<Tenant>> {
+        settings.apply(self, self.require(name)?.clone())
     }
 
-    /// Creates a tenant's record. `random` determines the cluster id that the tenant's clients see.
-    pub fn create_etcd_tenant(
-        &mut self,
-        request: NewEtcdTenant,
-        random: u64,
-    ) -> Result<Decision<Tenant>> {
-        let NewEtcdTenant { name, preferred_id, needs_load, replaces, settings } = request;
-        self.check_bootstrapped()?;
-        check_name(&name).map_err(invalid)?;
-        self.check_not_replaced()?;
-        // A standby must not get a tenant that serves clients at once, not even from its writer.
-        if !needs_load {
-            self.check_not_standby()?;
+    /// Checks that `pem` is a valid CA file for `tenant`. The authority selects the tenant, so it cannot be shared.
+    fn check_ca(&self, tenant: &Tenant, pem: &str) -> Result<()> {
+        if pem.is_empty() || pem == tenant.trusted_ca {
+            return Ok(());
         }
 
-        if let Some(existing) = self.etcd_tenants.by_name(&name) {
+        let ca = TenantCa::parse(pem).map_err(invalid)?;
+        for other in self.iter().filter(|other| other.id != tenant.id && !other.is_deleted) {
+            if TenantCa::parse(&other.trusted_ca).is_ok_and(|theirs| theirs.overlaps(&ca)) {
+                return Err(invalid(format!(
+                    "the etcd tenant {} trusts this CA, its issuer or a CA below it, and a CA belongs to one tenant",
+                    other.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the tenant's leader has reported that it serves clients.
+    pub fn is_loaded(&self, id: TenantId) -> bool {
+        self.usage.get(&id).is_some_and(|usage| !usage.is_loading)
+    }
+
+    /// Fails if the name is in use, or there are too many tenants.
+    fn check_room_for(&self, name: &str) -> Result<()> {
+        if let Some(existing) = self.by_name(name) {
             let state =
                 if existing.is_deleted { "is still being deleted" } else { "exists already" };
             return Err(invalid(format!("the etcd tenant {name} {state}")));
         }
-        if self.etcd_tenants.iter().len() >= TENANTS_MAX {
+        if self.iter().len() >= TENANTS_MAX {
             return Err(invalid(format!("a cluster has at most {TENANTS_MAX} etcd tenants")));
         }
+        Ok(())
+    }
 
-        // A forgotten tenant could still own this name or the next id.
-        if !self.knows_all_etcd_tenants() {
-            return Err(Error::EtcdTenantsUnknown);
-        }
-        let id = self.etcd_tenants.id_max.saturating_add(1).max(preferred_id);
+    /// Gives a new tenant its id and record.
+    fn create(&self, request: NewEtcdTenant, random: u64) -> Result<Decision<Tenant>> {
+        let NewEtcdTenant { name, preferred_id, needs_load, replaces, settings } = request;
+        let id = self.id_max.saturating_add(1).max(preferred_id);
         if id == TenantId::END.0 {
             return Err(invalid("all ids of etcd tenants are used"));
         }
@@ -223,71 +294,13 @@ impl Cluster {
         Ok(decision)
     }
 
-    /// Starts the split of a new tenant without waiting for a heartbeat. Returns whether its region exists.
-    pub fn split_for_etcd_tenant(&mut self, id: TenantId, now: Moment) -> bool {
-        let record = self.regions.by_key(&id.start_key()).filter(|record| record.leader.is_some());
-        if let Some(record) = record.cloned()
-            && let CheckResult::Schedule(plan) = checkers::etcd::check(&self.view(now), &record)
-        {
-            self.operators.start(plan, std::iter::empty(), &record, now);
-        }
-        self.etcd_region(id).is_some()
-    }
-
-    pub fn change_etcd_tenant(
-        &self,
-        name: &str,
-        settings: EtcdSettings,
-    ) -> Result<Decision<Tenant>> {
-        settings.apply(self, self.etcd_tenant(name)?.clone())
-    }
-
-    /// Checks that `pem` is a valid CA file for `tenant`. The authority selects the tenant, so it cannot be shared.
-    fn check_tenant_ca(&self, tenant: &Tenant, pem: &str) -> Result<()> {
-        if pem.is_empty() || pem == tenant.trusted_ca {
-            return Ok(());
-        }
-
-        let ca = TenantCa::parse(pem).map_err(invalid)?;
-        for other in
-            self.etcd_tenants.iter().filter(|other| other.id != tenant.id && !other.is_deleted)
-        {
-            if TenantCa::parse(&other.trusted_ca).is_ok_and(|theirs| theirs.overlaps(&ca)) {
-                return Err(invalid(format!(
-                    "the etcd tenant {} trusts this CA, its issuer or a CA below it, and a CA belongs to one tenant",
-                    other.name
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    pub fn delete_etcd_tenant(&self, name: &str) -> Result<Decision<Tenant>> {
-        self.check_not_replaced()?;
-        Ok(save_tenant(Tenant { is_deleted: true, ..self.etcd_tenant(name)?.clone() }))
-    }
-
-    /// Whether the tenant's leader has reported that it serves clients.
-    pub fn is_etcd_tenant_loaded(&self, id: TenantId) -> bool {
-        self.etcd_tenants.usage.get(&id).is_some_and(|usage| !usage.is_loading)
-    }
-
-    /// Deletes the tenant `name`, and gives its name, settings and certificates to the tenant that was loaded to
-    /// replace it. Both changes are one write, so the name always leads to complete data. Safe to repeat.
-    pub fn replace_etcd_tenant(
-        &self,
-        name: &str,
-        replacement: TenantId,
-    ) -> Result<Decision<Tenant>> {
-        self.check_not_replaced()?;
-        self.check_not_standby()?;
-        let old = self.etcd_tenant(name)?;
+    fn replace(&self, name: &str, replacement: TenantId) -> Result<Decision<Tenant>> {
+        let old = self.require(name)?;
         if old.id == replacement.0 {
             return Ok(Decision { response: old.clone(), changes: Vec::new() });
         }
 
         let new = self
-            .etcd_tenants
             .get(replacement)
             .filter(|new| new.replaces == old.id && !new.is_deleted && !old.is_deleted);
         let Some(new) = new else {
@@ -295,14 +308,14 @@ impl Cluster {
                 "{replacement} was not created to replace {name}, or one of them was deleted"
             )));
         };
-        if !self.is_etcd_tenant_loaded(replacement) {
+        if !self.is_loaded(replacement) {
             return Err(invalid(format!(
                 "the replacement of the etcd tenant {name} is not loaded yet"
             )));
         }
 
         // Clients keep their certificates, and would all get access to every key without anybody noticing.
-        let usage = &self.etcd_tenants.usage;
+        let usage = &self.usage;
         let has_auth = |id: u32| usage.get(&TenantId(id)).map(|usage| usage.is_auth_enabled);
         let backup_lacks_auth = has_auth(new.id) == Some(false);
         if backup_lacks_auth && has_auth(old.id).is_none() {
@@ -334,9 +347,9 @@ impl Cluster {
         })
     }
 
-    /// Processes a store's reports on the tenants that it leads. Returns the ids that it must report again.
-    pub fn report_etcd_tenants(
+    fn record_reports(
         &mut self,
+        placement: &Placement,
         store: StoreId,
         reports: Vec<Report>,
     ) -> Decision<Vec<u32>> {
@@ -349,7 +362,8 @@ impl Cluster {
             let record = record.filter(|record| record.id == tenant_id && !usage.is_deleted);
 
             // A deposed leader may still have the data of a deleted tenant.
-            let is_leader = self.etcd_region(id).is_some_and(|region| region.has_leader_on(store));
+            let is_leader =
+                placement.etcd_region(id).is_some_and(|region| region.has_leader_on(store));
             // Records are compared only with installed ones, so a second record with the same name must wait.
             if !is_leader
                 || record.as_ref().is_some_and(|tenant| !seen_names.insert(tenant.name.clone()))
@@ -358,20 +372,20 @@ impl Cluster {
                 continue;
             }
 
-            if record.is_none() && !self.etcd_tenants.is_complete {
-                self.etcd_tenants.vacant.insert(id);
+            if record.is_none() && !self.is_complete {
+                self.vacant.insert(id);
             }
-            match (self.etcd_tenants.get(id), record) {
+            match (self.get(id), record) {
                 (Some(_), _) if usage.is_deleted => changes.push(Change::EtcdTenantRemoved(id)),
                 // A store that lacks the record cannot know that the tenant is still loading.
                 (Some(tenant), None) if tenant.replaces != 0 => {
                     usage.is_loading = true;
-                    self.etcd_tenants.usage.insert(id, usage);
+                    self.usage.insert(id, usage);
                 }
                 (Some(_), _) => {
-                    self.etcd_tenants.usage.insert(id, usage);
+                    self.usage.insert(id, usage);
                 }
-                (None, Some(record)) => changes.extend(self.recover_etcd_tenant(record)),
+                (None, Some(record)) => changes.extend(self.recover(record)),
                 (None, None) => {}
             }
         }
@@ -379,8 +393,8 @@ impl Cluster {
     }
 
     /// Returns the changes that restore a forgotten tenant from the record that its leader has reported.
-    fn recover_etcd_tenant(&self, recovered: Tenant) -> Vec<Change> {
-        let Some(existing) = self.etcd_tenants.by_name(&recovered.name).cloned() else {
+    fn recover(&self, recovered: Tenant) -> Vec<Change> {
+        let Some(existing) = self.by_name(&recovered.name).cloned() else {
             return vec![Change::EtcdTenant(recovered)];
         };
 
@@ -392,15 +406,14 @@ impl Cluster {
         vec![Change::EtcdTenant(older), Change::EtcdTenant(newer)]
     }
 
-    /// Whether every region in the tenants' key range is accounted for, so that no tenant can be forgotten. Once true,
-    /// it stays true. Also raises the highest used id to cover the regions that it visits.
-    pub fn knows_all_etcd_tenants(&mut self) -> bool {
-        let tenants = &mut self.etcd_tenants;
+    /// Returns whether every region in the tenants' key range is accounted for. Also raises the highest used id to
+    /// cover the regions that it visits.
+    fn account_for(&mut self, regions: &RegionTree) -> bool {
         let mut key = &TenantId(1).start_key()[..];
-        while !tenants.is_complete {
-            let Some(record) = self.regions.by_key(key) else { return false };
+        while !self.is_complete {
+            let Some(record) = regions.by_key(key) else { return false };
             let is_accounted_for = match TenantId::from_region(&record.region) {
-                Some(id) => tenants.get(id).is_some() || tenants.vacant.contains(&id),
+                Some(id) => self.get(id).is_some() || self.vacant.contains(&id),
                 // A region that is known only from the disk may have been split since.
                 None => record.leader.is_some(),
             };
@@ -409,36 +422,100 @@ impl Cluster {
             }
 
             let first_unused = TenantId::first_from(&record.region.start_key);
-            tenants.id_max = tenants.id_max.max(first_unused.0 - 1);
-            tenants.is_complete = record.region.contains_key(&TenantId::END.start_key());
+            self.id_max = self.id_max.max(first_unused.0 - 1);
+            self.is_complete = record.region.contains_key(&TenantId::END.start_key());
             key = &record.region.end_key;
         }
         true
     }
 
-    /// Returns the records that a store at `cursor` lacks.
-    pub fn etcd_tenants_since(&mut self, cursor: Option<Cursor>) -> SyncResponse {
-        let is_complete = self.knows_all_etcd_tenants();
-        let tenants = &self.etcd_tenants;
-        let incarnation = self.watermark().incarnation;
-
+    /// Returns the records that a store at `cursor` lacks. `incarnation` identifies this leader.
+    fn since(&self, cursor: Option<Cursor>, incarnation: u64) -> SyncResponse {
         // A cursor from another leader refers to a different sequence, so that store gets all records.
         let cursor = cursor.filter(|cursor| cursor.incarnation == incarnation);
-        let changed = cursor.and_then(|cursor| tenants.changed_since(cursor.sequence));
+        let changed = cursor.and_then(|cursor| self.changed_since(cursor.sequence));
 
         let mut response = SyncResponse {
-            cursor: Some(Cursor { incarnation, sequence: tenants.sequence() }),
+            cursor: Some(Cursor { incarnation, sequence: self.sequence }),
             has_all: changed.is_none(),
-            is_complete,
+            is_complete: self.is_complete,
             ..SyncResponse::default()
         };
-        for id in changed.unwrap_or_else(|| tenants.ids_from(TenantId(0)).collect()) {
-            match tenants.get(id) {
+        for id in changed.unwrap_or_else(|| self.records.keys().copied().collect()) {
+            match self.get(id) {
                 Some(record) => response.tenants.push(record.clone()),
                 None => response.gone.push(id.0),
             }
         }
         response
+    }
+}
+
+impl Cluster {
+    pub fn etcd_tenants(&self) -> &EtcdTenants {
+        &self.etcd_tenants
+    }
+
+    /// Creates a tenant's record. `random` determines the cluster id that the tenant's clients see.
+    pub fn create_etcd_tenant(
+        &mut self,
+        request: NewEtcdTenant,
+        random: u64,
+    ) -> Result<Decision<Tenant>> {
+        self.check_bootstrapped()?;
+        check_name(&request.name).map_err(invalid)?;
+        self.backups.check_not_replaced()?;
+        // A standby must not get a tenant that serves clients at once, not even from its writer.
+        if !request.needs_load {
+            self.backups.check_not_standby()?;
+        }
+        self.etcd_tenants.check_room_for(&request.name)?;
+
+        // A forgotten tenant could still own this name or the next id.
+        if !self.knows_all_etcd_tenants() {
+            return Err(Error::EtcdTenantsUnknown);
+        }
+        self.etcd_tenants.create(request, random)
+    }
+
+    pub fn delete_etcd_tenant(&self, name: &str) -> Result<Decision<Tenant>> {
+        self.backups.check_not_replaced()?;
+        Ok(save_tenant(Tenant { is_deleted: true, ..self.etcd_tenants.require(name)?.clone() }))
+    }
+
+    /// Deletes the tenant `name`, and gives its name, settings and certificates to the tenant that was loaded to
+    /// replace it. Both changes are one write, so the name always leads to complete data. Safe to repeat.
+    pub fn replace_etcd_tenant(
+        &self,
+        name: &str,
+        replacement: TenantId,
+    ) -> Result<Decision<Tenant>> {
+        self.backups.check_not_replaced()?;
+        self.backups.check_not_standby()?;
+        self.etcd_tenants.replace(name, replacement)
+    }
+
+    /// Processes a store's reports on the tenants that it leads. Returns the ids that it must report again.
+    pub fn report_etcd_tenants(
+        &mut self,
+        store: StoreId,
+        reports: Vec<Report>,
+    ) -> Decision<Vec<u32>> {
+        self.etcd_tenants.record_reports(&self.placement, store, reports)
+    }
+
+    /// Whether it is certain that no tenant is forgotten. Once true, it stays true.
+    pub fn knows_all_etcd_tenants(&mut self) -> bool {
+        let is_complete = self.etcd_tenants.account_for(self.placement.region_tree());
+        self.placement.etcd_tenants_mut().is_complete = is_complete;
+        is_complete
+    }
+
+    /// Returns the records that a store at `cursor` lacks.
+    pub fn etcd_tenants_since(&mut self, cursor: Option<Cursor>) -> SyncResponse {
+        // The response says whether the records are complete, so find that out first.
+        self.knows_all_etcd_tenants();
+        self.etcd_tenants.since(cursor, self.watermark().incarnation)
     }
 }
 

@@ -363,7 +363,7 @@ impl Cluster {
         let target_ms = self.auto_gc_target_ms(self.latest_ms(now), now);
         // The safe point itself shows when the last round began, so the interval also holds across restarts.
         let has_interval_passed = match safe_points.txn() {
-            0 => now.since(self.started_at) >= interval,
+            0 => now.since(self.placement.started_at()) >= interval,
             txn => target_ms >= Ts::from(txn).physical_ms().saturating_add(milliseconds(interval)),
         };
         round.is_requested
@@ -382,7 +382,8 @@ impl Cluster {
         }
 
         let store_ids: Vec<StoreId> = self
-            .stores
+            .placement
+            .store_records()
             .iter()
             .filter(|store| !store.is_tombstone())
             .map(|store| store.id())
@@ -420,7 +421,7 @@ impl Cluster {
 
     /// The lowest txn safe point of all keyspaces, capped at the target of a client that drives the whole cluster.
     fn min_keyspace_safe_point(&self, now: Moment) -> Option<u64> {
-        if !self.has_keyspaces() {
+        if !self.placement.has_keyspaces() {
             return None;
         }
 
@@ -452,7 +453,7 @@ impl Cluster {
     ) -> Result<Decision<()>> {
         self.check_bootstrapped()?;
         // Reject the report of an unknown or removed store.
-        self.stores.registered(store)?;
+        self.placement.store_records().registered(store)?;
 
         let GcCoordinator { safe_points, round } = &mut self.gc;
         let resolved = round.record_report(store, report, now);
@@ -502,7 +503,8 @@ impl Cluster {
                 })
             };
             let lagging_store = self
-                .stores
+                .placement
+                .store_records()
                 .iter()
                 .find(|store| !store.is_tombstone() && !has_acknowledged(store.id()));
             return lagging_store.map(|store| {
@@ -525,23 +527,6 @@ impl Cluster {
             }
             _ => None,
         }
-    }
-
-    /// Records a store's resolved timestamp, from which clients pick the timestamps of stale reads. It is not
-    /// persisted, because stores report every few seconds.
-    pub fn report_resolved_ts(&mut self, store: StoreId, ts: u64) -> Result<()> {
-        // Fail before bootstrap, or if the store is unknown.
-        self.store(store)?;
-        self.stores.record_resolved_ts(store, ts)
-    }
-
-    /// Returns the lowest resolved timestamp of the stores that lead a region. Together they cover all keys, and a dead
-    /// store holds nothing back. Returns 0 until all of those stores have reported, or if there are none.
-    pub fn resolved_ts(&self) -> Result<u64> {
-        let leading = self
-            .stores()?
-            .filter(|store| !self.regions.store_totals(store.id()).leaders.is_empty());
-        Ok(leading.map(|store| store.resolved_ts).min().unwrap_or(0))
     }
 }
 

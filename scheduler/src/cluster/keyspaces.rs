@@ -7,7 +7,7 @@ use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use super::{Cluster, Decision, invalid, limits};
 use crate::Result;
 use crate::persist::Change;
-use crate::state::keyspace::{DEFAULT_NAME, VERSION_LABEL, check_name, is_live};
+use crate::state::keyspace::{DEFAULT_NAME, check_name, is_live};
 use crate::state::moment::Moment;
 
 /// Where a new keyspace or its config comes from.
@@ -36,14 +36,6 @@ impl Cluster {
         Ok(self.keyspaces.list(start, limit))
     }
 
-    /// Whether keys belong to keyspaces: all stores have API version 2.
-    pub(crate) fn has_keyspaces(&self) -> bool {
-        self.stores.iter().filter(|store| !store.is_tombstone()).all(|store| {
-            let mut labels = store.store.labels.iter();
-            labels.any(|label| label.key == VERSION_LABEL && label.value == "2")
-        })
-    }
-
     /// Checks that the keyspace can be created, and returns the id it would get.
     pub fn plan_keyspace(
         &self,
@@ -53,7 +45,7 @@ impl Cluster {
     ) -> Result<u32> {
         self.check_bootstrapped()?;
         check_name(name)?;
-        if !self.has_keyspaces() {
+        if !self.placement.has_keyspaces() {
             return Err(invalid(
                 "keyspaces need API version 2, and this cluster has version 1; storage.api-version is fixed at a \
                  cluster's first start",
@@ -162,7 +154,7 @@ impl Cluster {
             return Ok(Decision { response: keyspace, changes: Vec::new() });
         }
         if matches!(state, KeyspaceState::Archived | KeyspaceState::Tombstone) {
-            self.check_not_replaced()?;
+            self.backups.check_not_replaced()?;
         }
 
         let is_allowed = match (keyspace.state(), state) {

@@ -16,6 +16,7 @@ use skerry_proto::nodepb::Quotas;
 use skerry_proto::quota_scope::{NamedQuotaScope, QuotaScope};
 
 use super::etcd_tenants::EtcdSettings;
+use super::placement::Placement;
 use super::{Cluster, Decision, invalid, limits};
 use crate::error::Result;
 use crate::state::keyspace::is_live;
@@ -73,11 +74,41 @@ impl QuotaUsage {
     }
 }
 
+/// The quotas of keyspaces and limited clients. That of an etcd tenant is part of the tenant's own record.
+#[derive(Debug, Default)]
+pub(super) struct StorageQuotas {
+    /// Quotas in bytes, by the name that a scope has in heartbeats.
+    saved: BTreeMap<String, u64>,
+}
+
+impl StorageQuotas {
+    pub(super) fn install(&mut self, saved: BTreeMap<String, u64>) {
+        self.saved = saved;
+    }
+
+    /// Returns the saved quotas, skipping scopes that cannot be parsed.
+    fn by_scope(&self) -> BytesByScope {
+        let stored = self.saved.iter();
+        stored
+            .filter_map(|(scope, bytes)| Some((scope.parse::<QuotaScope>().ok()?, *bytes)))
+            .collect()
+    }
+
+    /// Converts `quotas` to their stored form, and checks its size.
+    fn record_for(&self, quotas: BytesByScope) -> Result<Record> {
+        let quotas: BTreeMap<String, u64> =
+            quotas.into_iter().map(|(scope, bytes)| (scope.to_string(), bytes)).collect();
+        let bytes_before = limits::json_bytes(&self.saved);
+        limits::QUOTAS_BYTES.check_change(bytes_before, limits::json_bytes(&quotas))?;
+        Ok(Record::Quotas(quotas))
+    }
+}
+
 impl Cluster {
     /// Returns all scopes. Scopes with a raised alarm come first, then the nearest to their quotas, then the largest.
     pub fn quota_usages(&self, now: Moment) -> Vec<QuotaUsage> {
-        let quotas = self.quotas();
-        let usage = self.usage_by_scope(now);
+        let quotas = self.quotas.by_scope();
+        let usage = usage_by_scope(&self.placement, now);
         let mut usages: Vec<_> = self
             .quota_scope_names(&quotas, &usage)
             .into_iter()
@@ -122,39 +153,43 @@ impl Cluster {
                 EtcdSettings { quota_bytes: bytes.or(Some(u64::MAX)), ..Default::default() };
             return Ok(Decision {
                 response: (),
-                changes: self.change_etcd_tenant(name, settings)?.changes,
+                changes: self.etcd_tenants.change(name, settings)?.changes,
             });
         }
 
-        let mut quotas = self.quotas();
-        let mut ids = self.quota_scope_names(&quotas, &self.usage_by_scope(now));
+        let mut quotas = self.quotas.by_scope();
+        let mut ids = self.quota_scope_names(&quotas, &usage_by_scope(&self.placement, now));
         let id = ids.remove(&name).ok_or_else(unknown_scope)?;
         match bytes {
             Some(bytes) => quotas.insert(id, bytes),
             None => quotas.remove(&id),
         };
-        Ok(Decision::from_record(self.quotas_record(quotas)?))
+        Ok(Decision::from_record(self.quotas.record_for(quotas)?))
     }
 
     /// Returns which quotas are exceeded, for stores to enforce. Returns `None` while a newly started scheduler is
     /// still waiting for usage reports.
     pub fn quotas_for_stores(&self, now: Moment) -> Option<Quotas> {
-        let quotas = self.quotas();
+        let quotas = self.quotas.by_scope();
         if quotas.is_empty() {
             return Some(Quotas::default());
         }
 
         // A sum without some stores would be too low, and would lift a quota that is exceeded.
-        if now.since(self.started_at) < self.disconnect_timeout
-            && self.stores.iter().any(|record| !record.is_tombstone() && record.usage.is_none())
+        if now.since(self.placement.started_at()) < self.placement.store_timeouts().disconnected
+            && self
+                .placement
+                .store_records()
+                .iter()
+                .any(|record| !record.is_tombstone() && record.usage.is_none())
         {
             return None;
         }
 
-        let usage = self.usage_by_scope(now);
+        let usage = usage_by_scope(&self.placement, now);
         let stored = |id| usage.get(id).copied().unwrap_or(0);
         // A standby applies the changes of all scopes in one order, so a refusal would stop them all.
-        let is_enforced = self.standby_writer() == 0;
+        let is_enforced = self.backups.standby_writer() == 0;
         Some(Quotas {
             is_exceeded: quotas
                 .iter()
@@ -165,7 +200,7 @@ impl Cluster {
 
     /// Returns the quotas by the names that operators use. Unlike ids, these are also valid in another cluster.
     pub(super) fn quotas_by_name(&self) -> BTreeMap<String, u64> {
-        let quotas = self.quotas();
+        let quotas = self.quotas.by_scope();
         let names = self.quota_scope_names(&quotas, &BytesByScope::new());
         names
             .into_iter()
@@ -176,7 +211,7 @@ impl Cluster {
     /// Returns the quota record with the quotas of `by_name` added, except for scopes that already have one.
     pub(super) fn with_missing_quotas(&self, by_name: BTreeMap<String, u64>) -> Result<Record> {
         let mut ids = self.quota_scope_names(&BytesByScope::new(), &BytesByScope::new());
-        let mut quotas = self.quotas();
+        let mut quotas = self.quotas.by_scope();
         for (name, bytes) in by_name {
             let id = match name.parse::<NamedQuotaScope>() {
                 // A limited client need not be configured yet.
@@ -188,16 +223,7 @@ impl Cluster {
                 quotas.entry(id).or_insert(bytes);
             }
         }
-        self.quotas_record(quotas)
-    }
-
-    /// Converts `quotas` to their stored form, and checks its size.
-    fn quotas_record(&self, quotas: BytesByScope) -> Result<Record> {
-        let quotas: BTreeMap<String, u64> =
-            quotas.into_iter().map(|(scope, bytes)| (scope.to_string(), bytes)).collect();
-        let bytes_before = limits::json_bytes(&self.records.quotas);
-        limits::QUOTAS_BYTES.check_change(bytes_before, limits::json_bytes(&quotas))?;
-        Ok(Record::Quotas(quotas))
+        self.quotas.record_for(quotas)
     }
 
     /// Converts the name that a scope has in heartbeats to the one that operators use.
@@ -206,40 +232,6 @@ impl Cluster {
         let scope = id.parse::<QuotaScope>().ok();
         let entry = names.into_iter().find(|(_, candidate)| Some(candidate) == scope.as_ref());
         entry.map_or_else(|| id.to_string(), |(name, _)| name.to_string())
-    }
-
-    /// Returns the saved quotas, skipping scopes that cannot be parsed.
-    fn quotas(&self) -> BytesByScope {
-        let stored = self.records.quotas.iter();
-        stored
-            .filter_map(|(scope, bytes)| Some((scope.parse::<QuotaScope>().ok()?, *bytes)))
-            .collect()
-    }
-
-    /// Sums the usage that live stores have reported for each scope.
-    fn usage_by_scope(&self, now: Moment) -> BytesByScope {
-        let live_stores = self
-            .stores
-            .iter()
-            .filter(|record| record.heartbeat_age(now) <= self.disconnect_timeout);
-        let reports: BTreeMap<_, _> = live_stores
-            .filter_map(|record| Some((record.store.id, record.usage.as_ref()?)))
-            .collect();
-
-        let mut sums = BytesByScope::new();
-        for (id, share) in reports.values().flat_map(|report| &report.tenants) {
-            let Ok(scope) = id.parse::<QuotaScope>() else { continue };
-            let sum = sums.entry(scope).or_default();
-            *sum = sum.saturating_add(share.bytes);
-
-            // An estimate counts only for a store without a report, or that store's share would count twice.
-            for (store, bytes) in &share.in_place_of {
-                if !reports.contains_key(store) {
-                    *sum = sum.saturating_add(*bytes);
-                }
-            }
-        }
-        sums
     }
 
     /// Maps the names that operators use to the names in heartbeats.
@@ -257,8 +249,11 @@ impl Cluster {
 
         let first_id = 0;
         let no_limit = 0;
-        let keyspaces =
-            if self.has_keyspaces() { self.keyspaces.list(first_id, no_limit) } else { Vec::new() };
+        let keyspaces = if self.placement.has_keyspaces() {
+            self.keyspaces.list(first_id, no_limit)
+        } else {
+            Vec::new()
+        };
         for keyspace in keyspaces {
             let id = QuotaScope::Keyspace(keyspace.id.unwrap_or_default());
             if is_live(keyspace.state()) || quotas.contains_key(&id) || usage.get(&id) > Some(&0) {
@@ -267,4 +262,28 @@ impl Cluster {
         }
         names
     }
+}
+
+/// Sums the usage that live stores have reported for each scope.
+fn usage_by_scope(placement: &Placement, now: Moment) -> BytesByScope {
+    let timeout = placement.store_timeouts().disconnected;
+    let live_stores =
+        placement.store_records().iter().filter(|record| record.heartbeat_age(now) <= timeout);
+    let reports: BTreeMap<_, _> =
+        live_stores.filter_map(|record| Some((record.store.id, record.usage.as_ref()?))).collect();
+
+    let mut sums = BytesByScope::new();
+    for (id, share) in reports.values().flat_map(|report| &report.tenants) {
+        let Ok(scope) = id.parse::<QuotaScope>() else { continue };
+        let sum = sums.entry(scope).or_default();
+        *sum = sum.saturating_add(share.bytes);
+
+        // An estimate counts only for a store without a report, or that store's share would count twice.
+        for (store, bytes) in &share.in_place_of {
+            if !reports.contains_key(store) {
+                *sum = sum.saturating_add(*bytes);
+            }
+        }
+    }
+    sums
 }

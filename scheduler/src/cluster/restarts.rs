@@ -38,22 +38,18 @@ impl Cluster {
         is_member: bool,
         now: Moment,
     ) -> Result<Decision<WaitReason>> {
-        if self.regions.replica_count(id) == 0 && !is_member {
+        let regions = self.placement.region_tree();
+        if regions.replica_count(id) == 0 && !is_member {
             return Ok(unchanged(None));
         }
 
-        let address = self.store(id)?.store.address.clone();
+        let address = self.placement.store(id)?.store.address.clone();
         if let Some(other) = self.restarting_addresses(now).find(|other| *other != address) {
             return Ok(unchanged(Some(format!("the store at {other} is restarting"))));
         }
 
-        let mut regions = self
-            .regions
-            .store_totals(id)
-            .replicas
-            .iter()
-            .filter_map(|region_id| self.regions.get(region_id));
-        if let Some(reason) = regions.find_map(|record| self.stop_blocker(record, id, now)) {
+        let mut records = regions.on_store(id);
+        if let Some(reason) = records.find_map(|record| self.stop_blocker(record, id, now)) {
             return Ok(unchanged(Some(reason)));
         }
 
@@ -67,31 +63,32 @@ impl Cluster {
     /// Marks a restarted store as ready and releases its lock, or returns why it must wait. Ignores the health of other
     /// stores, so that the loss of one does not keep the rest unready.
     pub fn finish_start(&self, id: StoreId, now: Moment) -> Result<Decision<WaitReason>> {
-        let Store { address, start_timestamp, .. } = &self.stores.registered(id)?.store;
-        if !self.is_responding(id, now) {
+        let stores = self.placement.store_records();
+        let regions = self.placement.region_tree();
+        let Store { address, start_timestamp, .. } = &stores.registered(id)?.store;
+        if !self.placement.is_responding(id, now) {
             return Ok(unchanged(Some("the scheduler has no heartbeat of this store".into())));
         }
 
         // Another store with this address is a predecessor whose disk was lost.
-        let at_address = self.stores.iter().filter(|record| record.store.address == *address);
+        let at_address = stores.iter().filter(|record| record.store.address == *address);
         let predecessors = at_address.filter(|record| record.id() != id);
         let lost_replicas: usize =
-            predecessors.map(|record| self.regions.replica_count(record.id())).sum();
+            predecessors.map(|record| regions.replica_count(record.id())).sum();
         if lost_replicas > 0 {
             return Ok(unchanged(Some(format!(
                 "replicas of the lost disk to rebuild: {lost_replicas}"
             ))));
         }
 
-        let mut regions = self.regions.iter_after(RegionId::new(0), usize::MAX);
-        if let Some(record) = regions.find(|record| self.blocks_readiness(record, id)) {
+        let mut records = regions.iter_after(RegionId::new(0), usize::MAX);
+        if let Some(record) = records.find(|record| self.blocks_readiness(record, id)) {
             let reason = format!("region {} waits for its replica on this store", record.region.id);
             return Ok(unchanged(Some(reason)));
         }
 
         let mut ready = self.records.ready_stores.clone();
-        ready
-            .retain(|address, _| self.stores.iter().any(|record| record.store.address == *address));
+        ready.retain(|address, _| stores.iter().any(|record| record.store.address == *address));
         ready.insert(address.clone(), *start_timestamp);
         let mut changes = vec![Change::Record(Record::ReadyStores(ready))];
         let holds_lock =
@@ -105,11 +102,10 @@ impl Cluster {
     /// Returns the addresses of the lock's holder, and of the stores that are still starting.
     fn restarting_addresses(&self, now: Moment) -> impl Iterator<Item = String> {
         let ready = self.records.ready_stores.clone();
-        let expiry_ms = self.store_timeouts().down.as_millis();
-        let running = self
-            .stores
-            .iter()
-            .filter(move |record| !record.is_tombstone() && self.is_responding(record.id(), now));
+        let expiry_ms = self.placement.store_timeouts().down.as_millis();
+        let running = self.placement.store_records().iter().filter(move |record| {
+            !record.is_tombstone() && self.placement.is_responding(record.id(), now)
+        });
 
         // A store that is still starting is treated as if it had taken the lock at its start time.
         let starting = running.filter_map(move |record| {
@@ -127,8 +123,9 @@ impl Cluster {
 
     /// Returns why the region cannot tolerate a stop of store `id` now, or `None` if it can.
     fn stop_blocker(&self, record: &RegionRecord, id: StoreId, now: Moment) -> WaitReason {
-        let is_healthy =
-            |peer: &Peer| record.is_peer_healthy(peer) && self.is_responding(peer.store(), now);
+        let is_healthy = |peer: &Peer| {
+            record.is_peer_healthy(peer) && self.placement.is_responding(peer.store(), now)
+        };
         let problem = match record.voters().find(|peer| peer.store() != id && !is_healthy(peer)) {
             Some(peer) => format!("has no healthy replica on store {}", peer.store_id),
             None if record.leader.is_none() => "has not reported yet".to_string(),
@@ -154,7 +151,7 @@ impl Cluster {
 
     /// Whether `count` replicas are fewer than the region should have, and too few to lose one.
     fn has_too_few_replicas(&self, record: &RegionRecord, count: usize) -> bool {
-        count < VOTERS_MIN && count < self.rules.replicas_at(&record.region.start_key)
+        count < VOTERS_MIN && count < self.placement.required_replicas(record)
     }
 }
 

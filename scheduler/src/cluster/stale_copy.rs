@@ -25,10 +25,9 @@ use super::{Cluster, Decision};
 use crate::persist::Change;
 use crate::planted::planted_bug;
 use crate::recovery::rebuild::{ID_MARGIN, assume_deleted_before, lost_keyspace};
-use crate::state::backup::{STANDBY_RESTORE, StandbyRecord};
 use crate::state::ids::ID_MAX;
 use crate::state::moment::{Moment, WALL_MS_MAX};
-use crate::state::records::{LOST_MAJORITY, OLD_SCHEDULER, Record};
+use crate::state::records::{LOST_MAJORITY, OLD_SCHEDULER};
 use crate::{Error, Result};
 
 /// Covers the timestamps that were issued in the few heartbeats after the last watermark that a store has saved.
@@ -40,18 +39,20 @@ const GENERATION_SAVE_STEP: u64 = 20;
 impl Cluster {
     /// Returns the bounds on the ids and timestamps issued so far, which stores save and report back.
     pub fn watermark(&self) -> Watermark {
-        let incarnation = self.started_at.wall_ms ^ self.started_at.monotonic.as_nanos() as u64;
+        let started_at = self.placement.started_at();
+        let incarnation = started_at.wall_ms ^ started_at.monotonic.as_nanos() as u64;
         Watermark {
             incarnation,
             timestamp_limit_ms: self.watermark_ms.unwrap_or(self.timestamp_limit_ms),
-            id_bound: self.ids.bound(),
+            id_bound: self.placement.id_bound(),
         }
     }
 
     /// Returns the change that raises the watermark, or `None` until a store has reported. Otherwise a stale scheduler
     /// could raise its watermark past those of the stores, and would go undetected.
     pub fn watermark_change(&self, limit_ms: u64) -> Option<Change> {
-        let has_store_reported = self.stores.iter().any(|store| store.heartbeat.is_some());
+        let has_store_reported =
+            self.placement.store_records().iter().any(|store| store.heartbeat.is_some());
         has_store_reported.then_some(Change::Watermark(limit_ms))
     }
 
@@ -117,25 +118,16 @@ impl Cluster {
         let mut changes = vec![assume_deleted_before(floor_ms)];
 
         let id_max = report.id_max.max(report.watermark.unwrap_or_default().id_bound);
-        changes.push(Change::IdBound(self.ids.skip_to(id_max.saturating_add(ID_MARGIN))));
+        changes.push(self.placement.skip_ids_to(id_max.saturating_add(ID_MARGIN)));
 
         // Stores may have collected versions up to their safe point.
         if report.safe_point > self.gc.safe_points.txn() {
             changes.push(Change::TxnSafePoint(report.safe_point));
         }
 
-        // A restore may have ended since, and resuming it would overwrite what clients have written after that.
-        let restores = self.records.restores.keys().filter(|name| *name != STANDBY_RESTORE);
-        changes.extend(restores.map(|name| Change::Record(Record::Restore(name.clone(), None))));
-
-        // The cluster may have been promoted since, or have become a standby, which must stay closed to clients.
-        let standby = match &self.records.standby {
-            Some(standby) => Some(StandbyRecord { checks_promotion: true, ..standby.clone() }),
-            None => report.was_standby.then(|| StandbyRecord::without_progress(floor_ms)),
-        };
-        changes.extend(standby.map(|standby| Change::Record(Record::Standby(Some(standby)))));
-
-        changes.push(self.record_lost_stamps(floor_ms));
+        let backup_records = self.backups.recover_from_stale_copy(report.was_standby, floor_ms);
+        changes.extend(backup_records.into_iter().map(Change::Record));
+        changes.push(self.history.record_lost_stamps(floor_ms));
         changes.extend(self.raise_alarm(&alarm).changes);
         Ok(Decision { response: Some(alarm), changes })
     }
@@ -143,7 +135,7 @@ impl Cluster {
     /// Whether there may be keyspaces that this scheduler has forgotten.
     pub(super) fn may_lack_keyspaces(&self) -> bool {
         let is_raised = |name| self.records.alarms.contains_key(name);
-        self.has_keyspaces() && (is_raised(OLD_SCHEDULER) || is_raised(LOST_MAJORITY))
+        self.placement.has_keyspaces() && (is_raised(OLD_SCHEDULER) || is_raised(LOST_MAJORITY))
     }
 
     /// Returns the change that restores the next forgotten keyspace, if any. Such a keyspace is recognised by the
@@ -155,14 +147,17 @@ impl Cluster {
 
         let id = self.keyspaces.next_id().ok()?;
         let (_, end) = keyspace_bounds(KeyMode::Transactional, id.try_into().ok()?);
-        let has_boundary = self.regions.by_key(&end)?.region.start_key == end;
+        let has_boundary = self.placement.region_tree().by_key(&end)?.region.start_key == end;
         has_boundary.then(|| Change::Keyspace(lost_keyspace(id, now.wall_ms)))
     }
 
     /// Refuses a store whose directory is an old copy.
     pub(super) fn check_generation(&self, store: &Store) -> Result<()> {
-        let record =
-            self.stores.get(StoreId::new(store.id)).filter(|record| !record.is_tombstone());
+        let record = self
+            .placement
+            .store_records()
+            .get(StoreId::new(store.id))
+            .filter(|record| !record.is_tombstone());
         let known =
             record.map_or(0, |record| record.store.generation.max(record.report.generation));
 
@@ -176,7 +171,7 @@ impl Cluster {
 
     /// Returns the rows of the stores whose generations are due to be saved.
     pub(super) fn generation_changes(&self) -> impl Iterator<Item = Change> {
-        self.stores.iter().filter_map(|record| {
+        self.placement.store_records().iter().filter_map(|record| {
             let saved = record.store.generation;
             let generation = record.report.generation;
             let threshold = if saved == 0 { 0 } else { saved.saturating_add(GENERATION_SAVE_STEP) };

@@ -43,7 +43,7 @@ impl Cluster {
 
     /// Raises the cluster's format to `target`. Fails unless every store can read that format.
     pub(super) fn finish_upgrade_to(&self, target: u32) -> Result<Decision<u32>> {
-        let stores = self.stores()?.filter(|record| !record.is_tombstone());
+        let stores = self.placement.stores()?.filter(|record| !record.is_tombstone());
         let outdated = stores.filter(|record| newest_format(&record.store) < target);
         let outdated: Vec<String> = outdated.map(|record| record.store.id.to_string()).collect();
         planted_bug!(FormatIgnored, let outdated = Vec::new());

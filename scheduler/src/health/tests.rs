@@ -57,6 +57,7 @@ fn cluster(end: &'static str) -> Cluster {
         ..Region::default()
     });
     cluster
+        .placement
         .region_heartbeat(
             RegionHeartbeatRequest { region, leader: Some(peer), ..Default::default() },
             at(0),
@@ -70,7 +71,7 @@ fn leading() -> StoreReport {
 }
 
 fn inputs(cluster: &Cluster, seconds: u64) -> HealthInputs {
-    let regions = cluster.scan(KeyBounds::ALL, 9).unwrap();
+    let regions = cluster.placement.scan(KeyBounds::ALL, 9).unwrap();
     HealthInputs::new(
         cluster,
         RegionClassifier::new(cluster, at(seconds)).unwrap().classify_all(regions),
@@ -214,7 +215,7 @@ fn replicas_that_disagree_and_a_broken_stream_are_faults_at_once() {
     assert_eq!(after(cluster, 1, differs), "Fault: 1 region has replicas that disagree");
     assert_eq!(after(cluster, 1, leading()), "");
     let healthy = [1, 1, -1, -1].map(|change| {
-        cluster.adjust_stream_count(STORE, change);
+        cluster.placement.adjust_stream_count(STORE, change);
         inputs(cluster, 1).evaluate().healthy
     });
     assert_eq!(healthy, [true, true, true, false]);
@@ -321,7 +322,7 @@ fn each_kind_of_evidence_shows_an_old_scheduler() {
         cluster.install(changes, at(1));
         let found = [
             !inputs(cluster, 1).evaluate().healthy,
-            cluster.allocate_ids(1).unwrap().response > 101,
+            cluster.placement.allocate_ids(1).unwrap().response > 101,
             !cluster.range_deletions(KeyBounds::ALL, 1).unwrap().is_empty(),
         ];
         assert_eq!((found, cluster.is_stale_copy(&report)), ([is_old; 3], false), "{report:?}");
@@ -394,7 +395,10 @@ fn a_quota_is_compared_with_the_sum_of_all_stores_and_estimates_for_silent_ones(
         cluster
             .store_heartbeat(StoreStats { store_id, usage, ..Default::default() }, at(seconds))
             .unwrap();
-        assert_eq!(cluster.store(STORE).unwrap().heartbeat.as_ref().unwrap().stats.usage, None);
+        assert_eq!(
+            cluster.placement.store(STORE).unwrap().heartbeat.as_ref().unwrap().stats.usage,
+            None
+        );
     };
     let is_over = |cluster: &Cluster, seconds| {
         Some(cluster.quotas_for_stores(at(seconds))?.is_exceeded["client/a"])

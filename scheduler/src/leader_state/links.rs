@@ -27,7 +27,9 @@ pub(crate) struct MemberLinks {
 impl LeaderState {
     /// Continues with the network faults that the previous leader has found.
     pub(super) fn inherit_link_faults(&self, group: &SchedulerGroup) {
-        self.cluster().inherit_link_faults(self.now());
+        let saved = self.cluster().saved_store_faults().clone();
+        self.cluster().placement.inherit_link_faults(&saved, self.now());
+
         let saved = self.cluster().saved_member_faults().clone();
         group.link_monitor().inherit(&saved, self.now());
     }
@@ -43,7 +45,7 @@ impl LeaderState {
     fn unsaved_link_faults(&self) -> Vec<Record> {
         let Some((group, _)) = self.group() else { return Vec::new() };
         let cluster = self.cluster();
-        let stores = cluster.links().unsaved_faults(cluster.saved_store_faults());
+        let stores = cluster.placement.links().unsaved_faults(cluster.saved_store_faults());
         let members = group.link_monitor().unsaved_faults(cluster.saved_member_faults());
         stores
             .map(Record::StoreLinkFaults)
@@ -66,11 +68,11 @@ impl LeaderState {
         // The leader leaves only for a fault that is saved, so that its successor knows it.
         let mut evicted = members_beside(&cluster.saved_store_faults().evicted());
         let evicted_members = cluster.saved_member_faults().evicted();
-        let mut avoided = members_beside(cluster.links().avoided());
-        let is_enabled = cluster.evicts_for_network(now);
+        let mut avoided = members_beside(cluster.placement.links().avoided());
+        let is_enabled = cluster.placement.evicts_for_network(now);
 
         // Schedulers have no labels, so any two may be as far apart as the stores are.
-        let stores = cluster.stores().into_iter().flatten();
+        let stores = cluster.placement.stores().into_iter().flatten();
         let sites = stores.filter_map(|store| store.label(GEOGRAPHIC_LABEL));
         let is_multi_region = sites.collect::<BTreeSet<_>>().len() > 1;
         drop(cluster);
@@ -98,8 +100,12 @@ impl LeaderState {
 
         let cluster = self.cluster();
         let members = cluster.member_list().members.clone();
-        let records =
-            cluster.stores().into_iter().flatten().filter(|record| !record.is_tombstone());
+        let records = cluster
+            .placement
+            .stores()
+            .into_iter()
+            .flatten()
+            .filter(|record| !record.is_tombstone());
         let stores: Vec<_> =
             records.map(|record| (record.store.id, record.store.address.clone())).collect();
         drop(cluster);

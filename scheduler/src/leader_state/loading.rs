@@ -127,11 +127,11 @@ impl LeaderState {
         // Keep the lock until the regions count as loaded, so that no lookup preloads a region after this.
         let mut cluster = self.cluster();
         assert_eq!(
-            cluster.unsaved_region_count(),
+            cluster.placement.unsaved_region_count(),
             0,
             "a region was reported before the saved ones were loaded"
         );
-        cluster.replace_regions(regions);
+        cluster.placement.replace_regions(regions);
         self.unloaded_regions.send_replace(None);
     }
 
@@ -148,7 +148,7 @@ impl LeaderState {
 
         let mut cluster = self.cluster();
         if !self.has_loaded_regions() {
-            cluster.preload_regions(records);
+            cluster.placement.preload_regions(records);
         }
         Ok(())
     }
@@ -178,7 +178,7 @@ impl LeaderState {
 impl Drop for LeaderState {
     fn drop(&mut self) {
         let Ok(cluster) = self.cluster.get_mut() else { return };
-        let regions = cluster.replace_regions(RegionTree::default());
+        let regions = cluster.placement.replace_regions(RegionTree::default());
         if regions.len() > INLINE_REGIONS_MAX {
             spawn("skerry-free", move || drop(regions));
         }

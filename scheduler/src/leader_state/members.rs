@@ -139,7 +139,8 @@ impl LeaderState {
         let report = group.report().filter(|report| report.term == term.get())?;
         let member_list = cluster.member_list();
 
-        let has_led_long_enough = self.now().since(cluster.started_at()) >= PRIORITY_TRANSFER_DELAY;
+        let has_led_long_enough =
+            self.now().since(cluster.placement.started_at()) >= PRIORITY_TRANSFER_DELAY;
         let must_leave = links.evicted.contains(&group.member_id);
         let is_preferred = |id| {
             has_led_long_enough

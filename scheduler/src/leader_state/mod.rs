@@ -167,7 +167,7 @@ impl LeaderState {
             majority_clock: None,
             has_no_clock_voters: AtomicBool::new(false),
             clock,
-            routes: cluster.routes(),
+            routes: cluster.placement.routes(),
             cluster: PoisoningMutex::new(cluster),
             unloaded_regions: watch::Sender::new(None),
             write_permit: Arc::new(Semaphore::new(1)),
@@ -262,7 +262,8 @@ impl LeaderState {
         region: RegionId,
         store: StoreId,
     ) -> Result<Option<Instruction>> {
-        let instruction = self.decide(|cluster, now| cluster.next_step(region, store, now)).await?;
+        let instruction =
+            self.decide(|cluster, now| cluster.placement.next_step(region, store, now)).await?;
         planted_bug!(InstructionUnconfirmed, return Ok(instruction));
 
         // A deposed leader still receives heartbeats with epochs that its successor created, but its unused ids are
@@ -279,7 +280,7 @@ impl LeaderState {
 
     /// Writes the rows of regions that heartbeats have changed. They are not synced: see `persist.rs`.
     pub async fn save_regions(self: &Arc<Self>) -> Result<()> {
-        let unsaved_count = self.cluster().unsaved_region_count();
+        let unsaved_count = self.cluster().placement.unsaved_region_count();
         for _ in 0..=unsaved_count / REGIONS_PER_SAVE_MAX {
             self.save_region_batch().await?;
         }
@@ -288,9 +289,9 @@ impl LeaderState {
 
     async fn save_region_batch(self: &Arc<Self>) -> Result<()> {
         let mut permit = self.acquire_permit(&self.write_permit).await?;
-        let mut changes = self.cluster().take_region_changes_up_to(REGIONS_PER_SAVE_MAX);
+        let mut changes = self.cluster().placement.take_region_changes_up_to(REGIONS_PER_SAVE_MAX);
         // Any region may have left one start key and taken another.
-        changes.extend(self.cluster().take_index_changes(2 * REGIONS_PER_SAVE_MAX));
+        changes.extend(self.cluster().placement.take_index_changes(2 * REGIONS_PER_SAVE_MAX));
 
         let rows_per_write = if self.group().is_some() { REGION_ROWS_MAX } else { usize::MAX };
         for chunk in changes.chunks(rows_per_write) {

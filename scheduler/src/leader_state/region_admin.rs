@@ -21,7 +21,7 @@ const SPLIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SPLIT_POLLS_MIN: u64 = 10;
 const SPLIT_POLLS_MAX: u64 = 100;
 
-/// Who requests a split. Only a client's request is subject to [`Cluster::check_client_split`].
+/// Who requests a split. Only a client's request is subject to `Placement::check_client_split`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
     Client,
@@ -42,9 +42,9 @@ pub(crate) async fn split(
     loop {
         let split = |cluster: &mut Cluster, now| {
             if caller == Caller::Client {
-                cluster.check_client_split(keys)?;
+                cluster.placement.check_client_split(keys)?;
             }
-            cluster.split_at(keys, now)
+            cluster.placement.split_at(keys, now)
         };
         let outcome = leader_state.decide(split).await?;
         leader_state.wake_streams();
@@ -60,7 +60,7 @@ pub(crate) async fn split(
 impl LeaderState {
     /// Starts the split that gives a new etcd tenant its region. Returns whether that region exists.
     pub(crate) fn split_for_etcd_tenant(&self, id: TenantId) -> bool {
-        let is_split = self.cluster().split_for_etcd_tenant(id, self.now());
+        let is_split = self.cluster().placement.split_for_etcd_tenant(id, self.now());
         self.wake_streams();
         is_split
     }
@@ -72,7 +72,8 @@ pub(crate) async fn scatter(
     group: &str,
     regions: &[RegionId],
 ) -> Result<BatchOutcome> {
-    let outcome = leader_state.decide(|cluster, now| cluster.scatter(group, regions, now)).await?;
+    let outcome =
+        leader_state.decide(|cluster, now| cluster.placement.scatter(group, regions, now)).await?;
     leader_state.wake_streams();
     Ok(outcome)
 }
@@ -83,10 +84,11 @@ pub(crate) fn operator_status(
     region: RegionId,
     header: Option<ResponseHeader>,
 ) -> Result<GetOperatorResponse> {
-    let (operator, status) = if let Some(running) = cluster.operator(region)? {
+    let (operator, status) = if let Some(running) = cluster.placement.operator(region)? {
         (running.clone(), OperatorStatus::Running)
     } else {
         let finished = cluster
+            .placement
             .finished_operators()
             .ok()
             .and_then(|mut operators| operators.find(|finished| finished.operator.region == region))

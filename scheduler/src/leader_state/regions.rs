@@ -55,8 +55,8 @@ impl LeaderState {
     pub(crate) fn regions_on(&self, store: StoreId) -> Result<Vec<Arc<RegionRecord>>> {
         let mut ids: Vec<RegionId> = {
             let cluster = self.cluster();
-            cluster.store(store)?;
-            cluster.store_totals(store)?.replicas.iter().collect()
+            cluster.placement.store(store)?;
+            cluster.placement.store_totals(store)?.replicas.iter().collect()
         };
         ids.sort_unstable();
 
@@ -64,7 +64,7 @@ impl LeaderState {
         for chunk in ids.chunks(REGIONS_PER_CHUNK) {
             let cluster = self.cluster();
             for id in chunk {
-                regions.extend(cluster.region_by_id(*id)?);
+                regions.extend(cluster.placement.region_by_id(*id)?);
             }
         }
         Ok(regions)

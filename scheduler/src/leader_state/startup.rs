@@ -74,7 +74,7 @@ impl LeaderState {
     /// Tries to settle the time with the votes of all stores and members. Returns whether timestamps may be issued.
     fn settle_time(&self, clock: &MajorityClock) -> bool {
         let cluster = self.cluster();
-        let stores = cluster.stores().into_iter().flatten().map(|record| &record.store);
+        let stores = cluster.placement.stores().into_iter().flatten().map(|record| &record.store);
         // A record without a format was not registered by a running store, so no clock is expected for it.
         let stores =
             stores.filter(|store| store.state() == StoreState::Up && store.newest_format > 0);
@@ -108,10 +108,10 @@ impl LeaderState {
 
     fn expects_first_heartbeats(&self) -> bool {
         let cluster = self.cluster();
-        if self.now().since(cluster.started_at()) >= WAIT_MAX {
+        if self.now().since(cluster.placement.started_at()) >= WAIT_MAX {
             return false;
         }
-        let Ok(mut stores) = cluster.stores() else { return false };
+        let Ok(mut stores) = cluster.placement.stores() else { return false };
         stores.any(|record| {
             // Generation 0 means that the store has never reported one.
             record.store.generation > 0 && !record.is_tombstone() && record.heartbeat.is_none()
@@ -137,6 +137,7 @@ impl LeaderState {
 
         let address = self
             .cluster()
+            .placement
             .store(store)
             .ok()
             .filter(|record| !record.is_tombstone())

@@ -207,7 +207,8 @@ fn the_silence_of_a_store_adds_up_over_failovers() {
             Moment::now(&clock),
         )
     };
-    let silence = || take_over().store(StoreId::new(1)).unwrap().heartbeat_age(Moment::now(&clock));
+    let silence =
+        || take_over().placement.store(StoreId::new(1)).unwrap().heartbeat_age(Moment::now(&clock));
     let settings = metapb::Cluster { id: 7, max_peer_count: 3 };
     let store = metapb::Store { id: 1, ..Default::default() };
     save(&[Change::Cluster(settings), Change::Store(store), Change::MemberList(group("VVV").0)]);

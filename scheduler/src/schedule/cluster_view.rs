@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skerry_proto::boundary;
+use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb::Peer;
 use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::pdpb::StoreStats;
@@ -20,7 +21,6 @@ use crate::schedule::operator::limits::{StoreLimitKind, StoreLimits};
 use crate::schedule::operator::{OperatorController, OperatorKind, catch_up_timeout};
 use crate::schedule::repair_queue::{NOT_URGENT, RepairQueue, RepairRank};
 use crate::schedule::rules::{FitReplica, RegionFit, Rules};
-use crate::state::etcd_tenants::EtcdTenants;
 use crate::state::keyspace::VERSION_LABEL;
 use crate::state::moment::Moment;
 use crate::state::region_tree::{RegionRecord, RegionTree};
@@ -45,6 +45,14 @@ impl DiskEstimate {
     }
 }
 
+/// The etcd tenants, each of which needs a region of its own.
+#[derive(Debug, Default)]
+pub struct KnownTenants {
+    pub ids: BTreeSet<TenantId>,
+    /// Whether it is certain that no region holds any other tenant.
+    pub is_complete: bool,
+}
+
 /// A read-only view of the cluster at one moment.
 #[derive(Clone, Copy)]
 pub struct ClusterView<'a> {
@@ -66,7 +74,7 @@ pub struct ClusterView<'a> {
     /// Manually added learners, which the checkers leave alone.
     pub manual_learners: &'a BTreeMap<RegionId, BTreeSet<StoreId>>,
     pub rules: &'a Rules,
-    pub etcd_tenants: &'a EtcdTenants,
+    pub etcd_tenants: &'a KnownTenants,
     /// The replica count for regions without placement rules.
     pub replicas_max: usize,
     /// When a silent store counts as disconnected or down.

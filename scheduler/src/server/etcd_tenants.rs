@@ -46,7 +46,7 @@ async fn sync(leader_state: &Arc<LeaderState>, request: SyncRequest) -> Result<S
 
     let mut default_refusal = String::new();
     let now = leader_state.now();
-    if wants_default && leader_state.cluster().is_restoring(now) {
+    if wants_default && leader_state.cluster().backups().is_restoring(now) {
         // The restore may be about to create the default tenant, so a health probe must not take its name.
         default_refusal = RESTORE_IN_PROGRESS.to_string();
     } else if wants_default {

@@ -531,7 +531,7 @@ fn routes(leader_state: &Arc<LeaderState>, address: &str, security: &Security) -
 fn log_overridden(leader_state: &LeaderState) {
     let cluster = leader_state.cluster();
     let logger = &leader_state.logger;
-    if let Some(reason) = cluster.schedule_settings().conflict() {
+    if let Some(reason) = cluster.placement.schedule_settings().conflict() {
         warn!(logger, "settings from `skerry ctl config set` conflict with the configuration file; using only the \
             file"; "reason" => reason);
     }

@@ -64,7 +64,7 @@ impl Keyspace for KeyspaceService {
             let state = KeyspaceState::try_from(state)
                 .map_err(|_| Error::InvalidValue(format!("unknown keyspace state {state}")))?;
             let name = cluster.keyspace_by_id(id.unwrap_or_default())?.name;
-            cluster.check_not_standby()?;
+            cluster.backups().check_not_standby()?;
             cluster.set_keyspace_state(&name, state, now)
         });
         reply(&self.leader_state, decision.await, |header, keyspace| UpdateKeyspaceStateResponse {

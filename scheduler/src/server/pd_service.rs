@@ -84,7 +84,7 @@ impl Pd for PdService {
         request: Request<GetClusterConfigRequest>,
     ) -> Reply<GetClusterConfigResponse> {
         check_cluster_id(&self.leader_state, request.get_ref().header.as_ref())?;
-        let settings = self.leader_state.cluster().meta();
+        let settings = self.leader_state.cluster().placement.meta();
         reply(&self.leader_state, settings, |header, cluster| GetClusterConfigResponse {
             header,
             cluster,
@@ -97,7 +97,10 @@ impl Pd for PdService {
     ) -> Reply<PutClusterConfigResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
-        let result = self.leader_state.decide(|cluster, _| cluster.put_meta(request.cluster)).await;
+        let result = self
+            .leader_state
+            .decide(|cluster, _| cluster.placement.put_meta(request.cluster))
+            .await;
         reply(&self.leader_state, result, |header, _| PutClusterConfigResponse { header })
     }
 
@@ -110,7 +113,7 @@ impl Pd for PdService {
         self.leader_state.wait_for_stores().await;
         let result = self
             .leader_state
-            .decide(|cluster, _| cluster.allocate_ids(u64::from(request.count)))
+            .decide(|cluster, _| cluster.placement.allocate_ids(u64::from(request.count)))
             .await;
         // The protocol sets the count only if more than one id was requested.
         let count = if request.count > 1 { request.count } else { 0 };
@@ -167,6 +170,7 @@ impl Pd for PdService {
         let is_known = self
             .leader_state
             .cluster()
+            .placement
             .store(StoreId::new(id))
             .is_ok_and(|record| record.store.address == address);
         if !is_known {
@@ -186,8 +190,8 @@ impl Pd for PdService {
             }
         }
 
-        let standby_writer = self.leader_state.cluster().standby_writer();
-        let is_replaced = self.leader_state.cluster().is_replaced();
+        let standby_writer = self.leader_state.cluster().backups().standby_writer();
+        let is_replaced = self.leader_state.cluster().backups().is_replaced();
         reply(&self.leader_state, result, |header, _| PutStoreResponse {
             header,
             standby_writer,
@@ -199,7 +203,7 @@ impl Pd for PdService {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
         let id = StoreId::new(request.store_id);
-        let result = self.leader_state.cluster().store(id).cloned();
+        let result = self.leader_state.cluster().placement.store(id).cloned();
         reply(&self.leader_state, result, |header, record| GetStoreResponse {
             header,
             store: record.as_ref().map(|record| record.to_wire()),
@@ -214,12 +218,14 @@ impl Pd for PdService {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
 
-        let result = self.leader_state.cluster().stores().map(|stores| -> Vec<metapb::Store> {
-            let is_included = |store: &metapb::Store| {
-                !request.exclude_tombstone_stores || store.state() != metapb::StoreState::Tombstone
-            };
-            stores.map(|record| record.to_wire()).filter(is_included).collect()
-        });
+        let result =
+            self.leader_state.cluster().placement.stores().map(|stores| -> Vec<metapb::Store> {
+                let is_included = |store: &metapb::Store| {
+                    !request.exclude_tombstone_stores
+                        || store.state() != metapb::StoreState::Tombstone
+                };
+                stores.map(|record| record.to_wire()).filter(is_included).collect()
+            });
         reply(&self.leader_state, result, |header, stores| GetAllStoresResponse {
             header,
             stores: stores.unwrap_or_default(),
@@ -266,8 +272,8 @@ impl Pd for PdService {
 
         let quotas = self.leader_state.cluster().quotas_for_stores(now);
         let values = self.leader_state.cluster().overrides().for_store(stats.store_id);
-        let standby_writer = self.leader_state.cluster().standby_writer();
-        let is_replaced = self.leader_state.cluster().is_replaced();
+        let standby_writer = self.leader_state.cluster().backups().standby_writer();
+        let is_replaced = self.leader_state.cluster().backups().is_replaced();
         let watermark = Some(self.leader_state.cluster().watermark());
         reply(&self.leader_state, result, |header, outcome| match outcome {
             Some(outcome) => StoreHeartbeatResponse {
@@ -293,7 +299,11 @@ impl Pd for PdService {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
         let store = StoreId::new(request.store_id);
-        let result = self.leader_state.cluster().report_resolved_ts(store, request.min_resolved_ts);
+        let result = self
+            .leader_state
+            .cluster()
+            .placement
+            .report_resolved_ts(store, request.min_resolved_ts);
         reply(&self.leader_state, result, |header, _| ReportMinResolvedTsResponse { header })
     }
 
@@ -396,8 +406,10 @@ impl Pd for PdService {
 
         self.leader_state.wait_for_stores().await;
         let count = request.split_count;
-        let ids =
-            self.leader_state.decide(|cluster, _| cluster.ask_split(request.region, count)).await;
+        let ids = self
+            .leader_state
+            .decide(|cluster, _| cluster.placement.ask_split(request.region, count))
+            .await;
         reply(&self.leader_state, ids, |header, ids| AskBatchSplitResponse {
             header,
             ids: ids.unwrap_or_default(),
@@ -410,8 +422,11 @@ impl Pd for PdService {
     ) -> Reply<ReportBatchSplitResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
-        let result =
-            self.leader_state.cluster().report_split(request.regions, self.leader_state.now());
+        let result = self
+            .leader_state
+            .cluster()
+            .placement
+            .report_split(request.regions, self.leader_state.now());
         reply(&self.leader_state, result, |header, _| ReportBatchSplitResponse { header })
     }
 
@@ -456,8 +471,9 @@ impl Pd for PdService {
         let result = region_admin::scatter(&self.leader_state, &request.group, &region_ids).await;
 
         // Clients check only the header, and retry on error. A new region may not have been reported yet.
-        let is_known =
-            |id: &RegionId| matches!(self.leader_state.cluster().region_by_id(*id), Ok(Some(_)));
+        let is_known = |id: &RegionId| {
+            matches!(self.leader_state.cluster().placement.region_by_id(*id), Ok(Some(_)))
+        };
         let result = result.and_then(|outcome| {
             if region_ids.iter().any(is_known) {
                 Ok(outcome)

@@ -165,11 +165,11 @@ pub(super) fn serve_heartbeats(
     let (sender, receiver) = mpsc::channel(HEARTBEAT_RESPONSES_MAX);
     tokio::spawn(async move {
         if let Some(store) = store {
-            leader_state.cluster().adjust_stream_count(store, 1);
+            leader_state.cluster().placement.adjust_stream_count(store, 1);
         }
         read_heartbeats(Arc::clone(&leader_state), inbound, sender).await;
         if let Some(store) = store {
-            leader_state.cluster().adjust_stream_count(store, -1);
+            leader_state.cluster().placement.adjust_stream_count(store, -1);
         }
     });
     ReceiverStream::new(receiver)
@@ -297,15 +297,15 @@ fn on_heartbeat(
 
     let target_peer = heartbeat.leader;
     let region = heartbeat.region.as_ref().map(|region| region.region_id());
-    let result = leader_state.cluster().region_heartbeat(heartbeat, leader_state.now());
+    let result = leader_state.cluster().placement.region_heartbeat(heartbeat, leader_state.now());
     match &result {
         Ok(()) => {
             let store = target_peer.expect("an accepted heartbeat names its leader").store();
             let region = region.expect("an accepted heartbeat names its region");
             let mut cluster = leader_state.cluster();
-            let needs_step = cluster.needs_step(region, leader_state.now());
+            let needs_step = cluster.placement.needs_step(region, leader_state.now());
             if needs_step {
-                cluster.queue_step(region, store);
+                cluster.placement.queue_step(region, store);
             }
             drop(cluster);
 
@@ -346,7 +346,8 @@ async fn push_instructions(
         }
 
         let Some(store) = *stream_store.borrow_and_update() else { continue };
-        let regions = leader_state.cluster().take_queued_steps(store, outbound.capacity());
+        let regions =
+            leader_state.cluster().placement.take_queued_steps(store, outbound.capacity());
         for region in regions {
             let Some(instruction) = next_step(&leader_state, region, store).await else { continue };
             if outbound.try_send(Ok(instruction)).is_err() {
@@ -363,7 +364,7 @@ async fn next_step(
     stream_store: StoreId,
 ) -> Option<RegionHeartbeatResponse> {
     // The step may have become unnecessary; then avoid waiting for the write permit.
-    if !leader_state.cluster().needs_step(region, leader_state.now()) {
+    if !leader_state.cluster().placement.needs_step(region, leader_state.now()) {
         return None;
     }
 

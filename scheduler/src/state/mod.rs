@@ -6,14 +6,12 @@
 //! | `links` | the health of the network between nodes |
 //! | `stores`, `region_tree` | stores and regions, as their heartbeats report them |
 //! | `ids`, `keyspace`, `member_list` | the id allocator, the keyspaces, and the schedulers of the group |
-//! | `etcd_tenants` | the tenants of etcd's API |
 //! | `records` | the scheduler's own small records, such as alarms, quotas and online settings |
 //! | `backup`, `history` | the records of backups, restores and standbys; the timelines of the cluster |
 //! | `activity`, `events` | the requests of the last day, and the event log; both only for display |
 
 pub mod activity;
 pub mod backup;
-pub mod etcd_tenants;
 pub mod events;
 pub mod history;
 pub mod host;

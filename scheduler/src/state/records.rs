@@ -82,33 +82,20 @@ pub enum Record {
     Restore(String, Option<RestoreRecord>),
 }
 
-/// The current value of every [`Record`].
+/// The current values of the records that no part of the cluster keeps itself.
 #[derive(Debug, Default)]
 pub(crate) struct Records {
     pub(crate) alarms: BTreeMap<String, Alarm>,
     pub(crate) events: EventLog,
     pub(crate) overrides: Overrides,
-    /// Quotas in bytes, by the name that a [quota scope](crate::cluster::quotas) has in heartbeats.
-    pub(crate) quotas: BTreeMap<String, u64>,
     pub(crate) restart_lock: Option<RestartLock>,
     /// For each address, the `start_timestamp` of the last store that became ready there.
     pub(crate) ready_stores: BTreeMap<String, i64>,
-    pub(crate) manual_learners: BTreeSet<ManualLearner>,
     /// A recent reading of the cluster's time, in Unix milliseconds.
     pub(crate) saved_time_ms: Option<u64>,
     /// The network faults between stores, and between schedulers. Only a group saves them.
     pub(crate) store_link_faults: SavedFaults,
     pub(crate) member_link_faults: SavedFaults,
-    /// The cluster's timelines, oldest first.
-    pub(crate) timelines: Vec<Timeline>,
-    pub(crate) ownership: Ownership,
-    pub(crate) backup_schedule: Option<BackupSchedule>,
-    pub(crate) backup_status: Option<BackupStatus>,
-    pub(crate) backup_log: Option<LogStatus>,
-    pub(crate) recovery_window: Option<RecoveryWindow>,
-    pub(crate) standby: Option<StandbyRecord>,
-    pub(crate) replaced: Option<ReplacedRecord>,
-    pub(crate) restores: BTreeMap<String, RestoreRecord>,
 }
 
 impl Record {
@@ -166,38 +153,4 @@ impl Record {
         };
         Ok(Some(record))
     }
-}
-
-impl Records {
-    /// Applies a record that is durable.
-    pub(crate) fn install(&mut self, record: Record) {
-        match record {
-            Record::Alarm(name, alarm) => insert_or_remove(&mut self.alarms, name, alarm),
-            Record::Events(events) => self.events = events,
-            Record::Overrides(overrides) => self.overrides = overrides,
-            Record::Quotas(quotas) => self.quotas = quotas,
-            Record::RestartLock(lock) => self.restart_lock = lock,
-            Record::ReadyStores(stores) => self.ready_stores = stores,
-            Record::ManualLearners(learners) => self.manual_learners = learners,
-            Record::SavedTime(time_ms) => self.saved_time_ms = Some(time_ms),
-            Record::StoreLinkFaults(faults) => self.store_link_faults = faults,
-            Record::MemberLinkFaults(faults) => self.member_link_faults = faults,
-            Record::Timelines(timelines) => self.timelines = timelines,
-            Record::Ownership(ownership) => self.ownership = ownership,
-            Record::BackupSchedule(schedule) => self.backup_schedule = schedule,
-            Record::BackupStatus(status) => self.backup_status = Some(status),
-            Record::BackupLog(log) => self.backup_log = log,
-            Record::RecoveryWindow(window) => self.recovery_window = window,
-            Record::Standby(standby) => self.standby = standby,
-            Record::Replaced(replaced) => self.replaced = replaced,
-            Record::Restore(name, restore) => insert_or_remove(&mut self.restores, name, restore),
-        }
-    }
-}
-
-fn insert_or_remove<T>(map: &mut BTreeMap<String, T>, name: String, value: Option<T>) {
-    match value {
-        Some(value) => map.insert(name, value),
-        None => map.remove(&name),
-    };
 }

@@ -45,7 +45,7 @@ pub(super) fn router() -> Router<Api> {
 /// Returns a formatter that shows keys as ASCII, with other bytes escaped.
 fn key_formatter(cluster: &Cluster) -> KeyFormatter {
     KeyFormatter {
-        has_keyspaces: cluster.has_keyspaces(),
+        has_keyspaces: cluster.placement.has_keyspaces(),
         escape: |key| key.escape_ascii().to_string(),
     }
 }

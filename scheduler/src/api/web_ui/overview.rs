@@ -51,13 +51,13 @@ impl SchedulingStatus {
     fn collect(api: &Api, inputs: &HealthInputs) -> SchedulingStatus {
         let cluster = api.leader_state.cluster();
         // These queries fail only before bootstrap, when there is nothing to list.
-        let running = || cluster.operators().into_iter().flatten();
-        let finished = cluster.finished_operators().into_iter().flatten();
+        let running = || cluster.placement.operators().into_iter().flatten();
+        let finished = cluster.placement.finished_operators().into_iter().flatten();
         SchedulingStatus {
             running_count: running().count(),
             running: running().take(RUNNING_MAX).cloned().collect(),
             finished: finished.take(FINISHED_MAX).cloned().collect(),
-            balancers: cluster.balancers(inputs.now).unwrap_or_default(),
+            balancers: cluster.placement.balancers(inputs.now).unwrap_or_default(),
         }
     }
 }

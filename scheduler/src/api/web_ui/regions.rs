@@ -135,10 +135,11 @@ pub(super) async fn show(
     compact_response(move || {
         let cluster = api.leader_state.cluster();
         let now = api.leader_state.now();
-        let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
+        let record = cluster.placement.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
         let classifier = RegionClassifier::new(&cluster, now)?;
-        let explanation = cluster.explain(id, now)?;
-        let etcd_tenant = cluster.etcd_tenant_in(&record.region).map(|tenant| tenant.name.clone());
+        let explanation = cluster.placement.explain(id, now)?;
+        let etcd_tenant =
+            cluster.etcd_tenants().in_region(&record.region).map(|tenant| tenant.name.clone());
         let formatter = super::key_formatter(&cluster);
         drop(cluster);
 

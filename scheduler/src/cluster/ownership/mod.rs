@@ -20,7 +20,7 @@ use crate::Result;
 use crate::persist::Change;
 use crate::state::history::{HistoryStamp, Ownership, StoreLocation, Timeline};
 use crate::state::records::Record;
-use crate::state::stores::StoreRecord;
+use crate::state::stores::{StoreRecord, Stores};
 
 mod timelines;
 
@@ -87,21 +87,51 @@ pub struct OwnerGrant {
     pub uncertain_until_ms: u64,
 }
 
+/// The cluster's [history](crate::state::history), and where its stores were when it issued the last stamp.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    /// The cluster's timelines, oldest first.
+    timelines: Vec<Timeline>,
+    ownership: Ownership,
+    /// The timeline that this leader has begun. Not persisted.
+    own_timeline: Option<u64>,
+}
+
 impl Cluster {
     /// Decides whether the cluster owns the location that `check` describes. If so, issues a new stamp on request.
     pub fn check_owner(&mut self, check: &OwnerCheck) -> Result<Decision<OwnerVerdict>> {
         self.check_bootstrapped()?;
-        self.check_not_standby()?;
+        self.backups.check_not_standby()?;
+        Ok(self.history.check_owner(check, self.placement.store_records()))
+    }
+}
 
-        let mut ownership = self.records.ownership.clone();
-        if !self.update_store_locations(&mut ownership, check.wants_stamp) {
-            return Ok(Decision { response: OwnerVerdict::TooEarly, changes: Vec::new() });
+impl History {
+    pub(super) fn install_timelines(&mut self, timelines: Vec<Timeline>) {
+        self.timelines = timelines;
+    }
+
+    pub(super) fn install_ownership(&mut self, ownership: Ownership) {
+        self.ownership = ownership;
+    }
+
+    /// Whether all stores have changed host or path, and no operator has confirmed that.
+    pub(super) fn has_moved(&self) -> bool {
+        self.ownership.moved_after.is_some()
+    }
+
+    pub(super) fn confirm_move(&self) -> Record {
+        Record::Ownership(Ownership { moved_after: None, ..self.ownership.clone() })
+    }
+
+    fn check_owner(&mut self, check: &OwnerCheck, stores: &Stores) -> Decision<OwnerVerdict> {
+        let mut ownership = self.ownership.clone();
+        if !update_store_locations(stores, &mut ownership, check.wants_stamp) {
+            return Decision { response: OwnerVerdict::TooEarly, changes: Vec::new() };
         }
 
-        let mut history = HistoryStamp {
-            sequence: ownership.sequence,
-            timelines: self.records.timelines.clone(),
-        };
+        let mut history =
+            HistoryStamp { sequence: ownership.sequence, timelines: self.timelines.clone() };
         for object in &check.found {
             recover_lost_stamps(&mut history, object, ownership.forgotten_until_ms);
         }
@@ -134,90 +164,95 @@ impl Cluster {
         ownership.sequence = history.sequence;
 
         let mut changes = Vec::new();
-        if history.timelines != self.records.timelines {
+        if history.timelines != self.timelines {
             changes.push(Change::Record(Record::Timelines(history.timelines)));
         }
-        if ownership != self.records.ownership {
+        if ownership != self.ownership {
             changes.push(Change::Record(Record::Ownership(ownership)));
         }
-        Ok(Decision { response, changes })
+        Decision { response, changes }
     }
 
     /// Returns the changes that record a rollback of `store`, if its directory is older than at the last stamp.
-    pub(super) fn record_rolled_back_store(&self, store: &Store) -> Result<Vec<Change>> {
-        let mut ownership = self.records.ownership.clone();
+    pub(super) fn record_rolled_back_store(&self, store: &Store, replicas_max: u32) -> Vec<Change> {
+        let mut ownership = self.ownership.clone();
         let location = ownership.stores.get_mut(&store.id);
         let Some(location) = location.filter(|location| store.generation < location.generation)
         else {
-            return Ok(Vec::new());
+            return Vec::new();
         };
         location.generation = store.generation;
         ownership.rolled_back_stores.insert(store.id);
 
         // Raft repairs a minority of a region's replicas. Beyond that, it is unknown how much of the history is
         // left, so the cluster disowns all of it.
-        let replicas = ownership.stores.len().min(self.meta()?.max_peer_count as usize);
+        let replicas = ownership.stores.len().min(replicas_max as usize);
         let has_lost_writes = 2 * ownership.rolled_back_stores.len() > replicas;
         let mut changes = vec![Change::Record(Record::Ownership(ownership))];
         if has_lost_writes {
             let unknown = Timeline { id: 0, first_sequence: 0, end_ms: Some(0) };
             changes.push(Change::Record(Record::Timelines(vec![unknown])));
         }
-        Ok(changes)
+        changes
     }
 
     /// Returns the row that lets a scheduler from an old copy recognise its forgotten stamps.
     pub(super) fn record_lost_stamps(&self, forgotten_until_ms: u64) -> Change {
         Change::Record(Record::Ownership(Ownership {
             forgotten_until_ms,
-            ..self.records.ownership.clone()
+            ..self.ownership.clone()
         }))
     }
 
     /// Appends a timeline for this leader to `history`, and drops the oldest ones beyond [`TIMELINES_MAX`].
-    pub(super) fn begin_timeline(&mut self, history: &mut HistoryStamp, id: u64) {
+    fn begin_timeline(&mut self, history: &mut HistoryStamp, id: u64) {
         history.timelines.push(Timeline { id, first_sequence: history.sequence + 1, end_ms: None });
         history.timelines.drain(..history.timelines.len().saturating_sub(TIMELINES_MAX));
         self.own_timeline = Some(id);
     }
 
-    /// Records where the stores are, and whether all have moved. Returns `false` if too few have reported to decide.
-    fn update_store_locations(&self, ownership: &mut Ownership, is_stamping: bool) -> bool {
-        let record_of =
-            |id: u64| self.stores.get(StoreId::new(id)).filter(|record| !record.is_tombstone());
-        ownership.stores.retain(|id, _| record_of(*id).is_some());
-
-        // Count only stores that have reported: in a copied cluster, the other records still describe the original.
-        let mut reported_count = 0;
-        let mut has_any_stayed = ownership.stores.is_empty();
-        for (id, location) in &ownership.stores {
-            if let Some(current) = record_of(*id).and_then(reported_location) {
-                reported_count += 1;
-                has_any_stayed |= location.is_same_location(&current);
-            }
-        }
-
-        if !has_any_stayed {
-            if 2 * reported_count <= ownership.stores.len() {
-                return false;
-            }
-            ownership.moved_after = Some(ownership.sequence);
-        }
-        if is_stamping && reported_count == ownership.stores.len() {
-            ownership.rolled_back_stores.clear();
-        }
-
-        for record in self.stores.iter().filter(|record| !record.is_tombstone()) {
-            let Some(mut location) = reported_location(record) else { continue };
-            // The recorded generation is the one at the last stamp, so only a new stamp advances it.
-            if !is_stamping {
-                let recorded = ownership.stores.get(&record.store.id);
-                location.generation = recorded.map_or(0, |recorded| recorded.generation);
-            }
-            ownership.stores.insert(record.store.id, location);
-        }
-        true
+    /// Lets a test stand in for a change of the leader, or for a snapshot of its memory.
+    #[cfg(test)]
+    pub(super) fn own_timeline_mut(&mut self) -> &mut Option<u64> {
+        &mut self.own_timeline
     }
+}
+
+/// Records where the stores are, and whether all have moved. Returns `false` if too few have reported to decide.
+fn update_store_locations(stores: &Stores, ownership: &mut Ownership, is_stamping: bool) -> bool {
+    let record_of = |id: u64| stores.get(StoreId::new(id)).filter(|record| !record.is_tombstone());
+    ownership.stores.retain(|id, _| record_of(*id).is_some());
+
+    // Count only stores that have reported: in a copied cluster, the other records still describe the original.
+    let mut reported_count = 0;
+    let mut has_any_stayed = ownership.stores.is_empty();
+    for (id, location) in &ownership.stores {
+        if let Some(current) = record_of(*id).and_then(reported_location) {
+            reported_count += 1;
+            has_any_stayed |= location.is_same_location(&current);
+        }
+    }
+
+    if !has_any_stayed {
+        if 2 * reported_count <= ownership.stores.len() {
+            return false;
+        }
+        ownership.moved_after = Some(ownership.sequence);
+    }
+    if is_stamping && reported_count == ownership.stores.len() {
+        ownership.rolled_back_stores.clear();
+    }
+
+    for record in stores.iter().filter(|record| !record.is_tombstone()) {
+        let Some(mut location) = reported_location(record) else { continue };
+        // The recorded generation is the one at the last stamp, so only a new stamp advances it.
+        if !is_stamping {
+            let recorded = ownership.stores.get(&record.store.id);
+            location.generation = recorded.map_or(0, |recorded| recorded.generation);
+        }
+        ownership.stores.insert(record.store.id, location);
+    }
+    true
 }
 
 /// Returns the store's location and generation, or `None` if it has not sent this scheduler a heartbeat.

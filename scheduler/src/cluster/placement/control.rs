@@ -4,21 +4,20 @@
 //! fault. The limits on automatic scheduling do not apply to manual requests.
 //! Checked by `an_operator_that_makes_no_sense_is_refused_by_name`.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
 use skerry_proto::boundary::KeyFormatter;
 use skerry_proto::etcd::is_reserved;
-use skerry_proto::metapb::Peer;
 use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::split_limits;
 use skerry_proto::types::{RegionId, StoreId};
 
-use crate::cluster::etcd_tenants::TENANT_SPLIT_REFUSAL;
-use crate::cluster::{Cluster, Decision, invalid, limits};
+use super::Placement;
+use super::scatter::TENANT_SPLIT_REFUSAL;
+use crate::cluster::{Decision, invalid, limits};
 use crate::config::effective::LayeredSettings;
 use crate::persist::Change;
 use crate::schedule::balance::{BalancerName, BalancerSpec, BalancerStatus};
@@ -31,7 +30,6 @@ use crate::schedule::operator::{
     TargetPlacement,
 };
 use crate::state::moment::Moment;
-use crate::state::records::{ManualLearner, Record};
 use crate::state::region_tree::RegionRecord;
 use crate::{Error, Result};
 
@@ -92,7 +90,7 @@ impl AdminRequest {
     }
 }
 
-impl Cluster {
+impl Placement {
     // ---- Operators ----------------------------------------------------------------------------------
 
     /// Starts an operator, replacing any of lower priority. Returns its description.
@@ -137,7 +135,7 @@ impl Cluster {
 
         // Track the learner, or the checkers would remove it as surplus.
         if let AdminRequest::AddLearner(store) = request {
-            self.manual_learners.entry(region).or_default().insert(*store);
+            self.manual_learners.add(region, *store);
         }
         Ok(Decision { response, changes })
     }
@@ -264,40 +262,6 @@ impl Cluster {
         let eligibility = check_leader_target(&self.view(now), record, transferee);
         eligibility.map_err(|reason| invalid(format!("{to} {reason}: {}", record.region)))?;
         Ok(OperatorTask::Step(Step::TransferLeader(*transferee)))
-    }
-
-    /// Stops tracking manually added learners that were promoted or removed. Waits while the region has an operator.
-    pub(in crate::cluster) fn prune_manual_learners(&mut self, record: &RegionRecord) {
-        if self.operators.get(record.id()).is_some() {
-            return;
-        }
-
-        let Some(stores) = self.manual_learners.get_mut(&record.id()) else { return };
-        stores.retain(|store| record.region.peer_on_store(*store).is_some_and(Peer::is_learner));
-        if stores.is_empty() {
-            self.manual_learners.remove(&record.id());
-        }
-    }
-
-    /// Returns the change that saves the manually added learners, if they have changed since the last save.
-    pub(in crate::cluster) fn manual_learners_change(&self) -> Option<Change> {
-        let mut learners = BTreeSet::new();
-        for (region, stores) in &self.manual_learners {
-            for store in stores {
-                learners.insert(ManualLearner { region_id: region.get(), store_id: store.get() });
-            }
-        }
-
-        let has_changed = learners != self.records.manual_learners;
-        has_changed.then_some(Change::Record(Record::ManualLearners(learners)))
-    }
-
-    /// Resumes tracking the learners that were added under an earlier leader.
-    pub(in crate::cluster) fn load_manual_learners(&mut self) {
-        for learner in &self.records.manual_learners {
-            let stores = self.manual_learners.entry(RegionId::new(learner.region_id)).or_default();
-            stores.insert(StoreId::new(learner.store_id));
-        }
     }
 
     /// Cancels the region's operator and records `reason` in the history.

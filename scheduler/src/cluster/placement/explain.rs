@@ -8,7 +8,7 @@ use std::time::Duration;
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::{RegionId, StoreId};
 
-use crate::cluster::Cluster;
+use super::Placement;
 use crate::schedule::checkers::CheckResult;
 use crate::schedule::filter;
 use crate::schedule::operator::{OperatorTask, catch_up_timeout};
@@ -24,7 +24,7 @@ const FINISHED_MAX: usize = 5;
 /// A learner is mentioned once it has waited this long for its data.
 const LEARNER_OVERDUE_AFTER: Duration = Duration::from_secs(60);
 
-impl Cluster {
+impl Placement {
     /// Explains a region's state, one sentence per line.
     pub fn explain(&self, region: RegionId, now: Moment) -> Result<Vec<String>> {
         self.check_bootstrapped()?;

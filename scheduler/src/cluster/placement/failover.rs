@@ -13,30 +13,21 @@ use std::time::Duration;
 use serde_json::Map;
 use skerry_proto::types::RegionId;
 
-use crate::cluster::{Cluster, Decision};
+use super::Placement;
+use crate::cluster::Decision;
 use crate::persist::{Change, TemporarySettings};
-use crate::state::member_list::MemberList;
 use crate::state::moment::Moment;
 
-impl Cluster {
-    pub fn member_list(&self) -> &MemberList {
-        &self.member_list
-    }
-
-    /// Whether this scheduler is a member of a replicated group.
-    pub(in crate::cluster) fn is_group(&self) -> bool {
-        !self.member_list.members.is_empty()
-    }
-
+impl Placement {
     /// Returns the change that saves the store of the region's leader, or `None` for a single scheduler.
-    pub(in crate::cluster) fn last_leader_change(&self, id: RegionId) -> Option<Change> {
+    pub(super) fn last_leader_change(&self, id: RegionId) -> Option<Change> {
         let leader = self.regions.get(id).and_then(|record| record.likely_leader());
-        self.is_group().then(|| Change::LastLeader(id, leader.map(|peer| peer.store())))
+        self.is_group.then(|| Change::LastLeader(id, leader.map(|peer| peer.store())))
     }
 
     /// In a group, returns a change for each store that has stopped or resumed sending heartbeats.
-    pub(in crate::cluster) fn silence_changes(&self, now: Moment) -> impl Iterator<Item = Change> {
-        self.stores.iter().filter(|_| self.is_group()).filter_map(move |store| {
+    pub(super) fn silence_changes(&self, now: Moment) -> impl Iterator<Item = Change> {
+        self.stores.iter().filter(|_| self.is_group).filter_map(move |store| {
             let silence = store.heartbeat_age(now);
             let is_silent = silence > self.disconnect_timeout && !store.is_tombstone();
             // Write only when the state flips, not at every tick.
@@ -52,7 +43,7 @@ impl Cluster {
 
     /// In a group, saves the temporary settings and balancer pauses. Call it after changing one.
     pub fn save_temporary_settings(&self, now: Moment) -> Decision<()> {
-        if !self.is_group() {
+        if !self.is_group {
             return Decision { response: (), changes: Vec::new() };
         }
 
@@ -74,7 +65,7 @@ impl Cluster {
 
     /// Applies saved temporary settings and pauses. Skips those that are no longer valid: a balancer may have been
     /// removed, and this member's configuration file may differ.
-    pub(in crate::cluster) fn install_temporary_settings(
+    pub(super) fn install_temporary_settings(
         &mut self,
         TemporarySettings { settings, pauses }: TemporarySettings,
         now: Moment,

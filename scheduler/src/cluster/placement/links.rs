@@ -2,11 +2,11 @@
 
 use skerry_proto::types::StoreId;
 
-use crate::cluster::Cluster;
+use super::Placement;
 use crate::state::links::{LinkMonitor, SavedFaults};
 use crate::state::moment::Moment;
 
-impl Cluster {
+impl Placement {
     /// Returns the state of the links between stores.
     pub fn links(&self) -> &LinkMonitor {
         self.stores.links()
@@ -17,23 +17,13 @@ impl Cluster {
         self.balancers.evicts_slow_stores(now)
     }
 
-    /// Returns the faults between stores that the next leader would inherit.
-    pub(crate) fn saved_store_faults(&self) -> &SavedFaults {
-        &self.records.store_link_faults
-    }
-
-    /// Returns the faults between schedulers that the next leader would inherit.
-    pub(crate) fn saved_member_faults(&self) -> &SavedFaults {
-        &self.records.member_link_faults
-    }
-
     /// Adopts the faults between stores that the previous leader has saved.
-    pub(crate) fn inherit_link_faults(&mut self, now: Moment) {
-        self.stores.links_mut().inherit(&self.records.store_link_faults, now);
+    pub(crate) fn inherit_link_faults(&mut self, saved: &SavedFaults, now: Moment) {
+        self.stores.links_mut().inherit(saved, now);
     }
 
     /// Evaluates the links, after a store has reported them.
-    pub(in crate::cluster) fn update_links(&mut self, now: Moment) {
+    pub(super) fn update_links(&mut self, now: Moment) {
         let timeouts = self.store_timeouts();
         self.stores.update_links(now, timeouts);
 

@@ -12,7 +12,7 @@
 //! 5. Every batch ends early when it has spent its [budget](crate::schedule::budget).
 //!
 //! Repairs start in order of urgency as far as the limits allow. The rest wait in [`crate::schedule::repair_queue`].
-//! Repairs that no store qualifies for are remembered, for display ([`Cluster::stuck_repairs`]).
+//! Repairs that no store qualifies for are remembered, for display ([`Placement::stuck_repairs`]).
 //!
 //! Changes to a region itself are checked when its leader reports them, not here.
 
@@ -21,9 +21,9 @@ use std::collections::BTreeSet;
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::{RegionId, StoreId};
 
+use super::Placement;
 use super::steps::OPERATORS_PER_TICK_MAX;
 use crate::Result;
-use crate::cluster::Cluster;
 use crate::config::settings::ScheduleSettings;
 use crate::persist::Change;
 use crate::schedule::checkers::{BlockedRepair, CheckResult};
@@ -56,7 +56,7 @@ pub struct StuckRepairs {
 
 /// The patrol's position and speed.
 #[derive(Debug, Default)]
-pub(in crate::cluster) struct Patrol {
+pub(super) struct Patrol {
     /// The last region checked, or 0 at the start of a pass.
     cursor: RegionId,
     /// The store and the last region checked by the sweep over stores that are down or being emptied.
@@ -83,12 +83,12 @@ struct CheckInputs {
 
 impl Patrol {
     /// Returns to full speed after a change that may affect any region, even those already checked in this pass.
-    pub(in crate::cluster) fn speed_up(&mut self) {
+    pub(super) fn speed_up(&mut self) {
         self.has_found_work = true;
         self.is_idle = false;
     }
 
-    pub(in crate::cluster) fn location_counts(&self) -> &[usize] {
+    pub(super) fn location_counts(&self) -> &[usize] {
         &self.location_counts
     }
 
@@ -117,7 +117,7 @@ impl Patrol {
     }
 }
 
-impl Cluster {
+impl Placement {
     /// Retries queued repairs, then checks the next batch of regions.
     pub(in crate::cluster) fn patrol(&mut self, now: Moment) -> Result<Vec<Change>> {
         let inputs = self.patrol_inputs(now);
@@ -141,6 +141,11 @@ impl Cluster {
         let repairs = repairs.into_iter().map(|(_, id)| id).collect();
         changes.extend(self.start_or_queue_repairs(repairs, now)?);
         Ok(changes)
+    }
+
+    #[cfg(test)]
+    pub(in crate::cluster) fn speed_up_patrol(&mut self) {
+        self.patrol.speed_up();
     }
 
     /// Returns the repairs that no store qualifies for. The examples are checked again, so they are current.
@@ -267,7 +272,7 @@ impl Cluster {
         repairs
     }
 
-    /// Like [`Cluster::check_next_batch`], for the regions of the stores that are down or being emptied.
+    /// Like [`Placement::check_next_batch`], for the regions of the stores that are down or being emptied.
     fn check_leaving_stores(&mut self, now: Moment) -> Vec<(RepairRank, RegionId)> {
         self.budget.begin_stage();
         let view = self.view(now);

@@ -4,15 +4,16 @@
 use serde_json::Map;
 use skerry_proto::metapb;
 
+use super::Placement;
 use crate::Result;
-use crate::cluster::{Cluster, Decision, invalid, limits};
+use crate::cluster::{Decision, invalid, limits};
 use crate::persist::Change;
 use crate::schedule::filter::is_fully_replicated;
 use crate::schedule::rules::{RegionFit, Rule, RuleEdit, Rules};
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 
-impl Cluster {
+impl Placement {
     pub fn rules(&self) -> Result<&Rules> {
         self.check_bootstrapped()?;
         Ok(&self.rules)
@@ -74,5 +75,10 @@ impl Cluster {
         let mut changes = self.change_settings(&settings)?.changes;
         changes.extend(self.put_meta(Some(meta))?.changes);
         Ok(changes)
+    }
+
+    /// Returns the number of voters and learners that the rules require of a region.
+    pub(in crate::cluster) fn required_replicas(&self, record: &RegionRecord) -> usize {
+        self.rules.replicas_at(&record.region.start_key)
     }
 }

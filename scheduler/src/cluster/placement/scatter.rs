@@ -10,11 +10,12 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_proto::boundary::{BoundaryError, KeyFormatter};
-use skerry_proto::etcd::is_reserved;
+use skerry_proto::etcd::{TenantId, is_reserved};
 use skerry_proto::metapb::Region;
 use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::pdpb::CheckPolicy;
@@ -22,10 +23,11 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_proto::{boundary, split_limits};
 
+use super::Placement;
 use crate::Result;
-use crate::cluster::etcd_tenants::TENANT_SPLIT_REFUSAL;
-use crate::cluster::{Cluster, Decision, invalid};
+use crate::cluster::{Decision, invalid};
 use crate::persist::Change;
+use crate::schedule::checkers::{self, CheckResult};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{
     FilterReason, check_leader_target, check_placement, check_placement_among, is_fully_replicated,
@@ -39,6 +41,10 @@ use crate::schedule::rules::RegionFit;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::StoreRecord;
+
+/// The error for a requested split inside the tenants' key range.
+pub(in crate::cluster) const TENANT_SPLIT_REFUSAL: &str =
+    "the range of etcd's tenants is split only to create one";
 
 /// The outcome of a request for several regions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,7 +72,7 @@ const GROUP_NAME_BYTES_MAX: usize = 1_024;
 
 /// Recently used scatter groups.
 #[derive(Debug, Default)]
-pub(in crate::cluster) struct ScatterGroups {
+pub(super) struct ScatterGroups {
     /// Each group with the time of its last use.
     by_name: BTreeMap<String, (Moment, ScatterGroup)>,
 }
@@ -143,7 +149,7 @@ enum ScatterError {
     HasOperator(RegionId),
 }
 
-impl Cluster {
+impl Placement {
     /// Spreads regions over the stores, so that their group as a whole is spread evenly.
     pub fn scatter(
         &mut self,
@@ -241,7 +247,7 @@ impl Cluster {
         Ok(Ok(self.start_operator(plan, &record, now)?))
     }
 
-    /// Checks a client's request for [`Cluster::split_at`] against the limits on keys and on replicas per store. It
+    /// Checks a client's request for [`Placement::split_at`] against the limits on keys and on replicas per store. It
     /// assumes the worst case, in which all new regions are on the store with the most replicas.
     pub fn check_client_split(&self, keys: &[Bytes]) -> Result<()> {
         split_limits::check_keys(keys).map_err(invalid)?;
@@ -271,7 +277,7 @@ impl Cluster {
     /// Returns the boundary that a request to split at `key` gets, or the error with which a leader would refuse it.
     /// `formatter` decides whether that error shows the key.
     /// The result is a copy: a slice would keep its whole request for as long as the operator is remembered.
-    pub(in crate::cluster) fn boundary_for(
+    pub(super) fn boundary_for(
         &self,
         key: &[u8],
         policy: RawBoundaries,
@@ -341,6 +347,23 @@ impl Cluster {
             }
         }
         Ok(Decision { response: outcome, changes })
+    }
+
+    /// Returns the tenant's region, once it is split off.
+    pub fn etcd_region(&self, id: TenantId) -> Option<&Arc<RegionRecord>> {
+        let record = self.regions.by_key(&id.start_key())?;
+        (TenantId::from_region(&record.region) == Some(id)).then_some(record)
+    }
+
+    /// Starts the split of a new tenant without waiting for a heartbeat. Returns whether its region exists.
+    pub fn split_for_etcd_tenant(&mut self, id: TenantId, now: Moment) -> bool {
+        let record = self.regions.by_key(&id.start_key()).filter(|record| record.leader.is_some());
+        if let Some(record) = record.cloned()
+            && let CheckResult::Schedule(plan) = checkers::etcd::check(&self.view(now), &record)
+        {
+            self.operators.start(plan, std::iter::empty(), &record, now);
+        }
+        self.etcd_region(id).is_some()
     }
 }
 

@@ -1,11 +1,11 @@
 //! Turns the plans of checkers and balancers into instructions for leaders.
 //!
-//! 1. An accepted heartbeat may advance or finish the region's operator. [`Cluster::needs_step`] checks, read-only,
-//!    whether the leader needs an instruction; [`Cluster::next_step`] produces it. If the region has no operator, the
+//! 1. An accepted heartbeat may advance or finish the region's operator. [`Placement::needs_step`] checks, read-only,
+//!    whether the leader needs an instruction; [`Placement::next_step`] produces it. If the region has no operator, the
 //!    checkers run.
-//! 2. Ten times a second [`Cluster::tick`] cancels operators that are late or cannot finish, runs the `super::patrol`
-//!    and the balancers, and turns emptied stores into tombstones. New operators are pushed to their leaders
-//!    ([`Cluster::take_queued_steps`]) without waiting for a heartbeat.
+//! 2. Ten times a second `Placement::schedule` cancels operators that are late or cannot finish, and runs the
+//!    `super::patrol` and the balancers. New operators are pushed to their leaders ([`Placement::take_queued_steps`])
+//!    without waiting for a heartbeat.
 //! 3. The ids of new replicas are durable before the instruction is sent, like every id.
 //!
 //! Every instruction carries the epoch it was based on, and a leader rejects it at any other epoch. So at most one
@@ -23,8 +23,9 @@ use std::time::Duration;
 use skerry_proto::metapb::{Peer, RegionEpoch};
 use skerry_proto::types::{RegionId, StoreId};
 
+use super::Placement;
 use crate::Result;
-use crate::cluster::{Cluster, Decision};
+use crate::cluster::Decision;
 use crate::persist::Change;
 use crate::planted::planted_bug;
 use crate::schedule::balance;
@@ -41,7 +42,7 @@ use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 
 /// Operators that one balancer, or the patrol, may start in one tick.
-pub(in crate::cluster) const OPERATORS_PER_TICK_MAX: usize = 64;
+pub(super) const OPERATORS_PER_TICK_MAX: usize = 64;
 
 /// Percent of the regions that must have reported before stores are compared.
 const REPORTED_PERCENT: usize = 80;
@@ -61,7 +62,7 @@ pub struct Instruction {
     pub command: StepCommand,
 }
 
-impl Cluster {
+impl Placement {
     /// Whether the region's leader needs an instruction.
     pub fn needs_step(&self, id: RegionId, now: Moment) -> bool {
         let Some(record) = self.regions.get(id) else { return false };
@@ -105,13 +106,8 @@ impl Cluster {
         Ok(Decision { response, changes })
     }
 
-    /// Runs periodic work. The response is whether there are instructions to push.
-    pub fn tick(&mut self, now: Moment) -> Result<Decision<bool>> {
-        let mut changes = Vec::new();
-        if !self.is_bootstrapped() {
-            return Ok(Decision { response: false, changes });
-        }
-
+    /// Ends and starts operators. The response is whether there are instructions to push.
+    pub(in crate::cluster) fn schedule(&mut self, now: Moment) -> Result<Decision<bool>> {
         self.detect_pause(now);
         self.update_prepared(now);
         self.schedule_settings.tick(now);
@@ -121,6 +117,7 @@ impl Cluster {
         // Ending operators frees slots for those that start below.
         self.operators.tick(&self.regions, now);
         self.cancel_obsolete_operators(now);
+        let mut changes = Vec::new();
         if !self.schedule_settings.current().halt_scheduling {
             // Repairs go before balancing, because both draw on the same store limits.
             changes.extend(self.patrol(now)?);
@@ -129,16 +126,14 @@ impl Cluster {
             }
         }
 
-        changes.extend(self.recover_lost_keyspace(now));
-        // Both of these write store records. The tombstones come last, so that they are not overwritten.
-        changes.extend(self.generation_changes());
-        changes.extend(self.bury_empty_stores(now));
-        changes.extend(self.silence_changes(now));
-        changes.extend(self.manual_learners_change());
-
         self.drop_unreachable_pushes(now);
         let response = self.operators.stores_with_steps().next().is_some();
         Ok(Decision { response, changes: keep_last_id_bound(changes) })
+    }
+
+    /// Returns the changes that save what the next leader cannot learn from heartbeats.
+    pub(in crate::cluster) fn unsaved_changes(&self, now: Moment) -> impl Iterator<Item = Change> {
+        self.silence_changes(now).chain(self.manual_learners.unsaved_change())
     }
 
     /// Queues a push to the region's leader on `store`.
@@ -168,7 +163,7 @@ impl Cluster {
             store_limits: &self.store_limits,
             settings: self.schedule_settings.current(),
             evicted_stores: self.balancers.evicted_stores(),
-            manual_learners: &self.manual_learners,
+            manual_learners: self.manual_learners.by_region(),
             rules: &self.rules,
             etcd_tenants: &self.etcd_tenants,
             replicas_max: self.meta.map_or(1, |settings| settings.max_peer_count as usize),
@@ -287,7 +282,7 @@ impl Cluster {
     }
 
     /// Sets `is_prepared` once enough regions and stores have reported. It stays set until a restart.
-    pub(in crate::cluster) fn update_prepared(&mut self, now: Moment) {
+    pub(super) fn update_prepared(&mut self, now: Moment) {
         let reported = self.regions.reported_count();
         let total = self.regions.len();
         let has_enough_regions = total > 0 && reported * 100 >= total * REPORTED_PERCENT;
@@ -397,7 +392,7 @@ fn has_slot(view: &ClusterView<'_>, plan: &Plan, record: &RegionRecord) -> bool 
 }
 
 /// Drops all changes of the id bound except the last, which is the highest.
-pub(in crate::cluster) fn keep_last_id_bound(changes: Vec<Change>) -> Vec<Change> {
+pub(super) fn keep_last_id_bound(changes: Vec<Change>) -> Vec<Change> {
     let is_bound = |change: &Change| matches!(change, Change::IdBound(_));
     let last_bound = changes.iter().rposition(is_bound);
     changes

@@ -21,7 +21,8 @@ use skerry_proto::metapb::{self, NodeState, StoreLabel, StoreState};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::StoreId;
 
-use crate::cluster::{Cluster, Decision, invalid, limits};
+use super::Placement;
+use crate::cluster::{Decision, invalid, limits};
 use crate::persist::Change;
 use crate::planted::planted_bug;
 use crate::schedule::checkers::CheckResult;
@@ -62,7 +63,7 @@ impl std::fmt::Display for DrainProgress {
     }
 }
 
-impl Cluster {
+impl Placement {
     /// Starts emptying a store; `destroyed` also declares its disk lost. Returns a warning if too few stores would
     /// remain to finish.
     pub fn remove_store(
@@ -308,7 +309,7 @@ impl Cluster {
     }
 
     /// Returns the tombstone of a store that has no replicas by the scheduler's records.
-    pub(in crate::cluster) fn bury_empty_store(&self, store: &metapb::Store) -> metapb::Store {
+    pub(crate) fn bury_empty_store(&self, store: &metapb::Store) -> metapb::Store {
         let is_buried =
             self.stores.get(StoreId::new(store.id)).is_some_and(StoreRecord::is_tombstone);
         assert!(self.is_prepared || is_buried, "store {} may have unreported replicas", store.id);
@@ -362,7 +363,9 @@ impl Cluster {
         }
 
         // A takeover is final, so it must not cost a region its majority unless an operator accepts that.
-        let dependent_regions = self.count_dependent_regions(predecessor.id(), now);
+        let regions = self.regions.on_store(predecessor.id());
+        let dependent_regions =
+            regions.filter(|record| self.depends_on_store(record, predecessor.id(), now)).count();
         if dependent_regions > 0 && !predecessor.store.physically_destroyed {
             return Err(Error::AddressHeldBySilentStore {
                 store: predecessor.store.id,
@@ -412,13 +415,6 @@ impl Cluster {
             changes.push(Change::Tuning(id, predecessor.tuning));
         }
         Some(changes)
-    }
-
-    /// Counts the regions that have no leader or no healthy majority without `store`.
-    fn count_dependent_regions(&self, store: StoreId, now: Moment) -> usize {
-        let records =
-            self.regions.store_totals(store).replicas.iter().filter_map(|id| self.regions.get(id));
-        records.filter(|record| self.depends_on_store(record, store, now)).count()
     }
 
     /// Whether the store has sent a heartbeat to this leader, and shows no sign of having stopped since.

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::types::StoreId;
 
+use super::Placement;
 use super::store_lifecycle::DrainProgress;
 use crate::Result;
-use crate::cluster::Cluster;
 use crate::schedule::operator::limits::StoreLimitKind;
 use crate::schedule::rules::Rules;
 use crate::state::moment::Moment;
@@ -81,7 +81,7 @@ impl RegionFault {
     }
 }
 
-impl Cluster {
+impl Placement {
     /// Returns up to `limit` of the busiest regions that a store leads, busiest first.
     pub fn hot_regions(&self, leader: StoreId, limit: usize) -> Vec<Arc<RegionRecord>> {
         let busiest = self.regions.store_totals(leader).hot_leaders.iter().rev().take(limit);

@@ -70,10 +70,10 @@ fn allowing_writes_ends_only_the_schedule_of_the_promoted_location() {
             by_cluster_id: 8,
         }));
         fixture.change(set_schedule(url));
-        assert!(fixture.cluster.is_replaced());
+        assert!(fixture.cluster.backups().is_replaced());
 
         assert!(fixture.change(BackupChange::AllowWrites));
-        assert!(!fixture.cluster.is_replaced());
+        assert!(!fixture.cluster.backups().is_replaced());
         assert_eq!(fixture.cluster.backup_state().schedule.is_some(), is_kept);
     }
 }
@@ -97,7 +97,7 @@ fn only_the_present_writer_changes_a_standby() {
 
     assert!(fixture.change(BackupChange::EndStandby { writer: 2 }));
     assert!(!fixture.change(BackupChange::SaveStandby(standby(2, 1))));
-    assert_eq!(fixture.cluster.standby_writer(), 0);
+    assert_eq!(fixture.cluster.backups().standby_writer(), 0);
 }
 
 #[test]

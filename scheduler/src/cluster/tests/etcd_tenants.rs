@@ -1,13 +1,16 @@
 //! The life of etcd's tenants, in the simulated cluster of the placement scripts.
 
+use std::collections::BTreeSet;
+
 use skerry_proto::etcdpb::{Report, Tenant, Usage};
 use skerry_proto::pdpb::CheckPolicy;
 
 use super::model::Truth;
 use super::world::World;
 use super::*;
-use crate::cluster::etcd_tenants::{NewEtcdTenant, TENANT_SPLIT_REFUSAL, TENANTS_MAX};
+use crate::cluster::etcd_tenants::{NewEtcdTenant, TENANTS_MAX};
 use crate::cluster::placement::control::AdminRequest;
+use crate::cluster::placement::scatter::TENANT_SPLIT_REFUSAL;
 
 /// Returns three stores with one region.
 fn three_stores() -> World {
@@ -52,7 +55,8 @@ impl World {
     }
 
     fn leader_reports(&mut self, tenant: &Tenant, is_deleted: bool) {
-        let leader = self.cluster.etcd_region(TenantId(tenant.id)).unwrap().leader.unwrap();
+        let leader =
+            self.cluster.placement.etcd_region(TenantId(tenant.id)).unwrap().leader.unwrap();
         let usage = Some(Usage { is_deleted, ..Usage::default() });
         let report = Report { tenant_id: tenant.id, record: Some(tenant.clone()), usage };
         let of_other = self.cluster.report_etcd_tenants(StoreId::new(9), vec![report.clone()]);
@@ -69,7 +73,7 @@ impl World {
     }
 
     fn tenants_with_regions(&self) -> Vec<u32> {
-        (1..100).filter(|id| self.cluster.etcd_region(TenantId(*id)).is_some()).collect()
+        (1..100).filter(|id| self.cluster.placement.etcd_region(TenantId(*id)).is_some()).collect()
     }
 }
 
@@ -105,15 +109,18 @@ fn each_limit_on_a_new_tenant_decides_alone() {
 #[test]
 fn a_tenant_is_neither_split_nor_merged_until_its_data_is_gone() {
     let (mut world, tenants) = world_with(&["a", "b", "c", "d"]);
-    let id = world.cluster.etcd_region(TenantId(2)).unwrap().id();
+    let id = world.cluster.placement.etcd_region(TenantId(2)).unwrap().id();
     let now = world.now();
     let halve = AdminRequest::Split { policy: CheckPolicy::Approximate, keys: vec![] };
     assert_eq!(
-        world.cluster.add_operator(id, &halve, now).unwrap_err().to_string(),
+        world.cluster.placement.add_operator(id, &halve, now).unwrap_err().to_string(),
         TENANT_SPLIT_REFUSAL
     );
     let unused = [TenantId(77).start_key().to_vec().into()];
-    assert_eq!(world.cluster.split_at(&unused, now).unwrap_err().to_string(), TENANT_SPLIT_REFUSAL);
+    assert_eq!(
+        world.cluster.placement.split_at(&unused, now).unwrap_err().to_string(),
+        TENANT_SPLIT_REFUSAL
+    );
     world.take(world.cluster.delete_etcd_tenant("a")).unwrap();
     world.hours(2);
     assert_eq!(world.tenants_with_regions(), [1, 2, 3, 4]);
@@ -136,7 +143,9 @@ fn tenants_spread_over_the_stores() {
         world.create(&format!("t{number}"), "").unwrap();
     }
     world.hours(1);
-    for held in (1..=6).map(|id| world.cluster.regions.store_totals(StoreId::new(id))) {
+    for held in
+        (1..=6).map(|id| world.cluster.placement.region_tree().store_totals(StoreId::new(id)))
+    {
         let counts = (held.replicas.len(), held.leaders.len());
         assert!(matches!(counts, (40..=52, 11..=19)), "{counts:?}");
     }
@@ -146,7 +155,7 @@ fn tenants_spread_over_the_stores() {
 fn a_scheduler_without_its_records_finds_them_before_it_creates_a_tenant() {
     let (mut world, first) = world_with(&["a"]);
     let mut copy = Storage::new(world.engine.clone()).load().unwrap();
-    copy.extend(world.cluster.take_region_changes());
+    copy.extend(world.cluster.placement.take_region_changes());
     world.delete(&first[0]);
     let [a, b, c] = ["a", "b", "c"].map(|name| world.create(name, "").unwrap());
     world.all_report();
@@ -161,7 +170,7 @@ fn a_scheduler_without_its_records_finds_them_before_it_creates_a_tenant() {
         assert_eq!(world.create("b", ""), unknown);
         world.leader_reports(tenant, is_deleted);
     }
-    assert_eq!(world.cluster.etcd_tenant("a").unwrap(), &a);
+    assert_eq!(world.cluster.etcd_tenants().require("a").unwrap(), &a);
     assert_eq!(world.cluster.etcd_tenants_since(None).tenants, [a, b]);
     assert_eq!(world.create("c", "").unwrap().id, 5);
 }
@@ -190,6 +199,6 @@ fn a_tenant_is_replaced_in_one_step_and_only_by_its_loaded_replacement() {
     world.leader_reports(&old, true);
 
     let expected = Tenant { id: new.id, certificate_id: old.id, needs_load: true, ..old };
-    assert_eq!(world.cluster.etcd_tenant("shop").unwrap(), &expected);
-    assert!(world.cluster.etcd_tenant("new").is_err());
+    assert_eq!(world.cluster.etcd_tenants().require("shop").unwrap(), &expected);
+    assert!(world.cluster.etcd_tenants().require("new").is_err());
 }

@@ -17,9 +17,10 @@ fn cluster() -> (Cluster, Moment) {
 fn a_balancer_can_be_paused_for_ever() {
     let (mut cluster, now) = cluster();
     cluster
+        .placement
         .pause_balancer(BalancerName::BalanceLeader, Duration::from_secs(u64::MAX), now)
         .unwrap();
-    assert!(cluster.save_temporary_settings(now).changes.is_empty());
+    assert!(cluster.placement.save_temporary_settings(now).changes.is_empty());
 }
 
 #[test]
@@ -41,7 +42,7 @@ fn the_largest_statistics_overflow_no_sum() {
     cluster.store_heartbeat(stats, now).unwrap();
     for _ in 0..3 {
         now.monotonic += Duration::from_secs(1);
-        for record in cluster.scan(KeyBounds::ALL, usize::MAX).unwrap() {
+        for record in cluster.placement.scan(KeyBounds::ALL, usize::MAX).unwrap() {
             let report = RegionHeartbeatRequest {
                 region: Some(record.region.clone()),
                 leader: record.leader,
@@ -50,7 +51,7 @@ fn the_largest_statistics_overflow_no_sum() {
                 keys_read: u64::MAX,
                 ..Default::default()
             };
-            cluster.region_heartbeat(report, now).unwrap();
+            cluster.placement.region_heartbeat(report, now).unwrap();
         }
         let changes = cluster.tick(now).unwrap().changes;
         cluster.install(changes, now);
@@ -65,12 +66,17 @@ fn a_peer_id_that_changes_its_store_is_tallied_there() {
         region: Some(region),
         ..Default::default()
     };
-    cluster.region_heartbeat(report(parse_region("r9 c9v8 [,) p1@s1")), now).unwrap();
+    cluster.placement.region_heartbeat(report(parse_region("r9 c9v8 [,) p1@s1")), now).unwrap();
     let moved = parse_region("r9 c9v9 [,) p1@s2");
-    cluster.report_split(vec![moved.clone()], now).unwrap();
-    cluster.region_heartbeat(report(moved), now).unwrap();
+    cluster.placement.report_split(vec![moved.clone()], now).unwrap();
+    cluster.placement.region_heartbeat(report(moved), now).unwrap();
     assert_eq!(
-        [1, 2].map(|id| cluster.regions.store_totals(StoreId::new(id)).leaders.len()),
+        [1, 2].map(|id| cluster
+            .placement
+            .region_tree()
+            .store_totals(StoreId::new(id))
+            .leaders
+            .len()),
         [0, 1]
     );
 }

@@ -8,6 +8,7 @@ use super::world::World;
 use super::*;
 use crate::schedule::checkers::merge;
 use crate::schedule::location::{Crowding, Topology, isolation_violation};
+use crate::schedule::rules::Rules;
 use crate::schedule::rules::{FitReplica, RegionFit, RuleConfig};
 use crate::state::keyspace::VERSION_LABEL;
 
@@ -68,8 +69,8 @@ fn no_merge_crosses_a_boundary_of_the_api_version_or_a_keyspace() {
         left.region.end_key = encode_bytes(key).into();
         right.region.start_key = left.region.end_key.clone();
         // Neither has a leader, but the boundary is checked first.
-        let obstacle =
-            merge::build_task(&world.cluster.view(world.now()), &left, &right).unwrap_err();
+        let obstacle = merge::build_task(&world.cluster.placement.view(world.now()), &left, &right)
+            .unwrap_err();
         let is_across_boundary = matches!(
             obstacle,
             merge::BlockReason::FixedBoundary(_) | merge::BlockReason::TenantBoundary(_)
@@ -82,7 +83,7 @@ fn no_merge_crosses_a_boundary_of_the_api_version_or_a_keyspace() {
 fn without_location_labels_no_store_is_closer_than_another() {
     let mut world = three_stores();
     world.zones(&["a", "a", "b"].map(String::from)).unwrap();
-    let stores: Vec<_> = world.cluster.stores.iter().collect();
+    let stores: Vec<_> = world.cluster.placement.store_records().iter().collect();
     let places = Topology { labels: &[], isolation_level: "" };
     for store in &stores {
         assert_eq!(Crowding::new(store, &stores, places), Crowding::new(store, &[], places));
@@ -94,7 +95,7 @@ fn without_location_labels_no_store_is_closer_than_another() {
 fn a_fit_does_not_depend_on_the_order_of_its_replicas() {
     let world = three_stores();
     let book = book(&[("pd/more", "1 follower")]);
-    let stores: Vec<_> = world.cluster.stores.iter().collect();
+    let stores: Vec<_> = world.cluster.placement.store_records().iter().collect();
     let served = |order: [usize; 3]| {
         let replicas = order.map(|index| FitReplica { store: stores[index], is_voter: true });
         let fit = RegionFit::new(book.rules().collect(), replicas.to_vec());

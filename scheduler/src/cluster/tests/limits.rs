@@ -149,8 +149,11 @@ fn stores_and_their_labels_are_limited() {
     let mut fixture = Fixture::new();
     let id = STORE_IDS[0];
     let long = |key| vec![label(key, &"v".repeat(6_000))];
-    fixture.decide(|cluster| cluster.set_labels(StoreId::new(id), &long("a"))).unwrap();
-    assert_refused(fixture.cluster.set_labels(StoreId::new(id), &long("b")), "labels of a store");
+    fixture.decide(|cluster| cluster.placement.set_labels(StoreId::new(id), &long("a"))).unwrap();
+    assert_refused(
+        fixture.cluster.placement.set_labels(StoreId::new(id), &long("b")),
+        "labels of a store",
+    );
 
     fixture.install((10_000..15_000).map(store).map(Change::Store).collect());
     let mut register = |store| fixture.decide(|cluster| cluster.put_store(Some(store), at(0)));
@@ -167,7 +170,7 @@ fn stores_and_their_labels_are_limited() {
 fn rules_are_limited_in_size() {
     let cluster = Fixture::new().cluster;
     let rule = Rule { group_id: "g".into(), id: "r".into(), count: 1, ..Rule::default() };
-    let put = |rule, times| cluster.edit_rules(vec![RuleEdit::Put(rule); times]);
+    let put = |rule, times| cluster.placement.edit_rules(vec![RuleEdit::Put(rule); times]);
     assert!(put(rule.clone(), 1).is_ok());
     assert_refused(put(Rule { id: "r".repeat(257), ..rule.clone() }, 1), "id of a rule");
     assert_refused(put(Rule { group_id: "g".repeat(257), ..rule.clone() }, 1), "id of a rule");
@@ -183,19 +186,22 @@ fn settings_operators_quotas_and_restores_are_limited_in_size() {
 
     let settings: Map<_, _> =
         [("location-labels".to_string(), json!([long]))].into_iter().collect();
-    assert_refused(cluster.change_settings(&settings), "change of settings");
+    assert_refused(cluster.placement.change_settings(&settings), "change of settings");
     let minute = Duration::from_secs(60);
     assert_refused(
-        cluster.change_settings_temporarily(&settings, minute, at(0)),
+        cluster.placement.change_settings_temporarily(&settings, minute, at(0)),
         "change of settings",
     );
 
     let split =
         AdminRequest::Split { policy: CheckPolicy::Usekey, keys: vec![long.clone().into()] };
-    assert_refused(cluster.add_operator(RegionId::new(1), &split, at(0)), "too many to split at");
+    assert_refused(
+        cluster.placement.add_operator(RegionId::new(1), &split, at(0)),
+        "too many to split at",
+    );
     let transfer = AdminRequest::TransferRegion { voters: vec![StoreId::new(1); 65], leader: None };
     assert_refused(
-        cluster.add_operator(RegionId::new(1), &transfer, at(0)),
+        cluster.placement.add_operator(RegionId::new(1), &transfer, at(0)),
         "stores in an operator",
     );
 

@@ -41,7 +41,9 @@ fn run(world: &mut World, seconds: u64, pairs: &[[u64; 2]], bad: LinkStats) {
 }
 
 fn leaders(world: &World) -> [usize; 3] {
-    [1, 2, 3].map(|id| world.cluster.regions.store_totals(StoreId::new(id)).leaders.len())
+    [1, 2, 3].map(|id| {
+        world.cluster.placement.region_tree().store_totals(StoreId::new(id)).leaders.len()
+    })
 }
 
 /// Returns the titles of the findings about links that make the cluster unhealthy.
@@ -55,7 +57,7 @@ fn titles(world: &World) -> Vec<String> {
 }
 
 fn name(world: &World, store: u64) -> String {
-    world.cluster.store(StoreId::new(store)).unwrap().display_name()
+    world.cluster.placement.store(StoreId::new(store)).unwrap().display_name()
 }
 
 #[test]
@@ -89,11 +91,11 @@ fn leaders_gather_on_the_store_that_reaches_all_others() {
 #[test]
 fn without_the_balancer_a_bad_network_is_only_reported() {
     let mut world = balanced();
-    let decision = world.cluster.remove_balancer(BalancerName::EvictSlowStore, None);
+    let decision = world.cluster.placement.remove_balancer(BalancerName::EvictSlowStore, None);
     world.take(decision).unwrap();
 
     run(&mut world, 12, &[[1, 3], [2, 3]], SLOW);
     assert_eq!(titles(&world).len(), 1);
     assert_ne!(leaders(&world)[2], 0);
-    assert!(world.cluster.balancers.evicted_stores().is_empty());
+    assert!(world.cluster.placement.view(world.now()).evicted_stores.is_empty());
 }

@@ -30,7 +30,7 @@ impl World {
             truth.report.is_size_bound = true;
         }
         self.all_report();
-        self.cluster.patrol.speed_up();
+        self.cluster.placement.speed_up_patrol();
         Ok(String::new())
     }
 

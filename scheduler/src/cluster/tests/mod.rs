@@ -10,13 +10,15 @@ use bytes::Bytes;
 use goldenscript::Context;
 use skerry_base::time::ManualClock;
 use skerry_proto::metapb::{Peer, PeerRole, RegionEpoch, Store, StoreLabel};
-use skerry_proto::pdpb::PeerStats;
+use skerry_proto::pdpb::{PeerStats, RegionHeartbeatRequest, SplitId};
+use skerry_proto::types::RegionId;
 use skerry_raftstore::engine::Durability;
 use skerry_raftstore::engine::memory::MemoryEngine;
 
 use super::*;
 use crate::persist::Storage;
-use crate::state::stores::StoreTimeouts;
+use crate::state::region_tree::RegionRecord;
+use crate::state::stores::{StoreRecord, StoreTimeouts};
 
 type Outcome = std::result::Result<String, Box<dyn StdError>>;
 
@@ -199,7 +201,7 @@ impl Runner {
     }
 
     fn save(&mut self) -> Outcome {
-        let changes = self.cluster.take_region_changes();
+        let changes = self.cluster.placement.take_region_changes();
         self.storage().write(&changes, Durability::Buffered)?;
         Ok(writes(&changes))
     }
@@ -229,7 +231,7 @@ impl goldenscript::Runner for Runner {
             Command::Advance { seconds } => {
                 for _ in 0..*seconds {
                     self.clock.advance_ms(1_000);
-                    self.cluster.detect_pause(Moment::now(&self.clock));
+                    self.cluster.placement.detect_pause(Moment::now(&self.clock));
                 }
             }
             decision => return self.decide(decision, context),
@@ -250,15 +252,15 @@ impl Runner {
             }
             Command::PutSettings { id, replicas } => {
                 let settings = metapb::Cluster { id: *id, max_peer_count: *replicas };
-                let decision = self.cluster.put_meta(Some(settings));
+                let decision = self.cluster.placement.put_meta(Some(settings));
                 self.carry_out(context, decision, |()| "put".to_string())
             }
             Command::Ids { count } => {
-                let decision = self.cluster.allocate_ids(*count);
+                let decision = self.cluster.placement.allocate_ids(*count);
                 self.carry_out(context, decision, |last| format!("largest {last}"))
             }
             Command::AskSplit { region, cuts } => {
-                let decision = self.cluster.ask_split(Some(parse_region(region)), *cuts);
+                let decision = self.cluster.placement.ask_split(Some(parse_region(region)), *cuts);
                 self.carry_out(context, decision, |ids| print_split(&ids))
             }
             Command::PutStore { id, address, peer_address, version, label } => {
@@ -269,7 +271,7 @@ impl Runner {
                 self.carry_out(context, decision, |()| "registered".to_string())
             }
             Command::Bury { id } => {
-                let mut store = self.cluster.store(StoreId::new(*id))?.store.clone();
+                let mut store = self.cluster.placement.store(StoreId::new(*id))?.store.clone();
                 store.state = metapb::StoreState::Tombstone.into();
                 let decision = Decision { response: (), changes: vec![Change::Store(store)] };
                 self.carry_out(context, Ok(decision), |()| "buried".to_string())
@@ -288,10 +290,15 @@ impl Runner {
                 let mut told = self.carry_out(context, decision, |_| String::new())?;
                 told.truncate(told.trim_end().len());
                 told += if told.is_empty() { "" } else { "\n" };
-                let stores: Vec<StoreId> =
-                    self.cluster.stores().map_err(described)?.map(StoreRecord::id).collect();
+                let stores: Vec<StoreId> = self
+                    .cluster
+                    .placement
+                    .stores()
+                    .map_err(described)?
+                    .map(StoreRecord::id)
+                    .collect();
                 for store in stores {
-                    for region in self.cluster.take_queued_steps(store, usize::MAX) {
+                    for region in self.cluster.placement.take_queued_steps(store, usize::MAX) {
                         told += &self.tell(context, region, store)?;
                     }
                 }
@@ -305,7 +312,7 @@ impl Runner {
     fn restart(&mut self, command: &Command, context: &Context) -> Outcome {
         match command {
             Command::RestartStore { id } => {
-                let mut store = self.cluster.store(StoreId::new(*id))?.store.clone();
+                let mut store = self.cluster.placement.store(StoreId::new(*id))?.store.clone();
                 store.start_timestamp = i64::try_from(self.now().wall_ms / 1_000)?;
                 let decision = self.cluster.put_store(Some(store), self.now());
                 self.carry_out(context, decision, |()| "registered".to_string())
@@ -343,8 +350,8 @@ impl Runner {
             ..RegionHeartbeatRequest::default()
         };
         let now = self.now();
-        self.cluster.region_heartbeat(report, now).map_err(described)?;
-        if !self.cluster.needs_step(id, self.now()) {
+        self.cluster.placement.region_heartbeat(report, now).map_err(described)?;
+        if !self.cluster.placement.needs_step(id, self.now()) {
             return Ok(String::new());
         }
         self.tell(context, id, leader.expect("the heartbeat was accepted").store())
@@ -352,7 +359,7 @@ impl Runner {
 
     fn tell(&mut self, context: &Context, region: RegionId, store: StoreId) -> Outcome {
         let now = self.now();
-        let decision = self.cluster.next_step(region, store, now);
+        let decision = self.cluster.placement.next_step(region, store, now);
         self.carry_out(context, decision, print_instruction)
     }
 
@@ -371,7 +378,7 @@ impl Runner {
             Command::ReportSplit(regions) => {
                 let regions = regions.iter().map(|region| parse_region(region)).collect();
                 let now = self.now();
-                self.cluster.report_split(regions, now).map_err(described)?;
+                self.cluster.placement.report_split(regions, now).map_err(described)?;
             }
             question => return self.look(question),
         }
@@ -382,29 +389,31 @@ impl Runner {
     fn look(&self, command: &Command) -> Outcome {
         match command {
             Command::Settings => {
-                let settings = self.cluster.meta().map_err(described)?;
+                let settings = self.cluster.placement.meta().map_err(described)?;
                 let id = settings.id;
                 let replicas = settings.max_peer_count;
                 Ok(format!("cluster {id} max_peer_count={replicas}\n"))
             }
             Command::Store { id } => {
-                let record = self.cluster.store(StoreId::new(*id)).map_err(described)?;
+                let record = self.cluster.placement.store(StoreId::new(*id)).map_err(described)?;
                 Ok(print_store(record, self.now()))
             }
             Command::Stores => {
-                let stores = self.cluster.stores().map_err(described)?;
+                let stores = self.cluster.placement.stores().map_err(described)?;
                 Ok(stores.map(|record| print_store(record, self.now())).collect())
             }
-            Command::Key { key } => one(self.cluster.region_by_key(key.as_bytes())),
-            Command::Previous { key } => one(self.cluster.region_before_key(key.as_bytes())),
-            Command::Region { id } => one(self.cluster.region_by_id(RegionId::new(*id))),
+            Command::Key { key } => one(self.cluster.placement.region_by_key(key.as_bytes())),
+            Command::Previous { key } => {
+                one(self.cluster.placement.region_before_key(key.as_bytes()))
+            }
+            Command::Region { id } => one(self.cluster.placement.region_by_id(RegionId::new(*id))),
             Command::Scan { start, end, limit } => {
                 let range = KeyBounds::new(start.as_bytes(), end.as_bytes());
-                many(self.cluster.scan(range, limit.unwrap_or(usize::MAX)))
+                many(self.cluster.placement.scan(range, limit.unwrap_or(usize::MAX)))
             }
             Command::BatchScan { limit, whole, ranges } => {
                 let ranges: Vec<_> = ranges.iter().map(|range| parse_range(range)).collect();
-                let routes = self.cluster.routes();
+                let routes = self.cluster.placement.routes();
                 let records =
                     routes.read().batch_scan(&ranges, limit.unwrap_or(usize::MAX), *whole);
                 many(self.cluster.check_bootstrapped().and(records))

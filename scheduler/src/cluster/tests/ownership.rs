@@ -74,7 +74,8 @@ fn a_rolled_back_cluster_never_regains_its_location() {
         let mut original = owner_of(&mut location);
         let mut snapshot = with_heartbeats(original.copy());
         if includes_memory {
-            snapshot.cluster.own_timeline = original.cluster.own_timeline;
+            *snapshot.cluster.history.own_timeline_mut() =
+                *original.cluster.history.own_timeline_mut();
         }
         for _ in 0..3 {
             write(&mut original, &mut location).unwrap();
@@ -172,6 +173,6 @@ fn claims_takeovers_and_refusals_are_not_routine() {
     assert!(!is_routine(&mut fixture, &foreign));
 
     // A new leader has no timeline yet.
-    fixture.cluster.own_timeline = None;
+    *fixture.cluster.history.own_timeline_mut() = None;
     assert!(!is_routine(&mut fixture, &own));
 }

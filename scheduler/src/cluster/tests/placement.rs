@@ -271,7 +271,7 @@ impl goldenscript::Runner for World {
                 Ok(String::new())
             }
             Command::Restart => {
-                let changes = self.cluster.take_region_changes();
+                let changes = self.cluster.placement.take_region_changes();
                 let storage = Storage::new(Arc::clone(&self.engine) as Arc<_>);
                 storage.write(&changes, Durability::Synced)?;
                 self.cluster = restore(&self.engine, self.now());
@@ -306,7 +306,7 @@ impl World {
             }
             Command::Kill { store } => {
                 self.silent.insert(*store);
-                self.cluster.adjust_stream_count(StoreId::new(*store), -1);
+                self.cluster.placement.adjust_stream_count(StoreId::new(*store), -1);
             }
             Command::Speak(stores) => {
                 for id in stores.iter() {
@@ -338,7 +338,7 @@ impl World {
         let decision = self.cluster.bootstrap(Some(store), Some(first), self.now());
         self.take(decision)?;
         (1..=stores).try_for_each(|id| self.register(new_store(id, None, None)))?;
-        let last = self.cluster.allocate_ids(100 + regions * (on.len() as u64 + 1));
+        let last = self.cluster.placement.allocate_ids(100 + regions * (on.len() as u64 + 1));
         self.take(last)?;
         self.stores_speak();
         for number in 0..regions {
@@ -374,7 +374,10 @@ impl World {
             let truth = Truth { report: report.clone(), empty: BTreeSet::new() };
             self.regions.insert(RegionId::new(100 + number), truth);
             let now = self.now();
-            self.cluster.region_heartbeat(report, now).map_err(|error| error.to_string())?;
+            self.cluster
+                .placement
+                .region_heartbeat(report, now)
+                .map_err(|error| error.to_string())?;
         }
         Ok(String::new())
     }
@@ -442,7 +445,10 @@ impl World {
             truth.report.bytes_read = read.unwrap_or(truth.report.bytes_read);
             let report = truth.report.clone();
             let now = self.now();
-            self.cluster.region_heartbeat(report, now).map_err(|error| error.to_string())?;
+            self.cluster
+                .placement
+                .region_heartbeat(report, now)
+                .map_err(|error| error.to_string())?;
         }
         Ok(String::new())
     }
@@ -458,7 +464,7 @@ impl World {
             }
         }
         assert_eq!(self.tenths - before, seconds * 10);
-        let ended = self.cluster.finished_operators().expect("bootstrapped");
+        let ended = self.cluster.placement.finished_operators().expect("bootstrapped");
         let ended: Vec<_> =
             ended.take_while(|finished| finished.finished_at.monotonic > since.monotonic).collect();
         if ended.len() <= 6 {
@@ -482,11 +488,13 @@ impl World {
         let cluster = &mut self.cluster;
         match command {
             Command::Wish { region, what } => {
-                let decision = cluster.add_operator(RegionId::new(*region), &parse_wish(what), now);
+                let decision =
+                    cluster.placement.add_operator(RegionId::new(*region), &parse_wish(what), now);
                 Ok(self.take(decision)? + "\n")
             }
             Command::Cancel { region } => {
-                let done = cluster.cancel_operator(RegionId::new(*region), "by hand", now);
+                let done =
+                    cluster.placement.cancel_operator(RegionId::new(*region), "by hand", now);
                 done.map_err(|error| error.to_string())?;
                 Ok(String::new())
             }
@@ -494,10 +502,14 @@ impl World {
                 let name = BalancerName::parse(name).map_err(|error| error.to_string())?;
                 let store = store.map(StoreId::new);
                 let decision = match &what[..] {
-                    "on" => cluster.add_balancer(name, store),
-                    "off" => cluster.remove_balancer(name, store),
+                    "on" => cluster.placement.add_balancer(name, store),
+                    "off" => cluster.placement.remove_balancer(name, store),
                     _ => {
-                        let done = cluster.pause_balancer(name, Duration::from_secs(*seconds), now);
+                        let done = cluster.placement.pause_balancer(
+                            name,
+                            Duration::from_secs(*seconds),
+                            now,
+                        );
                         done.map(|()| Decision { response: (), changes: vec![] })
                     }
                 };
@@ -509,24 +521,25 @@ impl World {
                     serde_json::from_str(value).unwrap_or_else(|_| Value::String(value.clone()));
                 let change: Map<_, _> = [(name.clone(), value)].into_iter().collect();
                 if let Some(time) = seconds.map(Duration::from_secs) {
-                    let done = cluster.change_settings_temporarily(&change, time, now);
+                    let done = cluster.placement.change_settings_temporarily(&change, time, now);
                     return done.map(|()| String::new()).map_err(|error| error.to_string().into());
                 }
-                let decision = cluster.change_settings(&change);
+                let decision = cluster.placement.change_settings(&change);
                 self.take(decision)?;
                 Ok(String::new())
             }
             Command::Remove { store, destroyed } => {
-                let decision = cluster.remove_store(StoreId::new(*store), *destroyed, now);
+                let decision =
+                    cluster.placement.remove_store(StoreId::new(*store), *destroyed, now);
                 Ok(self.take(decision)?.map(|warning| warning + "\n").unwrap_or_default())
             }
             Command::Restore { store } => {
-                let decision = cluster.cancel_store_removal(StoreId::new(*store));
+                let decision = cluster.placement.cancel_store_removal(StoreId::new(*store));
                 self.take(decision)?;
                 Ok(String::new())
             }
             Command::ForgetTombstones => {
-                let decision = cluster.remove_tombstones();
+                let decision = cluster.placement.remove_tombstones();
                 Ok(format!("{} forgotten\n", self.take(decision)?))
             }
             other => self.tune(other),
@@ -538,29 +551,31 @@ impl World {
         let cluster = &mut self.cluster;
         let decision = match command {
             Command::Zones(zones) => return self.zones(zones),
-            Command::Rule { name, what } => cluster.edit_rules(vec![parse_edit(name, what)]),
+            Command::Rule { name, what } => {
+                cluster.placement.edit_rules(vec![parse_edit(name, what)])
+            }
             Command::Label { store, label } => {
-                cluster.set_labels(StoreId::new(*store), &[parse_label(label)])
+                cluster.placement.set_labels(StoreId::new(*store), &[parse_label(label)])
             }
             Command::Weight { store, leader, region } => {
-                cluster.set_weights(StoreId::new(*store), *leader, *region)
+                cluster.placement.set_weights(StoreId::new(*store), *leader, *region)
             }
             Command::Limit { store, add, remove } => {
                 let (way, rate) = match (add, remove) {
                     (Some(rate), _) => (StoreLimitKind::Add, *rate),
                     (None, rate) => (StoreLimitKind::Remove, rate.expect("one of both")),
                 };
-                cluster.set_limit(StoreId::new(*store), &[way], rate)
+                cluster.placement.set_limit(StoreId::new(*store), &[way], rate)
             }
             Command::Scatter { regions, group } => {
                 let ids = regions.split(' ').map(|id| RegionId::new(id.parse().expect("a number")));
-                let decision = cluster.scatter(group, &ids.collect::<Vec<_>>(), now);
+                let decision = cluster.placement.scatter(group, &ids.collect::<Vec<_>>(), now);
                 let several = self.take(decision)?;
                 return Ok(print_several(&several));
             }
             Command::SplitAt(keys) => {
                 let keys: Vec<Bytes> = keys.iter().map(|key| key.clone().into()).collect();
-                let decision = cluster.split_at(&keys, now);
+                let decision = cluster.placement.split_at(&keys, now);
                 let several = self.take(decision)?;
                 return Ok(print_several(&several));
             }
@@ -576,27 +591,32 @@ impl World {
         let lines: Vec<String> = match command {
             Command::Counts => {
                 let line = |record: &StoreRecord| {
-                    let tally = cluster.regions.store_totals(record.id());
-                    let state = record.liveness(now, cluster.store_timeouts());
+                    let tally = cluster.placement.region_tree().store_totals(record.id());
+                    let state = record.liveness(now, cluster.placement.store_timeouts());
                     let regions = tally.replicas.len();
                     let leaders = tally.leaders.len();
                     format!("{:?} {state}: {regions} regions, {leaders} leaders", record.id())
                 };
-                cluster.stores().expect("bootstrapped").map(line).collect()
+                cluster.placement.stores().expect("bootstrapped").map(line).collect()
             }
             Command::Show { region } => {
-                let record = cluster.regions.get(RegionId::new(*region)).expect("known");
+                let record =
+                    cluster.placement.region_tree().get(RegionId::new(*region)).expect("known");
                 vec![print_region(record).trim_end().to_string()]
             }
             Command::Regions => {
-                let all = cluster.regions.scan(KeyBounds::ALL, usize::MAX);
+                let all = cluster.placement.region_tree().scan(KeyBounds::ALL, usize::MAX);
                 all.iter().map(|record| print_region(record).trim_end().to_string()).collect()
             }
-            Command::Operators => {
-                cluster.operators().expect("bootstrapped").map(ToString::to_string).collect()
-            }
+            Command::Operators => cluster
+                .placement
+                .operators()
+                .expect("bootstrapped")
+                .map(ToString::to_string)
+                .collect(),
             Command::Ended { count } => {
-                let ended = cluster.finished_operators().expect("bootstrapped").take(*count);
+                let ended =
+                    cluster.placement.finished_operators().expect("bootstrapped").take(*count);
                 ended.map(|ended| format!("{}: {}", ended.operator, ended.status)).collect()
             }
             Command::Used => {
@@ -604,12 +624,13 @@ impl World {
                 let percent = |id: &u64| self.bytes_on(*id) as f64 * 100.0 / disk as f64;
                 self.stats.keys().map(|id| format!("s{id} {:.1} %", percent(id))).collect()
             }
-            Command::Explain { region } => {
-                cluster.explain(RegionId::new(*region), now).map_err(|error| error.to_string())?
-            }
-            Command::Why => cluster.explain_balancers(now).expect("bootstrapped"),
+            Command::Explain { region } => cluster
+                .placement
+                .explain(RegionId::new(*region), now)
+                .map_err(|error| error.to_string())?,
+            Command::Why => cluster.placement.explain_balancers(now).expect("bootstrapped"),
             Command::Balancers => {
-                let statuses = cluster.balancers(now).expect("bootstrapped");
+                let statuses = cluster.placement.balancers(now).expect("bootstrapped");
                 let line = |status: crate::schedule::balance::BalancerStatus| {
                     let pause = status
                         .pause_remaining
@@ -621,7 +642,7 @@ impl World {
                 statuses.into_iter().map(line).collect()
             }
             Command::Leaving { store } => {
-                let leaving = cluster.drain_progress(StoreId::new(*store), now);
+                let leaving = cluster.placement.drain_progress(StoreId::new(*store), now);
                 let leaving = leaving.map_err(|error| error.to_string())?;
                 vec![leaving.map_or("not leaving".to_string(), |leaving| leaving.to_string())]
             }
@@ -678,8 +699,9 @@ fn restlessness(world: &mut World) -> Vec<String> {
     world.hours(if is_quick { 1 } else { 23 });
     let since = world.now();
     world.hours(1);
-    let running = world.cluster.operators().expect("bootstrapped").map(ToString::to_string);
-    let ended = world.cluster.finished_operators().expect("bootstrapped");
+    let running =
+        world.cluster.placement.operators().expect("bootstrapped").map(ToString::to_string);
+    let ended = world.cluster.placement.finished_operators().expect("bootstrapped");
     let ended = ended.take_while(|finished| finished.finished_at.monotonic > since.monotonic);
     running
         .chain(ended.map(|finished| format!("{}: {}", finished.operator, finished.status)))

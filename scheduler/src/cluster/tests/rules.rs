@@ -49,7 +49,7 @@ impl World {
     pub(super) fn zones(&mut self, zones: &[String]) -> Outcome {
         for (id, zone) in (1..).zip(zones) {
             let labels = [parse_label(&format!("zone-{zone}"))];
-            let decision = self.cluster.set_labels(StoreId::new(id), &labels);
+            let decision = self.cluster.placement.set_labels(StoreId::new(id), &labels);
             self.take(decision)?;
         }
         Ok(String::new())
@@ -81,23 +81,25 @@ fn seven_stores(regions: u64) -> World {
     world.begin(7, regions, "1 4 6", 1, [true, false]).expect("a cluster");
     world.zones(&ZONES.map(String::from)).expect("labels");
     let fast = [("store-limit".to_string(), json!(100_000))].into_iter().collect();
-    let decision = world.cluster.change_settings(&fast);
+    let decision = world.cluster.placement.change_settings(&fast);
     world.take(decision).expect("a limit");
     world
 }
 
 fn set_rules(world: &mut World, texts: &[String]) {
     let edits = texts.iter().enumerate().map(|(id, text)| parse_edit(&format!("g/{id}"), text));
-    let decision = world.cluster.edit_rules([RuleEdit::Clear].into_iter().chain(edits).collect());
+    let decision =
+        world.cluster.placement.edit_rules([RuleEdit::Clear].into_iter().chain(edits).collect());
     world.take(decision).expect("these rules are allowed");
 }
 
 /// Whether a region breaks rules that could be obeyed. It is compared with them without the help of a fit.
 fn is_misplaced(world: &World, record: &RegionRecord) -> bool {
-    let rules = world.cluster.rules.config().rules();
+    let rules = world.cluster.placement.rules().unwrap().config().rules();
     let slots: Vec<&Rule> = rules.flat_map(|rule| vec![rule; rule.count as usize]).collect();
-    let admits =
-        |rule: &Rule, id| rule.matches_store(world.cluster.store(StoreId::new(id)).expect("known"));
+    let admits = |rule: &Rule, id| {
+        rule.matches_store(world.cluster.placement.store(StoreId::new(id)).expect("known"))
+    };
     let serves = |rule: &Rule, id| {
         let votes = record.voters().any(|peer| peer.store_id == id);
         let leads = record.has_leader_on(StoreId::new(id));
@@ -119,7 +121,7 @@ fn is_misplaced(world: &World, record: &RegionRecord) -> bool {
 fn assert_never_stuck(texts: &[String]) {
     let mut world = seven_stores(1);
     set_rules(&mut world, texts);
-    let view = world.cluster.view(world.now());
+    let view = world.cluster.placement.view(world.now());
     let mut record = RegionRecord::clone(view.regions.by_key(b"").expect("one region"));
     for placement in 0..3_u64.pow(7) {
         let peer = |id: u64| {
@@ -185,8 +187,8 @@ proptest! {
             set_rules(&mut world, &[vec![first], others].concat());
             world.run_for(10);
             assert_eq!(world.run_for(3), "", "the cluster comes to rest");
-            for record in world.cluster.regions.scan(KeyBounds::ALL, usize::MAX) {
-                let explained = || world.cluster.explain(record.id(), world.now());
+            for record in world.cluster.placement.region_tree().scan(KeyBounds::ALL, usize::MAX) {
+                let explained = || world.cluster.placement.explain(record.id(), world.now());
                 assert!(!is_misplaced(&world, &record), "{:#?}", explained());
             }
         }

@@ -20,13 +20,13 @@ fn cluster(stores: u64, zones: u64, regions: u64) -> World {
 fn evenly_spread_regions_are_checked_without_comparing_stores() {
     for zones in 1..=4 {
         let mut world = cluster(60, zones, 200);
-        world.cluster.patrol(world.now()).unwrap();
+        world.cluster.placement.patrol(world.now()).unwrap();
 
-        world.cluster.budget.begin_stage();
-        for record in world.cluster.regions.scan(KeyBounds::ALL, usize::MAX) {
-            world.cluster.run_checkers(&record, world.now());
+        world.cluster.placement.view(world.now()).budget.begin_stage();
+        for record in world.cluster.placement.region_tree().scan(KeyBounds::ALL, usize::MAX) {
+            world.cluster.placement.run_checkers(&record, world.now());
         }
-        assert!(!world.cluster.budget.is_exhausted(), "{zones} zones");
+        assert!(!world.cluster.placement.view(world.now()).budget.is_exhausted(), "{zones} zones");
     }
 }
 
@@ -35,13 +35,13 @@ fn checks_that_exceed_the_budget_continue_in_later_ticks() {
     let mut world = cluster(60, 2, 200);
     world.set("isolation-level", json!("zone"));
 
-    world.cluster.patrol(world.now()).unwrap();
-    assert!((1..100).contains(&world.cluster.stuck_repairs(world.now()).count));
+    world.cluster.placement.patrol(world.now()).unwrap();
+    assert!((1..100).contains(&world.cluster.placement.stuck_repairs(world.now()).count));
 
     for _ in 0..10 {
-        world.cluster.patrol(world.now()).unwrap();
+        world.cluster.placement.patrol(world.now()).unwrap();
     }
-    assert_eq!(world.cluster.stuck_repairs(world.now()).count, 200);
+    assert_eq!(world.cluster.placement.stuck_repairs(world.now()).count, 200);
 }
 
 #[test]
@@ -52,18 +52,18 @@ fn the_regions_of_a_drained_store_do_not_wait_for_the_whole_pass() {
     let region = report.region.as_mut().unwrap();
     region.peers[2].store_id = 6;
     report.leader = Some(region.peers[0]);
-    world.cluster.region_heartbeat(report, world.now()).unwrap();
+    world.cluster.placement.region_heartbeat(report, world.now()).unwrap();
 
     world.drain(6);
-    world.cluster.patrol(world.now()).unwrap();
-    assert!(world.cluster.operators.get(last_id).is_some());
+    world.cluster.placement.patrol(world.now()).unwrap();
+    assert!(world.cluster.placement.operator(last_id).unwrap().is_some());
 }
 
 #[test]
 fn empty_regions_do_not_move_for_size() {
     let mut world = World::new();
     world.begin(4, 40, "1 2 3 4", 1, [true, true]).unwrap();
-    let decision = world.cluster.remove_balancer(BalancerName::BalanceLeader, None);
+    let decision = world.cluster.placement.remove_balancer(BalancerName::BalanceLeader, None);
     world.take(decision).unwrap();
 
     // Three stores are now much fuller than the fourth, but moving the large region would only swap their roles.
@@ -80,7 +80,7 @@ fn the_parts_of_a_split_move_only_once_they_are_measured() {
     let mut world = World::new();
     world.begin(4, 12, "1 2 3", 96, [true, false]).unwrap();
     let parts = world.regions.values().filter_map(|truth| truth.report.region.clone()).collect();
-    world.cluster.report_split(parts, world.now()).unwrap();
+    world.cluster.placement.report_split(parts, world.now()).unwrap();
 
     for is_measured in [false, true] {
         for truth in world.regions.values_mut() {

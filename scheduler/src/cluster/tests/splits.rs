@@ -30,7 +30,7 @@ impl World {
         if keys.is_empty() {
             keys.push(middle(rest.bounds()));
         }
-        let decision = self.cluster.ask_split(Some(rest.clone()), keys.len() as u32);
+        let decision = self.cluster.placement.ask_split(Some(rest.clone()), keys.len() as u32);
         let ids = self.take(decision).expect("the region is known");
         rest.region_epoch.as_mut().expect("it has one").version += keys.len() as u64;
         let mut parts = Vec::new();

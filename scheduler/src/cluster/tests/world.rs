@@ -126,7 +126,7 @@ impl World {
             *told = self.tenths;
         }
         let now = self.now();
-        self.cluster.region_heartbeat(report, now).expect("the truth is accepted");
+        self.cluster.placement.region_heartbeat(report, now).expect("the truth is accepted");
         self.tell(id, store)
     }
 
@@ -150,15 +150,21 @@ impl World {
         for report in told {
             let leader = report.leader.map_or(0, |leader| leader.store_id);
             if !self.silent.contains(&leader) {
-                self.cluster.region_heartbeat(report, now).expect("the truth is accepted");
+                self.cluster
+                    .placement
+                    .region_heartbeat(report, now)
+                    .expect("the truth is accepted");
             }
         }
     }
 
     pub(super) fn tell(&mut self, id: RegionId, store: StoreId) -> Option<Instruction> {
         let now = self.now();
-        let decision =
-            self.cluster.needs_step(id, now).then(|| self.cluster.next_step(id, store, now));
+        let decision = self
+            .cluster
+            .placement
+            .needs_step(id, now)
+            .then(|| self.cluster.placement.next_step(id, store, now));
         self.take(decision?).expect("no refusal")
     }
 
@@ -170,7 +176,7 @@ impl World {
         let stores: Vec<StoreId> = speak.copied().map(StoreId::new).collect();
         let mut told = Vec::new();
         for store in stores {
-            for region in self.cluster.take_queued_steps(store, usize::MAX) {
+            for region in self.cluster.placement.take_queued_steps(store, usize::MAX) {
                 told.extend(self.tell(region, store));
             }
         }
@@ -211,7 +217,7 @@ impl World {
     /// Advances by `count` hours in coarse steps. Disables the balancers that never settle.
     pub(super) fn hours(&mut self, count: u64) {
         for name in [BalancerName::ShuffleLeader, BalancerName::ShuffleRegion] {
-            let decision = self.cluster.remove_balancer(name, None);
+            let decision = self.cluster.placement.remove_balancer(name, None);
             let _ = self.take(decision);
         }
         for step in 0..count * 360 {

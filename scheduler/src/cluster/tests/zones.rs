@@ -30,11 +30,12 @@ fn cluster(on: &str, rule: Option<&str>) -> World {
     world.set("max-store-down-time-ms", json!(60_000));
 
     for name in ["balance-region", "balance-leader"] {
-        let decision = world.cluster.remove_balancer(BalancerName::parse(name).unwrap(), None);
+        let decision =
+            world.cluster.placement.remove_balancer(BalancerName::parse(name).unwrap(), None);
         world.take(decision).unwrap();
     }
     if let Some(rule) = rule {
-        let decision = world.cluster.edit_rules(vec![parse_edit("pd/own", rule)]);
+        let decision = world.cluster.placement.edit_rules(vec![parse_edit("pd/own", rule)]);
         world.take(decision).unwrap();
     }
     world
@@ -43,12 +44,12 @@ fn cluster(on: &str, rule: Option<&str>) -> World {
 impl World {
     pub(super) fn set(&mut self, name: &str, value: Value) {
         let change: Map<_, _> = [(name.to_string(), value)].into_iter().collect();
-        let decision = self.cluster.change_settings(&change);
+        let decision = self.cluster.placement.change_settings(&change);
         self.take(decision).unwrap();
     }
 
     pub(super) fn drain(&mut self, store: u64) {
-        let decision = self.cluster.remove_store(StoreId::new(store), false, self.now());
+        let decision = self.cluster.placement.remove_store(StoreId::new(store), false, self.now());
         self.take(decision).unwrap();
     }
 
@@ -58,7 +59,7 @@ impl World {
     }
 
     pub(super) fn replicas_on(&self, store: u64) -> u64 {
-        self.cluster.regions.store_totals(StoreId::new(store)).replicas.len() as u64
+        self.cluster.placement.region_tree().store_totals(StoreId::new(store)).replicas.len() as u64
     }
 
     /// Reports region 100 with other replicas. The first one leads.
@@ -68,7 +69,7 @@ impl World {
         report.leader = Some(region.peers[0]);
         report.region = Some(region);
         let report = report.clone();
-        self.cluster.region_heartbeat(report, self.now()).unwrap();
+        self.cluster.placement.region_heartbeat(report, self.now()).unwrap();
     }
 
     /// Advances by a second with a single tick, in which each operator gets one snapshot further.
@@ -84,7 +85,7 @@ impl World {
     fn run_spread(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.pass_second();
-            for record in self.cluster.regions.scan(KeyBounds::ALL, usize::MAX) {
+            for record in self.cluster.placement.region_tree().scan(KeyBounds::ALL, usize::MAX) {
                 let voters = record.voters().filter(|peer| peer.role() != PeerRole::DemotingVoter);
                 let zones: Vec<_> = voters.map(|peer| ZONES[peer.store_id as usize - 1]).collect();
                 assert_eq!(
@@ -99,7 +100,7 @@ impl World {
 
     /// Returns the titles of the check `zones`, with a scheduler beside each of these stores.
     fn warnings(&self, schedulers: &[u64]) -> Vec<String> {
-        let regions = self.cluster.regions.scan(KeyBounds::ALL, usize::MAX);
+        let regions = self.cluster.placement.region_tree().scan(KeyBounds::ALL, usize::MAX);
         let survey = RegionClassifier::new(&self.cluster, self.now()).unwrap();
         let mut facts = HealthInputs::new(&self.cluster, survey.classify_all(regions), self.now());
         facts.colocated_stores = schedulers.iter().map(|id| vec![StoreId::new(*id)]).collect();
@@ -214,7 +215,7 @@ fn a_scatter_keeps_the_zones() {
     for rule in RULES {
         let mut world = cluster("1 2 3", rule);
         let regions: Vec<_> = world.regions.keys().copied().collect();
-        let decision = world.cluster.scatter("", &regions, world.now());
+        let decision = world.cluster.placement.scatter("", &regions, world.now());
         world.take(decision).unwrap();
         world.run_spread(30);
         assert!((1..=7).all(|store| world.replicas_on(store) > 0));
@@ -226,7 +227,8 @@ fn balancers_keep_the_zones() {
     for rule in RULES {
         for name in ["balance-region", "shuffle-region"] {
             let mut world = cluster("1 2 3", rule);
-            let decision = world.cluster.add_balancer(BalancerName::parse(name).unwrap(), None);
+            let decision =
+                world.cluster.placement.add_balancer(BalancerName::parse(name).unwrap(), None);
             world.take(decision).unwrap();
             world.run_spread(60);
             assert!((4..=7).any(|store| world.replicas_on(store) > 0), "{name}");
@@ -243,7 +245,7 @@ fn balancing_snapshots_stay_in_their_zone_unless_its_replica_must_not_lead() {
         for (name, store) in
             [(BalancerName::EvictLeader, Some(evicted)), (BalancerName::BalanceRegion, None)]
         {
-            let decision = world.cluster.add_balancer(name, store);
+            let decision = world.cluster.placement.add_balancer(name, store);
             world.take(decision).unwrap();
         }
 
@@ -255,7 +257,7 @@ fn balancing_snapshots_stay_in_their_zone_unless_its_replica_must_not_lead() {
             for instruction in instructions {
                 let id = instruction.region_id;
                 let leader = instruction.leader;
-                match world.cluster.operators.get(id).unwrap().steps[..] {
+                match world.cluster.placement.operator(id).unwrap().unwrap().steps[..] {
                     [
                         Step::TransferLeader(sender),
                         Step::AddLearner(learner),
@@ -287,9 +289,9 @@ fn balancing_snapshots_stay_in_their_zone_unless_its_replica_must_not_lead() {
 fn a_drain_takes_its_snapshots_from_a_voter_in_the_zone_of_the_target() {
     let zone = |store_id: u64| ZONES[store_id as usize - 1];
     let mut world = cluster("1 2 3 5 6", None);
-    let mut meta = world.cluster.meta().unwrap();
+    let mut meta = world.cluster.placement.meta().unwrap();
     meta.max_peer_count = 5;
-    let decision = world.cluster.put_meta(Some(meta));
+    let decision = world.cluster.placement.put_meta(Some(meta));
     world.take(decision).unwrap();
 
     world.drain(6);
@@ -297,7 +299,7 @@ fn a_drain_takes_its_snapshots_from_a_voter_in_the_zone_of_the_target() {
     world.stores_speak();
 
     let instructions = world.tick();
-    let operator = world.cluster.operators.get(instructions[0].region_id).unwrap();
+    let operator = world.cluster.placement.operator(instructions[0].region_id).unwrap().unwrap();
     let [Step::TransferLeader(sender), Step::AddLearner(learner), ..] = operator.steps[..] else {
         panic!("unexpected steps: {:?}", operator.steps);
     };
@@ -343,8 +345,10 @@ fn a_drained_store_sends_its_own_replicas_unless_it_must_not_lead() {
             let mut world = cluster("1 2 3", rule);
             world.set("max-snapshot-count", json!(1));
             if is_evicted {
-                let decision =
-                    world.cluster.add_balancer(BalancerName::EvictLeader, Some(StoreId::new(2)));
+                let decision = world
+                    .cluster
+                    .placement
+                    .add_balancer(BalancerName::EvictLeader, Some(StoreId::new(2)));
                 world.take(decision).unwrap();
             }
 
@@ -376,7 +380,7 @@ fn a_region_is_not_merged_into_one_that_is_spread_worse() {
         world.stores_speak();
         world.place("p1@s1 p2@s2 p3@s5");
 
-        let view = world.cluster.view(world.now());
+        let view = world.cluster.placement.view(world.now());
         let region = |id| view.regions.get(RegionId::new(id)).unwrap();
         assert!(merge::build_task(&view, region(100), region(101)).is_ok());
         assert!(merge::build_task(&view, region(101), region(100)).is_err());

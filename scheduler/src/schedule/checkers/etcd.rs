@@ -17,7 +17,7 @@ const TENANTS_MAX: usize = 64;
 /// Plans a split at the tenant boundaries that lie inside the region.
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     let region = &record.region;
-    let tenants = view.etcd_tenants.ids_from(TenantId::first_from(&region.start_key));
+    let tenants = view.etcd_tenants.ids.range(TenantId::first_from(&region.start_key)..);
     let mut keys: Vec<Bytes> = tenants
         .take(TENANTS_MAX)
         .flat_map(|id| [id.start_key(), id.end_key()])
@@ -49,7 +49,7 @@ pub(super) fn is_start_key_pinned(view: &ClusterView<'_>, right: &Region) -> boo
     let tenants = view.etcd_tenants;
     let TenantId(next_id) = TenantId::first_from(&right.start_key);
     let borders_tenant =
-        [next_id - 1, next_id].into_iter().any(|id| tenants.get(TenantId(id)).is_some());
+        [next_id - 1, next_id].into_iter().any(|id| tenants.ids.contains(&TenantId(id)));
     // The last boundary shows a rebuilt scheduler which ids are used.
     let is_last_boundary = right.contains_key(&TenantId::END.start_key());
     !tenants.is_complete || borders_tenant || is_last_boundary

@@ -132,7 +132,7 @@ impl Served {
     pub(super) fn run_for_seconds(&self, seconds: u64) {
         for _ in 0..seconds {
             self.clock.advance_ms(1_000);
-            self.leader_state.cluster().detect_pause(self.leader_state.now());
+            self.leader_state.cluster().placement.detect_pause(self.leader_state.now());
         }
     }
 

@@ -39,7 +39,7 @@ async fn wait_until_saved(served: &Served) {
 /// Makes the scheduler begin loading its regions again. The test decides when that finishes.
 fn reload(served: &Served) {
     let leader_state = &served.leader_state;
-    leader_state.cluster().replace_regions(RegionTree::default());
+    leader_state.cluster().placement.replace_regions(RegionTree::default());
     let saved = SavedRegions { layout: Layout::Single, view: served.engine.view() };
     leader_state.begin_loading(saved).expect("the rows are valid");
 }

@@ -37,7 +37,7 @@ async fn with_two_regions() -> Served {
     for region in [region(2, 2, "", "secret\n"), region(4, 2, "secret\n", "")] {
         let report = served.report(region);
         let now = served.leader_state.now();
-        served.leader_state.cluster().region_heartbeat(report, now).expect("it is newer");
+        served.leader_state.cluster().placement.region_heartbeat(report, now).expect("it is newer");
     }
     served
 }

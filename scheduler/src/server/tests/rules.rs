@@ -118,7 +118,7 @@ async fn a_range_with_a_hole_is_not_replicated() {
     for part in [region(2, 2, "b", "d"), region(20, 2, "d", "f"), region(22, 2, "g", "i")] {
         let report = served.report(part);
         let now = served.leader_state.now();
-        served.leader_state.cluster().region_heartbeat(report, now).expect("accepted");
+        served.leader_state.cluster().placement.region_heartbeat(report, now).expect("accepted");
     }
     let state = async |(start, end): (&str, &str)| {
         get(&served, &format!("/regions/replicated?startKey={start}&endKey={end}")).await

@@ -56,6 +56,7 @@ async fn the_busiest_regions_are_shown_by_read_and_by_write() {
     served
         .leader_state
         .cluster()
+        .placement
         .region_heartbeat(report, served.leader_state.now())
         .expect("accepted");
     let read = get(&served, "/hotspot/regions/read").await;

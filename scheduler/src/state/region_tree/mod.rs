@@ -466,6 +466,11 @@ impl RegionTree {
         self.store_totals(store).replicas.len()
     }
 
+    /// The regions that have a replica on `store`.
+    pub fn on_store(&self, store: StoreId) -> impl Iterator<Item = &Arc<RegionRecord>> {
+        self.store_totals(store).replicas.iter().filter_map(|id| self.get(id))
+    }
+
     /// The number of regions with a known leader.
     pub fn reported_count(&self) -> usize {
         self.reported_count

@@ -76,7 +76,11 @@ impl AdminConnection {
     ) -> CallFuture<'_, T> {
         let writer = self.standby_writer;
         let checked_handler = move |site: &Site| {
-            lock(&site.scheduler).cluster.check_standby_writer(writer).map_err(refused)?;
+            lock(&site.scheduler)
+                .cluster
+                .backups()
+                .check_standby_writer(writer)
+                .map_err(refused)?;
             handler(site)
         };
         Box::pin(self.exchange(Rc::new(checked_handler), false))

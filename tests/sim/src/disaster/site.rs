@@ -174,7 +174,7 @@ impl Site {
 
     /// Returns the faults that `health` reports about backups.
     pub(super) fn health_faults(&self) -> Vec<Finding> {
-        let leading_since_ms = lock(&self.scheduler).cluster.started_at().wall_ms;
+        let leading_since_ms = lock(&self.scheduler).cluster.placement.started_at().wall_ms;
         let mut findings =
             backups::findings(&self.backup_state(), leading_since_ms, current_moment().wall_ms);
         findings.retain(|finding| finding.level == FindingLevel::Fault);

@@ -161,7 +161,7 @@ impl RunningStore {
     fn send_heartbeat(&self, site: &Site) {
         let cluster = &mut lock(&site.scheduler).cluster;
         cluster.store_heartbeat(store_stats(), current_moment()).expect("the store has registered");
-        self.fence.set(cluster.standby_writer(), cluster.is_replaced());
+        self.fence.set(cluster.backups().standby_writer(), cluster.backups().is_replaced());
     }
 
     /// Advances the resolved timestamp about once a second, or sooner on demand.

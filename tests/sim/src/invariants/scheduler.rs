@@ -94,7 +94,7 @@ impl SchedulerInvariants {
             self.count_reports(cluster);
         }
 
-        let Ok(Some(record)) = cluster.region_by_id(region.region_id()) else { return };
+        let Ok(Some(record)) = cluster.placement.region_by_id(region.region_id()) else { return };
         let healthy_peers = record.region.peers.iter().filter(|peer| record.is_peer_healthy(peer));
         self.caught_up.extend(healthy_peers.map(Peer::peer_id));
 
@@ -125,8 +125,10 @@ impl SchedulerInvariants {
 
     /// Updates `most_have_reported`. Returns how many regions have reported, and how many there are.
     fn count_reports(&mut self, cluster: &Cluster) -> (usize, usize) {
-        let regions =
-            cluster.scan(KeyBounds::ALL, usize::MAX).expect("the cluster is bootstrapped");
+        let regions = cluster
+            .placement
+            .scan(KeyBounds::ALL, usize::MAX)
+            .expect("the cluster is bootstrapped");
         let reported = regions.iter().filter(|record| record.leader.is_some()).count();
         self.most_have_reported |= reported * 100 >= regions.len() * REPORTED_PERCENT_MIN;
         (reported, regions.len())
@@ -137,9 +139,10 @@ impl SchedulerInvariants {
         self.check_new_operators(cluster);
 
         let (reported, total) = self.count_reports(cluster);
-        let Ok(running) = cluster.operators() else { return };
+        let Ok(running) = cluster.placement.operators() else { return };
         for operator in running {
             let mut recent = cluster
+                .placement
                 .finished_operators()
                 .expect("the cluster is bootstrapped")
                 .take(RECENT_OPERATORS);
@@ -165,12 +168,12 @@ impl SchedulerInvariants {
 
     /// Checks the operators that have started since the last call, which must follow each decision that starts any.
     pub fn check_new_operators(&mut self, cluster: &Cluster) {
-        for operator in cluster.operators().expect("the cluster is bootstrapped") {
+        for operator in cluster.placement.operators().expect("the cluster is bootstrapped") {
             let created = operator.created_at.monotonic;
             let is_new = self.checked_operators.insert(operator.region, created) != Some(created);
             if is_new
                 && operator.steps_done == 0
-                && let Ok(Some(record)) = cluster.region_by_id(operator.region)
+                && let Ok(Some(record)) = cluster.placement.region_by_id(operator.region)
             {
                 self.record_result(super::zones::check(cluster, &record, operator));
             }

@@ -16,7 +16,9 @@ pub(crate) const LABEL: &str = "zone";
 
 /// Returns the zones of the voters among `peers`, as they will be after a joint configuration.
 pub(crate) fn zones_of<'a>(cluster: &'a Cluster, peers: &[Peer]) -> BTreeSet<&'a str> {
-    voters(peers).filter_map(|peer| cluster.store(peer.store()).ok()?.label(LABEL)).collect()
+    voters(peers)
+        .filter_map(|peer| cluster.placement.store(peer.store()).ok()?.label(LABEL))
+        .collect()
 }
 
 fn voters(peers: &[Peer]) -> impl Iterator<Item = &Peer> {
@@ -53,10 +55,11 @@ pub(super) fn check(
         return Ok(());
     }
 
-    let better_store = cluster.stores().expect("the cluster is bootstrapped").find(|store| {
-        store.label(LABEL).is_some_and(|zone| !occupied_zones.contains(zone))
-            && is_usable(cluster, record, operator, store)
-    });
+    let better_store =
+        cluster.placement.stores().expect("the cluster is bootstrapped").find(|store| {
+            store.label(LABEL).is_some_and(|zone| !occupied_zones.contains(zone))
+                && is_usable(cluster, record, operator, store)
+        });
     ensure(better_store.is_none(), VOTERS_STAY_APART, || {
         format!(
             "{}, although there is {}",
@@ -73,7 +76,7 @@ fn is_usable(
     operator: &Operator,
     store: &StoreRecord,
 ) -> bool {
-    let liveness = store.liveness(operator.created_at, cluster.store_timeouts());
+    let liveness = store.liveness(operator.created_at, cluster.placement.store_timeouts());
     let replica = record.region.peer_on_store(store.id());
     let can_become_voter =
         replica.is_none_or(|peer| peer.is_learner() && record.is_peer_healthy(peer));

@@ -166,7 +166,7 @@ async fn serve(
 /// Returns the value of the setting for [`Counter::Setting`], and the barrier's timestamp for any other counter.
 fn read(cluster: &Cluster, counter: Counter) -> u64 {
     if counter == Counter::Setting {
-        return cluster.schedule_settings().current().store_limit.into();
+        return cluster.placement.schedule_settings().current().store_limit.into();
     }
     let safe_points = cluster.safe_points().expect("the initial rows exist");
     safe_points.barrier(&BarrierName::new(BARRIER), 0).expect("the barrier exists").ts
@@ -182,13 +182,13 @@ fn advance(
     let changes = match counter {
         Counter::Setting => {
             let settings = [("store-limit".to_string(), next.into())].into_iter().collect();
-            cluster.change_settings(&settings)?.changes
+            cluster.placement.change_settings(&settings)?.changes
         }
         Counter::Barrier => {
             cluster.update_service_safe_point(None, BARRIER, i64::MAX, next, now)?.changes
         }
         Counter::SafePoint => return cluster.raise_safe_point(None, 1_000_000, now),
-        Counter::Id | Counter::Timestamp => return cluster.allocate_ids(1),
+        Counter::Id | Counter::Timestamp => return cluster.placement.allocate_ids(1),
     };
     Ok(Decision { response: next, changes })
 }
@@ -263,7 +263,8 @@ impl GroupChecker {
         self.record_group_event(event, format_args!("member {member}"));
 
         let mut cluster = leader_state.cluster();
-        let record = cluster.region_by_key(b"").ok().flatten().expect("the initial rows exist");
+        let record =
+            cluster.placement.region_by_key(b"").ok().flatten().expect("the initial rows exist");
         self.check(record.leader.is_none(), BALANCE_AFTER_REPORTS, || {
             "a region counts as reported".to_string()
         });
@@ -276,7 +277,10 @@ impl GroupChecker {
             region: Some(region()),
             ..Default::default()
         };
-        cluster.region_heartbeat(report, leader_state.now()).expect("the store is registered");
+        cluster
+            .placement
+            .region_heartbeat(report, leader_state.now())
+            .expect("the store is registered");
     }
 
     /// Checks that a membership change promotes no member that is still catching up. This runs before the change is

@@ -17,9 +17,10 @@ impl Scheduler {
         response_if_read_only(cluster.tick(clock_reading(now)))?;
 
         let mut steps = Vec::new();
-        for record in cluster.scan(KeyBounds::ALL, usize::MAX >> 1).ok()? {
+        for record in cluster.placement.scan(KeyBounds::ALL, usize::MAX >> 1).ok()? {
             let Some(leader) = record.leader else { continue };
-            let decision = cluster.next_step(record.id(), leader.store(), clock_reading(now));
+            let decision =
+                cluster.placement.next_step(record.id(), leader.store(), clock_reading(now));
             if let Some(instruction) = response_if_read_only(decision)? {
                 steps.extend(step_from_instruction(&record, instruction));
             }

@@ -196,9 +196,9 @@ impl Scheduler {
         };
 
         if let Some((deposed, _)) = &mut self.deposed {
-            let _ = deposed.region_heartbeat(request.clone(), clock_reading(now));
+            let _ = deposed.placement.region_heartbeat(request.clone(), clock_reading(now));
         }
-        let _ = self.cluster.region_heartbeat(request, clock_reading(now));
+        let _ = self.cluster.placement.region_heartbeat(request, clock_reading(now));
         if self.controls_placement {
             self.invariants.check_region_heartbeat(&self.cluster, &report.region);
         }
@@ -228,10 +228,11 @@ impl Scheduler {
 
     /// Gets the scheduler's next instruction for a region's leader, checks it, and converts it to a step.
     fn next_instruction(&mut self, region: RegionId, now: Moment) -> Option<Step> {
-        let record = self.cluster.region_by_id(region).expect("the cluster is bootstrapped")?;
+        let record =
+            self.cluster.placement.region_by_id(region).expect("the cluster is bootstrapped")?;
         let store = record.leader?.store();
         let instruction =
-            self.decide(|cluster| cluster.next_step(region, store, clock_reading(now)));
+            self.decide(|cluster| cluster.placement.next_step(region, store, clock_reading(now)));
         if self.controls_placement {
             self.invariants.check_new_operators(&self.cluster);
         }
@@ -245,13 +246,17 @@ impl Scheduler {
 
     /// Returns the region that contains `key`, and its leader if one has reported.
     pub fn look_up(&self, key: &[u8]) -> Option<(Region, Option<Peer>)> {
-        let record = self.cluster.region_by_key(key).expect("the cluster is bootstrapped")?;
+        let record =
+            self.cluster.placement.region_by_key(key).expect("the cluster is bootstrapped")?;
         Some((record.region.clone(), record.leader))
     }
 
     /// Returns all regions in key order.
     pub fn regions(&self) -> Vec<Arc<RegionRecord>> {
-        self.cluster.scan(KeyBounds::ALL, usize::MAX >> 1).expect("the cluster is bootstrapped")
+        self.cluster
+            .placement
+            .scan(KeyBounds::ALL, usize::MAX >> 1)
+            .expect("the cluster is bootstrapped")
     }
 
     /// Returns the operator's next step if it is active, and otherwise the scheduler's for a region that needs repair.
@@ -325,11 +330,14 @@ impl Scheduler {
             ..record.store.clone()
         };
         let stores: Vec<_> =
-            self.cluster.stores().into_iter().flatten().map(store_metadata).collect();
+            self.cluster.placement.stores().into_iter().flatten().map(store_metadata).collect();
         let has_majority = |region: &Region| has_live_majority(region, &stores);
 
-        if let Some(record) =
-            self.cluster.region_by_id(orphan.region_id).expect("the cluster is bootstrapped")
+        if let Some(record) = self
+            .cluster
+            .placement
+            .region_by_id(orphan.region_id)
+            .expect("the cluster is bootstrapped")
         {
             return orphan
                 .tombstone_if_removed(&record.region)
@@ -338,6 +346,7 @@ impl Scheduler {
 
         let overlapping = self
             .cluster
+            .placement
             .scan(local_region.bounds(), usize::MAX >> 1)
             .expect("the cluster is bootstrapped");
         let overlapping: Vec<Region> =
@@ -353,7 +362,7 @@ impl Scheduler {
     }
 
     pub(super) fn declare_lost(&mut self, store: StoreId, now: Moment) {
-        self.decide(|cluster| cluster.declare_lost(store, clock_reading(now)));
+        self.decide(|cluster| cluster.placement.declare_lost(store, clock_reading(now)));
     }
 
     pub(super) fn check_owner(&mut self, check: &OwnerCheck) -> OwnerVerdict {
@@ -362,7 +371,7 @@ impl Scheduler {
 
     /// Allocates `count` consecutive ids.
     pub(super) fn allocate_ids(&mut self, count: usize) -> std::ops::RangeInclusive<u64> {
-        let last = self.decide(|cluster| cluster.allocate_ids(count as u64));
+        let last = self.decide(|cluster| cluster.placement.allocate_ids(count as u64));
         last + 1 - count as u64..=last
     }
 
@@ -434,7 +443,7 @@ impl Scheduler {
 
     /// Allocates a learner for a store that has no replica of the region.
     pub(super) fn new_learner(&mut self, store: StoreId) -> Peer {
-        let id = self.decide(|cluster| cluster.allocate_ids(1));
+        let id = self.decide(|cluster| cluster.placement.allocate_ids(1));
         Peer { id, store_id: store.get(), role: PeerRole::Learner.into() }
     }
 
@@ -474,7 +483,7 @@ impl Scheduler {
             return None;
         }
 
-        let decision = self.cluster.ask_split(Some(region.clone()), count);
+        let decision = self.cluster.placement.ask_split(Some(region.clone()), count);
         let Decision { response, changes } = decision.ok()?;
         self.install(changes);
         if self.controls_placement {

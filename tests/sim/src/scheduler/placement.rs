@@ -76,7 +76,7 @@ impl Scheduler {
             settings.store_replacement.then(|| StoreReplacement::from_seed(settings.seed));
         if settings.shuffling {
             for name in [BalancerName::ShuffleLeader, BalancerName::ShuffleRegion] {
-                self.decide(|cluster| cluster.add_balancer(name, None));
+                self.decide(|cluster| cluster.placement.add_balancer(name, None));
             }
         }
     }
@@ -86,14 +86,15 @@ impl Scheduler {
     fn stop_shuffling_and_merging(&mut self) {
         let no_merges = [("merge-schedule-limit".to_string(), 0.into())].into_iter().collect();
         if self.merges
-            && let Ok(Decision { changes, .. }) = self.cluster.change_settings(&no_merges)
+            && let Ok(Decision { changes, .. }) = self.cluster.placement.change_settings(&no_merges)
             && !changes.is_empty()
         {
             self.install(changes);
         }
 
         for name in [BalancerName::ShuffleLeader, BalancerName::ShuffleRegion] {
-            if let Ok(Decision { changes, .. }) = self.cluster.remove_balancer(name, None) {
+            if let Ok(Decision { changes, .. }) = self.cluster.placement.remove_balancer(name, None)
+            {
                 self.install(changes);
             }
         }
@@ -111,7 +112,7 @@ impl Scheduler {
 
     /// Returns the number of operators in progress.
     pub(crate) fn running_operators(&self) -> usize {
-        self.cluster.operators().expect("the cluster is bootstrapped").count()
+        self.cluster.placement.operators().expect("the cluster is bootstrapped").count()
     }
 
     /// Simulates a power loss: restores the scheduler from the data that survives, and makes it unavailable for
@@ -145,7 +146,7 @@ impl Scheduler {
 
     /// Ticks, and returns the steps to send to leaders without waiting for their reports.
     fn tick(&mut self, now: Moment) -> Vec<Step> {
-        let region_changes = self.cluster.take_region_changes();
+        let region_changes = self.cluster.placement.take_region_changes();
         if !region_changes.is_empty() {
             self.storage()
                 .write(&region_changes, Durability::Buffered)
@@ -158,7 +159,7 @@ impl Scheduler {
 
         let mut steps = Vec::new();
         for store in self.stores.clone() {
-            for region in self.cluster.take_queued_steps(store, usize::MAX) {
+            for region in self.cluster.placement.take_queued_steps(store, usize::MAX) {
                 steps.extend(self.next_instruction(region, now));
             }
         }

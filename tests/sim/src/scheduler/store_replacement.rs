@@ -49,7 +49,7 @@ impl Scheduler {
 
         let store = replacement.rng.choose(&self.stores).expect("there are stores");
         replacement.leaving_store = Some(store);
-        self.decide(|cluster| cluster.remove_store(store, false, clock_reading(now)));
+        self.decide(|cluster| cluster.placement.remove_store(store, false, clock_reading(now)));
         Some(store)
     }
 
@@ -63,7 +63,7 @@ impl Scheduler {
             is_tombstone: false,
             rng: Rng::for_purpose(now, "turnover"),
         });
-        self.decide(|cluster| cluster.remove_store(store, false, clock_reading(now)));
+        self.decide(|cluster| cluster.placement.remove_store(store, false, clock_reading(now)));
     }
 
     /// Registers the new store once the scheduled time has come, and returns its id.
@@ -74,7 +74,7 @@ impl Scheduler {
         }
 
         replacement.has_joined = true;
-        let id = self.decide(|cluster| cluster.allocate_ids(1));
+        let id = self.decide(|cluster| cluster.placement.allocate_ids(1));
         self.decide(|cluster| cluster.put_store(Some(store_record(id)), clock_reading(now)));
         self.stores.push(StoreId::new(id));
         Some(StoreId::new(id))
@@ -85,7 +85,7 @@ impl Scheduler {
         let replacement =
             self.replacement.as_mut().filter(|replacement| !replacement.is_tombstone)?;
         let store = replacement.leaving_store?;
-        let record = self.cluster.store(store).expect("the store is registered");
+        let record = self.cluster.placement.store(store).expect("the store is registered");
         replacement.is_tombstone = record.is_tombstone();
         let is_up = record.heartbeat_age(clock_reading(now)) <= STORE_DOWN_AFTER;
         replacement.is_tombstone.then_some((store, is_up))
@@ -98,6 +98,7 @@ impl Scheduler {
         let store = replacement.leaving_store?;
         let progress = self
             .cluster
+            .placement
             .drain_progress(store, clock_reading(now))
             .expect("the store is registered");
         let progress = progress.expect("the store is being drained");

@@ -48,11 +48,12 @@ const FAILOVER_TIMEOUT: Moment = 30 * SECOND;
 impl Scheduler {
     pub(super) fn set_zone(&mut self, store: StoreId, zone: &str) {
         let label = StoreLabel { key: LABEL.into(), value: zone.into() };
-        self.decide(|cluster| cluster.set_labels(store, &[label]));
+        self.decide(|cluster| cluster.placement.set_labels(store, &[label]));
     }
 
     fn zone_of(&self, store: StoreId) -> &str {
         self.cluster
+            .placement
             .store(store)
             .expect("the store is registered")
             .label(LABEL)
@@ -62,7 +63,7 @@ impl Scheduler {
     fn change_setting(&mut self, name: &str, value: Value) {
         let setting: Map<_, _> = [(name.to_string(), value)].into_iter().collect();
         let Decision { changes, .. } =
-            self.cluster.change_settings(&setting).expect("the setting is valid");
+            self.cluster.placement.change_settings(&setting).expect("the setting is valid");
         // Even an empty write would sync the region records that a crash should lose.
         if !changes.is_empty() {
             self.install(changes);
@@ -85,7 +86,7 @@ impl Scheduler {
 
     /// Returns a store to drain, which is not alone in its zone, and a store in a different zone that is to fail.
     fn pick_drained_and_lost(&mut self) -> (StoreId, StoreId) {
-        let records = self.cluster.stores().expect("the cluster is bootstrapped");
+        let records = self.cluster.placement.stores().expect("the cluster is bootstrapped");
         let mut stores: Vec<_> = records
             .filter(|record| record.store.state() == StoreState::Up)
             .map(|record| record.id())
@@ -120,7 +121,7 @@ impl World {
                 "location_labels": [LABEL], "label_constraints": [{ "key": LABEL, "op": "exists" }],
             });
             let edit = RuleEdit::Put(serde_json::from_value(rule).expect("the rule is valid"));
-            scheduler.decide(|cluster| cluster.edit_rules(vec![edit]));
+            scheduler.decide(|cluster| cluster.placement.edit_rules(vec![edit]));
             self.trace.count("zones: placement rule");
         }
     }
