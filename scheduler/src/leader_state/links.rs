@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use super::LeaderState;
 use crate::Result;
-use crate::cluster::Decision;
+use crate::cluster::{Cluster, Decision};
 use crate::members::SchedulerGroup;
-use crate::state::links::{Diagnosis, GEOGRAPHIC_LABEL};
+use crate::state::links::{Diagnosis, GEOGRAPHIC_LABEL, LinkMonitor};
+use crate::state::moment::Moment;
 use crate::state::records::Record;
 
 /// The state of the members' network, by member id.
@@ -22,6 +23,59 @@ pub(crate) struct MemberLinks {
     pub(crate) avoided: BTreeSet<u64>,
     /// The faults that no store shows.
     pub(crate) diagnosis: Diagnosis,
+}
+
+/// The ids of the stores on each member's machine, by member id.
+type ColocatedStores = BTreeMap<u64, BTreeSet<u64>>;
+
+/// A copy of what the cluster knows about the network, so that the members can be judged without its lock.
+///
+/// Evictions are taken from the saved faults: the leader leaves only for a fault that its successor will know.
+struct KnownLinks {
+    evicted_stores: BTreeSet<u64>,
+    avoided_stores: BTreeSet<u64>,
+    evicted_members: BTreeSet<u64>,
+    is_multi_region: bool,
+    is_eviction_enabled: bool,
+}
+
+impl KnownLinks {
+    fn new(cluster: &Cluster, now: Moment) -> KnownLinks {
+        let stores = cluster.placement.stores().into_iter().flatten();
+        let sites: BTreeSet<_> = stores.filter_map(|store| store.label(GEOGRAPHIC_LABEL)).collect();
+        KnownLinks {
+            evicted_stores: cluster.saved_store_faults().evicted(),
+            avoided_stores: cluster.placement.links().avoided().clone(),
+            evicted_members: cluster.saved_member_faults().evicted(),
+            is_multi_region: sites.len() > 1,
+            is_eviction_enabled: cluster.placement.evicts_for_network(now),
+        }
+    }
+}
+
+/// Returns the members that share a machine with one of `stores`.
+fn members_beside(colocated: &ColocatedStores, stores: &BTreeSet<u64>) -> BTreeSet<u64> {
+    let members = colocated.iter().filter(|(_, own)| !own.is_disjoint(stores));
+    members.map(|(id, _)| *id).collect()
+}
+
+/// Judges the members whose machines have no store, by the links between the members.
+fn judge_by_own_links(
+    colocated: &ColocatedStores,
+    known: &KnownLinks,
+    monitor: &LinkMonitor,
+) -> MemberLinks {
+    let is_alone = |id: &u64| colocated.get(id).is_some_and(BTreeSet::is_empty);
+
+    let mut diagnosis = monitor.diagnosis().clone();
+    diagnosis.bad_nodes.retain(|(id, _)| is_alone(id));
+    diagnosis.other_links.retain(|(link, _)| link.ends.iter().any(is_alone));
+
+    MemberLinks {
+        evicted: known.evicted_members.iter().copied().filter(is_alone).collect(),
+        avoided: monitor.avoided().iter().copied().filter(is_alone).collect(),
+        diagnosis,
+    }
 }
 
 impl LeaderState {
@@ -59,43 +113,23 @@ impl LeaderState {
         let Some((group, _)) = self.group() else { return MemberLinks::default() };
         let now = self.now();
         let colocated = self.colocated_stores();
-
-        let cluster = self.cluster();
-        let members_beside = |stores: &BTreeSet<u64>| -> BTreeSet<u64> {
-            let members = colocated.iter().filter(|(_, own)| !own.is_disjoint(stores));
-            members.map(|(id, _)| *id).collect()
-        };
-        // The leader leaves only for a fault that is saved, so that its successor knows it.
-        let mut evicted = members_beside(&cluster.saved_store_faults().evicted());
-        let evicted_members = cluster.saved_member_faults().evicted();
-        let mut avoided = members_beside(cluster.placement.links().avoided());
-        let is_enabled = cluster.placement.evicts_for_network(now);
-
-        // Schedulers have no labels, so any two may be as far apart as the stores are.
-        let stores = cluster.placement.stores().into_iter().flatten();
-        let sites = stores.filter_map(|store| store.label(GEOGRAPHIC_LABEL));
-        let is_multi_region = sites.collect::<BTreeSet<_>>().len() > 1;
-        drop(cluster);
+        let known = KnownLinks::new(&self.cluster(), now);
 
         let mut monitor = group.link_monitor();
         monitor.record(group.member_id, group.link_stats(), now);
-        monitor.update(|id| colocated.contains_key(&id), |_| is_multi_region, now);
+        // Schedulers have no labels, so any two may be as far apart as the stores are.
+        monitor.update(|id| colocated.contains_key(&id), |_| known.is_multi_region, now);
 
-        let is_alone = |id: &u64| colocated.get(id).is_some_and(BTreeSet::is_empty);
-        evicted.extend(evicted_members.into_iter().filter(is_alone));
-        avoided.extend(monitor.avoided().iter().copied().filter(is_alone));
-        let mut diagnosis = monitor.diagnosis().clone();
-        diagnosis.bad_nodes.retain(|(id, _)| is_alone(id));
-        diagnosis.other_links.retain(|(link, _)| link.ends.iter().any(is_alone));
-
-        if !is_enabled {
-            return MemberLinks { diagnosis, ..MemberLinks::default() };
+        let mut links = judge_by_own_links(&colocated, &known, &monitor);
+        links.evicted.extend(members_beside(&colocated, &known.evicted_stores));
+        links.avoided.extend(members_beside(&colocated, &known.avoided_stores));
+        if !known.is_eviction_enabled {
+            return MemberLinks { diagnosis: links.diagnosis, ..MemberLinks::default() };
         }
-        MemberLinks { evicted, avoided, diagnosis }
+        links
     }
 
-    /// Returns the ids of the stores on each member's machine.
-    fn colocated_stores(&self) -> BTreeMap<u64, BTreeSet<u64>> {
+    fn colocated_stores(&self) -> ColocatedStores {
         let Some(clock) = &self.majority_clock else { return BTreeMap::new() };
 
         let cluster = self.cluster();
