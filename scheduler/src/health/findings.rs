@@ -57,7 +57,9 @@ pub(super) const CHECKS: [Check; 17] = [
     ("schedulers", schedulers),
     ("clocks", clocks),
     ("zones", super::zones::findings),
-    ("backups", backup_coverage),
+    ("backups", |inputs| {
+        backups::findings(&inputs.backups, inputs.leading_since_ms, inputs.now.wall_ms)
+    }),
     ("certificates", certificates),
     ("gc", |inputs| garbage_collection(inputs).into_iter().collect()),
     ("locks", |inputs| old_lock(inputs).into_iter().collect()),
@@ -130,13 +132,6 @@ fn regions(inputs: &HealthInputs) -> Vec<Finding> {
 /// Checks that regions have all their replicas, and that missing ones can be replaced.
 fn replicas(inputs: &HealthInputs) -> Vec<Finding> {
     degraded(inputs).into_iter().chain(stuck_repairs(inputs)).collect()
-}
-
-/// Checks that backups work, and that the scheduler holds no client data which they omit.
-fn backup_coverage(inputs: &HealthInputs) -> Vec<Finding> {
-    let mut findings =
-        backups::findings(&inputs.backups, inputs.leading_since_ms, inputs.now.wall_ms);
-    findings
 }
 
 /// Reports keys that belong to no region: between two regions, before the first or after the last.

@@ -85,23 +85,6 @@ impl Placement {
         Ok(lines)
     }
 
-    /// Explains the balancers' latest decisions, one sentence per line.
-    pub fn explain_balancers(&self, now: Moment) -> Result<Vec<String>> {
-        let mut lines = Vec::new();
-        for status in self.balancers(now)? {
-            let name = status.spec.name.as_str();
-            let summary = match &status.report.summary[..] {
-                "" => "has not decided anything yet",
-                summary => summary,
-            };
-            lines.push(format!("{name}: {summary}"));
-            for reason in &status.report.reasons {
-                lines.push(format!("{name}: {reason}"));
-            }
-        }
-        Ok(lines)
-    }
-
     /// Explains that the region cannot elect a leader, if too many of its voters are on silent stores.
     fn explain_lost_quorum(&self, record: &RegionRecord, now: Moment) -> Option<String> {
         let voters: Vec<StoreId> = record.voters().map(|peer| peer.store()).collect();

@@ -363,11 +363,6 @@ impl Placement {
             self.operators.finish(record.id(), EndStatus::Cancelled(reason), now);
         }
     }
-
-    /// Returns the number of running operators of `kind`.
-    pub fn running_operator_count(&self, kind: OperatorKind) -> usize {
-        self.operators.count(kind)
-    }
 }
 
 /// Whether the concurrency limits allow `plan` to start.

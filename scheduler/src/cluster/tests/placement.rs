@@ -628,7 +628,7 @@ impl World {
                 .placement
                 .explain(RegionId::new(*region), now)
                 .map_err(|error| error.to_string())?,
-            Command::Why => cluster.placement.explain_balancers(now).expect("bootstrapped"),
+            Command::Why => explain_balancers(cluster, now),
             Command::Balancers => {
                 let statuses = cluster.placement.balancers(now).expect("bootstrapped");
                 let line = |status: crate::schedule::balance::BalancerStatus| {
@@ -671,6 +671,23 @@ fn parse_wish(text: &str) -> AdminRequest {
         }
         other => panic!("unknown request {other}"),
     }
+}
+
+/// Explains the balancers' latest decisions, one sentence per line.
+fn explain_balancers(cluster: &Cluster, now: Moment) -> Vec<String> {
+    let mut lines = Vec::new();
+    for status in cluster.placement.balancers(now).expect("bootstrapped") {
+        let name = status.spec.name.as_str();
+        let summary = match &status.report.summary[..] {
+            "" => "has not decided anything yet",
+            summary => summary,
+        };
+        lines.push(format!("{name}: {summary}"));
+        for reason in &status.report.reasons {
+            lines.push(format!("{name}: {reason}"));
+        }
+    }
+    lines
 }
 
 fn print_several(several: &crate::cluster::placement::scatter::BatchOutcome) -> String {
