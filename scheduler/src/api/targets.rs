@@ -34,10 +34,7 @@ pub(super) async fn list(State(api): State<Api>) -> Json<Vec<Value>> {
     }
 
     let cluster = api.leader_state.cluster();
-    // `stores` fails before bootstrap, when there are no stores to list.
-    for record in
-        cluster.placement.stores().into_iter().flatten().filter(|record| !record.is_tombstone())
-    {
+    for record in cluster.placement.registered_stores() {
         let status_address = &record.store.status_address;
         let name = host_name(&record.store.address);
         // Skip a status port on another machine's loopback address: Prometheus would scrape its own machine instead.

@@ -77,7 +77,7 @@ async fn min_resolved_ts(State(api): State<Api>, uri: Uri) -> ApiResult<Value> {
     } else if !scope.is_empty() {
         for text in scope.split(',') {
             let id = parse_store_id(text)?;
-            let store = cluster.placement.store(id).ok().filter(|store| !store.is_tombstone());
+            let store = cluster.placement.registered_store(id);
             stores.insert(id.get(), store.map_or(u64::MAX, |store| store.resolved_ts));
         }
         lowest = stores.values().copied().fold(u64::MAX, u64::min);

@@ -381,13 +381,8 @@ impl Cluster {
             return Ok(Decision { response: (), changes: vec![] });
         }
 
-        let store_ids: Vec<StoreId> = self
-            .placement
-            .store_records()
-            .iter()
-            .filter(|store| !store.is_tombstone())
-            .map(|store| store.id())
-            .collect();
+        let store_ids: Vec<StoreId> =
+            self.placement.registered_stores().map(|store| store.id()).collect();
 
         // Check again: the cluster was unlocked while the timestamp was allocated.
         let target = fresh_ts.filter(|_| self.is_gc_due(now)).map(|fresh_ts| {
@@ -502,11 +497,8 @@ impl Cluster {
                     store_id == id && progress.report.enforced >= round.target()
                 })
             };
-            let lagging_store = self
-                .placement
-                .store_records()
-                .iter()
-                .find(|store| !store.is_tombstone() && !has_acknowledged(store.id()));
+            let lagging_store =
+                self.placement.registered_stores().find(|store| !has_acknowledged(store.id()));
             return lagging_store.map(|store| {
                 let id = store.id().get();
                 format!("store {id} has not yet acknowledged the safe point")

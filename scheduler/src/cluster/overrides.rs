@@ -77,12 +77,7 @@ impl Cluster {
 
     /// Validates and saves a change. Also drops the overrides of stores that have been removed.
     pub fn change_overrides(&self, change: &OverridesChange) -> Result<Decision<()>> {
-        let exists = |id: &u64| {
-            self.placement
-                .store_records()
-                .iter()
-                .any(|record| record.store.id == *id && !record.is_tombstone())
-        };
+        let exists = |id: &u64| self.placement.registered_store(StoreId::new(*id)).is_some();
         if let Some(id) = change.store.filter(|id| !exists(id)) {
             return Err(invalid(format!("there is no {}", StoreId::new(id))));
         }
@@ -98,20 +93,17 @@ impl Cluster {
     }
 
     pub fn overrides_status(&self, now: Moment) -> OverridesStatus {
-        let stores =
-            self.placement.store_records().iter().filter(|record| !record.is_tombstone()).map(
-                |record| {
-                    let settings = record.settings.as_deref().cloned().unwrap_or_default();
-                    StoreSettings {
-                        id: record.store.id,
-                        is_responding: record.heartbeat_age(now)
-                            <= self.placement.store_timeouts().disconnected,
-                        file: settings.file,
-                        overrides: settings.overrides,
-                        refused: settings.refused,
-                    }
-                },
-            );
+        let stores = self.placement.registered_stores().map(|record| {
+            let settings = record.settings.as_deref().cloned().unwrap_or_default();
+            StoreSettings {
+                id: record.store.id,
+                is_responding: record.heartbeat_age(now)
+                    <= self.placement.store_timeouts().disconnected,
+                file: settings.file,
+                overrides: settings.overrides,
+                refused: settings.refused,
+            }
+        });
         OverridesStatus { overrides: self.overrides(), stores: stores.collect() }
     }
 }

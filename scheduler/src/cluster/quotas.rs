@@ -177,11 +177,7 @@ impl Cluster {
 
         // A sum without some stores would be too low, and would lift a quota that is exceeded.
         if now.since(self.placement.started_at()) < self.placement.store_timeouts().disconnected
-            && self
-                .placement
-                .store_records()
-                .iter()
-                .any(|record| !record.is_tombstone() && record.usage.is_none())
+            && self.placement.registered_stores().any(|record| record.usage.is_none())
         {
             return None;
         }

@@ -103,9 +103,10 @@ impl Cluster {
     fn restarting_addresses(&self, now: Moment) -> impl Iterator<Item = String> {
         let ready = self.records.ready_stores.clone();
         let expiry_ms = self.placement.store_timeouts().down.as_millis();
-        let running = self.placement.store_records().iter().filter(move |record| {
-            !record.is_tombstone() && self.placement.is_responding(record.id(), now)
-        });
+        let running = self
+            .placement
+            .registered_stores()
+            .filter(move |record| self.placement.is_responding(record.id(), now));
 
         // A store that is still starting is treated as if it had taken the lock at its start time.
         let starting = running.filter_map(move |record| {

@@ -153,11 +153,7 @@ impl Cluster {
 
     /// Refuses a store whose directory is an old copy.
     pub(super) fn check_generation(&self, store: &Store) -> Result<()> {
-        let record = self
-            .placement
-            .store_records()
-            .get(StoreId::new(store.id))
-            .filter(|record| !record.is_tombstone());
+        let record = self.placement.registered_store(StoreId::new(store.id));
         let known =
             record.map_or(0, |record| record.store.generation.max(record.report.generation));
 

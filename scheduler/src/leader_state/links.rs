@@ -134,12 +134,7 @@ impl LeaderState {
 
         let cluster = self.cluster();
         let members = cluster.member_list().members.clone();
-        let records = cluster
-            .placement
-            .stores()
-            .into_iter()
-            .flatten()
-            .filter(|record| !record.is_tombstone());
+        let records = cluster.placement.registered_stores();
         let stores: Vec<_> =
             records.map(|record| (record.store.id, record.store.address.clone())).collect();
         drop(cluster);

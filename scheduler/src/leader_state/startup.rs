@@ -138,9 +138,7 @@ impl LeaderState {
         let address = self
             .cluster()
             .placement
-            .store(store)
-            .ok()
-            .filter(|record| !record.is_tombstone())
+            .registered_store(store)
             .map(|record| record.store.address.clone());
         if let Some(clock) = &self.majority_clock
             && let Some(node) = &report.node

@@ -74,8 +74,7 @@ impl Crowding {
 pub(crate) fn count_locations(stores: &Stores, labels: &[String]) -> Vec<usize> {
     let count_at_level = |level: usize| {
         let locations: BTreeSet<Vec<_>> = stores
-            .iter()
-            .filter(|store| !store.is_tombstone())
+            .without_tombstones()
             .map(|store| labels[..=level].iter().map(|key| store.label(key)).collect())
             .collect();
         locations.len()

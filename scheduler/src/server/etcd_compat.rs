@@ -42,7 +42,7 @@ pub(super) fn is_only_for_stores(path: &str) -> bool {
 pub(super) fn wrong_port_hint(leader_state: Option<&LeaderState>) -> String {
     let address = leader_state.and_then(|state| {
         let cluster = state.cluster();
-        let stores = cluster.placement.stores().ok()?.filter(|record| !record.is_tombstone());
+        let stores = cluster.placement.registered_stores();
         stores.map(|record| record.store.etcd_address.clone()).find(|address| !address.is_empty())
     });
     let address = address.as_deref().unwrap_or("the --etcd-addr of any store, usually port 20200");

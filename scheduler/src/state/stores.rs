@@ -502,7 +502,7 @@ impl Stores {
         self.without_tombstones().filter_map(|record| Version::parse(&record.store.version)).min()
     }
 
-    fn without_tombstones(&self) -> impl Iterator<Item = &StoreRecord> {
+    pub fn without_tombstones(&self) -> impl Iterator<Item = &StoreRecord> {
         self.records.values().filter(|record| !record.is_tombstone())
     }
 

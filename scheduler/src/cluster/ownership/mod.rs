@@ -220,7 +220,7 @@ impl History {
 
 /// Records where the stores are, and whether all have moved. Returns `false` if too few have reported to decide.
 fn update_store_locations(stores: &Stores, ownership: &mut Ownership, is_stamping: bool) -> bool {
-    let record_of = |id: u64| stores.get(StoreId::new(id)).filter(|record| !record.is_tombstone());
+    let record_of = |id: u64| stores.registered(StoreId::new(id)).ok();
     ownership.stores.retain(|id, _| record_of(*id).is_some());
 
     // Count only stores that have reported: in a copied cluster, the other records still describe the original.
@@ -243,7 +243,7 @@ fn update_store_locations(stores: &Stores, ownership: &mut Ownership, is_stampin
         ownership.rolled_back_stores.clear();
     }
 
-    for record in stores.iter().filter(|record| !record.is_tombstone()) {
+    for record in stores.without_tombstones() {
         let Some(mut location) = reported_location(record) else { continue };
         // The recorded generation is the one at the last stamp, so only a new stamp advances it.
         if !is_stamping {

@@ -346,6 +346,16 @@ impl Placement {
         Ok(self.stores.iter())
     }
 
+    /// All stores except tombstones, by id. There are none before bootstrap.
+    pub fn registered_stores(&self) -> impl Iterator<Item = &StoreRecord> {
+        self.stores.without_tombstones()
+    }
+
+    /// Looks up a store that is not a tombstone.
+    pub fn registered_store(&self, id: StoreId) -> Option<&StoreRecord> {
+        self.stores.registered(id).ok()
+    }
+
     /// Records a store's statistics. Returns whether the store has come up.
     pub(super) fn record_store_heartbeat(
         &mut self,
@@ -389,7 +399,7 @@ impl Placement {
 
     /// Whether keys belong to keyspaces: all stores have API version 2.
     pub(crate) fn has_keyspaces(&self) -> bool {
-        self.stores.iter().filter(|store| !store.is_tombstone()).all(|store| {
+        self.stores.without_tombstones().all(|store| {
             let mut labels = store.store.labels.iter();
             labels.any(|label| label.key == VERSION_LABEL && label.value == "2")
         })

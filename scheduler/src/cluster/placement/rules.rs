@@ -31,9 +31,8 @@ impl Placement {
         Rules::new(after.clone())?;
 
         let is_new = |rule: &&Rule| !before.rules().any(|existing| existing == *rule);
-        let has_store = |rule: &Rule| {
-            self.stores.iter().any(|store| !store.is_tombstone() && rule.matches_store(store))
-        };
+        let has_store =
+            |rule: &Rule| self.stores.without_tombstones().any(|store| rule.matches_store(store));
         if let Some(rule) = after.rules().filter(|rule| !has_store(rule)).find(is_new) {
             return Err(invalid(format!("no store has the labels that {rule} requires")));
         }

@@ -64,6 +64,12 @@ impl std::fmt::Display for DrainProgress {
 }
 
 impl Placement {
+    /// Looks up a store that an operator wants to change. Fails for a tombstone.
+    fn changeable_store(&self, id: StoreId) -> Result<&StoreRecord> {
+        let record = self.store(id)?;
+        if record.is_tombstone() { Err(Error::StoreTombstone(id.get())) } else { Ok(record) }
+    }
+
     /// Starts emptying a store; `destroyed` also declares its disk lost. Returns a warning if too few stores would
     /// remain to finish.
     pub fn remove_store(
@@ -72,10 +78,7 @@ impl Placement {
         destroyed: bool,
         now: Moment,
     ) -> Result<Decision<Option<String>>> {
-        let record = self.store(id)?;
-        if record.is_tombstone() {
-            return Err(Error::StoreTombstone(id.get()));
-        }
+        let record = self.changeable_store(id)?;
         if destroyed && self.view(now).is_reachable(id) {
             return Err(invalid(format!("{id} still sends heartbeats: its disk is not gone")));
         }
@@ -130,10 +133,7 @@ impl Placement {
 
     /// Cancels the removal of a store.
     pub fn cancel_store_removal(&self, id: StoreId) -> Result<Decision<()>> {
-        let record = self.store(id)?;
-        if record.is_tombstone() {
-            return Err(Error::StoreTombstone(id.get()));
-        }
+        let record = self.changeable_store(id)?;
         if record.store.physically_destroyed {
             return Err(invalid(format!("the disk of {id} was declared destroyed")));
         }
@@ -163,10 +163,7 @@ impl Placement {
 
     /// Sets the given labels and keeps the others. An empty value deletes a label.
     pub fn set_labels(&self, id: StoreId, labels: &[StoreLabel]) -> Result<Decision<()>> {
-        let record = self.store(id)?;
-        if record.is_tombstone() {
-            return Err(Error::StoreTombstone(id.get()));
-        }
+        let record = self.changeable_store(id)?;
         if let Some(reason) =
             labels.iter().find_map(|label| label_problem(&label.key, &label.value))
         {
@@ -227,10 +224,7 @@ impl Placement {
         id: StoreId,
         change: impl FnOnce(StoreTuning) -> StoreTuning,
     ) -> Result<Decision<()>> {
-        let record = self.store(id)?;
-        if record.is_tombstone() {
-            return Err(Error::StoreTombstone(id.get()));
-        }
+        let record = self.changeable_store(id)?;
 
         let tuning = change(record.tuning);
         let is_unchanged = tuning == record.tuning;
@@ -345,8 +339,8 @@ impl Placement {
         // At most one store at this address is not destroyed; prefer that one.
         let predecessor = self
             .stores
-            .iter()
-            .filter(|record| !record.is_tombstone() && record.store.address == store.address)
+            .without_tombstones()
+            .filter(|record| record.store.address == store.address)
             .min_by_key(|record| record.store.physically_destroyed);
         let Some(predecessor) = predecessor else { return Ok(None) };
         let silence = predecessor.heartbeat_age(now);

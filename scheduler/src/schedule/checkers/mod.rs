@@ -190,7 +190,7 @@ fn check_joint(_: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
 
 /// Whether the region has too few replicas although it has one on every store.
 fn lacks_only_stores(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
-    let mut stores = view.stores.iter().filter(|store| !store.is_tombstone());
+    let mut stores = view.stores.without_tombstones();
     record.region.peers.len() < view.replicas_max
         && stores.all(|store| record.region.peer_on_store(store.id()).is_some())
 }

@@ -278,7 +278,7 @@ impl<'a> RuleChecker<'a> {
 
         let fillable = fit.fillable_rules();
         let mut candidates = Vec::new();
-        for store in view.stores.iter().filter(|store| !store.is_tombstone()) {
+        for store in view.stores.without_tombstones() {
             view.budget.spend(RULE_FIT_UNITS);
             let replica = FitReplica { store, is_voter };
             let store = store.id();
@@ -635,7 +635,7 @@ impl<'a> RuleChecker<'a> {
             return CheckResult::Healthy;
         };
         let action = format!("move the replica on {store} out of {location}");
-        let targets = view.stores.iter().filter(|target| !target.is_tombstone());
+        let targets = view.stores.without_tombstones();
         let refusals = targets.filter_map(|target| {
             let reason = check_replica_target(view, self.record, target, Some(store)).err()?;
             Some(StoreRefusal { store: target.id(), reason })
