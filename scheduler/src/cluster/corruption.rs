@@ -315,12 +315,7 @@ impl Cluster {
 
 /// Returns the plan that removes the region's replica on `store`.
 fn removal_plan(record: &RegionRecord, store: StoreId) -> Plan {
-    Plan {
-        region: record.id(),
-        name: "remove-corrupted-replica",
-        kind: OperatorKind::Admin,
-        // This outranks repairs, which would first copy the region to another store.
-        priority: Priority::Admin,
-        task: OperatorTask::Placement(TargetPlacement::from_region(record).without(store)),
-    }
+    let task = OperatorTask::Placement(TargetPlacement::from_region(record).without(store));
+    // This kind outranks repairs, which would first copy the region to another store.
+    Plan::new(record.id(), "remove-corrupted-replica", OperatorKind::Admin, task)
 }

@@ -118,8 +118,7 @@ impl Placement {
 
         let task = self.admin_task(&record, request, now)?;
         let name = request.name();
-        let plan =
-            Plan { region, name, kind: OperatorKind::Admin, priority: Priority::Admin, task };
+        let plan = Plan::new(region, name, OperatorKind::Admin, task);
         let changes = self.start_operator(plan, &record, now)?;
 
         // No operator starts if the placement is already reached or is unreachable. An earlier operator then keeps

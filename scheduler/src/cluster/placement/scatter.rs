@@ -237,13 +237,8 @@ impl Placement {
         group.add(id, RegionPlacement { replicas: [&voters[..], &learners].concat(), leader });
         let target =
             TargetPlacement { voters, learners, leader, transferees, ..TargetPlacement::default() };
-        let plan = Plan {
-            region: id,
-            name: "scatter-region",
-            kind: OperatorKind::Admin,
-            priority: Priority::Admin,
-            task: OperatorTask::Placement(target),
-        };
+        let task = OperatorTask::Placement(target);
+        let plan = Plan::new(id, "scatter-region", OperatorKind::Admin, task);
         Ok(Ok(self.start_operator(plan, &record, now)?))
     }
 

@@ -30,7 +30,7 @@ use super::region::{keeps_writes_even, plan_move};
 use super::{BalancerReport, is_schedulable, stores_up};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{check_leader_target, check_placement, is_stable};
-use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, Step};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Step};
 use crate::schedule::rules::RegionFit;
 use crate::state::moment::Moment;
 use crate::state::region_tree::{HOT_RATE, RegionRecord};
@@ -306,11 +306,5 @@ fn split(
 }
 
 fn hot_region_plan(record: &RegionRecord, name: &'static str, task: OperatorTask) -> Plan {
-    Plan {
-        region: record.id(),
-        name,
-        kind: OperatorKind::HotRegion,
-        priority: Priority::Balance,
-        task,
-    }
+    Plan::new(record.id(), name, OperatorKind::HotRegion, task)
 }

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{check_leader_target, is_stable};
-use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, Step};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Step};
 use crate::state::region_tree::RegionRecord;
 
 /// Balancing starts only at a difference of more than this many leaders.
@@ -193,5 +193,5 @@ pub(super) fn transfer_plan(
     kind: OperatorKind,
 ) -> Plan {
     let task = OperatorTask::Step(Step::TransferLeader(*transferee));
-    Plan { region: record.id(), name, kind, priority: Priority::Balance, task }
+    Plan::new(record.id(), name, kind, task)
 }

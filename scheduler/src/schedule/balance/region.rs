@@ -32,7 +32,7 @@ use crate::schedule::filter::{
     check_replica_source, check_replica_target, check_snapshot_sender, is_fully_replicated,
     reduces_isolation, transferee_candidates,
 };
-use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, TargetPlacement};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, TargetPlacement};
 use crate::schedule::spread::nearer_sender;
 use crate::state::region_tree::RegionRecord;
 
@@ -146,13 +146,8 @@ fn plan_from_source(
         search.may_move_later |= !useful_targets.is_empty();
         if let Some((_, goal)) = plan_move(view, record, source, &useful_targets, report) {
             report.summary = format!("moves {id} off {source}");
-            return Some(Plan {
-                region: id,
-                name: "balance-region",
-                kind: OperatorKind::Region,
-                priority: Priority::Balance,
-                task: OperatorTask::Placement(goal),
-            });
+            let task = OperatorTask::Placement(goal);
+            return Some(Plan::new(id, "balance-region", OperatorKind::Region, task));
         }
     }
     None

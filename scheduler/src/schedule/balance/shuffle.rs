@@ -11,7 +11,7 @@ use crate::schedule::filter::{
     check_leader_target, check_replica_target, check_snapshot_sender, is_fully_replicated,
     reduces_isolation, transferee_candidates,
 };
-use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, TargetPlacement};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, TargetPlacement};
 use crate::state::region_tree::RegionRecord;
 
 /// Shuffling pauses while this many operators of its kind run: more would only get in each other's way.
@@ -58,13 +58,7 @@ pub(super) fn region(
     report.summary = format!("moves {} from {source} to {target}", record.id());
     let goal = TargetPlacement::from_region(record).with_move(source, target);
     let task = OperatorTask::Placement(goal.with_transferees(transferee_candidates(view, record)));
-    Some(Plan {
-        region: record.id(),
-        name: "shuffle-region",
-        kind: OperatorKind::Region,
-        priority: Priority::Balance,
-        task,
-    })
+    Some(Plan::new(record.id(), "shuffle-region", OperatorKind::Region, task))
 }
 
 /// Picks a random healthy region without an operator.

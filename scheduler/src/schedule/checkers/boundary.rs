@@ -12,7 +12,7 @@ use skerry_proto::region::KeyBounds;
 use super::CheckResult;
 use super::merge::{self, BlockReason};
 use crate::schedule::cluster_view::{ClusterView, operator_limit};
-use crate::schedule::operator::{OperatorKind, Plan, Priority};
+use crate::schedule::operator::{OperatorKind, Plan};
 use crate::state::region_tree::RegionRecord;
 
 /// A merged region may be this many times a store's maximum region size, because its leader then splits it at encoded
@@ -94,13 +94,7 @@ fn plan(
     if !merge::may_move_now(view, source, target) {
         return Err(BlockReason::StoresBusy(target.id()));
     }
-    Ok(Plan {
-        region: source.id(),
-        name: "remove-boundary",
-        kind: OperatorKind::Merge,
-        priority: Priority::Balance,
-        task,
-    })
+    Ok(Plan::new(source.id(), "remove-boundary", OperatorKind::Merge, task))
 }
 
 /// Checks that the merged region would be neither huge nor split at a raw key again.

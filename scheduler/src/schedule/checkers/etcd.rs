@@ -8,7 +8,7 @@ use skerry_raftstore::region::is_joint;
 
 use super::CheckResult;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, Step};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Step};
 use crate::state::region_tree::RegionRecord;
 
 /// The maximum number of tenants split off at once. If there are more, the last region is split again.
@@ -31,13 +31,8 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
         return CheckResult::Healthy;
     }
 
-    CheckResult::Schedule(Plan {
-        region: record.id(),
-        name: "split-for-etcd",
-        kind: OperatorKind::Split,
-        priority: Priority::Repair,
-        task: OperatorTask::Step(Step::Split { policy: CheckPolicy::Usekey, keys }),
-    })
+    let task = OperatorTask::Step(Step::Split { policy: CheckPolicy::Usekey, keys });
+    CheckResult::Schedule(Plan::new(record.id(), "split-for-etcd", OperatorKind::Split, task))
 }
 
 /// Whether the start key of `right` is a tenant boundary that no merge may remove.

@@ -15,9 +15,7 @@ use skerry_proto::metapb::Peer;
 use super::CheckResult;
 use super::rule::is_best_new_voter;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::operator::{
-    OperatorKind, OperatorTask, Plan, Priority, Step, TargetPlacement,
-};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Step, TargetPlacement};
 use crate::state::region_tree::RegionRecord;
 
 /// The name of the operator that removes a starved learner.
@@ -27,13 +25,7 @@ pub(crate) const REMOVE_STARVED_LEARNER: &str = "remove-starved-learner";
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     let learners = || record.region.peers.iter().filter(|peer| peer.is_learner());
     let plan = |name, task| {
-        CheckResult::Schedule(Plan {
-            region: record.id(),
-            name,
-            kind: OperatorKind::Replica,
-            priority: Priority::Repair,
-            task,
-        })
+        CheckResult::Schedule(Plan::new(record.id(), name, OperatorKind::Replica, task))
     };
 
     let caught_up =

@@ -31,7 +31,7 @@ use crate::schedule::filter::{
     transferee_candidates,
 };
 use crate::schedule::operator::{
-    Operator, OperatorKind, OperatorTask, Plan, Priority, Step, TargetPlacement,
+    Operator, OperatorKind, OperatorTask, Plan, Step, TargetPlacement,
 };
 use crate::state::keyspace::VERSION_LABEL;
 use crate::state::region_tree::RegionRecord;
@@ -123,13 +123,7 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     }
 
     let Ok(task) = choose_target(view, record) else { return CheckResult::Healthy };
-    CheckResult::Schedule(Plan {
-        region: record.id(),
-        name: "merge-region",
-        kind: OperatorKind::Merge,
-        priority: Priority::Balance,
-        task,
-    })
+    CheckResult::Schedule(Plan::new(record.id(), "merge-region", OperatorKind::Merge, task))
 }
 
 /// Returns the reason why a small region is not being merged.

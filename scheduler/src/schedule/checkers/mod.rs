@@ -179,13 +179,8 @@ fn check_joint(_: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
         return CheckResult::Healthy;
     }
 
-    CheckResult::Schedule(Plan {
-        region: record.id(),
-        name: "leave-joint",
-        kind: OperatorKind::Replica,
-        priority: Priority::Repair,
-        task: OperatorTask::Step(Step::LeaveJoint),
-    })
+    let task = OperatorTask::Step(Step::LeaveJoint);
+    CheckResult::Schedule(Plan::new(record.id(), "leave-joint", OperatorKind::Replica, task))
 }
 
 /// Whether the region has too few replicas although it has one on every store.

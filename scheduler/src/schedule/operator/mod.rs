@@ -117,6 +117,26 @@ pub struct Plan {
     pub task: OperatorTask,
 }
 
+impl Plan {
+    /// Returns a plan with the usual priority of its `kind`.
+    pub fn new(
+        region: RegionId,
+        name: &'static str,
+        kind: OperatorKind,
+        task: OperatorTask,
+    ) -> Plan {
+        let priority = match kind {
+            OperatorKind::Admin => Priority::Admin,
+            OperatorKind::Replica | OperatorKind::Split => Priority::Repair,
+            OperatorKind::Region
+            | OperatorKind::Leader
+            | OperatorKind::HotRegion
+            | OperatorKind::Merge => Priority::Balance,
+        };
+        Plan { region, name, kind, priority, task }
+    }
+}
+
 /// The change that a plan makes to its region.
 #[derive(Clone, Debug, PartialEq)]
 pub enum OperatorTask {

@@ -69,13 +69,12 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     // Split first: the fit uses the rules at the start key, which are wrong beyond the first boundary.
     if !keys.is_empty() {
         let task = OperatorTask::Step(Step::Split { policy: CheckPolicy::Usekey, keys });
-        return CheckResult::Schedule(Plan {
-            region: record.id(),
-            name: "split-by-rule",
-            kind: OperatorKind::Split,
-            priority: Priority::Repair,
+        return CheckResult::Schedule(Plan::new(
+            record.id(),
+            "split-by-rule",
+            OperatorKind::Split,
             task,
-        });
+        ));
     }
 
     let steps = [
@@ -673,12 +672,6 @@ impl<'a> RuleChecker<'a> {
         let task = OperatorTask::Placement(
             goal.with_transferees(transferee_candidates(self.view, self.record)),
         );
-        Plan {
-            region: self.record.id(),
-            name,
-            kind: OperatorKind::Replica,
-            priority: Priority::Repair,
-            task,
-        }
+        Plan::new(self.record.id(), name, OperatorKind::Replica, task)
     }
 }
