@@ -318,7 +318,7 @@ impl Cluster {
             _ => self.backups.is_applicable(&change),
         };
         if !is_applicable {
-            return Ok(Decision { response: false, changes: Vec::new() });
+            return Ok(Decision::unchanged(false));
         }
 
         if matches!(change, BackupChange::SaveRestore { .. } | BackupChange::TakeOverStandby { .. })

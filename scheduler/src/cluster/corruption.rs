@@ -137,7 +137,7 @@ impl Cluster {
         let store_record = self.placement.store(store)?.clone();
         if request.cluster_id != self.id.get() || request.address != store_record.store.address {
             let reason = format!("{store} of this cluster is at {}", store_record.store.address);
-            return Ok(Decision { response: ReleaseResponse::Refused(reason), changes: vec![] });
+            return Ok(Decision::unchanged(ReleaseResponse::Refused(reason)));
         }
         if request.what.len() > DESCRIPTION_BYTES_MAX {
             return Err(invalid("the description of the corruption is too long"));
@@ -147,7 +147,7 @@ impl Cluster {
         if store_record.is_tombstone() && !regions.is_empty() {
             // The store was declared lost, and may have the last copy of these regions.
             let reason = format!("{store} was removed while regions still had replicas on it");
-            return Ok(Decision { response: ReleaseResponse::Refused(reason), changes: vec![] });
+            return Ok(Decision::unchanged(ReleaseResponse::Refused(reason)));
         }
 
         // An unreported region is missing from `regions`, although the replica may still be a member of it.
@@ -169,7 +169,7 @@ impl Cluster {
         };
         self.record_corruption(store, request, blocker.as_ref(), now);
         if let Some(response) = blocker {
-            return Ok(Decision { response, changes: vec![] });
+            return Ok(Decision::unchanged(response));
         }
 
         let mut changes = Vec::new();

@@ -297,7 +297,7 @@ impl EtcdTenants {
     fn replace(&self, name: &str, replacement: TenantId) -> Result<Decision<Tenant>> {
         let old = self.require(name)?;
         if old.id == replacement.0 {
-            return Ok(Decision { response: old.clone(), changes: Vec::new() });
+            return Ok(Decision::unchanged(old.clone()));
         }
 
         let new = self

@@ -378,7 +378,7 @@ impl Cluster {
     /// timestamps.
     pub fn tick_gc(&mut self, fresh_ts: Option<Ts>, now: Moment) -> Result<Decision<()>> {
         if !self.is_bootstrapped() {
-            return Ok(Decision { response: (), changes: vec![] });
+            return Ok(Decision::unchanged(()));
         }
 
         let store_ids: Vec<StoreId> =

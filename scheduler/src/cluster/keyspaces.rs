@@ -106,7 +106,7 @@ impl Cluster {
     pub fn rename_keyspace(&self, name: &str, new_name: &str) -> Result<Decision<KeyspaceMeta>> {
         let keyspace = self.keyspace_by_name(name)?;
         if name == new_name {
-            return Ok(Decision { response: keyspace, changes: Vec::new() });
+            return Ok(Decision::unchanged(keyspace));
         }
 
         check_name(new_name)?;
@@ -151,7 +151,7 @@ impl Cluster {
     ) -> Result<Decision<KeyspaceMeta>> {
         let keyspace = self.keyspace_by_name(name)?;
         if keyspace.state() == state {
-            return Ok(Decision { response: keyspace, changes: Vec::new() });
+            return Ok(Decision::unchanged(keyspace));
         }
         if matches!(state, KeyspaceState::Archived | KeyspaceState::Tombstone) {
             self.backups.check_not_replaced()?;

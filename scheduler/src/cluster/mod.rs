@@ -98,6 +98,13 @@ pub struct Decision<T> {
     pub changes: Vec<Change>,
 }
 
+impl<T> Decision<T> {
+    /// Returns a decision that writes nothing.
+    pub(crate) fn unchanged(response: T) -> Decision<T> {
+        Decision { response, changes: Vec::new() }
+    }
+}
+
 impl Decision<()> {
     /// Returns a decision that only writes `record`.
     pub(crate) fn from_record(record: Record) -> Decision<()> {
@@ -397,7 +404,7 @@ impl Cluster {
     /// Runs periodic work. The response is whether there are instructions to push.
     pub fn tick(&mut self, now: Moment) -> Result<Decision<bool>> {
         if !self.is_bootstrapped() {
-            return Ok(Decision { response: false, changes: Vec::new() });
+            return Ok(Decision::unchanged(false));
         }
 
         let Decision { response, mut changes } = self.placement.schedule(now)?;

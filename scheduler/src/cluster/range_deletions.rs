@@ -95,7 +95,7 @@ impl Cluster {
             return Err(invalid("a range deletion without keys"));
         }
         limits::RANGE_DELETION_BYTES.check(deletion.start_key.len() + deletion.end_key.len())?;
-        planted_bug!(RangeDeletionForgotten, return Ok(Decision { response: (), changes: vec![] }));
+        planted_bug!(RangeDeletionForgotten, return Ok(Decision::unchanged(())));
 
         // Readers assume a deletion of all keys at the safe point, which covers these records.
         let expired = self.range_deletions.range(..=self.gc_safe_point()?);

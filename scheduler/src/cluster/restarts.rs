@@ -40,17 +40,17 @@ impl Cluster {
     ) -> Result<Decision<WaitReason>> {
         let regions = self.placement.region_tree();
         if regions.replica_count(id) == 0 && !is_member {
-            return Ok(unchanged(None));
+            return Ok(Decision::unchanged(None));
         }
 
         let address = self.placement.store(id)?.store.address.clone();
         if let Some(other) = self.restarting_addresses(now).find(|other| *other != address) {
-            return Ok(unchanged(Some(format!("the store at {other} is restarting"))));
+            return Ok(Decision::unchanged(Some(format!("the store at {other} is restarting"))));
         }
 
         let mut records = regions.on_store(id);
         if let Some(reason) = records.find_map(|record| self.stop_blocker(record, id, now)) {
-            return Ok(unchanged(Some(reason)));
+            return Ok(Decision::unchanged(Some(reason)));
         }
 
         let lock = RestartLock { address, since_ms: now.wall_ms };
@@ -67,7 +67,9 @@ impl Cluster {
         let regions = self.placement.region_tree();
         let Store { address, start_timestamp, .. } = &stores.registered(id)?.store;
         if !self.placement.is_responding(id, now) {
-            return Ok(unchanged(Some("the scheduler has no heartbeat of this store".into())));
+            return Ok(Decision::unchanged(Some(
+                "the scheduler has no heartbeat of this store".into(),
+            )));
         }
 
         // Another store with this address is a predecessor whose disk was lost.
@@ -76,7 +78,7 @@ impl Cluster {
         let lost_replicas: usize =
             predecessors.map(|record| regions.replica_count(record.id())).sum();
         if lost_replicas > 0 {
-            return Ok(unchanged(Some(format!(
+            return Ok(Decision::unchanged(Some(format!(
                 "replicas of the lost disk to rebuild: {lost_replicas}"
             ))));
         }
@@ -84,7 +86,7 @@ impl Cluster {
         let mut records = regions.iter_after(RegionId::new(0), usize::MAX);
         if let Some(record) = records.find(|record| self.blocks_readiness(record, id)) {
             let reason = format!("region {} waits for its replica on this store", record.region.id);
-            return Ok(unchanged(Some(reason)));
+            return Ok(Decision::unchanged(Some(reason)));
         }
 
         let mut ready = self.records.ready_stores.clone();
@@ -154,9 +156,4 @@ impl Cluster {
     fn has_too_few_replicas(&self, record: &RegionRecord, count: usize) -> bool {
         count < VOTERS_MIN && count < self.placement.required_replicas(record)
     }
-}
-
-/// Returns a decision that persists nothing.
-fn unchanged(response: WaitReason) -> Decision<WaitReason> {
-    Decision { response, changes: Vec::new() }
 }

@@ -52,7 +52,7 @@ impl Cluster {
     pub(crate) fn save_time(&self, now: Moment) -> Decision<()> {
         match self.records.saved_time_ms {
             Some(saved_ms) if saved_ms.abs_diff(now.wall_ms) < SAVE_INTERVAL_MS => {
-                Decision { response: (), changes: Vec::new() }
+                Decision::unchanged(())
             }
             _ => Decision::from_record(Record::SavedTime(now.wall_ms)),
         }

@@ -94,7 +94,7 @@ impl Cluster {
     ) -> Result<Decision<Option<Alarm>>> {
         // Several stores may bring the same evidence. Only the first has to be acted on.
         if !self.is_stale_copy(report) {
-            return Ok(Decision { response: None, changes: vec![] });
+            return Ok(Decision::unchanged(None));
         }
 
         // Raise the watermark, or the store's next heartbeat would count as new evidence.

@@ -149,11 +149,9 @@ pub struct HealthInputs {
 
 /// Returns the oldest lock that a responding store reports, with its quota scopes named for operators.
 fn oldest_lock(cluster: &Cluster, now: Moment) -> Option<OldLock> {
-    let responding = cluster
-        .placement
-        .stores()
-        .ok()?
-        .filter(|store| !store.is_silent(now, cluster.placement.store_timeouts()));
+    let timeouts = cluster.placement.store_timeouts();
+    let responding =
+        cluster.placement.stores().ok()?.filter(|store| !store.is_silent(now, timeouts));
     let reported = responding.filter_map(|store| store.report.oldest_lock.clone());
     let oldest = reported.min_by_key(|lock| lock.start_ts)?;
     let scopes = oldest.tenants.iter().map(|id| cluster.quota_scope_name(id)).collect();
@@ -168,8 +166,10 @@ impl HealthInputs {
         regions: Vec<(Arc<RegionRecord>, RegionCondition)>,
         now: Moment,
     ) -> HealthInputs {
+        let placement = &cluster.placement;
+        let settings = placement.schedule_settings().current();
         // These queries fail only before bootstrap, when there is nothing to list.
-        let mut stores = cluster.placement.store_summaries(now).unwrap_or_default();
+        let mut stores = placement.store_summaries(now).unwrap_or_default();
         stores.retain(|summary| summary.liveness != Liveness::Tombstone);
 
         HealthInputs {
@@ -180,29 +180,21 @@ impl HealthInputs {
             is_time_settled: true,
             clock_conflict: None,
             backups: cluster.backup_state(),
-            leading_since_ms: cluster.placement.started_at().wall_ms,
+            leading_since_ms: placement.started_at().wall_ms,
             now,
             stores,
             gc: cluster.gc_status(now).ok(),
             quota_usages: cluster.quota_usages(now),
-            links: cluster.placement.links().clone(),
+            links: placement.links().clone(),
             member_links: Diagnosis::default(),
             member_names: BTreeMap::new(),
-            store_timeouts: cluster.placement.store_timeouts(),
-            expected_replicas: cluster
-                .placement
-                .meta()
-                .map_or(0, |meta| meta.max_peer_count as usize),
-            location_labels: cluster
-                .placement
-                .schedule_settings()
-                .current()
-                .location_labels
-                .clone(),
-            is_halted: cluster.placement.schedule_settings().current().halt_scheduling,
-            raw_boundaries: cluster.placement.raw_boundaries(now),
+            store_timeouts: placement.store_timeouts(),
+            expected_replicas: placement.meta().map_or(0, |meta| meta.max_peer_count as usize),
+            location_labels: settings.location_labels.clone(),
+            is_halted: settings.halt_scheduling,
+            raw_boundaries: placement.raw_boundaries(now),
             timestamp_limit_ms: cluster.timestamp_limit_ms(),
-            stuck_repairs: cluster.placement.stuck_repairs(now),
+            stuck_repairs: placement.stuck_repairs(now),
             corruptions: cluster.corruptions(now).collect(),
             alarms: cluster.alarms(now),
             oldest_lock: oldest_lock(cluster, now),

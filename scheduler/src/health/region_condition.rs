@@ -55,27 +55,19 @@ pub struct RegionClassifier {
 
 impl RegionClassifier {
     pub fn new(cluster: &Cluster, now: Moment) -> Result<RegionClassifier> {
-        let silent = cluster
-            .placement
-            .stores()?
-            .filter(|store| store.is_silent(now, cluster.placement.store_timeouts()));
-        let stopping =
-            cluster.placement.stores()?.filter(|store| store.is_transferring_leaders(now));
-        let lost = cluster
-            .placement
-            .stores()?
-            .flat_map(|store| store.lost_leaders().map(|id| (id, store.id())));
+        let placement = &cluster.placement;
+        let timeouts = placement.store_timeouts();
+        let silent = placement.stores()?.filter(|store| store.is_silent(now, timeouts));
+        let stopping = placement.stores()?.filter(|store| store.is_transferring_leaders(now));
+        let lost =
+            placement.stores()?.flat_map(|store| store.lost_leaders().map(|id| (id, store.id())));
 
         Ok(RegionClassifier {
             lost_leaders: lost.collect(),
             silent_stores: silent.map(|store| store.id()).collect(),
             stopping_stores: stopping.map(|store| store.id()).collect(),
-            regions_with_operator: cluster
-                .placement
-                .operators()?
-                .map(|operator| operator.region)
-                .collect(),
-            faults: cluster.placement.fault_check(now)?,
+            regions_with_operator: placement.operators()?.map(|operator| operator.region).collect(),
+            faults: placement.fault_check(now)?,
             now,
         })
     }

@@ -127,7 +127,7 @@ impl History {
     fn check_owner(&mut self, check: &OwnerCheck, stores: &Stores) -> Decision<OwnerVerdict> {
         let mut ownership = self.ownership.clone();
         if !update_store_locations(stores, &mut ownership, check.wants_stamp) {
-            return Decision { response: OwnerVerdict::TooEarly, changes: Vec::new() };
+            return Decision::unchanged(OwnerVerdict::TooEarly);
         }
 
         let mut history =

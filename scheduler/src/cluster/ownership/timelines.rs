@@ -85,7 +85,7 @@ impl History {
 
         // All requests that wait for a new leader's first timestamp come here, and one write is enough.
         if timelines == self.timelines {
-            return Decision { response: (), changes: Vec::new() };
+            return Decision::unchanged(());
         }
         Decision::from_record(Record::Timelines(timelines))
     }

@@ -44,7 +44,7 @@ impl Placement {
     /// In a group, saves the temporary settings and balancer pauses. Call it after changing one.
     pub fn save_temporary_settings(&self, now: Moment) -> Decision<()> {
         if !self.is_group {
-            return Decision { response: (), changes: Vec::new() };
+            return Decision::unchanged(());
         }
 
         // Deadlines are saved as wall-clock times, because the next leader has a different monotonic clock.

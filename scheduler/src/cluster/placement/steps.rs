@@ -83,7 +83,7 @@ impl Placement {
         store: StoreId,
         now: Moment,
     ) -> Result<Decision<Option<Instruction>>> {
-        let no_instruction = Decision { response: None, changes: vec![] };
+        let no_instruction = Decision::unchanged(None);
         // Leadership may have moved since the push was queued.
         let record = self.regions.get(id).filter(|record| record.has_leader_on(store)).cloned();
         let Some(record) = record else { return Ok(no_instruction) };
