@@ -14,7 +14,8 @@
 //!
 //! A stamp is durable before its object is written, and is issued after the object's data was read. So a cluster whose
 //! history contains a stamp also has all data of that object. `cluster/ownership/mod.rs` issues and checks stamps.
-//! A watch names its point by a timeline and a timestamp instead, which needs no write (`cluster/ownership/timelines.rs`).
+//! A watch names its point by a timeline and a timestamp instead, which needs no write
+//! (`cluster/ownership/timelines.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -63,7 +63,7 @@ fn merge_candidates<'a>(
         if BoundaryForm::classify(key) == BoundaryForm::Encoded {
             return false;
         }
-        // A store without the setting would make the boundary again.
+        // While the setting is unknown, a store might make the boundary again.
         let policy = view.raw_boundaries();
         policy != RawBoundaries::Unreported && violates_policy(key, policy)
     };

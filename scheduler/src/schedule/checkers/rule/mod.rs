@@ -69,12 +69,8 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     // Split first: the fit uses the rules at the start key, which are wrong beyond the first boundary.
     if !keys.is_empty() {
         let task = OperatorTask::Step(Step::Split { policy: CheckPolicy::Usekey, keys });
-        return CheckResult::Schedule(Plan::new(
-            record.id(),
-            "split-by-rule",
-            OperatorKind::Split,
-            task,
-        ));
+        let plan = Plan::new(record.id(), "split-by-rule", OperatorKind::Split, task);
+        return CheckResult::Schedule(plan);
     }
 
     let steps = [
