@@ -2,13 +2,15 @@
 //! and prost-build generates one Rust file per package into `OUT_DIR`. [`Services`] adds the gRPC clients and servers.
 //!
 //! It also writes the protobuf descriptors of all files (`descriptors.bin`), which a test compares with the wire
-//! definition that clients use, and the tables of `src/shape.rs` (`shapes.rs`).
+//! definition that clients use, the table of `src/shape.rs` (`shapes.rs`), and the enums of `src/method.rs`
+//! (`methods.rs`).
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-use heck::ToSnakeCase as _;
+use heck::{ToSnakeCase as _, ToUpperCamelCase as _};
 use prost_build::{Method, Service, ServiceGenerator};
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FileDescriptorSet};
@@ -28,11 +30,14 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let mut compiler = protox::Compiler::new([PROTO_DIRECTORY])?;
     compiler.include_imports(true).include_source_info(true).open_files(&files)?;
-    generate(compiler.file_descriptor_set())?;
-    fs::write(
-        Path::new(&out_directory).join("shapes.rs"),
-        shapes(&compiler.file_descriptor_set()),
-    )?;
+    let descriptors = compiler.file_descriptor_set();
+    let mut messages = Vec::new();
+    for file in &descriptors.file {
+        collect_messages(&format!(".{}", file.package()), &file.message_type, &mut messages);
+    }
+    fs::write(Path::new(&out_directory).join("shapes.rs"), shapes(&messages))?;
+    fs::write(Path::new(&out_directory).join("methods.rs"), methods(&descriptors, &messages))?;
+    generate(descriptors)?;
 
     // Leave out the comments: the test compares only names, numbers and types.
     compiler.include_source_info(false);
@@ -75,11 +80,14 @@ fn generate(descriptors: FileDescriptorSet) -> io::Result<()> {
         .compile_fds(descriptors)
 }
 
-/// Appends `messages` and the types nested in them to `output`, each with its fully qualified name.
+/// A message type with its fully qualified name.
+type NamedMessage<'a> = (String, &'a DescriptorProto);
+
+/// Appends `messages` and the types nested in them to `output`.
 fn collect_messages<'a>(
     scope: &str,
     messages: &'a [DescriptorProto],
-    output: &mut Vec<(String, &'a DescriptorProto)>,
+    output: &mut Vec<NamedMessage<'a>>,
 ) {
     for message in messages {
         let name = format!("{scope}.{}", message.name());
@@ -88,26 +96,22 @@ fn collect_messages<'a>(
     }
 }
 
-/// Generates the tables of `src/shape.rs`: the repeated and nested fields of each message, and the request type of
-/// each method.
-fn shapes(descriptors: &FileDescriptorSet) -> String {
-    let mut messages = Vec::new();
-    for file in &descriptors.file {
-        collect_messages(&format!(".{}", file.package()), &file.message_type, &mut messages);
-    }
-    let index_of = |type_name: &str| {
-        messages
-            .iter()
-            .position(|(name, _)| name == type_name)
-            .expect("protox has resolved all type names")
-    };
+fn index_of(messages: &[NamedMessage<'_>], type_name: &str) -> usize {
+    let index = messages.iter().position(|(name, _)| name == type_name);
+    index.expect("protox has resolved all type names")
+}
 
+/// Generates the table of `src/shape.rs`: the repeated and nested fields of each message.
+fn shapes(messages: &[NamedMessage<'_>]) -> String {
     let mut code = "static MESSAGES: &[&[(u32, Field)]] = &[\n".to_string();
-    for (_, message) in &messages {
+    for (_, message) in messages {
         code += "&[";
         for field in &message.field {
             let nested = |cost| {
-                format!("Message {{ index: {}, cost: {cost} }}", index_of(field.type_name()))
+                format!(
+                    "Message {{ index: {}, cost: {cost} }}",
+                    index_of(messages, field.type_name())
+                )
             };
             let kind = match (field.r#type(), field.label(), field.type_name()) {
                 (_, _, ".tikvpb.BatchCommandsRequest.Request" | ".kvrpcpb.KeyError") => {
@@ -123,21 +127,80 @@ fn shapes(descriptors: &FileDescriptorSet) -> String {
         }
         code += "],\n";
     }
+    code + "];\n"
+}
 
-    code += "];\n\nfn shape_of_method(path: &str) -> Option<Shape> { Some(match path {\n";
+/// Generates the enums of `src/method.rs`, and the aliases for the messages of a store's methods.
+fn methods(descriptors: &FileDescriptorSet, messages: &[NamedMessage<'_>]) -> String {
+    let mut enums: BTreeMap<&str, EnumCode> = BTreeMap::new();
+    let mut requests = String::new();
+    let mut responses = String::new();
+
     for file in &descriptors.file {
         for service in &file.service {
+            let (enum_name, prefix) = match file.package() {
+                "tikvpb" => ("StoreMethod", ""),
+                "etcdserverpb" | "v3lockpb" | "v3electionpb" => ("EtcdMethod", ""),
+                "pdpb" => ("ClusterMethod", ""),
+                // The small services have methods of the same name.
+                _ => ("ClusterMethod", service.name()),
+            };
+
             for method in &service.method {
-                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                let message = index_of(method.input_type());
-                let is_stream = method.client_streaming();
-                code += &format!(
-                    "{path:?} => Shape {{ message: {message}, is_stream: {is_stream} }},\n"
+                let name = method.name();
+                let variant = format!("{prefix}{}", name.to_upper_camel_case());
+                let path = format!("/{}.{}/{name}", file.package(), service.name());
+                let message = index_of(messages, method.input_type());
+
+                let code = enums.entry(enum_name).or_default();
+                code.variants += &format!("{variant},\n");
+                code.paths += &format!("{path:?} => Self::{variant},\n");
+                code.descriptors += &format!(
+                    "Self::{variant} => &Descriptor {{ path: {path:?}, name: {name:?}, \
+                     input_type: {:?}, output_type: {:?}, \
+                     shape: Shape {{ message: {message}, is_stream: {} }}, is_server_streaming: {} }},\n",
+                    method.input_type(),
+                    method.output_type(),
+                    method.client_streaming(),
+                    method.server_streaming(),
                 );
+                if enum_name == "StoreMethod" {
+                    requests += &type_alias(&variant, method.input_type());
+                    responses += &type_alias(&variant, method.output_type());
+                }
             }
         }
     }
-    code + "_ => return None }) }\n"
+
+    let mut code =
+        format!("pub mod requests {{ {requests} }}\npub mod responses {{ {responses} }}\n");
+    for (name, EnumCode { variants, paths, descriptors }) in enums {
+        code += &format!(
+            "#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+            pub enum {name} {{ {variants} }}
+
+            impl {name} {{
+                pub fn from_path(path: &str) -> Option<Self> {{ Some(match path {{ {paths} _ => return None }}) }}
+                pub const fn descriptor(self) -> &'static Descriptor {{ match self {{ {descriptors} }} }}
+            }}
+"
+        );
+    }
+    code
+}
+
+/// The generated code for one enum of methods: its variants, and the match arms of its two functions.
+#[derive(Default)]
+struct EnumCode {
+    variants: String,
+    paths: String,
+    descriptors: String,
+}
+
+/// Declares `alias` for the Rust type of a message such as `.kvrpcpb.GCRequest`.
+fn type_alias(alias: &str, type_name: &str) -> String {
+    let (package, name) = type_name[1..].split_once('.').expect("every file has a package");
+    format!("pub type {alias} = crate::{package}::{};\n", name.to_upper_camel_case())
 }
 
 /// Generates the trait, the server and the client of each service, behind the crate's feature `services`. They have

@@ -1,21 +1,12 @@
-//! The role that each call and each HTTP path needs. A certificate gets nothing that is not listed here.
+//! The role that each request needs: a gRPC call by the table of [`calls`], and an HTTP path by the table here. A
+//! certificate gets nothing that neither lists.
 //!
 //! A call is found by its path alone, whatever the request's method or content type, because routers do the same.
-//! Tests compare the lists with the `.proto` files and with the routes of the scheduler and the status port.
+//! A test compares the HTTP paths with the routes of the scheduler and the status port.
 
-/// The weakest role that may make a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
-    /// Any role but that of an etcd tenant.
-    Any,
-    /// A client. If it is [limited to some keys](crate::LimitedClient), the store checks the keys of the request.
-    Client,
-    /// A client of all keys: the request has no keys to check, or is not served by a store.
-    UnlimitedClient,
-    Metrics,
-    Admin,
-    Node,
-}
+use skerry_proto::method::Method;
+
+use crate::calls::{self, Access};
 
 use Access::{Admin, Any, Client, Metrics, Node, UnlimitedClient};
 
@@ -31,72 +22,6 @@ impl Access {
         }
     }
 }
-
-/// The access that each method of each gRPC service needs. The search is linear, so the most frequent come first.
-#[rustfmt::skip]
-pub(crate) const RPC_METHODS: &[(&str, Access, &[&str])] = &[
-    ("tikvpb.Tikv", Client, &[
-        "RawGet", "RawPut", "KvGet", "KvPrewrite", "KvCommit", "KvPessimisticLock", "KvBatchGet", "KvScan",
-        "RawBatchGet", "RawBatchPut", "RawDelete", "RawBatchDelete", "RawDeleteRange", "RawScan", "RawBatchScan",
-        "RawGetKeyTTL", "RawCompareAndSwap", "RawChecksum", "KVPessimisticRollback", "KvBatchRollback", "KvCleanup",
-        "KvFlush", "KvBufferBatchGet", "KvTxnHeartBeat", "KvCheckTxnStatus", "KvCheckSecondaryLocks", "KvScanLock",
-        "KvResolveLock", "KvDeleteRange", "BroadcastTxnStatus", "BatchCommands", "SplitRegion", "ReadIndex",
-        "GetStoreSafeTS", "GetHealthFeedback", "MvccGetByKey",
-        "WatchRegions", "WatchLog", "WatchPage", "WatchLocks", "WatchDeletions",
-    ]),
-    ("tikvpb.Tikv", UnlimitedClient, &["MvccGetByStartTs", "GetLockWaitInfo", "GetLockWaitHistory", "Export"]),
-    ("tikvpb.Tikv", Admin, &["UnsafeDestroyRange", "KvGC", "Cut", "BackupJob"]),
-    ("tikvpb.Tikv", Node, &["Snapshot", "CheckLeader"]),
-    ("pdpb.PD", Any, &[
-        "GetRegion", "GetPrevRegion", "GetRegionByID", "ScanRegions", "BatchScanRegions", "QueryRegion", "GetStore",
-        "GetAllStores", "GetMembers", "GetClusterInfo", "GetClusterConfig", "IsBootstrapped", "GetOperator",
-        "GetGCSafePoint", "GetGCSafePointV2", "GetAllGCSafePointV2", "GetGCState", "GetAllKeyspacesGCStates",
-    ]),
-    ("pdpb.PD", Client, &["Tso", "GetMinTS"]),
-    ("pdpb.PD", UnlimitedClient, &["SplitRegions", "ScatterRegion", "SplitAndScatterRegions"]),
-    ("pdpb.PD", Admin, &[
-        "PutClusterConfig", "UpdateGCSafePoint", "UpdateServiceGCSafePoint", "UpdateGCSafePointV2",
-        "UpdateServiceSafePointV2", "AdvanceTxnSafePoint", "AdvanceGCSafePoint", "SetGCBarrier", "DeleteGCBarrier",
-        "SetGlobalGCBarrier", "DeleteGlobalGCBarrier",
-    ]),
-    ("pdpb.PD", Node, &[
-        "AllocID", "Bootstrap", "PutStore", "StoreHeartbeat", "RegionHeartbeat", "AskBatchSplit", "ReportBatchSplit",
-        "ReportMinResolvedTS",
-    ]),
-    ("grpc.health.v1.Health", Any, &["Check", "Watch"]),
-    ("keyspacepb.Keyspace", Any, &["LoadKeyspace", "LoadKeyspaceByID", "GetAllKeyspaces"]),
-    ("keyspacepb.Keyspace", Admin, &["UpdateKeyspaceState"]),
-    ("meta_storagepb.MetaStorage", Client, &["Get", "Watch"]),
-    ("etcdserverpb.Cluster", Any, &["MemberList"]),
-    ("etcdserverpb.KV", Client, &["Range"]),
-    ("etcdserverpb.KV", Admin, &["Put", "DeleteRange", "Txn"]),
-    // On the etcd port the tenant decides instead of a role. On other ports these calls only refer the client to the
-    // etcd port, unless a node makes them.
-    ("etcdserverpb.KV", Client, &["RangeStream", "Compact"]),
-    ("etcdserverpb.Watch", Client, &["Watch"]),
-    ("etcdserverpb.Lease", Client, &["LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"]),
-    ("etcdserverpb.Maintenance", Client, &["Alarm", "Status", "Defragment", "Hash", "HashKV", "MoveLeader"]),
-    ("etcdserverpb.Maintenance", Client, &["Snapshot"]),
-    ("etcdserverpb.Auth", Client, &["AuthEnable", "AuthDisable", "AuthStatus", "Authenticate"]),
-    ("etcdserverpb.Auth", Client, &["UserAdd", "UserGet", "UserList", "UserDelete", "UserChangePassword"]),
-    ("etcdserverpb.Auth", Client, &["RoleAdd", "RoleGet", "RoleList", "RoleDelete"]),
-    ("etcdserverpb.Auth", Client, &["UserGrantRole", "UserRevokeRole", "RoleGrantPermission", "RoleRevokePermission"]),
-    ("v3lockpb.Lock", Client, &["Lock", "Unlock"]),
-    ("v3electionpb.Election", Client, &["Campaign", "Proclaim", "Leader", "Observe", "Resign"]),
-    ("etcdpb.Etcd", Admin, &["Execute"]),
-    ("etcdpb.Etcd", Node, &["Forward", "Locate"]),
-    ("deadlock.Deadlock", Node, &["Detect", "GetWaitForEntries"]),
-    ("repairpb.Repair", Node, &["Digest"]),
-    ("repairpb.Repair", Admin, &["ListReplicas", "Rebuild"]),
-    ("etcdpb.Tenants", Node, &["Sync"]),
-    ("etcdpb.Backup", Admin, &["Export", "Changes"]),
-    ("gcpb.Gc", Node, &["Report"]),
-    ("gcpb.Gc", Admin, &["RecordRangeDeletion"]),
-    ("gcpb.Gc", Client, &["ListRangeDeletions", "CheckTimeline"]),
-    // A watch's GC barrier holds back garbage collection in all keyspaces.
-    ("gcpb.Gc", UnlimitedClient, &["SetWatchBarrier"]),
-    ("memberpb.Members", Node, &["Hello", "Join"]),
-];
 
 /// HTTP paths, each with all paths below it, and the role that may read them. Only an admin may use other methods than
 /// GET and HEAD.
@@ -135,14 +60,6 @@ pub(crate) const REFLECTION_PATHS: [&str; 2] = [
 /// A query can make this page show keys of users. Any query counts, because there are many ways to spell one.
 const ACTIVITY_PATH: &str = "/page/activity";
 
-/// Returns the access that the gRPC call at `path` needs.
-pub fn required_for_rpc(path: &str) -> Option<Access> {
-    let (service, method) = path.strip_prefix('/')?.split_once('/')?;
-    let row =
-        RPC_METHODS.iter().find(|(name, _, methods)| *name == service && methods.contains(&method));
-    row.map(|(_, access, _)| *access)
-}
-
 /// Returns the access that a request needs, or `None` if it is not in the table. `target` is a path with its query.
 pub fn required_for_request(method: &str, target: &str) -> Option<Access> {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
@@ -152,8 +69,8 @@ pub fn required_for_request(method: &str, target: &str) -> Option<Access> {
     if is_kv_api_path(path) {
         return Some(Client);
     }
-    if let Some(access) = required_for_rpc(path) {
-        return Some(access);
+    if let Some(call) = Method::from_path(path) {
+        return Some(calls::access(call));
     }
     if REFLECTION_PATHS.contains(&path) {
         return Some(Any);
@@ -178,34 +95,9 @@ fn is_below(path: &str, parent: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
     use std::path::Path;
 
-    use prost::Message;
-
     use super::*;
-
-    #[test]
-    fn the_calls_are_exactly_those_of_the_proto_files() {
-        let files = prost_types::FileDescriptorSet::decode(skerry_proto::FILE_DESCRIPTOR_SET);
-        let mut defined = BTreeSet::new();
-        for file in files.unwrap().file {
-            for service in &file.service {
-                let name = format!("{}.{}", file.package(), service.name());
-                defined.extend(
-                    service.method.iter().map(|method| format!("/{name}/{}", method.name())),
-                );
-            }
-        }
-        let mut listed = BTreeSet::new();
-        for (service, _, methods) in RPC_METHODS {
-            for method in *methods {
-                assert!(listed.insert(format!("/{service}/{method}")), "{method} has two roles");
-            }
-        }
-        let mismatches: Vec<_> = listed.symmetric_difference(&defined).collect();
-        assert_eq!(mismatches, [""; 0]);
-    }
 
     /// Returns every string literal that begins with a slash, in the code of a file or a directory.
     fn paths_in(source: &Path) -> Vec<String> {

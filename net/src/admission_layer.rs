@@ -6,10 +6,11 @@ use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 use hyper::{Request, Response};
+use skerry_proto::method::Method;
 use tonic::body::Body;
 use tower::{Layer, Service, ServiceExt as _};
 
-use crate::access_table::{self, Access};
+use crate::access_table;
 use crate::admission::{Admission, admit_body, take_body};
 use crate::auth_layer;
 use crate::peer::Peer;
@@ -51,8 +52,9 @@ where
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         // The HTTP API for keys has budgets of its own, so that it cannot use up the budgets of timestamp requests.
         let path = request.uri().path();
-        let is_counted = !access_table::is_kv_api_path(path)
-            && access_table::required_for_rpc(path) != Some(Access::Node);
+        let method = Method::from_path(path);
+        let is_counted =
+            !access_table::is_kv_api_path(path) && method.is_none_or(Admission::applies_to);
         let peer = request.extensions().get::<Peer>().filter(|_| is_counted);
         let call = peer.map(|peer| {
             self.admission.admit(peer.admission_client(), request.uri(), request.headers())
@@ -67,7 +69,7 @@ where
             };
 
             // Take the body before any wait, so that it counts as backlog while it is unread.
-            let reader = take_body(&call, &mut request);
+            let reader = take_body(&call, method, &mut request);
             let serving = pin!(async {
                 // The message holds the reservation for its decoded form while the handler runs.
                 let _message = match admit_body(reader, &mut request).await {

@@ -4,9 +4,9 @@
 //! Without TLS, every request is allowed. With TLS, each request that needs an admin is logged both when it begins and
 //! when it completes, so that a caller cannot avoid the log by disconnecting.
 //!
-//! **Invariant.** Such a request is omitted only if it has a node's certificate, its path is in [`ROUTINE_PATHS`], and
-//! its handler has marked the response as [`Routine`]. Checked by `only_routine_requests_of_nodes_are_not_audited` and
-//! `a_node_cannot_avoid_the_audit_log_by_disconnecting`.
+//! **Invariant.** Such a request is omitted only if it has a node's certificate, it is in [`ROUTINE_PATHS`] or
+//! [`ROUTINE_CALLS`], and its handler has marked the response as [`Routine`]. Checked by
+//! `only_routine_requests_of_nodes_are_not_audited` and `a_node_cannot_avoid_the_audit_log_by_disconnecting`.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -15,12 +15,14 @@ use axum::http::{Request, Response, StatusCode, header};
 use futures_util::future::{BoxFuture, Either, ready};
 use futures_util::{FutureExt, TryStreamExt};
 use parking_lot::Mutex;
+use skerry_proto::method::ClusterMethod;
 use slog::{Logger, info, o};
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-use crate::access_table::{self, Access};
+use crate::access_table;
+use crate::calls::Access;
 use crate::peer::Peer;
 use crate::security::Security;
 
@@ -39,17 +41,15 @@ const AUDITED_BODY_PATHS: [&str; 9] = [
     "/pd/api/v1/members/",
 ];
 
-/// The paths that a continuous backup requests every few seconds.
-const ROUTINE_PATHS: [&str; 5] = [
-    "/pd/api/v1/backup",
-    "/pd/api/v1/backup/owner",
-    "/pd/api/v1/backup/settings",
-    "/pdpb.PD/UpdateServiceGCSafePoint",
-    "/etcdpb.Backup/Changes",
-];
+/// The HTTP paths that a continuous backup requests every few seconds.
+const ROUTINE_PATHS: [&str; 3] =
+    ["/pd/api/v1/backup", "/pd/api/v1/backup/owner", "/pd/api/v1/backup/settings"];
+/// The calls that it makes as often.
+const ROUTINE_CALLS: [ClusterMethod; 2] =
+    [ClusterMethod::UpdateServiceGcSafePoint, ClusterMethod::BackupChanges];
 
 /// A response extension: the request has succeeded, and has changed nothing but the progress of a backup. It keeps a
-/// node's request to one of [`ROUTINE_PATHS`] out of the audit log. Unlike a header, it cannot come from a peer.
+/// node's request out of the audit log, if a backup makes it regularly. Unlike a header, it cannot come from a peer.
 #[derive(Clone, Copy, Debug)]
 pub struct Routine;
 
@@ -168,7 +168,9 @@ where
     // Only the response shows whether a request is routine, so the first line of a candidate must wait for it.
     // A plaintext peer has every role, and could be anyone.
     let is_node = peer.has_certificate() && peer.has_access(Access::Node);
-    let deferred_start = if is_node && ROUTINE_PATHS.contains(&path) {
+    let may_be_routine = ROUTINE_PATHS.contains(&path)
+        || ClusterMethod::from_path(path).is_some_and(|method| ROUTINE_CALLS.contains(&method));
+    let deferred_start = if is_node && may_be_routine {
         Some(DeferredStart(Some(logger.clone())))
     } else {
         log_start(&logger);

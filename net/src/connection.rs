@@ -13,8 +13,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, DuplexStream, ReadBuf}
 use tokio::time::{Sleep, sleep};
 use tonic::transport::server::Connected;
 
-use crate::access_table::Access;
 use crate::admission::Backlog;
+use crate::calls::Access;
 use crate::client_connection::Io;
 use crate::config::SecurityConfig;
 use crate::counters::RefusalReason;

@@ -25,7 +25,7 @@ use skerry_base::hex::{from_hex, to_hex};
 use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
 
-use crate::access_table::Access;
+use crate::calls::Access;
 use crate::config::TlsMode;
 use crate::dial::Dialer;
 use crate::peer::{Peer, PeerInfo};

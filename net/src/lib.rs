@@ -21,6 +21,8 @@
 //! | `protocol`, `write_coalescer` | the protocols of a port; many small writes as one |
 //! | `runtime` | timers and tasks on tokio |
 //! | `patterns`, `validity` | patterns of names; when a certificate must be renewed |
+//! | `request_keys` | the keys that a request to a store uses |
+//! | `calls` | the table of gRPC calls: who may make each, and how it is treated |
 //! | `certificates`, `access_table`, `counters` | parse certificates; the role that each path needs; count refusals |
 //! | `diagnosis` | explains why a certificate cannot be used |
 //! | `cert_directory` | the files in a directory of certificates |
@@ -68,6 +70,7 @@
 #![cfg_attr(not(feature = "authority"), allow(dead_code, unreachable_pub))]
 
 pub mod access_table;
+pub mod calls;
 mod cert_directory;
 mod certificates;
 mod client_connection;
@@ -82,6 +85,7 @@ mod patterns;
 mod ping_monitor;
 pub mod pool;
 mod protocol;
+pub mod request_keys;
 mod role_file;
 mod roles;
 mod runtime;

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use skerry_base::key_scope::KeyScope;
+use skerry_proto::method::Method;
 use tonic::Status;
 
-use crate::access_table::{self, Access};
 use crate::admission::AdmissionClient;
+use crate::calls::{self, Access};
 use crate::config::SecurityConfig;
 use crate::counters::{RefusalReason, SecurityCounters};
 use crate::roles::{CertNames, Identities, Origin, Roles};
@@ -94,13 +95,9 @@ impl Peer {
         &self.0.client
     }
 
-    /// Checks a command inside a stream as if it were the call at `path`.
-    pub fn check_command(&self, path: &str) -> Result<(), Status> {
-        if self.0.roles.is_node {
-            Ok(())
-        } else {
-            self.check(access_table::required_for_rpc(path), path)
-        }
+    /// Fails, and counts the refusal, unless the peer may call `method`, alone or as a command inside a stream.
+    pub fn check_call(&self, method: Method) -> Result<(), Status> {
+        if self.0.roles.is_node { Ok(()) } else { self.require(calls::access(method)) }
     }
 
     /// Whether the peer has a role with this access. Unlike [`Peer::require`], it counts no refusal.

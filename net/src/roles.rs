@@ -13,7 +13,7 @@ use skerry_proto::types::KeyspaceId;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
-use crate::access_table::Access;
+use crate::calls::Access;
 use crate::config::{LimitedClient, SecurityConfig};
 use crate::patterns::Pattern;
 

@@ -32,9 +32,9 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Service, ServiceExt as _};
 
-use crate::access_table::Access;
 use crate::admission::{RETRY_PUSHBACK_MS, attach_guard};
 use crate::auth_layer;
+use crate::calls::Access;
 use crate::connection::Connection;
 use crate::counters::RefusalReason;
 use crate::http2::{ClientBuckets, StreamExecutor};

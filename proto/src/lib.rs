@@ -29,6 +29,7 @@
 //! | `boundary` | the keys at which regions may be split |
 //! | `etcd` | the regions of etcd's tenants |
 //! | `shape` | the memory that a request will take, before it is decoded |
+//! | `method` | the gRPC methods of all services, as enums |
 //! | `grpc` | the codec and helpers of the generated clients and servers |
 //!
 //! gRPC clients and servers are compiled only with the feature `services`, which the edge of the
@@ -44,6 +45,7 @@ pub mod error_text;
 pub mod etcd;
 #[cfg(feature = "services")]
 pub mod grpc;
+pub mod method;
 pub mod quota_scope;
 pub mod redaction;
 pub mod region;

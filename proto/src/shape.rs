@@ -26,24 +26,19 @@ enum Field {
     Numbers,
 }
 
-// Defines `MESSAGES`, which lists such fields by number for each message type, and `shape_of_method`.
+// Defines `MESSAGES`, which lists such fields by number for each message type.
 include!(concat!(env!("OUT_DIR"), "/shapes.rs"));
 
 /// The structure of a gRPC method's requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     /// The index of the request type in `MESSAGES`.
-    message: usize,
+    pub(crate) message: usize,
     /// Whether the client sends a stream of requests.
     pub is_stream: bool,
 }
 
 impl Shape {
-    /// Returns the shape of the method at `path`, such as `/tikvpb.Tikv/RawGet`.
-    pub fn for_method(path: &str) -> Option<Shape> {
-        shape_of_method(path)
-    }
-
     /// Returns the memory that `request` takes besides its own bytes, or `None` if it is malformed. Stops counting
     /// above `bytes_max`.
     pub fn decoded_bytes(self, request: &[u8], bytes_max: usize) -> Option<usize> {
@@ -95,13 +90,13 @@ mod tests {
 
     use super::*;
     use crate::kvrpcpb::{BatchGetRequest, Context, RawPutRequest};
+    use crate::method::StoreMethod;
     use crate::tikvpb::BatchCommandsRequest;
     use crate::tikvpb::batch_commands_request::{Request, request::Cmd};
 
     fn counted(method: &str, request: &[u8]) -> Option<usize> {
-        Shape::for_method(&format!("/tikvpb.Tikv/{method}"))
-            .unwrap()
-            .decoded_bytes(request, 1 << 20)
+        let method = StoreMethod::from_path(&format!("/tikvpb.Tikv/{method}")).unwrap();
+        method.descriptor().shape.decoded_bytes(request, 1 << 20)
     }
 
     #[test]
@@ -127,7 +122,7 @@ mod tests {
     fn groups_cut_fields_and_endless_nesting_are_malformed() {
         assert_eq!(counted("RawPut", b"\x13\x14"), None);
         assert_eq!(counted("RawPut", b"\x12\x05a"), None);
-        let get = Shape::for_method("/tikvpb.Tikv/KvGet").unwrap().message;
+        let get = StoreMethod::KvGet.descriptor().shape.message;
         assert_eq!(
             [0, 1].map(|depth| estimate_decoded_bytes(get, b"\x0a\0", 100, depth)),
             [None, Some(FIELD_BYTES)]

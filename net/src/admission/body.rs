@@ -4,17 +4,19 @@ use std::sync::Arc;
 
 use futures_util::{TryStreamExt as _, stream};
 use hyper::Request;
+use skerry_proto::method::Method;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::{Admission, AdmittedCall, ReceivedMessage, RequestReader, UNACCOUNTED_BYTES_MAX};
+use super::{AdmittedCall, ReceivedMessage, RequestReader, UNACCOUNTED_BYTES_MAX};
 
 /// Moves the body of a gRPC call into a reader. Returns `None` if the request has no messages to admit.
 pub(crate) fn take_body(
     call: &Arc<AdmittedCall>,
+    method: Option<Method>,
     request: &mut Request<Body>,
 ) -> Option<RequestReader> {
-    let Some(shape) = Admission::shape_of(request.uri().path()) else {
+    let Some(method) = method else {
         // No handler reads the body of a safe method such as GET, so drop it. All other methods need an admin.
         if request.method().is_safe() {
             *request.body_mut() = Body::empty();
@@ -23,7 +25,7 @@ pub(crate) fn take_body(
     };
 
     let body = std::mem::take(request.body_mut());
-    Some(RequestReader::new(call, shape, request.headers(), body))
+    Some(RequestReader::new(call, method.descriptor().shape, request.headers(), body))
 }
 
 /// Gives the request a body of admitted messages. For a unary call, it also returns the message, which the caller must

@@ -6,7 +6,7 @@
 //! | budget | is reserved | until |
 //! | --- | --- | --- |
 //! | received | for an open call, and for a message before it is read ([`RequestReader`]) | each is dropped |
-//! | decoded | before a message is decompressed and decoded ([`Shape`]) | the message is dropped |
+//! | decoded | before a message is decompressed and decoded ([`skerry_proto::shape`]) | the message is dropped |
 //! | responses | by a store while it builds a response, and at the latest once that is encoded | it is sent |
 //!
 //! A reservation is attached to the [`Bytes`] that it covers. It lasts as long as any slice of them, even in a write
@@ -51,7 +51,7 @@ use futures_util::task::AtomicWaker;
 use hyper::{HeaderMap, Uri};
 use parking_lot::Mutex;
 pub use skerry_base::budget::{Budget, Reservation, ResourceGroup, UNACCOUNTED_BYTES_MAX};
-use skerry_proto::shape::Shape;
+use skerry_proto::method::Method;
 use tonic::Status;
 
 pub(crate) use self::backlog::Backlog;
@@ -60,7 +60,7 @@ pub(crate) use self::body::{admit_body, take_body};
 pub use self::requests::{GRPC_HEADER_BYTES, ReceivedMessage, RequestReader};
 use self::slow_readers::{Progress, StreamBudget};
 pub use self::time_slices::TimeSlices;
-use crate::access_table::{self, Access};
+use crate::calls::{self, Access};
 
 /// The memory that is reserved for each open call. It covers the call's task and small messages.
 const CALL_BYTES: usize = 8 << 10;
@@ -233,10 +233,9 @@ impl Admission {
         ]
     }
 
-    /// Returns the shape of the requests at `path`, if it is a gRPC call that needs admission.
-    pub fn shape_of(path: &str) -> Option<Shape> {
-        Shape::for_method(path)
-            .filter(|_| access_table::required_for_rpc(path) != Some(Access::Node))
+    /// Whether the calls of `method` go through admission.
+    pub fn applies_to(method: Method) -> bool {
+        calls::access(method) != Access::Node
     }
 
     /// Admits a call, or refuses it at once. It never waits, because the call's task already takes memory.

@@ -7,6 +7,7 @@ use std::pin::{Pin, pin};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use hyper::body::{Body as _, Frame};
 use hyper::{Request, Response};
+use skerry_proto::method::StoreMethod;
 use tonic::Code;
 use tonic::body::Body;
 
@@ -55,7 +56,7 @@ fn body(bytes: &[u8], chunk_bytes: usize, stalls: bool) -> Body {
 fn requests(call: &Arc<AdmittedCall>, body: Body) -> RequestReader {
     let headers =
         [("grpc-encoding".parse().unwrap(), "gzip".parse().unwrap())].into_iter().collect();
-    RequestReader::new(call, Shape::for_method("/tikvpb.Tikv/RawBatchPut").unwrap(), &headers, body)
+    RequestReader::new(call, StoreMethod::RawBatchPut.descriptor().shape, &headers, body)
 }
 
 async fn read(call: &Arc<AdmittedCall>, bytes: &[u8]) -> Result<Bytes, Code> {
@@ -149,7 +150,7 @@ fn open_calls_are_counted_but_not_those_of_nodes() {
         calls.len()
     };
     assert_eq!([count(30, 8), count(16_000, 0), count(30, 440)], [362, 147, 16]);
-    assert!(Admission::shape_of("/tikvpb.Tikv/Snapshot").is_none());
+    assert!(!Admission::applies_to(Method::Store(StoreMethod::CheckLeader)));
 }
 
 #[tokio::test]
@@ -176,7 +177,9 @@ async fn the_layer_passes_large_messages_one_by_one_and_counts_the_buffers_of_st
     let admitted = async |method, path| {
         let mut request =
             Request::builder().method(method).uri(path).body(body(&bytes, MIB, true)).unwrap();
-        admit_body(take_body(&call, &mut request), &mut request).await.unwrap();
+        admit_body(take_body(&call, Method::from_path(path), &mut request), &mut request)
+            .await
+            .unwrap();
         request.into_body()
     };
     assert!(admitted("GET", "/metrics").await.is_end_stream());

@@ -14,7 +14,7 @@ use super::abuse::{AbuseMeter, ClientBuckets};
 use super::frames::{self, FrameScanner, code, kind};
 use super::inbound::InboundBuffer;
 use super::streams::StreamExecutor;
-use crate::access_table::Access;
+use crate::calls::Access;
 use crate::counters::RefusalReason;
 use crate::peer::Peer;
 

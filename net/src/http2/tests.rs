@@ -67,7 +67,8 @@ async fn respond(mut request: Request<Body>, peer: Peer) -> Response<Body> {
             let admission = Admission::new(1 << 20, 1 << 30, "a setting");
             let call =
                 admission.admit(peer.admission_client(), request.uri(), request.headers()).unwrap();
-            let requests = take_body(&call, &mut request);
+            let method = skerry_proto::method::Method::from_path(request.uri().path());
+            let requests = take_body(&call, method, &mut request);
             admit_body(requests, &mut request).await.unwrap();
             while request.uri().query() == Some("slowly")
                 && request.body_mut().frame().await.is_some()

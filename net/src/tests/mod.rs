@@ -18,8 +18,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::access_table::Access;
 use crate::authority::{Authority, CertDirectory, CertSubject, NODE};
+use crate::calls::Access;
 use crate::roles::{CertNames, Roles};
 
 struct Site {

@@ -5,13 +5,14 @@ use std::convert::Infallible;
 use axum::http::{Request, Response};
 use serde::Deserialize as _;
 use serde::de::value::{self, MapDeserializer};
+use skerry_proto::method::{Method, StoreMethod};
 use tonic::Code;
 use tonic::body::Body;
 use tonic::transport::server::Connected as _;
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
 use super::*;
-use crate::access_table::Access::*;
+use crate::calls::Access::*;
 
 /// Other fields have the defaults of a configuration file.
 pub(super) fn limit(name: &str, keyspace: Option<u32>, start: &str, end: &str) -> LimitedClient {
@@ -105,11 +106,11 @@ async fn commands_in_streams_and_raft_messages_need_their_roles() {
     let (_, admin) = port.pair(&site.dialer("admin")).await;
     assert!(node.check_node().is_ok());
     assert!(admin.check_node().is_err());
-    let refusal = |path| admin.connect_info().check_command(path).err().map(|status| status.code());
-    assert_eq!(refusal("/tikvpb.Tikv/KvGC"), None);
-    assert_eq!(refusal("/tikvpb.Tikv/Snapshot"), Some(Code::PermissionDenied));
-    assert_eq!(refusal("/tikvpb.Tikv/New"), Some(Code::Unimplemented));
-    assert_eq!(refusal("/pdpb.PD/KvGC"), Some(Code::Unimplemented));
+    let refusal = |method| {
+        admin.connect_info().check_call(Method::Store(method)).err().map(|status| status.code())
+    };
+    assert_eq!(refusal(StoreMethod::KvGc), None);
+    assert_eq!(refusal(StoreMethod::CheckLeader), Some(Code::PermissionDenied));
 }
 
 #[tokio::test]

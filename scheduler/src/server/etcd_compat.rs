@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use skerry_proto::etcd::is_etcd_call;
 use skerry_proto::etcdserverpb::cluster_server::Cluster;
 use skerry_proto::etcdserverpb::kv_server::Kv;
 use skerry_proto::etcdserverpb::request_op::Request as Operation;
@@ -30,12 +29,6 @@ use crate::leader_state::members::MemberStatus;
 
 /// The revision of the meta storage, which is always empty.
 const REVISION: i64 = 1;
-
-/// Whether `path` is a method of etcd's API that a scheduler lacks.
-pub(super) fn is_only_for_stores(path: &str) -> bool {
-    let supported_methods = ["/Range", "/Put", "/DeleteRange", "/Txn", "/MemberList"];
-    is_etcd_call(path) && !supported_methods.iter().any(|method| path.ends_with(method))
-}
 
 /// Returns a message that points an etcd client to the right port. The scheduler has etcd's usual port, so etcd's tools
 /// connect to it by default. Only the leader knows the stores, so only it can name an address.

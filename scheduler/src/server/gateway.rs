@@ -28,6 +28,7 @@ use axum::{Json, Router};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use skerry_net::admission::Admission;
+use skerry_net::calls::{self, Retry, Serving};
 use skerry_net::proxy::{self, ProxyError};
 use skerry_net::{Connection, HttpServer, Security, with_reflection};
 use skerry_proto::etcd::is_etcd_call;
@@ -38,6 +39,7 @@ use skerry_proto::gcpb::gc_server::GcServer;
 use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::keyspacepb::keyspace_server::KeyspaceServer;
 use skerry_proto::meta_storagepb::meta_storage_server::MetaStorageServer;
+use skerry_proto::method::{self as grpc, ClusterMethod};
 use skerry_proto::pdpb::pd_server::PdServer;
 use skerry_raftstore::engine::format;
 use slog::{info, warn};
@@ -77,38 +79,9 @@ const LISTED_SERVICES: &[&str] = &[
     "pdpb.PD",
 ];
 
-/// Streams that only the leader serves, or refuses.
-const LEADER_ONLY_STREAMS: [&str; 5] =
-    [REGION_HEARTBEAT_PATH, "/ReportBuckets", "/SyncRegions", "/AcquireTokenBuckets", "/Watch"];
-const REGION_HEARTBEAT_PATH: &str = "/pdpb.PD/RegionHeartbeat";
-
-/// Calls whose paths start with one of these prefixes are safe to repeat.
-const REPEATABLE_PATH_PREFIXES: [&str; 4] =
-    ["/pdpb.", "/gcpb.", "/etcdpb.", "/etcdserverpb.KV/Range"];
-
-/// Calls for routes and timestamps. They wait neither for the scheduling thread nor for the regions to load.
-const LOOKUP_PATHS: [&str; 6] = [
-    "/pdpb.PD/GetRegion",
-    "/pdpb.PD/GetPrevRegion",
-    "/pdpb.PD/GetRegionByID",
-    "/pdpb.PD/ScanRegions",
-    "/pdpb.PD/BatchScanRegions",
-    "/pdpb.PD/GetMinTS",
-];
-
-/// The other calls that are served while the regions are loading. They include all that a store needs to confirm the
-/// clock, and all that a client needs to connect.
-const PATHS_WHILE_LOADING: [&str; 9] = [
-    "/pdpb.PD/GetMembers",
-    "/pdpb.PD/GetClusterInfo",
-    "/pdpb.PD/GetGCSafePoint",
-    "/pdpb.PD/IsBootstrapped",
-    "/pdpb.PD/PutStore",
-    "/pdpb.PD/GetStore",
-    "/pdpb.PD/GetAllStores",
-    "/pdpb.PD/StoreHeartbeat",
-    "/keyspacepb.Keyspace/LoadKeyspace",
-];
+/// The ends of the paths of PD's streams that no `.proto` file here defines. They are refused without being buffered.
+const UNDEFINED_STREAMS: [&str; 4] =
+    ["/ReportBuckets", "/SyncRegions", "/AcquireTokenBuckets", "/Watch"];
 
 /// The size limit of a gRPC request. It does not apply to the reports of nodes.
 const CLIENT_REQUEST_BYTES_MAX: usize = 4 << 20;
@@ -287,8 +260,8 @@ impl Gateway {
         let mut router = with_reflection(extra_routes, LISTED_SERVICES)
             .add_service(HealthServer::new(health))
             .into_axum_router()
-            .route_service("/pdpb.PD/Tso", relay.clone())
-            .route_service("/pdpb.PD/QueryRegion", relay)
+            .route_service(ClusterMethod::Tso.descriptor().path, relay.clone())
+            .route_service(ClusterMethod::QueryRegion.descriptor().path, relay)
             .route("/pd/ping", get(async || ()))
             .route(paths::FORMAT, get(own_format))
             .merge(api::web_ui::assets::router())
@@ -317,13 +290,14 @@ impl Gateway {
     async fn handle(&self, request: Request) -> Response {
         let path = request.uri().path();
         let is_grpc = is_grpc(request.headers());
-        if etcd_compat::is_only_for_stores(path) {
+        let method = grpc::Method::from_path(path);
+        let Some((serving, retry)) = treatment(method, path) else {
             let hint = etcd_compat::wrong_port_hint(self.leader_state().as_deref());
             return Status::unimplemented(hint).into_http();
-        }
+        };
 
-        let is_local = path == "/metrics"
-            || is_grpc && LEADER_ONLY_STREAMS.iter().any(|name| path.ends_with(name));
+        let is_local = path == "/metrics" || is_grpc && serving == Serving::LeaderStream;
+        let is_heartbeat = method == Some(grpc::Method::Cluster(ClusterMethod::RegionHeartbeat));
         let was_forwarded = request.headers().contains_key(FORWARDED_HEADER);
         let mut leader_changes = self.tracker.leader.subscribe();
         let leader = leader_changes.borrow_and_update().clone();
@@ -332,12 +306,12 @@ impl Gateway {
             Some(Leader::Local(leader_state, routes))
                 if is_local || leader_state.group().is_none() =>
             {
-                call(&leader_state, routes, request)
+                call(&leader_state, routes, serving, request)
                     .await
                     .unwrap_or_else(|status| error_response(status, is_grpc, was_forwarded))
             }
             // Otherwise clients could not find the regions of a store that reaches every member but the leader.
-            Some(Leader::Remote(_, channel)) if path == REGION_HEARTBEAT_PATH && !was_forwarded => {
+            Some(Leader::Remote(_, channel)) if is_heartbeat && !was_forwarded => {
                 let mut stop = self.stopping();
                 let until = async move {
                     tokio::select! {
@@ -350,29 +324,33 @@ impl Gateway {
             _ if path == "/metrics" => crate::api::follower_metrics(),
             _ if is_local => error_response(no_leader(), is_grpc, was_forwarded),
             _ => self
-                .handle_at_leader(request)
+                .handle_at_leader(serving, retry, request)
                 .await
                 .unwrap_or_else(|status| error_response(status, is_grpc, was_forwarded)),
         }
     }
 
     /// Runs a request on the leader, and retries it while the leader changes.
-    async fn handle_at_leader(&self, request: Request) -> Result<Response, Status> {
+    async fn handle_at_leader(
+        &self,
+        serving: Serving,
+        retry: Retry,
+        request: Request,
+    ) -> Result<Response, Status> {
         // Buffer the body, so that it can be sent again.
         let (mut head, body) = request.into_parts();
         let body = to_bytes(body, self.config.request_size_max.as_usize()).await;
         let body = body.map_err(|error| Status::out_of_range(error.to_string()))?;
         let was_forwarded = mark_forwarded(&mut head);
 
-        let is_repeatable = head.method == Method::GET
-            || REPEATABLE_PATH_PREFIXES.iter().any(|prefix| head.uri.path().starts_with(prefix));
+        let is_repeatable = head.method == Method::GET || retry == Retry::Safe;
         let attempt = |leader| {
             let request = Request::from_parts(head.clone(), Body::from(body.clone()));
             async move {
                 let response = match leader {
                     Leader::Local(leader_state, routes) => {
                         leader_state.confirm_leadership().await.map_err(|_| no_leader())?;
-                        call(&leader_state, routes, request).await?
+                        call(&leader_state, routes, serving, request).await?
                     }
                     Leader::Remote(_, channel) => forward(channel, request).await?,
                 };
@@ -439,14 +417,35 @@ async fn serve_probe(
     (StatusCode::BAD_REQUEST, Json(ErrorResponse { error })).into_response()
 }
 
+/// Returns how a request is served, or `None` if it is a call of etcd's API that only stores serve.
+fn treatment(method: Option<grpc::Method>, path: &str) -> Option<(Serving, Retry)> {
+    match method {
+        Some(grpc::Method::Cluster(method)) => {
+            let row = calls::cluster_call(method);
+            Some((row.serving, row.retry))
+        }
+        Some(grpc::Method::Etcd(method)) => {
+            Some((Serving::Loaded, calls::etcd_call(method).at_scheduler?))
+        }
+        None if is_etcd_call(path) => None,
+        None if UNDEFINED_STREAMS.iter().any(|name| path.ends_with(name)) => {
+            Some((Serving::LeaderStream, Retry::Unsafe))
+        }
+        // PD's other calls are refused without any effect.
+        None if path.starts_with("/pdpb.") => Some((Serving::Loaded, Retry::Safe)),
+        Some(grpc::Method::Store(_)) | None => Some((Serving::Loaded, Retry::Unsafe)),
+    }
+}
+
 /// Serves a request locally. Holds it until the regions are loaded, unless it can do without that.
 async fn call(
     leader_state: &LeaderState,
     routes: Routes,
+    serving: Serving,
     request: Request,
 ) -> Result<Response, Status> {
-    let is_lookup = LOOKUP_PATHS.contains(&request.uri().path());
-    if !is_lookup && !PATHS_WHILE_LOADING.contains(&request.uri().path()) {
+    let is_lookup = serving == Serving::Lookup;
+    if !is_lookup && serving != Serving::WhileLoading {
         leader_state.wait_for_regions().await.map_err(|_| no_leader())?;
     }
 

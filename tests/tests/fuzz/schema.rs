@@ -6,7 +6,7 @@ use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use skerry_base::random::Rng;
-use skerry_net::access_table::{self, Access};
+use skerry_net::calls::{self, Access};
 
 pub(crate) struct Call {
     pub(crate) path: String,
@@ -38,7 +38,7 @@ impl Call {
 
     fn weight(&self) -> usize {
         let is_one_of = |names: &[&str]| names.iter().any(|name| self.path.contains(name));
-        match access_table::required_for_rpc(&self.path) {
+        match skerry_proto::method::Method::from_path(&self.path).map(calls::access) {
             Some(Access::Node) => 1,
             _ if is_one_of(&["KV/Put", "KV/Txn", "KV/Range", "Watch/Watch"]) => 20,
             _ if is_one_of(&["Tikv/Watch"]) => 30,

@@ -10,17 +10,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use skerry_net::calls::Effect;
 use skerry_proto::activitypb::HotKey;
 
 /// The number of keys that are tracked at a time.
 const COUNTERS_MAX: usize = 128;
-
-/// Whether a request reads or writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
-    Read,
-    Write,
-}
 
 /// Approximate read and write counts of the most requested keys.
 #[derive(Default)]
@@ -30,7 +24,7 @@ pub(super) struct HotKeys {
 
 impl HotKeys {
     /// Counts one request for `key`.
-    pub(super) fn count(&mut self, region_id: u64, key: &[u8], access: Access) {
+    pub(super) fn count(&mut self, region_id: u64, key: &[u8], effect: Effect) {
         if !self.counters.contains_key(key) {
             if self.counters.len() == COUNTERS_MAX {
                 self.counters.retain(|_, counter| decrement(counter) > 0);
@@ -44,9 +38,9 @@ impl HotKeys {
 
         let counter = self.counters.get_mut(key).expect("inserted above");
         counter.region_id = region_id;
-        match access {
-            Access::Read => counter.reads += 1,
-            Access::Write => counter.writes += 1,
+        match effect {
+            Effect::Read => counter.reads += 1,
+            Effect::Write => counter.writes += 1,
         }
     }
 
@@ -78,9 +72,9 @@ mod tests {
         let mut keys = HotKeys::default();
         for number in 0..21_000_u32 {
             if number >= 1_000 && number % 20 == 0 {
-                keys.count(7, b"hot", Access::Write)
+                keys.count(7, b"hot", Effect::Write)
             } else {
-                keys.count(8, &number.to_be_bytes(), Access::Read)
+                keys.count(8, &number.to_be_bytes(), Effect::Read)
             }
             assert!(keys.counters.len() <= COUNTERS_MAX);
         }

@@ -20,12 +20,13 @@ use parking_lot::Mutex;
 use prometheus::core::Metric as _;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, Registry};
 use skerry_base::time::{Clock, MonotonicTime, SystemClock, splitmix64};
+use skerry_net::calls::Effect;
 use skerry_proto::activitypb::{Activity, Bucket, HotKey, SlowRequest};
 use skerry_raftstore::shared::latencies::BUCKETS;
 use skerry_storage::storage::stages::{Stage, StageTimes};
 use slog::{Logger, info};
 
-use super::hot_keys::{Access, HotKeys};
+use super::hot_keys::HotKeys;
 use crate::logging::Redacted;
 
 /// One request in this many is counted for hot keys.
@@ -40,7 +41,7 @@ const KEY_BYTES_MAX: usize = 128;
 /// Describes a client request.
 pub struct RequestInfo {
     pub method: &'static str,
-    pub access: Access,
+    pub effect: Effect,
     pub region_id: u64,
     /// The first key; empty if there is none.
     pub key: Bytes,
@@ -62,7 +63,7 @@ impl SlowLog {
 
 /// Records finished requests for `/metrics`, the slow log and heartbeats.
 pub struct RequestRecorder {
-    /// The durations of reads and of writes, indexed by [`Access`].
+    /// The durations of reads and of writes, indexed by [`Effect`].
     durations: [Histogram; 2],
     lock_wait_seconds: Histogram,
     slow_log: Option<SlowLog>,
@@ -97,7 +98,7 @@ impl RequestRecorder {
         registry.register(Box::new(lock_wait_seconds.clone())).expect(WELL_FORMED);
 
         RequestRecorder {
-            durations: ["read", "write"].map(|access| seconds.with_label_values(&[access])),
+            durations: ["read", "write"].map(|effect| seconds.with_label_values(&[effect])),
             lock_wait_seconds,
             slow_log,
             interval: Mutex::new(IntervalStats {
@@ -111,7 +112,7 @@ impl RequestRecorder {
     pub fn record(&self, request: &RequestInfo, started_at: MonotonicTime, times: &StageTimes) {
         let total = times.total();
         let lock_wait = times.get(Stage::Lock);
-        self.durations[request.access as usize].observe(total.as_secs_f64());
+        self.durations[request.effect as usize].observe(total.as_secs_f64());
         if !lock_wait.is_zero() {
             self.lock_wait_seconds.observe(lock_wait.as_secs_f64());
         }
@@ -120,7 +121,7 @@ impl RequestRecorder {
         // Hashing the start time gives a random sample without a generator that threads would have to share.
         let is_sampled = splitmix64(started_at.as_nanos() as u64).is_multiple_of(SAMPLE_ONE_IN);
         if is_sampled && !key.is_empty() {
-            self.interval.lock().hot_keys.count(request.region_id, key, request.access);
+            self.interval.lock().hot_keys.count(request.region_id, key, request.effect);
         }
 
         if let Some(slow_log) = &self.slow_log
@@ -152,8 +153,8 @@ impl RequestRecorder {
         );
         drop(interval);
 
-        let deltas = |access: Access| {
-            bucket_deltas(&previous.counts[access as usize], &counts[access as usize])
+        let deltas = |effect: Effect| {
+            bucket_deltas(&previous.counts[effect as usize], &counts[effect as usize])
         };
         // Only a sample of the requests was counted.
         let scale_up = |key: HotKey| HotKey {
@@ -165,8 +166,8 @@ impl RequestRecorder {
             previous.hot_keys.hottest(HOT_KEY_SAMPLES_MIN).into_iter().take(REPORTED_MAX);
         Activity {
             interval_ms: microseconds(started_at.saturating_sub(previous.started_at)) / 1_000,
-            reads: deltas(Access::Read),
-            writes: deltas(Access::Write),
+            reads: deltas(Effect::Read),
+            writes: deltas(Effect::Write),
             slow: previous.slowest,
             hot_keys: hot_keys.map(scale_up).collect(),
         }
@@ -249,23 +250,23 @@ mod tests {
         RequestRecorder::new(&Registry::new(), Some(slow_log))
     }
 
-    fn record(log: &RequestRecorder, access: Access, key: &[u8], began_ns: u64, log_ms: u64) {
+    fn record(log: &RequestRecorder, effect: Effect, key: &[u8], began_ns: u64, log_ms: u64) {
         let key = Bytes::copy_from_slice(key);
         let mut times = StageTimes::default();
         times.add(Stage::Log, Duration::from_millis(log_ms));
-        let request = RequestInfo { method: "RawPut", access, region_id: 7, key };
+        let request = RequestInfo { method: "RawPut", effect, region_id: 7, key };
         log.record(&request, Duration::from_nanos(began_ns), &times);
     }
 
     #[test]
     fn a_heartbeat_has_the_durations_since_the_one_before() {
         let log = log();
-        record(&log, Access::Write, b"k", 0, 5);
+        record(&log, Effect::Write, b"k", 0, 5);
         log.take_activity();
-        for (access, duration_ms) in
-            [(Access::Write, 5), (Access::Write, 60_000), (Access::Read, 0)]
+        for (effect, duration_ms) in
+            [(Effect::Write, 5), (Effect::Write, 60_000), (Effect::Read, 0)]
         {
-            record(&log, access, b"k", 0, duration_ms);
+            record(&log, effect, b"k", 0, duration_ms);
         }
         let activity = log.take_activity();
         let one = |from_us, to_us| Bucket { from_us, to_us, count: 1 };
@@ -278,11 +279,11 @@ mod tests {
     fn only_the_slowest_requests_are_reported_and_their_keys_are_cut() {
         let log = log();
         for duration_ms in 290..305 {
-            record(&log, Access::Write, b"k", 0, duration_ms);
+            record(&log, Effect::Write, b"k", 0, duration_ms);
         }
         assert_eq!(log.take_activity().slow.len(), 5, "those from the threshold on");
         for duration_ms in 300..400 {
-            record(&log, Access::Write, &[1; 999], 0, duration_ms);
+            record(&log, Effect::Write, &[1; 999], 0, duration_ms);
         }
         let slow = log.take_activity().slow;
         let log_ms: Vec<u64> = slow.iter().map(|request| request.log_us / 1_000).collect();
@@ -294,8 +295,8 @@ mod tests {
     fn the_sample_estimates_a_hot_key_and_reports_no_cold_one() {
         let log = log();
         for number in 0..10_000_u64 {
-            record(&log, Access::Read, b"hot", 2 * number, 0);
-            record(&log, Access::Write, &number.to_be_bytes(), 2 * number + 1, 0);
+            record(&log, Effect::Read, b"hot", 2 * number, 0);
+            record(&log, Effect::Write, &number.to_be_bytes(), 2 * number + 1, 0);
         }
         let [hot] = &log.take_activity().hot_keys[..] else { panic!("one key is hot") };
         assert!((8_500..11_500).contains(&hot.reads) && hot.writes == 0, "{hot:?}");

@@ -21,9 +21,10 @@ use hyper::header::{HeaderName, HeaderValue};
 use prost::Message;
 use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_net::admission::{Admission, AdmittedCall, ReceivedMessage, RequestReader};
+use skerry_net::calls::{self, Cost};
 use skerry_net::{Peer, Security};
 use skerry_proto::etcd::is_etcd_call;
-use skerry_proto::shape::Shape;
+use skerry_proto::method::{Method, StoreMethod};
 use skerry_proto::tikvpb::tikv_server::Tikv as _;
 use tonic::Status;
 use tonic::body::Body;
@@ -39,9 +40,6 @@ use super::memory_retry;
 use crate::config::ResponseCompression;
 use crate::metrics::Metrics;
 
-const BATCH_COMMANDS: &str = "/tikvpb.Tikv/BatchCommands";
-/// The common prefix of the paths of all watch calls.
-const WATCH_PREFIX: &str = "/tikvpb.Tikv/Watch";
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// gRPC status codes, as they appear in the `grpc-status` header.
@@ -64,14 +62,13 @@ macro_rules! hot_calls {
 
         #[test]
         fn no_hot_call_is_audited() {
-            use skerry_net::access_table::{Access, required_for_rpc};
-            $(assert_ne!(required_for_rpc(concat!("/tikvpb.Tikv/", stringify!($method))), Some(Access::Admin));)*
+            $(assert_ne!(calls::store_call(StoreMethod::$method).access, calls::Access::Admin);)*
         }
 
         impl HotCall {
-            fn from_path(path: &str) -> Option<HotCall> {
-                match path.strip_prefix("/tikvpb.Tikv/")? {
-                    $(stringify!($method) => Some(HotCall::$method),)*
+            fn from_method(method: Method) -> Option<HotCall> {
+                match method {
+                    $(Method::Store(StoreMethod::$method) => Some(HotCall::$method),)*
                     _ => None,
                 }
             }
@@ -148,14 +145,15 @@ impl Dispatcher {
                 .unwrap_or_else(Status::into_http);
         }
 
-        // Only the calls of clients go through admission. They have a `Shape`, which estimates a request's memory.
-        let response = match Admission::shape_of(head.uri.path()) {
-            Some(shape) => {
-                match (self.admit(peer, shape, &head, body), forwarding::target(&head)) {
+        let method = Method::from_path(head.uri.path());
+        let response = match method {
+            Some(method) if Admission::applies_to(method) => {
+                match (self.admit(peer, method, &head, body), forwarding::target(method, &head)) {
                     (Err(status), _) => status.into_http(),
-                    (Ok(call), None) => {
-                        self.handle(peer, &head, call).await.unwrap_or_else(Status::into_http)
-                    }
+                    (Ok(call), None) => self
+                        .handle(peer, method, &head, call)
+                        .await
+                        .unwrap_or_else(Status::into_http),
                     // Boxed to keep the future of a hot call small.
                     (Ok(call), Some(target)) => {
                         return Box::pin(self.forward(target, peer, upstreams, &head, call)).await;
@@ -165,37 +163,43 @@ impl Dispatcher {
             None if head.uri.path().starts_with("/import_sstpb.") => {
                 Status::unimplemented(IMPORT_UNSUPPORTED).into_http()
             }
-            None => self.route(peer, &head, body).await,
+            _ => self.route(peer, &head, body).await,
         };
 
-        self.record_metrics(head.uri.path(), &response, started_at);
+        self.record_metrics(method, &response, started_at);
         response
     }
 
-    fn record_metrics(&self, path: &str, response: &Response<Body>, started_at: MonotonicTime) {
+    fn record_metrics(
+        &self,
+        method: Option<Method>,
+        response: &Response<Body>,
+        started_at: MonotonicTime,
+    ) {
         let code = match response.headers().get("grpc-status") {
             Some(code) => code.to_str().unwrap_or(UNKNOWN),
             None => OK,
         };
 
         // Unknown methods share one label, so that clients cannot create label values.
-        let is_known = code != UNIMPLEMENTED && Shape::for_method(path).is_some();
-        let method = match path.rsplit('/').next() {
-            Some(method) if is_known => method,
+        let name = match method {
+            Some(method) if code != UNIMPLEMENTED => method.descriptor().name,
             _ => "other",
         };
-        self.metrics.record_rpc(method, code, SystemClock.monotonic().saturating_sub(started_at));
+        self.metrics.record_rpc(name, code, SystemClock.monotonic().saturating_sub(started_at));
     }
 
     /// Checks the caller's role, and admits the call if there is capacity for it.
-    fn admit(&self, peer: &Peer, shape: Shape, head: &Parts, body: Body) -> Result<Call, Status> {
-        peer.check_command(head.uri.path())?;
+    fn admit(&self, peer: &Peer, method: Method, head: &Parts, body: Body) -> Result<Call, Status> {
+        peer.check_call(method)?;
         let call = self.admission.admit(peer.admission_client(), &head.uri, &head.headers)?;
-        if head.uri.path().starts_with(WATCH_PREFIX) {
+        if let Method::Store(method) = method
+            && calls::store_call(method).cost == Cost::Watch
+        {
             call.mark_as_watch();
         }
 
-        let requests = RequestReader::new(&call, shape, &head.headers, body);
+        let requests = RequestReader::new(&call, method.descriptor().shape, &head.headers, body);
         Ok((call, requests))
     }
 
@@ -228,11 +232,12 @@ impl Dispatcher {
     async fn handle(
         &self,
         peer: &Peer,
+        method: Method,
         head: &Parts,
         (call, requests): Call,
     ) -> Result<Response<Body>, Status> {
         let encoding = Encoding::negotiate(self.compression, &head.headers);
-        if head.uri.path() == BATCH_COMMANDS {
+        if method == Method::Store(StoreMethod::BatchCommands) {
             let frames = batch::serve(
                 self.service.for_peer(peer),
                 call.clone(),
@@ -250,7 +255,7 @@ impl Dispatcher {
 
         let serving = pin!(async {
             let message = requests.read_unary().await?;
-            let attempt = || self.attempt(peer, head, &message, encoding);
+            let attempt = || self.attempt(peer, method, head, &message, encoding);
             let memory = call.response_memory();
             let bytes_max = self.service.reply_bytes_max();
             let (response, memory) =
@@ -264,11 +269,12 @@ impl Dispatcher {
     async fn attempt(
         &self,
         peer: &Peer,
+        method: Method,
         head: &Parts,
         message: &ReceivedMessage,
         encoding: Encoding,
     ) -> Result<Response<Body>, Status> {
-        let Some(hot_call) = HotCall::from_path(head.uri.path()) else {
+        let Some(hot_call) = HotCall::from_method(method) else {
             return Ok(self.route(peer, head, message.body()).await);
         };
 

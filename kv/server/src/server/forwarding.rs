@@ -36,6 +36,7 @@ use skerry_net::pool::ConnectionPool;
 use skerry_net::proxy::{self, ProxyError, ResponseChunks};
 use skerry_net::{CALLER_HEADER, Dialer, DialerExt as _, Peer};
 use skerry_proto::grpc::FORWARDED_HOST_HEADER;
+use skerry_proto::method::Method;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -54,9 +55,9 @@ const WINDOW_BYTES: u32 = 128 << 10;
 const STORE_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the address to which the client wants its call forwarded, if any.
-pub(super) fn target(head: &Parts) -> Option<&HeaderValue> {
+pub(super) fn target(method: Method, head: &Parts) -> Option<&HeaderValue> {
     let target = head.headers.get(FORWARDED_HOST_HEADER)?;
-    let is_forwarded = !target.is_empty() && head.uri.path().starts_with("/tikvpb.Tikv/");
+    let is_forwarded = !target.is_empty() && matches!(method, Method::Store(_));
     is_forwarded.then_some(target)
 }
 

@@ -19,12 +19,11 @@ use skerry_proto::etcdserverpb::{
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGetResponse, AuthUserListResponse,
     AuthenticateRequest, AuthenticateResponse,
 };
+use skerry_proto::method::EtcdMethod;
 
-use super::call::{EtcdCall, Session, UNEXPECTED_RESPONSE, decode};
-use super::methods::unsupported_method;
+use super::call::{EtcdCall, Session, UNEXPECTED_RESPONSE, decode, unsupported_method};
 use crate::server::hooks::{hash_password, verify_password};
 
-pub(super) const AUTH_PREFIX: &str = "/etcdserverpb.Auth/";
 /// The header in which gRPC clients send their token. JSON clients use `authorization`.
 pub(super) const TOKEN_HEADER: &str = "token";
 /// The header that carries the client's credentials in a relayed call. It is ignored on the etcd port.
@@ -70,41 +69,48 @@ impl EtcdCall {
     }
 
     /// Serves a method of the Auth service.
-    pub(super) async fn serve_auth(&self, path: &str, request: Bytes) -> Result<Bytes> {
-        let method = path.trim_start_matches(AUTH_PREFIX);
+    pub(super) async fn serve_auth(&self, method: EtcdMethod, request: Bytes) -> Result<Bytes> {
         let action = match method {
-            "Authenticate" => return self.authenticate(decode(request)?).await,
-            "AuthEnable" => Action::Enable(decode(request)?),
-            "AuthDisable" => Action::Disable(decode(request)?),
-            "AuthStatus" => Action::Status(decode(request)?),
-            "UserAdd" => self.prepare_new_user(decode(request)?).await?,
-            "UserChangePassword" => self.prepare_new_password(decode(request)?).await?,
-            "UserGet" => Action::UserGet(decode(request)?),
-            "UserList" => Action::UserList(decode(request)?),
-            "UserDelete" => Action::UserDelete(decode(request)?),
-            "UserGrantRole" => Action::UserGrantRole(decode(request)?),
-            "UserRevokeRole" => Action::UserRevokeRole(decode(request)?),
-            "RoleAdd" => Action::RoleAdd(decode(request)?),
-            "RoleGet" => Action::RoleGet(decode(request)?),
-            "RoleList" => Action::RoleList(decode(request)?),
-            "RoleDelete" => Action::RoleDelete(decode(request)?),
-            "RoleGrantPermission" => Action::RoleGrantPermission(decode(request)?),
-            "RoleRevokePermission" => Action::RoleRevokePermission(decode(request)?),
-            _ => return Err(unsupported_method(path)),
+            EtcdMethod::Authenticate => return self.authenticate(decode(request)?).await,
+            EtcdMethod::AuthEnable => Action::Enable(decode(request)?),
+            EtcdMethod::AuthDisable => Action::Disable(decode(request)?),
+            EtcdMethod::AuthStatus => Action::Status(decode(request)?),
+            EtcdMethod::UserAdd => self.prepare_new_user(decode(request)?).await?,
+            EtcdMethod::UserChangePassword => self.prepare_new_password(decode(request)?).await?,
+            EtcdMethod::UserGet => Action::UserGet(decode(request)?),
+            EtcdMethod::UserList => Action::UserList(decode(request)?),
+            EtcdMethod::UserDelete => Action::UserDelete(decode(request)?),
+            EtcdMethod::UserGrantRole => Action::UserGrantRole(decode(request)?),
+            EtcdMethod::UserRevokeRole => Action::UserRevokeRole(decode(request)?),
+            EtcdMethod::RoleAdd => Action::RoleAdd(decode(request)?),
+            EtcdMethod::RoleGet => Action::RoleGet(decode(request)?),
+            EtcdMethod::RoleList => Action::RoleList(decode(request)?),
+            EtcdMethod::RoleDelete => Action::RoleDelete(decode(request)?),
+            EtcdMethod::RoleGrantPermission => Action::RoleGrantPermission(decode(request)?),
+            EtcdMethod::RoleRevokePermission => Action::RoleRevokePermission(decode(request)?),
+            _ => return Err(unsupported_method(method.descriptor().path)),
         };
 
         let (reply, memory) = self.execute_auth(&self.credentials, action).await?;
         let AuthReply { header, is_enabled, revision, names, permissions, .. } = reply;
         Ok(match method {
-            "AuthStatus" => {
+            EtcdMethod::AuthStatus => {
                 let status =
                     AuthStatusResponse { header, enabled: is_enabled, auth_revision: revision };
                 self.encode(&status, memory)
             }
-            "UserGet" => self.encode(&AuthUserGetResponse { header, roles: names }, memory),
-            "UserList" => self.encode(&AuthUserListResponse { header, users: names }, memory),
-            "RoleGet" => self.encode(&AuthRoleGetResponse { header, perm: permissions }, memory),
-            "RoleList" => self.encode(&AuthRoleListResponse { header, roles: names }, memory),
+            EtcdMethod::UserGet => {
+                self.encode(&AuthUserGetResponse { header, roles: names }, memory)
+            }
+            EtcdMethod::UserList => {
+                self.encode(&AuthUserListResponse { header, users: names }, memory)
+            }
+            EtcdMethod::RoleGet => {
+                self.encode(&AuthRoleGetResponse { header, perm: permissions }, memory)
+            }
+            EtcdMethod::RoleList => {
+                self.encode(&AuthRoleListResponse { header, roles: names }, memory)
+            }
             // All other responses have only a header, and so the same encoding.
             _ => self.encode(&AuthEnableResponse { header }, memory),
         })

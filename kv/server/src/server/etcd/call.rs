@@ -1,7 +1,7 @@
 //! The context of one call to etcd's API, and the operations that all methods share.
 //!
 //! A [`Session`] admits a request and returns an [`EtcdCall`], which executes commands and encodes responses within the
-//! tenant's share of memory. `methods` dispatches the call by its gRPC path.
+//! tenant's share of memory. `methods` dispatches the call by its method.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use prost::Message;
 use skerry_etcd::auth::TRUSTED;
 use skerry_etcd::{Credentials, Error, Request, Response, Result, TenantId};
 use skerry_net::Peer;
-use skerry_net::access_table::Access;
 use skerry_net::admission::{
     AdmissionClient, AdmittedCall, GRPC_HEADER_BYTES, Reservation, ResourceGroup,
     UNACCOUNTED_BYTES_MAX,
 };
+use skerry_net::calls::{self, Access, EtcdKind};
 use skerry_proto::etcdserverpb::ResponseHeader;
-use skerry_proto::shape::Shape;
+use skerry_proto::method::EtcdMethod;
 use tonic::Code;
 
 use super::EtcdService;
@@ -43,37 +43,6 @@ pub(super) const UNEXPECTED_RESPONSE: Error =
 /// Each request is one item, without the gRPC message header. Responses include that header. Several watch responses
 /// may share an item, and a large response spans several items.
 pub(super) type MessageStream = BoxStream<'static, Result<Bytes>>;
-
-/// Determines how a method is admitted, and which stores can serve it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum MethodKind {
-    /// A method with one request and one response.
-    Unary,
-    /// A streaming method that any store can serve.
-    Stream,
-    /// A Watch, Snapshot, Lock or Election method. It may stay open as long as a stream, and needs a local replica.
-    NeedsReplica,
-}
-
-impl MethodKind {
-    /// Returns `None` if `path` is not a method of etcd's API.
-    pub(super) fn from_path(path: &str) -> Option<MethodKind> {
-        if Shape::for_method(path).is_none() || !skerry_proto::etcd::is_etcd_call(path) {
-            return None;
-        }
-
-        Some(match path {
-            "/etcdserverpb.KV/RangeStream" | "/etcdserverpb.Lease/LeaseKeepAlive" => {
-                MethodKind::Stream
-            }
-            "/etcdserverpb.Watch/Watch" | "/etcdserverpb.Maintenance/Snapshot" => {
-                MethodKind::NeedsReplica
-            }
-            _ if path.starts_with("/v3") => MethodKind::NeedsReplica,
-            _ => MethodKind::Unary,
-        })
-    }
-}
 
 /// The state that the calls of one tenant on one connection share.
 pub(super) struct Session {
@@ -121,10 +90,12 @@ impl Session {
         Session { is_relayed: true, ..Session::direct(service, peer, tenant, None) }
     }
 
-    /// Admits a request. Streams and long-waiting calls count against a separate budget from unary calls.
+    /// Admits a request. Streams and long-waiting calls count against a separate budget from unary calls. `method` is
+    /// `None` for a request that names no method of etcd's API.
     pub(super) fn open_call(
         self: Arc<Self>,
         service: &Arc<EtcdService>,
+        method: Option<EtcdMethod>,
         head: &Parts,
     ) -> Result<EtcdCall> {
         let Parts { uri, headers, .. } = head;
@@ -135,9 +106,9 @@ impl Session {
             return Err(INVALID_VERSION);
         }
 
-        let kind = MethodKind::from_path(uri.path());
+        let kind = method.map(|method| calls::etcd_call(method).kind);
         let admitted = match kind {
-            Some(MethodKind::Unary) => service.admission.admit(&self.client, uri, headers),
+            Some(EtcdKind::Unary) => service.admission.admit(&self.client, uri, headers),
             _ => service.admission.admit_with_budget(
                 &service.stream_budget,
                 &self.client,
@@ -147,11 +118,13 @@ impl Session {
         };
 
         // A relayed call is counted by the store that its client is connected to.
-        if kind.is_some() && !self.is_relayed {
+        if let Some(method) = method
+            && !self.is_relayed
+        {
             let version = headers.get(VERSION_HEADER).map(|value| value.as_bytes());
-            self.activity.metrics.record_start(uri.path(), version.unwrap_or_default());
+            self.activity.metrics.record_start(method, version.unwrap_or_default());
             if admitted.is_err() {
-                self.activity.metrics.record_end(uri.path(), Code::ResourceExhausted as i32);
+                self.activity.metrics.record_end(method, Code::ResourceExhausted as i32);
             }
         }
 
@@ -314,4 +287,24 @@ pub(super) async fn unary_request(mut requests: MessageStream) -> Result<Bytes> 
 pub(super) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M> {
     M::decode(bytes)
         .map_err(|error| Error { code: Code::Internal.into(), message: error.to_string().into() })
+}
+
+/// Returns the error for an unsupported method, which tells the user what to use instead.
+pub(super) fn unsupported_method(path: &str) -> Error {
+    let message = match path
+        .strip_prefix("/etcdserverpb.")
+        .and_then(|method| method.split_once('/'))
+    {
+        Some(("Cluster", _)) => {
+            "skerry: the scheduler chooses the members; add a store with `skerry server`, or remove one with \
+             `skerry ctl store`"
+        }
+        Some(("Maintenance", "Downgrade")) => {
+            "skerry: versions belong to the whole cluster; see `skerry ctl upgrade`"
+        }
+        _ => {
+            "skerry: etcd's API has no such method; TiKV's clients and `skerry ctl` use the scheduler's port"
+        }
+    };
+    Error::new(Code::Unimplemented as i32, message)
 }

@@ -15,8 +15,9 @@ use axum::http::request::Parts;
 use parking_lot::Mutex;
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_net::Peer;
-use skerry_net::access_table::Access;
+use skerry_net::calls::Access;
 use skerry_proto::etcd::DEFAULT_NAME;
+use skerry_proto::method::EtcdMethod;
 
 use super::call::{EtcdCall, Session};
 use super::{EtcdService, from_status};
@@ -43,7 +44,11 @@ impl Caller {
     }
 
     /// Determines the tenant of a request, and admits the request as a call of that tenant.
-    pub(super) async fn open_call(&self, head: &Parts) -> Result<EtcdCall> {
+    pub(super) async fn open_call(
+        &self,
+        method: Option<EtcdMethod>,
+        head: &Parts,
+    ) -> Result<EtcdCall> {
         // Finding the tenant may need a request to the scheduler, so the call counts as pending until it is admitted.
         let _pending_call = self.peer.admission_client().pending_call_guard();
         let (tenant, authority) = self.resolve_tenant(head).await?;
@@ -58,7 +63,7 @@ impl Caller {
         let session = cached_session.get_or_insert_with(|| {
             Arc::new(Session::direct(&self.service, &self.peer, tenant, authority))
         });
-        session.clone().open_call(&self.service, head)
+        session.clone().open_call(&self.service, method, head)
     }
 
     /// Returns the tenant of a request, and also the request's authority if the authority selected the tenant.

@@ -12,6 +12,7 @@ use skerry_etcd::{Error, Request, Result, is_write};
 use skerry_net::admission::{GRPC_HEADER_BYTES, ReceivedMessage, Reservation};
 use skerry_net::proxy::{ProxyError, ResponseChunks};
 use skerry_proto::etcdserverpb::ResponseHeader;
+use skerry_proto::method::EtcdMethod;
 use skerry_proto::types::StoreId;
 use tonic::transport::{Channel, Endpoint};
 
@@ -29,7 +30,7 @@ impl EtcdCall {
     /// safe.
     pub(super) async fn relay_large(
         &self,
-        path: &str,
+        method: EtcdMethod,
         request: &Bytes,
         command: &Request,
     ) -> Result<MessageStream> {
@@ -37,7 +38,7 @@ impl EtcdCall {
         let leader = self.service.leaders.leader(self.tenant).await.ok_or(Error::REFUSED)?;
 
         let opening = async {
-            let mut upstream = self.call_leader(leader, path, request, window).await?;
+            let mut upstream = self.call_leader(leader, method, request, window).await?;
             Ok((upstream.read_prefix(command).await?, upstream))
         };
         let (prefix, upstream) =
@@ -49,7 +50,7 @@ impl EtcdCall {
     async fn call_leader(
         &self,
         leader: StoreId,
-        path: &str,
+        method: EtcdMethod,
         request: &Bytes,
         window: Reservation,
     ) -> Result<Upstream> {
@@ -64,7 +65,7 @@ impl EtcdCall {
         let channel = stores.dial(leader, settings).await.ok_or(Error::REFUSED)?;
 
         let body = ReceivedMessage { bytes: request.clone(), decoded_bytes: 0 }.body();
-        let request = self.relayed_request(leader, path, body);
+        let request = self.relayed_request(leader, method, body);
         let chunks = match ResponseChunks::open(channel.clone(), request).await {
             Ok(chunks) => chunks,
             Err(error) => {

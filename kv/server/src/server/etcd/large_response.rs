@@ -19,6 +19,7 @@ use skerry_etcd::host::READ_TIME_MAX;
 use skerry_etcd::large_response::{LargeResponse, Outcome};
 use skerry_etcd::{Error, Request, Result, TenantId, is_write};
 use skerry_net::admission::{Reservation, ResourceGroup};
+use skerry_proto::method::EtcdMethod;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -36,7 +37,7 @@ impl EtcdCall {
     /// directly, and a later one ends the stream.
     pub(super) async fn serve_any_size(
         &self,
-        path: &str,
+        method: EtcdMethod,
         request: &Bytes,
         command: Request,
     ) -> Result<MessageStream> {
@@ -55,7 +56,7 @@ impl EtcdCall {
             }
 
             // Boxed, so that the futures of small requests need no space for it.
-            match Box::pin(self.relay_large(path, request, &command)).await {
+            match Box::pin(self.relay_large(method, request, &command)).await {
                 Err(error) if error == Error::REFUSED => {
                     self.service.leaders.invalidate(self.tenant)
                 }

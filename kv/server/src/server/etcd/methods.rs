@@ -1,4 +1,4 @@
-//! Dispatches a call to the method of etcd's API that its gRPC path names, and rejects unsupported methods.
+//! Dispatches a call to the code for its method of etcd's API.
 
 use std::pin::pin;
 use std::task::Poll;
@@ -11,18 +11,17 @@ use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamE
 use skerry_etcd::concurrency::ConcurrencyService;
 use skerry_etcd::{Error, Etcd, Request, Response, Result};
 use skerry_net::admission::{ReceivedMessage, RequestReader};
+use skerry_net::calls::{self, Cost, EtcdKind};
 use skerry_proto::etcdserverpb::{HashResponse, RangeRequest, RangeStreamResponse};
-use skerry_proto::shape::Shape;
+use skerry_proto::method::EtcdMethod;
 use tonic::Code;
 use tonic::body::Body;
 
-use super::auth::AUTH_PREFIX;
 use super::call::{
-    EtcdCall, MessageStream, MethodKind, UNEXPECTED_RESPONSE, decode, single_message, unary_request,
+    EtcdCall, MessageStream, UNEXPECTED_RESPONSE, decode, single_message, unary_request,
+    unsupported_method,
 };
 use super::large_response::into_stream_chunk;
-use super::snapshot::SNAPSHOT_PATH;
-use super::watch::{OBSERVE_PATH, WATCH_PATH};
 use super::{STOPPED, from_status, to_status};
 use crate::server::encoding::Encoding;
 
@@ -42,11 +41,12 @@ impl EtcdCall {
     /// Serves a call that has arrived over gRPC, from a client or from a relaying store.
     pub(super) async fn serve_grpc(
         self,
+        method: Option<EtcdMethod>,
         head: &Parts,
         body: Body,
     ) -> Result<axum::http::Response<Body>> {
-        let path = head.uri.path();
-        let reader = self.request_reader(path, &head.headers, body)?;
+        let method = method.ok_or_else(|| unsupported_method(head.uri.path()))?;
+        let reader = self.request_reader(method, &head.headers, body);
         let into_bytes = |result: tonic::Result<ReceivedMessage>| {
             result.map(|message| message.bytes).map_err(from_status)
         };
@@ -56,25 +56,29 @@ impl EtcdCall {
             reader.read_unary().map(into_bytes).into_stream().boxed()
         };
 
-        let responses = self.serve(path, requests).await?;
+        let responses = self.serve(method, requests).await?;
         Ok(Encoding::PLAIN.response(responses.map_err(to_status)))
     }
 
     /// Returns a reader for the request messages in `body`, which enforces etcd's size limit.
     pub(super) fn request_reader(
         &self,
-        path: &str,
+        method: EtcdMethod,
         headers: &HeaderMap,
         body: Body,
-    ) -> Result<RequestReader> {
-        let shape = Shape::for_method(path).ok_or_else(|| unsupported_method(path))?;
+    ) -> RequestReader {
+        let shape = method.descriptor().shape;
         let bytes_max = self.service.host.config.request_bytes_max + GRPC_OVERHEAD_BYTES;
-        Ok(RequestReader::new(&self.admitted, shape, headers, body).with_etcd_size_limit(bytes_max))
+        RequestReader::new(&self.admitted, shape, headers, body).with_etcd_size_limit(bytes_max)
     }
 
-    /// Serves the gRPC method at `path`, and records the call in the metrics.
-    pub(super) async fn serve(self, path: &str, requests: MessageStream) -> Result<MessageStream> {
-        let kind = MethodKind::from_path(path).ok_or_else(|| unsupported_method(path))?;
+    /// Serves `method`, and records the call in the metrics.
+    pub(super) async fn serve(
+        self,
+        method: EtcdMethod,
+        requests: MessageStream,
+    ) -> Result<MessageStream> {
+        let kind = calls::etcd_call(method).kind;
         let activity = &self.session.activity;
         let runtime = &self.service.host.runtime;
         let started_at = runtime.now();
@@ -84,29 +88,28 @@ impl EtcdCall {
                 Box::pin(self.wait_for_leader()).await?;
             }
             match kind {
-                MethodKind::Unary => self.serve_unary(path, unary_request(requests).await?).await,
+                EtcdKind::Unary => self.serve_unary(method, unary_request(requests).await?).await,
                 // Boxed, so that the futures of unary calls need no space for it.
-                _ => Box::pin(self.open_stream(kind, path, requests)).await,
+                _ => Box::pin(self.open_stream(method, requests)).await,
             }
         });
         let responses = self.admitted.time_slices().run(serving).await;
 
         let code = responses.as_ref().map_or_else(|error| error.code, |_| Code::Ok as i32);
         activity.record_call(code);
-        let method = path.rsplit('/').next().unwrap_or_default();
         self.service.metrics.record_rpc(
-            method,
+            method.descriptor().name,
             &code.to_string(),
             runtime.now().saturating_sub(started_at),
         );
 
         match responses {
             responses if self.session.is_relayed => responses,
-            Ok(responses) if kind != MethodKind::Unary => {
-                Ok(activity.metrics.clone().track_stream(path, responses))
+            Ok(responses) if kind != EtcdKind::Unary => {
+                Ok(activity.metrics.clone().track_stream(method, responses))
             }
             responses => {
-                activity.metrics.record_end(path, code);
+                activity.metrics.record_end(method, code);
                 responses
             }
         }
@@ -128,26 +131,29 @@ impl EtcdCall {
     /// tenant is deleted, the store stops, or a required leader is lost.
     async fn open_stream(
         &self,
-        kind: MethodKind,
-        path: &str,
+        method: EtcdMethod,
         requests: MessageStream,
     ) -> Result<MessageStream> {
         // Subscribe before checking the current state, because the subscription sees only later changes.
         let end = Box::pin(
-            self.session.activity.wait_for_stream_end(self.requires_leader, path == WATCH_PATH),
+            self.session
+                .activity
+                .wait_for_stream_end(self.requires_leader, method == EtcdMethod::Watch),
         );
         self.service.tenant_record(self.tenant)?;
         if *self.service.stopping.borrow() {
             return Err(STOPPED);
         }
 
-        if [WATCH_PATH, OBSERVE_PATH].contains(&path) {
+        let row = calls::etcd_call(method);
+        if row.cost == Cost::Watch {
             self.admitted.mark_as_watch();
         }
-        let relay = if kind == MethodKind::NeedsReplica { self.relay(path).await? } else { None };
+        let relay =
+            if row.kind == EtcdKind::NeedsReplica { self.relay(method).await? } else { None };
         let responses = match relay {
             Some(relay) => relay.serve(requests),
-            None => self.clone().serve_stream(path, requests)?,
+            None => self.clone().serve_stream(method, requests)?,
         };
 
         // The end signal is polled first, so that a busy stream cannot delay it.
@@ -162,26 +168,26 @@ impl EtcdCall {
         })))
     }
 
-    /// Serves a method of the kind [`MethodKind::Unary`].
-    async fn serve_unary(&self, path: &str, request: Bytes) -> Result<MessageStream> {
+    /// Serves a method of the kind [`EtcdKind::Unary`].
+    async fn serve_unary(&self, method: EtcdMethod, request: Bytes) -> Result<MessageStream> {
         // Decode a clone, so that `request` keeps its memory reserved while the command runs.
         let bytes = request.clone();
-        let command = match path {
-            "/etcdserverpb.KV/Range" => Request::Range(decode(bytes)?),
-            "/etcdserverpb.KV/Put" => Request::Put(decode(bytes)?),
-            "/etcdserverpb.KV/DeleteRange" => Request::DeleteRange(decode(bytes)?),
-            "/etcdserverpb.KV/Txn" => Request::Txn(decode(bytes)?),
-            "/etcdserverpb.KV/Compact" => Request::Compact(decode(bytes)?),
-            "/etcdserverpb.Lease/LeaseGrant" => Request::LeaseGrant(decode(bytes)?),
-            "/etcdserverpb.Lease/LeaseRevoke" => Request::LeaseRevoke(decode(bytes)?),
-            "/etcdserverpb.Lease/LeaseTimeToLive" => Request::LeaseTimeToLive(decode(bytes)?),
-            "/etcdserverpb.Lease/LeaseLeases" => Request::LeaseLeases(decode(bytes)?),
-            "/etcdserverpb.Maintenance/Alarm" => Request::Alarm(decode(bytes)?),
-            "/etcdserverpb.Maintenance/Status" => Request::Status(decode(bytes)?),
-            "/etcdserverpb.Maintenance/Defragment" => Request::Defragment(decode(bytes)?),
-            "/etcdserverpb.Maintenance/HashKV" => Request::HashKv(decode(bytes)?),
+        let command = match method {
+            EtcdMethod::Range => Request::Range(decode(bytes)?),
+            EtcdMethod::Put => Request::Put(decode(bytes)?),
+            EtcdMethod::DeleteRange => Request::DeleteRange(decode(bytes)?),
+            EtcdMethod::Txn => Request::Txn(decode(bytes)?),
+            EtcdMethod::Compact => Request::Compact(decode(bytes)?),
+            EtcdMethod::LeaseGrant => Request::LeaseGrant(decode(bytes)?),
+            EtcdMethod::LeaseRevoke => Request::LeaseRevoke(decode(bytes)?),
+            EtcdMethod::LeaseTimeToLive => Request::LeaseTimeToLive(decode(bytes)?),
+            EtcdMethod::LeaseLeases => Request::LeaseLeases(decode(bytes)?),
+            EtcdMethod::Alarm => Request::Alarm(decode(bytes)?),
+            EtcdMethod::Status => Request::Status(decode(bytes)?),
+            EtcdMethod::Defragment => Request::Defragment(decode(bytes)?),
+            EtcdMethod::HashKv => Request::HashKv(decode(bytes)?),
             // Boxed, so that the futures of the frequent calls need no space for it.
-            _ => return Box::pin(self.serve_rare_unary(path, bytes)).await.map(single_message),
+            _ => return Box::pin(self.serve_rare_unary(method, bytes)).await.map(single_message),
         };
 
         // These commands may cover any number of keys.
@@ -189,10 +195,10 @@ impl EtcdCall {
             command,
             Request::Range(_) | Request::Txn(_) | Request::DeleteRange(_) | Request::HashKv(_)
         ) {
-            return self.serve_any_size(path, &request, command).await;
+            return self.serve_any_size(method, &request, command).await;
         }
         if matches!(&command, Request::LeaseTimeToLive(lease) if lease.keys) {
-            let result = self.serve_any_size(path, &request, command).await;
+            let result = self.serve_any_size(method, &request, command).await;
             return result.map_err(|error| self.explain_timeout(error));
         }
 
@@ -201,57 +207,52 @@ impl EtcdCall {
     }
 
     /// Serves the unary methods that have no [`Request`] variant of their own.
-    async fn serve_rare_unary(&self, path: &str, request: Bytes) -> Result<Bytes> {
-        Ok(match path {
-            "/etcdserverpb.Cluster/MemberList" => {
+    async fn serve_rare_unary(&self, method: EtcdMethod, request: Bytes) -> Result<Bytes> {
+        Ok(match method {
+            EtcdMethod::MemberList => {
                 let response = self.member_list(decode(request)?).await?;
                 self.reserve_and_encode(&response).await
             }
-            "/etcdserverpb.Maintenance/MoveLeader" => {
+            EtcdMethod::MoveLeader => {
                 let response = self.move_leader(decode(request)?).await?;
                 self.reserve_and_encode(&response).await
             }
-            "/etcdserverpb.Maintenance/Hash" => {
+            EtcdMethod::Hash => {
                 let (response, _) = self.execute(Request::HashKv(Default::default())).await?;
                 let Response::HashKv(hash_kv) = response else { return Err(UNEXPECTED_RESPONSE) };
                 let response = HashResponse { header: hash_kv.header, hash: hash_kv.hash };
                 self.reserve_and_encode(&response).await
             }
-            _ if path.starts_with(AUTH_PREFIX) => self.serve_auth(path, request).await?,
-            _ => return Err(unsupported_method(path)),
+            _ => self.serve_auth(method, request).await?,
         })
     }
 
     /// Serves a streaming or long-waiting method on this store. No request is read until the responses are polled,
     /// because a relaying store sends none until the call is accepted.
-    fn serve_stream(self, path: &str, requests: MessageStream) -> Result<MessageStream> {
-        Ok(match path {
-            "/etcdserverpb.KV/RangeStream" => {
-                self.range_stream(requests).try_flatten_stream().boxed()
-            }
-            "/etcdserverpb.Lease/LeaseKeepAlive" => self.keep_alive(requests),
-            "/etcdserverpb.Watch/Watch" => self.watch(requests),
-            SNAPSHOT_PATH => self.snapshot(requests).try_flatten_stream().boxed(),
-            "/v3lockpb.Lock/Lock" => {
-                self.serve_concurrency_method(requests, ConcurrencyService::lock)
-            }
-            "/v3lockpb.Lock/Unlock" => {
+    fn serve_stream(self, method: EtcdMethod, requests: MessageStream) -> Result<MessageStream> {
+        Ok(match method {
+            EtcdMethod::RangeStream => self.range_stream(requests).try_flatten_stream().boxed(),
+            EtcdMethod::LeaseKeepAlive => self.keep_alive(requests),
+            EtcdMethod::Watch => self.watch(requests),
+            EtcdMethod::Snapshot => self.snapshot(requests).try_flatten_stream().boxed(),
+            EtcdMethod::Lock => self.serve_concurrency_method(requests, ConcurrencyService::lock),
+            EtcdMethod::Unlock => {
                 self.serve_concurrency_method(requests, ConcurrencyService::unlock)
             }
-            "/v3electionpb.Election/Campaign" => {
+            EtcdMethod::Campaign => {
                 self.serve_concurrency_method(requests, ConcurrencyService::campaign)
             }
-            "/v3electionpb.Election/Proclaim" => {
+            EtcdMethod::Proclaim => {
                 self.serve_concurrency_method(requests, ConcurrencyService::proclaim)
             }
-            "/v3electionpb.Election/Leader" => {
+            EtcdMethod::Leader => {
                 self.serve_concurrency_method(requests, ConcurrencyService::leader)
             }
-            "/v3electionpb.Election/Resign" => {
+            EtcdMethod::Resign => {
                 self.serve_concurrency_method(requests, ConcurrencyService::resign)
             }
-            "/v3electionpb.Election/Observe" => self.observe(requests),
-            _ => return Err(unsupported_method(path)),
+            EtcdMethod::Observe => self.observe(requests),
+            _ => return Err(unsupported_method(method.descriptor().path)),
         })
     }
 
@@ -261,7 +262,7 @@ impl EtcdCall {
         let range = decode(request.clone())?;
         if Etcd::is_single_chunk(&range) {
             let command = Request::Range(range);
-            let response = self.serve_any_size("/etcdserverpb.KV/Range", &request, command).await?;
+            let response = self.serve_any_size(EtcdMethod::Range, &request, command).await?;
             return into_stream_chunk(response).await;
         }
 
@@ -270,7 +271,7 @@ impl EtcdCall {
         // The first chunk counts the whole range, which may take longer than a forwarded command can.
         let first = chunks.next().await;
         if first == Some(Err(Error::TOO_MANY_KEYS))
-            && let Some(relay) = self.relay("/etcdserverpb.KV/RangeStream").await?
+            && let Some(relay) = self.relay(EtcdMethod::RangeStream).await?
         {
             return Ok(relay.serve(single_message(request)));
         }
@@ -325,24 +326,4 @@ impl EtcdCall {
         });
         renewals.try_buffered(KEEP_ALIVES_MAX).boxed()
     }
-}
-
-/// Returns the error for an unsupported method, which tells the user what to use instead.
-pub(super) fn unsupported_method(path: &str) -> Error {
-    let message = match path
-        .strip_prefix("/etcdserverpb.")
-        .and_then(|method| method.split_once('/'))
-    {
-        Some(("Cluster", _)) => {
-            "skerry: the scheduler chooses the members; add a store with `skerry server`, or remove one with \
-             `skerry ctl store`"
-        }
-        Some(("Maintenance", "Downgrade")) => {
-            "skerry: versions belong to the whole cluster; see `skerry ctl upgrade`"
-        }
-        _ => {
-            "skerry: etcd's API has no such method; TiKV's clients and `skerry ctl` use the scheduler's port"
-        }
-    };
-    Error::new(Code::Unimplemented as i32, message)
 }

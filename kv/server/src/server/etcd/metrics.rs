@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use skerry_etcd::{Request, Response, Result, VERSION};
+use skerry_proto::method::EtcdMethod;
 use tonic::Code;
 
 use super::call::{EtcdCall, MessageStream};
@@ -41,8 +42,8 @@ pub(super) struct TenantMetrics(Mutex<Counters>);
 struct Counters {
     /// The calls that have begun, by API version and by `unary` or `stream`.
     started: BTreeMap<(&'static str, &'static str), u64>,
-    /// The calls that have ended, by gRPC path and status code.
-    handled: BTreeMap<String, [u64; CODE_NAMES.len()]>,
+    /// The calls that have ended, by method and status code.
+    handled: BTreeMap<EtcdMethod, [u64; CODE_NAMES.len()]>,
     /// The last term in which a leader was seen.
     leader_term: u64,
     leader_changes: u64,
@@ -50,35 +51,31 @@ struct Counters {
 
 impl TenantMetrics {
     /// Counts the start of a call.
-    pub(super) fn record_start(&self, path: &str, api_version: &[u8]) {
+    pub(super) fn record_start(&self, method: EtcdMethod, api_version: &[u8]) {
         let version = API_VERSIONS.into_iter().find(|known| known.as_bytes() == api_version);
-        let kind = if grpc_type(path) == "unary" { "unary" } else { "stream" };
+        let kind = if method.descriptor().is_server_streaming { "stream" } else { "unary" };
         *self.0.lock().started.entry((version.unwrap_or("unknown"), kind)).or_default() += 1;
     }
 
-    /// Counts the end of a call. `path` must be a method of the API, which bounds the number of series.
-    pub(super) fn record_end(&self, path: &str, code: i32) {
+    /// Counts the end of a call.
+    pub(super) fn record_end(&self, method: EtcdMethod, code: i32) {
         let index = Code::from_i32(code) as usize;
-        let mut counters = self.0.lock();
-        match counters.handled.get_mut(path) {
-            Some(counts) => counts[index] += 1,
-            None => counters.handled.entry(path.to_string()).or_default()[index] += 1,
-        }
+        self.0.lock().handled.entry(method).or_default()[index] += 1;
     }
 
     /// Counts the end of a call when `responses` ends, fails or is dropped.
     pub(super) fn track_stream(
         self: Arc<Self>,
-        path: &str,
+        method: EtcdMethod,
         mut responses: MessageStream,
     ) -> MessageStream {
-        let is_unary = grpc_type(path) == "unary";
-        let mut open = OpenStream { metrics: self, path: Some(path.to_string()) };
+        let is_stream = method.descriptor().is_server_streaming;
+        let mut open = OpenStream { metrics: self, method: Some(method) };
         Box::pin(stream::poll_fn(move |context| {
             responses.poll_next_unpin(context).map(|response| {
                 match &response {
                     Some(Err(error)) => open.end(error.code),
-                    Some(Ok(_)) if !is_unary => {}
+                    Some(Ok(_)) if is_stream => {}
                     _ => open.end(Code::Ok as i32),
                 }
                 response
@@ -110,12 +107,12 @@ impl TenantMetrics {
 
         let name = "grpc_server_handled_total";
         page += &format!("# TYPE {name} counter\n");
-        for (path, counts) in handled {
-            let (service, method) =
-                path.trim_start_matches('/').split_once('/').unwrap_or_default();
+        for (method, counts) in handled {
+            let path = method.descriptor().path.trim_start_matches('/');
+            let (service, method_name) = path.split_once('/').unwrap_or_default();
             let labels = format!(
-                "grpc_method={method:?},grpc_service={service:?},grpc_type={:?}",
-                grpc_type(&path)
+                "grpc_method={method_name:?},grpc_service={service:?},grpc_type={:?}",
+                grpc_type(method)
             );
             // Zeros are included, so that a rate shows the first error too.
             for (code, count) in CODE_NAMES.into_iter().zip(counts) {
@@ -129,13 +126,14 @@ impl TenantMetrics {
 /// Counts the end of a stream once. A stream that is dropped before its end was canceled by its client.
 struct OpenStream {
     metrics: Arc<TenantMetrics>,
-    path: Option<String>,
+    /// `None` once the end is counted.
+    method: Option<EtcdMethod>,
 }
 
 impl OpenStream {
     fn end(&mut self, code: i32) {
-        if let Some(path) = self.path.take() {
-            self.metrics.record_end(&path, code);
+        if let Some(method) = self.method.take() {
+            self.metrics.record_end(method, code);
         }
     }
 }
@@ -146,11 +144,12 @@ impl Drop for OpenStream {
     }
 }
 
-fn grpc_type(path: &str) -> &'static str {
-    match path.rsplit('/').next() {
-        Some("Watch" | "LeaseKeepAlive") => "bidi_stream",
-        Some("RangeStream" | "Snapshot" | "Observe") => "server_stream",
-        _ => "unary",
+fn grpc_type(method: EtcdMethod) -> &'static str {
+    let descriptor = method.descriptor();
+    match (descriptor.shape.is_stream, descriptor.is_server_streaming) {
+        (true, _) => "bidi_stream",
+        (false, true) => "server_stream",
+        (false, false) => "unary",
     }
 }
 
@@ -213,14 +212,14 @@ mod tests {
 
     #[test]
     fn a_stream_is_counted_once_with_the_code_that_ends_it() {
-        let path = "/etcdserverpb.Watch/Watch";
+        let method = EtcdMethod::Watch;
         let metrics = Arc::new(TenantMetrics::default());
         let failing =
-            metrics.clone().track_stream(path, stream::iter([Err(Error::NO_LEADER)]).boxed());
+            metrics.clone().track_stream(method, stream::iter([Err(Error::NO_LEADER)]).boxed());
         assert_eq!(failing.count().now_or_never(), Some(1));
-        drop(metrics.clone().track_stream(path, stream::pending().boxed()));
+        drop(metrics.clone().track_stream(method, stream::pending().boxed()));
 
-        let counts = metrics.0.lock().handled[path];
+        let counts = metrics.0.lock().handled[&method];
         let codes = [Code::Ok, Code::Cancelled, Code::Unavailable];
         assert_eq!(codes.map(|code| counts[code as usize]), [0, 1, 1]);
     }

@@ -13,6 +13,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use skerry_net::{AdmissionLayer, Connection, HttpServer, Security, with_reflection};
 use skerry_proto::health::health_server::HealthServer;
+use skerry_proto::method::EtcdMethod;
 use skerry_scheduler::server::health::HealthService;
 use skerry_scheduler::server::with_cross_site_guard;
 use tokio::net::TcpListener;
@@ -103,7 +104,10 @@ impl EtcdRouter {
         }
 
         let (head, body) = request.into_parts();
-        let serving = async move { caller.open_call(&head).await?.serve_grpc(&head, body).await };
+        let method = EtcdMethod::from_path(head.uri.path());
+        let serving = async move {
+            caller.open_call(method, &head).await?.serve_grpc(method, &head, body).await
+        };
         serving
             .map(|response| Ok(response.unwrap_or_else(|error| to_status(error).into_http())))
             .boxed()

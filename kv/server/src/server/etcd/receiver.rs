@@ -10,12 +10,13 @@ use prost::Message as _;
 use skerry_etcd::auth::TRUSTED;
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_net::Peer;
-use skerry_net::access_table::Access;
 use skerry_net::admission::ResourceGroup;
+use skerry_net::calls::Access;
 use skerry_proto::etcdpb::{
     Command, ExecuteRequest, ForwardRequest, ForwardResponse, LocateRequest, Location, Reply,
     etcd_server,
 };
+use skerry_proto::method::EtcdMethod;
 use tonic::body::Body;
 use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
@@ -141,10 +142,12 @@ impl EtcdService {
         peer.require(Access::Node)?;
         self.leaders.stores.check_receiver(&MetadataMap::from_headers(head.headers.clone()))?;
 
+        let method = EtcdMethod::from_path(head.uri.path());
         let serving = async {
             self.tenants.find(tenant).await?;
-            let call = Arc::new(Session::relayed(self, peer, tenant)).open_call(self, head)?;
-            call.serve_grpc(head, body).await
+            let call =
+                Arc::new(Session::relayed(self, peer, tenant)).open_call(self, method, head)?;
+            call.serve_grpc(method, head, body).await
         };
         serving.await.map_err(to_status)
     }

@@ -17,6 +17,7 @@ use skerry_etcd::{Error, Result, TenantId};
 use skerry_net::admission::{GRPC_HEADER_BYTES, ReceivedMessage};
 use skerry_net::pool::{ConnectionPool, Pooled};
 use skerry_net::proxy::{ProxyError, ResponseChunks};
+use skerry_proto::method::EtcdMethod;
 use skerry_proto::types::StoreId;
 use tokio::sync::oneshot;
 use tonic::body::Body;
@@ -25,8 +26,6 @@ use tonic::transport::Endpoint;
 
 use super::auth::CREDENTIALS_HEADER;
 use super::call::{EtcdCall, MessageStream, REQUIRE_LEADER_HEADER};
-use super::snapshot::SNAPSHOT_PATH;
-use super::watch::WATCH_PATH;
 use super::watch_memory::RetainedMemory;
 use super::{from_status, to_status};
 
@@ -70,7 +69,7 @@ pub(super) struct Relay {
 impl EtcdCall {
     /// Opens the call at the leader, retrying until the request timeout. Returns `None` if this store has a replica, or
     /// gets one meanwhile, as can happen for a new tenant.
-    pub(super) async fn relay(&self, path: &str) -> Result<Option<Relay>> {
+    pub(super) async fn relay(&self, method: EtcdMethod) -> Result<Option<Relay>> {
         let host = &self.service.host;
         let leaders = &self.service.leaders;
         let attempts = async {
@@ -81,7 +80,7 @@ impl EtcdCall {
 
                 if let Some(leader) = leaders.leader(self.tenant).await {
                     let relay = tokio::select! {
-                        relay = self.open_relay(leader, path) => relay,
+                        relay = self.open_relay(leader, method) => relay,
                         () = leaders.wait_for_leader_change(self.tenant, leader) => Err(Error::REFUSED),
                     };
                     match relay {
@@ -103,9 +102,14 @@ impl EtcdCall {
     }
 
     /// Builds the HTTP request that relays this call to `leader`.
-    pub(super) fn relayed_request(&self, leader: StoreId, path: &str, body: Body) -> Request<Body> {
+    pub(super) fn relayed_request(
+        &self,
+        leader: StoreId,
+        method: EtcdMethod,
+        body: Body,
+    ) -> Request<Body> {
         let stores = &self.service.leaders.stores;
-        let request = Request::post(path)
+        let request = Request::post(method.descriptor().path)
             .header(CONTENT_TYPE, GRPC_CONTENT_TYPE)
             .header(CREDENTIALS_HEADER, self.encoded_credentials())
             .header(TENANT_HEADER, self.tenant.0);
@@ -120,11 +124,12 @@ impl EtcdCall {
     }
 
     /// Makes one attempt to open the call at `leader`.
-    async fn open_relay(&self, leader: StoreId, path: &str) -> Result<Relay> {
+    async fn open_relay(&self, leader: StoreId, method: EtcdMethod) -> Result<Relay> {
         let started_at = SystemClock.monotonic();
-        let relay = self.open_with_window(leader, path, STREAM_WINDOW_BYTES).await?;
+        let relay = self.open_with_window(leader, method, STREAM_WINDOW_BYTES).await?;
         let is_distant = SystemClock.monotonic().saturating_sub(started_at) >= DISTANT_LATENCY;
-        let needs_large_window = path == SNAPSHOT_PATH || (path == WATCH_PATH && is_distant);
+        let needs_large_window =
+            method == EtcdMethod::Snapshot || (method == EtcdMethod::Watch && is_distant);
         if !needs_large_window {
             return Ok(relay);
         }
@@ -139,7 +144,7 @@ impl EtcdCall {
 
         // The window of an open stream cannot change. No request was sent yet, so the stream can be replaced.
         drop(relay);
-        let mut relay = self.open_with_window(leader, path, LARGE_WINDOW_BYTES).await?;
+        let mut relay = self.open_with_window(leader, method, LARGE_WINDOW_BYTES).await?;
         relay.responses._window = Some(memory);
         Ok(relay)
     }
@@ -148,7 +153,7 @@ impl EtcdCall {
     async fn open_with_window(
         &self,
         leader: StoreId,
-        path: &str,
+        method: EtcdMethod,
         window_bytes: u32,
     ) -> Result<Relay> {
         let stores = &self.service.leaders.stores;
@@ -174,7 +179,7 @@ impl EtcdCall {
             .map_ok(|bytes| stream::iter(ReceivedMessage { bytes, decoded_bytes: 0 }.framed()));
         let body = Body::new(axum::body::Body::from_stream(framed.try_flatten()));
 
-        let request = self.relayed_request(leader, path, body);
+        let request = self.relayed_request(leader, method, body);
         let chunks = match ResponseChunks::open(channel.connection().clone(), request).await {
             Ok(chunks) => chunks,
             Err(ProxyError::Upstream(status)) => return Err(from_status(status)),
@@ -188,7 +193,7 @@ impl EtcdCall {
                 call: self.clone(),
                 chunks,
                 buffer: BytesMut::new(),
-                is_watch: path == WATCH_PATH,
+                is_watch: method == EtcdMethod::Watch,
                 remaining_bytes: 0,
                 _channel: channel,
                 _window: None,

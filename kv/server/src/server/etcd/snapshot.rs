@@ -20,7 +20,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::STOPPED;
 use super::call::{EtcdCall, MessageStream, unary_request};
 
-pub(super) const SNAPSHOT_PATH: &str = "/etcdserverpb.Maintenance/Snapshot";
 /// The bytes of the file in one response, as in etcd.
 const BLOB_BYTES: usize = 32 << 10;
 /// A snapshot fails, and releases its view, if the client reads nothing for this long.

@@ -20,9 +20,6 @@ const FRAME_BYTES: usize = 16 << 10;
 /// lock's name in the keys that it writes and reads.
 const REQUEST_COPIES: usize = 4;
 
-pub(super) const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
-pub(super) const OBSERVE_PATH: &str = "/v3electionpb.Election/Observe";
-
 impl EtcdCall {
     /// Serves Watch. A large response spans several stream items, each of which ends after an event.
     pub(super) fn watch(self, requests: MessageStream) -> MessageStream {

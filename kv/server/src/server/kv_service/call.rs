@@ -16,6 +16,7 @@ use futures_util::FutureExt as _;
 use skerry_base::runtime::Runtime;
 use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_net::Peer;
+use skerry_net::calls::{self, ClientRequest, Cost, OnStandby, OnceReplaced};
 use skerry_proto::codec::is_decodable;
 use skerry_proto::{REPLACED_REFUSAL, errorpb, kvrpcpb};
 use skerry_storage::account::{self, ResourceGroup};
@@ -27,10 +28,8 @@ use skerry_storage::txn;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use super::client_request::ClientRequest;
-use super::scope::{self, Keyed};
+use super::scope;
 use crate::metrics::Metrics;
-use crate::metrics::hot_keys::Access;
 use crate::metrics::requests::RequestInfo;
 use crate::scheduler_client::Fence;
 
@@ -116,10 +115,11 @@ impl<'a> Call<'a> {
     /// Extracts the context and deadline from a request. Rejects a request for another cluster (id 0 matches any), or
     /// for keys that its sender may not use. A request without a context names no store, so the storage rejects it
     /// later.
-    pub(super) fn open<T: ClientRequest + Keyed>(
+    pub(super) fn open<T: ClientRequest>(
         env: &'a CallEnv,
         request: Request<T>,
     ) -> Result<(Call<'a>, T), Status> {
+        let row = const { calls::store_call(T::METHOD) };
         let client_timeout = grpc_timeout(request.metadata());
         let limited_peer = scope::check(&request)?;
         let request = request.into_inner();
@@ -132,8 +132,8 @@ impl<'a> Call<'a> {
             let reason = format!("the request is for cluster {requested_id}, this is {cluster_id}");
             return Err(Status::invalid_argument(reason));
         }
-        check_standby(T::METHOD, wire_context.standby_writer, env.fence.standby_writer())?;
-        if env.fence.is_replaced() && is_new_write(T::METHOD, T::ACCESS) {
+        check_standby(row.on_standby, wire_context.standby_writer, env.fence.standby_writer())?;
+        if env.fence.is_replaced() && row.once_replaced == OnceReplaced::Refuse {
             return Err(Status::permission_denied(REPLACED_REFUSAL));
         }
 
@@ -141,7 +141,7 @@ impl<'a> Call<'a> {
         let deadline = stage_timer.started_at()
             + call_timeout(client_timeout, wire_context.max_execution_duration_ms);
         let deadline = account::begin_request(
-            resource_group(T::METHOD, wire_context, limited_peer.is_some()),
+            resource_group(row.cost, wire_context, limited_peer.is_some()),
             deadline,
         );
         // 0 means that the client sets no limit of its own.
@@ -149,10 +149,10 @@ impl<'a> Call<'a> {
             account::lower_limit(wire_context.response_bytes_max as usize);
         }
 
-        let key = request.first_key().cloned().unwrap_or_default();
+        let key = request.keys().first().cloned().unwrap_or_default();
         let info = RequestInfo {
-            method: T::METHOD,
-            access: T::ACCESS,
+            method: T::METHOD.descriptor().name,
+            effect: row.effect,
             region_id: wire_context.region_id,
             key,
         };
@@ -315,59 +315,38 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Refuses all clients of a standby except its current *writer*, the command that replays a backup into it. Refuses a
-/// former writer in any cluster.
+/// Refuses a call that a standby does not accept from its sender. A former writer is refused in any cluster.
 ///
 /// `claimed_writer` is the writer id in the request, which is 0 for ordinary clients. `current_writer` is 0 if the
 /// cluster is not a standby.
-fn check_standby(method: &str, claimed_writer: u64, current_writer: u64) -> Result<(), Status> {
-    // Garbage collection must be able to resolve the locks of a writer that has died.
-    const ALWAYS_ALLOWED: [&str; 5] =
-        ["KvScanLock", "KvCheckTxnStatus", "KvCheckSecondaryLocks", "KvResolveLock", "SplitRegion"];
-    if claimed_writer == current_writer || ALWAYS_ALLOWED.contains(&method) {
+fn check_standby(rule: OnStandby, claimed_writer: u64, current_writer: u64) -> Result<(), Status> {
+    if claimed_writer == current_writer {
         return Ok(());
     }
-    if claimed_writer != 0 {
-        return Err(Status::permission_denied("this command is not the writer of a standby"));
-    }
 
-    // The store itself sends commits to resolve async commits. A former writer must not commit, and was refused above.
-    if method == "KvCommit" {
-        return Ok(());
+    let is_former_writer = claimed_writer != 0;
+    match rule {
+        OnStandby::Anyone => Ok(()),
+        _ if is_former_writer => {
+            Err(Status::permission_denied("this command is not the writer of a standby"))
+        }
+        OnStandby::Clients => Ok(()),
+        OnStandby::Writer => Err(Status::permission_denied(
+            "this cluster is a standby; `skerry ctl backup promote` opens it",
+        )),
     }
-    Err(Status::permission_denied(
-        "this cluster is a standby; `skerry ctl backup promote` opens it",
-    ))
-}
-
-/// Whether a call starts a new write, which a cluster refuses once a standby has replaced it. A restore job counts as a
-/// read, but sends its pairs as ordinary writes.
-fn is_new_write(method: &str, access: Access) -> bool {
-    // Transactions that hold locks must be able to end, or their locks would block readers. A split changes no key.
-    const EXCEPTIONS: [&str; 9] = [
-        "KvCommit",
-        "KvBatchRollback",
-        "KVPessimisticRollback",
-        "KvCleanup",
-        "KvTxnHeartBeat",
-        "KvCheckTxnStatus",
-        "KvCheckSecondaryLocks",
-        "KvResolveLock",
-        "SplitRegion",
-    ];
-    !matches!(access, Access::Read) && !EXCEPTIONS.contains(&method)
 }
 
 /// Returns the resource group to charge for a request, or `None` to charge the group of its connection.
 fn resource_group(
-    method: &str,
+    cost: Cost,
     context: &kvrpcpb::Context,
     is_limited: bool,
 ) -> Option<ResourceGroup> {
     // The keyspace of a limited client is ignored, because that client could name any keyspace.
     let has_keyspace = context.api_version() == kvrpcpb::ApiVersion::V2 && !is_limited;
-    match method {
-        "Export" => Some(ResourceGroup::Background),
+    match cost {
+        Cost::Background => Some(ResourceGroup::Background),
         _ if has_keyspace => context.keyspace_id.map(ResourceGroup::Keyspace),
         _ => None,
     }
@@ -479,12 +458,12 @@ mod tests {
     fn a_keyspace_is_a_group_but_a_limited_client_cannot_choose_its_own() {
         let v1 = kvrpcpb::Context { keyspace_id: Some(7), ..Default::default() };
         let v2 = kvrpcpb::Context { api_version: kvrpcpb::ApiVersion::V2.into(), ..v1.clone() };
-        assert_eq!(resource_group("KvGet", &v2, false), Some(ResourceGroup::Keyspace(7)));
+        assert_eq!(resource_group(Cost::Caller, &v2, false), Some(ResourceGroup::Keyspace(7)));
         assert_eq!(
-            [resource_group("KvGet", &v2, true), resource_group("KvGet", &v1, false)],
+            [resource_group(Cost::Caller, &v2, true), resource_group(Cost::Caller, &v1, false)],
             [None; 2]
         );
-        assert_eq!(resource_group("Export", &v2, false), Some(ResourceGroup::Background));
+        assert_eq!(resource_group(Cost::Background, &v2, false), Some(ResourceGroup::Background));
     }
 
     #[test]

@@ -20,8 +20,9 @@
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
+use skerry_net::calls::{self, Effect};
 use skerry_proto::errorpb;
-use skerry_proto::kvrpcpb::*;
+use skerry_proto::method::{Method, StoreMethod, responses};
 use skerry_proto::tikvpb::BatchCommandsEmptyResponse;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
 use skerry_proto::tikvpb::batch_commands_response::Response;
@@ -34,20 +35,13 @@ use super::{KvService, Reply};
 /// The longest delay that an `Empty` command may request.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Whether a command can change data, which matters if its outcome is unknown.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Read,
-    Write,
-}
-
 /// A write's outcome is unknown, so its stream must end without a response to it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct UnknownOutcome;
 
-/// Generates [`run`] from rows of: command, kind, unary RPC name, handler, response type.
+/// Generates [`run`] from rows of: command, the method that it stands for, and that method's handler.
 macro_rules! dispatch_commands {
-    ($($command:ident $kind:ident $name:literal $method:ident $response:ident;)*) => {
+    ($($command:ident $method:ident $handler:ident;)*) => {
         /// Runs one command and returns its response.
         pub(super) async fn run(
             service: &KvService,
@@ -56,22 +50,24 @@ macro_rules! dispatch_commands {
             let started_at = SystemClock.monotonic();
             let (name, code, cmd) = match command {
                 $(Command::$command(request) => {
-                    let result = match unary_request(service, concat!("/tikvpb.Tikv/", $name), *request) {
-                        Ok(request) => service.$method(request).await,
+                    let method = StoreMethod::$method;
+                    let result = match unary_request(service, method, *request) {
+                        Ok(request) => service.$handler(request).await,
                         Err(refusal) => Err(refusal),
                     };
                     let on_error = |error| {
-                        $response { region_error: Some(error), ..Default::default() }
+                        responses::$method { region_error: Some(error), ..Default::default() }
                     };
-                    let (code, response) = to_stream_response(result, Kind::$kind, on_error);
+                    let effect = calls::store_call(method).effect;
+                    let (code, response) = to_stream_response(result, effect, on_error);
                     let wrap = |response| CommandResponse::$command(Box::new(response));
-                    ($name, code, response.map(|response| response.map(wrap)))
+                    (method.descriptor().name, code, response.map(|response| response.map(wrap)))
                 })*
                 Command::BroadcastTxnStatus(request) => {
                     let result = service.broadcast_txn_status(Request::new(*request)).await;
                     let response = result.map(|response| response.into_inner()).unwrap_or_default();
                     let response = Some(CommandResponse::BroadcastTxnStatus(Box::new(response)));
-                    ("BroadcastTxnStatus", Code::Ok, Ok(response))
+                    (StoreMethod::BroadcastTxnStatus.descriptor().name, Code::Ok, Ok(response))
                 }
                 Command::Empty(request) => {
                     let delay = Duration::from_millis(request.delay_time).min(DELAY_MAX);
@@ -91,41 +87,45 @@ macro_rules! dispatch_commands {
 }
 
 dispatch_commands! {
-    RawGet Read "RawGet" raw_get RawGetResponse;
-    RawBatchGet Read "RawBatchGet" raw_batch_get RawBatchGetResponse;
-    RawScan Read "RawScan" raw_scan RawScanResponse;
-    RawBatchScan Read "RawBatchScan" raw_batch_scan RawBatchScanResponse;
-    RawPut Write "RawPut" raw_put RawPutResponse;
-    RawBatchPut Write "RawBatchPut" raw_batch_put RawBatchPutResponse;
-    RawDelete Write "RawDelete" raw_delete RawDeleteResponse;
-    RawBatchDelete Write "RawBatchDelete" raw_batch_delete RawBatchDeleteResponse;
-    RawDeleteRange Write "RawDeleteRange" raw_delete_range RawDeleteRangeResponse;
-    Get Read "KvGet" kv_get GetResponse;
-    BatchGet Read "KvBatchGet" kv_batch_get BatchGetResponse;
-    Scan Read "KvScan" kv_scan ScanResponse;
-    ScanLock Read "KvScanLock" kv_scan_lock ScanLockResponse;
-    Prewrite Write "KvPrewrite" kv_prewrite PrewriteResponse;
-    Flush Write "KvFlush" kv_flush FlushResponse;
-    BufferBatchGet Read "KvBufferBatchGet" kv_buffer_batch_get BufferBatchGetResponse;
-    Commit Write "KvCommit" kv_commit CommitResponse;
-    Cleanup Write "KvCleanup" kv_cleanup CleanupResponse;
-    BatchRollback Write "KvBatchRollback" kv_batch_rollback BatchRollbackResponse;
-    ResolveLock Write "KvResolveLock" kv_resolve_lock ResolveLockResponse;
-    Gc Write "KvGC" kv_gc GcResponse;
-    DeleteRange Write "KvDeleteRange" kv_delete_range DeleteRangeResponse;
-    PessimisticLock Write "KvPessimisticLock" kv_pessimistic_lock PessimisticLockResponse;
-    PessimisticRollback Write "KVPessimisticRollback" kv_pessimistic_rollback PessimisticRollbackResponse;
-    CheckTxnStatus Write "KvCheckTxnStatus" kv_check_txn_status CheckTxnStatusResponse;
-    CheckSecondaryLocks Write "KvCheckSecondaryLocks" kv_check_secondary_locks CheckSecondaryLocksResponse;
-    TxnHeartBeat Write "KvTxnHeartBeat" kv_txn_heart_beat TxnHeartBeatResponse;
-    GetHealthFeedback Read "GetHealthFeedback" get_health_feedback GetHealthFeedbackResponse;
+    RawGet RawGet raw_get;
+    RawBatchGet RawBatchGet raw_batch_get;
+    RawScan RawScan raw_scan;
+    RawBatchScan RawBatchScan raw_batch_scan;
+    RawPut RawPut raw_put;
+    RawBatchPut RawBatchPut raw_batch_put;
+    RawDelete RawDelete raw_delete;
+    RawBatchDelete RawBatchDelete raw_batch_delete;
+    RawDeleteRange RawDeleteRange raw_delete_range;
+    Get KvGet kv_get;
+    BatchGet KvBatchGet kv_batch_get;
+    Scan KvScan kv_scan;
+    ScanLock KvScanLock kv_scan_lock;
+    Prewrite KvPrewrite kv_prewrite;
+    Flush KvFlush kv_flush;
+    BufferBatchGet KvBufferBatchGet kv_buffer_batch_get;
+    Commit KvCommit kv_commit;
+    Cleanup KvCleanup kv_cleanup;
+    BatchRollback KvBatchRollback kv_batch_rollback;
+    ResolveLock KvResolveLock kv_resolve_lock;
+    Gc KvGc kv_gc;
+    DeleteRange KvDeleteRange kv_delete_range;
+    PessimisticLock KvPessimisticLock kv_pessimistic_lock;
+    PessimisticRollback KvPessimisticRollback kv_pessimistic_rollback;
+    CheckTxnStatus KvCheckTxnStatus kv_check_txn_status;
+    CheckSecondaryLocks KvCheckSecondaryLocks kv_check_secondary_locks;
+    TxnHeartBeat KvTxnHeartBeat kv_txn_heart_beat;
+    GetHealthFeedback GetHealthFeedback get_health_feedback;
 }
 
 /// Checks the role of the stream's client for one command, and returns the request of the unary call.
-fn unary_request<T>(service: &KvService, path: &str, command: T) -> Result<Request<T>, Status> {
+fn unary_request<T>(
+    service: &KvService,
+    method: StoreMethod,
+    command: T,
+) -> Result<Request<T>, Status> {
     let mut request = Request::new(command);
     if let Some(caller) = &service.caller {
-        caller.check_command(path)?;
+        caller.check_call(Method::Store(method))?;
         // The handler needs the caller only to check its scope, and an extension costs an allocation.
         if caller.scope().is_some() {
             request.extensions_mut().insert(caller.clone());
@@ -138,7 +138,7 @@ fn unary_request<T>(service: &KvService, path: &str, command: T) -> Result<Reque
 /// `None` for an unsupported command.
 fn to_stream_response<R>(
     result: Reply<R>,
-    kind: Kind,
+    effect: Effect,
     on_error: impl FnOnce(errorpb::Error) -> R,
 ) -> (Code, Result<Option<R>, UnknownOutcome>) {
     let status = match result {
@@ -146,18 +146,18 @@ fn to_stream_response<R>(
         Err(status) => status,
     };
 
-    let response = match (kind, status.code()) {
+    let response = match (effect, status.code()) {
         (_, Code::Unimplemented) => Ok(None),
-        (Kind::Write, Code::Unknown | Code::DeadlineExceeded) => Err(UnknownOutcome),
-        _ => Ok(Some(on_error(region_error(kind, &status)))),
+        (Effect::Write, Code::Unknown | Code::DeadlineExceeded) => Err(UnknownOutcome),
+        _ => Ok(Some(on_error(region_error(effect, &status)))),
     };
     (status.code(), response)
 }
 
 /// Returns the region error that stands in for `status` on a stream.
-fn region_error(kind: Kind, status: &Status) -> errorpb::Error {
+fn region_error(effect: Effect, status: &Status) -> errorpb::Error {
     let mut error = errorpb::Error { message: status.message().to_string(), ..Default::default() };
-    if kind == Kind::Read && status.code() == Code::DeadlineExceeded {
+    if effect == Effect::Read && status.code() == Code::DeadlineExceeded {
         // Clients match on this exact text.
         let reason = "deadline is exceeded".to_string();
         error.server_is_busy = Some(errorpb::ServerIsBusy { reason, ..Default::default() });
@@ -191,17 +191,17 @@ mod tests {
 
     #[test]
     fn what_may_have_happened_is_not_answered() {
-        let convert = |kind, status| to_stream_response(Err(status), kind, |error| error).1;
+        let convert = |effect, status| to_stream_response(Err(status), effect, |error| error).1;
         for lost in [Status::deadline_exceeded("late"), Status::unknown("the outcome is unknown")] {
-            assert_eq!(convert(Kind::Write, lost.clone()), Err(UnknownOutcome));
-            assert!(convert(Kind::Read, lost).is_ok_and(|response| response.is_some()));
+            assert_eq!(convert(Effect::Write, lost.clone()), Err(UnknownOutcome));
+            assert!(convert(Effect::Read, lost).is_ok_and(|response| response.is_some()));
         }
-        let busy = convert(Kind::Read, Status::deadline_exceeded("late")).expect("an answer");
+        let busy = convert(Effect::Read, Status::deadline_exceeded("late")).expect("an answer");
         let busy = busy.and_then(|error| error.server_is_busy).expect("asked again");
         assert_eq!(busy.reason, "deadline is exceeded");
-        let stopping = convert(Kind::Write, Status::unavailable("stopping"));
+        let stopping = convert(Effect::Write, Status::unavailable("stopping"));
         let message_only = errorpb::Error { message: "stopping".into(), ..Default::default() };
         assert_eq!(stopping, Ok(Some(message_only)));
-        assert_eq!(convert(Kind::Write, Status::unimplemented("never")), Ok(None));
+        assert_eq!(convert(Effect::Write, Status::unimplemented("never")), Ok(None));
     }
 }

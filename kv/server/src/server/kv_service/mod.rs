@@ -38,7 +38,6 @@ use crate::transport::receiver::RaftReceiver;
 mod backup;
 pub(super) mod batch;
 mod call;
-mod client_request;
 mod commands;
 mod destroy_range;
 mod isolation;

@@ -9,9 +9,10 @@ use prost::Message as _;
 use prost::encoding::{bytes as field, uint64};
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FileDescriptorSet};
-use skerry_net::access_table::{Access, required_for_rpc};
+use skerry_net::calls::{self, Access};
 use skerry_proto::etcdserverpb::{self, kv_client::KvClient};
 use skerry_proto::kvrpcpb::*;
+use skerry_proto::method::Method;
 use skerry_proto::pdpb::{self, pd_client::PdClient};
 use skerry_proto::shape::Shape;
 use skerry_proto::tikvpb::batch_commands_request::{Request, request::Cmd};
@@ -457,7 +458,10 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
     let only = skerry_tests::text_from_environment("CALL").unwrap_or_default();
     let mut beyond = Vec::new();
     for (path, method) in methods.filter(|(path, _)| path.contains(&only)).filter(|(path, _)| {
-        !matches!(required_for_rpc(path), None | Some(Access::Node | Access::Admin))
+        !matches!(
+            Method::from_path(path).map(calls::access),
+            None | Some(Access::Node | Access::Admin)
+        )
     }) {
         let site = Site::start("").await;
         let is_store = path.starts_with("/tikvpb");
@@ -470,7 +474,7 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
         } else {
             (scheduler, pdpb::RequestHeader { cluster_id, ..Default::default() }.encode_to_vec())
         };
-        let shape = Shape::for_method(&path).expect("it is a call");
+        let shape = Method::from_path(&path).expect("it is a call").descriptor().shape;
         for request in
             worst_requests(messages[method.input_type()], shape, &first, site.ts().await, is_store)
         {

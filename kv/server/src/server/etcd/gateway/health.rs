@@ -41,7 +41,7 @@ pub(super) async fn serve(caller: &Caller, head: &Parts) -> Result<Response> {
         return Ok(json_response(StatusCode::OK, versions.to_string()));
     }
 
-    let call = caller.open_call(head).await?;
+    let call = caller.open_call(None, head).await?;
     if path == "/metrics" {
         let page = call.metrics_page().await?;
         let memory = call.admitted.response_memory().resize(page.len()).await;

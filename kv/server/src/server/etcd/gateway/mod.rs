@@ -33,16 +33,15 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use skerry_etcd::{Error, Result};
 use skerry_net::admission::{AdmittedCall, GRPC_HEADER_BYTES, UNACCOUNTED_BYTES_MAX};
+use skerry_proto::method::EtcdMethod;
 use tonic::Code;
 use tonic::body::Body;
 
 use self::printer::JsonPrinter;
-use self::schema::SCHEMA;
 use super::auth::TOKEN_HEADER;
 use super::call::{EtcdCall, MessageStream, REQUIRE_LEADER_HEADER, single_message};
 use super::caller::Caller;
 use super::from_status;
-use super::methods::unsupported_method;
 
 const NOT_FOUND: Error = Error::new(Code::NotFound as i32, "Not Found");
 /// The HTTP status follows from the gRPC code ([`http_status`]), so this error is sent as 501, not 405.
@@ -52,8 +51,8 @@ const MALFORMED: Error = Error::new(Code::Internal as i32, "skerry: the response
 /// Serves a request on the etcd port that is not gRPC.
 pub(super) async fn serve(Extension(caller): Extension<Arc<Caller>>, request: Request) -> Response {
     let (head, body) = request.into_parts();
-    let result = match schema::grpc_path(head.uri.path()) {
-        Some(path) => serve_call(&caller, path, head, Body::new(body)).await,
+    let result = match schema::grpc_method(head.uri.path()) {
+        Some(method) => serve_call(&caller, method, head, Body::new(body)).await,
         None => health::serve(&caller, &head).await,
     };
 
@@ -64,17 +63,18 @@ pub(super) async fn serve(Extension(caller): Extension<Arc<Caller>>, request: Re
     })
 }
 
-/// Serves a JSON request as a call of the gRPC method at `path`.
+/// Serves a JSON request as a call of a gRPC method.
 async fn serve_call(
     caller: &Caller,
-    path: &'static str,
+    method: Result<EtcdMethod>,
     mut head: Parts,
     body: Body,
 ) -> Result<Response> {
     if head.method != Method::POST {
         return Err(METHOD_NOT_ALLOWED);
     }
-    let method = SCHEMA.methods.get(path).ok_or_else(|| unsupported_method(path))?;
+    let method = method?;
+    let descriptor = method.descriptor();
 
     // Rewrite the head as that of a gRPC request, so that admission treats both alike.
     if let Some(value) = head.headers.remove("grpc-metadata-hasleader") {
@@ -84,35 +84,30 @@ async fn serve_call(
         head.headers.insert(TOKEN_HEADER, value);
     }
     let mut uri = head.uri.into_parts();
-    uri.path_and_query = Some(PathAndQuery::from_static(path));
+    uri.path_and_query = Some(PathAndQuery::from_static(descriptor.path));
     head.uri = Uri::from_parts(uri).map_err(invalid)?;
 
-    let call = caller.open_call(&head).await?;
+    let call = caller.open_call(Some(method), &head).await?;
     let admitted = call.admitted.clone();
-    let input_type = method.input_type();
-    let requests = if method.client_streaming() {
+    let requests = if descriptor.shape.is_stream {
         let texts = split_json_values(&admitted, &head.headers, body).await?;
         let call = call.clone();
-        texts
-            .and_then(move |text| Box::pin(convert_request(call.clone(), path, input_type, text)))
-            .boxed()
+        texts.and_then(move |text| Box::pin(convert_request(call.clone(), method, text))).boxed()
     } else {
         let text = admitted.read_body(&head.headers, body).await.map_err(from_status)?;
         // Converting a large request takes CPU time, which counts against the tenant's time slices.
-        let request = admitted
-            .time_slices()
-            .run(pin!(convert_request(call.clone(), path, input_type, text)))
-            .await?;
+        let request =
+            admitted.time_slices().run(pin!(convert_request(call.clone(), method, text))).await?;
         stream::iter([Ok(request)]).boxed()
     };
 
-    let responses = call.serve(path, requests).await;
-    if !method.server_streaming() {
-        return unary_response(admitted, method.output_type(), responses?).await;
+    let responses = call.serve(method, requests).await;
+    if !descriptor.is_server_streaming {
+        return unary_response(admitted, descriptor.output_type, responses?).await;
     }
     // Move a failure to open the call into the stream, so that it is sent in the format of a stream's errors.
     let responses = stream::iter([responses]).try_flatten().boxed();
-    Ok(streaming_response(lines::lines(admitted, method.output_type(), responses)).await)
+    Ok(streaming_response(lines::lines(admitted, descriptor.output_type, responses)).await)
 }
 
 /// Builds the response of a streaming method. The first line determines the HTTP status, and an error becomes the last
@@ -175,15 +170,10 @@ async fn split_json_values(
 }
 
 /// Converts a JSON request to protobuf, and applies the limits and memory accounting of a gRPC request.
-async fn convert_request(
-    call: EtcdCall,
-    path: &str,
-    type_name: &str,
-    text: Bytes,
-) -> Result<Bytes> {
-    let message = json::parse(type_name, &text).map_err(invalid)?;
+async fn convert_request(call: EtcdCall, method: EtcdMethod, text: Bytes) -> Result<Bytes> {
+    let message = json::parse(method.descriptor().input_type, &text).map_err(invalid)?;
     // The message has already been read. The reader only applies the method's limits, so it needs no body.
-    let reader = call.request_reader(path, &HeaderMap::new(), Body::empty())?;
+    let reader = call.request_reader(method, &HeaderMap::new(), Body::empty());
     Ok(reader.admit_converted(message, text).await.map_err(from_status)?.bytes)
 }
 

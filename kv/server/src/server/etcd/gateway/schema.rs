@@ -5,65 +5,72 @@ use std::sync::LazyLock;
 
 use prost::Message as _;
 use prost_types::field_descriptor_proto::Type;
-use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet, MethodDescriptorProto};
+use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
+use skerry_etcd::Result;
+use skerry_proto::method::EtcdMethod;
 
-/// Returns the gRPC method for a path of the gateway, or `None` if the path is not part of the API.
-pub(super) fn grpc_path(path: &str) -> Option<&'static str> {
-    Some(match path.strip_prefix("/v3/").or(path.strip_prefix("/v3beta/"))? {
-        "kv/range" => "/etcdserverpb.KV/Range",
-        "kv/put" => "/etcdserverpb.KV/Put",
-        "kv/deleterange" => "/etcdserverpb.KV/DeleteRange",
-        "kv/txn" => "/etcdserverpb.KV/Txn",
-        "kv/compaction" => "/etcdserverpb.KV/Compact",
-        "watch" => "/etcdserverpb.Watch/Watch",
-        "lease/grant" => "/etcdserverpb.Lease/LeaseGrant",
-        "lease/keepalive" => "/etcdserverpb.Lease/LeaseKeepAlive",
-        "lease/revoke" | "kv/lease/revoke" => "/etcdserverpb.Lease/LeaseRevoke",
-        "lease/timetolive" | "kv/lease/timetolive" => "/etcdserverpb.Lease/LeaseTimeToLive",
-        "lease/leases" | "kv/lease/leases" => "/etcdserverpb.Lease/LeaseLeases",
-        "cluster/member/list" => "/etcdserverpb.Cluster/MemberList",
-        "maintenance/alarm" => "/etcdserverpb.Maintenance/Alarm",
-        "maintenance/status" => "/etcdserverpb.Maintenance/Status",
-        "maintenance/defragment" => "/etcdserverpb.Maintenance/Defragment",
-        "maintenance/hash" => "/etcdserverpb.Maintenance/Hash",
-        "maintenance/hashkv" => "/etcdserverpb.Maintenance/HashKV",
-        "maintenance/transfer-leadership" => "/etcdserverpb.Maintenance/MoveLeader",
-        "auth/disable" => "/etcdserverpb.Auth/AuthDisable",
-        "auth/status" => "/etcdserverpb.Auth/AuthStatus",
-        "auth/enable" => "/etcdserverpb.Auth/AuthEnable",
-        "auth/authenticate" => "/etcdserverpb.Auth/Authenticate",
-        "auth/user/add" => "/etcdserverpb.Auth/UserAdd",
-        "auth/user/get" => "/etcdserverpb.Auth/UserGet",
-        "auth/user/list" => "/etcdserverpb.Auth/UserList",
-        "auth/user/delete" => "/etcdserverpb.Auth/UserDelete",
-        "auth/user/changepw" => "/etcdserverpb.Auth/UserChangePassword",
-        "auth/user/grant" => "/etcdserverpb.Auth/UserGrantRole",
-        "auth/user/revoke" => "/etcdserverpb.Auth/UserRevokeRole",
-        "auth/role/add" => "/etcdserverpb.Auth/RoleAdd",
-        "auth/role/get" => "/etcdserverpb.Auth/RoleGet",
-        "auth/role/list" => "/etcdserverpb.Auth/RoleList",
-        "auth/role/delete" => "/etcdserverpb.Auth/RoleDelete",
-        "auth/role/grant" => "/etcdserverpb.Auth/RoleGrantPermission",
-        "auth/role/revoke" => "/etcdserverpb.Auth/RoleRevokePermission",
-        "lock/lock" => "/v3lockpb.Lock/Lock",
-        "lock/unlock" => "/v3lockpb.Lock/Unlock",
-        "election/campaign" => "/v3electionpb.Election/Campaign",
-        "election/proclaim" => "/v3electionpb.Election/Proclaim",
-        "election/leader" => "/v3electionpb.Election/Leader",
-        "election/observe" => "/v3electionpb.Election/Observe",
-        "election/resign" => "/v3electionpb.Election/Resign",
-        // The remaining methods are unsupported. They are mapped so that clients get a specific error.
-        "maintenance/snapshot" => "/etcdserverpb.Maintenance/Snapshot",
-        "maintenance/downgrade" => "/etcdserverpb.Maintenance/Downgrade",
-        other if other.starts_with("cluster/member/") => "/etcdserverpb.Cluster/",
+use crate::server::etcd::call::unsupported_method;
+
+/// Returns the gRPC method for a path of the gateway, or `None` if the path is not part of the API. The methods
+/// that etcd has and Skerry lacks yield an error that says what to use instead.
+pub(super) fn grpc_method(path: &str) -> Option<Result<EtcdMethod>> {
+    let unsupported = |grpc_path| Some(Err(unsupported_method(grpc_path)));
+    let method = match path.strip_prefix("/v3/").or(path.strip_prefix("/v3beta/"))? {
+        "kv/range" => EtcdMethod::Range,
+        "kv/put" => EtcdMethod::Put,
+        "kv/deleterange" => EtcdMethod::DeleteRange,
+        "kv/txn" => EtcdMethod::Txn,
+        "kv/compaction" => EtcdMethod::Compact,
+        "watch" => EtcdMethod::Watch,
+        "lease/grant" => EtcdMethod::LeaseGrant,
+        "lease/keepalive" => EtcdMethod::LeaseKeepAlive,
+        "lease/revoke" | "kv/lease/revoke" => EtcdMethod::LeaseRevoke,
+        "lease/timetolive" | "kv/lease/timetolive" => EtcdMethod::LeaseTimeToLive,
+        "lease/leases" | "kv/lease/leases" => EtcdMethod::LeaseLeases,
+        "cluster/member/list" => EtcdMethod::MemberList,
+        "maintenance/alarm" => EtcdMethod::Alarm,
+        "maintenance/status" => EtcdMethod::Status,
+        "maintenance/defragment" => EtcdMethod::Defragment,
+        "maintenance/hash" => EtcdMethod::Hash,
+        "maintenance/hashkv" => EtcdMethod::HashKv,
+        "maintenance/transfer-leadership" => EtcdMethod::MoveLeader,
+        "auth/disable" => EtcdMethod::AuthDisable,
+        "auth/status" => EtcdMethod::AuthStatus,
+        "auth/enable" => EtcdMethod::AuthEnable,
+        "auth/authenticate" => EtcdMethod::Authenticate,
+        "auth/user/add" => EtcdMethod::UserAdd,
+        "auth/user/get" => EtcdMethod::UserGet,
+        "auth/user/list" => EtcdMethod::UserList,
+        "auth/user/delete" => EtcdMethod::UserDelete,
+        "auth/user/changepw" => EtcdMethod::UserChangePassword,
+        "auth/user/grant" => EtcdMethod::UserGrantRole,
+        "auth/user/revoke" => EtcdMethod::UserRevokeRole,
+        "auth/role/add" => EtcdMethod::RoleAdd,
+        "auth/role/get" => EtcdMethod::RoleGet,
+        "auth/role/list" => EtcdMethod::RoleList,
+        "auth/role/delete" => EtcdMethod::RoleDelete,
+        "auth/role/grant" => EtcdMethod::RoleGrantPermission,
+        "auth/role/revoke" => EtcdMethod::RoleRevokePermission,
+        "lock/lock" => EtcdMethod::Lock,
+        "lock/unlock" => EtcdMethod::Unlock,
+        "election/campaign" => EtcdMethod::Campaign,
+        "election/proclaim" => EtcdMethod::Proclaim,
+        "election/leader" => EtcdMethod::Leader,
+        "election/observe" => EtcdMethod::Observe,
+        "election/resign" => EtcdMethod::Resign,
+        "maintenance/snapshot" => EtcdMethod::Snapshot,
+        "maintenance/downgrade" => return unsupported("/etcdserverpb.Maintenance/Downgrade"),
+        other if other.starts_with("cluster/member/") => {
+            return unsupported("/etcdserverpb.Cluster/");
+        }
         _ => return None,
-    })
+    };
+    Some(Ok(method))
 }
 
-/// The descriptors of etcd's API. Methods are indexed by gRPC path, and types by fully qualified name.
+/// The descriptors of the types of etcd's API, by fully qualified name.
 #[derive(Default)]
 pub(super) struct Schema {
-    pub(super) methods: BTreeMap<String, MethodDescriptorProto>,
     pub(super) messages: BTreeMap<String, DescriptorProto>,
     pub(super) enums: BTreeMap<String, EnumDescriptorProto>,
 }
@@ -77,12 +84,6 @@ pub(super) static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
             continue;
         }
 
-        for service in &file.service {
-            for method in &service.method {
-                let path = format!("/{package}.{}/{}", service.name(), method.name());
-                schema.methods.insert(path, method.clone());
-            }
-        }
         schema.add(&format!(".{package}"), &file.message_type, &file.enum_type);
     }
 

@@ -4,6 +4,7 @@
 
 use futures_util::stream::BoxStream;
 use skerry_net::admission::{Admission, AdmissionClient, RequestReader};
+use skerry_proto::method::StoreMethod;
 use skerry_proto::tikvpb::batch_commands_request::Request as Sent;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
 use skerry_proto::tikvpb::batch_commands_response::response::Cmd as Answer;
@@ -43,7 +44,7 @@ impl TestStream {
         let call = admission
             .admit(&AdmissionClient::new(Some(group)), &Default::default(), &Default::default())
             .expect("there is capacity");
-        let shape = Admission::shape_of("/tikvpb.Tikv/BatchCommands").expect("clients call it");
+        let shape = StoreMethod::BatchCommands.descriptor().shape;
         let requests =
             Box::pin(RequestReader::new(&call, shape, &Default::default(), body).into_stream());
         let answers =
