@@ -19,6 +19,7 @@ use skerry_storage::txn::commands::export::Export;
 use tonic::{Request, Response, Status};
 
 use super::call::{Call, finish, finish_txn};
+use super::store::StoreHandler;
 use super::{KvService, Reply, txn_wire};
 
 /// Runs backup and restore jobs. Dropping a returned future stops its job. The binary supplies the worker, so that this
@@ -30,13 +31,14 @@ impl KvService {
     pub(crate) fn set_backup_worker(&self, worker: BackupWorker) {
         self.store.backup_worker.get_or_init(|| worker);
     }
+}
 
-    /// Handles `BackupJob`: runs the job until it finishes or the store stops.
-    pub(super) async fn run_job(&self, request: Request<JobRequest>) -> Reply<JobResponse> {
+impl StoreHandler {
+    /// Runs the job until it finishes or the store stops.
+    pub(super) async fn backup_job(&self, request: Request<JobRequest>) -> Reply<JobResponse> {
         // Drop the `Call` at once, or every job would be recorded as a slow read.
         let (_, request) = Call::open(&self.env, request)?;
         let worker = self
-            .store
             .backup_worker
             .get()
             .ok_or_else(|| Status::unimplemented("this store runs no backup jobs"))?;
@@ -45,21 +47,18 @@ impl KvService {
             JobResponse { error: "the store is stopping".to_string(), ..Default::default() };
         Ok(Response::new(tokio::select! {
             response = worker(request) => response,
-            () = self.store.stopped() => stopped,
+            () = self.stopped() => stopped,
         }))
     }
 
-    /// Handles `Export`, for transactional or raw data.
-    pub(super) async fn export_page(
-        &self,
-        request: Request<ExportRequest>,
-    ) -> Reply<ExportResponse> {
+    /// Reads one page of transactional or raw data.
+    pub(super) async fn export(&self, request: Request<ExportRequest>) -> Reply<ExportResponse> {
         let (call, request) = Call::open(&self.env, request)?;
         let read = async {
             let page = match request.space() {
                 Space::Transactional => {
-                    let store = &self.store.txn;
-                    let command = export_command(request, self.store.storage.change_log())?;
+                    let store = &self.txn;
+                    let command = export_command(request, self.storage.change_log())?;
                     let export =
                         |rules| store.read_long(&call.context, Export { rules, ..command.clone() });
                     call.read_with_rules(store, command.rules.clone(), export).await?
@@ -78,8 +77,8 @@ impl KvService {
         )
     }
 
-    /// Handles `Cut`. Each step yields the regions that it covers, if any, and `Pin` also how long writes were held.
-    pub(super) async fn step_cut(&self, request: Request<CutRequest>) -> Reply<CutResponse> {
+    /// Runs a step of a cut. It yields the regions that it covers, if any, and `Pin` also how long writes were held.
+    pub(super) async fn cut(&self, request: Request<CutRequest>) -> Reply<CutResponse> {
         let (call, request) = Call::open(&self.env, request)?;
         let raw = &self.raw;
         let cut_id = request.cut;
@@ -87,7 +86,7 @@ impl KvService {
 
         let step = async {
             // A store that has taken over the address of a lost store would otherwise run each step twice.
-            check_store(&call.context, self.store.store_id)?;
+            check_store(&call.context, self.store_id)?;
 
             match request.step() {
                 Step::Prepare => return Ok((raw.prepare_cut(cut_id), None)),

@@ -46,8 +46,8 @@ impl StoreHandler {
     pub(super) async fn unsafe_destroy_range(
         &self,
         request: Request<UnsafeDestroyRangeRequest>,
-        raw_store: &RawStore,
     ) -> Reply<UnsafeDestroyRangeResponse> {
+        let raw_store = &self.raw;
         let (call, request) = Call::open(&self.env, request)?;
         let command = UnsafeDestroyRange { start: request.start_key, end: request.end_key };
         let destroy = async {

@@ -18,6 +18,7 @@ use skerry_raftstore::config::RawBoundaries;
 use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::keys::data_key;
 use skerry_storage::error::{Error, Refusal, Result};
+use skerry_storage::raw::RawStore;
 use skerry_storage::storage::quotas::Quotas;
 use skerry_storage::storage::{ApiVersion, RequestContext, Storage, check_not_reserved};
 use skerry_storage::txn::TxnStore;
@@ -90,6 +91,7 @@ pub(super) struct StoreHandler {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) storage: Arc<dyn Storage>,
     reporter: Option<Arc<Reporter>>,
+    pub(super) raw: Arc<RawStore>,
     pub(super) txn: Arc<TxnStore>,
     pub(super) receiver: Option<RaftReceiver>,
     stopping: watch::Receiver<bool>,
@@ -104,7 +106,11 @@ pub(super) struct StoreHandler {
 }
 
 impl StoreHandler {
-    pub(super) fn new(context: StoreContext, txn: Arc<TxnStore>) -> StoreHandler {
+    pub(super) fn new(
+        context: StoreContext,
+        raw: Arc<RawStore>,
+        txn: Arc<TxnStore>,
+    ) -> StoreHandler {
         StoreHandler {
             env: CallEnv {
                 cluster_id: context.cluster_id,
@@ -118,6 +124,7 @@ impl StoreHandler {
             engine: context.engine,
             storage: context.storage,
             reporter: context.reporter,
+            raw,
             txn,
             receiver: context.receiver,
             stopping: context.stopping,
@@ -303,11 +310,11 @@ impl StoreHandler {
         )
     }
 
-    pub(super) fn get_store_safe_ts(
+    pub(super) async fn get_store_safe_ts(
         &self,
-        request: StoreSafeTsRequest,
+        request: Request<StoreSafeTsRequest>,
     ) -> Reply<StoreSafeTsResponse> {
-        let KeyRange { start_key, end_key } = request.key_range.unwrap_or_default();
+        let KeyRange { start_key, end_key } = request.into_inner().key_range.unwrap_or_default();
         let ts = self
             .txn
             .resolved_ts()
@@ -315,7 +322,11 @@ impl StoreHandler {
         Ok(Response::new(StoreSafeTsResponse { safe_ts: ts.get() }))
     }
 
-    pub(super) fn check_leader(&self, request: CheckLeaderRequest) -> Reply<CheckLeaderResponse> {
+    pub(super) async fn check_leader(
+        &self,
+        request: Request<CheckLeaderRequest>,
+    ) -> Reply<CheckLeaderResponse> {
+        let request = request.into_inner();
         let is_for_this_store =
             request.cluster_id == self.env.cluster_id && request.store_id == self.store_id.get();
         if is_for_this_store && let Some(resolved) = self.txn.resolved_ts() {
@@ -326,12 +337,18 @@ impl StoreHandler {
         Err(Status::failed_precondition(reason))
     }
 
-    pub(super) fn get_health_feedback(&self) -> Reply<GetHealthFeedbackResponse> {
+    pub(super) async fn get_health_feedback(
+        &self,
+        _: Request<GetHealthFeedbackRequest>,
+    ) -> Reply<GetHealthFeedbackResponse> {
         let health_feedback = Some(self.health_feedback());
         Ok(Response::new(GetHealthFeedbackResponse { health_feedback, ..Default::default() }))
     }
 
-    pub(super) fn get_lock_wait_info(&self) -> Reply<GetLockWaitInfoResponse> {
+    pub(super) async fn get_lock_wait_info(
+        &self,
+        _: Request<GetLockWaitInfoRequest>,
+    ) -> Reply<GetLockWaitInfoResponse> {
         let edges = self.txn.wait_for_edges();
         let entries: skerry_storage::txn::Result<Vec<_>> =
             edges.iter().map(LockWaitEdge::to_wire).collect();

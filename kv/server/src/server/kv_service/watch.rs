@@ -14,8 +14,9 @@ use skerry_storage::txn::{self, Result};
 use skerry_storage::watch::{self, WatchRange};
 use tonic::Request;
 
+use super::Reply;
 use super::call::{Call, finish_txn};
-use super::{KvService, Reply};
+use super::store::StoreHandler;
 
 /// How long `WatchRegions` waits for a change. It is shorter than the timeout after which a client retries.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,167 +40,162 @@ fn charge_memory<T: Message>(response: T) -> Result<T> {
     Ok(response)
 }
 
-/// Checks a request's store, API version and subject. Returns the watched range and the store's resolved timestamps.
-fn validate(
-    service: &KvService,
-    call: &Call<'_>,
-    subject: &Option<Subject>,
-) -> Result<(WatchRange, Arc<ResolvedTs>)> {
-    let txn = &service.store.txn;
-    check_store(&call.context, service.store.store_id)?;
-    txn.key_codec().version.check(call.context.api_version)?;
-
-    let range = WatchRange::new(subject.clone().unwrap_or_default(), txn.key_codec())?;
-    let resolved = txn.resolved_ts().ok_or_else(watches_unsupported)?;
-    Ok((range, Arc::clone(resolved)))
-}
-
 fn watches_unsupported() -> txn::Error {
     txn::Error::Invalid("this store does not support watches".to_string())
 }
 
-/// Handles `WatchRegions`: returns the state of the watched regions, after a long poll if there is nothing new.
-pub(super) async fn regions(
-    service: &KvService,
-    request: Request<RegionsRequest>,
-) -> Reply<RegionsResponse> {
-    let (call, request) = Call::open(&service.env, request)?;
-    let validated = validate(service, &call, &request.subject);
-    // End the call before waiting, or every long poll would be recorded as a slow read.
-    drop(call);
+impl StoreHandler {
+    /// Checks a request's store, API version and subject. Returns the watched range and the resolved timestamps.
+    fn validate_watch(
+        &self,
+        call: &Call<'_>,
+        subject: &Option<Subject>,
+    ) -> Result<(WatchRange, Arc<ResolvedTs>)> {
+        let txn = &self.txn;
+        check_store(&call.context, self.store_id)?;
+        txn.key_codec().version.check(call.context.api_version)?;
 
-    let read = async {
-        let (range, resolved) = validated?;
-        let region_states =
-            |may_wait| resolved.region_states(range.space, range.bounds(), &request, may_wait);
-        let may_wait = true;
-        let (mut response, wait) = region_states(may_wait);
-        if let Some(wait) = wait {
-            // Do not hold the memory of the outdated response during the wait.
-            drop(response);
-            tokio::select! {
-                biased;
-                _ = wait => {}
-                () = service.store.stopped() => return Err(txn::Error::from(Error::Stopping)),
-                () = service.env.sleep(LONG_POLL_TIMEOUT) => {}
-            }
-            let may_wait = false;
-            (response, _) = region_states(may_wait);
-        }
-
-        if !response.regions.is_empty() && !request.reads.is_empty() {
-            response.batches = read_attached(service, range, resolved, &request).await;
-        }
-        Ok(RegionsResponse { cluster_id: service.env.cluster_id, ..response })
-    };
-    reply!(RegionsResponse, read.await)
-}
-
-/// Serves the log reads of a `WatchRegions` request. Returns nothing after a failure or for a large value, which the
-/// client then meets in a `WatchLog` call, under that call's limits.
-async fn read_attached(
-    service: &KvService,
-    range: WatchRange,
-    resolved: Arc<ResolvedTs>,
-    request: &RegionsRequest,
-) -> Vec<log_response::Batch> {
-    let request = LogRequest {
-        reads: request.reads.clone(),
-        after_ts: request.after_ts,
-        bytes_max: ATTACHED_BYTES_MAX,
-        ..LogRequest::default()
-    };
-    let engine = service.store.engine.clone();
-    let read = move || watch::log::read(&**resolved.replicas(), &*engine, &range, &request);
-
-    match service.store.txn.run_on_read_pool(read).await {
-        // The last change may exceed the limit by any amount.
-        Ok(log) if log.encoded_len() as u64 <= 2 * ATTACHED_BYTES_MAX => log.batches,
-        _ => Vec::new(),
+        let range = WatchRange::new(subject.clone().unwrap_or_default(), txn.key_codec())?;
+        let resolved = txn.resolved_ts().ok_or_else(watches_unsupported)?;
+        Ok((range, Arc::clone(resolved)))
     }
-}
 
-/// Handles `WatchLog`: reads the changes to the watched range from the raft log.
-pub(super) async fn log(service: &KvService, request: Request<LogRequest>) -> Reply<LogResponse> {
-    let (call, request) = Call::open(&service.env, request)?;
-    let read = async {
-        let (range, resolved) = validate(service, &call, &request.subject)?;
-        let engine = service.store.engine.clone();
+    /// Returns the state of the watched regions, after a long poll if there is nothing new.
+    pub(super) async fn watch_regions(
+        &self,
+        request: Request<RegionsRequest>,
+    ) -> Reply<RegionsResponse> {
+        let (call, request) = Call::open(&self.env, request)?;
+        let validated = self.validate_watch(&call, &request.subject);
+        // End the call before waiting, or every long poll would be recorded as a slow read.
+        drop(call);
+
+        let read = async {
+            let (range, resolved) = validated?;
+            let region_states =
+                |may_wait| resolved.region_states(range.space, range.bounds(), &request, may_wait);
+            let may_wait = true;
+            let (mut response, wait) = region_states(may_wait);
+            if let Some(wait) = wait {
+                // Do not hold the memory of the outdated response during the wait.
+                drop(response);
+                tokio::select! {
+                    biased;
+                    _ = wait => {}
+                    () = self.stopped() => return Err(txn::Error::from(Error::Stopping)),
+                    () = self.env.sleep(LONG_POLL_TIMEOUT) => {}
+                }
+                let may_wait = false;
+                (response, _) = region_states(may_wait);
+            }
+
+            if !response.regions.is_empty() && !request.reads.is_empty() {
+                response.batches = self.read_attached(range, resolved, &request).await;
+            }
+            Ok(RegionsResponse { cluster_id: self.env.cluster_id, ..response })
+        };
+        reply!(RegionsResponse, read.await)
+    }
+
+    /// Serves the log reads of a `WatchRegions` request. Returns nothing after a failure or for a large value, which
+    /// the client then meets in a `WatchLog` call, under that call's limits.
+    async fn read_attached(
+        &self,
+        range: WatchRange,
+        resolved: Arc<ResolvedTs>,
+        request: &RegionsRequest,
+    ) -> Vec<log_response::Batch> {
+        let request = LogRequest {
+            reads: request.reads.clone(),
+            after_ts: request.after_ts,
+            bytes_max: ATTACHED_BYTES_MAX,
+            ..LogRequest::default()
+        };
+        let engine = self.engine.clone();
         let read = move || watch::log::read(&**resolved.replicas(), &*engine, &range, &request);
-        service.store.txn.run_on_read_pool(read).await
-    };
-    reply!(LogResponse, call.read(read).await)
-}
 
-/// Handles `WatchPage`: reads one page of the watched range from a region's data.
-pub(super) async fn page(
-    service: &KvService,
-    request: Request<PageRequest>,
-) -> Reply<PageResponse> {
-    let (call, request) = Call::open(&service.env, request)?;
-    let read = async {
-        let (range, resolved) = validate(service, &call, &request.subject)?;
-        let now = service.raw.now_seconds();
-        read_at_leader(service, &call, resolved, move |replica| {
-            watch::page::read(replica, &range, &request, now)
+        match self.txn.run_on_read_pool(read).await {
+            // The last change may exceed the limit by any amount.
+            Ok(log) if log.encoded_len() as u64 <= 2 * ATTACHED_BYTES_MAX => log.batches,
+            _ => Vec::new(),
+        }
+    }
+
+    /// Reads the changes to the watched range from the raft log.
+    pub(super) async fn watch_log(&self, request: Request<LogRequest>) -> Reply<LogResponse> {
+        let (call, request) = Call::open(&self.env, request)?;
+        let read = async {
+            let (range, resolved) = self.validate_watch(&call, &request.subject)?;
+            let engine = self.engine.clone();
+            let read = move || watch::log::read(&**resolved.replicas(), &*engine, &range, &request);
+            self.txn.run_on_read_pool(read).await
+        };
+        reply!(LogResponse, call.read(read).await)
+    }
+
+    /// Reads one page of the watched range from a region's data.
+    pub(super) async fn watch_page(&self, request: Request<PageRequest>) -> Reply<PageResponse> {
+        let (call, request) = Call::open(&self.env, request)?;
+        let read = async {
+            let (range, resolved) = self.validate_watch(&call, &request.subject)?;
+            let now = self.raw.now_seconds();
+            self.read_at_leader(&call, resolved, move |replica| {
+                watch::page::read(replica, &range, &request, now)
+            })
+            .await
+        };
+        reply!(PageResponse, call.read(read).await)
+    }
+
+    /// Lists a region's locks in the watched range.
+    pub(super) async fn watch_locks(&self, request: Request<LocksRequest>) -> Reply<LocksResponse> {
+        let (call, request) = Call::open(&self.env, request)?;
+        let read = async {
+            let (range, resolved) = self.validate_watch(&call, &request.subject)?;
+            // Read the in-memory locks before taking the view. A lock leaves memory only once new views contain it, so
+            // this order misses none.
+            let memory_locks = self.txn.concurrency().locks_in(&range.data_range(range.bounds()));
+            self.read_at_leader(&call, resolved, move |replica| {
+                watch::locks::read(replica, &range, &request, &memory_locks)
+            })
+            .await
+        };
+        reply!(LocksResponse, call.read(read).await)
+    }
+
+    /// Lists the range deletions that have affected the watched range since a timestamp.
+    pub(super) async fn watch_deletions(
+        &self,
+        request: Request<DeletionsRequest>,
+    ) -> Reply<DeletionsResponse> {
+        let (call, request) = Call::open(&self.env, request)?;
+        let read = async {
+            let (range, _) = self.validate_watch(&call, &request.subject)?;
+            let log = self.txn.deletion_log().ok_or_else(watches_unsupported)?;
+            range.list_deletions(log, request.after_ts.into()).await
+        };
+        reply!(DeletionsResponse, call.read(read).await)
+    }
+
+    /// Runs `read` on a view that has all acknowledged writes, and whose applied index is known.
+    async fn read_at_leader<T: Send + 'static>(
+        &self,
+        call: &Call<'_>,
+        resolved: Arc<ResolvedTs>,
+        read: impl Fn(&StoredReplica) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let txn = &self.txn;
+        let context = call.context;
+        // This view proves that the replica has applied all acknowledged writes. The one below is at least as new.
+        let region = txn.view(&context).await?.region;
+
+        txn.run_on_read_pool(move || {
+            let replica = resolved
+                .replicas()
+                .replica(context.region_id)?
+                .filter(|replica| replica.view.region == region);
+            read(&replica.ok_or(Error::Refused(Refusal::Busy("the region has just changed")))?)
         })
         .await
-    };
-    reply!(PageResponse, call.read(read).await)
-}
-
-/// Handles `WatchLocks`: lists a region's locks in the watched range.
-pub(super) async fn locks(
-    service: &KvService,
-    request: Request<LocksRequest>,
-) -> Reply<LocksResponse> {
-    let (call, request) = Call::open(&service.env, request)?;
-    let read = async {
-        let (range, resolved) = validate(service, &call, &request.subject)?;
-        // Read the in-memory locks before taking the view. A lock leaves memory only once new views contain it, so this
-        // order misses none.
-        let memory_locks =
-            service.store.txn.concurrency().locks_in(&range.data_range(range.bounds()));
-        read_at_leader(service, &call, resolved, move |replica| {
-            watch::locks::read(replica, &range, &request, &memory_locks)
-        })
-        .await
-    };
-    reply!(LocksResponse, call.read(read).await)
-}
-
-/// Handles `WatchDeletions`: lists the range deletions that have affected the watched range since a timestamp.
-pub(super) async fn deletions(
-    service: &KvService,
-    request: Request<DeletionsRequest>,
-) -> Reply<DeletionsResponse> {
-    let (call, request) = Call::open(&service.env, request)?;
-    let read = async {
-        let (range, _) = validate(service, &call, &request.subject)?;
-        let log = service.store.txn.deletion_log().ok_or_else(watches_unsupported)?;
-        range.list_deletions(log, request.after_ts.into()).await
-    };
-    reply!(DeletionsResponse, call.read(read).await)
-}
-
-/// Runs `read` on a view that has all acknowledged writes, and whose applied index is known.
-async fn read_at_leader<T: Send + 'static>(
-    service: &KvService,
-    call: &Call<'_>,
-    resolved: Arc<ResolvedTs>,
-    read: impl Fn(&StoredReplica) -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let txn = &service.store.txn;
-    let context = call.context;
-    // This view proves that the replica has applied all acknowledged writes. The one below is at least as new.
-    let region = txn.view(&context).await?.region;
-
-    txn.run_on_read_pool(move || {
-        let replica = resolved
-            .replicas()
-            .replica(context.region_id)?
-            .filter(|replica| replica.view.region == region);
-        read(&replica.ok_or(Error::Refused(Refusal::Busy("the region has just changed")))?)
-    })
-    .await
+    }
 }

@@ -100,7 +100,7 @@ async fn a_late_step_holds_no_write_and_brings_none_into_the_cut() {
         }
         world.put("a", "after").await;
         step(&world, late).await;
-        assert!(world.service.raw.cuts().wait_for_release().is_none(), "{late:?}");
+        assert!(world.raw.cuts().wait_for_release().is_none(), "{late:?}");
         step(&world, Step::Pin).await;
         let page = export(&world, of_the_cut()).await;
         match late {
@@ -139,7 +139,7 @@ async fn a_distant_backup_may_hold_writes_longer_but_not_without_limit() {
     let service = world.service.clone();
     let mut held = std::pin::pin!(service.raw_put(put("a", "after")));
     assert!(tokio::time::timeout(4 * HOLD_TIMEOUT, held.as_mut()).await.is_err());
-    assert_eq!(service.raw.cuts().hold_timeout(), HOLD_TIMEOUT_MAX);
+    assert_eq!(service.store.raw.cuts().hold_timeout(), HOLD_TIMEOUT_MAX);
 
     tokio::time::sleep(HOLD_TIMEOUT_MAX).await;
     assert_eq!(world.write(held).await, RawPutResponse::default());
@@ -193,11 +193,11 @@ async fn the_history_of_one_key_may_span_pages() {
 #[tokio::test]
 async fn no_cut_is_taken_while_files_are_dropped_and_none_are_dropped_under_a_cut() {
     let world = World::new();
-    let dropping = world.service.raw.cuts().try_block_cuts().expect("there is no cut");
+    let dropping = world.raw.cuts().try_block_cuts().expect("there is no cut");
     step(&world, Step::Prepare).await;
     assert_ne!(step(&world, Step::Hold).await, CutResponse::default());
     drop(dropping);
-    assert!(world.service.raw.cuts().try_block_cuts().is_none());
+    assert!(world.raw.cuts().try_block_cuts().is_none());
     assert_eq!(step(&world, Step::Hold).await, CutResponse::default());
 }
 

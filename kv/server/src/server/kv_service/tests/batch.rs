@@ -214,18 +214,23 @@ async fn a_client_that_goes_away_waits_no_longer() {
     assert!(matches!(&stream.next().await[..], [(1, Some(Answer::PessimisticLock(_)))]));
     stream.send([(2, lock(11)), (3, lock(12))]).await;
     settle().await;
-    assert_eq!(world.service.store.get_lock_wait_info().expect("edges").get_ref().entries.len(), 2);
-    let waiting = world.service.store.get_lock_wait_info().expect("edges").into_inner().entries;
+    let waits = async || {
+        let reply = world.service.get_lock_wait_info(Request::new(Default::default())).await;
+        reply.expect("edges").into_inner().entries
+    };
+    let waiting = waits().await;
+    assert_eq!(waiting.len(), 2);
     assert_eq!((waiting[0].txn, waiting[0].wait_for_txn, &waiting[0].key[..]), (11, 10, &b"k"[..]));
-    let history = |service: &KvService| {
-        let waits = service.txn.get_lock_wait_history().expect("a list").into_inner().entries;
+    let history = async || {
+        let reply = world.service.get_lock_wait_history(Request::new(Default::default())).await;
+        let waits = reply.expect("a list").into_inner().entries;
         waits.iter().map(|wait| (wait.txn, wait.wait_for_txn)).collect::<Vec<_>>()
     };
-    assert!(history(&world.service).is_empty(), "they still wait");
+    assert!(history().await.is_empty(), "they still wait");
     drop(stream.answers);
     settle().await;
-    assert!(world.service.store.get_lock_wait_info().expect("edges").get_ref().entries.is_empty());
-    let mut ended = history(&world.service);
+    assert!(waits().await.is_empty());
+    let mut ended = history().await;
     ended.sort_unstable();
     assert_eq!(ended, [(11, 10), (12, 10)]);
 }

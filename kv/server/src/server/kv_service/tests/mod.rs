@@ -5,15 +5,16 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use skerry_base::time::ManualClock;
-use skerry_proto::kvrpcpb::Context;
+use skerry_proto::kvrpcpb::*;
 use skerry_proto::metapb::{Peer, RegionEpoch};
+use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_storage::raw::RawLimits;
 use skerry_storage::storage::ApiVersion;
 use skerry_storage::storage::local::{LocalStorage, ManualWriter, two_regions};
 use skerry_storage::txn::{TimestampSource, TxnLimits};
-use tonic::Code;
+use tonic::{Code, Request};
 
 use super::*;
 

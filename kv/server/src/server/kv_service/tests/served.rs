@@ -4,7 +4,7 @@ use futures_util::FutureExt as _;
 use skerry_base::config::ByteSize;
 use skerry_net::Dialer;
 use skerry_proto::metapb::Peer;
-use skerry_proto::raft_serverpb::RaftMessage;
+use skerry_proto::raft_serverpb::{RaftMessage, SnapshotChunk};
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_storage::storage::{DiskSpace, Storage as _};

@@ -55,13 +55,15 @@ const KEY_COST_BYTES: usize = 1 << 10;
 #[derive(Clone)]
 pub(super) struct TxnHandler {
     store: Arc<TxnStore>,
+    /// Says whether a backup delays range deletions.
+    raw: Arc<RawStore>,
     env: CallEnv,
     lock_wait_history: Arc<LockWaitHistory>,
 }
 
 impl TxnHandler {
-    pub(super) fn new(store: Arc<TxnStore>, env: CallEnv) -> TxnHandler {
-        TxnHandler { store, env, lock_wait_history: Arc::default() }
+    pub(super) fn new(store: Arc<TxnStore>, raw: Arc<RawStore>, env: CallEnv) -> TxnHandler {
+        TxnHandler { store, raw, env, lock_wait_history: Arc::default() }
     }
 
     /// Runs a write command of size `bytes`, or returns the error from building it.
@@ -350,7 +352,18 @@ impl TxnHandler {
         retry_until_locked(attempt, timeout, on_wait).await
     }
 
-    pub(super) fn get_lock_wait_history(&self) -> Reply<GetLockWaitHistoryResponse> {
+    /// Does nothing: the call is a hint for stores that cache transaction statuses.
+    pub(super) async fn broadcast_txn_status(
+        &self,
+        _: Request<BroadcastTxnStatusRequest>,
+    ) -> Reply<BroadcastTxnStatusResponse> {
+        Ok(Response::new(BroadcastTxnStatusResponse {}))
+    }
+
+    pub(super) async fn get_lock_wait_history(
+        &self,
+        _: Request<GetLockWaitHistoryRequest>,
+    ) -> Reply<GetLockWaitHistoryResponse> {
         let entries = self.lock_wait_history.list();
         Ok(Response::new(GetLockWaitHistoryResponse { entries, ..Default::default() }))
     }
@@ -511,14 +524,13 @@ impl TxnHandler {
     pub(super) async fn delete_range(
         &self,
         request: Request<DeleteRangeRequest>,
-        raw: &RawStore,
     ) -> Reply<DeleteRangeResponse> {
         let (call, request) = Call::open(&self.env, request)?;
         let bytes = request.start_key.len() + request.end_key.len();
         let command = DeleteRange { start: request.start_key, end: request.end_key };
 
         let delete = async {
-            call.wait_until_deletions_allowed(raw).await?;
+            call.wait_until_deletions_allowed(&self.raw).await?;
 
             let caller = call.limited_peer.clone();
             let filter = move |lock: &Lock| lock_resolution::may_resolve(caller.as_ref(), lock);
