@@ -21,7 +21,8 @@ use skerry_proto::etcdserverpb::{
 };
 use skerry_proto::method::EtcdMethod;
 
-use super::call::{EtcdCall, Session, UNEXPECTED_RESPONSE, decode, unsupported_method};
+use super::call::{EtcdCall, Session, UNEXPECTED_RESPONSE, unsupported_method};
+use super::messages::decode;
 use crate::server::hooks::{hash_password, verify_password};
 
 /// The header in which gRPC clients send their token. JSON clients use `authorization`.

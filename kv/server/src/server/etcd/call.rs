@@ -8,8 +8,6 @@ use std::sync::Arc;
 
 use axum::http::request::Parts;
 use bytes::Bytes;
-use futures_util::stream::BoxStream;
-use futures_util::{StreamExt as _, stream};
 use prost::Message;
 use skerry_etcd::auth::TRUSTED;
 use skerry_etcd::{Credentials, Error, Request, Response, Result, TenantId};
@@ -37,12 +35,6 @@ const INVALID_VERSION: Error =
 /// The response does not match the type of the command, which only a faulty store can cause.
 pub(super) const UNEXPECTED_RESPONSE: Error =
     Error::new(Code::Internal as i32, "skerry: unexpected response type from the leader");
-
-/// A stream of encoded requests or responses.
-///
-/// Each request is one item, without the gRPC message header. Responses include that header. Several watch responses
-/// may share an item, and a large response spans several items.
-pub(super) type MessageStream = BoxStream<'static, Result<Bytes>>;
 
 /// The state that the calls of one tenant on one connection share.
 pub(super) struct Session {
@@ -263,30 +255,6 @@ impl EtcdService {
             |allowance| self.etcd.execute(tenant, credentials, request.clone(), allowance);
         self.response_memory(tenant).run(self.host.config.request_timeout, attempt).await
     }
-}
-
-/// Returns the gRPC header of an uncompressed message: a zero flag byte, and the length.
-pub(super) fn grpc_header(length: usize) -> Vec<u8> {
-    [&[0][..], &(length as u32).to_be_bytes()].concat()
-}
-
-/// Returns a stream whose only item is `bytes`.
-pub(super) fn single_message(bytes: Bytes) -> MessageStream {
-    stream::iter([Ok(bytes)]).boxed()
-}
-
-/// Reads the request of a method that takes exactly one.
-pub(super) async fn unary_request(mut requests: MessageStream) -> Result<Bytes> {
-    requests
-        .next()
-        .await
-        .unwrap_or(Err(Error::new(Code::Internal as i32, "the call has no request")))
-}
-
-/// Decodes a protobuf message. A malformed message fails with the gRPC code `Internal`.
-pub(super) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M> {
-    M::decode(bytes)
-        .map_err(|error| Error { code: Code::Internal.into(), message: error.to_string().into() })
 }
 
 /// Returns the error for an unsupported method, which tells the user what to use instead.

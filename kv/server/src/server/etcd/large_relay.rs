@@ -16,8 +16,9 @@ use skerry_proto::method::EtcdMethod;
 use skerry_proto::types::StoreId;
 use tonic::transport::{Channel, Endpoint};
 
-use super::call::{EtcdCall, MessageStream, grpc_header, single_message};
+use super::call::EtcdCall;
 use super::from_status;
+use super::messages::{MessageStream, grpc_header, single_message};
 use super::relay::{PING_INTERVAL, PING_TIMEOUT, stream_error};
 
 /// The HTTP/2 flow control window: how far the leader may send ahead of what the client has read.

@@ -25,8 +25,9 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::EtcdService;
-use super::call::{EtcdCall, MessageStream, grpc_header, single_message};
+use super::call::EtcdCall;
 use super::memory::ResponseMemory;
+use super::messages::{MessageStream, grpc_header, single_message};
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The number of the only field of `RangeStreamResponse`.

@@ -17,11 +17,9 @@ use skerry_proto::method::EtcdMethod;
 use tonic::Code;
 use tonic::body::Body;
 
-use super::call::{
-    EtcdCall, MessageStream, UNEXPECTED_RESPONSE, decode, single_message, unary_request,
-    unsupported_method,
-};
+use super::call::{EtcdCall, UNEXPECTED_RESPONSE, unsupported_method};
 use super::large_response::into_stream_chunk;
+use super::messages::{MessageStream, decode, single_message, unary_request};
 use super::{STOPPED, from_status, to_status};
 use crate::server::encoding::Encoding;
 

@@ -7,6 +7,7 @@
 //! | `gateway` | converts between JSON and protobuf |
 //! | `caller` | finds the tenant of a request |
 //! | `call` | admits a request within its tenant's share of memory and threads |
+//! | `messages` | the encoded requests and responses of a call |
 //! | `methods` | dispatches a call, usually to [`Etcd::execute`] |
 //! | `auth`, `logins` | serve the Auth methods; hash passwords within a share of the CPU |
 //! | `members` | serves the membership methods |
@@ -18,7 +19,7 @@
 //! | `relay`, `large_relay` | pass streams, and calls with large responses, to the leader |
 //! | `receiver` | handles forwarded and relayed work on the leader's main port |
 //! | `activity` | counts each tenant's calls, and ends its streams when they cannot continue |
-//! | `metrics` | serves etcd's metrics for the caller's tenant |
+//! | `metrics` | counts a tenant's calls as etcd does, for the gateway's `/metrics` |
 //! | `export` | exports a tenant for a backup |
 //! | `snapshot` | streams a tenant as one of etcd's snapshot files |
 //! | `runtime` | runs tasks and blocking reads |
@@ -70,6 +71,7 @@ mod leaders;
 mod logins;
 mod members;
 mod memory;
+mod messages;
 mod methods;
 mod metrics;
 pub(crate) mod port;

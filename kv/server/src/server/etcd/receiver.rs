@@ -22,8 +22,9 @@ use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::call::{Session, decode};
+use super::call::Session;
 use super::memory::ResponseMemory;
+use super::messages::decode;
 use super::relay::TENANT_HEADER;
 use super::{EtcdService, STOPPED, to_status};
 

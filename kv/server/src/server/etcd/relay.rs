@@ -25,7 +25,8 @@ use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::transport::Endpoint;
 
 use super::auth::CREDENTIALS_HEADER;
-use super::call::{EtcdCall, MessageStream, REQUIRE_LEADER_HEADER};
+use super::call::{EtcdCall, REQUIRE_LEADER_HEADER};
+use super::messages::MessageStream;
 use super::watch_memory::RetainedMemory;
 use super::{from_status, to_status};
 

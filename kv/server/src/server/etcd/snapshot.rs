@@ -18,7 +18,8 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::STOPPED;
-use super::call::{EtcdCall, MessageStream, unary_request};
+use super::call::EtcdCall;
+use super::messages::{MessageStream, unary_request};
 
 /// The bytes of the file in one response, as in etcd.
 const BLOB_BYTES: usize = 32 << 10;

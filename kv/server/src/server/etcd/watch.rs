@@ -11,7 +11,8 @@ use skerry_etcd::watch::ResponsePart;
 use skerry_etcd::{Error, Result};
 use skerry_net::admission::{GRPC_HEADER_BYTES, Reservation};
 
-use super::call::{EtcdCall, MessageStream, decode, unary_request};
+use super::call::EtcdCall;
+use super::messages::{MessageStream, decode, unary_request};
 use super::watch_memory::{RetainedMemory, WatchMemory};
 
 /// Ready responses are batched up to this size, because an HTTP/2 frame costs more than a small response.

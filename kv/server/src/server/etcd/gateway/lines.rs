@@ -11,7 +11,7 @@ use futures_util::{TryStreamExt as _, stream};
 use skerry_etcd::Result;
 use skerry_net::admission::{AdmittedCall, GRPC_HEADER_BYTES, Reservation};
 
-use super::super::call::MessageStream;
+use super::super::messages::MessageStream;
 use super::{MALFORMED, printer};
 
 const LINE_START: &[u8] = b"{\"result\":";

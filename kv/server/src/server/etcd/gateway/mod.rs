@@ -12,6 +12,7 @@
 mod health;
 mod json;
 mod lines;
+mod metrics_page;
 mod printer;
 mod schema;
 
@@ -39,9 +40,10 @@ use tonic::body::Body;
 
 use self::printer::JsonPrinter;
 use super::auth::TOKEN_HEADER;
-use super::call::{EtcdCall, MessageStream, REQUIRE_LEADER_HEADER, single_message};
+use super::call::{EtcdCall, REQUIRE_LEADER_HEADER};
 use super::caller::Caller;
 use super::from_status;
+use super::messages::{MessageStream, single_message};
 
 const NOT_FOUND: Error = Error::new(Code::NotFound as i32, "Not Found");
 /// The HTTP status follows from the gRPC code ([`http_status`]), so this error is sent as 501, not 405.
