@@ -7,7 +7,6 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `error`, `logging` | errors that stop a server; logs |
-//! | `response_budget` | runs a request again with more memory for its response |
 //! | `metrics` | Prometheus metrics, the slow log and the slow score |
 //! | `config` | one TOML file, one struct |
 //! | `scheduler_client` | heartbeats and reports to the scheduler, and its instructions |
@@ -25,7 +24,6 @@ pub mod http_api;
 pub mod logging;
 pub mod metrics;
 pub mod node;
-mod response_budget;
 pub mod scheduler_client;
 pub mod server;
 pub mod tasks;

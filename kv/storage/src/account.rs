@@ -6,10 +6,11 @@
 //! 1. Code calls [`charge`] for all data that the request's own size does not bound: pairs, values and locks.
 //! 2. If the resource group's share is used up, the charge fails with `ServerIsBusy`, and the partial result is
 //!    dropped.
-//! 3. The server waits for the memory that [`RequestAccount::retry_requirement`] names, and runs the request again.
+//! 3. The server waits for the memory that [`RequestAccount::retry_bytes`] names, and runs the request again.
 //!
 //! The account is thread-local while the request is polled, and follows it into the read pool. Work without an account
 //! belongs to [`ResourceGroup::Background`] and is not counted, so it must limit the size of its own steps.
+//! etcd's commands run in several tasks, so they are handed their account, and call [`RequestAccount::try_cover`].
 //!
 //! **Invariant.** A command charges only before it writes, so running it again repeats nothing. Checked by
 //! `a_command_without_memory_has_written_nothing`.
@@ -48,10 +49,32 @@ struct State {
     used_bytes: usize,
     /// The limit above which the request fails without a retry.
     bytes_max: usize,
-    /// Whether a charge has failed because `memory` could not grow.
-    is_out_of_memory: bool,
+    /// The size to reserve before the next attempt. It is set only if waiting could resolve the last refusal.
+    retry_bytes: Option<usize>,
     /// The request's deadline, on the monotonic clock.
     deadline: MonotonicTime,
+}
+
+impl State {
+    /// Grows the reservation, without waiting, to cover a response of `bytes` and a margin.
+    fn cover(&mut self, bytes: usize, margin_bytes: usize) -> Result<()> {
+        if bytes > self.bytes_max {
+            self.retry_bytes = None;
+            return Err(Error::ResponseTooLarge { bytes_max: self.bytes_max });
+        }
+
+        let needed_bytes = bytes + margin_bytes;
+        let available_bytes = UNACCOUNTED_BYTES_MAX.max(self.memory.bytes());
+        if needed_bytes > available_bytes
+            && !self.memory.try_resize(needed_bytes + needed_bytes / HEADROOM_DIVISOR)
+        {
+            self.retry_bytes = Some((RETRY_GROWTH_FACTOR * bytes).min(self.bytes_max));
+            return Err(Error::ServerIsBusy(
+                "this client's responses fill its share of server.requests-in-flight-size-max",
+            ));
+        }
+        Ok(())
+    }
 }
 
 impl RequestAccount {
@@ -61,7 +84,7 @@ impl RequestAccount {
             memory,
             used_bytes: 0,
             bytes_max,
-            is_out_of_memory: false,
+            retry_bytes: None,
             deadline,
         })))
     }
@@ -79,18 +102,33 @@ impl RequestAccount {
         result
     }
 
-    /// If the attempt has run out of memory, returns the bytes to reserve for the next one, and the request's deadline.
-    pub fn retry_requirement(&self) -> Option<(usize, MonotonicTime)> {
-        let state = self.0.lock();
-        if !state.is_out_of_memory {
-            return None;
-        }
-
-        let bytes = (RETRY_GROWTH_FACTOR * state.used_bytes).min(state.bytes_max);
-        Some((bytes, state.deadline))
+    /// Returns whether the response may take `bytes` in all, and reserves them if so. Never waits.
+    pub fn try_cover(&self, bytes: usize) -> bool {
+        bytes <= UNACCOUNTED_BYTES_MAX || self.0.lock().cover(bytes, 0).is_ok()
     }
 
-    /// Closes the account, and returns the reservation that covers the response.
+    /// If the attempt has run out of memory, returns the bytes to reserve for the next one.
+    pub fn retry_bytes(&self) -> Option<usize> {
+        self.0.lock().retry_bytes
+    }
+
+    pub fn deadline(&self) -> MonotonicTime {
+        self.0.lock().deadline
+    }
+
+    /// Waits until `bytes` are reserved in all.
+    pub async fn reserve(&self, bytes: usize) {
+        let memory = self.take_reservation().resize(bytes).await;
+        self.0.lock().memory = memory;
+    }
+
+    /// Takes the reservation, and leaves an empty one behind.
+    pub fn take_reservation(&self) -> Reservation {
+        let memory = &mut self.0.lock().memory;
+        std::mem::replace(memory, memory.empty_reservation(memory.resource_group()))
+    }
+
+    /// Closes the account, and returns a reservation that covers its charges.
     pub fn into_reservation(self) -> Reservation {
         let State { memory, used_bytes, .. } = &mut *self.0.lock();
         // A retry may have reserved far more than it needed. Shrinking cannot fail.
@@ -136,21 +174,7 @@ pub fn lower_limit(bytes_max: usize) {
 pub fn charge(bytes: usize) -> Result<()> {
     let add = |state: &mut State| {
         state.used_bytes += bytes;
-        if state.used_bytes > state.bytes_max {
-            return Err(Error::ResponseTooLarge { bytes_max: state.bytes_max });
-        }
-
-        let needed_bytes = state.used_bytes + RESPONSE_MARGIN_BYTES;
-        let available_bytes = UNACCOUNTED_BYTES_MAX.max(state.memory.bytes());
-        if needed_bytes > available_bytes
-            && !state.memory.try_resize(needed_bytes + needed_bytes / HEADROOM_DIVISOR)
-        {
-            state.is_out_of_memory = true;
-            return Err(Error::ServerIsBusy(
-                "this client's responses fill its share of server.requests-in-flight-size-max",
-            ));
-        }
-        Ok(())
+        state.cover(state.used_bytes, RESPONSE_MARGIN_BYTES)
     };
     with_state(add).unwrap_or(Ok(()))
 }

@@ -59,7 +59,6 @@ use self::operations::Operation;
 use self::reply::{Refusal, Reply, Result};
 use self::request::{ParsedRequest, Route};
 use self::watch::{Subscriber, WatchService};
-use crate::response_budget::{Attempt, ResponseBudget};
 
 const BODY_BYTES_MAX: usize = 4 << 20;
 /// Larger requests and responses use unary calls, because a stream keeps the buffer of its largest message, outside any
@@ -285,31 +284,26 @@ async fn run_operation(
     deadline: MonotonicTime,
 ) -> Result<Reply> {
     let time_left = move || deadline.saturating_sub(SystemClock.monotonic());
-    let first_limit = if matches!(route, Route::Scan(_) | Route::Inspect(_)) {
+    let mut limit = if matches!(route, Route::Scan(_) | Route::Inspect(_)) {
         operations::PAGE_BYTES
     } else {
         READ_LIMITS[0]
     };
     let copies =
         if matches!(route, Route::Get(_)) { MEMORY_FACTOR_WITHOUT_JSON } else { MEMORY_FACTOR };
-    let bytes = copies * first_limit;
-    let memory = reserve_with_timeout(time_left(), call.response_memory().resize(bytes)).await?;
 
-    let attempts = ResponseBudget { memory, bytes, deadline }.run(move |budget| async move {
-        let limit = budget.bytes / copies;
+    let mut memory = call.response_memory();
+    let mut reply = loop {
+        memory = reserve_with_timeout(time_left(), memory.resize(copies * limit)).await?;
         let client = if limit > STREAMED_BYTES_MAX { for_large_reads } else { for_small_reads };
         let reply = operation.run(&client.with_deadline(time_left()), limit).await;
-        if matches!(reply, Err(Refusal::ReadLimitExceeded))
-            && let Some(next_limit) = READ_LIMITS.into_iter().find(|next| *next > limit)
-        {
-            let refusal = Err(out_of_memory());
-            return (Attempt::NeedsMemory { bytes: copies * next_limit, refusal }, budget);
-        }
-        (Attempt::Done(reply), budget)
-    });
-    let (reply, mut memory) = attempts.await;
 
-    let mut reply = reply?;
+        match (reply, READ_LIMITS.into_iter().find(|next| *next > limit)) {
+            (Err(Refusal::ReadLimitExceeded), Some(next_limit)) => limit = next_limit,
+            (reply, _) => break reply?,
+        }
+    };
+
     if !reply.body.is_empty() {
         memory.resize_best_effort(reply.body.len());
         reply.body = call.track_outgoing(reply.body, memory);

@@ -4,12 +4,12 @@
 use std::future::poll_fn;
 use std::pin::pin;
 
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_net::admission::Reservation;
 use skerry_storage::account::RequestAccount;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
-
-use crate::response_budget::{Attempt, ResponseBudget};
+use tokio::time::timeout;
 
 /// The lower bound on `storage.response-size-max` when it is used to limit a request's memory. A lower setting is not
 /// meant to restrict writes, which need memory for their locks.
@@ -25,7 +25,7 @@ const INLINE_BYTES_MAX: usize = 4 << 20;
 ///
 /// `decoded_bytes` is the size of the request in memory.
 pub(super) async fn run<F: Future>(
-    memory: Reservation,
+    mut memory: Reservation,
     reply_bytes_max: usize,
     decoded_bytes: usize,
     attempt: impl Fn() -> F,
@@ -33,30 +33,42 @@ pub(super) async fn run<F: Future>(
     let should_block = decoded_bytes > INLINE_BYTES_MAX
         && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
     let bytes_max = RESPONSE_MEMORY_FACTOR * reply_bytes_max.max(REPLY_BYTES_MIN);
-    let attempt = &attempt;
+    let mut deadline = MonotonicTime::MAX;
 
-    let attempt_on_account = move |mut budget: ResponseBudget<Reservation>| async move {
-        let account = RequestAccount::new(budget.memory, bytes_max, budget.deadline);
-        let mut work = pin!(attempt());
-        let response = poll_fn(|context| {
-            let mut poll = || account.enter(|| work.as_mut().poll(context));
-            // While a large request computes, another thread takes over this thread's connections.
-            if should_block { block_in_place(poll) } else { poll() }
-        })
-        .await;
+    loop {
+        let account = RequestAccount::new(memory, bytes_max, deadline);
+        let response = {
+            let mut work = pin!(attempt());
+            poll_fn(|context| {
+                let mut poll = || account.enter(|| work.as_mut().poll(context));
+                // While a large request computes, another thread takes over this thread's connections.
+                if should_block { block_in_place(poll) } else { poll() }
+            })
+            .await
+        };
+        let Some(bytes) = account.retry_bytes() else {
+            return (response, account.into_reservation());
+        };
 
-        let requirement = account.retry_requirement();
-        budget.memory = account.into_reservation();
-        match requirement {
-            None => (Attempt::Done(response), budget),
-            Some((bytes, deadline)) => {
-                budget.deadline = deadline;
-                (Attempt::NeedsMemory { bytes, refusal: response }, budget)
-            }
+        // Boxed, so that the futures of all requests need no space for a rare step.
+        let refusal = Box::new(response);
+        deadline = account.deadline();
+        match wait_for_memory(&account, bytes, deadline).await {
+            Some(granted) => memory = granted,
+            None => return (*refusal, account.into_reservation()),
         }
-    };
+    }
+}
 
-    ResponseBudget::new(memory, 0).run(attempt_on_account).await
+/// Closes the account of a failed attempt, and waits for `bytes` for the next one. Returns `None` at the deadline.
+pub(super) async fn wait_for_memory(
+    account: &RequestAccount,
+    bytes: usize,
+    deadline: MonotonicTime,
+) -> Option<Reservation> {
+    let time_left = deadline.saturating_sub(SystemClock.monotonic());
+    // Boxed, so that the futures of all requests need no space for the timer.
+    Box::pin(timeout(time_left, account.take_reservation().resize(bytes))).await.ok()
 }
 
 #[cfg(test)]
@@ -64,7 +76,6 @@ mod tests {
     use std::time::Duration;
 
     use futures_util::FutureExt as _;
-    use skerry_base::time::{Clock as _, SystemClock};
     use skerry_net::admission::{Budget, ResourceGroup};
     use skerry_storage::Error;
     use skerry_storage::account;

@@ -302,7 +302,6 @@ const NETWORK_PATHS: &[&str] = &[
     "kv/server/src/scheduler_client/",
     "kv/server/src/tasks/",
     "kv/server/src/fixtures.rs",
-    "kv/server/src/response_budget.rs",
     "kv/admin/",
     "kv/cli/",
     "kv/client/core/src/grpc/",

@@ -10,6 +10,7 @@ use axum::http::request::Parts;
 use bytes::Bytes;
 use prost::Message;
 use skerry_etcd::auth::TRUSTED;
+use skerry_etcd::host::MemoryAllowance;
 use skerry_etcd::{Credentials, Error, Request, Response, Result, TenantId};
 use skerry_net::Peer;
 use skerry_net::admission::{
@@ -19,12 +20,13 @@ use skerry_net::admission::{
 use skerry_net::calls::{self, Access, EtcdKind};
 use skerry_proto::etcdserverpb::ResponseHeader;
 use skerry_proto::method::EtcdMethod;
+use skerry_storage::account::RequestAccount;
 use tonic::Code;
 
 use super::EtcdService;
 use super::activity::TenantActivity;
 use super::logins::TenantLogins;
-use super::memory::ResponseMemory;
+use super::memory;
 use crate::server::encoding::Encoding;
 
 /// etcd's clients set this header to `true` for a call that must fail if the member has no leader.
@@ -239,9 +241,24 @@ impl EtcdCall {
 
 impl EtcdService {
     /// Returns an empty reservation for building a response, which can grow within the tenant's share.
-    pub(super) fn response_memory(&self, tenant: TenantId) -> ResponseMemory {
-        let [_, reserved] = self.admission.empty_reservations(ResourceGroup::Etcd(tenant.0));
-        ResponseMemory::new(reserved, self.response_bytes_max)
+    fn response_memory(&self, tenant: TenantId) -> Reservation {
+        let [_, memory] = self.admission.empty_reservations(ResourceGroup::Etcd(tenant.0));
+        memory
+    }
+
+    /// Opens the account of a response whose command is not retried.
+    pub(super) fn response_account(&self, tenant: TenantId) -> RequestAccount {
+        memory::open_account(self.response_memory(tenant), self.response_bytes_max)
+    }
+
+    /// Runs a command with [`memory::run`], within the tenant's share.
+    pub(super) fn run_with_memory<T, F: Future<Output = Result<T>>>(
+        &self,
+        tenant: TenantId,
+        attempt: impl Fn(MemoryAllowance) -> F,
+    ) -> impl Future<Output = Result<(T, Reservation)>> {
+        let timeout = self.host.config.request_timeout;
+        memory::run(self.response_memory(tenant), self.response_bytes_max, timeout, attempt)
     }
 
     /// Executes a command, retrying if it has to wait for memory. Returns the response with its reservation.
@@ -253,7 +270,7 @@ impl EtcdService {
     ) -> Result<(Response, Reservation)> {
         let attempt =
             |allowance| self.etcd.execute(tenant, credentials, request.clone(), allowance);
-        self.response_memory(tenant).run(self.host.config.request_timeout, attempt).await
+        self.run_with_memory(tenant, attempt).await
     }
 }
 

@@ -33,7 +33,6 @@ use tonic::Streaming;
 use super::leaders::LeaderCache;
 use super::stores::StoreClients;
 use super::{STOPPED, from_status};
-use crate::response_budget::{Attempt, ReservedMemory, ResponseBudget};
 use crate::scheduler_client::etcd::EtcdTenants;
 
 /// The largest command, and the largest reply, on the stream that all tenants share.
@@ -82,26 +81,28 @@ impl Cluster for CommandForwarder {
     ) -> BoxFuture<'_, Result<Response>> {
         let credentials = credentials.clone();
         Box::pin(async move {
-            let reply_bytes = expected_reply_bytes(&request);
-            if !allowance(reply_bytes) {
-                return Err(Error::RESPONSE_TOO_LARGE);
-            }
-
+            let mut reply_bytes = expected_reply_bytes(&request);
             let command = Bytes::from(Command { request: Some(request) }.encode_to_vec());
-            let (reply, _memory) = ResponseBudget::new(CallerMemory(allowance), reply_bytes)
-                .run(|budget| self.attempt_within(tenant, &credentials, command.clone(), budget))
-                .await;
-            Reply::decode(reply?).ok().and_then(|reply| reply.response).ok_or(Error::TIMEOUT)
+
+            // If the allowance refuses, the caller waits for memory and retries.
+            while allowance(reply_bytes) {
+                match self.attempt(tenant, &credentials, command.clone(), reply_bytes).await {
+                    Err(error)
+                        if error == Error::RESPONSE_TOO_LARGE
+                            && reply_bytes < self.reply_bytes_max =>
+                    {
+                        reply_bytes = (GROWTH_FACTOR * reply_bytes).min(self.reply_bytes_max);
+                    }
+                    reply => {
+                        return Reply::decode(reply?)
+                            .ok()
+                            .and_then(|reply| reply.response)
+                            .ok_or(Error::TIMEOUT);
+                    }
+                }
+            }
+            Err(Error::RESPONSE_TOO_LARGE)
         })
-    }
-}
-
-/// The memory that the caller allows for a reply. Growing it never waits: if it fails, the caller waits and retries.
-struct CallerMemory(MemoryAllowance);
-
-impl ReservedMemory for CallerMemory {
-    fn grow_to(&mut self, bytes: usize) -> BoxFuture<'_, bool> {
-        Box::pin(std::future::ready((self.0)(bytes)))
     }
 }
 
@@ -121,25 +122,6 @@ impl CommandForwarder {
         reply_bytes_max: usize,
     ) -> CommandForwarder {
         CommandForwarder { tenants, leaders, reply_bytes_max, shared_streams: Mutex::default() }
-    }
-
-    /// Sends the command once, and requests a larger budget if the leader has refused it because the reply would not
-    /// fit.
-    async fn attempt_within(
-        &self,
-        tenant: TenantId,
-        credentials: &Credentials,
-        command: Bytes,
-        budget: ResponseBudget<CallerMemory>,
-    ) -> (Attempt<Result<Bytes>>, ResponseBudget<CallerMemory>) {
-        let reply = self.attempt(tenant, credentials, command, budget.bytes).await;
-        let is_too_large = reply.as_ref().is_err_and(|error| *error == Error::RESPONSE_TOO_LARGE);
-        if is_too_large && budget.bytes < self.reply_bytes_max {
-            let bytes = (GROWTH_FACTOR * budget.bytes).min(self.reply_bytes_max);
-            (Attempt::NeedsMemory { bytes, refusal: reply }, budget)
-        } else {
-            (Attempt::Done(reply), budget)
-        }
     }
 
     /// Sends the command once to the current leader, and returns the encoded reply of at most `reply_bytes`.

@@ -20,13 +20,14 @@ use skerry_etcd::large_response::{LargeResponse, Outcome};
 use skerry_etcd::{Error, Request, Result, TenantId, is_write};
 use skerry_net::admission::{Reservation, ResourceGroup};
 use skerry_proto::method::EtcdMethod;
+use skerry_storage::account::RequestAccount;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::EtcdService;
 use super::call::EtcdCall;
-use super::memory::ResponseMemory;
+use super::memory::{allowance, open_account};
 use super::messages::{MessageStream, grpc_header, single_message};
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -84,20 +85,17 @@ impl EtcdCall {
             _ => None,
         };
 
-        let evaluation_memory = service.evaluation_memory(self.tenant);
-        let attempt = |allowance| {
+        let evaluation = service.evaluation_account(self.tenant);
+        let attempt = |response_allowance| {
             service.etcd.execute_streaming(
                 self.tenant,
                 &self.credentials,
                 command.clone(),
-                allowance,
-                evaluation_memory.allowance(),
+                response_allowance,
+                allowance(&evaluation),
             )
         };
-        let (outcome, memory) = service
-            .response_memory(self.tenant)
-            .run(service.host.config.request_timeout, attempt)
-            .await?;
+        let (outcome, memory) = service.run_with_memory(self.tenant, attempt).await?;
         if failover_check.is_some_and(|has_failed_over| has_failed_over()) {
             return Err(Error::REFUSED);
         }
@@ -110,7 +108,7 @@ impl EtcdCall {
             Outcome::Large(response) => {
                 // Release the reservation first, because the chunks wait for memory from the same budget.
                 drop(memory);
-                let mut chunks = self.spawn_sender(*response, evaluation_memory.take());
+                let mut chunks = self.spawn_sender(*response, evaluation.take_reservation());
                 let first = chunks.try_next().await?;
                 Ok(stream::iter(first.map(Ok)).chain(chunks).boxed())
             }
@@ -187,10 +185,10 @@ impl EtcdCall {
 }
 
 impl EtcdService {
-    /// Returns the memory for the state that a large response retains from evaluating its command.
-    fn evaluation_memory(&self, tenant: TenantId) -> ResponseMemory {
+    /// Opens the account for the state that a large response retains from evaluating its command.
+    fn evaluation_account(&self, tenant: TenantId) -> RequestAccount {
         let [received, _] = self.admission.empty_reservations(ResourceGroup::Etcd(tenant.0));
-        ResponseMemory::new(received, self.evaluation_bytes_max)
+        open_account(received, self.evaluation_bytes_max)
     }
 }
 

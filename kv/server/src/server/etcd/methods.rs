@@ -20,7 +20,7 @@ use tonic::body::Body;
 use super::call::{EtcdCall, UNEXPECTED_RESPONSE, unsupported_method};
 use super::large_response::into_stream_chunk;
 use super::messages::{MessageStream, decode, single_message, unary_request};
-use super::{STOPPED, from_status, to_status};
+use super::{STOPPED, from_status, memory, to_status};
 use crate::server::encoding::Encoding;
 
 /// A message may exceed the limit of a request by this much before gRPC itself refuses it, as in etcd.
@@ -278,8 +278,8 @@ impl EtcdCall {
 
     /// Reads a range chunk by chunk, and encodes each chunk as one message.
     fn range_chunks(self, request: RangeRequest) -> MessageStream {
-        let memory = self.service.response_memory(self.tenant);
-        let allowance = memory.allowance();
+        let account = self.service.response_account(self.tenant);
+        let allowance = memory::allowance(&account);
         let chunks = self.service.etcd.clone().range_stream(
             self.tenant,
             &self.credentials,
@@ -288,17 +288,17 @@ impl EtcdCall {
         );
 
         Box::pin(stream::try_unfold(
-            (self, chunks, memory),
-            |(call, mut chunks, memory)| async move {
+            (self, chunks, account),
+            |(call, mut chunks, account)| async move {
                 // Reading a chunk cannot be retried, so reserve for the worst case first:
                 // its last key-value pair may be as large as a request.
                 let config = call.service.host.config;
-                memory.reserve(2 * config.batch_bytes + config.request_bytes_max).await;
+                account.reserve(2 * config.batch_bytes + config.request_bytes_max).await;
 
                 let Some(chunk) = chunks.try_next().await? else { return Ok(None) };
                 let response = RangeStreamResponse { range_response: Some(chunk) };
-                let bytes = call.encode(&response, memory.take());
-                Ok(Some((bytes, (call, chunks, memory))))
+                let bytes = call.encode(&response, account.take_reservation());
+                Ok(Some((bytes, (call, chunks, account))))
             },
         ))
     }

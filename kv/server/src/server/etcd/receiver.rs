@@ -23,10 +23,9 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::call::Session;
-use super::memory::ResponseMemory;
 use super::messages::decode;
 use super::relay::TENANT_HEADER;
-use super::{EtcdService, STOPPED, to_status};
+use super::{EtcdService, STOPPED, memory, to_status};
 
 /// The memory charged for each forwarded command on top of its size, so that a tenant's share also limits the number of
 /// its commands.
@@ -112,11 +111,8 @@ impl EtcdService {
         let timeout = self.host.config.request_timeout;
         self.tenants.find(tenant).await?;
 
-        let memory = ResponseMemory::new(
-            reply_memory,
-            self.response_bytes_max.min(reply_bytes_max as usize),
-        );
-        let executing = memory.run(timeout, |allowance| {
+        let bytes_max = self.response_bytes_max.min(reply_bytes_max as usize);
+        let executing = memory::run(reply_memory, bytes_max, timeout, |allowance| {
             self.etcd.execute_locally(tenant, &credentials, request.clone(), allowance)
         });
         let (response, _memory) = executing.await?;

@@ -12,6 +12,7 @@ use skerry_etcd::{Error, Result};
 use skerry_net::admission::{GRPC_HEADER_BYTES, Reservation};
 
 use super::call::EtcdCall;
+use super::memory::allowance;
 use super::messages::{MessageStream, decode, unary_request};
 use super::watch_memory::{RetainedMemory, WatchMemory};
 
@@ -104,7 +105,7 @@ impl EtcdCall {
             watches: service.watches.clone(),
             tenant,
             credentials: self.credentials.clone(),
-            new_allowance: Arc::new(move || service.response_memory(tenant).allowance()),
+            new_allowance: Arc::new(move || allowance(&service.response_account(tenant))),
             memory,
         }
     }
