@@ -4,7 +4,7 @@
 //!
 //! * If this store has a view of the data, a task reads each chunk after the connection has sent the previous one.
 //!   Each chunk waits for memory in the tenant's queue, so concurrent responses take turns.
-//! * Otherwise, `large_relay` relays the call to the leader.
+//! * Otherwise, `relay` passes the call to the leader.
 //!
 //! To avoid deadlocks, a response always reserves from three budgets in the same order: the request budget for the
 //! state retained from evaluating the command, [`EtcdService::buffer_budget`] for sorting, and the response budget for

@@ -16,7 +16,7 @@
 //! | `memory`, `watch_memory` | account for the memory of responses and watches |
 //! | `leaders`, `stores` | find a tenant's leader and connect to it, for work that this store cannot do |
 //! | `forward` | sends commands to the leader |
-//! | `relay`, `large_relay` | pass streams, and calls with large responses, to the leader |
+//! | `relay` | passes streams, and calls with large responses, to the leader |
 //! | `receiver` | handles forwarded and relayed work on the leader's main port |
 //! | `activity` | counts each tenant's calls, and ends its streams when they cannot continue |
 //! | `metrics` | counts a tenant's calls as etcd does, for the gateway's `/metrics` |
@@ -65,7 +65,6 @@ mod caller;
 mod export;
 mod forward;
 mod gateway;
-mod large_relay;
 mod large_response;
 mod leaders;
 mod logins;
