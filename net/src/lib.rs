@@ -19,6 +19,7 @@
 //! | --- | --- |
 //! | `error` | the errors of certificates, keys and roles |
 //! | `protocol`, `write_coalescer` | the protocols of a port; many small writes as one |
+//! | `frames` | the framing of HTTP/2 |
 //! | `runtime` | timers and tasks on tokio |
 //! | `patterns`, `validity` | patterns of names; when a certificate must be renewed |
 //! | `request_keys` | the keys that a request to a store uses |
@@ -105,6 +106,8 @@ mod auth_layer;
 pub mod authority;
 #[cfg(feature = "server")]
 mod connection;
+#[cfg(feature = "server")]
+mod frames;
 #[cfg(feature = "server")]
 mod http2;
 #[cfg(feature = "server")]

@@ -12,19 +12,12 @@
 //! Trailers would be buffered too, at up to a hundred times their size. No client sends any, so they are refused.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker, ready};
+use std::task::Context;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::task::AtomicWaker;
-use hyper::body::Body as _;
-use parking_lot::Mutex;
 use tokio::time::{Sleep, sleep};
-use tonic::Status;
-use tonic::body::Body;
 
 use super::{AdmissionClient, Reservation};
 use crate::protocol::PREFACE_BYTES;
@@ -40,7 +33,7 @@ const FRAME_HEADER_BYTES: usize = 9;
 const FRAME_OVERHEAD_BYTES: i64 = 256;
 /// How much of the read buffer a small frame can keep alive. A larger frame keeps about its own size again.
 const BUFFER_BYTES: i64 = 32 << 10;
-const SMALL_FRAME_BYTES: usize = 8 << 10;
+pub(super) const SMALL_FRAME_BYTES: usize = 8 << 10;
 /// A connection is congested at this many unread small frames. `h2` would close it at about twice as many.
 const CONGESTION_FRAMES: i64 = 1_024;
 // HTTP/2 frame types.
@@ -49,13 +42,13 @@ const HEADERS: u8 = 1;
 
 /// The total size of some DATA frames, and how many of them are small. Neither field is ever negative.
 #[derive(Clone, Copy, Default)]
-struct FrameTally {
+pub(super) struct FrameTally {
     bytes: i64,
     small_frames: i64,
 }
 
 impl FrameTally {
-    fn add(&mut self, length: usize) {
+    pub(super) fn add(&mut self, length: usize) {
         if length > 0 {
             self.bytes += length as i64 + FRAME_OVERHEAD_BYTES;
             self.small_frames += i64::from(length <= SMALL_FRAME_BYTES);
@@ -78,11 +71,11 @@ impl FrameTally {
 #[derive(Default)]
 pub(super) struct BodyReaders {
     /// The frames that were consumed since the last [`Backlog::check`].
-    consumed: FrameTally,
+    pub(super) consumed: FrameTally,
     /// A recent value of the connection's total of interleaved bytes.
-    interleaved_bytes: i64,
+    pub(super) interleaved_bytes: i64,
     /// Counts the *busy* readers, which are not waiting for a frame, by `interleaved_bytes` when they became busy.
-    busy: BTreeMap<i64, usize>,
+    pub(super) busy: BTreeMap<i64, usize>,
     /// How much more than [`BYTES_MAX`] can be unread, because the connection has a larger window.
     extra_window_bytes: i64,
     /// Whether very many small frames are waiting for busy readers.
@@ -265,127 +258,5 @@ impl BodyReaders {
         let buffer_bytes_max = frame_bytes + BUFFER_BYTES * unread.small_frames;
         let busy_since = self.busy.keys().next().unwrap_or(&self.interleaved_bytes);
         frame_bytes + (interleaved_bytes - busy_since).clamp(0, buffer_bytes_max)
-    }
-}
-
-/// Reads the body of a request, and reports its progress to the connection's [`Backlog`].
-pub(super) struct BodyReader {
-    body: Body,
-    /// The result of the first read, if it was ready when the call began and has not been returned yet.
-    first: Option<Result<Option<Bytes>, Status>>,
-    /// `None` if the first read reached the end of the body, as it does for most calls.
-    state: Option<Arc<ReaderState>>,
-}
-
-/// Tracks whether a reader is busy. It serves as the body's waker, so a reader counts as busy from the moment it is
-/// woken, even if its handler never polls it again.
-struct ReaderState {
-    client: Arc<AdmissionClient>,
-    /// The reader's key in [`BodyReaders::busy`], or `None` while it waits for a frame.
-    busy_since: Mutex<Option<i64>>,
-    waker: AtomicWaker,
-}
-
-impl BodyReader {
-    pub(super) fn new(client: &Arc<AdmissionClient>, mut body: Body) -> BodyReader {
-        let first = match poll_content(client, &mut body, Waker::noop()) {
-            Poll::Ready(first) => Some(first),
-            Poll::Pending => None,
-        };
-        if body.is_end_stream() {
-            return BodyReader { body, first, state: None };
-        }
-
-        let state = ReaderState {
-            client: client.clone(),
-            busy_since: Mutex::default(),
-            waker: AtomicWaker::new(),
-        };
-        state.set_busy(true);
-        BodyReader { body, first, state: Some(Arc::new(state)) }
-    }
-
-    pub(super) fn is_at_end(&self) -> bool {
-        self.first.is_none() && self.body.is_end_stream()
-    }
-
-    /// Returns the content of the next frame, or `None` at the end of the body.
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        if let Some(first) = self.first.take() {
-            return first;
-        }
-        let Some(state) = &self.state else { return Ok(None) };
-
-        let waker = Waker::from(state.clone());
-        let content = poll_fn(|context| {
-            state.waker.register(context.waker());
-            let content = poll_content(&state.client, &mut self.body, &waker);
-            if content.is_ready() {
-                return content;
-            }
-
-            // A frame may have arrived since the poll above, while the reader was still marked as busy. Poll again
-            // after clearing the mark, so that the frame is not missed.
-            state.set_busy(false);
-            poll_content(&state.client, &mut self.body, &waker)
-        })
-        .await;
-
-        state.set_busy(true);
-        content
-    }
-}
-
-/// Polls `body` for the content of its next frame, and records that frame as consumed.
-fn poll_content(
-    client: &AdmissionClient,
-    body: &mut Body,
-    waker: &Waker,
-) -> Poll<Result<Option<Bytes>, Status>> {
-    let frame = ready!(Pin::new(body).poll_frame(&mut Context::from_waker(waker))).transpose()?;
-    let Some(frame) = frame else { return Poll::Ready(Ok(None)) };
-    let mut bytes = frame.into_data().unwrap_or_default();
-    client.connection.readers.lock().consumed.add(bytes.len());
-
-    if bytes.len() <= SMALL_FRAME_BYTES {
-        // Unlike a slice, a copy does not keep the whole read buffer alive.
-        bytes = Bytes::copy_from_slice(&bytes);
-    }
-    Poll::Ready(Ok(Some(bytes)))
-}
-
-impl ReaderState {
-    fn set_busy(&self, is_busy: bool) {
-        let mut busy_since = self.busy_since.lock();
-        if busy_since.is_some() == is_busy {
-            return;
-        }
-
-        let BodyReaders { busy, interleaved_bytes, .. } =
-            &mut *self.client.connection.readers.lock();
-        if let Some(key) = busy_since.take() {
-            let count = busy.get_mut(&key).expect("every busy reader is counted");
-            assert!(*count > 0, "the map of busy readers has an empty entry");
-            *count -= 1;
-            if *count == 0 {
-                busy.remove(&key);
-            }
-        } else {
-            *busy_since = Some(*interleaved_bytes);
-            *busy.entry(*interleaved_bytes).or_default() += 1;
-        }
-    }
-}
-
-impl Wake for ReaderState {
-    fn wake(self: Arc<Self>) {
-        self.set_busy(true);
-        self.waker.wake();
-    }
-}
-
-impl Drop for ReaderState {
-    fn drop(&mut self) {
-        self.set_busy(false);
     }
 }

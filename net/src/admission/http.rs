@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::backlog::BodyReader;
+use super::body_reader::BodyReader;
 use super::requests::with_receive_timeout;
 use super::{AdmittedCall, Reservation, UNACCOUNTED_BYTES_MAX, attach_guard};
 

@@ -31,6 +31,7 @@
 
 mod backlog;
 mod body;
+mod body_reader;
 mod http;
 mod requests;
 mod responses;

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::backlog::BodyReader;
+use super::body_reader::BodyReader;
 use super::{AdmittedCall, Reservation, UNACCOUNTED_BYTES_MAX, attach_guard};
 
 /// The header of a gRPC message: whether it is compressed, and its length.

@@ -242,7 +242,7 @@ async fn a_backlog_is_reserved_only_while_a_reader_leaves_it() {
             let (frames, body) = tokio::sync::oneshot::channel::<Vec<u8>>();
             let mut frames = Some(frames);
             let body = Body::new(axum::body::Body::from_stream(stream::once(body)));
-            let mut reader = backlog::BodyReader::new(&client, body);
+            let mut reader = body_reader::BodyReader::new(&client, body);
             let mut backlog = Backlog::new(client);
             assert!(reader.next().now_or_never().is_none());
             backlog.receive(&[vec![0; 24], http2_frame(0, 1, MIB)].concat()).unwrap();
@@ -281,7 +281,7 @@ async fn unread_frames_are_charged_for_what_lies_between_them() {
         // What came before the call does not count.
         backlog.receive(&[vec![0; 24], other_kind.repeat(2_200)].concat()).unwrap();
         backlog.check(task).unwrap();
-        let _reader = backlog::BodyReader::new(&client, body(b"", 1, true));
+        let _reader = body_reader::BodyReader::new(&client, body(b"", 1, true));
         backlog.receive(&[&frame[..], filler].concat().repeat(2_200)).unwrap();
         backlog.check(task).unwrap();
         tokio::time::sleep(2 * backlog::CHECK_INTERVAL).await;

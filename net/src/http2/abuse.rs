@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::frames::{FrameHeader, code, flag, kind};
+use crate::frames::{FrameHeader, code, flag, kind};
 
 // The capacity and the refill rate of each kind of bucket.
 const CONNECTION_POINTS: u64 = 200_000;

@@ -18,7 +18,7 @@ use std::ops::Range;
 use hyper::http::uri::Authority;
 use percent_encoding::percent_decode_str;
 
-use super::frames::{FrameHeader, PAYLOAD_BYTES_MAX, flag, kind};
+use crate::frames::{FrameHeader, PAYLOAD_BYTES_MAX, flag, kind};
 
 /// The index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;

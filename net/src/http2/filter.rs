@@ -11,11 +11,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::abuse::{AbuseMeter, ClientBuckets};
-use super::frames::{self, FrameScanner, code, kind};
 use super::inbound::InboundBuffer;
 use super::streams::StreamExecutor;
 use crate::calls::Access;
 use crate::counters::RefusalReason;
+use crate::frames::{self, FrameScanner, code, kind};
 use crate::peer::Peer;
 
 /// The most bytes that are read from the socket at once.

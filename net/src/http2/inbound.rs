@@ -10,7 +10,7 @@ use bytes::{Buf as _, BytesMut};
 use tokio::io::ReadBuf;
 
 use super::authority;
-use super::frames::{FrameHeader, HEADER_BYTES, PAYLOAD_BYTES_MAX, flag, kind};
+use crate::frames::{FrameHeader, HEADER_BYTES, PAYLOAD_BYTES_MAX, flag, kind};
 use crate::protocol::PREFACE_BYTES;
 
 /// `h2` does not limit the number of DATA frames of at least this size.

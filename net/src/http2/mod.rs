@@ -19,7 +19,6 @@
 mod abuse;
 mod authority;
 mod filter;
-mod frames;
 mod inbound;
 mod streams;
 #[cfg(test)]

@@ -13,9 +13,9 @@ use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 
 use super::authority::{encode_string, repair};
-use super::frames::{FrameHeader, HEADER_BYTES, code, flag, kind};
 use crate::admission::{Admission, admit_body, take_body};
 use crate::connection::{Connection, ServerState};
+use crate::frames::{FrameHeader, HEADER_BYTES, code, flag, kind};
 use crate::{HttpServer, Peer, Protocol, Security, SecurityConfig};
 
 const ACK: u8 = 0x01;

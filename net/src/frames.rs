@@ -1,11 +1,11 @@
-//! The framing of HTTP/2 (RFC 9113, section 4), as far as the rest of `http2` needs it.
+//! The framing of HTTP/2 (RFC 9113, section 4), as far as `http2` and `admission` need it.
 
-pub(super) const HEADER_BYTES: usize = 9;
+pub(crate) const HEADER_BYTES: usize = 9;
 /// The largest payload of a frame. This is the protocol's default, which no port raises.
-pub(super) const PAYLOAD_BYTES_MAX: usize = 16 << 10;
+pub(crate) const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 
 /// Frame types.
-pub(super) mod kind {
+pub(crate) mod kind {
     pub(crate) const DATA: u8 = 0;
     pub(crate) const HEADERS: u8 = 1;
     pub(crate) const PRIORITY: u8 = 2;
@@ -18,14 +18,14 @@ pub(super) mod kind {
 }
 
 /// Flags of DATA and HEADERS frames.
-pub(super) mod flag {
+pub(crate) mod flag {
     pub(crate) const END_STREAM: u8 = 0x01;
     pub(crate) const PADDED: u8 = 0x08;
     pub(crate) const PRIORITY: u8 = 0x20;
 }
 
 /// Error codes of RST_STREAM and GOAWAY frames.
-pub(super) mod code {
+pub(crate) mod code {
     pub(crate) const NO_ERROR: u32 = 0;
     pub(crate) const INTERNAL_ERROR: u32 = 2;
     pub(crate) const STREAM_CLOSED: u32 = 5;
@@ -39,7 +39,7 @@ const STREAM_ID_MAX: u32 = u32::MAX >> 1;
 
 /// The fixed header with which every frame begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct FrameHeader {
+pub(crate) struct FrameHeader {
     /// The length of the payload.
     pub length: usize,
     pub kind: u8,
@@ -49,7 +49,7 @@ pub(super) struct FrameHeader {
 
 impl FrameHeader {
     /// Returns the header at the start of `bytes`, or `None` if it is incomplete.
-    pub(super) fn parse(bytes: &[u8]) -> Option<FrameHeader> {
+    pub(crate) fn parse(bytes: &[u8]) -> Option<FrameHeader> {
         let bytes: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
         Some(FrameHeader {
             length: u32::from_be_bytes([0, bytes[0], bytes[1], bytes[2]]) as usize,
@@ -59,7 +59,7 @@ impl FrameHeader {
         })
     }
 
-    pub(super) fn encode(self) -> [u8; HEADER_BYTES] {
+    pub(crate) fn encode(self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         bytes[..3].copy_from_slice(&(self.length as u32).to_be_bytes()[1..]);
         bytes[3] = self.kind;
@@ -68,13 +68,13 @@ impl FrameHeader {
         bytes
     }
 
-    pub(super) fn has_flag(self, flag: u8) -> bool {
+    pub(crate) fn has_flag(self, flag: u8) -> bool {
         self.flags & flag != 0
     }
 }
 
 /// Returns a GOAWAY frame. It declares that any stream may have been processed, so the client repeats none by itself.
-pub(super) fn go_away(code: u32, reason: &str) -> Vec<u8> {
+pub(crate) fn go_away(code: u32, reason: &str) -> Vec<u8> {
     let payload = [&STREAM_ID_MAX.to_be_bytes(), &code.to_be_bytes(), reason.as_bytes()].concat();
     let header = FrameHeader { length: payload.len(), kind: kind::GOAWAY, flags: 0, stream: 0 };
     [&header.encode()[..], &payload].concat()
@@ -82,7 +82,7 @@ pub(super) fn go_away(code: u32, reason: &str) -> Vec<u8> {
 
 /// Finds the frames in the bytes that the server writes, even if a frame spans several writes.
 #[derive(Default)]
-pub(super) struct FrameScanner {
+pub(crate) struct FrameScanner {
     /// The current frame, up to the end of its header or error code.
     start: Vec<u8>,
     /// The bytes that remain of a frame that was already reported.
@@ -91,7 +91,7 @@ pub(super) struct FrameScanner {
 
 impl FrameScanner {
     /// Calls `on_frame` with the header of each frame, and its error code if it has one.
-    pub(super) fn scan(
+    pub(crate) fn scan(
         &mut self,
         mut bytes: &[u8],
         mut on_frame: impl FnMut(FrameHeader, Option<u32>),
@@ -119,7 +119,7 @@ impl FrameScanner {
     }
 
     /// Whether the bytes so far end with a complete frame, so that another frame can be inserted.
-    pub(super) fn is_between_frames(&self) -> bool {
+    pub(crate) fn is_between_frames(&self) -> bool {
         self.skip == 0 && self.start.is_empty()
     }
 }
@@ -127,11 +127,17 @@ impl FrameScanner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http2::tests::{cancel, frame};
 
     #[test]
     fn frames_and_their_codes_are_found_however_the_bytes_are_cut() {
-        let bytes = [frame(kind::DATA, 0, 1, &[3; 40]), cancel(1), go_away(11, "why")].concat();
+        let frame = |kind, payload: &[u8]| {
+            let header = FrameHeader { length: payload.len(), kind, flags: 0, stream: 1 };
+            [&header.encode()[..], payload].concat()
+        };
+        let data = frame(kind::DATA, &[3; 40]);
+        let cancel = frame(kind::RST_STREAM, &code::CANCEL.to_be_bytes());
+        let bytes = [data, cancel, go_away(11, "why")].concat();
+
         for size in 1..=bytes.len() {
             let mut scanner = FrameScanner::default();
             let mut frames = Vec::new();
