@@ -1,5 +1,7 @@
 //! The framing of HTTP/2 (RFC 9113, section 4), as far as `http2` and `admission` need it.
 
+use crate::protocol::PREFACE_BYTES;
+
 pub(crate) const HEADER_BYTES: usize = 9;
 /// The largest payload of a frame. This is the protocol's default, which no port raises.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 16 << 10;
@@ -80,7 +82,7 @@ pub(crate) fn go_away(code: u32, reason: &str) -> Vec<u8> {
     [&header.encode()[..], &payload].concat()
 }
 
-/// Finds the frames in the bytes that the server writes, even if a frame spans several writes.
+/// Finds the frames in one direction of a connection, even if a frame spans several reads or writes.
 #[derive(Default)]
 pub(crate) struct FrameScanner {
     /// The current frame, up to the end of its header or error code.
@@ -90,6 +92,11 @@ pub(crate) struct FrameScanner {
 }
 
 impl FrameScanner {
+    /// Returns a scanner for the bytes of a client, which begin with the connection preface.
+    pub(crate) fn after_preface() -> FrameScanner {
+        FrameScanner { start: Vec::new(), skip: PREFACE_BYTES }
+    }
+
     /// Calls `on_frame` with the header of each frame, and its error code if it has one.
     pub(crate) fn scan(
         &mut self,

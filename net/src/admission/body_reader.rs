@@ -14,9 +14,9 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::AdmissionClient;
-use super::backlog::{BodyReaders, SMALL_FRAME_BYTES};
+use super::backlog::{BusySince, SMALL_FRAME_BYTES};
 
-/// Reads the body of a request, and reports its progress to the connection's [`Backlog`].
+/// Reads the body of one request.
 pub(super) struct BodyReader {
     body: Body,
     /// The result of the first read, if it was ready when the call began and has not been returned yet.
@@ -29,8 +29,8 @@ pub(super) struct BodyReader {
 /// woken, even if its handler never polls it again.
 struct ReaderState {
     client: Arc<AdmissionClient>,
-    /// The reader's key in [`BodyReaders::busy`], or `None` while it waits for a frame.
-    busy_since: Mutex<Option<i64>>,
+    /// `None` while the reader waits for a frame.
+    busy_since: Mutex<Option<BusySince>>,
     waker: AtomicWaker,
 }
 
@@ -93,7 +93,7 @@ fn poll_content(
     let frame = ready!(Pin::new(body).poll_frame(&mut Context::from_waker(waker))).transpose()?;
     let Some(frame) = frame else { return Poll::Ready(Ok(None)) };
     let mut bytes = frame.into_data().unwrap_or_default();
-    client.connection.readers.lock().consumed.add(bytes.len());
+    client.connection.readers.lock().record_consumed(bytes.len());
 
     if bytes.len() <= SMALL_FRAME_BYTES {
         // Unlike a slice, a copy does not keep the whole read buffer alive.
@@ -109,18 +109,10 @@ impl ReaderState {
             return;
         }
 
-        let BodyReaders { busy, interleaved_bytes, .. } =
-            &mut *self.client.connection.readers.lock();
-        if let Some(key) = busy_since.take() {
-            let count = busy.get_mut(&key).expect("every busy reader is counted");
-            assert!(*count > 0, "the map of busy readers has an empty entry");
-            *count -= 1;
-            if *count == 0 {
-                busy.remove(&key);
-            }
-        } else {
-            *busy_since = Some(*interleaved_bytes);
-            *busy.entry(*interleaved_bytes).or_default() += 1;
+        let mut readers = self.client.connection.readers.lock();
+        match busy_since.take() {
+            Some(since) => readers.remove_busy(since),
+            None => *busy_since = Some(readers.add_busy()),
         }
     }
 }
