@@ -1,4 +1,4 @@
-//! The framing of HTTP/2 (RFC 9113, section 4), as far as `http2` and `admission` need it.
+//! The framing of HTTP/2 (RFC 9113, section 4), as far as `http2`, `admission` and `ping_monitor` need it.
 
 use crate::protocol::PREFACE_BYTES;
 
@@ -19,8 +19,9 @@ pub(crate) mod kind {
     pub(crate) const CONTINUATION: u8 = 9;
 }
 
-/// Flags of DATA and HEADERS frames.
+/// Flags of PING, DATA and HEADERS frames.
 pub(crate) mod flag {
+    pub(crate) const ACK: u8 = 0x01;
     pub(crate) const END_STREAM: u8 = 0x01;
     pub(crate) const PADDED: u8 = 0x08;
     pub(crate) const PRIORITY: u8 = 0x20;

@@ -81,6 +81,7 @@ mod credentials;
 mod diagnosis;
 mod dial;
 mod error;
+mod frames;
 mod isolation;
 mod patterns;
 mod ping_monitor;
@@ -106,8 +107,6 @@ mod auth_layer;
 pub mod authority;
 #[cfg(feature = "server")]
 mod connection;
-#[cfg(feature = "server")]
-mod frames;
 #[cfg(feature = "server")]
 mod http2;
 #[cfg(feature = "server")]

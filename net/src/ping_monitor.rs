@@ -11,22 +11,16 @@ use std::time::Duration;
 
 use tokio::time::{Sleep, sleep};
 
+use crate::frames::{FrameScanner, flag, kind};
+
 /// How long the server may stay silent after a ping that has no data ahead of it.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// The speed that is assumed for the data ahead of a ping.
 const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 
-const PREFACE_BYTES: usize = 24;
-const FRAME_HEADER_BYTES: usize = 9;
-/// The header of every ping that is not itself a response.
-const PING_HEADER: [u8; FRAME_HEADER_BYTES] = [0, 0, 8, 6, 0, 0, 0, 0, 0];
-
 /// Follows the frames that a client writes, and times the silence after each ping.
 pub(crate) struct PingMonitor {
-    /// The number of bytes before the next frame header.
-    bytes_to_skip: usize,
-    /// The part of that header that was already written.
-    header: Vec<u8>,
+    scanner: FrameScanner,
     written_since_read: u64,
     /// Runs from a ping until the next read.
     timer: Option<Pin<Box<Sleep>>>,
@@ -34,37 +28,19 @@ pub(crate) struct PingMonitor {
 
 impl PingMonitor {
     pub(crate) fn new() -> PingMonitor {
-        PingMonitor {
-            bytes_to_skip: PREFACE_BYTES,
-            header: Vec::new(),
-            written_since_read: 0,
-            timer: None,
-        }
+        PingMonitor { scanner: FrameScanner::after_preface(), written_since_read: 0, timer: None }
     }
 
     /// Records bytes that were written, and starts the timer if they contain a ping.
-    pub(crate) fn on_write(&mut self, mut bytes: &[u8]) {
+    pub(crate) fn on_write(&mut self, bytes: &[u8]) {
         self.written_since_read += bytes.len() as u64;
-        loop {
-            let skipped = self.bytes_to_skip.min(bytes.len());
-            self.bytes_to_skip -= skipped;
-            bytes = &bytes[skipped..];
-
-            let copied = (FRAME_HEADER_BYTES - self.header.len()).min(bytes.len());
-            self.header.extend_from_slice(&bytes[..copied]);
-            bytes = &bytes[copied..];
-            if self.header.len() < FRAME_HEADER_BYTES {
-                return;
-            }
-
-            if self.header == PING_HEADER && self.timer.is_none() {
+        self.scanner.scan(bytes, |header, _| {
+            let is_ping = header.kind == kind::PING && !header.has_flag(flag::ACK);
+            if is_ping && self.timer.is_none() {
                 let queueing = Duration::from_secs(self.written_since_read / BYTES_PER_SECOND_MIN);
                 self.timer = Some(Box::pin(sleep(SILENCE_MAX + queueing)));
             }
-            let length = u32::from_be_bytes([0, self.header[0], self.header[1], self.header[2]]);
-            self.bytes_to_skip = length as usize;
-            self.header.clear();
-        }
+        });
     }
 
     /// Records that something has arrived.
@@ -92,6 +68,10 @@ mod tests {
     use std::task::Waker;
 
     use super::*;
+    use crate::protocol::PREFACE_BYTES;
+
+    /// The header of every ping that is not itself a response.
+    const PING_HEADER: [u8; 9] = [0, 0, 8, 6, 0, 0, 0, 0, 0];
 
     /// Returns a monitor that has seen a data frame with this payload, in small pieces.
     fn after_data(payload: &[u8]) -> PingMonitor {
