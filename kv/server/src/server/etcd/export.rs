@@ -19,9 +19,8 @@ use skerry_etcd::{Error, Result, TenantId};
 use skerry_net::Routine;
 use skerry_proto::etcdpb::backup_server::Backup;
 use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse, Load};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::StreamExt as _;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response};
 
@@ -81,30 +80,21 @@ impl Backup for ExportService {
     ) -> tonic::Result<Response<BoxStream<ExportResponse>>> {
         let permit = self.permits.clone().acquire_owned().await;
         let ExportRequest { tenant_id, known } = request.into_inner();
-        let (parts, part_receiver) = mpsc::channel(1);
-        let (result_sender, result_receiver) = oneshot::channel();
-        let export = Export {
-            tenant: TenantId(tenant_id),
-            known_digests: known.into_iter().collect(),
-            parts,
-        };
 
         let service = self.service.clone();
-        // The export runs in a task, so that its view is dropped even if the response is never polled again.
-        self.service.host.runtime.spawn(Box::pin(async move {
+        let (parts, result) = self.service.runtime.spawn_producer(move |parts| async move {
             let _permit = permit;
+            let known_digests = known.into_iter().collect();
+            let export = Export { tenant: TenantId(tenant_id), known_digests, parts };
             tokio::select! {
-                result = export.run(&service) => {
-                    let _ = result_sender.send(result);
-                }
-                () = export.parts.closed() => {}
-                () = service.shutdown_begun() => {}
+                result = export.run(&service) => result,
+                () = service.shutdown_begun() => Err(STOPPED),
             }
-        }));
+        });
 
         // For a tenant that is deleted or still being filled by a restore or an import, the stream ends without a final
         // response.
-        let final_response = futures_util::stream::once(result_receiver).filter_map(|result| {
+        let final_response = futures_util::stream::once(result).filter_map(|result| {
             match result.unwrap_or(Err(STOPPED)) {
                 Err(error) if [Error::TENANT_DELETED, Error::TENANT_LOADING].contains(&error) => {
                     None
@@ -112,7 +102,7 @@ impl Backup for ExportService {
                 result => Some(result.map_err(to_status)),
             }
         });
-        let responses = ReceiverStream::new(part_receiver).map(Ok).chain(final_response);
+        let responses = parts.map(Ok).chain(final_response);
         Ok(Response::new(Box::pin(responses)))
     }
 }

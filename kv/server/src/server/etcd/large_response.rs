@@ -23,7 +23,6 @@ use skerry_proto::method::EtcdMethod;
 use skerry_storage::account::RequestAccount;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
 
 use super::EtcdService;
 use super::call::EtcdCall;
@@ -115,33 +114,25 @@ impl EtcdCall {
         }
     }
 
-    /// Spawns a task that reads the response, and returns its chunks. The task owns the view, so the view is dropped in
-    /// time even if the stream is never polled again.
+    /// Spawns a task that reads the response, and returns its chunks.
     fn spawn_sender(
         &self,
         response: LargeResponse,
         evaluation_memory: Reservation,
     ) -> MessageStream {
         let has_written = response.has_written();
-        let (sender, chunks) = mpsc::channel(1);
-        let (result_sender, result_receiver) = oneshot::channel();
-
         let call = self.clone();
-        self.service.host.runtime.spawn(Box::pin(async move {
+        let (chunks, result) = self.service.runtime.spawn_producer(|sender| async move {
             let _evaluation_memory = evaluation_memory;
-            tokio::select! {
-                result = timeout(READ_TIME_MAX, call.send_chunks(response, &sender)) => {
-                    let _ = result_sender.send(result.unwrap_or(Err(Error::TIMEOUT)));
-                }
-                () = sender.closed() => {}
-            }
-        }));
+            let sending = timeout(READ_TIME_MAX, call.send_chunks(response, &sender));
+            sending.await.unwrap_or(Err(Error::TIMEOUT))
+        });
 
-        let failure = stream::once(result_receiver).filter_map(move |result| async move {
+        let failure = stream::once(result).filter_map(move |result| async move {
             let error = result.unwrap_or(Err(Error::TIMEOUT)).err()?;
             Some(Err(if has_written { error.after_write() } else { error }))
         });
-        ReceiverStream::new(chunks).map(Ok).chain(failure).boxed()
+        chunks.map(Ok).chain(failure).boxed()
     }
 
     /// Measures the response, because the gRPC header must state its length, and then sends it chunk by chunk.

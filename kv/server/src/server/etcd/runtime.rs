@@ -13,7 +13,9 @@ use skerry_etcd::host::{HostRuntime, Lane};
 use skerry_net::TokioRuntime;
 use skerry_net::admission::ResourceGroup;
 use skerry_storage::storage::ReadPool;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
+use tokio_stream::wrappers::ReceiverStream;
 
 /// One read may occupy a thread for seconds, so each [`Lane`] (a tenant's queue for one kind of work) gets only a few
 /// of the pool's 32 or more threads.
@@ -46,6 +48,29 @@ impl EtcdRuntime {
             read_pool,
             lanes: Arc::default(),
         }
+    }
+
+    /// Runs `produce` in a task, and returns the items that it sends and its result. The task ends when the items are
+    /// dropped. It owns the response's view, so its timeouts release the view even if the items are never polled again.
+    pub(super) fn spawn_producer<T, F>(
+        &self,
+        produce: impl FnOnce(mpsc::Sender<T>) -> F + Send + 'static,
+    ) -> (ReceiverStream<T>, oneshot::Receiver<F::Output>)
+    where
+        T: Send + 'static,
+        F: Future<Output: Send + 'static> + Send,
+    {
+        let (sender, items) = mpsc::channel(1);
+        let (result_sender, result) = oneshot::channel();
+        self.spawn(Box::pin(async move {
+            tokio::select! {
+                result = produce(sender.clone()) => {
+                    let _ = result_sender.send(result);
+                }
+                () = sender.closed() => {}
+            }
+        }));
+        (ReceiverStream::new(items), result)
     }
 
     /// Aborts all tasks and waits for them to end. Work that is spawned afterwards is dropped.

@@ -13,9 +13,8 @@ use skerry_etcd::snapshot::SnapshotWriter;
 use skerry_etcd::{Error, Result, VERSION};
 use skerry_proto::etcdserverpb::SnapshotResponse;
 use skerry_raftstore::message::RegionView;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
-use tokio_stream::wrappers::ReceiverStream;
 
 use super::STOPPED;
 use super::call::EtcdCall;
@@ -28,27 +27,19 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl EtcdCall {
-    /// Starts a snapshot. A task owns the view, so that it is dropped even if the stream is never polled again.
+    /// Starts a snapshot.
     pub(super) async fn snapshot(self, requests: MessageStream) -> Result<MessageStream> {
         unary_request(requests).await?;
         self.require_root().await?;
 
-        let (sender, responses) = mpsc::channel(1);
-        let (result_sender, result_receiver) = oneshot::channel();
-        let runtime = self.service.host.runtime.clone();
-        runtime.spawn(Box::pin(async move {
-            tokio::select! {
-                result = self.send_snapshot(&sender) => {
-                    let _ = result_sender.send(result);
-                }
-                () = sender.closed() => {}
-            }
-        }));
+        let runtime = self.service.runtime.clone();
+        let (responses, result) =
+            runtime.spawn_producer(|sender| async move { self.send_snapshot(&sender).await });
 
         // The stream must not end without an error unless the file is complete.
-        let failure = stream::once(result_receiver)
+        let failure = stream::once(result)
             .filter_map(|result| async move { result.unwrap_or(Err(STOPPED)).err().map(Err) });
-        Ok(ReceiverStream::new(responses).map(Ok).chain(failure).boxed())
+        Ok(responses.map(Ok).chain(failure).boxed())
     }
 
     async fn send_snapshot(&self, sender: &mpsc::Sender<Bytes>) -> Result<()> {
