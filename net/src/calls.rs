@@ -207,7 +207,6 @@ store_calls! {
     GetLockWaitHistory    UnlimitedClient Read   Caller     Anyone  Accept;
     KvGc                  Admin           Write  Caller     Anyone  Accept;
     CheckLeader           Node            Read   Caller     Anyone  Accept;
-    Snapshot              Node            Write  Caller     Anyone  Accept;
 }
 
 /// The row of an [`EtcdMethod`]. The tenant's users and roles decide which keys the call may use.

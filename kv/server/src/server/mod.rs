@@ -150,7 +150,7 @@ pub async fn serve(
     // A message between stores must hold any log entry, and an entry is smaller than the request size limit.
     let replication_bytes_max =
         request_size_max.max(REPLICATION_BYTES_MIN) + REPLICATION_OVERHEAD_BYTES;
-    let receiver = service.raft_receiver().ok().cloned();
+    let receiver = service.raft_receiver();
     let connections = security.accept(listener);
     let incoming =
         divert_raft_connections(connections, replication_bytes_max, move || receiver.clone());

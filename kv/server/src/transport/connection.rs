@@ -23,11 +23,13 @@ use tokio::io::{AsyncBufRead, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::time::timeout;
 
 use super::queue::{Features, SendQueue};
-use super::{CONNECT_TIMEOUT, StoreQueues, TransportState};
+use super::{StoreQueues, TransportState};
 use crate::config::address::{host_of, is_loopback};
 use crate::scheduler_client::SchedulerError;
 use crate::transport::framing::{self, Ack, IDLE_KEEP_ALIVE, KEEP_ALIVE, Upgrade};
 
+/// How long a store may take to accept a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial reconnect backoff. It doubles each time.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// The maximum backoff.
@@ -96,8 +98,9 @@ pub(super) async fn open(
         .await
         .map_err(|_| ConnectionError::ConnectTimeout { address: address.clone() })?
         .map_err(|source| ConnectionError::Connect { address: address.clone(), source })?;
+    check_ack(ack)?;
 
-    let is_upgraded = check_ack(ack)? == Ack::Upgraded;
+    let is_upgraded = upgrade.is_some();
     // Within one machine, compression would only cost CPU time.
     let has_compression = is_upgraded && !is_loopback(host_of(&address));
     Ok((connection, Features { has_flow_control: is_upgraded, has_compression }))
@@ -220,11 +223,8 @@ impl ConnectionTask {
         let (mut connection, features) = open(&self.shared, self.store_id, upgrade).await?;
 
         if self.needs_probe {
-            // Version 0.1.0 sends no receipts.
-            if features.has_flow_control {
-                let probed = timeout(PROBE_TIMEOUT, probe(&mut connection)).await;
-                probed.map_err(|_| ConnectionError::ProbeTimeout)??;
-            }
+            let probed = timeout(PROBE_TIMEOUT, probe(&mut connection)).await;
+            probed.map_err(|_| ConnectionError::ProbeTimeout)??;
             self.queues.is_blocked.store(false, Ordering::Relaxed);
         }
 

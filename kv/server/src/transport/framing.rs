@@ -17,7 +17,7 @@
 //! # Upgrades
 //!
 //! The sender may end its second line with the word `data` or `snapshot`, and the receiver agrees with `upgraded\n`.
-//! Version 0.1.0 ignores an address that is followed by a word, and responds `ok\n`. After an upgrade:
+//! A connection for control messages is not upgraded. After an upgrade:
 //!
 //! * The two highest bits of the length are flags, and are also XORed into the checksum. One marks a batch that is
 //!   compressed with LZ4. The other requests `receipt\n`, for flow control ([`skerry_raftstore::transport`]).

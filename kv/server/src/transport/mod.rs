@@ -20,13 +20,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use parking_lot::Mutex;
-use skerry_client_core::grpc::describe_status;
-use skerry_net::{Dialer, DialerExt as _};
+use skerry_net::Dialer;
 use skerry_proto::raft_serverpb::RaftMessage;
-use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 use skerry_raftstore::message::counts::MessageCounts;
 use skerry_raftstore::message::external::Transport;
@@ -37,15 +34,11 @@ use skerry_storage::storage::DiskSpace;
 use slog::Logger;
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
-use tonic::transport::Endpoint;
-use tonic::{Request, Status};
 
 use self::connection::ConnectionTask;
 use self::queue::SendQueue;
 use self::resolver::AddressResolver;
 use self::snapshot_queue::SnapshotQueue;
-use self::snapshots::STALL_TIMEOUT;
-use crate::scheduler_client::SchedulerError;
 
 mod connection;
 pub mod framing;
@@ -54,28 +47,7 @@ pub(crate) mod receiver;
 pub(crate) mod resolver;
 mod snapshot_queue;
 mod snapshot_sender;
-pub(crate) mod snapshots;
-
-/// The header with the cluster id of a stream between stores.
-pub const CLUSTER_HEADER: &str = "skerry-cluster-id";
-/// The header with the sender's store id and address: `8 HOST:PORT`.
-pub const SENDER_HEADER: &str = "skerry-sender";
-
-/// How long a store may take to accept a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Why a gRPC connection to another store could not be opened.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ConnectError {
-    #[error(transparent)]
-    Resolve(#[from] SchedulerError),
-
-    #[error("{address} is not a valid address: {source}")]
-    InvalidAddress { address: String, source: tonic::transport::Error },
-
-    #[error("{address}: {}", describe_status(.source))]
-    Unreachable { address: String, source: Status },
-}
+mod snapshots;
 
 /// The sending side of the raft transport.
 pub struct RaftTransport {
@@ -110,7 +82,7 @@ impl StoreQueues {
 /// State shared by connections and snapshot transfers.
 pub(super) struct TransportState {
     cluster_id: u64,
-    /// This store's id and address, as in [`SENDER_HEADER`].
+    /// This store's id and address, as in the handshake of a connection: `8 HOST:PORT`.
     sender: String,
     pub(super) resolver: Arc<AddressResolver>,
     dialer: Dialer,
@@ -273,35 +245,6 @@ impl TransportState {
         for (region_id, peer_id) in receivers {
             unreachable(RegionId::new(region_id), PeerId::new(peer_id));
         }
-    }
-
-    /// Opens a gRPC connection to a store. If that fails, its address is marked stale.
-    pub(super) async fn connect(&self, store_id: StoreId) -> Result<TikvClient, ConnectError> {
-        let address = self.resolver.address(store_id).await?;
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|source| ConnectError::InvalidAddress { address: address.clone(), source })?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
-            // A ping waits behind the data, so it must not fail a transfer that has not stalled.
-            .http2_keep_alive_interval(STALL_TIMEOUT)
-            .keep_alive_timeout(STALL_TIMEOUT);
-
-        match self.dialer.connect(&endpoint).await {
-            Ok(channel) => Ok(TikvClient::new(channel)),
-            Err(error) => {
-                self.resolver.invalidate(store_id);
-                Err(ConnectError::Unreachable { address, source: Status::from_error(error.into()) })
-            }
-        }
-    }
-
-    /// Wraps `message` in a request whose headers identify the cluster and this store.
-    pub(super) fn request<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        request.metadata_mut().insert(CLUSTER_HEADER, self.cluster_id.into());
-        let sender = self.sender.parse().expect("a validated address is a valid header value");
-        request.metadata_mut().insert(SENDER_HEADER, sender);
-        request
     }
 }
 

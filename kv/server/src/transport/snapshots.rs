@@ -1,5 +1,5 @@
 //! Sends and receives raft snapshots. A snapshot waits for its turn (`snapshot_queue`), and then gets a raft connection
-//! of its own (`snapshot_sender`). Stores of version 0.1.0 use the `Snapshot` RPC instead.
+//! of its own (`snapshot_sender`).
 //!
 //! The first chunk of a stream carries the raft message, which lists the files; the others carry their bytes. The
 //! receiver
@@ -25,9 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, TryStreamExt as _};
-use skerry_client_core::grpc::describe_status;
-use skerry_proto::raft_serverpb::{Done, RaftMessage, SnapshotChunk};
+use skerry_proto::raft_serverpb::{RaftMessage, SnapshotChunk};
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 use skerry_raftstore::snapshot::{self, Activity, SnapshotReader, SnapshotWriter};
 use skerry_raftstore::store::SnapshotPrecheck;
@@ -36,18 +34,16 @@ use slog::{Logger, info, warn};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Response, Status};
 
 use super::connection::{self, ConnectionError};
 use super::framing::Upgrade;
-use super::{ConnectError, TransportState, snapshot_sender};
+use super::{TransportState, snapshot_sender};
 
 /// Chunks that may wait between disk and network, on either side.
 const QUEUED_CHUNKS_MAX: usize = 2;
 
 /// A transfer fails after this long without progress. The response to the last chunk waits for all files to sync.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 const STALLED: &str = "the snapshot has stalled for a minute";
 
@@ -67,19 +63,41 @@ enum SendError {
     ReaderTask(#[from] tokio::task::JoinError),
 
     #[error(transparent)]
-    Connect(#[from] ConnectError),
-
-    #[error(transparent)]
     Connection(#[from] ConnectionError),
 
     #[error("{}", STALLED)]
     Stalled,
 
-    #[error("{}", describe_status(.0))]
-    Rpc(#[from] Status),
-
     #[error("the store is stopping")]
     Stopping,
+}
+
+/// Why a snapshot was refused. The message is sent to the other store.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SnapshotRefusal {
+    #[error("the first chunk must carry a message with a snapshot")]
+    NoSnapshot,
+
+    #[error("the snapshot is for another store")]
+    WrongStore,
+
+    #[error("the replica knows a newer leader")]
+    StaleTerm,
+
+    #[error("there is no space for the snapshot")]
+    NoSpace,
+
+    #[error("{}", STALLED)]
+    Stalled,
+
+    #[error(transparent)]
+    Busy(#[from] snapshot::Busy),
+
+    #[error(transparent)]
+    Store(#[from] skerry_raftstore::Error),
+
+    #[error(transparent)]
+    WriterTask(#[from] tokio::task::JoinError),
 }
 
 /// Sends the snapshot in `message`, and reports the result to raft.
@@ -141,8 +159,12 @@ async fn try_send(
         let chunks_sent = Arc::clone(&chunks_sent);
         move || read_chunks(reader, first, &store, &chunks, &chunks_sent)
     });
+    let transfer = async {
+        let (connection, _) = connection::open(shared, to_store, Some(Upgrade::Snapshot)).await?;
+        snapshot_sender::send(connection, stream, &chunks_sent).await
+    };
     let response = tokio::select! {
-        response = transfer(shared, to_store, stream, &chunks_sent) => response,
+        response = transfer => response.map_err(SendError::from),
         () = wait_for_stall(&chunks_sent) => Err(SendError::Stalled),
     };
 
@@ -155,41 +177,14 @@ async fn try_send(
     response
 }
 
-/// Sends `chunks` to a store, in the way that its version supports.
-async fn transfer(
-    shared: &TransportState,
-    to_store: StoreId,
-    chunks: mpsc::Receiver<SnapshotChunk>,
-    chunks_sent: &AtomicU64,
-) -> Result<(), SendError> {
-    let (connection, features) =
-        connection::open(shared, to_store, Some(Upgrade::Snapshot)).await?;
-    if features.has_flow_control {
-        snapshot_sender::send(connection, chunks, chunks_sent).await?;
-    } else {
-        drop(connection);
-        let mut client = shared.connect(to_store).await?;
-        client.snapshot(shared.request(ReceiverStream::new(chunks))).await?;
-    }
-    Ok(())
-}
-
 /// Resolves when `chunks_sent` has not changed for [`STALL_TIMEOUT`].
 async fn wait_for_stall(chunks_sent: &AtomicU64) {
-    let mut last_progress = LastProgress::default();
-    while last_progress.has_advanced(chunks_sent.load(Ordering::Relaxed)) {
+    loop {
+        let sent_before = chunks_sent.load(Ordering::Relaxed);
         tokio::time::sleep(STALL_TIMEOUT).await;
-    }
-}
-
-/// A transfer's progress at the last check.
-#[derive(Default)]
-struct LastProgress(Option<u64>);
-
-impl LastProgress {
-    /// Records the current count, and returns whether it has changed. The first call always returns true.
-    fn has_advanced(&mut self, chunks_sent: u64) -> bool {
-        self.0.replace(chunks_sent) != Some(chunks_sent)
+        if chunks_sent.load(Ordering::Relaxed) == sent_before {
+            return;
+        }
     }
 }
 
@@ -227,40 +222,28 @@ pub(super) async fn receive(
     store_id: StoreId,
     store: &StoreHandle,
     logger: &Logger,
-    mut stream: impl Stream<Item = Result<SnapshotChunk, Status>> + Unpin,
-) -> Result<Response<Done>, Status> {
-    let stalled = || Status::deadline_exceeded(STALLED);
-    let first = timeout(STALL_TIMEOUT, stream.try_next()).await.map_err(|_| stalled())??;
-    let first = first.unwrap_or_default();
-    let invalid = |reason| Err(Status::invalid_argument(reason));
-    let Some(message) = first.message else {
-        return invalid("the first chunk of a snapshot must carry the message");
-    };
+    mut chunks: mpsc::Receiver<SnapshotChunk>,
+) -> Result<(), SnapshotRefusal> {
+    let first = next_chunk(&mut chunks).await?;
+    let message = first.and_then(|chunk| chunk.message).ok_or(SnapshotRefusal::NoSnapshot)?;
     if message.to_peer.unwrap_or_default().store() != store_id {
-        return invalid("the snapshot is for another store");
+        return Err(SnapshotRefusal::WrongStore);
     }
-    let Some((id, data)) = snapshot::from_message(&message) else {
-        return invalid("the message carries no snapshot");
-    };
+    let (id, data) = snapshot::from_message(&message).ok_or(SnapshotRefusal::NoSnapshot)?;
 
     // Skip the transfer if the replica would not use the files.
-    let precheck = store.precheck_snapshot(&message);
-    match precheck.map_err(|error| Status::internal(error.to_string()))? {
+    match store.precheck_snapshot(&message)? {
         SnapshotPrecheck::Needed => {}
         SnapshotPrecheck::AlreadyApplied => {
             store.receive([message]);
-            return Ok(Response::new(Done {}));
+            return Ok(());
         }
-        SnapshotPrecheck::StaleTerm => {
-            return Err(Status::failed_precondition("the replica knows a newer leader"));
-        }
+        SnapshotPrecheck::StaleTerm => return Err(SnapshotRefusal::StaleTerm),
     }
 
     check_space(data.file_size, store.disk_space().receive_bytes_max())?;
     let manager = store.snapshots();
-    let registration = manager
-        .register(id, Activity::Receiving)
-        .map_err(|busy| Status::resource_exhausted(busy.to_string()))?;
+    let registration = manager.register(id, Activity::Receiving)?;
 
     let (chunk_sender, chunk_receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let writer_task = spawn_blocking({
@@ -275,9 +258,7 @@ pub(super) async fn receive(
         }
     });
 
-    while let Some(chunk) =
-        timeout(STALL_TIMEOUT, stream.try_next()).await.map_err(|_| stalled())??
-    {
+    while let Some(chunk) = next_chunk(&mut chunks).await? {
         // Other snapshots, or another program, may have taken the space since. The writer removes the partial files.
         check_space(chunk.data.len() as u64, store.disk_space().snapshot_bytes_max())?;
         if chunk_sender.send(chunk.data).await.is_err() {
@@ -288,23 +269,25 @@ pub(super) async fn receive(
 
     // Closing the channel lets the writer finish. Raft gets the message only once the files are durable.
     drop(chunk_sender);
-    match writer_task.await.map_err(|error| Status::internal(error.to_string()))? {
-        Ok(registration) => {
-            store.receive([message]);
-            drop(registration);
-            Ok(Response::new(Done {}))
-        }
-        Err(error) => {
-            warn!(logger, "a snapshot was refused"; "snapshot" => %id, "reason" => %error);
-            Err(Status::failed_precondition(error.to_string()))
-        }
-    }
+    let registration = writer_task.await?.inspect_err(|error| {
+        warn!(logger, "a snapshot was refused"; "snapshot" => %id, "reason" => %error);
+    })?;
+    store.receive([message]);
+    drop(registration);
+    Ok(())
+}
+
+/// Waits for the next chunk. Returns `None` after the last one.
+async fn next_chunk(
+    chunks: &mut mpsc::Receiver<SnapshotChunk>,
+) -> Result<Option<SnapshotChunk>, SnapshotRefusal> {
+    timeout(STALL_TIMEOUT, chunks.recv()).await.map_err(|_| SnapshotRefusal::Stalled)
 }
 
 /// Fails if the disk cannot take `bytes` more of a snapshot.
-fn check_space(bytes: u64, bytes_max: u64) -> Result<(), Status> {
+fn check_space(bytes: u64, bytes_max: u64) -> Result<(), SnapshotRefusal> {
     if bytes > bytes_max {
-        return Err(Status::resource_exhausted("there is no space for the snapshot"));
+        return Err(SnapshotRefusal::NoSpace);
     }
     Ok(())
 }
@@ -343,20 +326,15 @@ mod tests {
     use skerry_base::time::spawn;
     use skerry_proto::metapb;
     use skerry_proto::raft_serverpb::RaftSnapshotData;
-    use skerry_proto::tikvpb::tikv_client::TikvClient;
-    use skerry_proto::tikvpb::tikv_server::{Tikv, TikvServer};
     use skerry_raftstore::engine::keys::data_key;
     use skerry_raftstore::engine::memory::MemoryEngine;
     use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
     use skerry_raftstore::snapshot::SnapshotId;
     use skerry_raftstore::store::threads::RunningStore;
     use tempfile::TempDir;
-    use tonic::transport::Server;
-    use tonic::transport::server::TcpIncoming;
-    use tonic::{Code, Request, Streaming};
 
     use super::*;
-    use crate::fixtures::{PausedTime, bind_free_port, discard_logger, empty_store, wait_until};
+    use crate::fixtures::{PausedTime, discard_logger, empty_store, wait_until};
 
     const ID: SnapshotId = SnapshotId { region_id: 7, term: 6, index: 120 };
     /// Bytes per second: one byte per microsecond.
@@ -555,14 +533,6 @@ mod tests {
         assert!(stream.blocking_recv().is_none(), "nothing more comes");
     }
 
-    #[test]
-    fn a_transfer_is_given_up_when_it_stands_still_and_not_while_it_moves() {
-        let mut seen = LastProgress::default();
-        assert!(seen.has_advanced(0), "it has just begun");
-        assert!((1..10).all(|chunks| seen.has_advanced(chunks)), "it moves, however slowly");
-        assert!(!seen.has_advanced(9));
-    }
-
     #[tokio::test(start_paused = true)]
     async fn a_receiver_that_takes_nothing_is_left_within_minutes_and_a_slow_one_is_not() {
         let moved = AtomicU64::new(3);
@@ -581,17 +551,20 @@ mod tests {
         }
     }
 
-    /// A store that takes snapshots and nothing else.
-    struct Service(StoreHandle);
+    /// A running [`receive`]: the sending end of its chunks, and its task.
+    type Transfer =
+        (mpsc::Sender<SnapshotChunk>, tokio::task::JoinHandle<Result<(), SnapshotRefusal>>);
 
-    #[tonic::async_trait]
-    impl Tikv for Service {
-        async fn snapshot(
-            &self,
-            request: Request<Streaming<SnapshotChunk>>,
-        ) -> Result<Response<Done>, Status> {
-            receive(StoreId::new(1), &self.0, &discard_logger(), request.into_inner()).await
-        }
+    /// Starts to receive the snapshot with these files, and sends its first chunk.
+    fn begin_transfer(store: &RunningStore, data: &RaftSnapshotData) -> Transfer {
+        let (chunks, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
+        let first = SnapshotChunk { message: Some(offered(data)), data: Bytes::new() };
+        chunks.try_send(first).expect("there is space for one");
+
+        let handle = store.handle();
+        let task =
+            async move { receive(StoreId::new(1), &handle, &discard_logger(), stream).await };
+        (chunks, tokio::spawn(task))
     }
 
     /// The message that brings the snapshot with these files.
@@ -617,17 +590,8 @@ mod tests {
         let to = home();
         let data = build(from.path());
         let receiver = empty_store(to.path(), 0);
-        let (listener, address) = bind_free_port().await;
-        let service = Server::builder().add_service(TikvServer::new(Service(receiver.handle())));
-        tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
-        let mut client =
-            TikvClient::connect(format!("http://{address}")).await.expect("it listens");
 
-        let (chunks, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
-        let first = SnapshotChunk { message: Some(offered(&data)), data: Bytes::new() };
-        chunks.try_send(first).expect("there is space for one");
-        let answer =
-            tokio::spawn(async move { client.snapshot(ReceiverStream::new(stream)).await });
+        let (chunks, answer) = begin_transfer(&receiver, &data);
         let manager = receiver.handle().snapshots();
         wait_until("it has a place", || manager.counts().receiving == 1).await;
         let time = PausedTime::new();
@@ -636,7 +600,7 @@ mod tests {
         time.advance(Duration::from_secs(120)).await;
         wait_until("it has none", || manager.counts().receiving == 0).await;
         let refused = answer.await.expect("no panic").expect_err("it was not sent");
-        assert_eq!(refused.code(), Code::DeadlineExceeded);
+        assert!(matches!(refused, SnapshotRefusal::Stalled), "{refused}");
         drop(chunks);
         receiver.stop();
     }
@@ -648,22 +612,14 @@ mod tests {
         let data = build(from.path());
         let receiver = empty_store(to.path(), 0);
         let space = receiver.handle().disk_space().clone();
-        let (listener, address) = bind_free_port().await;
-        let service = Server::builder().add_service(TikvServer::new(Service(receiver.handle())));
-        tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
-        let mut client =
-            TikvClient::connect(format!("http://{address}")).await.expect("it listens");
-        let first = SnapshotChunk { message: Some(offered(&data)), data: Bytes::new() };
 
         space.set_snapshot_bytes_max(2 * data.file_size - 1);
-        let refused = client.snapshot(tokio_stream::once(first.clone())).await;
-        assert_eq!(refused.expect_err("it does not fit").code(), Code::ResourceExhausted);
+        let (_chunks, answer) = begin_transfer(&receiver, &data);
+        let refused = answer.await.expect("no panic").expect_err("it does not fit");
+        assert!(matches!(refused, SnapshotRefusal::NoSpace), "{refused}");
 
         space.set_snapshot_bytes_max(2 * data.file_size);
-        let (chunks, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
-        chunks.send(first).await.expect("it is open");
-        let answer =
-            tokio::spawn(async move { client.snapshot(ReceiverStream::new(stream)).await });
+        let (chunks, answer) = begin_transfer(&receiver, &data);
         let manager = receiver.handle().snapshots();
         wait_until("it has begun", || manager.counts().receiving == 1).await;
 
@@ -672,7 +628,7 @@ mod tests {
         chunks.send(piece).await.expect("it is open");
         drop(chunks);
         let aborted = answer.await.expect("no panic").expect_err("the space is gone");
-        assert_eq!(aborted.code(), Code::ResourceExhausted);
+        assert!(matches!(aborted, SnapshotRefusal::NoSpace), "{aborted}");
         wait_until("its files are gone", || names(to.path()).is_empty()).await;
         receiver.stop();
     }

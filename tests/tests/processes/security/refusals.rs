@@ -117,7 +117,7 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
     let ports = [
         (store, "/tikvpb.Tikv/UnsafeDestroyRange", status),
         (store, "/tikvpb.Tikv/CheckLeader", status),
-        (store, "/tikvpb.Tikv/Snapshot", status),
+        (store, "/tikvpb.Tikv/KvGC", status),
         (store, RAFT_CONNECTION, status),
         (scheduler, RAFT_CONNECTION, scheduler),
         (scheduler, "/pdpb.PD/PutStore", scheduler),

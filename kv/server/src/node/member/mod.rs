@@ -32,7 +32,6 @@ use skerry_base::time::{SystemClock, entropy};
 use skerry_net::Security;
 use skerry_proto::memberpb::members_server::MembersServer;
 use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
-use skerry_proto::tikvpb::tikv_server::TikvServer;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::{DataDirectory, DirectoryIdentity, DirectoryPurpose};
@@ -220,8 +219,6 @@ impl OpenedScheduler {
             let OpenedScheduler { member, stage, playground } = self;
             info!(member.logger, "scheduler serves"; "advertised" => member.config.advertised_address());
 
-            let raft_service =
-                TikvServer::from_arc(member.clone()).max_decoding_message_size(RAFT_BYTES_MAX);
             let http_api = HttpApi::new(
                 &member.config,
                 member.http_budget,
@@ -230,8 +227,7 @@ impl OpenedScheduler {
             );
             member.gateway.set_extra_metrics(http_api.metrics());
             let routes = Routes::from(http_api.router().route(paths::PLAYGROUND, playground))
-                .add_service(MembersServer::from_arc(member.clone()))
-                .add_service(raft_service);
+                .add_service(MembersServer::from_arc(member.clone()));
             let routes = member.clone().with_diagnostics(routes);
 
             let shutdown = async {

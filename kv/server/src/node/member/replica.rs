@@ -8,8 +8,6 @@ use parking_lot::Mutex;
 use skerry_base::config::ByteSize;
 use skerry_base::time::{Clock, MonotonicTime, SystemClock, entropy, splitmix64};
 use skerry_proto::memberpb::MemberIdentity;
-use skerry_proto::raft_serverpb::{Done, SnapshotChunk};
-use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::{RaftEngineConfig, RocksConfig};
 use skerry_raftstore::engine::Engine;
@@ -25,7 +23,6 @@ use skerry_scheduler::members::group::{LastReport, SchedulerGroup, raft_config};
 use skerry_storage::storage::DiskSpace;
 use slog::{Logger, o};
 use tokio::sync::Notify;
-use tonic::{Request, Response, Status, Streaming};
 
 use super::SchedulerMember;
 use crate::error::Result;
@@ -189,17 +186,4 @@ impl ReportSink for GroupReportSink {
     }
 
     fn request_splits(&self, _: Vec<AskSplit>) {}
-}
-
-#[tonic::async_trait]
-impl Tikv for SchedulerMember {
-    async fn snapshot(
-        &self,
-        request: Request<Streaming<SnapshotChunk>>,
-    ) -> tonic::Result<Response<Done>> {
-        let Some(replica) = self.replica.get() else {
-            return Err(Status::unavailable("this scheduler is not a member of a group"));
-        };
-        replica.receiver.snapshot(request).await
-    }
 }

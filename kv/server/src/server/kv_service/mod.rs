@@ -86,10 +86,9 @@ impl KvService {
         self.store.txn.response_bytes_max()
     }
 
-    /// Returns the receiver of raft messages and snapshots. Fails in a store without a network.
-    pub(super) fn raft_receiver(&self) -> Result<&RaftReceiver, Status> {
-        let receiver = self.store.receiver.as_ref();
-        receiver.ok_or_else(|| Status::unimplemented("this service receives no raft messages"))
+    /// Returns the receiver of raft messages and snapshots, or `None` in a store without a network.
+    pub(super) fn raft_receiver(&self) -> Option<RaftReceiver> {
+        self.store.receiver.clone()
     }
 }
 

@@ -2,9 +2,8 @@
 //! trait.
 
 use skerry_proto::method::{requests, responses};
-use skerry_proto::raft_serverpb::{Done, SnapshotChunk};
 use skerry_proto::tikvpb::tikv_server::Tikv;
-use tonic::{Request, Streaming};
+use tonic::Request;
 
 use super::{KvService, Reply};
 
@@ -13,10 +12,6 @@ macro_rules! routes {
     ($($method:ident $function:ident $field:ident.$handler:ident;)*) => {
         #[tonic::async_trait]
         impl Tikv for KvService {
-            async fn snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> Reply<Done> {
-                self.raft_receiver()?.snapshot(request).await
-            }
-
             $(async fn $function(&self, request: Request<requests::$method>) -> Reply<responses::$method> {
                 self.$field.$handler(request).await
             })*

@@ -9,19 +9,19 @@ use bytes::BytesMut;
 use futures_util::{Stream, TryStreamExt as _, future};
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_net::{Connection, Protocol};
+use skerry_proto::metapb::DiskUsage;
 use skerry_proto::raft_serverpb::SnapshotChunk;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_raftstore::transport::{QUEUE_BYTES_MAX, Reassembler};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 
 use super::{RaftReceiver, ReceiveError};
 use crate::transport::framing::{
     self, ACK_INTERVAL, Ack, IDLE_KEEP_ALIVE, KEEP_ALIVE, PREFACE, Upgrade, read_line,
 };
+use crate::transport::snapshots::{self, SnapshotRefusal};
 
 /// A sender that is silent for this long has vanished: an idle one would have sent an empty batch.
 const IDLE_TIMEOUT: Duration = KEEP_ALIVE.saturating_mul(5);
@@ -141,12 +141,15 @@ async fn receive_snapshot(
     receiver: &RaftReceiver,
     bytes_max: usize,
 ) -> Result<(), ReceiveError> {
+    let RaftReceiver { store_id, store, disk_space, logger, .. } = receiver;
+    if disk_space.local_usage() == DiskUsage::Exhausted {
+        return Err(SnapshotRefusal::NoSpace.into());
+    }
+
     let (chunks, stream) = mpsc::channel(1);
     tokio::select! {
         biased;
-        stored = receiver.store_snapshot(ReceiverStream::new(stream)) => {
-            stored.map(drop).map_err(ReceiveError::Snapshot)
-        }
+        stored = snapshots::receive(*store_id, store, logger, stream) => Ok(stored?),
         Err(reason) = read_chunks(connection, chunks, bytes_max) => Err(reason),
     }
 }
@@ -155,7 +158,7 @@ async fn receive_snapshot(
 /// the sender can tell a slow disk from a dead store.
 async fn read_chunks(
     connection: &mut RaftConnection,
-    chunks: mpsc::Sender<Result<SnapshotChunk, Status>>,
+    chunks: mpsc::Sender<SnapshotChunk>,
     bytes_max: usize,
 ) -> Result<Infallible, ReceiveError> {
     let mut ack_timer = interval(ACK_INTERVAL);
@@ -188,7 +191,7 @@ async fn read_chunks(
         if frame.message == SnapshotChunk::default() {
             break;
         }
-        permit.send(Ok(frame.message));
+        permit.send(frame.message);
         if frame.wants_receipt {
             send_ack(connection, &Ack::Receipt).await?;
         }

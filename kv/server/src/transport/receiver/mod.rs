@@ -1,7 +1,7 @@
 //! Receives raft messages and snapshots from other stores.
 //!
-//! Both arrive on raft connections (`connections`), except that version 0.1.0 sends snapshots on gRPC streams. Each
-//! connection names its sender's store id and address, so the sender can be reached while the scheduler is down.
+//! Both arrive on raft connections (`connections`). Each connection names its sender's store id and address, so the
+//! sender can be reached while the scheduler is down.
 //!
 //! A connection from another cluster is rejected. A message for another store closes its connection and is counted. All
 //! other messages go to the region's worker, which validates them before raft sees them. An overloaded store drops
@@ -11,9 +11,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use futures_util::Stream;
-use skerry_proto::metapb::DiskUsage;
-use skerry_proto::raft_serverpb::{Done, RaftMessage, SnapshotChunk};
+use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::store::threads::StoreHandle;
@@ -21,15 +19,12 @@ use skerry_raftstore::transport::TooManyFragments;
 use skerry_storage::storage::DiskSpace;
 use slog::{Logger, warn};
 use tokio::sync::watch;
-use tonic::metadata::MetadataMap;
-use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) use self::connections::divert_raft_connections;
 use super::framing::{FrameError, PREFACE};
 use super::resolver::AddressResolver;
-use super::snapshots;
+use super::snapshots::SnapshotRefusal;
 use crate::config::address::is_address;
-use crate::transport::{CLUSTER_HEADER, SENDER_HEADER};
 
 mod connections;
 
@@ -57,8 +52,8 @@ enum ReceiveError {
     #[error(transparent)]
     Fragments(#[from] TooManyFragments),
 
-    #[error("{}", .0.message())]
-    Snapshot(Status),
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotRefusal),
 
     #[error(transparent)]
     Io(#[from] std::io::Error),
@@ -124,41 +119,6 @@ impl RaftReceiver {
         }
         self.store.receive(batch.msgs);
         Ok(())
-    }
-
-    /// Receives one snapshot over gRPC.
-    pub async fn snapshot(
-        &self,
-        request: Request<Streaming<SnapshotChunk>>,
-    ) -> Result<Response<Done>, Status> {
-        self.check_headers(request.metadata())?;
-        self.store_snapshot(request.into_inner()).await
-    }
-
-    /// Stores the snapshot in `stream`, and hands it to raft.
-    async fn store_snapshot(
-        &self,
-        stream: impl Stream<Item = Result<SnapshotChunk, Status>> + Unpin,
-    ) -> Result<Response<Done>, Status> {
-        if self.disk_space.local_usage() == DiskUsage::Exhausted {
-            return Err(Status::resource_exhausted("there is no space for a snapshot"));
-        }
-
-        let mut stopping = self.stopping.clone();
-        let logger = &self.logger;
-        tokio::select! {
-            received = snapshots::receive(self.store_id, &self.store, logger, stream) => received,
-            _ = stopping.wait_for(|stopping| *stopping) => {
-                Err(Status::unavailable("the store is stopping"))
-            }
-        }
-    }
-
-    /// Admits a gRPC stream by the cluster id and the sender in its headers.
-    fn check_headers(&self, metadata: &MetadataMap) -> Result<(), Status> {
-        let header = |name| metadata.get(name).and_then(|value| value.to_str().ok());
-        self.admit(header(CLUSTER_HEADER), header(SENDER_HEADER))
-            .map_err(|error| Status::failed_precondition(error.to_string()))
     }
 
     /// Checks the cluster id that a connection names, and learns the address of its `sender`.

@@ -1,48 +1,31 @@
 //! Tests that a store learns from incoming streams, rejects invalid ones, and does not wait for them at shutdown. The
 //! store has no regions: raft's message handling is tested elsewhere.
 
+use futures_util::StreamExt as _;
 use skerry_net::{Dialer, Security};
-use skerry_proto::metapb::Peer;
-use skerry_proto::tikvpb::tikv_client::TikvClient;
-use skerry_proto::tikvpb::tikv_server::{Tikv, TikvServer};
+use skerry_proto::metapb::{DiskUsage, Peer};
+use skerry_proto::raft_serverpb::SnapshotChunk;
 use skerry_raftstore::store::threads::RunningStore;
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
-use tonic::transport::Server;
 
 use super::*;
 use crate::fixtures::{
     CLUSTER_ID, bind_free_port, discard_logger, empty_store, unreachable_scheduler, wait_until,
 };
 use crate::node::registration::is_store_running;
-use crate::transport::framing::{self, PREFACE};
+use crate::transport::framing::{self, Ack, PREFACE};
 
 const OWN: StoreId = StoreId::new(1);
 const OTHER: StoreId = StoreId::new(8);
 
-struct Service(RaftReceiver);
-
-#[tonic::async_trait]
-impl Tikv for Service {
-    async fn snapshot(
-        &self,
-        request: Request<Streaming<SnapshotChunk>>,
-    ) -> Result<Response<Done>, Status> {
-        self.0.snapshot(request).await
-    }
-}
-
-/// A store and a client that speaks to it.
+/// A store that accepts raft connections.
 struct World {
     store: RunningStore,
     resolver: Arc<AddressResolver>,
     space: Arc<DiskSpace>,
     stop: watch::Sender<bool>,
-    client: TikvClient,
     address: String,
     _home: TempDir,
 }
@@ -66,12 +49,10 @@ impl World {
             discard_logger(),
         );
         let (listener, address) = bind_free_port().await;
-        let service = Server::builder().add_service(TikvServer::new(Service(receiver.clone())));
         let incoming = Security::default().accept(listener);
         let incoming = divert_raft_connections(incoming, 4_000, move || Some(receiver.clone()));
-        tokio::spawn(service.serve_with_incoming(incoming));
-        let client = TikvClient::connect(format!("http://{address}")).await.expect("it listens");
-        World { store, resolver, space, stop, client, address, _home: home }
+        tokio::spawn(incoming.count());
+        World { store, resolver, space, stop, address, _home: home }
     }
 
     /// Sends `bytes` on a new connection, and returns all answers.
@@ -95,12 +76,9 @@ impl World {
     }
 }
 
-/// Wraps `message` in a request from the other store's new address.
-fn from_other_store<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert(CLUSTER_HEADER, CLUSTER_ID.into());
-    request.metadata_mut().insert(SENDER_HEADER, "8 127.0.0.1:88".parse().expect("a header"));
-    request
+/// The handshake of a connection that carries a snapshot, from the other store's new address.
+fn snapshot_handshake() -> Vec<u8> {
+    format!("{PREFACE}\n{CLUSTER_ID} 8 127.0.0.1:88 snapshot\n").into_bytes()
 }
 
 fn batch(disk_usage: DiskUsage) -> BatchRaftMessage {
@@ -124,35 +102,33 @@ async fn a_store_that_speaks_is_found_without_the_scheduler_and_its_full_disk_is
 
 #[tokio::test]
 async fn a_store_whose_disk_is_full_to_the_last_takes_no_snapshot() {
-    let mut world = World::new().await;
-    let mut refusal = async |space| {
+    let world = World::new().await;
+    let mut last_chunk = Vec::new();
+    framing::encode(&SnapshotChunk::default(), &mut last_chunk);
+    let empty_snapshot = [snapshot_handshake(), last_chunk].concat();
+
+    for (space, refusal) in [
+        (DiskUsage::Full, SnapshotRefusal::NoSnapshot),
+        (DiskUsage::Exhausted, SnapshotRefusal::NoSpace),
+    ] {
         world.space.set_local_usage(space);
-        let empty = from_other_store(tokio_stream::once(SnapshotChunk::default()));
-        world.client.snapshot(empty).await.expect_err("there is nothing in it").code()
-    };
-    assert_eq!(refusal(DiskUsage::Full).await, Code::InvalidArgument, "it is looked at");
-    assert_eq!(refusal(DiskUsage::Exhausted).await, Code::ResourceExhausted);
+        let answers = world.answers_to(&empty_snapshot).await;
+        assert!(answers.ends_with(&format!("refused: {refusal}\n")), "{space:?}: {answers}");
+    }
     world.store.stop();
 }
 
 #[tokio::test]
-async fn a_store_that_stops_ends_all_incoming_streams() {
-    let World { store, stop, mut client, resolver, _home, .. } = World::new().await;
-    resolver.set_address(OTHER, "127.0.0.1:1");
-    let (_chunks, sending) = mpsc::channel(1);
-    let sends = client.snapshot(from_other_store(ReceiverStream::new(sending)));
-    let stops = async {
-        // The stream is accepted before the store stops.
-        while resolver.address(OTHER).await.expect("it is known") != "127.0.0.1:88" {
-            tokio::task::yield_now().await;
-        }
-        stop.send_replace(true);
-    };
-    let both = async { tokio::join!(sends, stops) };
-    let ended = tokio::time::timeout(std::time::Duration::from_secs(10), both).await;
-    let (sent, ()) = ended.expect("it is not waited for");
-    assert_eq!(sent.expect_err("it was not whole").code(), Code::Unavailable);
-    store.stop();
+async fn a_store_that_stops_does_not_wait_for_an_incoming_snapshot() {
+    let world = World::new().await;
+    let mut socket = BufReader::new(world.send(&snapshot_handshake()).await);
+    assert_eq!(Ack::read(&mut socket).await, Some(Ack::Upgraded));
+
+    world.stop.send_replace(true);
+    let mut answers = String::new();
+    socket.read_to_string(&mut answers).await.expect("it is closed in order");
+    assert!(answers.ends_with("stopping\n"), "{answers}");
+    world.store.stop();
 }
 
 #[tokio::test]

@@ -108,14 +108,6 @@ async fn control_messages_and_other_regions_overtake_a_large_entry() {
 }
 
 #[tokio::test]
-async fn a_store_of_the_previous_version_gets_whole_messages() {
-    let (transport, listener, _control) = open().await;
-    transport.send(append(1, 1 << 20));
-    let frame = Receiver::accept(&listener, Ack::Ok).await.frame().await;
-    assert!(!frame.wants_receipt && frame.message.msgs == append(1, 1 << 20));
-}
-
-#[tokio::test]
 async fn a_silent_receiver_is_pinged_and_then_given_up() {
     let (_transport, _listener, mut receiver) = open().await;
     let time = PausedTime::new();

@@ -1,6 +1,8 @@
 //! Tests how messages to other stores are queued and delivered, and how losses are reported to raft. The tests control
 //! the receivers and, where it matters, time.
 
+use std::time::Duration;
+
 use futures_util::FutureExt as _;
 use skerry_proto::metapb::{self, DiskUsage};
 use skerry_proto::tikvpb::BatchRaftMessage;

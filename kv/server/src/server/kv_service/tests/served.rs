@@ -4,7 +4,7 @@ use futures_util::FutureExt as _;
 use skerry_base::config::ByteSize;
 use skerry_net::Dialer;
 use skerry_proto::metapb::Peer;
-use skerry_proto::raft_serverpb::{RaftMessage, SnapshotChunk};
+use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_storage::storage::{DiskSpace, Storage as _};
@@ -66,7 +66,7 @@ fn is_at_work(world: &World) -> bool {
     world.storage.permits().acquire(1).now_or_never().is_none()
 }
 
-/// A raft message holds a client's whole write, plus overhead, and a snapshot comes in chunks of a mebibyte.
+/// A raft message holds a client's whole write, plus overhead.
 #[tokio::test]
 async fn other_stores_may_send_more_at_once_than_clients() {
     let world = World::new();
@@ -94,12 +94,6 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     long.value = vec![0; 2 << 10].into();
     let refused = client.raw_put(long).await.expect_err("the configuration says so");
     assert_eq!(refused.code(), Code::OutOfRange);
-
-    let chunk = SnapshotChunk { data: vec![0; 5 << 20].into(), ..Default::default() };
-    let mut request = Request::new(tokio_stream::once(chunk));
-    request.metadata_mut().insert("skerry-cluster-id", CLUSTER_ID.into());
-    let refused = client.snapshot(request).await.expect_err("it names no region");
-    assert_eq!(refused.code(), Code::InvalidArgument, "it is looked at");
 
     let to_peer = Some(Peer { store_id: 2, ..Default::default() });
     let msgs =
