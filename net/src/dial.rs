@@ -31,7 +31,7 @@ use crate::counters::SecurityCounters;
 use crate::credentials::{Credentials, PeerTrust};
 use crate::diagnosis::explain_tls_error;
 use crate::isolation::{IsolationSwitch, with_switch};
-use crate::protocol::{ALPN_IMPERSONATION, Protocol};
+use crate::protocol::Protocol;
 use crate::tls_context::PresentedChain;
 use crate::validity::ChainValidity;
 
@@ -47,8 +47,6 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct Dialer {
     /// `None` without TLS.
     pub(crate) credentials: Option<Arc<Credentials>>,
-    /// Whether the TLS handshake must fail unless the server supports impersonation.
-    pub(crate) requires_impersonation: bool,
     /// `None` except in a playground's store.
     pub(crate) isolation: Option<IsolationSwitch>,
 }
@@ -146,11 +144,7 @@ impl Dialer {
 
         credentials.ensure_reload_task();
         let tls = credentials.current();
-        let mut config = tls.client_config(protocol);
-        if self.requires_impersonation && protocol == Protocol::Http2 {
-            Arc::make_mut(&mut config).alpn_protocols = vec![ALPN_IMPERSONATION.into()];
-        }
-
+        let config = tls.client_config(protocol);
         let (stream, name) =
             tls_handshake(config, address, protocol, &credentials.counters).await?;
         let (socket, session) = stream.get_ref();
@@ -310,9 +304,6 @@ async fn tls_handshake(
             let message = format!("the server is not trusted: {explanation}");
             counters.record_dial_failure(address.to_string(), message.clone());
             message
-        }
-        Some(rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol)) => {
-            "the server runs an older version; finish the upgrade".to_string()
         }
         _ => format!("no TLS handshake ({error}); does the server have certificates?"),
     };

@@ -1,6 +1,6 @@
 //! Lets a node make a call on behalf of its own caller, as Kubernetes' impersonation does.
 //!
-//! 1. The node dials with [`Security::impersonating_dialer`], and sends [`Peer::identity`] in [`CALLER_HEADER`].
+//! 1. The node sends [`Peer::identity`] in [`CALLER_HEADER`].
 //! 2. The receiver replaces the call's [`Peer`] ([`Security::impersonated_caller`]), and looks up the caller's roles
 //!    and key ranges in its own settings. Resource shares, quotas and the audit log then apply to the caller.
 //!
@@ -9,9 +9,6 @@
 //!
 //! **Invariant.** Only a node can name a caller, and the call then has that caller's rights.
 //! Checked by `a_node_and_no_other_peer_may_call_with_the_rights_of_its_caller`.
-//!
-//! **Invariant.** With TLS, no such call reaches an older program, which would ignore the header and grant a node's
-//! rights. Checked by `a_server_that_would_ignore_the_caller_is_not_dialled`.
 //!
 //! The receiver does not see the caller's certificate. The first node cuts the connection of a revoked
 //! caller, so it must make calls only for requests that arrive on a connection.
@@ -27,7 +24,6 @@ use tonic::metadata::AsciiMetadataValue;
 
 use crate::calls::Access;
 use crate::config::TlsMode;
-use crate::dial::Dialer;
 use crate::peer::{Peer, PeerInfo};
 use crate::protocol::CALLER_HEADER;
 use crate::roles::{CertNames, Roles};
@@ -70,11 +66,6 @@ impl Peer {
 }
 
 impl Security {
-    /// Returns the dialer for channels whose calls have [`CALLER_HEADER`].
-    pub fn impersonating_dialer(&self) -> Dialer {
-        Dialer { requires_impersonation: true, ..self.dialer() }
-    }
-
     /// Takes [`CALLER_HEADER`] out of a request from `sender`, and returns the peer that it names.
     pub fn impersonated_caller(
         &self,

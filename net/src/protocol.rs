@@ -5,7 +5,7 @@ pub(crate) const PREFACE_BYTES: usize = 24;
 
 /// The name of HTTP/2 in a TLS handshake (ALPN).
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
-/// HTTP/2 to a server that supports `impersonation`.
+/// Another name of HTTP/2. It is the only one that release 0.2.0 offers for calls with [`CALLER_HEADER`].
 pub(crate) const ALPN_IMPERSONATION: &[u8] = b"skerry-caller";
 pub(crate) const ALPN_RAFT: &[u8] = b"skerry-raft";
 

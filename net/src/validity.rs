@@ -18,7 +18,7 @@ const CRITICAL_S_MAX: u64 = DAY_S;
 pub struct Validity {
     /// The end, in seconds since 1970.
     pub expiry_s: u64,
-    /// The length of the whole period. 0 if it is unknown, as in the reports of release 0.1.0.
+    /// The length of the whole period.
     pub lifetime_s: u64,
 }
 
@@ -45,13 +45,10 @@ impl Validity {
         self.expiry_s.saturating_sub(now_s)
     }
 
-    /// Returns how urgent a renewal is at `now_s`. With an unknown lifetime, only an expired certificate is critical.
+    /// Returns how urgent a renewal is at `now_s`.
     pub fn renewal(self, now_s: u64) -> RenewalStatus {
         let critical_s = (self.lifetime_s / CRITICAL_DIVISOR).min(CRITICAL_S_MAX);
-        let overdue_s = match self.lifetime_s {
-            0 => OVERDUE_S_MAX,
-            lifetime_s => (lifetime_s / OVERDUE_DIVISOR).min(OVERDUE_S_MAX),
-        };
+        let overdue_s = (self.lifetime_s / OVERDUE_DIVISOR).min(OVERDUE_S_MAX);
 
         let remaining_s = self.seconds_left(now_s);
         if remaining_s <= critical_s {

@@ -3,16 +3,14 @@
 use std::convert::Infallible;
 
 use axum::http::{HeaderMap, Request, Response, Uri};
-use tokio_rustls::TlsAcceptor;
 use tonic::Code;
 use tonic::body::Body;
-use tonic::transport::Endpoint;
 use tonic::transport::server::Connected as _;
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
 use super::*;
 use crate::admission::{Admission, ResourceGroup};
-use crate::protocol::ALPN_IMPERSONATION;
+use crate::protocol::Protocol;
 
 impl Port {
     async fn peer(&mut self, dialer: &Dialer) -> Peer {
@@ -87,21 +85,11 @@ async fn without_tls_each_connection_of_a_caller_keeps_its_own_share() {
     assert_eq!(share(&first.1), before);
 }
 
-#[tokio::test]
-async fn a_server_that_would_ignore_the_caller_is_not_dialled() {
-    let site = Site::new();
-    let security = site.open().unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint =
-        Endpoint::try_from(format!("http://{}", listener.local_addr().unwrap())).unwrap();
-    for is_older in [false, true] {
-        let mut config = security.0.credentials.as_ref().unwrap().current().server_config.clone();
-        Arc::make_mut(&mut config)
-            .alpn_protocols
-            .retain(|protocol| !is_older || protocol != ALPN_IMPERSONATION);
-        let accept = async { TlsAcceptor::from(config).accept(listener.accept().await?.0).await };
-        let dialer = security.impersonating_dialer();
-        let (_server, channel) = tokio::join!(accept, dialer.connect(&endpoint));
-        assert_eq!(channel.is_err(), is_older);
-    }
+#[test]
+fn servers_accept_the_protocol_name_that_the_previous_release_offers_for_a_caller() {
+    let security = Site::new().open().unwrap();
+    let tls = security.0.credentials.as_ref().unwrap().current();
+
+    assert!(tls.server_config.alpn_protocols.contains(&b"skerry-caller".to_vec()));
+    assert_eq!(Protocol::from_alpn(Some(b"skerry-caller")), Protocol::Http2);
 }

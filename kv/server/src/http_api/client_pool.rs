@@ -46,7 +46,7 @@ pub(super) struct ClientPool {
 
 impl ClientPool {
     pub(super) fn new(config: &SchedulerConfig, security: &Security) -> ClientPool {
-        let dialer = security.impersonating_dialer();
+        let dialer = security.dialer();
         ClientPool {
             // With TLS, use the advertised address, because the certificate may not cover the loopback address.
             address: if dialer.is_tls() {

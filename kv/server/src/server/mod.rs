@@ -181,7 +181,7 @@ pub async fn serve(
 
     let forwarder = Forwarder {
         resolver,
-        dialer: security.impersonating_dialer(),
+        dialer: security.dialer(),
         stores: Arc::default(),
         stopping: stopping.subscribe(),
     };

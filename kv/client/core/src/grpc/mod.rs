@@ -186,7 +186,7 @@ impl GrpcTransport {
         }
     }
 
-    /// Makes a node's transport call the stores with the rights of `identity`. Its dialer must be an impersonating one.
+    /// Makes a node's transport call the stores with the rights of `identity`.
     pub fn on_behalf_of(mut self, identity: AsciiMetadataValue) -> GrpcTransport {
         self.headers.insert(CALLER_HEADER, identity);
         self
