@@ -6,7 +6,7 @@
 //! 3. The rest of the entry, and its applied index, go into the next batch.
 //!
 //! In the log, the entry is an ordinary write, and each replica decides independently whether to ingest it. Splits,
-//! merges, lagging followers and stores of older releases therefore need no special handling.
+//! merges and lagging followers therefore need no special handling.
 //!
 //! **Invariants.**
 //!

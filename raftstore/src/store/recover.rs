@@ -42,7 +42,7 @@ pub(super) struct StartRecord {
 impl StartRecord {
     /// Durably records a new start, after which the store gives support for `support_ms` at a time.
     pub(super) fn next(engine: &dyn Engine, support_ms: u64) -> Result<StartRecord> {
-        // Release 0.1.0 reads and writes only the first number.
+        // A new store has no record yet.
         let mut stored = engine.get(RAFT, keys::STORE_INCARNATION)?.unwrap_or_default();
         let incarnation = stored.try_get_u64().unwrap_or(0) + 1;
         let support_ms = stored.try_get_u64().unwrap_or(0).max(support_ms);

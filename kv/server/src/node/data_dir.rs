@@ -121,7 +121,7 @@ impl DataDir {
         let path = if other == preferred || !process.owns_data_in(&other) {
             preferred
         } else if process.owns_data_in(&preferred) {
-            // Release 0.1.0 could create both. An upgrade must go on with the data that was in use.
+            // An old directory may hold both. The same command must go on with the data that it has used so far.
             warn!(logger, "the data directory holds a second set of data, which this process does not use";
                 "used" => %preferred.display(), "unused" => %other.display());
             preferred

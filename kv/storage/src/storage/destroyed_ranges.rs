@@ -37,11 +37,9 @@ struct StoredRanges {
 }
 
 impl DestroyedRange {
-    /// Returns the affected keys of `family`, if any. Only version 0.1.0 destroyed data in other families than the raw
-    /// one, and it recorded no bounds.
+    /// Returns the affected keys of `family`, if any. Only raw pairs are destroyed without raft.
     pub fn bounds_in(&self, family: ColumnFamily) -> Option<KeyBounds<'_>> {
-        let is_affected = family == ColumnFamily::Raw || self.start.is_empty();
-        is_affected.then(|| KeyBounds::new(&self.start, &self.end))
+        (family == ColumnFamily::Raw).then(|| KeyBounds::new(&self.start, &self.end))
     }
 }
 
@@ -86,12 +84,8 @@ fn merge_closest(sorted: &mut Vec<DestroyedRange>) {
 
 /// Returns ranges that cover all those destroyed in the last day.
 pub fn recently_destroyed(view: &dyn View, now_seconds: u64) -> Result<Vec<DestroyedRange>> {
-    let Some(last) = last_destroyed_at(view)? else { return Ok(Vec::new()) };
-    let mut ranges = match view.get(ColumnFamily::Raft, keys::DESTROYED_RANGES)? {
-        Some(stored) => StoredRanges::decode(stored).map_err(corrupted)?.ranges,
-        // Version 0.1.0 recorded only the time.
-        None => vec![DestroyedRange { destroyed_at: last, ..DestroyedRange::default() }],
-    };
+    let stored = view.get(ColumnFamily::Raft, keys::DESTROYED_RANGES)?.unwrap_or_default();
+    let mut ranges = StoredRanges::decode(stored).map_err(corrupted)?.ranges;
     ranges.retain(|range| now_seconds.abs_diff(range.destroyed_at) < RETENTION_SECONDS);
     Ok(ranges)
 }
@@ -129,19 +123,5 @@ mod tests {
         assert!(tables.iter().all(|table| covers(&ranges, ColumnFamily::Raw, &table.start)));
         assert!(!covers(&ranges, ColumnFamily::Raw, b"zm"));
         assert_eq!(recently_destroyed(&*engine.view(), RETENTION_SECONDS).unwrap().len(), 1);
-    }
-
-    #[test]
-    fn a_note_of_the_first_release_covers_all_data() {
-        let engine = MemoryEngine::new();
-        let mut batch = WriteBatch::new();
-        batch.put(ColumnFamily::Raft, keys::RANGE_DESTROYED_AT, 7_u64.to_be_bytes().to_vec());
-        engine.write(batch, Durability::Buffered).unwrap();
-
-        assert!(covers(
-            &recently_destroyed(&*engine.view(), 8).unwrap(),
-            ColumnFamily::Write,
-            b"zm"
-        ));
     }
 }

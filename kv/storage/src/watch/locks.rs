@@ -1,9 +1,5 @@
 //! Lists the locks that hold a watch or a backup back, a page at a time, for its client to resolve or to push.
-//!
-//! A client of version 0.1.0 reads no further pages. It gets at least one lock of as many transactions as fit, because
-//! a push counts for all locks of its transaction.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,17 +16,15 @@ use crate::txn::error::lock_info;
 use crate::txn::resolved::resolved_ts_limit;
 use crate::txn::{Error, Result};
 
-/// Until the list reaches this size, it includes every blocking lock.
+/// A page ends when its list reaches this size.
 const PAGE_BYTES: usize = 512 << 10;
-/// The size limit of a list without paging. Beyond [`PAGE_BYTES`], only the first lock of each transaction is added.
-const LISTED_BYTES_MAX: usize = 2 * PAGE_BYTES;
 /// The size that is counted for a listed lock, besides its keys.
 const LOCK_BYTES: usize = 256;
 /// The most locks that one request scans, whether or not it lists them. This limits its running time.
 pub(super) const SCANNED_MAX: usize = if cfg!(test) { 10_000 } else { 1 << 18 };
 
-/// Lists the stored locks that keep the range's resolved timestamp below `request.ts`. All transactions that are not
-/// listed commit above the response's `ts`.
+/// Lists a page of the stored locks that keep the range's resolved timestamp below `request.ts`. In the page's range,
+/// all transactions that are not listed commit above the response's `ts`.
 ///
 /// The `in_memory` locks of commits in flight are never listed, but they lower that timestamp.
 pub fn read(
@@ -55,50 +49,27 @@ pub fn read(
     let range = watch.data_range(bounds);
     let target_ts = Ts::from(request.ts);
     let in_memory = in_memory.iter().filter(|(key, _)| range.contains(key.as_bytes()));
-    let mut ts = in_memory.filter_map(|(_, lock)| resolved_ts_limit(lock)).fold(target_ts, Ts::min);
+    let ts = in_memory.filter_map(|(_, lock)| resolved_ts_limit(lock)).fold(target_ts, Ts::min);
 
     let mut locks = Vec::new();
-    let mut listed_txns = BTreeSet::new();
     let mut listed_bytes = 0;
     let mut lock_cursor = view.cursor(ColumnFamily::Lock, &range)?;
     let mut is_valid = lock_cursor.seek_to_first()?;
     let mut scanned_count = 0;
-    while is_valid
-        && scanned_count < SCANNED_MAX
-        && (!request.is_paged || listed_bytes < PAGE_BYTES)
-    {
+    while is_valid && scanned_count < SCANNED_MAX && listed_bytes < PAGE_BYTES {
         let lock = Lock::decode(lock_cursor.value())?;
-        if let Some(limit) = resolved_ts_limit(&lock).filter(|limit| *limit < target_ts) {
-            let transaction = (lock.start_ts, lock.primary.clone());
-            let is_listed = listed_txns.contains(&transaction);
-            let bytes_max = if is_listed { PAGE_BYTES } else { LISTED_BYTES_MAX };
-            if listed_bytes < bytes_max {
-                listed_bytes += LOCK_BYTES + lock_cursor.key().len() + lock.key_bytes();
-                locks.push(lock_info(&Key::from_encoded(lock_cursor.key()).user_key()?, &lock));
-                listed_txns.insert(transaction);
-            } else if !is_listed {
-                // The client will not learn of this transaction, so the timestamp must stay below its commit.
-                ts = ts.min(limit);
-            }
+        if resolved_ts_limit(&lock).is_some_and(|limit| limit < target_ts) {
+            listed_bytes += LOCK_BYTES + lock_cursor.key().len() + lock.key_bytes();
+            locks.push(lock_info(&Key::from_encoded(lock_cursor.key()).user_key()?, &lock));
         }
         is_valid = lock_cursor.next()?;
         scanned_count += 1;
     }
 
-    let mut next = Bytes::new();
-    if is_valid && request.is_paged {
-        next =
-            Bytes::copy_from_slice(region_key(lock_cursor.key()).expect("a lock has a data key"));
-    } else if is_valid {
-        // The remaining locks were not scanned, so no timestamp can be guaranteed.
-        ts = Ts::ZERO;
-    }
-    Ok(LocksResponse {
-        cursor,
-        locks,
-        ts: ts.get(),
-        is_paged: request.is_paged,
-        next,
-        ..Default::default()
-    })
+    let next = if is_valid {
+        Bytes::copy_from_slice(region_key(lock_cursor.key()).expect("a lock has a data key"))
+    } else {
+        Bytes::new()
+    };
+    Ok(LocksResponse { cursor, locks, ts: ts.get(), is_paged: true, next, ..Default::default() })
 }

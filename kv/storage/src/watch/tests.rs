@@ -171,19 +171,12 @@ fn the_next_write_of_an_entry_is_not_taken_for_the_timestamp_of_a_deletion() {
 }
 
 #[test]
-fn every_transaction_is_listed_or_holds_the_timestamp_back() {
+fn a_lock_in_memory_is_not_listed_but_holds_the_timestamp_back() {
     let store = Store::new();
-    for key in 0..5_000 {
-        store.lock(&format!("b{key}"), 10);
-    }
-    for ts in 1_000..4_000 {
-        store.lock(&format!("c{ts}"), ts);
-    }
-    let (listed, ts) = store.locks(&[]);
-    assert!(listed.contains(&10) && listed.contains(&1_000) && listed.len() < 5_000);
-    assert_eq!(listed.last(), Some(&(ts - 1)));
+    store.lock("c", 10);
+
     let lock = Lock::new(LockKind::Put, "b".into(), 7.into(), 0);
-    assert_eq!(store.locks(&[(Key::from_user_key(b"b"), lock.into())]).1, 7);
+    assert_eq!(store.locks(&[(Key::from_user_key(b"b"), lock.into())]), (vec![10], 7));
 }
 
 #[test]
@@ -197,10 +190,9 @@ fn pages_list_every_lock_behind_any_number_of_pessimistic_ones() {
         changes.put_lock(key, &pessimistic)
     });
     store.lock(&keys("c", 5_000), 10);
-    assert_eq!(store.locks(&[]).1, 0, "a client that reads one page must not advance");
 
     let start = store.1.range.start.clone();
-    let mut request = LocksRequest { start, ts: 99, is_paged: true, ..Default::default() };
+    let mut request = LocksRequest { start, ts: 99, ..Default::default() };
     let mut listed = 0;
     while !request.start.is_empty() {
         let page = locks::read(&store.replica(), &store.1, &request, &[]).unwrap();

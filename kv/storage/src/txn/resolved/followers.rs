@@ -120,16 +120,8 @@ impl Followers {
             self.refresh(table, region_id);
         }
 
-        let Session { claims, rejected, .. } = &self.sessions[&update.store_id];
-        let mut response = CheckLeaderResponse { sequence: update.sequence, ..Default::default() };
-        if request.update.is_some() {
-            response.rejected.extend(rejected.iter().map(|id| id.get()));
-        } else {
-            // A store without incremental requests expects the confirmed regions instead.
-            let confirmed = claims.keys().filter(|id| !rejected.contains(id));
-            response.regions.extend(confirmed.map(|id| id.get()));
-        }
-        response
+        let rejected = self.sessions[&update.store_id].rejected.iter().map(|id| id.get());
+        CheckLeaderResponse { sequence: update.sequence, rejected: rejected.collect() }
     }
 
     /// Compares a replica with all claims on it, and updates its progress. Returns its region version and read state,

@@ -102,9 +102,8 @@ struct Limits {
 /// A store's latest response.
 #[derive(Default)]
 struct StoreResponse {
-    /// The sequence number that the store has acknowledged. The next request carries only later changes.
-    acknowledged: u64,
-    /// The sequence number of the round that the response confirms; 0 for none.
+    /// The sequence number of the round that the response confirms. The next request carries only later changes. It
+    /// is 0 if the store has restarted, and so knows nothing of the regions that the request has left out.
     sequence: u64,
     rejected: BTreeSet<RegionId>,
     /// The response's position in the order of arrival.
@@ -316,7 +315,7 @@ impl Leaders {
 
     /// Builds the request for store `to`, with the changes to its regions that it has not acknowledged.
     pub(super) fn build_request(&self, from: StoreId, to: StoreId) -> CheckLeaderRequest {
-        let since = self.responses.get(&to).map_or(0, |response| response.acknowledged);
+        let since = self.responses.get(&to).map_or(0, |response| response.sequence);
         let RegionChanges { since, changed, removed } =
             self.changes_since(since, |region| region.peer_on_store(to).is_some());
         let changed_claims = changed.iter().filter(|led| led.claim_sequence > since);
@@ -364,24 +363,12 @@ impl Leaders {
         request: &CheckLeaderRequest,
         response: CheckLeaderResponse,
     ) {
-        let LeaderUpdate { sequence, since, .. } =
-            *request.update.as_ref().expect("this store's requests always have an update");
-        let CheckLeaderResponse { sequence: acknowledged, mut rejected, regions } = response;
-
-        if acknowledged == 0 {
-            // A store of an older version lists the confirmed regions instead of the rejected ones.
-            let confirmed: BTreeSet<_> = regions.into_iter().collect();
-            let requested = request.regions.iter().map(|claim| claim.region_id);
-            rejected.extend(requested.filter(|id| !confirmed.contains(id)));
-        }
-
-        // A store that has restarted knows nothing of the regions that the request leaves out.
-        let sequence = if acknowledged == 0 && since != 0 { 0 } else { sequence };
+        let CheckLeaderResponse { sequence, rejected } = response;
         let rejected = rejected.into_iter().map(RegionId::new).collect();
         self.response_count += 1;
         self.responses.insert(
             StoreId::new(request.store_id),
-            StoreResponse { acknowledged, sequence, rejected, arrival: self.response_count },
+            StoreResponse { sequence, rejected, arrival: self.response_count },
         );
     }
 

@@ -247,23 +247,6 @@ fn a_follower_learns_of_a_removal_that_the_leader_has_forgotten() {
 }
 
 #[test]
-fn stores_of_an_older_version_confirm_and_are_confirmed() {
-    let cluster = Cluster::new(&[Voter, Voter]);
-    let round = |now: u64| {
-        let round = cluster.at(1).begin_round(now.into()).unwrap();
-        let request = &round.requests[&StoreId::new(2)];
-        let mut older = CheckLeaderRequest { update: None, ..request.clone() };
-        older.regions[0].follows_store = false;
-        cluster.at(1).on_response(request, cluster.at(2).check_leader(&older));
-        cluster.at(1).finish_round(round);
-        [1, 2].map(|store| cluster.at(store).for_range(b"", b"").get())
-    };
-    assert_eq!([10, 20, 30].map(round), [[10, 0], [20, 10], [30, 20]]);
-    cluster.replica(2).set_term(9, 7, false);
-    assert_eq!(round(40), [30, 30]);
-}
-
-#[test]
 fn a_hold_keeps_only_its_own_range_back() {
     let cluster = idle();
     let _elsewhere = cluster.at(1).hold(KeyBounds::new(b"y", b""));
