@@ -18,6 +18,9 @@ use skerry_tests::process::ctl;
 use skerry_tests::wait::{Stopwatch, until};
 use skerry_tests::workload::Ledger;
 
+/// The contents of a marker file that makes a store give up all its replicas.
+const OTHER_CORRUPTION: &str = concat!("corrupted\t", r#"{"kind":"other","message":"text"}"#);
+
 const VICTIM: usize = 2;
 const CONFIGURATION: &str = "[scheduler]\nstore-disconnect-timeout = '6s'\n\
     [storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\nscrub-interval = '1s'\n";
@@ -197,8 +200,8 @@ fn an_outvoted_replica_that_cannot_be_given_up_does_not_run_again() {
     let region = Placement::fetch(cluster.address()).regions[0].id;
     let note = cluster.store(0).directory().join("DAMAGED");
     cluster.store(0).stop();
-    // The marker is in the format of version 0.1.0.
-    fs::write(&note, format!("the replica of region {region} is corrupted")).expect("a note");
+    let corruption = serde_json::json!({ "kind": "outvoted", "region_id": region, "message": "" });
+    fs::write(&note, format!("corrupted\t{corruption}")).expect("a note");
     for _ in 0..2 {
         cluster
             .store(0)
@@ -237,15 +240,16 @@ fn a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old
 
     println!("killed after the corrupted table was dropped: nothing is left to do");
     scenario.cluster.store(VICTIM).kill();
-    let note = format!("{}/data/999999.sst is corrupted", directory.display());
-    fs::write(directory.join("DAMAGED"), note).expect("a note");
+    let table = directory.join("data/999999.sst");
+    let corruption = serde_json::json!({ "kind": "table", "path": table, "message": "" });
+    fs::write(directory.join("DAMAGED"), format!("corrupted\t{corruption}")).expect("a note");
     scenario.cluster.store(VICTIM).start();
     assert!(!directory.join("DAMAGED").exists());
     assert_eq!(scenario.cluster.try_store_id(VICTIM), Some(id));
 
     println!("killed while it deleted everything");
     scenario.cluster.store(VICTIM).kill();
-    fs::write(directory.join("DAMAGED"), "the raft log is corrupted").expect("a note");
+    fs::write(directory.join("DAMAGED"), OTHER_CORRUPTION).expect("a note");
     fs::remove_file(directory.join("data/CURRENT")).expect("it is there");
     fs::remove_dir_all(directory.join("raft")).expect("it is there");
     scenario.cluster.store(VICTIM).start();
@@ -309,7 +313,7 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
         .expect_err("it is refused")
         .assert_refused(&["[corruption=file name=data]"]);
     let note = scenario.cluster.store(VICTIM).directory().join("DAMAGED");
-    fs::write(&note, "a table is corrupted").expect("a note");
+    fs::write(&note, OTHER_CORRUPTION).expect("a note");
     scenario
         .cluster
         .store(VICTIM)

@@ -122,7 +122,8 @@ fn a_store_that_has_lost_entries_does_not_start_in_a_shared_process() {
     assert_eq!(post(r#"{"action":"stop","store":1}"#).0, 200);
 
     let marker = env.path("data/store-1/DAMAGED");
-    fs::write(&marker, "region 2 has lost acknowledged entries").expect("the directory exists");
+    let corruption = r#"{"kind":"lost-entries","region_id":2,"message":"text"}"#;
+    fs::write(&marker, format!("corrupted\t{corruption}")).expect("the directory exists");
     let (code, message) = post(r#"{"action":"start","store":1}"#);
     assert!(code == 409 && message.contains("DAMAGED"), "{code}: {message}");
     process.stop().assert_success();

@@ -72,7 +72,8 @@ async fn keys_without_any_replica_stay_unavailable_until_they_are_wanted_empty()
 
     println!("the lost store returns corrupted, and must not delete the last copy");
     let directory = cluster.store(0).directory();
-    std::fs::write(directory.join("DAMAGED"), "the raft log is corrupted").expect("a note");
+    let marker = concat!("corrupted\t", r#"{"kind":"other","message":"text"}"#);
+    std::fs::write(directory.join("DAMAGED"), marker).expect("a note");
     cluster
         .store(0)
         .try_start()

@@ -1,8 +1,6 @@
 //! The file `DAMAGED`, which records corruption from the moment it is detected until the store has healed.
 //!
-//! It has one line: a fixed sentence for version 0.1.0, a tab, and the [`Corruption`] as JSON. Version 0.1.0 wrote only
-//! its error message, and searches the file for certain phrases. The sentence makes it choose the same action as this
-//! version, however the message is worded.
+//! It has one line: a sentence for people, a tab, and the [`Corruption`] as JSON.
 
 use std::path::{Path, PathBuf};
 use std::sync::Once;
@@ -56,7 +54,7 @@ impl Marker {
     /// Returns the recorded corruption, or `None` if the file is missing, empty or unreadable.
     pub fn read(&self) -> Option<Corruption> {
         let bytes = fs::read(&self.path).ok().filter(|bytes| !bytes.is_empty())?;
-        Some(decode(&String::from_utf8_lossy(&bytes), &self.path.with_file_name("data")))
+        Some(decode(&String::from_utf8_lossy(&bytes)))
     }
 
     /// Replaces the file atomically.
@@ -70,88 +68,14 @@ impl Marker {
 }
 
 fn encode(corruption: &Corruption) -> String {
-    format!("{}\t{}", legacy::sentence(&corruption.kind), serde_json::json!(corruption))
+    format!("the store is corrupted\t{}", serde_json::json!(corruption))
 }
 
-/// Decodes a marker of any version. `data_path` is the directory of the data engine.
-fn decode(text: &str, data_path: &Path) -> Corruption {
-    let with_kind = |kind| Corruption { kind, message: text.to_string() };
+/// Decodes a marker. If it cannot be understood, its kind is unknown, so that the store deletes nothing.
+fn decode(text: &str) -> Corruption {
     // JSON escapes tabs, so the last one is the separator.
-    match text.rsplit_once('\t') {
-        Some((_, json)) if json.starts_with('{') => {
-            serde_json::from_str(json).unwrap_or_else(|_| with_kind(CorruptionKind::Unknown))
-        }
-        _ => with_kind(legacy::parse(text, data_path)),
-    }
-}
-
-/// The format of version 0.1.0. **Its strings are a disk format: never reword them.**
-mod legacy {
-    use std::path::Path;
-
-    use skerry_raftstore::CorruptionKind;
-
-    const DIVERGED: &str = "its leader lacks committed entries";
-    const LOST_ENTRIES: &str = "has lost acknowledged entries";
-    const OLD_COPY: &str = "is an old copy";
-    const OUTVOTED_PREFIX: &str = "the replica of region ";
-
-    /// Classifies a message by the rules of version 0.1.0.
-    pub(super) fn parse(text: &str, data_path: &Path) -> CorruptionKind {
-        let with_region = |kind: fn(u64) -> CorruptionKind| {
-            first_region_id(text).map_or(CorruptionKind::Unknown, kind)
-        };
-        if text.contains(DIVERGED) {
-            with_region(|region_id| CorruptionKind::Diverged { region_id })
-        } else if text.starts_with(OUTVOTED_PREFIX) {
-            with_region(|region_id| CorruptionKind::Outvoted { region_id })
-        } else if text.contains(LOST_ENTRIES) {
-            with_region(|region_id| CorruptionKind::LostEntries { region_id })
-        } else if text.contains(OLD_COPY) {
-            CorruptionKind::OldCopy
-        } else if let Some(path) = first_table(text, data_path) {
-            CorruptionKind::Table { path }
-        } else {
-            CorruptionKind::Other
-        }
-    }
-
-    fn first_region_id(text: &str) -> Option<u64> {
-        let (_, rest) = text.split_once("region ")?;
-        rest.split(' ').next()?.parse().ok()
-    }
-
-    /// Returns the path of the first table file in `data_path` that `text` mentions.
-    fn first_table(text: &str, data_path: &Path) -> Option<String> {
-        let prefix = format!("{}/", data_path.display());
-        text.split(&prefix).skip(1).find_map(|rest| {
-            let (number, _) = rest.split_once(".sst")?;
-            number.parse::<u64>().is_ok().then(|| format!("{prefix}{number}.sst"))
-        })
-    }
-
-    /// Returns a message that makes version 0.1.0 take the right action for `kind`.
-    pub(super) fn sentence(kind: &CorruptionKind) -> String {
-        match kind {
-            CorruptionKind::Diverged { region_id } => {
-                format!("region {region_id} is corrupted: {DIVERGED}")
-            }
-            // This is the only phrase for which version 0.1.0 deletes nothing.
-            CorruptionKind::Unknown => format!("a region is corrupted: perhaps {DIVERGED}"),
-            CorruptionKind::Outvoted { region_id } => {
-                format!("{OUTVOTED_PREFIX}{region_id} is corrupted")
-            }
-            CorruptionKind::LostEntries { region_id } => {
-                format!("region {region_id} {LOST_ENTRIES}")
-            }
-            CorruptionKind::OldCopy => format!("the data directory {OLD_COPY}"),
-            CorruptionKind::Table { path } => format!("{path} is corrupted"),
-            CorruptionKind::File { .. }
-            | CorruptionKind::Record
-            | CorruptionKind::RaftLog { .. }
-            | CorruptionKind::Other => "the store is corrupted".to_string(),
-        }
-    }
+    let decoded = text.rsplit_once('\t').and_then(|(_, json)| serde_json::from_str(json).ok());
+    decoded.unwrap_or_else(|| Corruption { kind: CorruptionKind::Unknown, message: text.into() })
 }
 
 #[cfg(test)]
@@ -160,18 +84,10 @@ mod tests {
 
     use super::*;
 
-    fn data_path() -> &'static Path {
-        Path::new("/s/data")
-    }
-
-    fn table() -> CorruptionKind {
-        Table { path: "/s/data/000012.sst".into() }
-    }
-
     #[test]
-    fn every_kind_keeps_its_stored_form_and_is_understood_by_the_first_release() {
+    fn every_kind_keeps_its_stored_form() {
         let cases = [
-            (r#""table","path":"/s/data/000012.sst""#, table()),
+            (r#""table","path":"/s/data/000012.sst""#, Table { path: "/s/data/000012.sst".into() }),
             (r#""file","path":"/s/data""#, File { path: "/s/data".into() }),
             (r#""record""#, Record),
             (r#""raft-log","region_id":7"#, RaftLog { region_id: 7 }),
@@ -182,44 +98,10 @@ mod tests {
             (r#""other""#, Other),
         ];
         for (fields, kind) in cases {
-            let corruption = Corruption { kind: kind.clone(), message: "a\tb".into() };
+            let corruption = Corruption { kind, message: "a\tb".into() };
             let json = format!(r#"{{"kind":{fields},"message":"a\tb"}}"#);
-            assert_eq!(decode(&format!("ignored\t{json}"), data_path()), corruption);
-
-            let encoded = encode(&corruption);
-            assert_eq!(decode(&encoded, data_path()), corruption);
-
-            let legacy_kind = match kind {
-                File { .. } | Record | RaftLog { .. } => Other,
-                kind => kind,
-            };
-            assert_eq!(legacy::parse(&encoded, data_path()), legacy_kind);
-        }
-    }
-
-    /// These are messages of version 0.1.0, and must not be reworded.
-    #[test]
-    fn markers_of_the_first_release_are_understood() {
-        let cases = [
-            (
-                "region 7 is corrupted: its leader lacks committed entries: entry 9",
-                Diverged { region_id: 7 },
-            ),
-            (
-                "the replica of region 7 is corrupted: its column family raw",
-                Outvoted { region_id: 7 },
-            ),
-            (
-                "the raft log of region 7 is corrupted: it has lost acknowledged entries",
-                LostEntries { region_id: 7 },
-            ),
-            ("the data directory is corrupted: it is an old copy: store 4", OldCopy),
-            ("/s/data is corrupted: Corruption: in /s/data/000012.sst offset 0", table()),
-            ("/s/raft/rocksdb is corrupted: Corruption: in /s/raft/rocksdb/000012.sst", Other),
-            ("the raft log of region 7 is corrupted: entry 1 is missing", Other),
-        ];
-        for (text, kind) in cases {
-            assert_eq!(decode(text, data_path()).kind, kind, "{text}");
+            assert_eq!(decode(&format!("ignored\t{json}")), corruption);
+            assert_eq!(decode(&encode(&corruption)), corruption);
         }
     }
 
@@ -227,7 +109,8 @@ mod tests {
     fn a_newer_or_malformed_record_has_an_unknown_kind() {
         for json in [r#"{"kind":"new","message":""}"#, r#"{"kind":"table","message":""}"#, "{"] {
             let text = format!("the store is corrupted\t{json}");
-            assert_eq!(decode(&text, data_path()).kind, Unknown, "{json}");
+            assert_eq!(decode(&text).kind, Unknown, "{json}");
         }
+        assert_eq!(decode("the raft log is corrupted").kind, Unknown);
     }
 }
