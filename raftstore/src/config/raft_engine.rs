@@ -5,7 +5,7 @@ use skerry_base::config::{ByteSize, SectionValidator};
 skerry_base::section! {
     /// The raft log of a store.
     pub struct RaftEngineConfig in "raft-engine" {
-        /// Keep the raft log in raft-engine. `false` keeps it in a RocksDB of its own.
+        /// Keep the raft log in raft-engine. `false` keeps it in a RocksDB of its own. Applies only to a new store.
         advanced enable: bool = true,
         /// Total size of the log files at which old files are purged. Regions that still have entries in them compact
         /// their logs. Each file has a sixteenth of this size.

@@ -2,8 +2,8 @@
 //! the last record it found at startup and each one it has acknowledged.
 //!
 //! `power_loss_writer ENGINE DIRECTORY WRITES [--without-sync]`, where ENGINE is `data`, `blobs`, `raft-engine`,
-//! `rocks-log`, `moving-log` (the engine changes at every start) or `files`. Each of a few threads checks
-//! its records from earlier runs, then appends more. The records can be checked without knowing the past:
+//! `rocks-log` or `files`. Each of a few threads checks its records from earlier runs, then appends more.
+//! The records can be checked without knowing the past:
 //!
 //! * **no hole**: records of a thread are numbered, so a lost one with a present successor shows;
 //! * **no half**: each batch writes the same number in several places, which must agree;
@@ -46,27 +46,17 @@ fn main() {
     };
     println!("opening");
     let data = || DataRecords::open(directory, rocks_config(durability));
-    let log =
-        |kind: fn(LogEngineKind) -> LogEngineKind| LogRecords::open(directory, durability, kind);
+    let log = |kind| LogRecords::open(directory, durability, kind);
     match &engine[..] {
         "data" => write_records(&data(), writes, durability),
         "blobs" => {
             let config = RocksConfig { enable_blob_files: true, ..rocks_config(durability) };
             write_records(&DataRecords::open(directory, config), writes, durability);
         }
-        "raft-engine" => write_records(&log(|_| LogEngineKind::RaftEngine), writes, durability),
-        "rocks-log" => write_records(&log(|_| LogEngineKind::Rocksdb), writes, durability),
-        "moving-log" => write_records(&log(other_log_kind), writes, durability),
+        "raft-engine" => write_records(&log(LogEngineKind::RaftEngine), writes, durability),
+        "rocks-log" => write_records(&log(LogEngineKind::Rocksdb), writes, durability),
         "files" => change_files(directory),
         other => panic!("unknown engine {other}"),
-    }
-}
-
-fn other_log_kind(kind: LogEngineKind) -> LogEngineKind {
-    if kind == LogEngineKind::RaftEngine {
-        LogEngineKind::Rocksdb
-    } else {
-        LogEngineKind::RaftEngine
     }
 }
 
@@ -221,16 +211,11 @@ struct LogRecords {
 }
 
 impl LogRecords {
-    /// Opens the log. `kind` maps the directory's current log engine to the one to use.
-    fn open(
-        path: &Path,
-        durability: Durability,
-        kind: fn(LogEngineKind) -> LogEngineKind,
-    ) -> LogRecords {
-        let mut config = raft_engine_config(durability);
+    fn open(path: &Path, durability: Durability, kind: LogEngineKind) -> LogRecords {
+        let enable = kind == LogEngineKind::RaftEngine;
+        let config = RaftEngineConfig { enable, ..raft_engine_config(durability) };
         let directory = DataDirectory::open(path, DirectoryPurpose::replicated_store(&config));
         let directory = directory.expect("the directory opens");
-        config.enable = kind(directory.manifest().log) == LogEngineKind::RaftEngine;
         let log =
             directory.open_log(&config, &rocks_config(durability)).expect("the raft log opens");
         LogRecords { log, _directory: directory }

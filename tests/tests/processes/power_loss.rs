@@ -183,11 +183,6 @@ fn the_log_on_rocks_keeps_what_it_acknowledged() {
 }
 
 #[test]
-fn a_log_that_is_moved_at_every_start_keeps_what_it_acknowledged() {
-    nothing_acknowledged_is_lost("moving-log");
-}
-
-#[test]
 fn without_syncing_each_engine_is_caught() {
     for engine in ["data", "blobs", "raft-engine", "rocks-log"] {
         let env = tempfile::tempdir().expect("a directory");

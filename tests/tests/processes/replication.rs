@@ -55,13 +55,17 @@ async fn a_playground_of_three_stores_has_three_replicas_and_keeps_its_data() {
 }
 
 #[test]
-fn the_raft_log_moves_to_the_other_engine_and_back() {
+fn a_store_keeps_its_log_engine_and_warns_if_the_setting_names_the_other() {
     let env = TestEnv::new();
     let rocks = env.write_file("rocks.toml", "[raft-engine]\nenable = false\n");
-    let launch = env.replicated_playground();
-    launch.start().stop().assert_success();
+    let launch = env.playground();
     launch.clone().flag("--config", rocks).start().stop().assert_success();
-    launch.start().stop().assert_success();
+
+    let ended = launch.start().stop();
+    ended.assert_success();
+    assert!(ended.stderr.contains("raft-engine.enable applies only to a new store"), "{ended:#?}");
+    assert!(env.path("data/store-1/raft/rocksdb").exists());
+    assert!(!env.path("data/store-1/raft/raft-engine").exists());
 }
 
 #[test]

@@ -10,7 +10,7 @@ use skerry_raftstore::engine::directory::{DataDirectory, DirectoryPurpose};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::{RawExpiry, RocksEngine};
 use skerry_storage::raw::value::expiry_of;
-use slog::{Logger, info};
+use slog::{Logger, info, warn};
 
 use super::report::ReportSources;
 use super::{Connectivity, ENGINE_CLOSE_TIMEOUT, limits};
@@ -36,8 +36,13 @@ impl StoreEngines {
         path: &Path,
         logger: &Logger,
     ) -> Result<StoreEngines> {
-        let directory =
-            DataDirectory::open(path, DirectoryPurpose::replicated_store(&config.raft_engine))?;
+        let purpose = DirectoryPurpose::replicated_store(&config.raft_engine);
+        let directory = DataDirectory::open(path, purpose)?;
+        let log_engine = directory.manifest().log;
+        if log_engine != purpose.log {
+            warn!(logger, "raft-engine.enable applies only to a new store; this one keeps its log engine";
+                "engine" => ?log_engine);
+        }
         let sources = ReportSources::new(connectivity, directory.path());
 
         // The clock reads 0 until the scheduler has sent the time, so no compaction expires a key before then.

@@ -14,11 +14,9 @@
 //! 1. create any missing directories and take the lock; release the [reserve file](ReserveFile) if the disk is full;
 //! 2. read the manifest, or write one if the directory is new;
 //! 3. refuse a directory with the wrong format, kind or cluster, with missing data, or with another store's
-//!    subdirectory;
-//! 4. migrate the log if the configuration selects the other log engine (see `migrate`).
+//!    subdirectory.
 //!
-//! **Invariant.** The manifest always names an engine that has the whole log. Checked by
-//! `a_move_of_the_log_that_is_interrupted_anywhere_loses_nothing`.
+//! The log engine is chosen when the directory is created, and never changes.
 //!
 //! **Invariant.** Once a directory has an identity, a missing engine is an error: a store that lost its votes and
 //! acknowledged writes must not rejoin under its old id. Checked by
@@ -36,6 +34,8 @@ use serde::{Deserialize, Serialize};
 use super::disk::{DiskStats, ReserveFile};
 use super::files;
 use super::log::LogEngine;
+use super::log::raft_engine::RaftEngineLog;
+use super::log::rocks::RocksLog;
 use crate::config::{RaftEngineConfig, RocksConfig};
 use crate::engine::format;
 use crate::{Error, Result};
@@ -43,7 +43,6 @@ pub use manifest::Manifest;
 pub use owner::{DirectoryOwner, owner_of};
 
 mod manifest;
-mod migrate;
 mod owner;
 
 /// Name of the manifest.
@@ -102,7 +101,7 @@ impl LogEngineKind {
 pub struct DirectoryPurpose {
     pub kind: DirectoryKind,
     pub mode: ReplicationMode,
-    /// The log engine for a new directory. [`DataDirectory::open_log`] migrates an existing log.
+    /// The log engine for a new directory. An existing one keeps its own.
     pub log: LogEngineKind,
 }
 
@@ -236,17 +235,68 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// Opens the raft log in the configured engine, first migrating it from the other one if needed. Only for
+    /// Opens the raft log in the engine that the manifest names, whichever one `raft_engine` selects. Only for
     /// replicated stores.
     pub fn open_log(
         &self,
         raft_engine: &RaftEngineConfig,
         rocks: &RocksConfig,
     ) -> Result<Arc<dyn LogEngine>> {
+        let kind = self.manifest().log;
+        self.check_log_exists(kind)?;
+
+        // Release 0.2.0 could move a log to the other engine. If that was interrupted, the engine that the manifest
+        // names has the whole log, and the other one has a copy that is not needed.
+        let unused = self.log_path(match kind {
+            LogEngineKind::RaftEngine => LogEngineKind::Rocksdb,
+            _ => LogEngineKind::RaftEngine,
+        });
+        files::remove_directory(&unused).map_err(|error| io_error(&unused, error))?;
+
         let disk = DiskStats::for_path(&self.path).map_err(|error| io_error(&self.path, error))?;
         let raft_engine = &raft_engine.clone().scaled_for_disk(disk.capacity);
         let rocks = &rocks.clone().scaled_for_disk(disk.capacity);
-        migrate::open(self, &migrate::LogOpener { raft_engine, rocks }, &mut |_| Ok(()))
+        self.open_log_engine(kind, raft_engine, rocks)
+    }
+
+    /// A store that has joined a cluster must have a log. Without it, the store could vote twice in one term.
+    fn check_log_exists(&self, kind: LogEngineKind) -> Result<()> {
+        let path = self.log_path(kind);
+        let is_empty = match fs::read_dir(&path) {
+            Ok(mut entries) => entries.next().is_none(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => true,
+            Err(error) => return Err(io_error(&path, error)),
+        };
+        let is_new_store = self.manifest().identity == DirectoryIdentity::default();
+        if is_new_store || !is_empty {
+            return Ok(());
+        }
+
+        Err(Error::corrupted_file(
+            &path,
+            format!(
+                "the raft log is missing although {MANIFEST} says that the directory was used; restore it \
+                 from a copy, or let the cluster replace this store with a new one"
+            ),
+        ))
+    }
+
+    /// Opens the log in the engine `kind`, creating it if needed.
+    fn open_log_engine(
+        &self,
+        kind: LogEngineKind,
+        raft_engine: &RaftEngineConfig,
+        rocks: &RocksConfig,
+    ) -> Result<Arc<dyn LogEngine>> {
+        let parent = self.path.join("raft");
+        files::create_directory(&parent).map_err(|error| io_error(&parent, error))?;
+
+        let path = self.log_path(kind);
+        Ok(match kind {
+            LogEngineKind::RaftEngine => Arc::new(RaftEngineLog::open(&path, raft_engine)?),
+            LogEngineKind::Rocksdb => Arc::new(RocksLog::open(&path, rocks)?),
+            LogEngineKind::None => unreachable!("only directories of replicated stores have a log"),
+        })
     }
 
     /// Adds an empty raft log to the directory of a single scheduler. Replacing the manifest is the commit point: after
@@ -259,7 +309,7 @@ impl DataDirectory {
         let leftover = self.path.join("raft");
         files::remove_directory(&leftover).map_err(|error| io_error(&leftover, error))?;
         // Opening the log creates its files. It is closed again at once.
-        migrate::LogOpener { raft_engine, rocks }.open(self, log)?;
+        self.open_log_engine(log, raft_engine, rocks)?;
         owner::write(&self.path, &manifest.identity)?;
 
         self.replace_manifest(Manifest { mode: ReplicationMode::Replicated, log, ..manifest })

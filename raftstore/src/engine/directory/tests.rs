@@ -1,10 +1,9 @@
-//! Data directories: refusals and their messages, and log migration with a crash at every boundary.
+//! Data directories: refusals and their messages, and the choice of the log engine.
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::RaftLocalState;
 
-use super::migrate::MigrationStage;
 use super::*;
 use crate::engine::Durability;
 use crate::engine::log::LogOperation;
@@ -198,8 +197,7 @@ fn open_log(path: &Path, raft_engine: bool) -> Result<(DataDirectory, Arc<dyn Lo
     Ok((directory, log))
 }
 
-/// Three regions: one with many entries (so that it takes several batches to copy), one with a state
-/// only, one whose log does not begin at 1.
+/// Three regions: one with many entries, one with a state only, and one whose log does not begin at 1.
 fn fill(log: &dyn LogEngine) {
     let entries = |range: std::ops::Range<u64>, size: usize| {
         let data = Bytes::from(vec![7; size]);
@@ -234,116 +232,35 @@ fn assert_filled(log: &dyn LogEngine) {
 }
 
 #[test]
-fn a_changed_log_engine_moves_the_log_there_and_back() {
-    let root = tempfile::tempdir().expect("a directory");
-    let (directory, log) = open_log(root.path(), true).expect("opens");
-    fill(&*log);
-    drop((log, directory));
+fn a_directory_keeps_its_log_engine_whatever_the_configuration_says() {
     for (raft_engine, kind) in [(false, LogEngineKind::Rocksdb), (true, LogEngineKind::RaftEngine)]
     {
-        let (directory, log) = open_log(root.path(), raft_engine).expect("moves");
+        let root = tempfile::tempdir().expect("a directory");
+        let (directory, log) = open_log(root.path(), raft_engine).expect("opens");
+        fill(&*log);
+        drop((log, directory));
+
+        let (directory, log) = open_log(root.path(), !raft_engine).expect("opens again");
         assert_eq!(directory.manifest().log, kind);
         assert_filled(&*log);
-        let listed = fs::read_dir(root.path().join("raft")).expect("list");
-        let names: Vec<_> = listed.map(|entry| entry.expect("entry").file_name()).collect();
-        assert_eq!(names, [kind.directory_name()], "the old log is gone");
     }
 }
 
+/// Release 0.2.0 copied the log, replaced the manifest, and then removed the original.
 #[test]
-fn a_move_of_the_log_that_is_interrupted_anywhere_loses_nothing() {
-    use MigrationStage::{BatchWritten, Copied, Removed, Switched, Verified};
-
-    let mut moment = 0;
-    let mut seen = Vec::new();
-    loop {
+fn an_interrupted_move_of_the_log_loses_nothing_and_its_leftover_is_removed() {
+    for (raft_engine, other) in [(false, LogEngineKind::RaftEngine), (true, LogEngineKind::Rocksdb)]
+    {
         let root = tempfile::tempdir().expect("a directory");
-        let (directory, log) = open_log(root.path(), true).expect("opens");
+        let (directory, log) = open_log(root.path(), raft_engine).expect("opens");
         fill(&*log);
-        drop(log);
-        let config = with_log(false);
-        let rocks = RocksConfig::small();
-        let opener = migrate::LogOpener { raft_engine: &config, rocks: &rocks };
-        let mut passed = 0;
-        let crashed = migrate::open(&directory, &opener, &mut |boundary| {
-            if passed == moment {
-                seen.push(boundary);
-                return Err(Error::Engine { operation: "test", reason: "crash".into() });
-            }
-            passed += 1;
-            Ok(())
-        });
-        let finished = crashed.is_ok();
-        drop((crashed, directory));
-        // The log is complete, whichever engine is selected next.
-        let (directory, log) = open_log(root.path(), moment % 2 == 0).expect("opens after a crash");
-        assert_filled(&*log);
+        directory.open_log_engine(other, &with_log(true), &RocksConfig::small()).expect("a copy");
         drop((log, directory));
-        let (_directory, log) = open_log(root.path(), false).expect("opens once more");
+
+        let (directory, log) = open_log(root.path(), !raft_engine).expect("opens again");
         assert_filled(&*log);
-        if !finished {
-            moment += 1;
-        } else if seen.last() == Some(&Removed) {
-            break;
-        } else {
-            // Seen once on a busy machine: the log came in fewer batches this time. The last moment is still to come.
-            moment -= 1;
-        }
+        assert!(!directory.log_path(other).exists());
     }
-    assert!(seen.iter().filter(|boundary| **boundary == BatchWritten).count() >= 5, "{seen:?}");
-    assert_eq!(seen[seen.len() - 4..], [Copied, Verified, Switched, Removed]);
-}
-
-#[test]
-fn a_copy_of_the_log_that_differs_is_not_corruption() {
-    let other_entry = Entry { index: 29, term: 4, ..Entry::default() };
-    let changes = [
-        LogOperation::Clean(8),
-        LogOperation::CompactTo(12, 20),
-        LogOperation::Append(12, vec![other_entry]),
-    ];
-    for change in changes {
-        let original = MemoryLog::new();
-        let copy = MemoryLog::new();
-        fill(&original);
-        fill(&copy);
-        migrate::verify(&original, &copy).expect("the logs are equal");
-
-        copy.write(vec![change], Durability::Synced).expect("writes");
-        let error = migrate::verify(&original, &copy).expect_err("the logs differ");
-        assert_eq!(error.corruption_kind(), None, "{error}");
-    }
-}
-
-#[test]
-fn an_unreadable_copy_of_the_log_is_not_corruption() {
-    let root = tempfile::tempdir().expect("a directory");
-    let (directory, log) = open_log(root.path(), false).expect("opens");
-    fill(&*log);
-    drop(log);
-
-    let config = with_log(true);
-    let rocks = RocksConfig::small();
-    let opener = migrate::LogOpener { raft_engine: &config, rocks: &rocks };
-    let copy_path = directory.log_path(LogEngineKind::RaftEngine);
-    let result = migrate::open(&directory, &opener, &mut |stage| {
-        if stage == MigrationStage::Copied {
-            for entry in fs::read_dir(&copy_path).expect("lists") {
-                let path = entry.expect("an entry").path();
-                let mut bytes = fs::read(&path).expect("reads");
-                bytes.fill(0x55);
-                fs::write(&path, bytes).expect("writes");
-            }
-        }
-        Ok(())
-    });
-    let error = result.err().expect("the verification fails");
-    assert_eq!(error.corruption_kind(), None, "{error}");
-    assert_eq!(directory.manifest().log, LogEngineKind::Rocksdb);
-    drop(directory);
-
-    let (_directory, log) = open_log(root.path(), true).expect("the next start migrates");
-    assert_filled(&*log);
 }
 
 #[test]
@@ -372,17 +289,15 @@ fn an_outdated_manifest_does_not_get_the_only_log_deleted() {
     fs::write(directory.data_path().join("CURRENT"), "MANIFEST-000001\n").expect("write");
     directory.ensure_identity(FULL).expect("identity");
     fill(&*log);
-    drop((log, directory));
+    drop(log);
 
-    let manifest = root.path().join(MANIFEST);
-    let outdated = fs::read(&manifest).expect("read");
-    open_log(root.path(), false).expect("moves");
-    let current = fs::read(&manifest).expect("read");
-
-    fs::write(&manifest, outdated).expect("write");
+    let current = directory.manifest();
+    let outdated = Manifest { log: LogEngineKind::Rocksdb, ..current.clone() };
+    directory.replace_manifest(outdated).expect("write");
+    drop(directory);
     assert!(open_log(root.path(), false).is_err());
 
-    fs::write(&manifest, current).expect("write");
+    write_manifest(root.path(), &current).expect("write");
     let (_directory, log) = open_log(root.path(), false).expect("opens");
     assert_filled(&*log);
 }
