@@ -73,6 +73,7 @@ use skerry_proto::region::{KeyBounds, is_before_end};
 use skerry_proto::types::{ClusterId, RegionId, StoreId, Ts};
 use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::Error as EngineError;
+use skerry_raftstore::engine::rocks::ReadOnlyEngine;
 use skerry_raftstore::engine::{
     ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch, format, keys,
 };
@@ -500,19 +501,41 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
     Ok(change)
 }
 
+/// How errors name the rows.
+const DATA_NAME: &str = "the scheduler's data";
+
+/// Refuses rows of an unsupported data format before their engine is opened for writing, which would change its files.
+/// Rows that cannot be read are left to the ordinary start, which reports them as corruption.
+pub fn check_saved_format(engine: &ReadOnlyEngine) -> Result<()> {
+    for layout in [Layout::Single, Layout::Group] {
+        let read = |row: &[u8]| engine.get(layout.family(), &layout.key(row));
+        let (Ok(cluster_row), Ok(format_row)) = (read(b"cm"), read(b"cf")) else { continue };
+
+        if let Some(version) = format_row.as_deref().and_then(decode_u64) {
+            check_format(version)?;
+        } else if cluster_row.is_some() && format_row.is_none() {
+            // Every supported release saves the format when it bootstraps or rebuilds a cluster.
+            return Err(too_old_error(format::UNMARKED));
+        }
+    }
+    Ok(())
+}
+
 /// Refuses a data format that is too new or too old for this build.
 fn check_format(version: u64) -> Result<()> {
-    const DATA_NAME: &str = "the scheduler's data";
-
     let Some(version) = u32::try_from(version).ok().filter(|version| *version <= format::NEWEST)
     else {
         return Err(EngineError::NewerVersion { what: DATA_NAME.into() }.into());
     };
     if format::is_too_old(version) {
-        let reason = format::too_old_reason(version);
-        return Err(EngineError::DirectoryMismatch { path: DATA_NAME.into(), reason }.into());
+        return Err(too_old_error(version));
     }
     Ok(())
+}
+
+fn too_old_error(version: u32) -> Error {
+    let reason = format::too_old_reason(version);
+    EngineError::DirectoryMismatch { path: DATA_NAME.into(), reason }.into()
 }
 
 /// The inverse of [`encode`]. Returns `None` if the key is unknown, or if the value is invalid or contradicts the key.

@@ -285,7 +285,7 @@ fn idle_regions_stay_linearizable_during_an_upgrade() {
         }
     }
 
-    // The format is raised while a store is isolated, and still believes that it leads.
+    // The upgrade is finished while a store is isolated, and still believes that it leads.
     with_fault(&run.cluster, run.store_with_most_leaders(), Fault::LeaderCutOff, 0, || {
         run.cluster.ctl_ok("upgrade finish");
         run.wait_for_writes();

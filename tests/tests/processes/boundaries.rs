@@ -116,7 +116,6 @@ fn raw_boundaries_are_made_on_request_and_later_reported_and_removed() {
     let process = start_with_sessions(&env);
     let scheduler = process.addresses().scheduler;
 
-    // These are the boundaries that release 0.1.0 made.
     ctl(scheduler, "config set raw-boundaries allow").assert_success();
     until("the prefix is split", || (count_unreadable_boundaries(scheduler) >= 5).then_some(()));
     split(scheduler, "messages/5 --raw", "messages/5 (raw)");

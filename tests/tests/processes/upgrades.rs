@@ -1,9 +1,12 @@
 //! Data of earlier releases is read, and a cluster is upgraded and downgraded one process at a time.
 
+use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
+use skerry_kv::embedded::Db;
 use skerry_raftstore::engine::format;
 use skerry_tests::cluster::{Cluster, Placement, split_evenly};
 use skerry_tests::etcd::{EtcdTestClient, block_on};
@@ -13,7 +16,7 @@ use skerry_tests::wait::{self};
 use skerry_tests::workload::{KeyPattern, Workload};
 use skerry_tests::{report_skipped, text_from_environment};
 
-/// The archives were made by `tests/releases/make`.
+/// The archives were made by the scripts beside them.
 fn releases() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
 }
@@ -37,11 +40,11 @@ fn assert_has_the_pairs(process: &Process) {
     }
 }
 
-/// Checks what data format 6 has added: the tenant `shop` has its own CA, and a user who may only read the key `a`.
+/// Checks that the tenant `shop` has its own CA, and a user who may only read the key `a`.
 fn assert_has_the_users_and_the_ca(process: &Process, release: &TestEnv) {
     let shown = ctl(process.addresses().scheduler, "--json etcd show shop").stdout;
     let tenant: Value = serde_json::from_str(&shown).expect("the tenant exists");
-    let ca = std::fs::read_to_string(release.path("shop-ca.crt")).expect("it is in the archive");
+    let ca = fs::read_to_string(release.path("shop-ca.crt")).expect("it is in the archive");
     assert_eq!(tenant["trusted_ca"], ca);
 
     let error = EtcdTestClient::new(process.etcd_address())
@@ -63,34 +66,65 @@ fn assert_has_the_users_and_the_ca(process: &Process, release: &TestEnv) {
     assert_eq!(post("kv/put", &token, json!({"key": "YQ=="})).status, 403);
 }
 
+/// Restores the backup of an unpacked archive into a new cluster, whose data is in `target`.
+fn restore(archive: &TestEnv, target: &TestEnv) -> Process {
+    let process = target.playground().start();
+    let command = format!("backup restore {}", archive.path("backups").display());
+    ctl(process.addresses().scheduler, &command).assert_success();
+    process
+}
+
+/// Returns the contents of every file below `directory`.
+fn read_files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(directory).expect("the directory exists") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() {
+            files.extend(read_files(&path));
+        } else {
+            let contents = fs::read(&path).expect("the file is readable");
+            files.insert(path, contents);
+        }
+    }
+    files
+}
+
 /// The promise of `docs/reference/compatibility.md`.
 #[test]
 fn the_data_and_the_backup_of_every_release_are_read() {
-    let files = std::fs::read_dir(releases()).unwrap().map(|entry| entry.unwrap().file_name());
+    let files = fs::read_dir(releases()).unwrap().map(|entry| entry.unwrap().file_name());
     let names = files.filter_map(|name| Some(name.to_str()?.strip_suffix(".tar.gz")?.to_string()));
     let versions: Vec<_> = names.filter(|name| name.starts_with(char::is_numeric)).collect();
-    assert!(versions.contains(&"0.1.0".to_string()), "{versions:?}");
+    assert!(versions.contains(&"0.2.0".to_string()), "{versions:?}");
+
     for version in versions {
         let env = unpack(&version);
-        let other = TestEnv::new();
-        let opened = env.playground().start();
-        assert_has_the_pairs(&opened);
-        let empty = other.playground().start();
-        let restore = format!("backup restore {}", env.path("backups").display());
-        assert!(ctl(empty.addresses().scheduler, &restore).status.success());
-        assert_has_the_pairs(&empty);
-
-        if version != "0.1.0" {
-            assert_has_the_users_and_the_ca(&opened, &env);
-            assert_has_the_users_and_the_ca(&empty, &env);
+        let target = TestEnv::new();
+        for process in [env.playground().start(), restore(&env, &target)] {
+            assert_has_the_pairs(&process);
+            assert_has_the_users_and_the_ca(&process, &env);
         }
     }
 }
 
-/// The archive was made by `tests/releases/make-records`.
+/// Such data still has the encodings of the release that first wrote it.
 #[test]
-fn the_schedule_quota_and_setting_of_the_first_release_stay_in_effect() {
-    let env = unpack("records-0.1.0");
+fn data_that_the_oldest_release_has_upgraded_is_read_and_backed_up() {
+    let env = unpack("upgraded-0.2.0");
+    let target = TestEnv::new();
+    assert_has_the_pairs(&restore(&env, &target));
+
+    let process = env.playground().start();
+    assert_has_the_pairs(&process);
+    for verb in ["create", "verify"] {
+        let words = format!("backup {verb} {}", env.path("backups").display());
+        ctl(process.addresses().scheduler, &words).assert_success();
+    }
+}
+
+#[test]
+fn a_schedule_quota_and_setting_that_the_oldest_release_has_upgraded_stay_in_effect() {
+    let env = unpack("records-upgraded-0.2.0");
     let s3 = skerry_tests::s3::FakeS3::start();
     let process = env.playground().flag("--api-version", "2").environment(s3.environment()).start();
     let output = |words| ctl(process.addresses().scheduler, words).stdout;
@@ -105,19 +139,27 @@ fn the_schedule_quota_and_setting_of_the_first_release_stay_in_effect() {
 }
 
 #[test]
-fn a_cluster_of_the_first_release_goes_on_with_its_location() {
-    let env = unpack("0.1.0");
-    let process = env.playground().start();
-    for verb in ["create", "verify"] {
-        let words = format!("backup {verb} {}", env.path("backups").display());
-        ctl(process.addresses().scheduler, &words).assert_success();
+fn data_of_an_unsupported_format_is_refused_with_advice_and_left_unchanged() {
+    let env = unpack("format-5");
+    let data = env.path("data");
+    let files_before = read_files(&data);
+    let advice = ["data format 5 is too old", "Skerry 0.2.0", "skerry ctl upgrade finish"];
+
+    let scheduler = env.scheduler().flag("--data-dir", data.join("scheduler"));
+    let store = env.named_server(scheduler.addresses().scheduler, "data/store-1");
+    for launcher in [scheduler, store, env.playground()] {
+        launcher.run_to_end().assert_refused(&advice);
     }
-    assert!(env.path("backups/owner").exists());
+
+    let Err(error) = Db::open(&data) else { panic!("the embedded database has opened") };
+    assert!(advice.iter().all(|words| error.to_string().contains(words)), "{error}");
+
+    assert!(read_files(&data) == files_before, "a refused directory has changed");
 }
 
 #[test]
 fn the_data_of_the_oldest_format_is_read_and_upgraded() {
-    let env = unpack("0.1.0");
+    let env = unpack("0.2.0");
     let launch = env.playground();
     let output = |words: &str| {
         let ended = ctl(launch.addresses().scheduler, words);
@@ -163,7 +205,7 @@ fn a_cluster_under_load_is_upgraded_and_goes_back_without_a_failed_operation() {
         .start();
     roll(&cluster, &binary(), &writers);
 
-    // Release 0.1.0 would make boundaries that later releases remove by merges, leaving nothing to balance.
+    // A new store gets replicas only if there are several regions to balance.
     split_evenly(scheduler, 16);
 
     println!("a store of the old release joins, and gets snapshots from the new one");

@@ -220,14 +220,14 @@ mod tests {
     }
 
     #[test]
-    fn only_the_marks_that_a_release_writes_are_accepted() {
+    fn an_old_format_is_refused_with_advice_and_an_unmarked_directory_is_not() {
         let decode = |format| Manifest::decode(&Manifest { format, ..full() }.encode(), path());
-        for format in [1, 4, 5] {
-            assert_eq!(decode(format).expect("0.1.0 writes it").format, format);
+        for format in [1, 6] {
+            assert_eq!(decode(format).expect("0.2.0 writes it").format, format);
         }
-        for format in [0, 2, 3] {
+        for format in [0, 2, 3, 4, 5] {
             let refused = decode(format).expect_err("too old").to_string();
-            assert!(refused.contains("older than any release"), "{refused}");
+            assert!(refused.contains("skerry ctl upgrade finish"), "{refused}");
         }
     }
 

@@ -3,15 +3,10 @@
 //! The manifest identifies a whole directory, but cannot reveal a subdirectory copied from another store, which holds
 //! replicas of the same regions. The store would then serve the other's data, or vote a second time in its name.
 //!
-//! Owner files are written before the manifest gets its identity. A subdirectory without one therefore predates owner
-//! files, and gets one when it is next opened.
+//! Owner files are written before the manifest gets its identity. A missing one is replaced at the next start.
 //!
-//! One flipped bit can turn a store's id into another's. A checksum would make the file unreadable for older versions,
-//! so there is a copy beside it instead: in another store's subdirectory both files differ, while corruption changes
-//! only one.
-//!
-//! Older versions write no copy. If the files of such a store are copied *over* this store's, and
-//! the two ids differ in one digit, that is mistaken for corruption.
+//! One flipped bit can turn a store's id into another's, so there is a copy beside each file: in another store's
+//! subdirectory both files differ, while corruption changes only one.
 
 use std::fs;
 use std::io;

@@ -34,6 +34,7 @@ use rocksdb::{
 
 pub use self::corrupted_table::CorruptedTable;
 pub use self::expiry::RawExpiry;
+pub use self::read_only::ReadOnlyEngine;
 pub use self::statistics::{FamilyStatistics, Statistics};
 use self::view::{CorruptionPolicy, OpenViews, RocksView, family_handle, get, int_property};
 use super::empty_ranges::EmptyRangeCache;
@@ -51,6 +52,7 @@ mod compaction_check;
 mod corrupted_table;
 mod expiry;
 pub(super) mod options;
+mod read_only;
 mod reclaim;
 mod statistics;
 mod table;

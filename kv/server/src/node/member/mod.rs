@@ -35,7 +35,7 @@ use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::{DataDirectory, DirectoryIdentity, DirectoryPurpose};
-use skerry_raftstore::engine::rocks::RocksEngine;
+use skerry_raftstore::engine::rocks::{ReadOnlyEngine, RocksEngine};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::responses::ErrorResponse;
 use skerry_scheduler::config::SchedulerConfig;
@@ -43,7 +43,7 @@ use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::members::clock::MajorityClock;
 use skerry_scheduler::members::discovery::DiscoveryDecision;
 use skerry_scheduler::members::{SchedulerGroup, identity};
-use skerry_scheduler::persist::Layout;
+use skerry_scheduler::persist::{Layout, check_saved_format};
 use skerry_scheduler::server::{Gateway, ProbeLocation, Scheduler};
 use slog::{Logger, debug, info, warn};
 use tokio::net::TcpListener;
@@ -277,6 +277,11 @@ fn not_a_playground() -> MethodRouter {
 /// Opens or creates a scheduler's data directory and its engine.
 pub fn open_data(path: &Path) -> Result<(DataDirectory, Arc<RocksEngine>)> {
     let directory = DataDirectory::open(path, DirectoryPurpose::SCHEDULER)?;
+    // This fails for a new engine, and for a damaged one, which the next step repairs or reports.
+    if let Ok(engine) = ReadOnlyEngine::open(&directory.data_path()) {
+        check_saved_format(&engine)?;
+    }
+
     let engine = Arc::new(RocksEngine::open(&directory.data_path(), &RocksConfig::small(), None)?);
     Ok((directory, engine))
 }
