@@ -279,9 +279,6 @@ pub trait Engine: Send + Sync {
 
     /// The size of the pairs in `range` that are still in memtables. Scans them all.
     fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64>;
-
-    /// Writes a copy of the present state into the new directory `path`, durable and ready to be opened.
-    fn checkpoint(&self, path: &Path) -> Result<()>;
 }
 
 /// A read-only snapshot of all families at one point in time (rule 5 of the [contract](self)).

@@ -443,10 +443,6 @@ mod tests {
         fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> EngineResult<u64> {
             self.engine.memtable_size(family, range)
         }
-
-        fn checkpoint(&self, path: &Path) -> EngineResult<()> {
-            self.engine.checkpoint(path)
-        }
     }
 
     /// An event between the read and the lease check.

@@ -205,10 +205,6 @@ mod tests {
         fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
             self.engine.memtable_size(family, range)
         }
-
-        fn checkpoint(&self, path: &Path) -> Result<()> {
-            self.engine.checkpoint(path)
-        }
     }
 
     impl LogEngine for Machine {

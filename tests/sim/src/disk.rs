@@ -346,10 +346,6 @@ impl Engine for FaultyEngine {
     fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         self.inner.memtable_size(family, range)
     }
-
-    fn checkpoint(&self, path: &Path) -> Result<()> {
-        self.inner.checkpoint(path)
-    }
 }
 
 /// A table writer that fails in `finish` if the disk is full.

@@ -12,7 +12,7 @@
 //! **Invariant.** The newest state equals the durable state plus all unsynced batches, except for destroyed ranges (see
 //! [`MemoryEngine::crash`]). Checked by `power_loss_takes_a_suffix_from_the_memory_engine`.
 //!
-//! The engine has no memory limit, and only checkpoints and table files outlive the process.
+//! The engine has no memory limit, and only table files outlive the process.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use super::empty_ranges::{EmptyRangeCache, EmptyRangeView};
 use super::{
     ColumnFamily, Cursor, Durability, Engine, KeyRange, Operation, TableWriter, View, WriteBatch,
 };
-use crate::{Error, Result};
+use crate::Result;
 
 mod ordered_map;
 mod table_file;
@@ -77,15 +77,6 @@ struct Families([OrderedMap; ColumnFamily::ALL.len()]);
 impl MemoryEngine {
     pub fn new() -> MemoryEngine {
         MemoryEngine::default()
-    }
-
-    /// Opens the checkpoint that [`Engine::checkpoint`] wrote into `directory`.
-    pub fn open_checkpoint(directory: &Path) -> Result<MemoryEngine> {
-        let mut families = Families::default();
-        for family in ColumnFamily::ALL {
-            families.ingest(family, Table::read(&checkpoint_file(directory, family))?);
-        }
-        Ok(MemoryEngine::from_families(families))
     }
 
     /// How many batches a crash could lose.
@@ -271,26 +262,6 @@ impl Engine for MemoryEngine {
     fn memtable_size(&self, _: ColumnFamily, _: &KeyRange) -> Result<u64> {
         Ok(0)
     }
-
-    fn checkpoint(&self, path: &Path) -> Result<()> {
-        let families = self.state.read().newest.clone();
-        std::fs::create_dir(path).map_err(|error| Error::engine("checkpoint", path, error))?;
-
-        for family in ColumnFamily::ALL {
-            let mut writer = MemoryTableWriter::create(&checkpoint_file(path, family))?;
-            let map = families.family(family);
-            for (key, value) in map.range(Position::default(), map.end()) {
-                writer.put(key, value)?;
-            }
-            writer.close()?;
-        }
-
-        super::files::sync_directory(path).map_err(|error| Error::engine("checkpoint", path, error))
-    }
-}
-
-fn checkpoint_file(directory: &Path, family: ColumnFamily) -> PathBuf {
-    directory.join(format!("{family}.table"))
 }
 
 /// A view of a [`MemoryEngine`]: a copy-on-write clone of its maps.

@@ -10,7 +10,6 @@
 //!
 //! Integers are little-endian, but the CRC is big-endian. With a little-endian CRC appended, every file would have the
 //! same whole-file CRC, which would make external checksums useless.
-//! Checkpoints are made of the same files, one for each family.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -57,17 +56,6 @@ impl MemoryTableWriter {
         Ok(writer)
     }
 
-    /// Appends the checksum, then syncs and closes the file, which may have no records. Returns its size in bytes.
-    pub(super) fn close(mut self) -> Result<u64> {
-        let crc = self.hasher.clone().finalize();
-        self.append(&crc.to_be_bytes())?;
-
-        let file =
-            self.file.into_inner().map_err(|error| table_error(&self.path, error.error()))?;
-        file.sync_all().map_err(|error| table_error(&self.path, error))?;
-        Ok(self.size)
-    }
-
     /// Appends a record. Its two parts are a key and a value, or the start and end of a range.
     fn record(&mut self, kind: u8, first: &[u8], second: &[u8]) -> Result<()> {
         let too_long = |_| table_error(&self.path, "a key or value is too long");
@@ -108,11 +96,18 @@ impl TableWriter for MemoryTableWriter {
         self.record(PAIR, key, value)
     }
 
-    fn finish(self: Box<Self>) -> Result<u64> {
+    fn finish(mut self: Box<Self>) -> Result<u64> {
         if self.records == 0 {
             return Err(table_error(&self.path, "a table must not be empty"));
         }
-        self.close()
+
+        let crc = self.hasher.clone().finalize();
+        self.append(&crc.to_be_bytes())?;
+
+        let file =
+            self.file.into_inner().map_err(|error| table_error(&self.path, error.error()))?;
+        file.sync_all().map_err(|error| table_error(&self.path, error))?;
+        Ok(self.size)
     }
 }
 

@@ -25,7 +25,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rocksdb::checkpoint::Checkpoint;
 use rocksdb::properties::{ESTIMATE_PENDING_COMPACTION_BYTES, PropName, num_files_at_level};
 use rocksdb::{
     BottommostLevelCompaction, ColumnFamily as Handle, ColumnFamilyDescriptor, CompactOptions, DB,
@@ -397,12 +396,6 @@ impl Engine for RocksEngine {
 
     fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         self.size_in_memtables(family_handle(&self.database, family), range)
-    }
-
-    fn checkpoint(&self, path: &Path) -> Result<()> {
-        Checkpoint::new(&self.database)
-            .and_then(|checkpoint| checkpoint.create_checkpoint(path))
-            .map_err(|error| self.engine_error("checkpoint", error))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests the data engine contract, with scripts that run on every engine ([`runner`]) and by comparing two engines
 //! under one random sequence of operations ([`mirror`]).
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use skerry_base::config::ByteSize;
 use tempfile::TempDir;
@@ -28,9 +28,6 @@ trait Machine {
     /// How many batches a crash could lose.
     fn unsynced(&self) -> usize;
 
-    /// Switches to the checkpoint in this directory.
-    fn open_checkpoint(&mut self, directory: &Path);
-
     /// Flushes and compacts everything to the last level, if the engine has levels.
     fn settle(&self);
 }
@@ -55,10 +52,6 @@ impl Machine for MemoryMachine {
 
     fn unsynced(&self) -> usize {
         self.engine.unsynced_batches()
-    }
-
-    fn open_checkpoint(&mut self, directory: &Path) {
-        self.engine = MemoryEngine::open_checkpoint(directory).expect("open checkpoint");
     }
 
     fn settle(&self) {}
@@ -114,12 +107,6 @@ impl Machine for RocksMachine {
 
     fn unsynced(&self) -> usize {
         panic!("RocksDB does not say");
-    }
-
-    fn open_checkpoint(&mut self, directory: &Path) {
-        self.engine = None;
-        self.directory = directory.to_path_buf();
-        self.start();
     }
 
     fn settle(&self) {

@@ -70,10 +70,6 @@ enum Command {
     },
     /// settle: moves everything into files.
     Settle,
-    /// checkpoint NAME
-    Checkpoint(String),
-    /// open_checkpoint NAME: switches to a checkpoint.
-    OpenCheckpoint(String),
     /// kill: kills the process and starts it again.
     Kill,
     /// unsynced: how many batches a crash could lose.
@@ -209,11 +205,6 @@ impl Runner {
                 }
             }
             Command::Settle => self.machine.settle(),
-            Command::Checkpoint(name) => engine.checkpoint(&self.file(name))?,
-            Command::OpenCheckpoint(name) => {
-                let directory = self.file(name);
-                self.machine.open_checkpoint(&directory);
-            }
             Command::Kill => {
                 self.batch = WriteBatch::new();
                 self.machine.kill();

@@ -182,10 +182,6 @@ impl Engine for Stopping<'_> {
     fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         self.engine.memtable_size(family, range)
     }
-
-    fn checkpoint(&self, path: &Path) -> Result<()> {
-        self.engine.checkpoint(path)
-    }
 }
 
 #[test]

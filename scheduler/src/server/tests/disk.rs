@@ -94,10 +94,6 @@ impl Engine for HeldEngine {
     fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> EngineResult<u64> {
         self.memory.memtable_size(family, range)
     }
-
-    fn checkpoint(&self, path: &Path) -> EngineResult<()> {
-        self.memory.checkpoint(path)
-    }
 }
 
 /// The scheduler of a cluster with store 1, without its sockets.

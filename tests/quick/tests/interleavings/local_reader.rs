@@ -193,10 +193,6 @@ impl Engine for Single {
     fn memtable_size(&self, _: ColumnFamily, _: &KeyRange) -> Result<u64> {
         unreachable!("{UNUSED}")
     }
-
-    fn checkpoint(&self, _: &Path) -> Result<()> {
-        unreachable!("{UNUSED}")
-    }
 }
 
 /// A view of that engine.

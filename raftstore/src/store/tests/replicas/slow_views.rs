@@ -55,10 +55,6 @@ impl Engine for SlowViews {
     fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> crate::Result<u64> {
         self.engine.memtable_size(family, range)
     }
-
-    fn checkpoint(&self, path: &Path) -> crate::Result<()> {
-        self.engine.checkpoint(path)
-    }
 }
 
 impl Cluster {
