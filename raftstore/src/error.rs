@@ -167,8 +167,6 @@ pub enum CorruptionKind {
     Outvoted { region_id: u64 },
     /// The scheduler has seen a later state of this data directory.
     OldCopy,
-    /// Corruption that cannot be narrowed down to a file or a region.
-    Other,
     /// A stored kind that this version cannot read.
     #[serde(other)]
     Unknown,
@@ -209,7 +207,6 @@ impl CorruptionKind {
             CorruptionKind::Diverged { .. } => "diverged",
             CorruptionKind::Outvoted { .. } => "outvoted",
             CorruptionKind::OldCopy => "old-copy",
-            CorruptionKind::Other => "other",
             CorruptionKind::Unknown => "unknown",
         }
     }
@@ -227,7 +224,7 @@ impl Display for CorruptionKind {
             | Self::LostEntries { region_id }
             | Self::Diverged { region_id }
             | Self::Outvoted { region_id } => write!(formatter, " region={region_id}"),
-            Self::Record | Self::OldCopy | Self::Other | Self::Unknown => Ok(()),
+            Self::Record | Self::OldCopy | Self::Unknown => Ok(()),
         }
     }
 }

@@ -19,7 +19,7 @@ use skerry_tests::wait::{Stopwatch, until};
 use skerry_tests::workload::Ledger;
 
 /// The contents of a marker file that makes a store give up all its replicas.
-const OTHER_CORRUPTION: &str = concat!("corrupted\t", r#"{"kind":"other","message":"text"}"#);
+const CORRUPTED_RECORD: &str = concat!("corrupted\t", r#"{"kind":"record","message":"text"}"#);
 
 const VICTIM: usize = 2;
 const CONFIGURATION: &str = "[scheduler]\nstore-disconnect-timeout = '6s'\n\
@@ -249,7 +249,7 @@ fn a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old
 
     println!("killed while it deleted everything");
     scenario.cluster.store(VICTIM).kill();
-    fs::write(directory.join("DAMAGED"), OTHER_CORRUPTION).expect("a note");
+    fs::write(directory.join("DAMAGED"), CORRUPTED_RECORD).expect("a note");
     fs::remove_file(directory.join("data/CURRENT")).expect("it is there");
     fs::remove_dir_all(directory.join("raft")).expect("it is there");
     scenario.cluster.store(VICTIM).start();
@@ -313,7 +313,7 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
         .expect_err("it is refused")
         .assert_refused(&["[corruption=file name=data]"]);
     let note = scenario.cluster.store(VICTIM).directory().join("DAMAGED");
-    fs::write(&note, OTHER_CORRUPTION).expect("a note");
+    fs::write(&note, CORRUPTED_RECORD).expect("a note");
     scenario
         .cluster
         .store(VICTIM)

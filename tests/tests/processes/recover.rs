@@ -72,7 +72,7 @@ async fn keys_without_any_replica_stay_unavailable_until_they_are_wanted_empty()
 
     println!("the lost store returns corrupted, and must not delete the last copy");
     let directory = cluster.store(0).directory();
-    let marker = concat!("corrupted\t", r#"{"kind":"other","message":"text"}"#);
+    let marker = concat!("corrupted\t", r#"{"kind":"record","message":"text"}"#);
     std::fs::write(directory.join("DAMAGED"), marker).expect("a note");
     cluster
         .store(0)

@@ -64,8 +64,7 @@ fn remedy_for(kind: &CorruptionKind) -> Remedy {
         | CorruptionKind::Record
         | CorruptionKind::RaftLog { .. }
         | CorruptionKind::LostEntries { .. }
-        | CorruptionKind::OldCopy
-        | CorruptionKind::Other => Remedy::WipeStore,
+        | CorruptionKind::OldCopy => Remedy::WipeStore,
         CorruptionKind::Diverged { region_id } => Remedy::ReportDivergence { region_id },
         CorruptionKind::Unknown => Remedy::Stop,
     }
@@ -359,7 +358,6 @@ mod tests {
             (RaftLog { region_id }, Remedy::WipeStore, true),
             (LostEntries { region_id }, Remedy::WipeStore, false),
             (OldCopy, Remedy::WipeStore, true),
-            (Other, Remedy::WipeStore, true),
             (Diverged { region_id }, Remedy::ReportDivergence { region_id }, false),
             (Unknown, Remedy::Stop, false),
         ];

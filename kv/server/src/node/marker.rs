@@ -17,8 +17,7 @@ pub fn may_run_unhealed(kind: &CorruptionKind) -> bool {
         | CorruptionKind::File { .. }
         | CorruptionKind::Record
         | CorruptionKind::RaftLog { .. }
-        | CorruptionKind::OldCopy
-        | CorruptionKind::Other => true,
+        | CorruptionKind::OldCopy => true,
         CorruptionKind::LostEntries { .. }
         | CorruptionKind::Diverged { .. }
         | CorruptionKind::Outvoted { .. }
@@ -95,7 +94,6 @@ mod tests {
             (r#""diverged","region_id":7"#, Diverged { region_id: 7 }),
             (r#""outvoted","region_id":7"#, Outvoted { region_id: 7 }),
             (r#""old-copy""#, OldCopy),
-            (r#""other""#, Other),
         ];
         for (fields, kind) in cases {
             let corruption = Corruption { kind, message: "a\tb".into() };
