@@ -278,7 +278,7 @@ fn method_code(method: &Method, path: &str) -> MethodCode {
     let output = format!("super::{}", method.output_type);
     let kind = match (method.client_streaming, method.server_streaming) {
         (false, false) => "unary",
-        (true, false) => "client_streaming",
+        (true, false) => panic!("{path} streams only its requests, which is not supported"),
         (false, true) => "server_streaming",
         (true, true) => "streaming",
     };

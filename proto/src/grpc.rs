@@ -8,7 +8,7 @@
 //! 2. tonic sends every message as a `Box<dyn Encode>`, and delivers the message of a unary call as [`Bytes`];
 //! 3. only decoding and encoding are left for each message, and they are compiled in this crate.
 //!
-//! Not supported: interceptors, and transports other than a channel.
+//! Not supported: interceptors, transports other than a channel, and calls that stream only their requests.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -151,7 +151,7 @@ impl<S: ?Sized> Client<S> {
     }
 }
 
-/// The part of a client that is the same for all services. It has one method for each of gRPC's four kinds of call.
+/// The part of a client that is the same for all services. It has one method for each kind of call that they have.
 pub(crate) struct Caller(tonic::client::Grpc<Channel>);
 
 impl Caller {
@@ -193,17 +193,6 @@ impl Caller {
     ) -> Reply<'_, Streaming<Output>> {
         let once = |message| Box::pin(tonic::codegen::tokio_stream::once(message)) as Messages<_>;
         self.streaming(path, request.map(once))
-    }
-
-    pub(crate) fn client_streaming<Output: Message + Default + 'static>(
-        &mut self,
-        path: &'static str,
-        request: Request<Messages<impl Message + 'static>>,
-    ) -> Reply<'_, Output> {
-        Box::pin(async move {
-            let path = self.ready(path).await?;
-            self.0.client_streaming(request.map(erase_all), path, Codec(decode)).await
-        })
     }
 
     pub(crate) fn streaming<Output: Message + Default + 'static>(
@@ -386,16 +375,6 @@ impl Call {
         let mut grpc = self.grpc(UNDECODED);
         let handle = bind(handler, decode, method, erase_replies);
         Box::pin(async move { Ok(grpc.server_streaming(service_fn(handle), self.request).await) })
-    }
-
-    pub(crate) fn client_streaming<S: Methods + ?Sized>(
-        self,
-        handler: Arc<S>,
-        method: Method<S, Streaming<impl Message + Default + 'static>, impl Message + 'static>,
-    ) -> Responding {
-        let mut grpc = self.grpc(Codec(decode));
-        let handle = bind(handler, Ok, method, erase);
-        Box::pin(async move { Ok(grpc.client_streaming(service_fn(handle), self.request).await) })
     }
 
     pub(crate) fn streaming<S: Methods + ?Sized>(
