@@ -379,13 +379,6 @@ impl ApplyWorker {
         effects.applied.push(ApplyResult { removed: true, ..report });
     }
 
-    /// Returns each region's applied index, for invariant checks.
-    pub fn applied(&self) -> impl Iterator<Item = (RegionId, u64)> {
-        sorted_ids(&self.appliers)
-            .into_iter()
-            .map(|id| (id, self.appliers[&id].state.applied_index))
-    }
-
     /// Replies *unknown* to all waiting proposals, because the store is stopping.
     pub fn stop(&mut self) {
         for region_id in sorted_ids(&self.appliers) {

@@ -175,7 +175,7 @@ impl SnapManager {
         registry.last_ticket += 1;
         let ticket = registry.last_ticket;
         registry.active.insert(ticket, (id, activity));
-        Ok(ActivityGuard { manager: self.clone(), ticket, id, activity })
+        Ok(ActivityGuard { manager: self.clone(), ticket })
     }
 
     /// Returns how many snapshots are in each activity, including those that are exempt from the limits.
@@ -332,22 +332,12 @@ impl Drop for GcGuard<'_> {
 pub struct ActivityGuard {
     manager: Arc<SnapManager>,
     ticket: u64,
-    id: SnapshotId,
-    activity: Activity,
 }
 
 impl ActivityGuard {
     /// Stops counting this activity against its limit, so that a long activity does not block others.
     pub fn exempt_from_limit(&self) {
         self.manager.registry.lock().exempt.insert(self.ticket);
-    }
-
-    pub fn id(&self) -> SnapshotId {
-        self.id
-    }
-
-    pub fn activity(&self) -> Activity {
-        self.activity
     }
 }
 

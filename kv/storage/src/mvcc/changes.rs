@@ -81,11 +81,6 @@ impl Changes {
         Ok((self.batch, self.released))
     }
 
-    /// The number of engine operations.
-    pub fn operation_count(&self) -> usize {
-        self.batch.operations().len()
-    }
-
     /// The total size of the keys and values.
     pub fn byte_size(&self) -> usize {
         self.batch.byte_size()

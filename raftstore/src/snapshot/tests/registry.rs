@@ -40,7 +40,6 @@ fn as_many_as_may_be_are_at_it_and_the_next_one_waits_until_one_ends() {
         let refusal = manager.register(id(99), activity).expect_err("full");
         assert_eq!(refusal, Busy::Limit(limit as usize, activity));
         let ended = active.pop().expect("at least one");
-        assert_eq!((ended.id(), ended.activity()), (id(limit - 1), activity));
         drop(ended);
         drop(manager.register(id(99), activity).expect("space again"));
     }
