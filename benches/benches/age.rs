@@ -148,6 +148,7 @@ impl Run {
     async fn quiet(self: Arc<Run>, client: Client) {
         let mut ticks = interval(Duration::from_millis(10));
         let mut running = JoinSet::new();
+
         for number in 0_u64.. {
             let due = ticks.tick().await;
             let client = client.clone();
@@ -160,6 +161,7 @@ impl Run {
                 };
                 done.map(|()| due.elapsed()).expect("a quiet operation")
             });
+
             self.done.lock().quiet.extend(
                 std::iter::from_fn(|| running.try_join_next())
                     .map(|result| result.expect("the task does not panic")),
@@ -177,16 +179,19 @@ impl Run {
             )
         };
         let before = used();
+
         let watch = skerry_tests::wait::Stopwatch::start();
         let mut memory = 0;
         while watch.elapsed().as_secs() < self.arguments.minutes * 60 / SAMPLES as u64 {
             sleep(Duration::from_millis(100)).await;
             memory = ids().filter_map(resident_bytes_of).fold(memory, u64::max);
         }
+
         let Done { cycles, mut quiet } = std::mem::take(&mut *self.done.lock());
         let after = used();
         quiet.sort();
         let p99 = quiet.get(quiet.len() * 99 / 100).copied().unwrap_or(watch.elapsed());
+
         [
             cycles as f64 / watch.elapsed().as_secs_f64(),
             p99.as_secs_f64() * 1e3,
@@ -211,13 +216,16 @@ fn start(arguments: &Arguments, env: &TestEnv) -> (Process, Vec<Process>) {
     let life = arguments.life_seconds * 1_000;
     let replicas = arguments.stores.min(3);
     let blobs = if arguments.blob_files { "[rocksdb]\nenable-blob-files = true\n" } else { "" };
+
     let config = env.write_file("age.toml", &format!(
         "[storage]\nmemory-usage-limit = '{memory}MiB'\ndisk-reserve-size = '0B'\n[gc]\npoll-interval = '1s'\n\
          [scheduler]\ngc-life-time = '{life}ms'\ngc-interval = '{life}ms'\nreplicas-max = {replicas}\n{blobs}"
     ));
+
     let program = arguments.program.clone().unwrap_or_else(process::binary);
     let start =
         |launch: process::Launcher| launch.program(&program).flag("--config", &config).start();
+
     let scheduler = start(env.scheduler());
     let store = |number| {
         start(env.named_server(scheduler.addresses().scheduler, &format!("store-{number}")))
@@ -230,7 +238,9 @@ fn start(arguments: &Arguments, env: &TestEnv) -> (Process, Vec<Process>) {
 fn report(samples: &[[f64; 6]], minutes: u64) {
     let folder = process::target_directory().join("age");
     std::fs::create_dir_all(&folder).expect("a folder for the pictures");
+
     println!("\n| mean | second sixth | last sixth | ratio |\n| --- | --- | --- | --- |");
+
     for (at, (name, figure)) in FIGURES.into_iter().enumerate() {
         let values: Vec<_> = samples.iter().map(|sample| sample[at]).collect();
         let sixths: Vec<_> = values
@@ -243,6 +253,7 @@ fn report(samples: &[[f64; 6]], minutes: u64) {
             sixths[5],
             sixths[5] / sixths[1]
         );
+
         let points =
             (1..).map(|number| (number * minutes) as f64 / SAMPLES as f64).zip(values).collect();
         std::fs::write(
@@ -251,6 +262,7 @@ fn report(samples: &[[f64; 6]], minutes: u64) {
         )
         .expect("a file");
     }
+
     println!("\nThe charts are in {}.", folder.display());
 }
 
@@ -260,10 +272,12 @@ async fn main() {
     let env = TestEnv::new();
     let (scheduler, stores) = start(&arguments, &env);
     let address = scheduler.addresses().scheduler;
+
     let connect = async || {
         let client = Client::connect(&address.to_string()).await.expect("it is ready");
         client.with_options(client.options().with_timeout(Duration::from_secs(60)))
     };
+
     // One transaction loads a MiB.
     let each = (1_u64 << 20).div_ceil(arguments.row_bytes as u64);
     let run = Arc::new(Run {
@@ -275,8 +289,10 @@ async fn main() {
     for first in (0..run.rows).step_by(each as usize) {
         run.write_rows((first..first + each).collect(), 0).await.expect("the table is loaded");
     }
+
     let mut clients: JoinSet<()> = (0..CLIENTS).map(|own| run.clone().busy(own)).collect();
     clients.spawn(run.clone().quiet(connect().await));
+
     println!(
         "| {} |\n|{}",
         FIGURES.map(|(_, title)| title).join(" | "),
@@ -289,12 +305,14 @@ async fn main() {
         assert!(clients.try_join_next().is_none(), "a client has failed");
         samples.push(sample);
     }
+
     report(&samples, arguments.minutes);
     print!(
         "{}{}",
         process::ctl(address, "gc status").stdout,
         process::ctl(address, "health").stdout
     );
+
     assert!(
         samples.iter().all(|sample| sample[2] <= arguments.memory_mib as f64),
         "a store has exceeded its memory limit"

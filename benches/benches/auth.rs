@@ -65,6 +65,7 @@ async fn run_caller(
     let mut kv = etcd.kv();
     for number in 0..REQUESTS_PER_CALLER {
         let key = format!("/app/{caller}/{number}").into();
+
         match operation {
             Operation::Put => {
                 let put =

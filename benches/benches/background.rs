@@ -146,6 +146,7 @@ impl Transport for SyntheticStores {
             Request::WatchDeletions(_) => Response::WatchDeletions(Box::default()),
             other => panic!("synthetic stores do not serve {}", other.name()),
         };
+
         Box::pin(async move { Ok(response) })
     }
 

@@ -62,6 +62,7 @@ fn one_put(key: Vec<u8>, value: Vec<u8>) -> WriteBatch {
 fn buffered_puts(criterion: &mut Criterion) {
     let pair = Pair::open();
     let memory = MemoryEngine::new();
+
     let mut group = criterion.benchmark_group("put, buffered");
     group.throughput(Throughput::Elements(1));
     let mut number = 0;
@@ -69,7 +70,9 @@ fn buffered_puts(criterion: &mut Criterion) {
         number += 1;
         (key(number % PAIRS), value(number, VALUE_BYTES))
     };
+
     let engines: [(&str, &dyn Engine); 2] = [("rocks", &*pair.engine), ("memory", &memory)];
+
     for (name, engine) in engines {
         group.bench_function(name, |bencher| {
             bencher.iter_batched(
@@ -81,6 +84,7 @@ fn buffered_puts(criterion: &mut Criterion) {
             );
         });
     }
+
     group.bench_function("reference: plain RocksDB", |bencher| {
         bencher.iter_batched(
             &mut next,
@@ -88,6 +92,7 @@ fn buffered_puts(criterion: &mut Criterion) {
             BatchSize::SmallInput,
         );
     });
+
     group.finish();
 }
 
@@ -96,6 +101,7 @@ fn synced_puts(criterion: &mut Criterion) {
         let pair = Pair::open();
         let mut group = criterion.benchmark_group(format!("put, synced, {threads} threads"));
         group.throughput(Throughput::Elements(1)).sample_size(10);
+
         group.bench_function("rocks", |bencher| {
             bencher.iter_custom(|iterations| {
                 in_parallel(threads, iterations, |_, number| {
@@ -104,6 +110,7 @@ fn synced_puts(criterion: &mut Criterion) {
                 })
             });
         });
+
         group.bench_function("reference: plain RocksDB", |bencher| {
             bencher.iter_custom(|iterations| {
                 in_parallel(threads, iterations, |_, number| {
@@ -112,6 +119,7 @@ fn synced_puts(criterion: &mut Criterion) {
                 })
             });
         });
+
         let mut probe = SyncProbe::new(pair.directory.path());
         group.bench_function("reference: fdatasync", |bencher| bencher.iter(|| probe.sync_once()));
         group.finish();
@@ -120,6 +128,7 @@ fn synced_puts(criterion: &mut Criterion) {
 
 fn reads(criterion: &mut Criterion) {
     let pair = Pair::filled();
+
     let mut group = criterion.benchmark_group("get");
     group.throughput(Throughput::Elements(1));
     let mut number = 0;
@@ -127,6 +136,7 @@ fn reads(criterion: &mut Criterion) {
         number += 7;
         key(number % PAIRS)
     };
+
     group.bench_function("rocks", |bencher| {
         bencher.iter_batched(
             &mut next,
@@ -134,6 +144,7 @@ fn reads(criterion: &mut Criterion) {
             BatchSize::SmallInput,
         );
     });
+
     group.bench_function("reference: plain RocksDB", |bencher| {
         bencher.iter_batched(
             &mut next,
@@ -142,6 +153,7 @@ fn reads(criterion: &mut Criterion) {
         );
     });
     group.finish();
+
     scans(criterion, &pair);
 }
 
@@ -149,6 +161,7 @@ fn scans(criterion: &mut Criterion, pair: &Pair) {
     let mut group = criterion.benchmark_group(format!("scan of {SCAN_PAIRS} pairs"));
     group.throughput(Throughput::Elements(SCAN_PAIRS as u64));
     let range = KeyRange::new("z", "{");
+
     group.bench_function("rocks", |bencher| {
         bencher.iter(|| {
             let view = pair.engine.view();
@@ -161,6 +174,7 @@ fn scans(criterion: &mut Criterion, pair: &Pair) {
             }
         });
     });
+
     group.bench_function("reference: plain RocksDB", |bencher| {
         bencher.iter(|| {
             let mut iterator = pair.plain.raw_iterator();
@@ -171,6 +185,7 @@ fn scans(criterion: &mut Criterion, pair: &Pair) {
             }
         });
     });
+
     group.finish();
 }
 
@@ -179,6 +194,7 @@ fn raft_logs(criterion: &mut Criterion) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let mut group = criterion.benchmark_group("raft log, append synced");
     group.sample_size(10);
+
     let raft_engine = skerry_raftstore::engine::log::raft_engine::RaftEngineLog::open(
         &directory.path().join("raft-engine"),
         &RaftEngineConfig::default(),
@@ -189,6 +205,7 @@ fn raft_logs(criterion: &mut Criterion) {
     );
     append(&mut group, "raft-engine", &raft_engine.expect("it opens"));
     append(&mut group, "rocks", &rocks.expect("it opens"));
+
     let mut probe = SyncProbe::new(directory.path());
     group.bench_function("reference: fdatasync", |bencher| bencher.iter(|| probe.sync_once()));
     group.finish();

@@ -37,6 +37,7 @@ async fn load(
     let client = Client::from_scheduler(scheduler.into(), grpc.unwrap_or(GrpcOptions::UNARY))
         .await
         .expect("it is ready");
+
     let caller = |_| {
         let client = client.clone();
         let puts = puts.clone();
@@ -46,6 +47,7 @@ async fn load(
             } else {
                 None
             };
+
             loop {
                 let number = puts.fetch_add(1, Relaxed);
                 let key = format!("key{:08}", number * 7_919 % 100_000);
@@ -59,6 +61,7 @@ async fn load(
             }
         }
     };
+
     (0..callers).map(caller).collect()
 }
 
@@ -86,10 +89,12 @@ async fn timestamps(client: &Client) -> [f64; 2] {
 async fn compare(Addresses { scheduler, status, .. }: Addresses, other: &Runtime) {
     let client = Client::connect(&scheduler.to_string()).await.expect("it is ready");
     println!("timestamps without load, p50 and p99: {:.2?} ms\n", timestamps(&client).await);
+
     println!(
         "| callers | protocol | puts/s | CPU µs per put | ratio to first | timestamp p50, ms | p99 |"
     );
     println!("| --- | --- | --- | --- | --- | --- | --- |");
+
     for callers in [1, 64] {
         let mut turns = WAYS.map(|_| Vec::new());
         for _ in 0..number_from_environment("ROUNDS").unwrap_or(3) {
@@ -100,20 +105,24 @@ async fn compare(Addresses { scheduler, status, .. }: Addresses, other: &Runtime
                     .await
                     .expect("it starts");
                 let [p50, p99] = timestamps(&client).await;
+
                 let before = (processor_s(status), puts.load(Relaxed));
                 sleep(TURN).await;
                 let used_s = processor_s(status) - before.0;
                 let count = (puts.load(Relaxed) - before.1) as f64;
+
                 assert!(tasks.try_join_next().is_none(), "a caller has failed");
                 turns.push([count / TURN.as_secs_f64(), used_s * 1e6 / count, p50, p99]);
             }
         }
+
         let medians = turns.map(|mut turns| {
             [0, 1, 2, 3].map(|column| {
                 turns.sort_by(|one, other| one[column].total_cmp(&other[column]));
                 turns[turns.len() / 2][column]
             })
         });
+
         for ((name, _), [rate, cost, p50, p99]) in WAYS.iter().zip(medians) {
             let times = cost / medians[0][1];
             println!(

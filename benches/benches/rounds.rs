@@ -62,6 +62,7 @@ impl Cluster {
             replies: ReplyTracker::new(),
             next: 0,
         };
+
         while cluster.leaders.len() < regions.len() {
             cluster.clock.advance_ms(RaftConfig::default().tick_ms);
             for store in cluster.stores.values_mut() {
@@ -69,6 +70,7 @@ impl Cluster {
             }
             cluster.settle();
         }
+
         cluster
     }
 
@@ -77,6 +79,7 @@ impl Cluster {
         loop {
             let mut sent = Vec::new();
             let mut is_idle = true;
+
             for store in self.stores.values_mut() {
                 for actor in 0..store.actor_count() {
                     while store.has_work(actor) {
@@ -88,13 +91,16 @@ impl Cluster {
                 self.leaders.extend(led.map(|report| (report.region.id, report.leader.store_id)));
                 sent.extend(store.take_sent());
             }
+
             is_idle &= sent.is_empty();
+
             for message in sent {
                 let to = message.to_peer.expect("a receiver").store_id;
                 let message = RaftMessage::decode(bytes::Bytes::from(message.encode_to_vec()));
                 let to = self.stores.get_mut(&to).expect("a store of the cluster");
                 to.receive(message.expect("it was encoded just now"));
             }
+
             if is_idle {
                 return;
             }
@@ -148,9 +154,11 @@ fn open(
     } else {
         (Arc::new(MemoryEngine::new()), Arc::new(MemoryLog::new()))
     };
+
     for region in regions {
         bootstrap(engine.as_ref(), log.as_ref(), region).expect("bootstrap");
     }
+
     let parts = StoreOptions {
         store_id: StoreId::new(store_id),
         engine,
@@ -171,6 +179,7 @@ fn main() {
     if arguments.iter().filter(is_word).any(|word| !"rounds by hand".contains(word.as_str())) {
         return;
     }
+
     let choice = |name: &str, otherwise: &str| -> Vec<String> {
         let given =
             arguments.iter().find_map(|argument| argument.strip_prefix(&format!("{name}=")));
@@ -179,8 +188,10 @@ fn main() {
     let number = |text: &String| text.parse::<u64>().expect("a number");
     let clients = number(&choice("clients", "256")[0]);
     let rounds = number(&choice("rounds", "400")[0]) as usize;
+
     println!("| engines | regions | clients | CPU us per put | ratio to one region |");
     println!("| --- | --- | --- | --- | --- |");
+
     for engines in choice("engines", "real,memory") {
         let mut first = None;
         for regions in choice("regions", "1,64,1000") {

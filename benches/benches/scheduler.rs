@@ -69,11 +69,13 @@ impl Pure {
             told: 0,
             ticking: Duration::ZERO,
         };
+
         let first = region(1, b"", b"", &[1]);
         pure.decide(|cluster, now| cluster.bootstrap(Some(store(1)), Some(first), now));
         for id in 2..=STORES {
             pure.add_store(id);
         }
+
         // Skip the low ids, so the scheduler never allocates one that this benchmark made up.
         pure.decide(|cluster, _| cluster.placement.allocate_ids(1_000));
         pure
@@ -99,15 +101,18 @@ impl Pure {
     fn hear(&mut self, reports: &[Vec<u8>], stores: u64) -> Duration {
         let clock = SystemClock;
         let began = clock.monotonic();
+
         for bytes in reports {
             if self.heard.is_multiple_of(self.reports_a_tick) {
                 self.tick(stores);
             }
+
             self.heard += 1;
             let now = self.moment();
             let report = RegionHeartbeatRequest::decode(&bytes[..]).expect("it was encoded here");
             let leader = report.leader.expect("it was given one").store();
             let id = RegionId::new(report.region.as_ref().map_or(0, |region| region.id));
+
             // If the region is being moved, fetch the operator's next step for its leader.
             let is_taken = self.cluster.placement.region_heartbeat(report, now).is_ok();
             if is_taken && self.cluster.placement.needs_step(id, now) {
@@ -115,6 +120,7 @@ impl Pure {
                 self.told += u64::from(told.is_some());
             }
         }
+
         clock.monotonic() - began
     }
 
@@ -125,6 +131,7 @@ impl Pure {
             let stats = StoreStats { store_id, ..StoreStats::default() };
             self.cluster.store_heartbeat(stats, self.moment()).expect("it has registered");
         }
+
         let clock = SystemClock;
         let began = clock.monotonic();
         self.decide(|cluster, now| cluster.tick(now));
@@ -166,6 +173,7 @@ fn reports(regions: u64, round: u64) -> Vec<Vec<u8>> {
         place => format!("t_{place:012}_r").into_bytes(),
     };
     let on = |number: u64| [number, number + 1, number + 4].map(|place| 1 + place % STORES);
+
     let report = |number: u64| {
         let region = region((1 << 32) + number, &key(number), &key(number + 1), &on(number));
         let report = RegionHeartbeatRequest {
@@ -181,20 +189,25 @@ fn reports(regions: u64, round: u64) -> Vec<Vec<u8>> {
         };
         report.encode_to_vec()
     };
+
     (0..regions).map(report).collect()
 }
 
 fn measure_regions(regions: u64) {
     let rounds: Vec<Vec<Vec<u8>>> = (0..3).map(|round| reports(regions, round)).collect();
+
     let before = resident_bytes().unwrap_or(0);
     let mut pure = Pure::new(regions);
     let first = pure.hear(&rounds[0], STORES);
     let memory = resident_bytes().unwrap_or(0).saturating_sub(before);
+
     let again = pure.hear(&rounds[1], STORES);
     let quiet_tick = std::mem::take(&mut pure.ticking);
+
     pure.add_store(STORES + 1);
     let told = pure.told;
     let moving = pure.hear(&rounds[2], STORES + 1);
+
     let rate = |took: Duration| regions as f64 / took.as_secs_f64();
     println!("| {regions} regions, one thread | figure |\n| --- | --- |");
     println!("| memory | {:.0} MiB |", memory as f64 / f64::from(1 << 20));
@@ -219,25 +232,30 @@ async fn ask(url: String, cluster_id: u64, size: u32, ends: Duration) -> u64 {
     let (requests, receiver) = mpsc::channel(IN_FLIGHT);
     let header = RequestHeader { cluster_id, ..RequestHeader::default() };
     let request = TsoRequest { header: Some(header), count: size };
+
     for _ in 0..IN_FLIGHT {
         requests.send(request.clone()).await.expect("there is space");
     }
+
     let answers = client.tso(ReceiverStream::new(receiver)).await.expect("the stream opens");
     let mut answers = answers.into_inner();
     let mut count = 0;
     let mut newest = (0, 0);
     let clock = SystemClock;
+
     while let Some(answer) = answers.message().await.expect("no error") {
         let stamp = answer.timestamp.expect("always");
         let stamp = (stamp.physical, stamp.logical);
         assert!(stamp > newest, "{stamp:?} after {newest:?}");
         newest = stamp;
         count += u64::from(size);
+
         if clock.monotonic() >= ends {
             break;
         }
         requests.send(request.clone()).await.expect("the stream is open");
     }
+
     count
 }
 
@@ -248,12 +266,14 @@ async fn measure_timestamps(size: u32, seconds: u64) -> Stamped {
         Scheduler::open(SchedulerConfig::default(), engine, Arc::new(SystemClock), logger)
             .expect("an empty engine is opened");
     let cluster_id = scheduler.cluster_id().get();
+
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
     let url = format!("http://{}", listener.local_addr().expect("it is bound"));
     let (stop, stopped) = oneshot::channel();
     let served = tokio::spawn(scheduler.serve(listener, async {
         let _ = stopped.await;
     }));
+
     let clock = SystemClock;
     let began = clock.monotonic();
     let cpu = cpu_seconds(None);
@@ -262,8 +282,10 @@ async fn measure_timestamps(size: u32, seconds: u64) -> Stamped {
         tasks.spawn(ask(url.clone(), cluster_id, size, began + Duration::from_secs(seconds)));
     }
     let count = tasks.join_all().await.iter().sum();
+
     let took = clock.monotonic() - began;
     let cpu = cpu_seconds(None) - cpu;
+
     stop.send(()).expect("it serves");
     served.await.expect("serving does not panic").expect("it stops in peace");
     Stamped { count, took, cpu }
@@ -281,8 +303,10 @@ fn main() {
     if std::env::args().skip(1).filter(is_word).any(|word| !"scheduler".contains(&word)) {
         return;
     }
+
     let is_quick = std::env::args().any(|argument| argument == "--quick" || argument == "--test");
     measure_regions(number("regions=").unwrap_or(if is_quick { 2_000 } else { 100_000 }));
+
     let seconds = number("seconds=").unwrap_or(if is_quick { 1 } else { 5 });
     println!("\n| timestamps per request | per second | CPU time each |\n| --- | --- | --- |");
     let runtime = tokio::runtime::Runtime::new().expect("threads");

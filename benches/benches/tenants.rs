@@ -58,6 +58,7 @@ async fn quiet(scheduler: SocketAddr) -> (Duration, usize) {
     let tso = timestamps(scheduler, 1).await;
     let mut ticks = interval(Duration::from_millis(5));
     let mut operations = JoinSet::new();
+
     for number in 0..OPERATIONS {
         let due = ticks.tick().await;
         let raw = raw.clone();
@@ -75,6 +76,7 @@ async fn quiet(scheduler: SocketAddr) -> (Duration, usize) {
             (due.elapsed(), is_done)
         });
     }
+
     let mut outcomes = operations.join_all().await;
     outcomes.sort();
     let (p99, _) = outcomes[outcomes.len() * 99 / 100];
@@ -108,12 +110,14 @@ async fn start(noise: Noise, Addresses { scheduler, store, .. }: Addresses) -> J
     let tso = timestamps(scheduler, 262_143).await;
     let pd = client::scheduler(scheduler);
     let stores = [(); 10].map(|()| client::store(store));
+
     let task = |number: usize| {
         let raw = raw.clone();
         let mut pd = pd.clone();
         let tso = tso.clone();
         let store = stores[number % 10].clone();
         let mut large = raw.store().max_decoding_message_size(usize::MAX);
+
         async move {
             let get = |key| RawGetRequest { context: raw.context(), key, ..Default::default() };
             sleep(Duration::from_micros(100 * number as u64)).await;
@@ -136,13 +140,16 @@ async fn start(noise: Noise, Addresses { scheduler, store, .. }: Addresses) -> J
             }
         }
     };
+
     (0..[32, 8, 10_000, 1, 64][noise as usize]).map(task).collect()
 }
 
 fn main() {
     use Noise::*;
     let own = Builder::new_current_thread().enable_all().build().expect("a runtime");
+
     println!("| beside | p99 alone | p99 | times | failures |\n| --- | --- | --- | --- | --- |");
+
     for noise in [UnboundedScans, ValuesOf4MiB, TenThousandStreams, NeverReads, TimestampsInBulk] {
         let env = TestEnv::new();
         // These clients do not follow splits.
@@ -152,6 +159,7 @@ fn main() {
         );
         let process = env.playground().flag("--config", config).start();
         let addresses = process.addresses();
+
         let other = load_runtime();
         own.block_on(async {
             let raw = connect(addresses.scheduler).await;
@@ -163,10 +171,13 @@ fn main() {
                 .expect("puts");
             }
             raw.put(key(PAIRS), Bytes::from(vec![7; 4 << 20])).await.expect("a put");
+
             let (alone, _) = quiet(addresses.scheduler).await;
+
             let mut tasks = other.spawn(start(noise, addresses)).await.expect("it starts");
             sleep(Duration::from_secs(2)).await;
             let (beside, failures) = quiet(addresses.scheduler).await;
+
             assert!(tasks.try_join_next().is_none(), "the noisy client stopped early");
             let times = beside.div_duration_f64(alone);
             println!("| {noise:?} | {alone:.1?} | {beside:.1?} | {times:.1} | {failures} |");

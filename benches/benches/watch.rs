@@ -87,9 +87,11 @@ impl Servers {
         if let Some(program) = text_from_environment(variable) {
             launch = launch.program(program.as_ref());
         }
+
         let process = launch.start();
         let at = launch.addresses().scheduler;
         ctl(at, "config set merge-schedule-limit 0").assert_success();
+
         // A new region is led where its parent was, so the leaders of the first few are spread.
         for count in [regions.min(10), regions] {
             split_evenly(at, count as usize);
@@ -102,6 +104,7 @@ impl Servers {
                 move_leader(at, region, region);
             }
         }
+
         Servers {
             process,
             at,
@@ -123,10 +126,12 @@ impl Servers {
         let count = Arc::new(AtomicU64::new(0));
         let client = runtime.spawn(async move { Client::connect(&address).await }).await;
         let client = client.expect("it runs").expect("it is ready");
+
         let mut tasks = JoinSet::new();
         for caller in 0..CALLERS {
             let client = client.clone();
             let count = count.clone();
+
             let work = async move {
                 sleep(SECOND * caller / rate).await;
                 let mut ticks = interval(SECOND * CALLERS / rate);
@@ -139,6 +144,7 @@ impl Servers {
             };
             tasks.spawn_on(work, runtime.handle());
         }
+
         (tasks, count)
     }
 
@@ -177,8 +183,10 @@ fn move_leader(at: SocketAddr, region: usize, replica: usize) {
 async fn latency(env: &TestEnv) {
     let servers = Servers::start(env, "SKERRY_PROGRAM", 10).await;
     let mut watch = servers.watch().await;
+
     let mut puts = Vec::new();
     let mut events = Vec::new();
+
     let began = Stopwatch::start();
     while began.elapsed() < turn() {
         consume(Some(&mut watch), Duration::from_micros(splitmix64(puts.len() as u64) % 50_000))
@@ -192,10 +200,12 @@ async fn latency(env: &TestEnv) {
             while !matches!(next(&mut watch).await, Event::Commit { .. }) {}
             ms(time)
         };
+
         let (put, event) = tokio::join!(put, event);
         puts.push(put);
         events.push(event - put);
     }
+
     let put = percentile(&mut puts, 50);
     let [p50, p99] = [50, 99].map(|percent| percentile(&mut events, percent));
     println!(
@@ -210,13 +220,16 @@ async fn lag(env: &TestEnv, runtime: &Runtime) {
     let servers = Servers::start(env, "SKERRY_PROGRAM", regions).await;
     let mut watch = servers.watch().await;
     let (_load, count) = servers.load(runtime, number("rate", 1_000) / 3, 2).await;
+
     let reached_ms = AtomicU64::new(0);
     let mut lags = Vec::new();
+
     let reading = async {
         while let Event::Commit { ts, .. } | Event::Checkpoint(ts) = next(&mut watch).await {
             reached_ms.store(ts.physical_ms(), Relaxed);
         }
     };
+
     let sampling = async {
         sleep(3 * SECOND).await;
         count.store(0, Relaxed);
@@ -227,10 +240,12 @@ async fn lag(env: &TestEnv, runtime: &Runtime) {
             lags.push(now.physical_ms().saturating_sub(reached_ms.load(Relaxed)) as f64);
         }
     };
+
     tokio::select! {
         () = reading => panic!("a range was reloaded"),
         () = sampling => {}
     }
+
     let rate = count.load(Relaxed) / (2 * turn().as_secs());
     let [p50, p99] = [50, 99].map(|percent| percentile(&mut lags, percent));
     println!(
@@ -255,20 +270,24 @@ async fn writes(env: &TestEnv, runtime: &Runtime) {
             Vec::new(),
         ));
     }
+
     let time = turn() / 2;
     for _ in 0..number("rounds", 7) {
         for (servers, _, is_watched, costs, rates) in &mut all {
             let mut watch = if *is_watched { Some(servers.watch().await) } else { None };
             let (mut tasks, count) = servers.load(runtime, number("rate", 1_000), 1).await;
             consume(watch.as_mut(), SECOND).await;
+
             let before = (servers.processor_s(), count.load(Relaxed));
             consume(watch.as_mut(), time).await;
+
             let count = (count.load(Relaxed) - before.1) as f64;
             costs.push((servers.processor_s() - before.0) * 1e6 / count);
             rates.push(count / time.as_secs_f64());
             assert!(tasks.try_join_next().is_none(), "a caller has failed");
         }
     }
+
     let first = percentile(&mut all[0].3, 50);
     for (_, name, is_watched, costs, rates) in &mut all {
         let [low, cost, high] = [0, 50, 100].map(|percent| percentile(costs, percent));
@@ -291,28 +310,34 @@ async fn idle(env: &TestEnv) {
         (servers.sleeping_replicas() == replicas).then_some(())
     };
     poll(5 * WAIT_TIMEOUT, all_sleep).expect("all replicas sleep");
+
     // A replica that was woken stays awake for a second, so the samples see it.
     let measure = async |is_watched: bool| {
         let mut watch = None;
         if is_watched {
             watch = Some(servers.client.watch(WatchOptions::prefix("")).await.expect("it opens"));
         }
+
         let mut awake = 0;
         for _ in 0..2 * turn().as_secs() {
             awake = awake.max(replicas - servers.sleeping_replicas());
             consume(watch.as_mut(), SECOND / 2).await;
         }
+
         let before = [servers.processor_s(), cpu_seconds(None)];
         let time = 2 * turn();
         consume(watch.as_mut(), time).await;
         let used = [servers.processor_s() - before[0], cpu_seconds(None) - before[1]];
+
         if let Some(watch) = &mut watch {
             assert!(matches!(next(watch).await, Event::Checkpoint(_)));
         }
         (awake, used.map(|seconds| seconds * 100.0 / time.as_secs_f64()))
     };
+
     let (usual, [unwatched, _]) = measure(false).await;
     let (awake, [watched, consumer]) = measure(true).await;
+
     println!(
         "| {regions} idle regions watched | {awake} replicas awake ({usual} unwatched); three stores {:+.1} % of a core \
          (from {unwatched:.1}), the consumer {consumer:.1} % | none, +1; +3 % |",
@@ -326,10 +351,12 @@ async fn pause(env: &TestEnv, runtime: &Runtime) {
     let mut watch = servers.watch().await;
     let _load = servers.load(runtime, number("rate", 1_000) / 3, 1).await;
     consume(Some(&mut watch), SECOND).await;
+
     for name in ["leader move", "split"] {
         let at = servers.at;
         let scans = watch.scanned_pages();
         let mut pauses = Vec::new();
+
         for round in 1..=number("rounds", 7) as usize {
             let change = spawn_blocking(move || {
                 let key = format!("{:04x}", splitmix64(round as u64) >> 48);
@@ -342,6 +369,7 @@ async fn pause(env: &TestEnv, runtime: &Runtime) {
                 }
                 sleep_for(SECOND);
             });
+
             let mut last = Stopwatch::start();
             let mut longest = 0.0;
             while !change.is_finished() {
@@ -351,6 +379,7 @@ async fn pause(env: &TestEnv, runtime: &Runtime) {
             change.await.expect("it was made");
             pauses.push(longest);
         }
+
         let [p50, most] = [50, 100].map(|percent| percentile(&mut pauses, percent));
         let scans = watch.scanned_pages() - scans;
         println!(
@@ -363,6 +392,7 @@ fn main() {
     let env = &TestEnv::new();
     let runtime = &load_runtime();
     let own = Builder::new_current_thread().enable_all().build().expect("a runtime");
+
     println!("| | measured | goal; floor |\n| --- | --- | --- |");
     for row in argument("rows").unwrap_or("latency,lag,writes,idle,pause".into()).split(',') {
         match row {

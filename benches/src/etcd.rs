@@ -152,6 +152,7 @@ impl Client {
     {
         let clock = SystemClock;
         let began = clock.monotonic();
+
         loop {
             let turn = self.next.fetch_add(1, Ordering::Relaxed);
             let channel = self.channels[turn % self.channels.len()].clone();
@@ -163,10 +164,12 @@ impl Client {
                     Ok(Err(status)) => status,
                     Err(_) => Status::deadline_exceeded("no response in time"),
                 };
+
             let is_final = matches!(status.code(), Code::InvalidArgument | Code::ResourceExhausted);
             if is_final || clock.monotonic() - began >= self.timeout {
                 return Err(Error(format!("etcd: {}", status.message())));
             }
+
             self.repeated.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -247,6 +250,7 @@ where
 {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
     grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+
     let codec = ProstCodec::<Q, A>::default();
     let response =
         grpc.unary(Request::new(request), PathAndQuery::from_static(path), codec).await?;
@@ -256,6 +260,7 @@ where
 async fn agreed_leader(members: &[String]) -> Result<usize> {
     let mut ids = Vec::new();
     let mut named = Vec::new();
+
     for member in members {
         let response: std::result::Result<StatusResponse, Status> =
             call(channel(member)?, STATUS, ()).await;
@@ -265,6 +270,7 @@ async fn agreed_leader(members: &[String]) -> Result<usize> {
         ids.push(response.header.unwrap_or_default().member_id);
         named.push(response.leader);
     }
+
     let is_agreed = named.iter().all(|leader| *leader == named[0]);
     let place = ids.iter().position(|id| *id == named[0]);
     place.filter(|_| is_agreed).ok_or_else(|| Error("etcd has no leader".to_string()))

@@ -60,8 +60,10 @@ pub fn put_into(
     let mut user_key = region.start_key.to_vec();
     user_key.resize(2, 0);
     user_key.extend_from_slice(&splitmix64(number).to_be_bytes());
+
     let mut batch = WriteBatch::new();
     batch.put(ColumnFamily::Raw, data_key(&user_key), value(number, value_bytes));
+
     let context = RequestContext {
         region_id: RegionId::new(region.id),
         epoch: region.epoch(),
@@ -114,6 +116,7 @@ pub fn in_parallel(
     let clock = SystemClock;
     let start = Barrier::new(usize::try_from(threads).expect("few threads") + 1);
     let mut began = Duration::ZERO;
+
     std::thread::scope(|scope| {
         for thread in 0..threads {
             let start = &start;
@@ -128,5 +131,6 @@ pub fn in_parallel(
         start.wait();
         began = clock.monotonic();
     });
+
     clock.monotonic() - began
 }

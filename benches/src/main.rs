@@ -123,16 +123,19 @@ fn root() -> Result<PathBuf> {
 
 fn measure(arguments: CompareArguments, default_program: PathBuf) -> Result<()> {
     let driver = std::env::current_exe().map_err(|error| error.to_string())?;
+
     let skerry = arguments.program.unwrap_or(default_program);
     let day = machine::describe(&skerry)?.day;
     let root = root()?;
     let usual = root.join("docs/results").join(format!("compare-{day}.json"));
+
     let is_usual = arguments.results.is_none() && arguments.only.is_empty();
     if arguments.results.is_none() && !arguments.only.is_empty() {
         return Err(
             "--only gives partial results: choose a file for them with --results".to_string()
         );
     }
+
     let options = Options {
         skerry,
         driver,
@@ -146,6 +149,7 @@ fn measure(arguments: CompareArguments, default_program: PathBuf) -> Result<()> 
         only: arguments.only,
         is_interrupted: interrupts()?,
     };
+
     let results = compare::run(&options)?;
     println!("{}", page::told(&results));
     println!("results: {}", options.results.display());
@@ -158,13 +162,16 @@ fn interrupts() -> Result<Arc<AtomicBool>> {
     let failed = |error: std::io::Error| format!("cannot install signal handlers: {error}");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed)?;
+
     // Install the handlers now, not whenever the thread gets to run.
     let caught = runtime.block_on(async {
         Ok((signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?))
     });
     let (mut interrupt, mut terminate) = caught.map_err(failed)?;
+
     let flag = Arc::new(AtomicBool::new(false));
     let raised = flag.clone();
+
     spawn("interrupts", move || {
         runtime.block_on(async {
             for is_second in [false, true] {
@@ -181,5 +188,6 @@ fn interrupts() -> Result<Arc<AtomicBool>> {
             }
         });
     });
+
     Ok(flag)
 }

@@ -66,6 +66,7 @@ pub(crate) fn sample_manifest() -> Vec<u8> {
         layers: layers.clone(),
         ..Default::default()
     };
+
     let mut manifest = Manifest {
         format: MANIFEST_FORMAT,
         number: 1,
@@ -76,6 +77,7 @@ pub(crate) fn sample_manifest() -> Vec<u8> {
         ..Default::default()
     };
     manifest.cluster.keyspaces.insert("DEFAULT".to_string(), 0);
+
     serde_json::to_vec(&manifest).expect("its maps have text as keys")
 }
 

@@ -71,13 +71,16 @@ pub(crate) fn snapshot(mut input: &[u8]) -> Option<()> {
     let folder = Path::new("snapshots");
     let _ = fs::remove_dir_all(folder);
     fs::create_dir(folder).expect("the directory is ours");
+
     let mut incoming = SnapshotWriter::begin(folder, ID, &list).ok()?;
     input.chunks(7).try_for_each(|chunk| incoming.write(chunk)).ok()?;
     incoming.finish().ok()?;
+
     for file in fs::read_dir(folder).expect("it was made").flatten().collect::<Vec<_>>() {
         let as_built = file.file_name().to_string_lossy().replace("rev_", "gen_");
         fs::rename(file.path(), folder.join(as_built)).expect("the directory is ours");
     }
+
     let mut outgoing = SnapshotReader::open(folder, ID).expect("the list was accepted");
     let chunks = std::iter::from_fn(|| outgoing.next_chunk().expect("the table was accepted"));
     assert_eq!(chunks.collect::<Vec<_>>().concat(), input);

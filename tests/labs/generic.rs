@@ -88,6 +88,7 @@ impl Generic {
         let mut setup = Setup::new(5);
         setup.shared_clients = self.clients;
         setup.planted = self.planted;
+
         if self.log_max > 0 {
             setup.config = RaftConfig {
                 log_gc_threshold: self.log_max / 2,
@@ -95,6 +96,7 @@ impl Generic {
                 ..setup.config
             };
         }
+
         if self.split {
             setup.config = RaftConfig {
                 region_size_max: ByteSize(300),
@@ -103,17 +105,20 @@ impl Generic {
                 ..setup.config
             };
         }
+
         setup
     }
 
     async fn script(self, lab: Lab) {
         lab.sleep(2 * self.setup().election_timeout()).await;
         lab.set_clients_active(true);
+
         let clients: Vec<Rc<Appender>> =
             (0..self.clients).map(|number| Rc::new(Appender::new(number))).collect();
         for _ in 0..self.rounds {
             self.round(&lab, &clients).await;
         }
+
         if self.split {
             lab.wait_until("the first region was cut", WAIT_TIMEOUT, |lab| {
                 lab.regions().first().is_some_and(|first| !first.end_key.is_empty())
@@ -132,32 +137,39 @@ impl Generic {
         });
         let at_work = at_work.collect();
         lab.sleep(300 * MILLISECOND).await;
+
         let danger = Phase::default();
         let mut dangers = Vec::new();
         let election_timeout = self.setup().election_timeout();
+
         if self.unreliable || self.partitions {
             let own = lab.clone();
             let danger = danger.clone();
             let chaos = async move { self.spoil_network(&own, &danger, election_timeout).await };
             dangers.push(lab.spawn(chaos));
         }
+
         if self.crash {
             let own = lab.clone();
             let danger = danger.clone();
             dangers.push(lab.spawn(async move { crash_stores(&own, &danger).await }));
         }
+
         lab.sleep(100 * MILLISECOND).await;
         if self.conf_change {
             let own = lab.clone();
             let danger = danger.clone();
             dangers.push(lab.spawn(async move { change_members(&own, &danger).await }));
         }
+
         lab.sleep(ROUND).await;
+
         danger.end();
         lab.join_all(dangers).await;
         lab.heal_partition();
         lab.make_reliable();
         lab.sleep(election_timeout).await;
+
         if self.crash {
             for store in lab.stores() {
                 lab.power_off(store);
@@ -167,15 +179,18 @@ impl Generic {
                 lab.power_on(store);
             }
         }
+
         work.end();
         lab.join_all(at_work).await;
         lab.promote_learners().await;
+
         let checks = clients.iter().map(|client| {
             let lab = lab.clone();
             let client = client.clone();
             lab.clone().spawn(async move { client.finds_and_removes_all(&lab).await })
         });
         lab.join_all(checks.collect()).await;
+
         if self.log_max > 0 {
             let bound = 2 * self.log_max;
             let what = format!("no log is longer than {bound}");
@@ -201,6 +216,7 @@ impl Generic {
     fn check_enough(&self, summary: &Summary) {
         let Summary { seed, simulated_time, steps, faults, linearizability, counts, .. } = summary;
         let count = |name: &str| counts.get(name).copied().unwrap_or(0);
+
         println!(
             "seed {seed}: {} s, {steps} events, {} puts, {} scans, {} shared operations on {} keys \
              ({} of unknown outcome), {faults} faults, {} elections, {} truncations, {} snapshots, \
@@ -217,6 +233,7 @@ impl Generic {
             count("conf change"),
             count("split"),
         );
+
         let rounds = self.rounds as u64;
         let mut needed = vec![("lab: put", 10 * rounds), ("lab: scan", 10 * rounds)];
         needed.push(("election", 1));
@@ -227,10 +244,12 @@ impl Generic {
         needed.extend((self.log_max > 0).then_some(("truncation", rounds)));
         needed.extend(self.conf_change.then_some(("conf change", 5 * rounds)));
         needed.extend(self.split.then_some(("split", 5)));
+
         for (name, least) in needed {
             let seen = count(name);
             assert!(seen >= least, "seed {seed}: {name} happened {seen} times, not {least}");
         }
+
         assert!(
             linearizability.done >= 20 * self.rounds,
             "{} shared operations",
@@ -294,6 +313,7 @@ impl Appender {
         let expected: Vec<_> = (0..self.length.get())
             .map(|position| (self.key(position), self.value(position)))
             .collect();
+
         for position in 0..found.len().max(expected.len()) {
             assert_eq!(
                 found.get(position),
@@ -302,6 +322,7 @@ impl Appender {
                 expected.len()
             );
         }
+
         lab.count("lab: scan");
     }
 
@@ -341,6 +362,7 @@ async fn change_members(lab: &Lab, danger: &Phase) {
                 Some(_) => None,
                 None => Some((ConfChangeType::AddLearnerNode, lab.new_learner(store))),
             };
+
             match (change, leader) {
                 (Some((ConfChangeType::RemoveNode, peer)), Some((_, status)))
                     if status.peer.id == peer.id =>
@@ -353,6 +375,7 @@ async fn change_members(lab: &Lab, danger: &Phase) {
                 _ => {}
             }
         }
+
         lab.sleep(lab.random_between(0, 200) * MILLISECOND).await;
     }
 }

@@ -102,6 +102,7 @@ fn test_check_key_in_region() {
         ("2", "6", "6", false),
         ("2", "6", "1", false),
     ];
+
     for (start, end, key, is_inside) in cases {
         let region = region(start, end);
         assert_eq!(region.contains_key(key.as_bytes()), is_inside, "{key} in {}", region.bounds());
@@ -136,6 +137,7 @@ fn test_check_region_epoch() {
             version: current.version - version,
             conf_ver: current.conf_ver - conf_ver,
         };
+
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Raw, data_key(b"a"), Bytes::from("v"));
         let write = ScriptCommand::Write(batch);
@@ -151,6 +153,7 @@ fn test_check_region_epoch() {
         let split = BatchSplitRequest { requests: vec![split], right_derive: false };
         let heir = lab.leader_of(region.id).expect("it is led").1.peer;
         let transfer = TransferLeaderRequest { peer: Some(heir), peers: Vec::new() };
+
         let cases = [
             (write, true, false),
             (read, true, false),
@@ -159,12 +162,14 @@ fn test_check_region_epoch() {
             (ScriptCommand::Admin(Command::CompactLog(CompactLogRequest::default())), false, false),
             (ScriptCommand::Admin(Command::TransferLeader(transfer)), false, false),
         ];
+
         for (wish, needs_version, needs_conf_ver) in cases {
             let refused = is_refused(&lab, &region, older(1, 0), wish.clone()).await;
             assert_eq!(refused, needs_version, "{wish:?} with an old version");
             let refused = is_refused(&lab, &region, older(0, 1), wish.clone()).await;
             assert_eq!(refused, needs_conf_ver, "{wish:?} with an old conf_ver");
         }
+
         // The membership change passed the epoch check and was applied. Undo it, since that store does not exist.
         let learner = Peer { store_id: NOWHERE, ..learner };
         lab.wait_until("the change is carried out", WAIT_TIMEOUT, |lab| {
@@ -188,6 +193,7 @@ fn change_of(kind: ConfChangeType, peer: Peer) -> ChangePeerV2Request {
 async fn is_refused(lab: &Lab, region: &Region, epoch: RegionEpoch, wish: ScriptCommand) -> bool {
     let context =
         RequestContext { region_id: region.region_id(), epoch, ..RequestContext::default() };
+
     loop {
         let (leader, _) = lab.leader_of(region.id).expect("nothing disturbs the leader");
         let store = lab.store_id(leader);
@@ -217,6 +223,7 @@ fn hears(message: &Message) -> usize {
         logger: slog::Logger::root(slog::Discard, slog::o!()),
     })
     .expect("an empty disk is opened");
+
     let peer = |id, store_id| Peer { id, store_id, role: PeerRole::Voter.into() };
     store.receive(RaftMessage {
         region_id: 4,
@@ -226,6 +233,7 @@ fn hears(message: &Message) -> usize {
         region_epoch: Some(RegionEpoch { conf_ver: 2, version: 1 }),
         ..RaftMessage::default()
     });
+
     while let Some(actor) = (0..store.actor_count()).find(|actor| store.has_work(*actor)) {
         store.run_actor(actor).expect("memory does not fail");
     }
@@ -243,6 +251,7 @@ fn test_is_initial_msg() {
         term: 6,
         ..Message::default()
     };
+
     let initial = [
         message(MessageType::MsgRequestVote, 0),
         message(MessageType::MsgRequestPreVote, 0),
@@ -251,6 +260,7 @@ fn test_is_initial_msg() {
     for message in initial {
         assert_eq!(hears(&message), 1, "{message:?}");
     }
+
     let others = [
         message(MessageType::MsgHeartbeat, 1),
         message(MessageType::MsgAppend, 0),
@@ -271,6 +281,7 @@ fn test_split_check() {
         split_check_size: ByteSize(1),
         ..setup.config
     };
+
     run(&setup, async |lab| {
         let mut batch = WriteBatch::new();
         for number in 0..5 {
@@ -279,6 +290,7 @@ fn test_split_check() {
             batch.put(ColumnFamily::Write, data_key(&key), Bytes::from("abcd"));
         }
         lab.request_with_retry(b"k", ScriptCommand::Write(batch)).await;
+
         lab.wait_until("the region was cut", WAIT_TIMEOUT, |lab| lab.regions().len() == 2).await;
         let regions = lab.regions();
         // At 22 bytes a pair, the midpoint falls within the third key.
@@ -322,27 +334,35 @@ fn test_raftstore_err_to_pb_error() {
         WireError::Region(error) => *error,
         other => panic!("it is for clients: {other:?}"),
     };
+
     let leader = Some(Peer { id: 9, store_id: 2, ..Peer::default() });
     let region_id = RegionId::new(7);
+
     let told = wire(Refusal::NotLeader { region_id, leader });
     assert_eq!(
         told.not_leader.map(|details| (details.region_id, details.leader)),
         Some((7, leader))
     );
+
     let told = wire(Refusal::RegionNotFound(region_id));
     assert_eq!(told.region_not_found.map(|details| details.region_id), Some(7));
+
     let told = wire(Refusal::KeyNotInRegion { key: Bytes::from("z"), region: region.clone() });
     let told = told.key_not_in_region.expect("the key's own field");
     assert_eq!((told.region_id, &told.key[..]), (7, &b"z"[..]));
     assert_eq!((&told.start_key[..], &told.end_key[..]), (&b"b"[..], &b"d"[..]));
+
     let told = wire(Refusal::EpochNotMatch(vec![region.clone()]));
     let current = told.epoch_not_match.expect("the epoch's own field").current_regions;
     assert_eq!(current, [Region::clone(&region)]);
+
     assert!(wire(Refusal::StaleCommand).stale_command.is_some());
+
     let requested = PeerId::new(1);
     let actual = PeerId::new(2);
     let told = wire(Refusal::PeerMismatch { requested, actual }).mismatch_peer_id;
     assert_eq!(told.map(|details| (details.request_peer_id, details.store_peer_id)), Some((1, 2)));
+
     let requested = StoreId::new(3);
     let actual = StoreId::new(4);
     let told = wire(Refusal::StoreMismatch { requested, actual }).store_not_match;
@@ -350,11 +370,13 @@ fn test_raftstore_err_to_pb_error() {
         told.map(|details| (details.request_store_id, details.actual_store_id)),
         Some((3, 4))
     );
+
     let told = wire(Refusal::EntryTooLarge { region_id, bytes: 10, bytes_max: 9 });
     assert_eq!(
         told.raft_entry_too_large.map(|details| (details.region_id, details.entry_size)),
         Some((7, 10))
     );
+
     // Clients hand `ServerIsBusy` to the application; a region between two leaders is not that.
     let told = wire(Refusal::Busy("the leader is handing over"));
     assert!(told.server_is_busy.is_none() && told.message.contains("handing over"), "{told:?}");

@@ -82,10 +82,12 @@ fn test_peer_storage_entries() {
     on_every_log(|log| {
         write(log, [LogOperation::Append(REGION, (3..=6).map(|at| entry(at, at)).collect())]);
         write(log, [LogOperation::CompactTo(REGION, 4)]);
+
         let indexes = |low, high, bytes_max| {
             let entries = log.entries(REGION, low, high, bytes_max).ok()?;
             Some(entries.iter().map(|entry| entry.index).collect::<Vec<_>>())
         };
+
         assert_eq!(indexes(2, 6, usize::MAX), None, "below what was cut");
         assert_eq!(indexes(3, 4, usize::MAX), None, "what was cut");
         assert_eq!(indexes(4, 5, usize::MAX), Some(vec![4]));
@@ -109,6 +111,7 @@ fn test_peer_storage_append() {
         (&[(5, 9)], &[4, 9]),
         (&[(6, 5)], &[4, 5, 5]),
     ];
+
     on_every_log(|log| {
         for (appended, expected) in cases {
             log_from_three(log);
@@ -126,19 +129,23 @@ fn test_peer_storage_clear_meta() {
         log_from_three(log);
         write(log, [LogOperation::State(REGION, RaftLocalState::default())]);
         assert_eq!(log.regions().expect("a log is read"), [REGION]);
+
         write(log, [LogOperation::Clean(REGION)]);
         assert_eq!(log.regions().expect("a log is read"), [0; 0]);
         assert_eq!(log.state(REGION).expect("a log is read"), None);
         assert_eq!(log.bounds(REGION).expect("a log is read"), None);
     });
+
     run(&Setup::new(3), async |lab| {
         let region = lab.region_of(b"").await.id;
         lab.put("k", "v").await;
         lab.must_have(2, "k", "v").await;
+
         lab.must_remove_peer(region, 2).await;
         lab.must_not_have(2, "k").await;
         lab.wait_until("the log is gone", WAIT_TIMEOUT, |lab| lab.log_bounds(2, region).is_none())
             .await;
+
         let has = |key: Bytes| {
             lab.engine(2).get(ColumnFamily::Raft, &key).expect("memory is read").is_some()
         };
@@ -185,6 +192,7 @@ fn fill(engine: &dyn Engine) {
 fn content(engine: &dyn Engine) -> Vec<String> {
     let view = engine.view();
     let range = KeyRange::new(data_key(b"b"), data_key(b"c"));
+
     let mut found = Vec::new();
     for family in ColumnFamily::DATA {
         let mut cursor = view.cursor(family, &range).expect("an engine is read");
@@ -199,6 +207,7 @@ fn content(engine: &dyn Engine) -> Vec<String> {
             stands = cursor.next().expect("an engine is read");
         }
     }
+
     found
 }
 
@@ -207,9 +216,11 @@ fn test_snap_gen_meta() {
     let home = tempfile::tempdir().expect("a temporary directory can be made");
     let engine = MemoryEngine::new();
     fill(&engine);
+
     let region = region("b", "c");
     let data = build(home.path(), ID, &*engine.view(), &region, &engine, &mut |_| {});
     let data = data.expect("the directory is writable");
+
     assert_eq!(data.region.as_ref(), Some(&region));
     let files = data.meta.expect("a snapshot lists its files").cf_files;
     let family = |file: &SnapshotCfFile| file.cf.split('_').next().map(str::to_string);

@@ -15,13 +15,16 @@ fn test_acquire_latches() {
     let latches = Latches::new();
     let acquire =
         |keys: &'static [&'static str]| latches.acquire(keys.iter().map(|key| Bytes::from(*key)));
+
     let first = acquire(&["", "a"]).now_or_never().expect("both are free");
     let second = acquire(&["ab"]).now_or_never().expect("a prefix is another key");
     let mut both = pin!(acquire(&["a", "ab"]));
     assert!(acquire(&[""]).now_or_never().is_none() && both.as_mut().now_or_never().is_none());
+
     drop(first);
     assert!(acquire(&[""]).now_or_never().is_some());
     assert!(both.as_mut().now_or_never().is_none(), "all keys or none");
+
     drop(second);
     assert!(both.now_or_never().is_some());
     assert_eq!(latches.key_count(), 0);

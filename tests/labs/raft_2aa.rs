@@ -111,6 +111,7 @@ fn a_store_asks_before_it_starts_an_election() {
 fn test_leader_election_in_one_round_rpc_2aa() {
     /// The group size, the responses (member, granted), and the resulting role.
     type Case = (u64, &'static [(u64, bool)], StateRole);
+
     let cases: [Case; 10] = [
         // Won with a majority.
         (1, &[], Leader),
@@ -125,6 +126,7 @@ fn test_leader_election_in_one_round_rpc_2aa() {
         (5, &[(2, false), (3, false)], Candidate),
         (5, &[], Candidate),
     ];
+
     for case @ (size, votes, role) in cases {
         let mut member = Member::fresh(1, size);
         member.step(local(1, MessageType::MsgHup)).expect("a follower campaigns");
@@ -134,6 +136,7 @@ fn test_leader_election_in_one_round_rpc_2aa() {
                 .step(Message { from: *from, reject: !granted, ..answer })
                 .expect("a vote is counted");
         }
+
         assert_eq!(member.role(), (role, 1), "{case:?}");
     }
 }
@@ -181,6 +184,7 @@ fn test_candidate_fallback_2aa() {
 fn every_election_timeout_occurs_in(role: StateRole) {
     let mut member = Member::fresh(1, 3);
     let mut timeouts = BTreeSet::new();
+
     for _ in 0..500 {
         let next = member.term + 1;
         match role {
@@ -191,6 +195,7 @@ fn every_election_timeout_occurs_in(role: StateRole) {
         member.take_messages();
         timeouts.insert(member.wait_until(|member| !member.msgs.is_empty()));
     }
+
     assert_eq!(timeouts, (10..20).collect(), "every timeout, and no other");
 }
 
@@ -208,8 +213,10 @@ fn test_candidate_election_timeout_randomized_2aa() {
 /// chance far from the limit of 30%.
 fn rarely_do_two_time_out_together_in(role: StateRole) {
     const ROUNDS: usize = 5_000;
+
     let mut members: Vec<Member> = (1..=5).map(|id| Member::fresh(id, 5)).collect();
     let mut conflicts = 0;
+
     for _ in 0..ROUNDS {
         for member in &mut members {
             match role {
@@ -220,6 +227,7 @@ fn rarely_do_two_time_out_together_in(role: StateRole) {
                 }
             }
         }
+
         let campaigns =
             |member: &mut Member| usize::from(member.tick() && !member.take_messages().is_empty());
         let mut tick_all = || members.iter_mut().map(campaigns).sum::<usize>();
@@ -227,6 +235,7 @@ fn rarely_do_two_time_out_together_in(role: StateRole) {
         assert!(at_once.is_some(), "no member times out");
         conflicts += usize::from(at_once > Some(1));
     }
+
     assert!(conflicts * 10 <= ROUNDS * 3, "{conflicts} conflicts in {ROUNDS} rounds");
     assert!(conflicts > 0, "that many draws without a tie: they are not drawn one by one");
 }

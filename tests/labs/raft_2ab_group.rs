@@ -229,10 +229,12 @@ fn test_proposal_2ab() {
         (4, &[2, 3], false),
         (5, &[2, 3], true),
     ];
+
     for (size, dead, success) in cases {
         let mut network = Network::fresh(size).without(dead);
         network.campaign(1);
         network.propose(1, b"some data");
+
         if success {
             assert_logs(&network, &[1, 1], &[b"some data"], 2)
         } else {

@@ -81,15 +81,18 @@ fn test_leader_acknowledge_commit_2ab() {
         (5, &[2, 3, 4], true),
         (5, &[2, 3, 4, 5], true),
     ];
+
     for case @ (size, acceptors, acknowledged) in cases {
         let mut leader = leader_with_a_proposal(size);
         assert_eq!(leader.raft_log.committed, 1, "{case:?}: the leader's own has to be kept first");
+
         leader.persist();
         for append in leader.take_messages() {
             if acceptors.contains(&append.to) {
                 leader.step(acceptance(&append)).expect("a leader hears its followers");
             }
         }
+
         assert_eq!(leader.raft_log.committed > 1, acknowledged, "{case:?}");
     }
 }
@@ -249,16 +252,19 @@ fn test_leader_only_commits_log_from_current_term_2ab() {
 fn test_progress_leader_2ab() {
     let mut leader = Member::fresh(1, 2);
     leader.assume(StateRole::Leader);
+
     let of_itself = |leader: &Member| {
         let progress = leader.prs().get(1).expect("a leader tracks itself");
         (progress.matched, progress.next_idx)
     };
+
     for count in 1..=5 {
         assert_eq!(of_itself(&leader).0, count - 1, "the newest entry is not kept yet");
         leader.persist();
         assert_eq!(of_itself(&leader), (count, count + 1));
         leader.step(proposal(1, b"foo")).expect("a leader takes proposals");
     }
+
     assert_eq!(leader.raft_log.last_index(), 6);
 }
 
@@ -283,6 +289,7 @@ fn test_handle_message_type_msg_append_2ab() {
         ((2, 2), vec![], 3, 2, 2, false),
         ((2, 2), vec![], 4, 2, 2, false),
     ];
+
     for case in cases {
         let (previous, entries, commit, last_index, committed, reject) = case.clone();
         let config = course_config(1);
@@ -332,13 +339,16 @@ fn test_recv_message_type_msg_request_vote_2ab() {
 #[test]
 fn test_all_server_stepdown_2ab() {
     let cases = [(StateRole::Follower, 0), (StateRole::Candidate, 0), (StateRole::Leader, 1)];
+
     for (role, length) in cases {
         let mut member = Member::fresh(1, 3);
         member.assume(role);
         let append = append_after((3, 0), 3, &[], 0);
+
         for (message, leader) in [(vote_request(3, (3, 0)), INVALID_ID), (append, 2)] {
             let msg_type = message.msg_type;
             member.step(message).expect("a message of a later term is accepted");
+
             let case = format!("{role:?}, {msg_type:?}");
             assert_eq!(member.role(), (StateRole::Follower, 3), "{case}");
             assert_eq!(member.leader_id, leader, "{case}");

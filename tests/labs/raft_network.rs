@@ -215,12 +215,14 @@ impl Member {
             self.on_persist_snap(index);
             self.commit_apply(index);
         }
+
         let entries = self.raft_log.unstable_entries().to_vec();
         if let Some(last) = entries.last() {
             self.store().wl().append(&entries).expect("memory takes entries");
             self.raft_log.stable_entries(last.index, last.term);
             self.on_persist_entries(last.index, last.term);
         }
+
         let hard_state = self.hard_state();
         self.store().wl().set_hardstate(hard_state);
     }
@@ -343,9 +345,11 @@ impl Network {
     pub(crate) fn send(&mut self, messages: impl IntoIterator<Item = Message>) {
         let mut waiting: VecDeque<Message> = messages.into_iter().collect();
         let mut delivered = 0;
+
         while let Some(message) = waiting.pop_front() {
             delivered += 1;
             assert!(delivered < MESSAGES_MAX, "the members talk for ever, now of {message:?}");
+
             let id = message.to;
             let Some(member) = self.members.get_mut(&id) else { continue };
             match member.step(message) {
@@ -353,6 +357,7 @@ impl Network {
                 Ok(()) | Err(Error::ProposalDropped) => {}
                 Err(error) => panic!("member {id} failed: {error}"),
             }
+
             waiting.extend(self.spoken(id));
         }
     }

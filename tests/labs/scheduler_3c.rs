@@ -171,17 +171,21 @@ impl Known {
             ids.sort();
             ids
         };
+
         assert_eq!(sorted(held.replicas.iter().collect()), ids(&mut here.iter()));
+
         let leads = |report: &&&RegionHeartbeatRequest| {
             report.leader.is_some_and(|leader| leader.store() == store)
         };
         let led = ids(&mut here.iter().filter(leads));
         assert_eq!(sorted(held.leaders.iter().collect()), led);
+
         let lags = |report: &&&RegionHeartbeatRequest| {
             report.pending_peers.iter().any(|peer| peer.store() == store)
         };
         let pending: Vec<RegionId> = held.pending.iter().copied().collect();
         assert_eq!(pending, ids(&mut here.iter().filter(lags)));
+
         // A region that is empty or of unknown size counts as 1 MiB.
         let weight = |report: &&RegionHeartbeatRequest| (report.approximate_size / MIB).max(1);
         assert_eq!(held.size_mib, here.iter().map(weight).sum::<u64>());
@@ -329,10 +333,12 @@ fn test_region_get_regions_3c() {
 #[test]
 fn test_region_get_stores_3c() {
     let known = Known::new();
+
     for report in &known.reports {
         let record = known.by_id(of(report).id).expect("known");
         let stores: Vec<StoreId> = record.region.peers.iter().map(Peer::store).collect();
         assert_eq!(stores, of(report).peers.iter().map(Peer::store).collect::<Vec<_>>());
+
         for store in stores {
             known.cluster.placement.store(store).expect("the store is registered");
             let peer = record.region.peer_on_store(store).expect("it is listed there");
@@ -464,8 +470,10 @@ fn test_region_split_and_merge_3c() {
     let mut cluster = cluster_of(1);
     let mut newest = FIRST;
     let mut parts = vec![Part { id: FIRST, version: 1, start: 0, end: 256 }];
+
     let splits_first = [true; 7].into_iter().chain([false; 7]);
     let twice_and_once = (1..=14).map(|round| round % 3 != 0);
+
     for splits in splits_first.chain(twice_and_once) {
         parts = if splits { split(&parts, &mut newest) } else { merge(&parts) };
         for part in &parts {
@@ -477,5 +485,6 @@ fn test_region_split_and_merge_3c() {
         }
         assert_eq!(cluster.placement.region_count().expect("bootstrapped"), parts.len());
     }
+
     assert!(newest > 128, "the first seven rounds alone make 128 of one");
 }

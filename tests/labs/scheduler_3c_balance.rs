@@ -122,6 +122,7 @@ impl Balanced {
                 let stats = StoreStats { store_id: *store, ..StoreStats::default() };
                 self.cluster.store_heartbeat(stats, self.now).expect("the store is registered");
             }
+
             let now = self.now;
             carry_out(&mut self.cluster, now, |cluster| cluster.tick(now));
             let begun = self.cluster.placement.operators().expect("bootstrapped").next().cloned();
@@ -131,6 +132,7 @@ impl Balanced {
                 return Some(operator);
             }
         }
+
         None
     }
 

@@ -91,15 +91,18 @@ async fn test_concurrent_handle_region_3c() {
     let scheduler = Scheduler::open(SchedulerConfig::default(), engine, clock, logger);
     let scheduler = scheduler.expect("an empty engine is opened");
     let cluster_id = scheduler.cluster_id().get();
+
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
     let address = listener.local_addr().expect("it is bound");
     let (stop, stopped) = oneshot::channel();
     let served = tokio::spawn(scheduler.serve(listener, async {
         let _ = stopped.await;
     }));
+
     tokio::time::timeout(TIMEOUT, all_report(format!("http://{address}"), cluster_id))
         .await
         .expect("two thousand reports take a moment");
+
     stop.send(()).expect("it serves");
     served.await.expect("serving does not panic").expect("it stops in peace");
 }

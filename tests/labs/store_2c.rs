@@ -31,6 +31,7 @@ async fn must_be(lab: &Lab, store: usize, key: &str, value: Option<&str>) {
 fn test_one_snapshot_2c() {
     let mut setup = Setup::new(3);
     setup.config = RaftConfig { log_gc_threshold: 10, log_gc_count_max: 10, ..setup.config };
+
     let summaries = run(&setup, async |lab| {
         let region = lab.region_of(b"").await.id;
         for (key, value) in [("k1", "v1"), ("k2", "v2")] {
@@ -39,10 +40,12 @@ fn test_one_snapshot_2c() {
                 must_be(&lab, store, key, Some(value)).await;
             }
         }
+
         for store in 1..=3 {
             let (_, truncated) = lab.applied_and_truncated(store, region).expect("it is here");
             assert_eq!(truncated, 5, "nothing is cut yet on store {store}");
         }
+
         lab.partition(&[1]);
         for number in 100..115 {
             lab.put_in(LOCK, format!("k{number}"), format!("v{number}")).await;
@@ -50,12 +53,14 @@ fn test_one_snapshot_2c() {
         lab.delete_in(LOCK, "k2").await;
         lab.sleep(500 * MILLISECOND).await;
         assert_eq!(lab.value_in(1, LOCK, "k100"), None, "store 1 is cut off");
+
         let (_, before) = lab.applied_and_truncated(1, region).expect("it is here");
         lab.wait_until("the others have cut what store 1 misses", WAIT_TIMEOUT, |lab| {
             let truncated = |store| lab.applied_and_truncated(store, region).expect("it is here").1;
             [2, 3].into_iter().all(|store| truncated(store) > before + 10)
         })
         .await;
+
         lab.heal_partition();
         must_be(&lab, 1, "k1", Some("v1")).await;
         must_be(&lab, 1, "k100", Some("v100")).await;
@@ -67,13 +72,16 @@ fn test_one_snapshot_2c() {
 
         lab.power_off(1);
         lab.power_on(1);
+
         for (key, value) in [("k1", Some("v1")), ("k100", Some("v100")), ("k2", None)] {
             must_be(&lab, 1, key, value).await;
         }
+
         lab.put_in(LOCK, "k3", "v3").await;
         must_be(&lab, 1, "k3", Some("v3")).await;
         lab.wait_until("logs are short", WAIT_TIMEOUT, |lab| lab.longest_log() <= 20).await;
     });
+
     for summary in summaries {
         assert!(summary.counts["snapshot install"] >= 1, "{:?}", summary.counts);
     }

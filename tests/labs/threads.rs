@@ -59,10 +59,12 @@ impl Clients<'_> {
                 6 => Action::Delete,
                 _ => Action::Get,
             };
+
             let begin = |history: &mut History| {
                 history.begin(client as usize, key.clone(), action.clone(), self.now())
             };
             let id = begin(&mut self.history.lock());
+
             let ending = wait::until("an operation ends", || self.attempt(&key, &action));
             if ending != OperationResult::Unknown {
                 let mut history = self.history.lock();
@@ -76,12 +78,14 @@ impl Clients<'_> {
         let (region, store) = self.cluster.look_up(key)?;
         let context = context_of(&region);
         let family = ColumnFamily::Raw;
+
         let mut batch = WriteBatch::new();
         match action {
             Action::Put(value) => batch.put(family, data_key(key), value.clone()),
             Action::Delete => batch.delete(family, data_key(key)),
             _ => return self.read(context, store, key),
         }
+
         match self.ask(context, store, |reply| CommandKind::Write { batch, reply }) {
             Outcome::Done(_) => Some(OperationResult::Written),
             Outcome::Refused(_) => None,
@@ -177,6 +181,7 @@ fn transfer_leader_3b_on_threads() {
                 if store == heir {
                     return Some(());
                 }
+
                 let peer = region.peers.iter().find(|peer| peer.store_id == heir).copied();
                 let request = admin_request::Command::TransferLeader(TransferLeaderRequest {
                     peer,
@@ -187,6 +192,7 @@ fn transfer_leader_3b_on_threads() {
                 None
             });
         }
+
         work_together(cluster, 2);
     });
 }
@@ -199,6 +205,7 @@ fn split_3b_on_threads() {
         split_check_size: ByteSize(1),
         ..config()
     };
+
     with_cluster(small, |cluster| {
         work_together(cluster, 5);
         wait::until("the region is cut", || {

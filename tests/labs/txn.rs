@@ -46,6 +46,7 @@ impl TxnLab {
     pub(crate) fn write<C: WriteCommand>(&self, command: &C) -> Result<C::Output, Error> {
         command.prepare(&self.concurrency);
         let effect = command.run(&self.view(), &self.concurrency)?;
+
         let latched: Vec<Bytes> = command.keys().iter().map(Key::to_bytes).collect();
         for operation in effect.batch.operations() {
             let written = match operation {
@@ -55,6 +56,7 @@ impl TxnLab {
             let is_latched = latched.iter().any(|key| written.starts_with(key));
             assert!(is_latched, "{} writes {written:?} without its latch", command.name());
         }
+
         self.engine.write(effect.batch, Durability::Buffered).expect("memory takes it");
         Ok(effect.output)
     }
@@ -100,6 +102,7 @@ impl TxnLab {
             let (of, ts) = key::split_version(bytes).expect("a version");
             (user_of(of), ts.get())
         };
+
         let mut contents = Contents::default();
         self.each(ColumnFamily::Lock, |key, value| {
             contents.locks.push((user_of(key), Lock::decode(value).expect("a lock")));
@@ -113,6 +116,7 @@ impl TxnLab {
             let (user, ts) = version(key);
             contents.values.push((user, ts, Bytes::copy_from_slice(value)));
         });
+
         contents
     }
 

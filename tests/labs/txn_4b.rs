@@ -96,6 +96,7 @@ fn test_get_versions_4b() {
     lab.committed(&[99], &[42], 50, 54);
     lab.committed(&[99], &[43], 60, 66);
     lab.committed(&[99], &[44], 120, 122);
+
     let expected: [(u64, Option<u8>); 7] = [
         (40, None),
         (56, Some(42)),
@@ -209,7 +210,9 @@ fn test_prewrite_multiple_4b() {
         (&[4], put_of(&[1, 3, 5])),
         (&[255], put_of(&[45])),
     ];
+
     assert_prewritten(lab.write(&prewrite(100, &changes)));
+
     let locks = vec![
         (vec![3], lock(100, &[42])),
         (vec![4], lock(100, &[1, 3, 5])),
@@ -253,7 +256,9 @@ fn test_commit_multiple_keys_4b() {
     }
     lab.locked(&[4], b"other", 110);
     lab.committed(b"abcd", b"before", 80, 81);
+
     commit(&lab, 100, 120, &[&[3], &[12, 4, 0], b"abc"]).expect("the commit should succeed");
+
     let writes = vec![
         (vec![3], 120, put(100, &[42])),
         (vec![12, 4, 0], 120, put(100, b"x")),

@@ -240,15 +240,18 @@ fn mixed() -> (TxnLab, Vec<(Bytes, Bytes)>) {
     let lab = TxnLab::new();
     let users: [&'static [u8]; 11] =
         [&[1], &[1, 23], &[2], &[3], &[3, 45], &[3, 46], &[3, 46, 1], &[4], &[150], &[199], &[200]];
+
     for user in users {
         lab.committed(user, user, 80, 99);
     }
+
     lab.committed(&[3, 45], b"newer", 101, 110);
     lab.committed(&[3, 0], b"newer", 101, 110);
     lab.committed(&[120], b"deleted", 50, 55);
     lab.record(&[120], RecordKind::Delete, 60, 62);
     lab.record(&[150], RecordKind::Rollback, 100, 100);
     lab.record(&[199], RecordKind::Lock, 99, 100);
+
     let pairs = users.map(|user| (Bytes::from_static(user), Bytes::from_static(user)));
     (lab, pairs.to_vec())
 }

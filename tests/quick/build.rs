@@ -52,5 +52,6 @@ fn over_shuttle(text: &str, name: &str) -> String {
         ("skerry_base::time", "crate::time"),
         ("skerry_raftstore::", "crate::raftstore::"),
     ];
+
     changes.iter().fold(code.to_string(), |code, (from, to)| code.replace(from, to))
 }

@@ -53,6 +53,7 @@ impl Browser {
         let is_installed = |name: &&str| Command::new(name).arg("--version").output().is_ok();
         let program =
             ["chromium", "chromium-browser", "google-chrome"].into_iter().find(is_installed);
+
         let mut child = Command::new("sh")
             .args(["-c", r#"exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#, "sh"])
             .arg(program.ok_or("Chromium is not installed")?)
@@ -65,6 +66,7 @@ impl Browser {
             .process_group(0)
             .spawn()
             .expect("every system has sh");
+
         let output = BufReader::new(child.stdout.take().expect("it is piped"));
         let (sender, messages) = sync_channel(MESSAGES_MAX);
         spawn("browser", move || {
@@ -72,12 +74,15 @@ impl Browser {
                 output.split(0).map_while(|bytes| serde_json::from_slice(&bytes.ok()?).ok());
             let _closed = parsed.try_for_each(|message| sender.send(message));
         });
+
         let (errors, failed_requests) = Default::default();
         let mut browser =
             Browser { child, messages, session: None, calls: 0, errors, failed_requests };
+
         let tab = browser.call("Target.createTarget", json!({ "url": "about:blank" }));
         let attach = json!({ "targetId": tab["targetId"], "flatten": true });
         browser.session = Some(browser.call("Target.attachToTarget", attach)["sessionId"].take());
+
         browser.call("Runtime.enable", json!({}));
         browser.call("Log.enable", json!({}));
         browser.call("Emulation.setFocusEmulationEnabled", json!({ "enabled": true }));
@@ -93,14 +98,17 @@ impl Browser {
         if let Some(session) = &self.session {
             call["sessionId"] = session.clone();
         }
+
         let input = self.child.stdin.as_mut().expect("it is piped");
         input.write_all(format!("{call}\0").as_bytes()).expect("Chromium runs");
+
         loop {
             let mut message = self.messages.recv_timeout(WAIT_TIMEOUT).expect("Chromium answers");
             if message["id"] == self.calls {
                 assert!(message["error"].is_null(), "{method}: {}", message["error"]);
                 return message["result"].take();
             }
+
             let entry = &message["params"]["entry"];
             if entry["source"] == "security" || message["method"] == "Runtime.exceptionThrown" {
                 self.errors.push(message["params"].to_string());
@@ -183,14 +191,17 @@ impl Browser {
         let [_, y, _, height] = self.bounds(to, false);
         let top = (top - 12.0).max(0.0);
         let clip = json!({ "x": 0, "y": top, "width": width, "height": y + height + 12.0 - top, "scale": 1 });
+
         let format = file.extension().and_then(|extension| extension.to_str());
         let wanted =
             json!({ "format": format, "quality": 82, "clip": clip, "captureBeyondViewport": true });
         let picture = self.call("Page.captureScreenshot", wanted)["data"].take();
+
         // The browser has a decoder for Base64, and the tests have none.
         let bytes =
             self.evaluate(&format!("Array.from(atob({picture}), (it) => it.charCodeAt(0))"));
         let bytes: Vec<u8> = serde_json::from_value(bytes).expect("bytes");
+
         std::fs::create_dir_all(file.parent().expect("a file has a folder")).expect("a folder");
         std::fs::write(file, bytes).expect("the picture can be written");
     }
@@ -232,6 +243,7 @@ fn axe_source() -> Result<String, String> {
     let _alone = install_lock(AXE);
     let home = target_directory().join(AXE);
     let source = home.join("node_modules/axe-core/axe.min.js");
+
     if !source.exists() {
         let mut install = Command::new("npm");
         install.args(["install", "--no-save", "--ignore-scripts", "--no-audit", AXE, "--prefix"]);
@@ -243,5 +255,6 @@ fn axe_source() -> Result<String, String> {
             ));
         }
     }
+
     std::fs::read_to_string(source).map_err(|error| error.to_string())
 }

@@ -32,6 +32,7 @@ pub fn corrupt(path: &Path, corruption: Corruption) -> CorruptedFile {
     // Ignore trailing zeros: the store preallocates space.
     let written = original.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     assert!(written > 2 * TAIL_BYTES, "{} holds too little to be corrupted", path.display());
+
     let mut after = original.clone();
     match corruption {
         Corruption::BitInTheMiddle => after[written / 2] ^= 0x10,
@@ -39,6 +40,7 @@ pub fn corrupt(path: &Path, corruption: Corruption) -> CorruptedFile {
         Corruption::Truncated => after.truncate(written - TAIL_BYTES),
         Corruption::Removed => after.clear(),
     }
+
     match corruption {
         Corruption::Removed => fs::remove_file(path).expect("a file can be removed"),
         _ => replace(path, &after).expect("a file can be written"),

@@ -102,11 +102,13 @@ impl HttpConnection {
                 let field = |name| text.lines().find_map(|line| line.strip_prefix(name));
                 let data =
                     field("data: ").map(|json| serde_json::from_str::<Value>(json).expect(json));
+
                 if let Some(data) = data.filter(|data| data["type"] != "checkpoint") {
                     return Some((field("id: ").map(String::from), data));
                 }
             }
         };
+
         tokio::time::timeout(crate::wait::WAIT_TIMEOUT, next)
             .await
             .expect("an event comes, or the end")

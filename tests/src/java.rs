@@ -40,6 +40,7 @@ fn fetch(library: &str) -> Result<PathBuf, String> {
     let jar = home.join(name.replace(':', "-") + ".jar");
     // Written last, so that an interrupted copy is redone.
     let complete = jar.with_extension("complete");
+
     if !complete.exists() {
         let mut maven = Command::new("mvn");
         maven.args(["-q", "-B", "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy"]);
@@ -51,6 +52,7 @@ fn fetch(library: &str) -> Result<PathBuf, String> {
         }
         std::fs::write(complete, "").map_err(|error| error.to_string())?;
     }
+
     Ok(jar)
 }
 

@@ -77,12 +77,14 @@ impl LocalCluster {
             replies: ReplyTracker::new(),
             reports: RwLock::default(),
         });
+
         let open = |store_id| {
             let home = directory.join(format!("store-{store_id}"));
             std::fs::create_dir_all(home.join("snapshots")).expect("a directory");
             (store_id, open_store(store_id, &home, layout, &regions), home.join("snapshots"))
         };
         let stores: Vec<(u64, Store, PathBuf)> = (1..=layout.stores).map(open).collect();
+
         let start = |(store_id, store, snapshots): (u64, Store, PathBuf)| {
             let running = store.run(world.clone(), world.clone());
             let entry = (running.handle(), snapshots);
@@ -90,6 +92,7 @@ impl LocalCluster {
             running
         };
         let running = stores.into_iter().map(start).collect();
+
         LocalCluster { running, world, regions }
     }
 
@@ -141,6 +144,7 @@ pub fn even_regions(stores: u64, regions: u64) -> Vec<metapb::Region> {
             _ => Bytes::copy_from_slice(&point.to_be_bytes()[6..]),
         }
     };
+
     let region = |number: u64| {
         // As with a real scheduler, a region and its replicas get consecutive ids.
         let id = 1 + number * (stores + 1);
@@ -154,6 +158,7 @@ pub fn even_regions(stores: u64, regions: u64) -> Vec<metapb::Region> {
             peers: (1..=stores).map(peer).collect(),
         }
     };
+
     (0..regions).map(region).collect()
 }
 
@@ -165,12 +170,14 @@ fn open_store(
 ) -> Store {
     let rocks = RocksConfig::default();
     let engine = RocksEngine::open(&home.join("data"), &rocks, None).expect("an engine");
+
     let log: Arc<dyn LogEngine> = if layout.raft_engine {
         let config = RaftEngineConfig::default();
         Arc::new(RaftEngineLog::open(&home.join("log"), &config).expect("a log"))
     } else {
         Arc::new(RocksLog::open(&home.join("log"), &RocksConfig::default()).expect("a log"))
     };
+
     // A reused directory is already bootstrapped.
     if engine
         .get(ColumnFamily::Raft, &keys::region_state(regions[0].id))
@@ -181,6 +188,7 @@ fn open_store(
             bootstrap(&engine, log.as_ref(), region).expect("bootstrap");
         }
     }
+
     let engine: Arc<dyn Engine> = Arc::new(engine);
     let parts = StoreOptions {
         store_id: StoreId::new(store_id),
@@ -199,11 +207,13 @@ fn open_store(
 impl Transport for LocalNetwork {
     fn send(&self, messages: Vec<RaftMessage>) {
         let stores = self.stores.read();
+
         let mut of_stores: BTreeMap<u64, Vec<RaftMessage>> = BTreeMap::new();
         for message in messages {
             let from = message.from_peer.unwrap_or_default();
             let to = message.to_peer.unwrap_or_default();
             let Some((_, target)) = stores.get(&to.store_id) else { continue };
+
             if let Some((sender, source)) = stores.get(&from.store_id) {
                 let carried =
                     skerry_raftstore::snapshot::copy_for_message(source, target, &message);
@@ -214,6 +224,7 @@ impl Transport for LocalNetwork {
             }
             of_stores.entry(to.store_id).or_default().push(message);
         }
+
         for (store_id, of_store) in of_stores {
             stores[&store_id].0.receive(of_store);
         }
@@ -239,15 +250,18 @@ impl ReportSink for LocalNetwork {
                 let new_peer_ids = (first + 1..first + count).collect();
                 SplitRequest { split_key: key, new_region_id: first, new_peer_ids }
             };
+
             let requests = ask.keys.iter().cloned().map(split).collect();
             let request =
                 admin_request::Command::Splits(BatchSplitRequest { requests, right_derive: true });
+
             let reply = self.replies.reply(|_| {});
             let context = RequestContext {
                 region_id: ask.region.region_id(),
                 epoch: ask.region.epoch(),
                 ..RequestContext::default()
             };
+
             let stores = self.stores.read();
             if let Some((store, _)) = stores.get(&ask.peer.store_id) {
                 store

@@ -57,6 +57,7 @@ impl PacketRelay {
             .on_thread_start(raise_priority)
             .enable_all()
             .build();
+
         PacketRelay {
             runtime: Some(runtime.expect("a thread can be started")),
             devices: BTreeMap::new(),

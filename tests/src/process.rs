@@ -82,8 +82,10 @@ pub fn free_ports(count: u16) -> u16 {
     /// The listeners on this process's blocks, and the unused ports of the newest.
     static RESERVED: Mutex<(VecDeque<TcpListener>, Range<u16>)> =
         Mutex::new((VecDeque::new(), 0..0));
+
     let (blocks, unused) = &mut *RESERVED.lock();
     let bind = |port| TcpListener::bind(("127.0.0.1", port)).ok();
+
     loop {
         if unused.len() < count.into() {
             // A block that another test has just given back may still have its clients.
@@ -96,6 +98,7 @@ pub fn free_ports(count: u16) -> u16 {
             blocks.push_front(listener);
             blocks.truncate(PORT_BLOCKS_MAX);
         }
+
         let first = unused.start;
         unused.start += count;
         if (first..unused.start).all(|port| bind(port).is_some()) {
@@ -172,6 +175,7 @@ impl TestEnv {
             "still.toml",
             "[scheduler]\nleader-schedule-limit = 0\n[storage]\nlock-wait-timeout = '1m'\n",
         );
+
         Launcher::new("playground")
             .flag("--config", still)
             .flag("--scheduler-addr", ports.scheduler.to_string())
@@ -290,6 +294,7 @@ impl Launcher {
                 None => self.environment.push((name, value)),
             }
         }
+
         self
     }
 
@@ -381,6 +386,7 @@ impl Process {
                 command
             }
         };
+
         let mut child = command
             .args(&launch.arguments)
             // The developer's own setting would point the test at another cluster.
@@ -392,6 +398,7 @@ impl Process {
             .stderr(Stdio::piped())
             .spawn()
             .expect("the binary can be executed");
+
         let (lines, stdout) = sync_channel(STDOUT_LINES);
         let stderr = Arc::new(Mutex::new(String::new()));
         let out = child.stdout.take().expect("stdout was asked for as a pipe");
@@ -401,6 +408,7 @@ impl Process {
             spawn("child-stdout", move || read_lines(out, &lines)),
             spawn("child-stderr", move || read_text(err, &heard)),
         ];
+
         Process {
             child,
             addresses: launch.addresses,

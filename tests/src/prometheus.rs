@@ -60,9 +60,11 @@ impl Prometheus {
             crate::report_skipped("dashboard and alerts", "prometheus is not installed");
             return None;
         }
+
         // Not a `TestEnv`: only a few exist at a time, and the caller holds one.
         let home = tempfile::tempdir().expect("a folder can be made");
         let port = free_port();
+
         let file = |name, text| std::fs::write(home.path().join(name), text).expect("it is ours");
         let list = schedulers.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
         file(
@@ -70,6 +72,7 @@ impl Prometheus {
             timing.adapt(&monitoring_output(&format!("prometheus --scheduler-addr {list}"))),
         );
         file("skerry-alerts.yml", timing.adapt(&monitoring_output("alerts")));
+
         let process = Command::new("prometheus")
             .current_dir(&home)
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
@@ -78,6 +81,7 @@ impl Prometheus {
             .spawn()
             .expect("Prometheus starts");
         let prometheus = Prometheus { process, port, timing, _directory: home };
+
         prometheus
             .wait_for_query(&format!("count(up == 1) == {}", schedulers.len() + stores), true);
         Some(prometheus)

@@ -71,14 +71,17 @@ impl ProxySet {
                 directories.push(directory);
             }
         });
+
         let runtime = self.runtime.as_ref().expect("it is there until the end");
         let address = SocketAddr::from(([127, 0, 0, 1], crate::process::free_port()));
         // Bind before the address is published.
         let listener = std::net::TcpListener::bind(address).expect("a free port");
         listener.set_nonblocking(true).expect("a socket can be switched");
+
         let cuts = self.blocked_links.subscribe();
         let shapes = Arc::clone(&self.shaped_links);
         let directories = self.directories.subscribe();
+
         runtime.spawn(async move {
             let listener = TcpListener::from_std(listener).expect("a listening socket");
             while let Ok((incoming, from)) = listener.accept().await {
@@ -95,6 +98,7 @@ impl ProxySet {
                 });
             }
         });
+
         address
     }
 
@@ -139,9 +143,11 @@ async fn relay(
     let mut watched = cuts.clone();
     // A cut also blocks new connections.
     wait_until_unblocked(&mut watched, (from, to)).await;
+
     let outgoing = TcpStream::connect(store).await?;
     incoming.set_nodelay(true)?;
     outgoing.set_nodelay(true)?;
+
     let (from_incoming, to_incoming) = incoming.into_split();
     let (from_store, to_store) = outgoing.into_split();
     tokio::select! {
@@ -211,17 +217,20 @@ fn socket_owner(from: SocketAddr, to: SocketAddr, directories: &[PathBuf]) -> Li
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
     let inode = socket_inode(&table, from, to)?;
     let link = PathBuf::from(format!("socket:[{inode}]"));
+
     for process in fs::read_dir("/proc").ok()?.flatten() {
         let Ok(arguments) = fs::read(process.path().join("cmdline")) else { continue };
         let mut words = arguments.split(|byte| *byte == 0);
         let place = |word: &[u8]| directories.iter().position(|known| is_path(known, word));
         let Some(number) = words.find_map(place) else { continue };
+
         let Ok(files) = fs::read_dir(process.path().join("fd")) else { continue };
         if files.flatten().any(|file| fs::read_link(file.path()).is_ok_and(|target| target == link))
         {
             return Some(number);
         }
     }
+
     None
 }
 

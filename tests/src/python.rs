@@ -38,11 +38,13 @@ fn ensure_virtualenv(name: &str, packages: &str) -> Result<PathBuf, String> {
     let _alone = install_lock(name);
     let home = target_directory().join(name);
     let interpreter = home.join("bin").join("python");
+
     // Written last, so that an interrupted setup is redone.
     let complete = home.join("complete");
     if std::fs::read_to_string(&complete).is_ok_and(|installed| installed == packages) {
         return Ok(interpreter);
     }
+
     let system = find_interpreter()
         .ok_or_else(|| format!("{name} needs Python {VERSION}, which is not installed"))?;
     let run = |command: &mut Command| {
@@ -50,6 +52,7 @@ fn ensure_virtualenv(name: &str, packages: &str) -> Result<PathBuf, String> {
         let said = || String::from_utf8_lossy(&output.stderr).into_owned();
         output.status.success().then_some(()).ok_or_else(said)
     };
+
     run(Command::new(system).args(["-m", "venv", "--clear"]).arg(&home))
         .map_err(|error| format!("cannot create a virtual environment: {error}"))?;
     run(Command::new(&interpreter)
@@ -57,6 +60,7 @@ fn ensure_virtualenv(name: &str, packages: &str) -> Result<PathBuf, String> {
         .args(["--only-binary=:all:", "--no-deps"])
         .args(packages.lines().filter(|line| !line.starts_with('#'))))
     .map_err(|error| format!("{name} cannot be installed: {error}"))?;
+
     std::fs::write(&complete, packages).map_err(|error| error.to_string())?;
     Ok(interpreter)
 }

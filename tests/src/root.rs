@@ -29,20 +29,24 @@ pub fn enter_root_namespaces() -> bool {
     if is_in_namespaces() {
         return true;
     }
+
     if !unshare(&[]).arg("true").output().is_ok_and(|output| output.status.success()) {
         crate::report_skipped("mounts and networks", "they need root, or user namespaces and `ip`");
         return false;
     }
+
     let program = std::env::current_exe().expect("a running test knows its own path");
     let thread = std::thread::current();
     let test = thread.name().expect("libtest names a test's thread after it");
     let arguments = ["--exact", test, "--include-ignored", "--nocapture"];
     let ran = unshare(&[]).arg(program).args(arguments).output().expect("it has just run");
+
     let stdout = String::from_utf8_lossy(&ran.stdout);
     let stderr = String::from_utf8_lossy(&ran.stderr);
     println!("{stdout}");
     // Past libtest's capture, which would hide what the test has skipped.
     std::io::Write::write_all(&mut std::io::stderr(), stderr.as_bytes()).expect("stderr is open");
+
     assert!(
         ran.status.success() && stdout.contains("1 passed"),
         "the test failed in its namespaces"

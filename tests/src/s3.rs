@@ -58,6 +58,7 @@ impl FakeS3 {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let address = listener.local_addr().expect("it is bound");
         let shared = Arc::<Shared>::default();
+
         let serving = Arc::clone(&shared);
         spawn("s3", move || {
             let is_running = |_: &_| !serving.is_stopping.load(Ordering::SeqCst);
@@ -67,6 +68,7 @@ impl FakeS3 {
                 spawn("s3-request", move || drop(shared.serve(connection)));
             }
         });
+
         FakeS3 { address, shared }
     }
 
@@ -103,7 +105,9 @@ impl Drop for FakeS3 {
 impl Shared {
     fn serve(&self, mut connection: TcpStream) -> std::io::Result<()> {
         let request = Request::read(&connection)?;
+
         let has_body = request.method != "HEAD";
+
         let number = {
             let mut state = self.state.lock();
             state.requests += 1;
@@ -112,6 +116,7 @@ impl Shared {
         if number.is_multiple_of(DELAY_EVERY) {
             sleep_for(DELAY);
         }
+
         let (status, body) = if number.is_multiple_of(REFUSE_EVERY) {
             (503, b"<Error><Code>SlowDown</Code></Error>".to_vec())
         } else {
@@ -120,6 +125,7 @@ impl Shared {
         if number.is_multiple_of(DROP_RESPONSE_EVERY) {
             return Ok(());
         }
+
         let headers =
             "ETag: \"0\"\r\nLast-Modified: Fri, 25 Dec 2026 00:00:00 GMT\r\nConnection: close";
         write!(
@@ -139,11 +145,13 @@ impl State {
         let is_signed = headers
             .get("authorization")
             .is_some_and(|header| header.starts_with("AWS4-HMAC-SHA256"));
+
         // A client that takes this server for a proxy sends a whole URL.
         let Some((_, key)) = path.split_once(&format!("/{BUCKET}")).filter(|_| is_signed) else {
             return (403, b"<Error><Code>AccessDenied</Code></Error>".to_vec());
         };
         let key = key.trim_start_matches('/').to_string();
+
         let is_conditional = headers.contains_key("if-none-match") && !self.ignores_conditions;
         match method.as_str() {
             "GET" if key.is_empty() => (200, self.list(&query).into()),
@@ -168,9 +176,11 @@ impl State {
             .split('&')
             .find_map(|parameter| parameter.strip_prefix("prefix="))
             .unwrap_or_default();
+
         let mut list = String::from("<ListBucketResult>");
         let prefix = prefix.replace("%2F", "/");
         let mut folders = BTreeSet::new();
+
         for (key, (content, age)) in &self.objects {
             let Some(rest) = key.strip_prefix(&prefix).filter(|_| age.elapsed() >= LIST_LAG) else {
                 continue;
@@ -188,6 +198,7 @@ impl State {
                 );
             }
         }
+
         list.extend(folders);
         list + "</ListBucketResult>"
     }
@@ -207,19 +218,23 @@ impl Request {
         let mut input = BufReader::new(connection);
         let head = input.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty());
         let head: Vec<String> = head.collect();
+
         let mut words = head.first().ok_or(std::io::ErrorKind::UnexpectedEof)?.split(' ');
         let method = words.next().unwrap_or_default();
         let target = words.next().unwrap_or_default();
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
+
         let headers = head[1..].iter().filter_map(|line| line.split_once(": "));
         let headers: BTreeMap<String, String> =
             headers.map(|(name, value)| (name.to_lowercase(), value.to_string())).collect();
+
         let mut body =
             vec![
                 0;
                 headers.get("content-length").and_then(|length| length.parse().ok()).unwrap_or(0)
             ];
         input.read_exact(&mut body)?;
+
         Ok(Request { method: method.into(), path: path.into(), query: query.into(), headers, body })
     }
 }

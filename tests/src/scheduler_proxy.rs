@@ -49,13 +49,16 @@ impl SchedulerProxy {
     pub fn start(upstream: SocketAddr) -> SchedulerProxy {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("a thread can be started");
+
         let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let listener = std::net::TcpListener::bind(address).expect("a free port");
         listener.set_nonblocking(true).expect("a socket can be switched");
+
         let target_stores = watch::Sender::new(None);
         let instruction_counts = InstructionCounts::default();
         let orders_given = instruction_counts.clone();
         let places = target_stores.subscribe();
+
         runtime.spawn(async move {
             let listener = tokio::net::TcpListener::from_std(listener).expect("it listens");
             let upstream = client::scheduler(upstream);
@@ -68,6 +71,7 @@ impl SchedulerProxy {
             // It ends with the runtime.
             let _ = Server::builder().add_service(service).serve_with_incoming(incoming).await;
         });
+
         SchedulerProxy { runtime: Some(runtime), address, target_stores, instruction_counts }
     }
 
@@ -167,6 +171,7 @@ impl Service {
         let (to_real, handed_on) = mpsc::channel(QUEUED_MESSAGES_MAX);
         let stream = ReceiverStream::new(handed_on);
         let mut from_real = self.upstream.clone().region_heartbeat(stream).await.ok()?.into_inner();
+
         loop {
             let wanted = self.target_stores.borrow().clone();
             tokio::select! {
@@ -197,6 +202,7 @@ impl Service {
     ) -> Option<RegionHeartbeatResponse> {
         let region = beat.region.as_ref()?;
         let leader = beat.leader?;
+
         let mut order = RegionHeartbeatResponse {
             region_id: region.id,
             region_epoch: region.region_epoch,
@@ -207,6 +213,7 @@ impl Service {
         let change = |kind: ConfChangeType, peer: Peer| {
             Some(ChangePeer { peer: Some(peer), change_type: kind.into() })
         };
+
         let name = if let Some(missing) = wanted.iter().find(|store| on(**store).is_none()) {
             let learner = self.new_learner(beat, *missing).await?;
             order.change_peer = change(ConfChangeType::AddLearnerNode, learner);
@@ -221,6 +228,7 @@ impl Service {
         } else {
             self.remove_extra_replica(region, leader, wanted, &mut order)?
         };
+
         *self.instruction_counts.lock().entry(name).or_default() += 1;
         Some(order)
     }
@@ -236,11 +244,13 @@ impl Service {
         let (stay, go): (Vec<Peer>, Vec<Peer>) =
             region.peers.iter().partition(|peer| wanted.contains(&peer.store_id));
         let leaving = go.first()?;
+
         if *leaving == leader {
             let peer = stay.first().copied();
             order.transfer_leader = Some(pdpb::TransferLeader { peer, ..Default::default() });
             return Some("transfer");
         }
+
         let kind = ConfChangeType::RemoveNode.into();
         order.change_peer = Some(ChangePeer { peer: Some(*leaving), change_type: kind });
         Some("remove")

@@ -33,11 +33,13 @@ pub fn blocks(page: &str, tag: &str) -> Vec<String> {
 /// `file_name`; `command` returns the command that runs this file.
 pub fn run(page: &str, tag: &str, file_name: &str, command: impl Fn(&Path) -> Command) {
     let blocks = fenced_blocks(page);
+
     for has_tls in [false, true] {
         let env = TestEnv::new();
         let launch = env.replicated_playground();
         let cluster = if has_tls { launch.arg("--tls") } else { launch }.start();
         let scheduler = cluster.addresses().scheduler.to_string();
+
         let mut has_run = false;
         for (index, (found, code)) in blocks.iter().enumerate() {
             if found != tag || code.contains("certs/") != has_tls {
@@ -46,6 +48,7 @@ pub fn run(page: &str, tag: &str, file_name: &str, command: impl Fn(&Path) -> Co
             let Some((_, expected)) = blocks.get(index + 1).filter(|next| next.0 == "text") else {
                 panic!("{page}: no `text` block says what this prints:\n{code}");
             };
+
             let file =
                 env.write_file(file_name, &code.replace(DOCUMENTED_SCHEDULER_ADDRESS, &scheduler));
             // A playground keeps `certs` in its data directory.
@@ -54,6 +57,7 @@ pub fn run(page: &str, tag: &str, file_name: &str, command: impl Fn(&Path) -> Co
             assert_eq!(&printed, expected, "{page}:\n{code}");
             has_run = true;
         }
+
         assert!(has_run, "{page} needs a program with TLS and one without");
         cluster.stop().assert_success();
     }

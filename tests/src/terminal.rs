@@ -41,12 +41,15 @@ impl Terminal {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a pseudo-terminal");
         grantpt(&master).expect("it is ours");
         unlockpt(&master).expect("it is ours");
+
         let name = ptsname(&master, Vec::new()).expect("it has a name");
         let name = name.into_string().expect("a name is text");
         let slave = File::options().read(true).write(true).open(name).expect("the other end");
+
         let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         tcsetwinsize(&slave, size).expect("a terminal has a size");
         let settings_before = tcgetattr(&slave).expect("a terminal has settings");
+
         let end = || Stdio::from(slave.try_clone().expect("a file can be had twice"));
         let child = Command::new(binary())
             .args(words)
@@ -58,8 +61,10 @@ impl Terminal {
             .stderr(end())
             .spawn()
             .expect("the binary can be executed");
+
         let keyboard = File::from(master);
         let mut screen = keyboard.try_clone().expect("a file can be had twice");
+
         let output = Arc::new(Mutex::new(String::new()));
         let seen = Arc::clone(&output);
         let reader = spawn("terminal", move || {
@@ -70,6 +75,7 @@ impl Terminal {
                 seen.lock().push_str(&text);
             }
         });
+
         let child_tty = OwnedFd::from(slave);
         Terminal { child, keyboard, child_tty, settings_before, output, reader: Some(reader) }
     }

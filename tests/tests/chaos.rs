@@ -124,6 +124,7 @@ fn cut_connections(cluster: &Cluster, leader: usize, fault: Fault, draw: u64) {
     let stores = cluster.stores().count();
     let one_side = (draw >> 40).is_multiple_of(2);
     let of_pair = (leader + 1 + (draw >> 41) as usize % (stores - 1)) % stores;
+
     for other in (0..stores).filter(|other| *other != leader) {
         let (out, back) = match fault {
             Fault::PairParted => (other == of_pair, other == of_pair),
@@ -143,9 +144,11 @@ fn cut_connections(cluster: &Cluster, leader: usize, fault: Fault, draw: u64) {
 async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
     let seconds = chaos_seconds();
     let seed = chaos_seed();
+
     let cluster = Cluster::builder().separate_processes(1, 3).proxies().start();
     let bank = WatchedBank::start(cluster.address(), seed).await;
     let load = HistoryLoad::start(cluster.address(), CLIENTS, seed);
+
     let watch = Stopwatch::start();
     let mut draw = seed;
     let mut happened: Vec<(Fault, u64)> = Vec::new();
@@ -156,6 +159,7 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
             happened.push((fault, load.now()));
             sleep_for(Duration::from_millis(200 + (draw >> 16) % 2_500));
         });
+
         let before = load.acknowledged();
         until("clients make progress after a fault", || {
             (load.acknowledged() > before + 50).then_some(())
@@ -163,10 +167,12 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
         cluster.assert_alive();
         sleep_for_async(Duration::from_millis((draw >> 32) % 2_000)).await;
     }
+
     let report = load.finish(cluster.address());
     println!("chaos: the mirror of the bank stayed correct through {}", bank.stop().await);
     cluster.wait_until_replicated(3);
     cluster.stop();
+
     let mut pauses: Vec<Duration> = happened
         .iter()
         .filter(|(fault, _)| *fault == Fault::LeaderKilled)
@@ -182,6 +188,7 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
         "chaos: {} operations acknowledged, {} unknown, {} refused, on {} keys: every history is linearizable",
         checked.done, checked.unknown, checked.refused, checked.keys
     );
+
     if let Some(longest) = pauses.last() {
         let reference = format!(
             "goal: at most 3 s; median of {}: {:.2?}",
@@ -195,6 +202,7 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
         &(checked.done as u64 / seconds),
         "goal: above 20",
     );
+
     assert!(checked.done > 50 * happened.len(), "too few operations to mean anything");
 }
 

@@ -132,11 +132,13 @@ fn next_look(cluster: &Cluster) -> Placement {
 /// Waits until `holds` and the scheduler has had nothing to do for a while.
 fn until_quiet(cluster: &Cluster, holds: impl Fn(&Placement) -> bool) -> Placement {
     let mut since = Stopwatch::start();
+
     loop {
         let placement = until_within(MOVE_TIMEOUT, "it holds", || {
             let placement = next_look(cluster);
             holds(&placement).then_some(placement)
         });
+
         if get_pd_json(cluster.address(), "/operators") != Value::Array(Vec::new()) {
             since = Stopwatch::start();
         }
@@ -245,6 +247,7 @@ fn replicas_of_a_dead_store_are_replaced() {
 fn fill(cluster: &Cluster, parts: usize, bytes: usize) {
     const PAIR: usize = 8 << 10;
     const CLIENTS: usize = 8;
+
     let writer = retrying_client(cluster.address());
     let fill = |client: usize| {
         for part in (client..parts).step_by(CLIENTS) {
@@ -255,6 +258,7 @@ fn fill(cluster: &Cluster, parts: usize, bytes: usize) {
             }
         }
     };
+
     std::thread::scope(|scope| {
         for client in 0..CLIENTS {
             scope.spawn(move || fill(client));
@@ -286,31 +290,38 @@ fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
     let cluster =
         Cluster::builder().separate_processes(1, STORES).config(&size.configuration()).start();
     let scheduler = cluster.address();
+
     // Three stores have everything; the fourth has nothing until the balancers may begin.
     ctl(scheduler, "scheduler pause all 3600").assert_success();
     split_evenly(scheduler, size.regions_to_spread);
     fill(&cluster, size.regions_to_spread, size.region_bytes);
+
     let stores = all_up(&cluster);
     assert_eq!(stores.len(), STORES);
     until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
+
     // Moves go at a fixed rate. Beside writers that fill the cores, their share would depend on the machine's speed.
     let writers = steady_writers(&cluster).pause_ms(20).start();
     sleep_for(size.measured / 3);
     let rate_before = writers.rate_over(size.measured);
+
     let before = Placement::fetch(scheduler);
     let least = moves_needed(&before, &stores);
 
     let watch = Stopwatch::start();
     let written = writers.acknowledged();
+
     ctl(scheduler, "scheduler pause all 0").assert_success();
     until_within(MOVE_TIMEOUT, "stores are balanced within 10 %", || {
         let (most, fewest) = next_look(&cluster).max_and_min_replicas(&stores);
         ((most - fewest) * 10 <= (most + fewest) / 2).then_some(())
     });
+
     let even_after = watch.elapsed();
     let rate = (writers.acknowledged() - written) as f64 / even_after.as_secs_f64();
     let settled = until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
     let moves = (settled.conf_changes() - before.conf_changes()) / CHANGES_PER_MOVE;
+
     tell(&format!(
         "{} regions of {} KiB on three stores, a fourth empty: balanced within 10 % after {even_after:?}, {moves} moves \
          (the fewest possible: {least}); held at the end: {:?}",
@@ -324,6 +335,7 @@ fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
         &rate,
         &format!("goal: 70 % of the {rate_before:.0} before"),
     );
+
     assert!(
         moves * 10 <= least as u64 * 12,
         "{moves} moves where {least} do: {:#?}",
@@ -340,6 +352,7 @@ fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
         what_was_done(&cluster)
     );
     tell(&format!("then no replica moved for {:?}, under load", size.rest));
+
     writers.finish();
     busy.finish();
     cluster.stop();
@@ -352,8 +365,10 @@ fn found_on_disk(cluster: &Cluster, number: usize) -> (Vec<u64>, bool) {
     let path = cluster.store(number).directory().join("data");
     let engine = RocksEngine::open(&path, &RocksConfig::small(), None).expect("it was stopped");
     let view = engine.view();
+
     let (start, end) = keys::region_state_range();
     let mut cursor = view.cursor(ColumnFamily::Raft, &KeyRange { start, end }).expect("readable");
+
     let mut alive = Vec::new();
     let mut stands = cursor.seek_to_first().expect("readable");
     while stands {
@@ -363,6 +378,7 @@ fn found_on_disk(cluster: &Cluster, number: usize) -> (Vec<u64>, bool) {
         }
         stands = cursor.next().expect("readable");
     }
+
     let mut pairs = view.cursor(ColumnFamily::Raw, &KeyRange::default()).expect("readable");
     (alive, pairs.seek_to_first().expect("readable"))
 }
@@ -374,28 +390,35 @@ fn a_store_that_is_to_leave_gets_empty() {
     let cluster = spread_cluster(size, size.regions * STORES / REPLICAS);
     let scheduler = cluster.address();
     let writers = steady_writers(&cluster).start();
+
     let leaving = 2;
     let id = cluster.store_id(leaving);
     let held = Placement::fetch(scheduler).replica_counts()[&id];
+
     let watch = Stopwatch::start();
     let shown = cluster.ctl(&format!("store offline {id}"));
     shown.assert_success();
     let took = watch.elapsed();
+
     let lines: Vec<&str> = shown.stdout.lines().collect();
     let progress = lines.iter().filter(|line| line.contains(" regions left")).count();
     tell(&format!(
         "a store of {held} regions was emptied in {took:?}; its progress was shown in {progress} lines, the first: {}",
         lines.first().unwrap_or(&"none")
     ));
+
     assert!(progress >= 1, "{shown:?}");
     assert!(lines.last().is_some_and(|line| line.contains("is empty")), "{shown:?}");
     assert_eq!(state_of(&cluster, id), "Tombstone");
     assert_eq!(replicas_by_itself(&cluster, leaving), BTreeSet::new());
+
     until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
     writers.finish();
+
     cluster.store(leaving).stop();
     assert_eq!(found_on_disk(&cluster, leaving), (Vec::new(), false));
     tell("its data directory holds no region and no pair");
+
     cluster.stop();
 }
 
@@ -404,9 +427,11 @@ fn a_store_that_is_to_leave_gets_empty() {
 /// Fetches timestamps in a loop until stopped. Returns their number and the highest.
 async fn take_timestamps(address: SocketAddr, is_over: Arc<AtomicBool>) -> (u64, Ts) {
     const BATCH: u32 = 100;
+
     let mut scheduler = client::scheduler(address);
     let cluster_id = client::cluster_id(&mut scheduler).await.expect("it runs");
     let header = Some(RequestHeader { cluster_id, ..RequestHeader::default() });
+
     let mut count = 0;
     let mut highest = Ts::compose(0, 0);
     while !is_over.load(Ordering::Relaxed) {
@@ -420,15 +445,18 @@ async fn take_timestamps(address: SocketAddr, is_over: Arc<AtomicBool>) -> (u64,
             sleep_for_async(Duration::from_millis(5)).await;
             continue;
         };
+
         let told = answer.timestamp.expect("an answer has a timestamp");
         let part = |part: i64| u64::try_from(part).expect("timestamps are positive");
         // The last of the batch.
         let last = Ts::compose(part(told.physical), part(told.logical));
         let first = Ts::compose(part(told.physical), part(told.logical) + 1 - u64::from(BATCH));
+
         assert!(first > highest, "{first:?} was given after {highest:?}");
         highest = last;
         count += u64::from(BATCH);
     }
+
     (count, highest)
 }
 
@@ -445,6 +473,7 @@ async fn a_scheduler_that_is_killed_while_it_moves_things_harms_nothing() {
     let size = Size::wanted();
     let cluster = spread_cluster(size, size.regions);
     let scheduler = cluster.address();
+
     // There is always something to move.
     for words in [
         "config set region-schedule-limit 8",
@@ -453,10 +482,12 @@ async fn a_scheduler_that_is_killed_while_it_moves_things_harms_nothing() {
     ] {
         ctl(scheduler, words).assert_success();
     }
+
     let writers = steady_writers(&cluster).start();
     let is_over = Arc::new(AtomicBool::new(false));
     let taking = tokio::spawn(take_timestamps(scheduler, is_over.clone()));
     let before = Placement::fetch(scheduler);
+
     let mut draw = 2026;
     let mut orphans = 0;
     let mut written_alone = 0;
@@ -467,20 +498,24 @@ async fn a_scheduler_that_is_killed_while_it_moves_things_harms_nothing() {
         });
         draw = splitmix64(draw);
         sleep_for_async(Duration::from_millis(draw % 300)).await;
+
         cluster.scheduler(0).kill();
         let written = writers.acknowledged();
         sleep_for_async(Duration::from_millis(100 + (draw >> 16) % 400)).await;
         written_alone += writers.acknowledged() - written;
+
         cluster.scheduler(0).start();
         assert_no_voter_missing(&Placement::fetch(scheduler));
         cluster.assert_alive();
     }
+
     for words in ["scheduler remove shuffle-region", "scheduler remove shuffle-leader"] {
         ctl(scheduler, words).assert_success();
     }
     let after = until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
     is_over.store(true, Ordering::Relaxed);
     let (count, highest) = taking.await.expect("no timestamp went back");
+
     let kills = size.scheduler_kills;
     tell(&format!(
         "killed the scheduler {kills} times while it moved replicas of {} regions ({orphans} operators under way at \
@@ -490,7 +525,9 @@ async fn a_scheduler_that_is_killed_while_it_moves_things_harms_nothing() {
     ));
     tell(&format!("{count} timestamps, each above the one before; the highest {}", highest.get()));
     tell(&format!("{written_alone} writes were acknowledged while the scheduler was away"));
+
     assert!(written_alone > 0, "clients stood still without the scheduler");
+
     writers.finish();
     cluster.stop();
 }

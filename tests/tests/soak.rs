@@ -47,18 +47,21 @@ async fn shuffle(cluster: &Cluster, draw: u64) -> Option<()> {
     let peers = &region.region.as_ref()?.peers;
     let others: Vec<u64> =
         peers.iter().map(|peer| peer.store_id).filter(|store| *store != leader).collect();
+
     let heir = others.get((draw >> 32) as usize % others.len().max(1))?;
     let wish = json!({
         "name": "transfer-leader",
         "region_id": region.region.as_ref()?.id,
         "to_store_id": heir,
     });
+
     let scheduler = cluster.address();
     let wish = wish.to_string();
     let path = "/pd/api/v1/operators";
     let asked = tokio::task::spawn_blocking(move || {
         client::http_with_body(scheduler, "POST", path, &wish).0
     });
+
     (asked.await.ok()? == 200).then_some(())
 }
 
@@ -67,25 +70,30 @@ async fn storm(cluster: &Cluster, time: Duration, draw: &mut u64, faults: &mut F
     let watch = Stopwatch::start();
     let mut moves = 0;
     let mut dead = None;
+
     while watch.elapsed() < time {
         *draw = splitmix64(*draw);
         sleep_for_async(SHUFFLE).await;
         moves += 1;
         faults.leaders_moved += u64::from(shuffle(cluster, *draw).await.is_some());
+
         if moves % SHUFFLES_A_KILL == 0 {
             let victim = (*draw >> 40) as usize % cluster.stores().count();
             cluster.store(victim).kill();
             faults.stores_killed += 1;
             dead = Some((victim, moves));
         }
+
         if let Some((victim, since)) = dead
             && moves >= since + SHUFFLES_DEAD
         {
             cluster.store(victim).start();
             dead = None;
         }
+
         cluster.assert_alive();
     }
+
     if let Some((victim, _)) = dead {
         cluster.store(victim).start();
     }
@@ -109,17 +117,21 @@ async fn clients_find_what_they_may_rely_on_in_a_storm() {
     let rounds = number_from_environment("SOAK_ROUNDS").unwrap_or(ROUNDS);
     let seconds = number_from_environment("SOAK_SECONDS").unwrap_or(SECONDS);
     let mut draw = number_from_environment("SOAK_SEED").unwrap_or(2026);
+
     for round in 1..=rounds {
         let cluster = Cluster::builder().separate_processes(1, 3).config(CONFIGURATION).start();
         let scheduler = cluster.address();
         let scenarios = scenarios::Scenarios::begin(scheduler).await;
+
         let mut faults = FaultCounts::default();
         storm(&cluster, Duration::from_secs(seconds), &mut draw, &mut faults).await;
         scenarios.get_on().await;
         let told = scenarios.end().await;
+
         let regions = count(scheduler);
         cluster.wait_until_replicated(3);
         cluster.stop();
+
         println!(
             "soak: round {round}: {} leaders moved, {} stores killed, {regions} regions; {told}",
             faults.leaders_moved, faults.stores_killed

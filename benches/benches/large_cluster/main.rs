@@ -70,6 +70,7 @@ async fn time_timestamp(client: &mut PdClient) -> Duration {
                 return stopwatch.elapsed();
             }
         }
+
         assert!(stopwatch.elapsed() < TIMEOUT, "no scheduler serves timestamps");
         sleep(PROBE_INTERVAL).await;
     }
@@ -124,6 +125,7 @@ async fn wait_for_reports(client: &mut PdClient, store_count: u64, region_count:
             }
         }
     };
+
     timeout(TIMEOUT, wait).await.expect("the stores report");
 }
 

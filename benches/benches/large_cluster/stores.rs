@@ -228,6 +228,7 @@ impl SyntheticStores {
         let peers =
             (1..=self.initial_leaders.len() as u64).filter(|peer| zone(*peer) != zone(store_id));
         let wall_ms = SystemClock.wall_ms();
+
         let report = StoreReport {
             node: Some(NodeReport {
                 process: store_id,
@@ -301,6 +302,7 @@ fn to_step(instruction: &RegionHeartbeatResponse) -> Option<Step> {
     if let Some(transfer) = &instruction.transfer_leader {
         return transfer.peer.map(Step::TransferLeader);
     }
+
     if let Some(change) = &instruction.change_peer {
         return change.peer.map(|peer| match change.change_type() {
             ConfChangeType::AddLearnerNode => Step::AddLearner(peer),
@@ -308,6 +310,7 @@ fn to_step(instruction: &RegionHeartbeatResponse) -> Option<Step> {
             ConfChangeType::RemoveNode => Step::RemovePeer(peer),
         });
     }
+
     match &instruction.change_peer_v2.as_ref()?.changes[..] {
         [promote, demote] => {
             Some(Step::EnterJoint { promote: promote.peer?, demote: demote.peer? })

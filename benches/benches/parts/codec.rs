@@ -19,8 +19,10 @@ fn keys(criterion: &mut Criterion) {
     for bytes in [16, 256] {
         let key = value(1, bytes);
         let encoded = codec::encode_bytes(&key);
+
         let mut group = criterion.benchmark_group(format!("codec, key of {bytes} bytes"));
         group.throughput(Throughput::Bytes(bytes as u64));
+
         group.bench_function("encode", |bencher| {
             bencher.iter(|| codec::encode_bytes(black_box(&key)));
         });
@@ -41,11 +43,14 @@ fn records(criterion: &mut Criterion) {
     let lock = Lock { short_value: short_value(), ..lock };
     let written = write.encode();
     let locked = lock.encode();
+
     let mut group = criterion.benchmark_group(format!("codec, record with {VALUE_BYTES} bytes"));
+
     group.bench_function("encode a write", |bencher| bencher.iter(|| black_box(&write).encode()));
     group.bench_function("decode a write", |bencher| {
         bencher.iter(|| RecordRef::decode(black_box(&written)).expect("it was just encoded"));
     });
+
     group.bench_function("encode a lock", |bencher| bencher.iter(|| black_box(&lock).encode()));
     group.bench_function("decode a lock", |bencher| {
         bencher.iter(|| Lock::decode(black_box(&locked)).expect("it was just encoded"));

@@ -21,6 +21,7 @@ pub(crate) fn benches(criterion: &mut Criterion) {
         (from..from + count).map(|number| Bytes::from(key(number))).collect()
     };
     let _held = block_on(latches.acquire(of(0, HELD)));
+
     let mut group = criterion.benchmark_group("latches");
     for count in [1, 16] {
         let keys = of(HELD, count);
@@ -28,6 +29,7 @@ pub(crate) fn benches(criterion: &mut Criterion) {
             bencher.iter(|| drop(block_on(latches.acquire(black_box(&keys).iter().cloned()))));
         });
     }
+
     let wanted = of(HELD, 1);
     group.bench_function("of 1 key, handed over", |bencher| {
         bencher.iter(|| {
@@ -39,6 +41,7 @@ pub(crate) fn benches(criterion: &mut Criterion) {
             drop(block_on(second));
         });
     });
+
     let lock = Mutex::new(0_u64);
     group.bench_function("reference: a mutex", |bencher| {
         bencher.iter(|| *lock.lock() += 1);

@@ -42,6 +42,7 @@ impl History {
         let engine = RocksEngine::open(directory.path(), &RocksConfig::default(), None);
         let history =
             History { engine: engine.expect("it opens"), versions, _directory: directory };
+
         for first in (0..KEYS).step_by(CHUNK as usize) {
             let mut changes = Changes::new();
             for number in first..first + CHUNK {
@@ -52,8 +53,10 @@ impl History {
                     changes.put_record(&Key::from_user_key(&key(number)), commit, &write);
                 }
             }
+
             history.engine.write(changes.into_batch(), Durability::Buffered).expect("it writes");
         }
+
         history
     }
 
@@ -71,6 +74,7 @@ fn gets(criterion: &mut Criterion, history: &History) {
         number += 7;
         Key::from_user_key(&key(number % KEYS))
     };
+
     group.bench_function("newest", |bencher| {
         bencher.iter_batched(
             &mut next,
@@ -82,6 +86,7 @@ fn gets(criterion: &mut Criterion, history: &History) {
             BatchSize::SmallInput,
         );
     });
+
     group.bench_function("reference: its record alone", |bencher| {
         bencher.iter_batched(
             &mut next,
@@ -93,6 +98,7 @@ fn gets(criterion: &mut Criterion, history: &History) {
             BatchSize::SmallInput,
         );
     });
+
     group.finish();
 }
 
@@ -102,6 +108,7 @@ fn scans(criterion: &mut Criterion, history: &History) {
     group.throughput(Throughput::Elements(SCANNED as u64));
     let (start, end) = data_range(b"", b"");
     let range = KeyRange { start, end };
+
     group.bench_function("newest", |bencher| {
         bencher.iter(|| {
             let view = history.engine.view();
@@ -112,6 +119,7 @@ fn scans(criterion: &mut Criterion, history: &History) {
             }
         });
     });
+
     group.bench_function("reference: a cursor over as many records", |bencher| {
         bencher.iter(|| {
             let view = history.engine.view();
@@ -124,5 +132,6 @@ fn scans(criterion: &mut Criterion, history: &History) {
             }
         });
     });
+
     group.finish();
 }

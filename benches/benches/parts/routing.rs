@@ -37,6 +37,7 @@ fn key_in(region: &Region) -> Vec<u8> {
 fn reads(criterion: &mut Criterion, regions: &[Region]) {
     let engine = Arc::new(MemoryEngine::new());
     let registry = Arc::new(ReadDelegates::default());
+
     for region in regions {
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Raw, data_key(&key_in(region)), value(region.id, VALUE_BYTES));
@@ -46,6 +47,7 @@ fn reads(criterion: &mut Criterion, regions: &[Region]) {
         delegate.set_lease(Duration::from_secs(1));
         registry.set(Arc::new(delegate));
     }
+
     let reader = LocalReader::new(registry, engine.clone(), Arc::new(ManualClock::default()));
     let asked = |region: &Region| {
         let context = RequestContext {
@@ -57,13 +59,16 @@ fn reads(criterion: &mut Criterion, regions: &[Region]) {
         (context, data_key(&key_in(region)))
     };
     let asked: Vec<_> = regions.iter().map(asked).collect();
+
     let mut number = 0;
     let mut next = || {
         number += 7;
         &asked[number % asked.len()]
     };
+
     let name = format!("routing, a lease read among {} regions", regions.len());
     let mut group = criterion.benchmark_group(name);
+
     group.bench_function("get", |bencher| {
         bencher.iter_batched(
             &mut next,
@@ -74,6 +79,7 @@ fn reads(criterion: &mut Criterion, regions: &[Region]) {
             BatchSize::SmallInput,
         );
     });
+
     group.bench_function("view", |bencher| {
         bencher.iter_batched(
             &mut next,
@@ -81,6 +87,7 @@ fn reads(criterion: &mut Criterion, regions: &[Region]) {
             BatchSize::SmallInput,
         );
     });
+
     group.bench_function("reference: the engine's get", |bencher| {
         bencher.iter_batched(
             &mut next,
@@ -88,6 +95,7 @@ fn reads(criterion: &mut Criterion, regions: &[Region]) {
             BatchSize::SmallInput,
         );
     });
+
     group.finish();
 }
 
@@ -98,6 +106,7 @@ fn lookups(criterion: &mut Criterion, regions: &[Region]) {
     }
     let keys: Vec<Vec<u8>> = regions.iter().map(key_in).collect();
     let mut number = 0;
+
     let name = format!("routing, the scheduler's {} regions", regions.len());
     let mut group = criterion.benchmark_group(name);
     group.bench_function("by key", |bencher| {

@@ -57,6 +57,7 @@ pub(crate) fn benches(criterion: &mut Criterion) {
     for regions in [1, PUTS] {
         let mut group = criterion.benchmark_group(format!("write path, {regions} regions"));
         group.throughput(Throughput::Elements(PUTS)).sample_size(10);
+
         for (name, stage) in stages {
             let mut manual = ManualStore::start(regions);
             group.bench_function(name, |bencher| {
@@ -76,9 +77,11 @@ impl ManualStore {
         let engine = RocksEngine::open(&directory.path().join("data"), &rocks, None);
         let engine = Arc::new(engine.expect("it opens"));
         let log = Arc::new(MemoryLog::new());
+
         for region in &regions {
             bootstrap(engine.as_ref(), log.as_ref(), region).expect("bootstrap");
         }
+
         let clock = ManualClock::default();
         let parts = StoreOptions {
             store_id: StoreId::new(1),
@@ -99,6 +102,7 @@ impl ManualStore {
             next: 0,
             _directory: directory,
         };
+
         manual.settle();
         manual
     }
@@ -108,14 +112,17 @@ impl ManualStore {
         for _ in 0..PUTS {
             self.put();
         }
+
         let proposal = self.turn(WORKER);
         self.turn(LOG_WRITER);
         self.turn(WORKER);
         let apply = self.turn(APPLIER);
+
         // Without ticks the log would never be truncated.
         self.clock.advance_ms(RaftConfig::default().tick_ms);
         self.store.tick();
         self.settle();
+
         match timed {
             Stage::Proposal => proposal,
             Stage::Apply => apply,

@@ -40,6 +40,7 @@ pub fn describe(skerry: &Path) -> Result<Machine> {
     let skerry_version = skerry_version.ok_or_else(|| {
         format!("{} cannot be run: `cargo build --workspace` makes it", skerry.display())
     })?;
+
     // Cargo names the folder after the profile. A development build checks for overflows and is not optimised whole.
     let profile = skerry.parent().and_then(Path::file_name).and_then(|name| name.to_str());
     let skerry_version = match profile {
@@ -47,6 +48,7 @@ pub fn describe(skerry: &Path) -> Result<Machine> {
         Some("debug") => format!("{skerry_version}, a development build"),
         _ => skerry_version,
     };
+
     let absent = || "not installed".to_string();
     let programs = [
         ("skerry", Some(skerry_version)),
@@ -56,11 +58,14 @@ pub fn describe(skerry: &Path) -> Result<Machine> {
         .into_iter()
         .map(|(name, version)| (name.to_string(), version.unwrap_or_else(absent)))
         .collect();
+
     let commit = Command::new("git").args(["describe", "--always", "--dirty"]).output();
     let commit = commit.ok().filter(|output| output.status.success()).map(|output| output.stdout);
     let commit = commit.map(|text| String::from_utf8_lossy(&text).trim().to_string());
+
     let number = |text: &str| text.split_whitespace().next()?.parse::<u64>().ok();
     let memory = field("/proc/meminfo", "MemTotal:").and_then(|text| number(&text));
+
     Ok(Machine {
         day: day(SystemClock.wall_ms() / 86_400_000),
         commit: commit.unwrap_or_else(|| "unknown".to_string()),
@@ -107,6 +112,7 @@ pub fn wait_until_quiet(scratch: &Path, samples_max: u32) -> Result<()> {
     if filesystem(&mounts, scratch) == Some("tmpfs") {
         return Err(format!("{} is in memory, not on a disk", scratch.display()));
     }
+
     let mut busy = 1.0;
     for _ in 0..samples_max {
         let before = processors(&std::fs::read_to_string("/proc/stat").unwrap_or_default());
@@ -121,6 +127,7 @@ pub fn wait_until_quiet(scratch: &Path, samples_max: u32) -> Result<()> {
             return Ok(());
         }
     }
+
     Err(format!("the machine is busy: others use {:.0}% of its CPUs", busy * 100.0))
 }
 

@@ -94,6 +94,7 @@ pub fn run(options: &Options) -> Result<Results> {
     let clock = SystemClock;
     let began = clock.monotonic();
     let mut results = Results::begin(machine::describe(&options.skerry)?);
+
     let samples_max = if options.is_forced { 1 } else { machine::SAMPLES_MAX };
     if let Err(reason) = machine::wait_until_quiet(&options.scratch, samples_max) {
         if !options.is_forced {
@@ -101,14 +102,17 @@ pub fn run(options: &Options) -> Result<Results> {
         }
         results.doubts.push(reason);
     }
+
     let ended = steps(options, &mut results);
     results.minutes = ((clock.monotonic() - began).as_secs_f64() / 6.0).round() / 10.0;
     results.is_complete = ended.is_ok();
+
     let partial = options.partial();
     results.save(&partial)?;
     ended.map_err(|reason| format!("{reason}; partial results are in {}", partial.display()))?;
     std::fs::rename(&partial, &options.results)
         .map_err(|error| format!("{}: {error}", options.results.display()))?;
+
     Ok(results)
 }
 
@@ -130,6 +134,7 @@ fn steps(options: &Options, results: &mut Results) -> Result<()> {
 /// Runs every job once, measuring the references before and after.
 fn round(options: &Options, results: &mut Results, absent: &mut Vec<String>) -> Result<()> {
     let before = References::take(&options.scratch)?;
+
     let mut samples = Vec::new();
     for job in plan::jobs().iter().filter(|job| options.wants(job.name)) {
         if options.is_interrupted() {
@@ -145,12 +150,14 @@ fn round(options: &Options, results: &mut Results, absent: &mut Vec<String>) -> 
             Err(reason) => note_failure(results, absent, job, &reason),
         }
     }
+
     let after = References::take(&options.scratch)?;
     let round = Round { before, after };
     let is_counted = round.is_steady();
     if !is_counted {
         say(&format!("this round does not count: {}", round.difference()));
     }
+
     for (job, sample) in samples {
         results.add(job.name, job.system, sample, is_counted);
     }
@@ -176,6 +183,7 @@ fn check_steady(results: &mut Results, options: &Options) -> Result<()> {
     if 2 * steady > results.rounds.len() {
         return Ok(());
     }
+
     let reason = format!(
         "in {} of {} rounds the references before and after differ by more than {:.0}%",
         results.rounds.len() - steady,
@@ -185,6 +193,7 @@ fn check_steady(results: &mut Results, options: &Options) -> Result<()> {
     if !options.is_forced {
         return Err(format!("{reason}: the machine is not quiet, there is nothing to report"));
     }
+
     results.doubts.push(reason);
     // With so few steady rounds, count the others too.
     for measurement in &mut results.measurements {
@@ -198,6 +207,7 @@ fn sweeps(options: &Options, results: &mut Results, absent: &[String]) -> Result
         if !options.wants(name) || absent.iter().any(|system| system == job.system) {
             continue;
         }
+
         let mut points = Vec::new();
         for value in values {
             if options.is_interrupted() {
@@ -215,10 +225,12 @@ fn sweeps(options: &Options, results: &mut Results, absent: &[String]) -> Result
                 }
             }
         }
+
         let system = job.system.to_string();
         results.sweeps.push(Sweep { name: name.to_string(), system, points });
         options.go_on()?;
     }
+
     Ok(())
 }
 
@@ -228,10 +240,12 @@ fn scenarios(options: &Options, results: &mut Results, absent: &[String]) -> Res
             continue;
         }
         options.go_on()?;
+
         let words = [&["scenario"], job.words].concat();
         let found = run_bench(options, &job, &words).and_then(|found| {
             serde_json::from_value::<Scenario>(found).map_err(|error| error.to_string())
         });
+
         match found {
             Ok(scenario) => results.scenarios.push(scenario),
             Err(_) if options.is_interrupted() => {}
@@ -242,6 +256,7 @@ fn scenarios(options: &Options, results: &mut Results, absent: &[String]) -> Res
         }
         results.save(&options.partial())?;
     }
+
     options.go_on()
 }
 
@@ -261,10 +276,12 @@ fn load(options: &Options, job: &Job, more: &[&str]) -> Result<Vec<Sample>> {
 fn run_bench(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
     say(&format!("{} on {}", job.name, job.system));
     let failed = |error: std::io::Error| format!("{}: {error}", options.driver.display());
+
     // Use files: pipes could fill up, since they are not read until the child exits.
     let file = || tempfile::tempfile_in(&options.scratch).map_err(failed);
     let mut stdout = file()?;
     let mut stderr = file()?;
+
     let system_flags = match &options.before {
         Some(program) if job.system == plan::BEFORE => {
             vec!["--program".as_ref(), program.as_os_str()]
@@ -287,6 +304,7 @@ fn run_bench(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
         .stderr(stderr.try_clone().map_err(failed)?)
         .spawn()
         .map_err(failed)?;
+
     let status = wait_for_exit(&mut child, options).map_err(failed)?;
     if !status.success() {
         let heard = read_output(&mut stderr).map_err(failed)?;
@@ -294,6 +312,7 @@ fn run_bench(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
         let last = heard.lines().last().unwrap_or("no output");
         return Err(complaint.unwrap_or(last).to_string());
     }
+
     let found = read_output(&mut stdout).map_err(failed)?;
     serde_json::from_str(&found).map_err(|error| format!("its output: {error}"))
 }
@@ -309,10 +328,12 @@ fn read_output(file: &mut File) -> std::io::Result<String> {
 fn wait_for_exit(child: &mut Child, options: &Options) -> std::io::Result<ExitStatus> {
     let clock = SystemClock;
     let mut asked = None;
+
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(status);
         }
+
         match asked {
             None if options.is_interrupted() => {
                 let id = i32::try_from(child.id()).ok().and_then(Pid::from_raw);

@@ -39,20 +39,24 @@ impl References {
     pub fn take(scratch: &Path) -> Result<References> {
         let directory = tempfile::Builder::new().prefix("skerry-reference-").tempdir_in(scratch);
         let directory = directory.map_err(|error| format!("{}: {error}", scratch.display()))?;
+
         let rocks = plain_rocks(&directory.path().join("rocks"));
         let writes = in_parallel(WRITERS, WRITERS * WRITES, |_, number| {
             let value = value(number, VALUE_BYTES);
             rocks.put_opt(key(number % PAIRS), value, &synced()).expect("the disk takes it");
         });
+
         for number in 0..PAIRS {
             rocks.put(key(number), value(number, VALUE_BYTES)).expect("the disk takes it");
         }
         // Flush, because most of a real database is in files.
         rocks.flush().expect("the disk takes it");
+
         let reads = in_parallel(1, READS, |_, number| {
             let found = rocks.get_pinned(key(splitmix64(number) % PAIRS)).expect("it is open");
             assert!(found.is_some(), "it was put there");
         });
+
         Ok(References {
             fdatasync_us: fdatasync_us(directory.path()),
             rocks_puts: (WRITERS * WRITES) as f64 / writes.as_secs_f64(),

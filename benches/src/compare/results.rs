@@ -204,6 +204,7 @@ impl Results {
                 && measurement.workload == workload
         };
         let counted = Counted { round: self.rounds.len(), is_counted, sample };
+
         match self.measurements.iter_mut().find(same) {
             Some(measurement) => measurement.samples.push(counted),
             None => self.measurements.push(Measurement {

@@ -72,6 +72,7 @@ fn filled(page: &str, sections: &Sections) -> Result<String> {
     let mut text = String::new();
     let mut rest = page;
     let mut used = 0;
+
     while let Some((before, behind)) = rest.split_once("<!-- made: ") {
         let (name, behind) = behind.split_once(" -->\n").ok_or("a mark is not closed")?;
         let (_, behind) = behind.split_once("<!-- end -->").ok_or("a section does not end")?;
@@ -81,6 +82,7 @@ fn filled(page: &str, sections: &Sections) -> Result<String> {
         text += &format!("{before}<!-- made: {name} -->\n{section}<!-- end -->");
         (rest, used) = (behind, used + 1);
     }
+
     if used == sections.len() {
         Ok(text + rest)
     } else {
@@ -139,6 +141,7 @@ fn run(results: &Results) -> String {
         results.rounds.len(),
         results.minutes,
     );
+
     if !results.is_complete {
         text += "\n**It was interrupted: this is what there was by then.**\n";
     }
@@ -148,6 +151,7 @@ fn run(results: &Results) -> String {
     for failure in &results.failures {
         text += &format!("\nNot measured: {failure}.\n");
     }
+
     text
 }
 
@@ -168,6 +172,7 @@ fn figures(results: &Results) -> String {
         "disk B/B",
         "memory MiB",
     ];
+
     let row = |found: &Measurement| {
         let of = |of: fn(&Sample) -> Option<f64>| spread(found.spread(of));
         let median = |of: fn(&Sample) -> Option<f64>| {
@@ -191,6 +196,7 @@ fn figures(results: &Results) -> String {
             median(|sample| Some((sample.servers.resident_bytes >> 20) as f64)),
         ]
     };
+
     table(&heading, results.measurements.iter().map(row).collect())
 }
 
@@ -221,6 +227,7 @@ fn events(results: &Results) -> String {
             ]
         })
     });
+
     let heading = ["scenario", "system", "stores", "regions", "what", "figure"];
     table(&heading, rows.collect())
 }
@@ -239,6 +246,7 @@ fn references(results: &Results) -> String {
             ]
         })
     });
+
     let heading = [
         "round",
         "",

@@ -40,6 +40,7 @@ pub(super) fn all(results: &Results) -> Result<Vec<Picture>> {
         };
         sweeps.map(curve).collect::<Vec<Curve>>()
     };
+
     let regions = sweep_regions(results);
     let failovers = results
         .scenarios
@@ -53,6 +54,7 @@ pub(super) fn all(results: &Results) -> Result<Vec<Picture>> {
         sweep("rate", |sample| sample.p99_ms, ", p99"),
     ];
     let axes = |x, y, is_doubling| Axes { x, y, is_doubling };
+
     let wanted = [
         (
             "throughput",
@@ -73,6 +75,7 @@ pub(super) fn all(results: &Results) -> Result<Vec<Picture>> {
             failovers.collect(),
         ),
     ];
+
     let mut pictures = Vec::new();
     for (name, title, axes, curves) in wanted {
         if curves.iter().any(|curve| !curve.points.is_empty()) {
@@ -84,6 +87,7 @@ pub(super) fn all(results: &Results) -> Result<Vec<Picture>> {
             pictures.push(Picture { name, title, svg });
         }
     }
+
     Ok(pictures)
 }
 
@@ -112,6 +116,7 @@ fn drawn(
     let least = points().map(|(x, _)| place(x)).fold(f64::INFINITY, f64::min);
     let most = points().map(|(x, _)| place(x)).fold(f64::NEG_INFINITY, f64::max);
     let top = points().map(|(_, y)| y).fold(0.0, f64::max) * 1.05;
+
     let mut svg = String::new();
     {
         let area = SVGBackend::with_string(&mut svg, SIZE).into_drawing_area();
@@ -122,6 +127,7 @@ fn drawn(
             .x_label_area_size(40)
             .y_label_area_size(64)
             .build_cartesian_2d(least..most.max(least + 1e-9), 0.0..top.max(1e-9))?;
+
         let number = |x: &f64| {
             let value = if axes.is_doubling { x.exp2() } else { *x };
             format!("{}", (value * 100.0).round() / 100.0)
@@ -134,6 +140,7 @@ fn drawn(
             .y_label_formatter(&|y| format!("{}", (y * 100.0).round() / 100.0))
             .max_light_lines(0)
             .draw()?;
+
         for (curve, colour) in curves.iter().zip(COLOURS.iter().cycle()) {
             let points: Vec<_> = curve.points.iter().map(|(x, y)| (place(*x), *y)).collect();
             chart
@@ -141,6 +148,7 @@ fn drawn(
                 .label(curve.name.as_str())
                 .legend(|(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2)));
         }
+
         chart
             .configure_series_labels()
             .position(SeriesLabelPosition::UpperLeft)
@@ -148,6 +156,7 @@ fn drawn(
             .draw()?;
         area.present()?;
     }
+
     Ok(svg + "\n")
 }
 

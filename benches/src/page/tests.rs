@@ -67,11 +67,13 @@ fn all_three_pictures_are_drawn_and_stand_on_the_page() {
     let mut results = invented();
     let sample = Sample { regions: Some(1_000), ..Sample::default() };
     let points = vec![(1.0, sample.clone()), (2.0, sample)];
+
     for name in ["clients", "rate"] {
         let name = name.to_string();
         let system = "skerry".to_string();
         results.sweeps.push(Sweep { name, system, points: points.clone() });
     }
+
     results.scenarios.push(Scenario {
         scenario: "failover".into(),
         target: "skerry".into(),
@@ -80,9 +82,11 @@ fn all_three_pictures_are_drawn_and_stand_on_the_page() {
         figures: Vec::new(),
         rates: vec![(-1.0, 100.0), (0.0, 0.0), (1.0, 100.0)],
     });
+
     let pictures = pictures::all(&results).expect("they can be drawn");
     let names: Vec<&str> = pictures.iter().map(|picture| picture.name).collect();
     assert_eq!(names, ["throughput", "latency", "failover"]);
+
     let sections = sections(Some(&results), &pictures);
     let page: String = sections.iter().map(|(name, _)| mark(name)).collect();
     let page = filled(&page, &sections).expect("it has all sections");

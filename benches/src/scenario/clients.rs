@@ -92,11 +92,13 @@ impl History {
                 .iter()
                 .any(|(from, to)| sample.began < *to && sample.began + sample.took > *from)
         };
+
         let mut longest: BTreeMap<u64, Duration> = BTreeMap::new();
         for seen in self.seen.iter().filter(is_inside) {
             let longest = longest.entry(seen.key).or_default();
             *longest = seen.took.max(*longest);
         }
+
         let mut times: Vec<Duration> = longest.into_values().collect();
         times.sort();
         let place = (times.len() * 99).div_ceil(100).saturating_sub(1);
@@ -118,6 +120,7 @@ impl History {
         };
         let (Some(first), Some(last)) = (ends().min(), ends().max()) else { return Vec::new() };
         let place = |at: Duration| ((at - first).as_nanos() / BUCKET.as_nanos()) as usize;
+
         // Drop the last, partial bucket.
         let mut counts = vec![0_u64; place(last)];
         for end in ends() {
@@ -125,6 +128,7 @@ impl History {
                 *count += 1;
             }
         }
+
         let second = |number: usize| {
             let at = first.as_secs_f64() + number as f64 * BUCKET.as_secs_f64();
             ((at - zero.as_secs_f64()) * 100.0).round() / 100.0
@@ -139,6 +143,7 @@ impl History {
 pub(super) async fn put_everywhere(target: &Arc<Target>, parts: u64) -> Result<Vec<Duration>> {
     let clock = SystemClock;
     let began = clock.monotonic();
+
     let mut puts = JoinSet::new();
     for part in 0..parts {
         let target = target.clone();
@@ -148,6 +153,7 @@ pub(super) async fn put_everywhere(target: &Arc<Target>, parts: u64) -> Result<V
             done.map(|()| SystemClock.monotonic())
         });
     }
+
     let mut times = Vec::new();
     while let Some(put) = puts.join_next().await {
         let ended = put.map_err(|error| Error(format!("a client failed: {error}")))??;

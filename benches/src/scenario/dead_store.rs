@@ -22,14 +22,17 @@ const REGIONS_MAX: i32 = 1 << 20;
 pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
     let clock = SystemClock;
     let watched = scene.watched();
+
     let mut all_back = Vec::new();
     let mut half_back = Vec::new();
     let mut worst = Vec::new();
+
     for trial in 0..scene.arguments.trials {
         let leader = leading(scene).await?;
         let target = scene.connect().await?;
         let background = Background::start(&target, scene.arguments.clients);
         tokio::time::sleep(watched).await;
+
         let killed = clock.monotonic();
         scene.servers.kill(&leader)?;
         let mut times = put_everywhere(&target, scene.arguments.regions).await?;
@@ -37,6 +40,7 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
         let took = |place: usize| times[place].as_secs_f64();
         all_back.push(took(times.len() - 1));
         half_back.push(took(times.len() / 2));
+
         tokio::time::sleep(watched).await;
         let history = background.stop().await;
         worst.push(history.worst_ms(killed, clock.monotonic()));
@@ -44,9 +48,11 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
             report.rates = history.rates(killed);
         }
         eprintln!("{leader} killed: all regions took writes after {:.2} s", took(times.len() - 1));
+
         scene.servers.restart(&leader)?;
         scene.servers.wait_until_ready().await?;
     }
+
     report.add_trials("until every region takes writes", all_back, "s");
     report.add_trials("until half of the regions take writes", half_back, "s");
     report.add_trials("longest operation of other clients", worst, "ms");
@@ -77,7 +83,9 @@ pub(super) async fn leading_store(
     let is_written = |region: &skerry_proto::metapb::Region| {
         region.start_key <= last && (region.end_key.is_empty() || region.end_key > first)
     };
+
     let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
+
     let mut led: BTreeMap<u64, u64> = BTreeMap::new();
     for region in scheduler.scan_regions(b"", REGIONS_MAX).await? {
         if !region.region.as_ref().is_some_and(is_written) {
@@ -86,8 +94,10 @@ pub(super) async fn leading_store(
         let leader = region.leader.map_or(0, |leader| leader.store_id);
         *led.entry(leader).or_default() += 1;
     }
+
     let most = led.into_iter().filter(|(store, _)| *store != 0).max_by_key(|(_, count)| *count);
     let (leader, _) = most.ok_or_else(|| Error("no store leads anything".to_string()))?;
+
     let store = scheduler.stores().await?.into_iter().find(|store| store.id == leader);
     let address = store.map(|store| store.address).unwrap_or_default();
     Ok((leader, address))
@@ -101,21 +111,26 @@ pub(super) async fn restart(scene: &mut Scene<'_>, report: &mut Report) -> Resul
     let clock = SystemClock;
     let places = scene.arguments.regions.min(PLACES_MAX);
     put_everywhere(&scene.target, places).await?;
+
     let mut ready = Vec::new();
     let mut written = Vec::new();
+
     for _ in 0..scene.arguments.trials {
         let store = scene.servers.stores().remove(0);
         scene.servers.kill(&store)?;
+
         let target = scene.target.clone();
         let began = clock.monotonic();
         scene.servers.restart(&store)?;
         let puts = tokio::spawn(async move { put_everywhere(&target, places).await });
         scene.servers.wait_until_ready().await?;
         ready.push((clock.monotonic() - began).as_secs_f64());
+
         let joined = puts.await.map_err(|error| Error(format!("a client failed: {error}")));
         let longest = joined??.into_iter().max().unwrap_or_default();
         written.push(longest.as_secs_f64());
     }
+
     report.add_trials(&format!("until {places} regions took a write"), written, "s");
     report.add_trials("until it says that it is ready", ready, "s");
     let taken = scene.servers.resource_usage_of(&scene.servers.stores()[0])?;

@@ -30,14 +30,18 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
     let watched = scene.watched();
     let bytes = scene.arguments.data << 20;
     let params = scene.params(scene.arguments.data, VALUE_BYTES);
+
     load(&params, 0, &scene.target, &Arc::new(AtomicBool::new(false))).await?;
     let disk = disk_rate(scene, bytes)?;
+
     let background = Background::start(&scene.target, 1);
     tokio::time::sleep(watched).await;
+
     let began = clock.monotonic();
     let flowing = fill(scene).await?;
     let ended = clock.monotonic();
     let history = background.stop().await;
+
     let rate = |time: Duration| 2.0 * scene.arguments.data as f64 / time.as_secs_f64();
     report.add("into two empty stores, together", rate(ended - began), "MiB/s");
     if let Some(time) = flowing {
@@ -58,9 +62,11 @@ async fn fill(scene: &mut Scene<'_>) -> Result<Option<Duration>> {
     let clock = SystemClock;
     let began = clock.monotonic();
     let sender = scene.servers.status_addresses().remove(0);
+
     scene.servers.add_store()?;
     scene.servers.add_store()?;
     let schedulers = scene.servers.addresses();
+
     let mut flowing = None;
     while let Err(missing) = check_replicated(&schedulers, 3).await {
         scene.servers.check_running()?;
@@ -73,6 +79,7 @@ async fn fill(scene: &mut Scene<'_>) -> Result<Option<Duration>> {
         }
         tokio::time::sleep(PAUSE).await;
     }
+
     // On average, the first byte has left half a pause before it was seen, and the last one half a pause after.
     Ok(flowing.map(|seen| seen.end - seen.start + PAUSE))
 }
@@ -90,6 +97,7 @@ fn disk_rate(scene: &Scene<'_>, bytes: u64) -> Result<f64> {
     let clock = SystemClock;
     let path = scene.servers.directory().join("reference");
     let mut chunk = value_bytes(&mut Rng::new(1), CHUNK);
+
     let mut written = || -> std::io::Result<()> {
         let mut file = std::fs::File::create(&path)?;
         for number in 0..bytes / CHUNK as u64 {
@@ -99,9 +107,11 @@ fn disk_rate(scene: &Scene<'_>, bytes: u64) -> Result<f64> {
         }
         file.sync_data()
     };
+
     let began = clock.monotonic();
     written().map_err(|error| Error(format!("cannot write a file to the disk: {error}")))?;
     let took = (clock.monotonic() - began).as_secs_f64();
+
     // If this fails, the file is removed with the directory.
     let _ = std::fs::remove_file(&path);
     Ok(bytes as f64 / took / f64::from(1 << 20))

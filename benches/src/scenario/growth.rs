@@ -63,6 +63,7 @@ pub(super) async fn data(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
 
     let never = Arc::new(AtomicBool::new(false));
     let mut loaded = 0;
+
     for mib in steps(scene.arguments.data, 4) {
         let params = RunParams {
             clients: scene.arguments.clients.into(),
@@ -75,6 +76,7 @@ pub(super) async fn data(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
         let seconds = (SystemClock.monotonic() - began).as_secs_f64();
         report.add(format!("{mib} MiB: loading"), added as f64 / 1_048_576.0 / seconds, "MiB/s");
         loaded = params.keys;
+
         for workload in [Workload::Get, Workload::Scan, Workload::Put] {
             let run = WorkloadRun::new(workload, &params, &scene.target, None, &never);
             let found = run.measure(Some(&mut scene.servers)).await.json();
@@ -89,6 +91,7 @@ pub(super) async fn data(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
                 report.add(format!("{mib} MiB: {}, {what}", workload.name()), value, unit);
             }
         }
+
         let resident = scene.servers.resource_usage().resident_bytes >> 20;
         report.add(format!("{mib} MiB: memory, all servers"), resident as f64, "MiB");
         let addresses = scene.servers.status_addresses();
@@ -132,14 +135,17 @@ pub(super) async fn histories(scene: &mut Scene<'_>, report: &mut Report) -> Res
     let client = scene.target.as_skerry()?;
     let trials = scene.arguments.trials;
     let keys = ["history/1", "history/2", "history/3"].map(String::from);
+
     write_all(client, &keys, Some(b"first")).await?;
     let oldest = client.begin().await?;
+
     let mut written = 0;
     for length in steps(scene.arguments.length, 10) {
         let mut add = |what, us| report.add(format!("{length} versions: {what}"), us, "us");
         let count = u32::try_from(length - written).expect("--length has a limit");
         add("a write", median_us(count, || write_all(client, &keys[1..2], Some(b"later"))).await?);
         written = length;
+
         let newest = client.begin().await?;
         for (what, snapshot) in
             [("a read of the newest", &newest), ("a read of the oldest", &oldest)]

@@ -52,26 +52,33 @@ fn check_arguments(arguments: &Arguments) -> Result<()> {
     if arguments.compare_etcd && arguments.name != Name::Requests {
         return Err(Error("--compare-etcd is only for the scenario requests".to_string()));
     }
+
     let compares_settings = matches!(arguments.name, Name::Pools | Name::Overwrite);
+
     if compares_settings && arguments.config.is_some() {
         return Err(Error(format!("{} does not support --config", arguments.name.name())));
     }
+
     if (compares_settings || arguments.name == Name::Tenants) && arguments.tls {
         return Err(Error(format!("{} does not support --tls", arguments.name.name())));
     }
+
     if arguments.etcd && arguments.name != Name::Failover {
         return Err(Error(format!("{} is not measured on etcd", arguments.name.name())));
     }
+
     if arguments.name == Name::Cut && arguments.regions < 2 {
         let reason = "cut: --regions says into how many, 2 or more";
         return Err(Error(reason.to_string()));
     }
+
     Ok(())
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
     check_arguments(&arguments)?;
     let mut signals = StopSignals::install()?;
+
     let stores = arguments.stores.unwrap_or(arguments.name.stores());
     let spec = ServerSpec {
         has_tls: arguments.tls,
@@ -87,6 +94,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         scratch: arguments.scratch.clone().unwrap_or_else(std::env::temp_dir),
     };
     let servers = start(&spec, &mut signals).await?;
+
     let mut report = Report::default();
     let ended = tokio::select! {
         ended = play(&arguments, spec, servers, &mut report) => ended,
@@ -94,6 +102,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             Err(Error("interrupted; the results are partial".to_string()))
         }
     };
+
     print_results(&arguments, stores, &report, ended.is_ok());
     ended
 }
@@ -126,6 +135,7 @@ async fn play(
 
 fn print_results(arguments: &Arguments, stores: u16, report: &Report, is_complete: bool) {
     let name = arguments.name.name();
+
     if arguments.json {
         let figures = report.figures.iter().map(
             |figure| json!({ "what": figure.what, "value": figure.value, "unit": figure.unit }),
@@ -137,6 +147,7 @@ fn print_results(arguments: &Arguments, stores: u16, report: &Report, is_complet
         });
         return print_stdout(&format!("{all}\n"));
     }
+
     let heading = ["scenario", "regions", "what", "figure"].map(String::from).to_vec();
     let rows = report.figures.iter().map(|figure| {
         let value = format!("{} {}", rounded(figure.value), figure.unit);

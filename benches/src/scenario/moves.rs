@@ -31,14 +31,17 @@ pub(super) async fn evict(scene: &mut Scene<'_>, report: &mut Report) -> Result<
     let watched = scene.watched();
     let schedulers = scene.servers.addresses();
     let http = http_client(schedulers.clone());
+
     let mut gone = vec![];
     let mut worst = vec![];
     let mut usual = vec![];
     let mut failed = 0;
+
     for _ in 0..scene.arguments.trials {
         let (store, _) = leading_store(&schedulers, scene.target.as_skerry()?).await?;
         let background = Background::start(&scene.target, scene.arguments.clients);
         tokio::time::sleep(watched).await;
+
         let began = clock.monotonic();
         let body = NewBalancer { name: "evict-leader-scheduler".into(), store_id: Some(store) };
         http.post(paths::BALANCERS, &body).await?;
@@ -49,6 +52,7 @@ pub(super) async fn evict(scene: &mut Scene<'_>, report: &mut Report) -> Result<
             tokio::time::sleep(PAUSE).await;
         }
         gone.push((clock.monotonic() - began).as_secs_f64());
+
         tokio::time::sleep(watched).await;
         let history = background.stop().await;
         worst.push(history.worst_ms(began, clock.monotonic()));
@@ -57,9 +61,11 @@ pub(super) async fn evict(scene: &mut Scene<'_>, report: &mut Report) -> Result<
         if report.rates.is_empty() {
             report.rates = history.rates(began);
         }
+
         http.delete(&paths::with_parameter(paths::BALANCER, format!("{}-{store}", body.name)))
             .await?;
     }
+
     report.add_trials("longest operation", worst, "ms");
     report.add_trials("longest operation before", usual, "ms");
     report.add("failed operations", failed as f64, "");
@@ -78,8 +84,10 @@ pub(super) async fn split(scene: &mut Scene<'_>, report: &mut Report) -> Result<
     let watched = scene.watched();
     let http = http_client(scene.servers.addresses());
     let cluster = scene.target.as_skerry()?;
+
     let background = Background::start(&scene.target, scene.arguments.clients);
     tokio::time::sleep(watched).await;
+
     let mut cuts = Vec::new();
     let count = CUTS * scene.arguments.trials;
     for number in 1..=count {
@@ -91,15 +99,18 @@ pub(super) async fn split(scene: &mut Scene<'_>, report: &mut Report) -> Result<
         http.split_regions(vec![key]).await?;
         tokio::time::sleep(AFTER_CUT).await;
     }
+
     let history = background.stop().await;
     let around: Vec<_> = cuts.iter().map(|cut| (*cut, *cut + AFTER_CUT)).collect();
     let worst = around.iter().map(|(from, to)| history.worst_ms(*from, *to)).collect();
+
     let before = cuts[0].saturating_sub(watched);
     let looks = (watched.as_nanos() / AFTER_CUT.as_nanos()) as u32;
     let usual = (0..looks).map(|look| before + AFTER_CUT * look);
     let usual: Vec<_> = usual.map(|from| (from, from + AFTER_CUT)).collect();
     let usual_of_keys = history.worst_of_keys_ms(&usual);
     let usual = usual.into_iter().map(|(from, to)| history.worst_ms(from, to)).collect();
+
     report.rates = history.rates(cuts[0]);
     let of_keys = history.worst_of_keys_ms(&around);
     report.add("longest operation of a key around a cut, p99 of keys", of_keys, "ms");
@@ -117,13 +128,17 @@ pub(super) async fn cut(scene: &mut Scene<'_>, report: &mut Report) -> Result<()
     let schedulers = scene.servers.addresses();
     let count = scene.arguments.regions;
     let replicas = scene.servers.stores().len().min(3);
+
     let background = Background::start(&scene.target, scene.arguments.clients);
     tokio::time::sleep(watched).await;
+
     let began = clock.monotonic();
     regions::pre_split(&schedulers, scene.target.as_skerry()?, count, replicas).await?;
     let ended = clock.monotonic();
+
     tokio::time::sleep(watched).await;
     let history = background.stop().await;
+
     report.rates = history.rates(began);
     let took = (ended - began).as_secs_f64();
     report.add(format!("until one region is {count}, which serve"), took, "s");

@@ -24,6 +24,7 @@ where
     let mut event = pin!(event);
     let mut ticks = tokio::time::interval(Duration::from_nanos(1_000_000_000_u64.div_ceil(rate)));
     let mut requests = JoinSet::new();
+
     let event_result = loop {
         let due_at = tokio::select! {
             result = &mut event => break result?,
@@ -38,6 +39,7 @@ where
 
     let mut outcomes = requests.join_all().await;
     outcomes.sort_unstable();
+
     for (what, percent) in [("median", 50_usize), ("p99", 99), ("slowest", 100)] {
         let rank = (outcomes.len() * percent).div_ceil(100).saturating_sub(1);
         if let Some((latency, _)) = outcomes.get(rank) {

@@ -54,13 +54,16 @@ pub(super) async fn idle(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
 pub(super) async fn timestamps(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
     let clock = SystemClock;
     let watched = scene.watched();
+
     let mut lines = Vec::new();
     for _ in 0..CONNECTIONS {
         lines.push(scene.connect().await?);
     }
+
     let is_over = Arc::new(AtomicBool::new(false));
     let given = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::new();
+
     let before = scene.servers.resource_usage();
     let began = clock.monotonic();
     for number in 0..usize::from(scene.arguments.clients) {
@@ -75,14 +78,17 @@ pub(super) async fn timestamps(scene: &mut Scene<'_>, report: &mut Report) -> Re
             Result::Ok(())
         });
     }
+
     tokio::time::sleep(watched).await;
     let count = given.load(Ordering::Relaxed);
     let took = clock.monotonic() - began;
     let taken = scene.servers.resource_usage().since(&before);
+
     is_over.store(true, Ordering::Relaxed);
     while let Some(ended) = clients.join_next().await {
         ended.map_err(|error| Error(format!("a client failed: {error}")))??;
     }
+
     report.add("timestamps", count as f64 / took.as_secs_f64(), "/s");
     report.add(
         "processor of the servers",

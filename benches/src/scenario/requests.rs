@@ -113,12 +113,14 @@ async fn compare_with_etcd(
 ) -> Result<()> {
     let mut etcd_scene = scene.start_another(etcd::FOR_LOAD, "").await?;
     let params = load_keys(&etcd_scene).await?;
+
     for (workload, skerry_us) in [(Workload::Get, skerry.get_us), (Workload::Put, skerry.put_us)] {
         let name = workload.name();
         let label = format!("etcd: unpaced {name}");
         let etcd_us = measure_workload(&mut etcd_scene, report, &label, workload, &params).await?;
         report.add_ratio(&format!("CPU time per {name}, relative to etcd"), skerry_us, etcd_us);
     }
+
     Ok(())
 }
 

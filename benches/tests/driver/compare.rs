@@ -118,6 +118,7 @@ fn a_complete_run_measures_both_builds_and_saves_the_results() {
         format!("#!/bin/sh\necho $1 >>'{}'\nexec '{}' \"$@\"\n", note.display(), skerry.display());
     let before = env.write_file("before", &script);
     std::fs::set_permissions(&before, Permissions::from_mode(0o755)).expect("it is ours");
+
     let run = Run::call(&env, |command| {
         command.args([
             "--force",
@@ -131,6 +132,7 @@ fn a_complete_run_measures_both_builds_and_saves_the_results() {
         command.arg("--results").arg(env.path("compare-test.json")).arg("--before").arg(&before);
     });
     let ended = run.end();
+
     assert_eq!(ended.code, Some(0), "{ended:#?}");
     assert!(ended.stdout.contains("streams of batches | skerry | 8 | put |"), "{ended:#?}");
     assert!(!env.path("compare-test.json.partial").exists());
@@ -145,22 +147,27 @@ fn a_complete_run_measures_both_builds_and_saves_the_results() {
 #[test]
 fn an_interrupt_in_the_middle_keeps_what_was_found_and_ends_what_was_started() {
     let env = TestEnv::new();
+
     let run = Run::start(&env, "in batches, 256 in flight");
+
     // The first job is done, the second has begun.
     let run = run.until("gets in batches, 256 in flight on skerry");
     run.interrupt();
     let ended = run.end();
+
     assert_eq!(ended.code, Some(1), "{ended:#?}");
     let last = ended.stderr.lines().last().expect("it says something");
     let partial = env.path("compare-test.json.partial");
     assert!(last.starts_with("skerry-benches: interrupted; partial results are in "), "{ended:#?}");
     assert!(last.ends_with(partial.to_str().expect("text")), "{last}");
+
     let found = read(&partial);
     assert_eq!(found["is_complete"], false);
     assert_eq!(measured(&found), [("skerry", "put")], "the first job, and not half of the second");
     assert_eq!(found["failures"], Value::Array(Vec::new()), "an interrupt is no failure");
     assert_eq!(found["rounds"].as_array().map(Vec::len), Some(1), "its references are there");
     assert!(!env.path("compare-test.json").exists(), "it is not whole");
+
     assert_eq!(left_running(&env), [""; 0]);
     let left = std::fs::read_dir(env.path("scratch")).expect("it is there").count();
     assert_eq!(left, 0, "data is left in the scratch directory");
@@ -173,12 +180,15 @@ fn a_place_where_a_sync_costs_nothing_is_refused() {
     if !mounts.lines().any(|line| line.contains(" /dev/shm tmpfs ")) {
         return skerry_tests::report_skipped("a disk in memory", "/dev/shm is no tmpfs");
     }
+
     let env = TestEnv::new();
+
     let ended = Run::call(&env, |command| {
         command.args(["--only", "one client"]).arg("--scratch").arg(memory);
         command.arg("--results").arg(env.path("compare-test.json"));
     })
     .end();
+
     assert_eq!(ended.code, Some(1), "{ended:#?}");
     assert!(ended.stderr.contains("is in memory, not on a disk; --force"), "{ended:#?}");
     assert!(!env.path("compare-test.json").exists(), "nothing was measured");

@@ -27,6 +27,7 @@ impl Sources {
     pub(crate) fn read(root: &Path) -> Result<Sources> {
         let mut sources = Sources::default();
         let mut pending = ENTRIES.map(PathBuf::from).to_vec();
+
         while let Some(relative) = pending.pop() {
             let path = root.join(&relative);
             if path.is_file() {
@@ -39,6 +40,7 @@ impl Sources {
                 }
             }
         }
+
         Ok(sources)
     }
 

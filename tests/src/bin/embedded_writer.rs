@@ -14,7 +14,9 @@ fn main() -> Result<(), Error> {
         panic!("usage: embedded_writer DIRECTORY FIRST")
     };
     let first: u64 = first.parse().expect("a number");
+
     let db = Db::open(directory)?;
+
     for number in first.. {
         db.raw().put(format!("raw/{number}"), number.to_string())?;
         db.transaction(|txn| {
@@ -22,8 +24,10 @@ fn main() -> Result<(), Error> {
             // The second region begins after eight bytes of 0xFF.
             txn.put([&[0xFF; 9][..], number.to_string().as_bytes()].concat(), number.to_string())
         })?;
+
         println!("{number}");
         std::io::stdout().flush().expect("the test listens until it kills");
     }
+
     Ok(())
 }

@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     if !is_full_size() {
         client = client.with_options(Options::default().with_timeout(wait::WAIT_TIMEOUT));
     }
+
     for key in std::io::stdin().lines() {
         let key = key?;
         match client.transaction(|txn| txn.put(&key, "written")) {
@@ -20,5 +21,6 @@ fn main() -> Result<(), Box<dyn Error>> {
             Err(error) => println!("{error}"),
         }
     }
+
     Ok(())
 }

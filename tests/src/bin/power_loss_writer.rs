@@ -44,7 +44,9 @@ fn main() {
         None => Durability::Synced,
         Some(other) => panic!("unknown option {other}"),
     };
+
     println!("opening");
+
     let data = || DataRecords::open(directory, rocks_config(durability));
     let log = |kind| LogRecords::open(directory, durability, kind);
     match &engine[..] {
@@ -97,6 +99,7 @@ fn write_records(records: &dyn Records, writes: u64, durability: Durability) {
         println!("found {thread} {last}");
     }
     println!("ready");
+
     std::thread::scope(|scope| {
         for (thread, last) in (0..).zip(found) {
             scope.spawn(move || {
@@ -166,12 +169,14 @@ impl Records for DataRecords {
         let last = counter.map_or(0, |bytes| {
             u64::from_be_bytes(bytes[..].try_into().expect("a counter has eight bytes"))
         });
+
         let view = self.engine.view();
         for family in FAMILIES {
             let all = KeyRange::new(DataRecords::key(thread, 0), DataRecords::key(thread + 1, 0));
             let mut cursor = view.cursor(family, &all).expect("a cursor");
             let mut found = 0;
             let mut stands = cursor.seek_to_first().expect("a seek");
+
             while stands {
                 found += 1;
                 let expected = DataRecords::key(thread, found);
@@ -181,6 +186,7 @@ impl Records for DataRecords {
             }
             assert_eq!(found, last, "thread {thread}: half a batch in {family}");
         }
+
         last
     }
 
@@ -189,15 +195,18 @@ impl Records for DataRecords {
         for family in FAMILIES {
             batch.put(family, DataRecords::key(thread, number), self.value(thread, number));
         }
+
         if self.has_blobs && number.is_multiple_of(8) {
             // Garbage, so that the records move to other blob files.
             let key = |number: u64| format!("garbage/{thread}/{number}");
             batch.put(ColumnFamily::Default, key(number), self.value(thread, 2 * number));
             batch.delete(ColumnFamily::Default, key(number.saturating_sub(32)));
         }
+
         if number.is_multiple_of(64) {
             self.engine.gc_blobs(true).expect("a collection");
         }
+
         let counter = number.to_be_bytes().to_vec();
         batch.put(ColumnFamily::Raft, DataRecords::counter(thread), counter);
         self.engine.write(batch, durability).expect("a write");
@@ -233,20 +242,24 @@ impl Records for LogRecords {
             let state = self.log.state(region).expect("a state is read");
             let last = bounds.map_or(0, |bounds| bounds.last);
             assert_eq!(state.map_or(0, |state| state.last_index), last, "region {region}");
+
             let Some(bounds) = bounds else { return 0 };
             assert!(bounds.first <= last.saturating_sub(ENTRIES_KEPT) + 1, "region {region}");
             let entries = self.log.entries(region, bounds.first, last + 1, usize::MAX);
             for entry in entries.expect("entries are read") {
                 assert!(entry.data == content(thread, entry.index), "{region}: {}", entry.index);
             }
+
             last
         });
+
         assert_eq!(found[0], found[1], "thread {thread}: half a batch");
         found[0]
     }
 
     fn write(&self, thread: u64, number: u64, durability: Durability) {
         let mut batch = Vec::new();
+
         for region in LogRecords::regions(thread) {
             let data = content(thread, number);
             let entry = Entry { index: number, term: 1, data, ..Entry::default() };
@@ -257,6 +270,7 @@ impl Records for LogRecords {
                 batch.push(LogOperation::CompactTo(region, number - ENTRIES_KEPT + 1));
             }
         }
+
         self.log.write(batch, durability).expect("a write");
         if number.is_multiple_of(64) {
             self.log.purge().expect("a purge");
@@ -273,6 +287,7 @@ fn identity() -> DirectoryIdentity {
 fn change_files(root: &Path) {
     use std::fs::{self, File};
     use std::io::Write;
+
     let sync = |path: &Path| File::open(path).and_then(|folder| folder.sync_all()).expect("sync");
     let make = |name: &str, synced: &[u8], unsynced: &[u8]| {
         let mut file = File::create(root.join(name)).expect("create");
@@ -281,22 +296,27 @@ fn change_files(root: &Path) {
         file.write_all(unsynced).expect("write");
         file
     };
+
     make("kept", b"synced", b" and not");
     make("renamed", b"one", b"");
     fs::rename(root.join("kept"), root.join("kept-for-good")).expect("rename");
+
     let shrunk = make("shrunk", b"long before", b"");
     shrunk.set_len(4).expect("truncate");
     let grown = make("regrown", b"abcdefgh", b"");
     grown.set_len(4).expect("truncate");
     grown.set_len(6).expect("truncate");
     grown.sync_all().expect("sync");
+
     fs::create_dir(root.join("folder")).expect("create");
     make("folder/inside", b"inside", b"");
     sync(root);
+
     make("folder/unnamed", b"synced, but its name is not", b"");
     fs::rename(root.join("renamed"), root.join("renamed-too-late")).expect("rename");
     fs::remove_file(root.join("shrunk")).expect("remove");
     make("new", b"new", b"");
+
     println!("ready");
     let _ = std::io::stdin().read_line(&mut String::new());
 }

@@ -140,13 +140,16 @@ impl RegionLeader {
         let mut scheduler = scheduler(address);
         let cluster_id = cluster_id(&mut scheduler).await?;
         let header = Some(RequestHeader { cluster_id, ..RequestHeader::default() });
+
         let question = GetRegionRequest { header: header.clone(), region_key };
         let found = scheduler.get_region(question).await?.into_inner();
         let region = found.region.ok_or_else(|| refused("the scheduler knows no region"))?;
         let leader = found.leader.ok_or_else(|| refused("the region has no leader"))?;
+
         let question = GetStoreRequest { header, store_id: leader.store_id };
         let found = scheduler.get_store(question).await?.into_inner();
         let home = found.store.ok_or_else(|| refused("the scheduler knows no such store"))?;
+
         let context = request_context(&region, leader, api_version);
         Ok(RegionLeader { store: store(home.address), context })
     }
@@ -225,13 +228,16 @@ impl RawClient {
         let mut scheduler = scheduler(address);
         let cluster_id = cluster_id(&mut scheduler).await.expect("the scheduler answers");
         let header = Some(RequestHeader { cluster_id, ..RequestHeader::default() });
+
         let mut look_up = async || {
             let question = GetRegionByIdRequest { header: header.clone(), region_id };
             scheduler.get_region_by_id(question).await.expect("the scheduler answers").into_inner()
         };
+
         let found = look_up().await;
         let mut peers = found.region.expect("the region is known").peers.into_iter();
         let target = peers.find(|peer| Some(*peer) != found.leader).expect("a follower").store_id;
+
         ctl(address, &format!("operator add transfer-leader {region_id} {target}"))
             .assert_success();
         let leads = async || (look_up().await.leader?.store_id == target).then_some(());
@@ -286,6 +292,7 @@ impl RawClient {
             for_cas: self.for_cas,
             ..Default::default()
         };
+
         let answer = self.store().raw_put(request).await?.into_inner();
         check_errors(answer.region_error, answer.error)
     }
@@ -314,6 +321,7 @@ impl RawClient {
             previous_value: expected.unwrap_or_default(),
             ..Default::default()
         };
+
         let answer = self.store().raw_compare_and_swap(request).await?.into_inner();
         check_errors(answer.region_error, answer.error)?;
         Ok((!answer.previous_not_exist).then_some(answer.previous_value))
@@ -417,15 +425,18 @@ pub async fn call_with_body(address: SocketAddr, path: &str, body: &str) -> Code
         .header("te", "trailers")
         .body(Body::new(body.to_string()))
         .expect("a fixed request is well-formed");
+
     let mut channel = channel(address);
     let answered = async {
         poll_fn(|waker| channel.poll_ready(waker)).await?;
         channel.call(request).await
     };
+
     let Ok(response) = answered.await else { return Code::Unavailable };
     if let Some(code) = grpc_status_code(response.headers()) {
         return code;
     }
+
     let mut body = response.into_body();
     while let Some(frame) = poll_fn(|waker| Pin::new(&mut body).poll_frame(waker)).await {
         match frame.map(|frame| frame.into_trailers()) {
@@ -434,6 +445,7 @@ pub async fn call_with_body(address: SocketAddr, path: &str, body: &str) -> Code
             Err(status) => return status.code(),
         }
     }
+
     Code::Unknown
 }
 

@@ -51,12 +51,15 @@ impl Router {
     ) -> RequestResult<T> {
         let limit = self.timeout;
         let route = self.route(key)?;
+
         let answer = block_on(async { timeout(limit, request(&route.replicas[0])).await })
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time").into()));
+
         if answer.is_err() {
             route.has_failed = true;
             route.replicas.rotate_left(1);
         }
+
         answer
     }
 

@@ -49,6 +49,7 @@ pub fn split_evenly(address: SocketAddr, parts: usize) {
         digits.bytes().map(|byte| format!("{byte:02X}")).collect::<String>()
     };
     let keys: Vec<String> = (1..parts).map(key).collect();
+
     for keys in keys.chunks(SPLIT_KEYS_MAX) {
         let body = json!({ "split_keys": keys, "retry_limit": 100 }).to_string();
         let path = "/pd/api/v1/regions/split";
@@ -100,12 +101,14 @@ impl Placement {
 
 fn parse_region(region: &Value) -> RegionPlacement {
     let peers = region["peers"].as_array().cloned().unwrap_or_default();
+
     let voters = |names: [&str; 2]| {
         peers.iter().filter(|peer| names.iter().any(|name| peer["role_name"] == *name)).count()
     };
     let ids = |peer: &Value| Some((peer["id"].as_u64()?, peer["store_id"].as_u64()?));
     let is_empty = |list: &Value| list.as_array().is_none_or(Vec::is_empty);
     let all_follow = is_empty(&region["pending_peers"]) && is_empty(&region["down_peers"]);
+
     RegionPlacement {
         id: region["id"].as_u64().expect("a region has an id"),
         conf_ver: region["epoch"]["conf_ver"].as_u64().expect("a region has an epoch"),

@@ -77,6 +77,7 @@ impl Machines {
             .stdout(Stdio::piped())
             .spawn()
             .expect("nsenter is installed");
+
         let said = BufReader::new(child.stdout.take().expect("it is piped")).lines().next();
         self.running.insert(name, child);
         assert_eq!(said.and_then(Result::ok).as_deref(), Some("up"), "{name} does not boot");
@@ -88,6 +89,7 @@ impl Machines {
         let script = format!(
             "trap 'jobs -p | xargs -r kill' EXIT; umask 022; cd; touch .env; . ./.env\n{lines}\nexport -p > ~/.env"
         );
+
         output(
             Command::new("nsenter")
                 .args([format!("--target={id}"), format!("--pid=/proc/{id}/ns/pid_for_children")])

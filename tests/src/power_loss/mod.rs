@@ -71,12 +71,14 @@ impl PowerCut {
                 return None;
             }
         };
+
         let directory = directory.canonicalize().expect("the directory exists");
         let trace = sibling_path(&directory, ".trace");
         for kind in ["live", "durable"] {
             fs::create_dir_all(trace.join(kind)).expect("the trace is made");
         }
         fs::write(trace.join("journal"), "").expect("the journal is made");
+
         let root = fs::metadata(&directory).expect("the directory exists").ino();
         let (before, open) = DirectoryTree::scan(&directory);
         for (path, node) in before.paths(root) {
@@ -89,6 +91,7 @@ impl PowerCut {
                 }
             }
         }
+
         Some(PowerCut { directory, shim, trace, root, before, _open: open })
     }
 
@@ -128,6 +131,7 @@ impl PowerCut {
         let journal = Journal::read(&journal);
         let present = journal.replay(self.before.clone(), usize::MAX);
         self.assert_complete(&present);
+
         let pending = journal.unsynced_count();
         let survivors = match survival {
             Survival::Nothing => 0,
@@ -139,6 +143,7 @@ impl PowerCut {
         };
         let after = journal.replay(self.before.clone(), survivors);
         let mut loss = LossSummary { names: pending - survivors, ..LossSummary::default() };
+
         let target = sibling_path(&self.directory, ".after");
         fs::create_dir(&target).expect("the new directory");
         let mut made: Vec<(Inode, PathBuf)> = Vec::new();
@@ -155,6 +160,7 @@ impl PowerCut {
                 },
             }
         }
+
         fs::remove_dir_all(&self.directory).expect("the old directory goes");
         fs::rename(&target, &self.directory).expect("the new one takes its place");
         fs::remove_dir_all(&self.trace).expect("the trace goes");
@@ -170,20 +176,24 @@ impl PowerCut {
     ) -> Vec<u8> {
         let read =
             |kind: &str| fs::read(self.trace.join(kind).join(inode.to_string())).expect("traced");
+
         let live = read("live");
         let durable = read("durable");
         if live == durable {
             return durable;
         }
+
         let after = match survival {
             Survival::Nothing => durable,
             Survival::AtRandom(rng) => after_power_loss(&live, &durable, rng),
         };
+
         let kept = after.iter().zip(&live).filter(|(after, live)| after == live).count();
         if after != live {
             loss.files += 1;
             loss.bytes += live.len().max(after.len()) - kept;
         }
+
         after
     }
 

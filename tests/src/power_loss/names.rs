@@ -31,6 +31,7 @@ impl DirectoryTree {
         let mut names = DirectoryTree::default();
         let mut open = Vec::new();
         let mut folders = vec![root.to_path_buf()];
+
         while let Some(folder) = folders.pop() {
             let parent = fs::metadata(&folder).expect("a directory").ino();
             open.push(File::open(&folder).expect("a directory opens"));
@@ -49,6 +50,7 @@ impl DirectoryTree {
                 names.nodes.insert((parent, name), node);
             }
         }
+
         (names, open)
     }
 
@@ -56,6 +58,7 @@ impl DirectoryTree {
     pub(super) fn paths(&self, root: Inode) -> BTreeMap<PathBuf, Node> {
         let mut paths = BTreeMap::new();
         let mut folders = vec![(root, PathBuf::new())];
+
         while let Some((folder, path)) = folders.pop() {
             let inside = self.nodes.range((folder, String::new())..);
             for ((_, name), node) in inside.take_while(|((parent, _), _)| *parent == folder) {
@@ -66,6 +69,7 @@ impl DirectoryTree {
                 paths.insert(path, *node);
             }
         }
+
         paths
     }
 
@@ -141,6 +145,7 @@ impl Journal {
     fn read_line(&mut self, line: &str) -> Option<()> {
         let words: Vec<&str> = line.split('\t').collect();
         let inode = |word: &str| word.parse::<Inode>().ok();
+
         let change = match words[..] {
             ["create" | "link", folder, node, name] => {
                 let node = Node::File(inode(node)?);
@@ -167,6 +172,7 @@ impl Journal {
             }
             _ => return None,
         };
+
         self.changes.push((change, false));
         Some(())
     }
@@ -181,12 +187,14 @@ impl Journal {
         let mut everything = before.clone();
         let mut after = before;
         let mut left = survivors;
+
         for (change, synced) in &self.changes {
             let mut change = change.clone();
             // Find the source in the full history: the change that created it may be among the lost ones.
             if let Change::Rename { from, node, .. } = &mut change {
                 *node = everything.nodes.get(from).copied();
             }
+
             everything.apply(&change);
             if *synced {
                 after.apply(&change);
@@ -195,6 +203,7 @@ impl Journal {
                 after.apply(&change);
             }
         }
+
         after
     }
 }

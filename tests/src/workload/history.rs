@@ -93,12 +93,14 @@ impl HistoryLoad {
             is_stopping: AtomicBool::new(false),
             acknowledged: AtomicU64::new(0),
         });
+
         let client = |number| {
             let shared = shared.clone();
             let run = if number < clients { run_client } else { run_prober };
             spawn("client", move || run(&shared, scheduler, number, seed))
         };
         let clients = (0..clients + shared.profile.probers).map(client).collect();
+
         HistoryLoad { shared, clients }
     }
 
@@ -123,6 +125,7 @@ impl HistoryLoad {
         for client in self.clients.drain(..) {
             client.join().expect("a client does not panic");
         }
+
         let mut last = Router::new(scheduler, ATTEMPT_TIMEOUT);
         for key in 0..self.shared.profile.keys {
             until("every key can be read", || {
@@ -136,6 +139,7 @@ impl HistoryLoad {
                 (ending != OperationResult::Refused).then_some(())
             });
         }
+
         let history = self.shared.history.lock();
         let checked = history.check().unwrap_or_else(|violation| panic!("{violation}"));
         let write_intervals = std::mem::take(&mut *self.shared.write_intervals.lock());
@@ -173,6 +177,7 @@ fn run_client(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) 
     let mut seen: Option<Bytes> = None;
     let mut count = 0_u64;
     let mut failed_key = None;
+
     while !shared.is_stopping.load(Ordering::Relaxed) {
         draw = splitmix64(draw);
         count += 1;
@@ -186,6 +191,7 @@ fn run_client(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) 
             8 => Action::CompareAndSet { expected: seen.clone(), new },
             _ => Action::Delete,
         };
+
         let ending = execute_and_record(shared, &mut client, number, key, action);
         match ending {
             OperationResult::Found(found) => seen = found,
@@ -195,6 +201,7 @@ fn run_client(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) 
                 sleep_for(RETRY_DELAY);
             }
         }
+
         sleep_for(shared.profile.pause);
     }
 }
@@ -227,8 +234,10 @@ fn execute_and_record(
         let mut history = shared.history.lock();
         history.begin(number, key.clone(), action.clone(), began)
     };
+
     let ending = send_once(client, &key, &action);
     let ended = shared.now();
+
     match &ending {
         OperationResult::Written | OperationResult::Found(_) => {
             shared.acknowledged.fetch_add(1, Ordering::Relaxed);
@@ -241,6 +250,7 @@ fn execute_and_record(
     if ending != OperationResult::Unknown {
         shared.history.lock().end(id, ending.clone(), ended);
     }
+
     ending
 }
 
@@ -257,6 +267,7 @@ fn send_once(router: &mut Router, key: &[u8], action: &Action) -> OperationResul
             }
         }
     });
+
     match answer {
         Ok(ending) => ending,
         // A read without a response has changed nothing.

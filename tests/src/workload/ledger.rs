@@ -168,6 +168,7 @@ impl Ledger {
         let mut batches = Vec::new();
         let mut batch = Vec::new();
         let mut bytes = 0;
+
         for (key, versions) in &self.state().versions {
             let values = versions.iter().filter_map(|version| version.value.as_ref());
             bytes += key.len() + values.map(Bytes::len).max().unwrap_or(0);
@@ -177,6 +178,7 @@ impl Ledger {
                 bytes = 0;
             }
         }
+
         batches.push(batch);
         batches
     }

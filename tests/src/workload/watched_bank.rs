@@ -69,10 +69,12 @@ impl WatchedBank {
             split_at_keys(scheduler, &[&account_key(30), &account_key(60)]).await.ok()
         })
         .await;
+
         let client = Client::connect(&scheduler.to_string()).await.expect("a cluster");
         let accounts =
             || (0..ACCOUNTS).map(|account| (account_key(account), INITIAL_BALANCE.to_string()));
         client.transaction(async |txn| txn.put_many(accounts())).await.expect("a commit");
+
         let tellers =
             [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async].map(|commit| {
                 // A short timeout leaves locks behind.
@@ -87,15 +89,18 @@ impl WatchedBank {
                     }
                 }
             });
+
         let ctl = Launcher::new("ctl").flag("--scheduler-addr", scheduler.to_string());
         let mirror =
             spawn("mirror", move || BankMirror::follow(ctl, seed, CONSUMER_LINES_MAX, drop));
+
         WatchedBank { client, tellers: tellers.into_iter().collect(), mirror }
     }
 
     /// Compares the mirror with the bank, and returns a summary.
     pub async fn stop(mut self) -> String {
         self.tellers.shutdown().await;
+
         // It writes every account, so no transfer that is still under way commits between its read and its commit.
         let closing = self.client.transaction(async |txn| {
             txn.put(CLOSED_KEY, "1")?;
@@ -106,6 +111,7 @@ impl WatchedBank {
             .map(|()| pairs)
         });
         let stored = closing.await.expect("a commit");
+
         until_async("the mirror has the last commit", async || {
             self.mirror.is_finished().then_some(())
         })
@@ -118,6 +124,7 @@ impl BankMirror {
     /// Compares the mirror with the pairs of the closed bank, and returns a summary.
     pub fn compare(self, stored: Vec<(Vec<u8>, Vec<u8>)>) -> String {
         let BankMirror { pairs, commits, checkpoints, kills, .. } = self;
+
         let stored = stored.into_iter();
         assert_eq!(
             pairs,
@@ -125,6 +132,7 @@ impl BankMirror {
                 .map(|(key, value)| (key.escape_ascii().to_string(), parse_number(&value)))
                 .collect()
         );
+
         let summary = format!(
             "{commits} commits, {checkpoints} checkpoints and {kills} kills of its consumer"
         );
@@ -145,6 +153,7 @@ impl BankMirror {
                 crate::wait::sleep_for(PAUSE);
                 continue;
             }
+
             for _ in 0..rng.between(1, life_max.min(life_max / 12 * (mirror.kills + 1))) {
                 let event: Value = serde_json::from_str(&consumer.next_line()).expect("JSON");
                 pending.push(event.clone());
@@ -158,13 +167,16 @@ impl BankMirror {
                         reached(mirror.ts);
                     }
                 }
+
                 if mirror.pairs.contains_key(CLOSED_KEY) {
                     break;
                 }
             }
+
             consumer.kill();
             mirror.kills += 1;
         }
+
         mirror
     }
 
@@ -178,17 +190,20 @@ impl BankMirror {
                 .map(|pair| (text(&pair["key"]), parse_number(text(&pair["value"]).as_bytes())))
         };
         let ts = text(&event["ts"]).parse().expect("a timestamp");
+
         match event["type"].as_str() {
             Some("reload") if self.ts == 0 => return self.pairs.extend(pairs("pairs")),
             Some("commit") if ts > self.ts => self.commits += 1,
             Some("checkpoint") if ts >= self.ts => self.checkpoints += 1,
             _ => panic!("{event} after {}", self.ts),
         }
+
         self.ts = ts;
         for (key, value) in pairs("changes") {
             let old = self.pairs.insert(key.clone(), value).unwrap_or(0);
             assert!(!key.contains("teller") || value == old + 1, "{event} after transfer {old}");
         }
+
         let total: i64 = (0..ACCOUNTS).map(|account| self.pairs[&account_key(account)]).sum();
         assert_eq!(total, ACCOUNTS as i64 * INITIAL_BALANCE, "at {event}");
     }

@@ -73,6 +73,7 @@ impl Connection {
     fn send(&mut self, write: &AttemptedWrite) -> Result<(), Box<dyn Error>> {
         let value = write.value.as_deref().expect("writers do not delete");
         let pairs = || write.keys.iter().map(|key| (key, value));
+
         match self {
             Connection::WithoutRetries(router) => write.send(router)?,
             Connection::Raw(client) => {
@@ -91,6 +92,7 @@ impl Connection {
                 txn.commit()?;
             }
         }
+
         Ok(())
     }
 

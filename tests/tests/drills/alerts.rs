@@ -45,11 +45,13 @@ fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
     let playground = launch.start();
     let addresses = launch.addresses();
     let Some(prometheus) = watch(&[addresses.scheduler], 3) else { return };
+
     let writers = start_writers(addresses.scheduler);
     let schedule = format!("backup every 1h {}", env.path("backups").display());
     ctl(addresses.scheduler, &schedule).assert_success();
     prometheus.wait_for_query("skerry_scheduler_backup_age_seconds", true);
     prometheus.wait_for_query("skerry_scheduler_recovery_point_age_seconds", true);
+
     let queries = dashboard_queries();
     let peace = Stopwatch::start();
     for name in metric_names(&(queries.join(" ") + &monitoring_output("alerts"))) {
@@ -61,24 +63,28 @@ fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
             true,
         );
     }
+
     while is_full_size() && peace.elapsed() < Duration::from_secs(1_800) {
         for words in ["txn put alice 70 bob 30", "txn scan", "raw get alice"] {
             ctl(addresses.scheduler, words);
         }
         sleep_for(Duration::from_secs(5));
     }
+
     // The quick rules take seconds for minutes, and a machine that runs other tests can be slow for that long.
     let ignored =
         if is_full_size() { "" } else { ".*Slow|.*Hangs|SkerryDiskLow|SkerryHealthWarning" };
     let fired =
         format!(r#"last_over_time(ALERTS{{alertstate="firing",alertname!~"{ignored}"}}[2h])"#);
     assert_eq!(prometheus.query(&fired), [] as [Value; 0]);
+
     let pending = prometheus.query("count by (alertname) (last_over_time(ALERTS[2h]))").len();
     let writes = writers.finish();
     let took = peace.elapsed();
     println!(
         "drill: {writes} writes in {took:.0?} without faults: no alert fired, {pending} were pending"
     );
+
     playground.stop().assert_success();
 }
 
@@ -103,6 +109,7 @@ fn disks_that_are_slow_or_hang_raise_their_alerts() {
     let Some(cluster) = Cluster::builder().separate_processes(1, 3).slow_disks().try_start() else {
         return;
     };
+
     let Some(prometheus) = watch(&[cluster.address()], 3) else { return };
     let writers = start_writers(cluster.address());
     let set_sync_delays = |time| {
@@ -110,14 +117,17 @@ fn disks_that_are_slow_or_hang_raise_their_alerts() {
             cluster.store(number).slow_disk().set_sync_delay(time);
         }
     };
+
     prometheus.assert_fires_after("SkerryDiskHangs", || cluster.store(0).slow_disk().hang_syncs());
     set_sync_delays(Duration::ZERO);
     prometheus.wait_until_inactive("SkerryDiskHangs");
+
     prometheus.assert_fires_after("SkerryDiskSlow", || {
         cluster.store(0).slow_disk().set_sync_delay(Duration::from_millis(300))
     });
     prometheus
         .assert_fires_after("SkerryRequestsSlow", || set_sync_delays(Duration::from_millis(1_200)));
+
     set_sync_delays(Duration::ZERO);
     writers.finish();
     cluster.stop();
@@ -135,11 +145,13 @@ fn a_neglected_store_raises_its_alerts() {
             "mounting a disk is not allowed",
         );
     };
+
     let scheduler = env.scheduler().start();
     let address = scheduler.addresses().scheduler;
     let launch = env.named_server(address, "unused").flag("--data-dir", disk.path().join("store"));
     let mut store = Some(launch.start());
     let order = |words: &str| ctl(address, words).assert_success();
+
     // Before the first round of collection, while the safe point is still below that timestamp.
     let two_days_ago = Ts::compose(SystemClock.wall_ms() - 2 * 86_400_000, 0).get();
     order(&format!("gc barrier set forgotten {two_days_ago} --ttl 86400"));
@@ -158,15 +170,18 @@ fn a_neglected_store_raises_its_alerts() {
         &format!(r#"ALERTS{{alertname="{alert}",check="gc",alertstate="firing"}}"#),
         true,
     );
+
     let leave_free = |percent: u64| {
         let DiskStats { capacity, free } = DiskStats::for_path(disk.path()).expect("it is mounted");
         let filler = vec![7; (free - capacity * percent / 100) as usize];
         std::fs::write(disk.path().join(format!("filler-{percent}")), filler).expect("it fits");
     };
+
     prometheus.assert_fires_after("SkerryDiskLow", || leave_free(26));
     prometheus.assert_fires_after("SkerryUnhealthy", || {
         prometheus.assert_fires_after("SkerryDiskFull", || leave_free(15));
     });
+
     prometheus.assert_fires_after("SkerryRestartsOften", || {
         for restarts in 1..=3 {
             store.take().expect("it runs").kill();
@@ -177,6 +192,7 @@ fn a_neglected_store_raises_its_alerts() {
             prometheus.wait_for_query(&seen, true);
         }
     });
+
     #[cfg(target_os = "linux")]
     {
         use rustix::process::{Pid, Resource, Rlimit, prlimit};
@@ -197,26 +213,31 @@ fn a_log_and_a_standby_that_fall_behind_raise_their_alert() {
     let clusters = ["source", "standby"].map(start);
     let [from, to] = clusters.each_ref().map(|cluster| cluster.addresses().scheduler);
     let (Some(source), Some(standby)) = (watch(&[from], 1), watch(&[to], 1)) else { return };
+
     let folder = env.path("backups");
     let away = env.path("away");
     ctl(from, &format!("backup every 1h {} --log", folder.display())).assert_success();
     until("a backup is made", || ctl(from, "backup status").stdout.contains("taken").then_some(()));
+
     let words = format!("--scheduler-addr {to} backup restore {} --follow", folder.display());
     let _follower =
         words.split(' ').fold(Launcher::new("ctl"), Launcher::arg).start_until_logged("standby");
     until("it follows", || ctl(to, "backup status").stdout.contains("behind").then_some(()));
+
     // A file in place of the folder, in one step: the scheduler would create a missing one.
     std::fs::write(&away, "").unwrap();
     let swap = || {
         use rustix::fs::{CWD, RenameFlags, renameat_with};
         renameat_with(CWD, &folder, CWD, &away, RenameFlags::EXCHANGE).unwrap();
     };
+
     let alert = "SkerryBackupBehind";
     standby.assert_fires_after(alert, || source.assert_fires_after(alert, swap));
     for at in [from, to] {
         let health = ctl(at, "health").stdout;
         assert!(health.contains("is behind") && health.contains("The error"), "{health}");
     }
+
     swap();
     source.wait_until_inactive(alert);
     standby.wait_until_inactive(alert);
@@ -243,8 +264,10 @@ fn machines_that_die_one_by_one_raise_their_alerts() {
     else {
         return;
     };
+
     prometheus.assert_fires_after("SkerryStoreDown", || cluster.store(2).kill());
     prometheus.assert_fires_after("SkerryRegionsUnavailable", || cluster.store(1).kill());
+
     let leader = cluster.scheduler_leader();
     let kill_scheduler =
         |after_leader: usize| cluster.scheduler((leader + after_leader) % 3).kill();

@@ -10,6 +10,7 @@ use skerry_tests::root::enter_root_namespaces;
 /// Runs a drill in namespaces of its own, so that its mounts, addresses and processes end with it.
 fn drill(name: &str, tools: &[&str]) {
     let path = std::env::var_os("PATH").unwrap_or_default();
+
     let is_missing =
         |tool: &&&str| !std::env::split_paths(&path).any(|directory| directory.join(tool).exists());
     if let Some(tool) = tools.iter().chain(&["python3", "ip"]).find(is_missing) {
@@ -18,6 +19,7 @@ fn drill(name: &str, tools: &[&str]) {
             &format!("{tool} is missing; `.ci/setup --verify` installs it"),
         );
     }
+
     if !enter_root_namespaces() {
         return;
     }
@@ -29,6 +31,7 @@ fn drill(name: &str, tools: &[&str]) {
     if !unshare().arg("true").output().is_ok_and(|output| output.status.success()) {
         return report_skipped(name, "this machine allows no namespaces");
     }
+
     let env = TestEnv::new();
     let mut command = unshare();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("kubernetes/drill.py");
@@ -38,6 +41,7 @@ fn drill(name: &str, tools: &[&str]) {
         .arg(env!("CARGO_BIN_EXE_line_writer"))
         .output()
         .expect("it has just run");
+
     println!("{}", String::from_utf8_lossy(&ran.stdout));
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
 }

@@ -88,6 +88,7 @@ impl Operator {
 
     fn installs(&mut self) {
         self.follow("1. Install");
+
         let node = "skerry node --config /etc/skerry/skerry.toml";
         assert!(
             self.machines
@@ -96,8 +97,10 @@ impl Operator {
         );
         let traces = "find /run /etc /var/lib/skerry -name 'skerry-*' -o -name unexpected -o -path '/var/lib/skerry/*'";
         assert_eq!(self.machines.run("db1", traces), "", "something was enabled or started");
+
         self.follow("2. Hand out keys");
         self.follow("3. Start the nodes");
+
         for host in ["db1", "db2", "db3"] {
             self.until(
                 "skerry ctl scheduler members | grep -E 'leader|voter' | tr -s ' '",
@@ -108,6 +111,7 @@ impl Operator {
                 &format!("host={host},zone=a"),
             );
         }
+
         self.until("skerry ctl health && echo passed", "passed");
         self.until("skerry ctl config show | grep location-labels", "zone");
         self.until("curl -s db1:20180/metrics", "needs TLS");

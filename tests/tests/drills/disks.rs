@@ -23,11 +23,13 @@ fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
     else {
         return;
     };
+
     let writer = Workload::builder(cluster.address())
         .writers(1)
         .requests(RequestMode::WithoutRetries { timeout: Duration::from_secs(3) })
         .start();
     writer.wait_for_writes(1);
+
     let leader = cluster.leader();
     writer.reset_measurements();
     let watch = Stopwatch::start();
@@ -42,6 +44,7 @@ fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
         // Otherwise the exit alone, a minute later, could have caused the election.
         assert!(cluster.store(leader).take_exit().is_none(), "writes resumed only after the exit");
     }
+
     let ended =
         until_within(EXIT_TIMEOUT, "the process exits", || cluster.store(leader).take_exit());
     ended.assert_failed(&["hang-exit-timeout"]);
@@ -50,6 +53,7 @@ fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
         &watch.elapsed(),
         "goal: at most 90 s",
     );
+
     cluster.store(leader).slow_disk().set_sync_delay(Duration::ZERO);
     cluster.store(leader).start();
     cluster.wait_until_replicated(3);
@@ -62,12 +66,15 @@ fn clients_keep_their_rate_while_one_disk_is_slow() {
     let Some(cluster) = Cluster::builder().separate_processes(1, 3).slow_disks().try_start() else {
         return;
     };
+
     let writers =
         Workload::builder(cluster.address()).writers(8).value_size(1_000).pause_ms(0).start();
     let window = Duration::from_secs(if is_full_size() { 10 } else { 2 });
     sleep_for(window / 2);
     let before = writers.rate_over(window);
+
     let leader = cluster.leader();
+
     for delay in [500, 4_000].map(Duration::from_millis) {
         cluster.store(leader).slow_disk().set_sync_delay(delay);
         sleep_for(NOTICED);
@@ -75,6 +82,7 @@ fn clients_keep_their_rate_while_one_disk_is_slow() {
         let what = format!("writes per second while one disk takes {delay:?} to sync");
         report_measurement(&what, &rate, &format!("goal: 70 % of the {before:.0} before"));
     }
+
     until("another store leads", || (cluster.leader() != leader).then_some(()));
     cluster.store(leader).slow_disk().set_sync_delay(Duration::ZERO);
     writers.finish();

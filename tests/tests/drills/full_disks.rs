@@ -78,6 +78,7 @@ fn fill(cluster: &Cluster, ledger: &Ledger) {
             }
         }
     };
+
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
             scope.spawn(move || write_until_full(writer));
@@ -312,6 +313,7 @@ fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
     if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
+
     let env = TestEnv::new();
     let disks =
         ["scheduler-disk", "store-disk"].map(|name| SmallDisk::mount(env.path(name), "96m"));
@@ -319,25 +321,30 @@ fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
         report_skipped("starts on full disks", "mounting is not allowed");
         return;
     };
+
     let scheduler = env.scheduler().flag("--data-dir", first.path().join("data"));
     let running = scheduler.start();
     let address = running.addresses().scheduler;
     let store = env.server(address).flag("--data-dir", second.path().join("data"));
     let served = store.start();
+
     let reserves = [&first, &second].map(|disk| disk.path().join("data/reserve"));
     wait::until("both keep a reserve", || {
         reserves.iter().all(|reserve| reserve.exists()).then_some(())
     });
     ctl(address, "raw put apple red").assert_success();
+
     running.kill();
     served.kill();
     let others = [first.fill(), second.fill()];
+
     let running = scheduler.start();
     let served = store.start();
     assert_eq!(ctl(address, "raw get apple").stdout, "red");
     ctl(address, "tso").assert_success();
     ctl(address, "raw put pear green").assert_failed(&["out of disk space"]);
     ctl(address, "raw delete apple").assert_success();
+
     // Once the space is freed, the reserves are created again.
     for other in others.iter() {
         std::fs::remove_file(other).expect("it is there");
@@ -348,6 +355,7 @@ fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
     wait::until("there is space", || {
         ctl(address, "raw put pear green").status.success().then_some(())
     });
+
     served.stop().assert_success();
     running.stop().assert_success();
 }

@@ -29,14 +29,17 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
     } else {
         (40 << 20, SHORT, 3 * WAIT_TIMEOUT)
     };
+
     let configuration =
         format!("[raftstore]\n{settings}\n[scheduler]\nregion-schedule-limit = 0\n");
     let mut cluster = Cluster::builder().separate_processes(1, 3).config(&configuration).start();
     let tenant = serde_json::json!({ "name": NAME, "quota_bytes": QUOTA_BYTES_MAX }).to_string();
     assert_eq!(http_with_body(cluster.address(), "POST", "/pd/api/v1/etcd", &tenant).0, 200);
+
     cluster.add_store().start();
     let clients = [0, 1, 2, 3]
         .map(|store| EtcdTestClient::new(cluster.store(store).etcd_address()).tenant(NAME));
+
     let values = bytes / VALUE_BYTES;
     for number in 0..values {
         block_on(clients[0].kv().put(pair(number))).expect("the tenant is filled");
@@ -46,9 +49,11 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
     let id = before.region.unwrap_or_default().id;
     let from = before.leader.unwrap_or_default().store_id;
     let to = cluster.store_id(3);
+
     cluster.ctl(&format!("operator add transfer-peer {id} {from} {to}")).assert_success();
     let watch = Stopwatch::start();
     let has_moved = AtomicBool::new(false);
+
     std::thread::scope(|scope| {
         let goes_on = || !has_moved.load(Ordering::Relaxed) && watch.elapsed() < timeout;
         for (store, client) in clients.iter().enumerate() {
@@ -60,6 +65,7 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
             has_moved.store(peers.iter().all(|peer| peer.store_id != from), Ordering::Relaxed);
         }
     });
+
     assert!(has_moved.into_inner(), "the replica has not moved");
     let memory = (0..4).map(|store| cluster.store(store).resident_bytes() >> 20).max().unwrap_or(0);
     println!(
@@ -67,12 +73,14 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
         bytes >> 20,
         watch.elapsed()
     );
+
     assert_eq!(
         cluster.store(3).log().matches("snapshot installed").count(),
         1,
         "{}",
         cluster.store(3).log()
     );
+
     for PutRequest { key, value, .. } in (0..values).step_by(16).map(pair) {
         let found =
             clients[3].range(RangeRequest { key, serializable: true, ..Default::default() });
@@ -106,6 +114,7 @@ fn write_and_read(client: &EtcdTestClient, store: usize, goes_on: impl Fn() -> b
     let pause = Duration::from_millis(if is_full_size() { 2 } else { 50 });
     let mut count = 0;
     let mut longest = Duration::ZERO;
+
     while goes_on() {
         let key = format!("client/{store}/{}", count % 1_000);
         let value = format!("{count:1024}");
@@ -115,6 +124,7 @@ fn write_and_read(client: &EtcdTestClient, store: usize, goes_on: impl Fn() -> b
         (count, longest) = (count + 1, longest.max(watch.elapsed()));
         wait::sleep_for(pause);
     }
+
     println!(
         "drill: the client of store {store} wrote and read {count} times, the slowest in {longest:.2?}"
     );

@@ -34,6 +34,7 @@ impl Clients {
         let client = runtime
             .block_on(TransactionClient::new(vec![address.clone()]))
             .expect("the cluster is ready");
+
         let log = lines.clone();
         runtime.spawn(async move {
             for number in 0_u64.. {
@@ -44,12 +45,14 @@ impl Clients {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         });
+
         let mut clients = Clients {
             names: vec!["Rust (limit 2 s)"],
             lines,
             children: Vec::new(),
             _runtime: runtime,
         };
+
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/python/forever.py");
         let go = go::build_client();
         for (name, program, arguments) in [
@@ -61,6 +64,7 @@ impl Clients {
                 Err(reason) => skerry_tests::report_skipped(name, &reason),
             }
         }
+
         clients
     }
 
@@ -70,6 +74,7 @@ impl Clients {
             .stderr(Stdio::null())
             .spawn()
             .expect("it was just built");
+
         let output = BufReader::new(child.stdout.take().expect("it was piped"));
         let log = self.lines.clone();
         spawn("client-output", move || {
@@ -81,6 +86,7 @@ impl Clients {
                 log.lock().push((name, line));
             }
         });
+
         self.names.push(name);
         self.children.push(child);
     }
@@ -121,9 +127,11 @@ async fn commit(client: &TransactionClient, number: u64) -> tikv_client::Result<
 fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
     let cluster = Cluster::builder().separate_processes(3, 1).start();
     cluster.ctl("ready --wait 60").assert_success();
+
     let clients = Clients::start(cluster.scheduler(1).scheduler_address().to_string());
     let load = SchedulerLoad::start(cluster.scheduler(2).scheduler_address());
     assert_eq!(clients.errors(), []);
+
     let rounds = if is_full_size() { 20 } else { 2 };
     let mut hand_overs = Vec::new();
     let mut kills = Vec::new();
@@ -134,6 +142,7 @@ fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
         assert_eq!(clients.errors(), [], "at a hand-over");
         sleep_for(BETWEEN / 3);
     }
+
     for _ in 0..rounds {
         let leader = cluster.scheduler_leader();
         cluster.scheduler(leader).kill();
@@ -148,6 +157,7 @@ fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
         cluster.wait_until_schedulers_healthy();
         sleep_for(BETWEEN);
     }
+
     hand_overs.sort();
     kills.sort();
     println!(
@@ -170,6 +180,7 @@ fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
         &kills[rounds - 1],
         "goal: at most 2 s",
     );
+
     println!("drill: {} commits, none lost", load.finish());
 }
 
@@ -178,9 +189,11 @@ fn a_leader_whose_disk_hangs_is_replaced() {
     let Some(cluster) = Cluster::builder().separate_processes(3, 1).slow_disks().try_start() else {
         return;
     };
+
     cluster.ctl(&format!("scheduler members transfer {}", cluster.address())).assert_success();
     let load = SchedulerLoad::start(cluster.address());
     load.wait_for_progress();
+
     cluster.scheduler(0).slow_disk().hang_syncs();
     until("another member leads", || (cluster.scheduler_leader() != 0).then_some(()));
     report_measurement(
@@ -188,5 +201,6 @@ fn a_leader_whose_disk_hangs_is_replaced() {
         &load.wait_for_progress(),
         "goal: at most 2 s",
     );
+
     load.finish();
 }

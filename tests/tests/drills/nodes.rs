@@ -33,6 +33,7 @@ fn three_nodes_need_nothing_but_their_command_line() {
     until_healthy(&cluster);
     let load = SchedulerLoad::start(cluster.address());
     let outage = Duration::from_secs(if is_full_size() { 10 } else { 2 });
+
     let report = |what: &str, cluster: &Cluster| {
         let healing = Stopwatch::start();
         until_healthy(cluster);
@@ -42,6 +43,7 @@ fn three_nodes_need_nothing_but_their_command_line() {
             load.wait_for_progress()
         );
     };
+
     for offset in 0..if is_full_size() { 2 } else { 1 } {
         let victim = |cluster: &Cluster| (cluster.scheduler_leader() + offset) % 3;
         let role = ["leader", "follower"][offset];
@@ -53,6 +55,7 @@ fn three_nodes_need_nothing_but_their_command_line() {
                 watch.elapsed()
             );
         };
+
         let killed = victim(&cluster);
         cluster.store(killed).kill();
         served("killed");
@@ -81,6 +84,7 @@ fn three_nodes_need_nothing_but_their_command_line() {
         });
         report("wiped and replaced", &cluster);
     }
+
     for store in cluster.stores() {
         store.kill();
     }
@@ -88,10 +92,12 @@ fn three_nodes_need_nothing_but_their_command_line() {
         store.spawn();
     }
     report("all killed", &cluster);
+
     for number in 0..3 {
         cluster.store(number).stop();
         cluster.store(number).spawn();
         report("rolling restart", &cluster);
     }
+
     println!("drill: {} commits, none lost", load.finish());
 }

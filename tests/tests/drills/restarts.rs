@@ -17,6 +17,7 @@ fn stores_are_stopped_and_started_in_turn_and_no_client_notices() {
     let cluster = Cluster::builder().separate_processes(1, 3).start();
     let writers = Workload::builder(cluster.address()).value_size(1_000).start();
     sleep_for(BETWEEN_STORES);
+
     writers.reset_measurements();
     let rounds = if is_full_size() { 10 } else { 1 };
     for _ in 0..rounds {
@@ -27,6 +28,7 @@ fn stores_are_stopped_and_started_in_turn_and_no_client_notices() {
             sleep_for(BETWEEN_STORES);
         }
     }
+
     report_measurement(
         "p99.9 of writes during rolling restarts",
         &writers.latency(0.999),
@@ -37,6 +39,7 @@ fn stores_are_stopped_and_started_in_turn_and_no_client_notices() {
         &writers.latency(1.0),
         "goal: at most 1 s",
     );
+
     writers.finish();
     cluster.stop();
 }

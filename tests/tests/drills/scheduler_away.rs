@@ -25,6 +25,7 @@ fn stores_are_restarted_and_connections_break_while_the_scheduler_is_dead() {
         .requests(RequestMode::WithoutRetries { timeout: Duration::from_secs(3) })
         .start();
     writer.wait_for_writes(1);
+
     cluster.scheduler(0).kill();
     for store in 0..3 {
         writer.reset_measurements();
@@ -34,6 +35,7 @@ fn stores_are_restarted_and_connections_break_while_the_scheduler_is_dead() {
         let what = format!("pause of writes while store {store} restarts without a scheduler");
         report_measurement(&what, &writer.longest_pause(), GOAL);
     }
+
     for store in 0..3 {
         cluster.isolate(store);
     }
@@ -45,6 +47,7 @@ fn stores_are_restarted_and_connections_break_while_the_scheduler_is_dead() {
         &writer.longest_pause(),
         GOAL,
     );
+
     println!("drill: {} writes by one client, none lost", writer.finish());
     cluster.stop();
 }

@@ -50,6 +50,7 @@ fn work(
     for file in 0..FILES {
         env.write_file(&format!("files/{file}"), &content(file));
     }
+
     let copy = |batch: usize| juicefs(env, at, &format!("sync files/ jfs://VOLUME/{batch}/"));
     let mut ended = Vec::new();
     while ended.is_empty() || !is_over() {
@@ -57,6 +58,7 @@ fn work(
         succeed(copy(ended.len()));
         ended.push(clock.elapsed());
     }
+
     let last = copy(ended.len()).stderr(Stdio::null()).spawn().expect("JuiceFS starts");
     (ended, last)
 }

@@ -275,8 +275,10 @@ impl Deployment {
             /// Saves a handshake for each poll.
             static KEPT: Cell<Option<(SocketAddr, HttpConnection)>> = const { Cell::new(None) };
         }
+
         let contact = self.contact();
         let kept = KEPT.take();
+
         let get = async {
             let mut http = match kept {
                 Some((address, http)) if address == contact => http,
@@ -286,6 +288,7 @@ impl Deployment {
             KEPT.set(Some((contact, http)));
             (response.status == 200).then(|| response.json())
         };
+
         let page = block_on(async { tokio::time::timeout(Duration::from_secs(1), get).await });
         page.ok().flatten().unwrap_or_default()
     }

@@ -77,6 +77,7 @@ pub(crate) fn inflict_until(cluster: &'static Deployment, end: f64) {
     let mut rng = Rng::for_purpose(SETTINGS.seed, "faults");
     let mut due = Vec::new();
     let chosen = text_from_environment("DRILL_FAULTS");
+
     while now() < end {
         if due.is_empty() {
             due.extend(
@@ -86,16 +87,19 @@ pub(crate) fn inflict_until(cluster: &'static Deployment, end: f64) {
             );
             rng.shuffle(&mut due);
         }
+
         let &(name, ends_process, inflict) = due.pop().expect("DRILL_FAULTS names a fault");
         let mut scene = Scene::new(cluster, name, ends_process, Rng::new(rng.next_u64()));
         progress(&scene.episode.title);
         // The repair shows whether the drill can go on after a step that has failed.
         attempt(name, || inflict(&mut scene));
+
         let ended = now();
         cluster.until_repaired();
         progress(format!("  repaired {:.0} s after the fault has ended", now() - ended));
         until_served();
     }
+
     record().judge(
         "repair",
         true,
@@ -121,6 +125,7 @@ impl Scene {
         rng.shuffle(&mut nodes);
         let victim =
             *nodes.iter().find(|node| !ends_process || **node != LONG_LIVED).expect("five run");
+
         // The leading scheduler also makes the backups. Left alone, it would end up on the node that is never killed.
         if rng.percent(35) {
             try_finish(
@@ -130,6 +135,7 @@ impl Scene {
         } else {
             sleep(CALM_SECONDS);
         }
+
         let leader = until("a scheduler leads", || {
             let url = cluster.get("/leader")["client_urls"][0].to_string();
             cluster
@@ -137,12 +143,14 @@ impl Scene {
                 .stores()
                 .position(|node| url.contains(&node.scheduler_address().to_string()))
         });
+
         let contact = if ends_process {
             Some(LONG_LIVED)
         } else {
             nodes.into_iter().find(|node| cluster.zone(*node) != cluster.zone(victim))
         };
         cluster.contact.store(contact.expect("five run"), Relaxed);
+
         let machine = cluster.nodes.store(victim);
         let store_id = until("the store is listed", || {
             let mut stores = cluster.ask("store list").into_iter();
@@ -151,10 +159,12 @@ impl Scene {
             })?["id"]
                 .as_u64()
         });
+
         let role = if victim == leader { ", the leading scheduler" } else { "" };
         let title = format!("{name}: {}{role}", machine.name());
         let began = now();
         let episode = Episode { title, span: began..began, named: Vec::new() };
+
         Scene {
             cluster,
             rng,
@@ -180,8 +190,10 @@ impl Scene {
             });
             times.min_by(|one, other| one.0.total_cmp(&other.0))
         };
+
         within(HEALTH_TIMEOUT_SECONDS, || first().is_some());
         let (took, title) = first().unwrap_or((f64::INFINITY, words.join("…")));
+
         let text = format!("“{title}” after {took:.1} s (documented: {seconds} s)");
         report_measurement(
             &format!("seconds until health says “{title}”"),
@@ -191,6 +203,7 @@ impl Scene {
         if took.is_infinite() {
             record().judge("health", false, format!("{}: {text}", self.episode.title));
         }
+
         self.episode.named.push(text);
     }
 
@@ -267,11 +280,13 @@ fn cut_link(scene: &mut Scene) {
         cluster.nodes.store(follower).name(),
         cluster.nodes.store(leader).name()
     );
+
     cluster.nodes.block_link(follower, leader);
     scene.must_be_named(
         2.0,
         &[&format!("{} is not responding", cluster.nodes.store(follower).scheduler_address())],
     );
+
     scene.hold();
     cluster.nodes.heal_partitions();
 }
@@ -333,6 +348,7 @@ fn full_disk(scene: &mut Scene) {
 /// Flips bits until the store meets one: a block may be cached, or hold only deleted data.
 fn flip_bits(scene: &mut Scene) {
     let Scene { cluster, machine, .. } = *scene;
+
     // The warnings of earlier corruptions stay for a day.
     let is_shown = |times: &Vec<f64>| times.last() > Some(&(scene.began - CALM_SECONDS));
     scene.outdated = record()
@@ -341,6 +357,7 @@ fn flip_bits(scene: &mut Scene) {
         .filter(|(_, seen_at)| is_shown(seen_at))
         .map(|(finding, _)| finding.clone())
         .collect();
+
     let before = cluster.has_said(machine, MET_CORRUPTION);
     let mut flipped = Vec::new();
     scrub(cluster, &[scene.victim], || {
@@ -352,14 +369,17 @@ fn flip_bits(scene: &mut Scene) {
             })
             .is_some()
         });
+
         if !is_met {
             record().judge("replicas", false, format!("{} finds no flipped bit", machine.name()));
             return;
         }
+
         // The documents count from the first read.
         scene.began = now();
         scene.must_be_named(0.0, &[&format!("{} ", machine.store_address()), "[corruption="]);
     });
+
     // No read meets a bit in deleted data, but a compaction would, amid a later fault.
     for (file, place, byte) in flipped.into_iter().rev() {
         file.write_all_at(&[byte], place).expect("it is open");
@@ -393,6 +413,7 @@ fn scrub(cluster: &Deployment, nodes: &[usize], meanwhile: impl FnOnce()) {
         begin(machine);
     }
     meanwhile();
+
     let passes = |machine| cluster.has_said(machine, "has found no corruption");
     for (machine, before) in
         machines().map(|machine| (machine, passes(machine))).collect::<Vec<_>>()
@@ -402,9 +423,11 @@ fn scrub(cluster: &Deployment, nodes: &[usize], meanwhile: impl FnOnce()) {
         while !within(10.0, || passes(machine) > before) {
             // A store that has given up everything comes back under a new id, without the setting.
             begin(machine);
+
             // The check starts over after each flipped bit that it meets.
             let count = cluster.has_said(machine, MET_CORRUPTION);
             began = if std::mem::replace(&mut met, count) < count { now() } else { began };
+
             if now() - began > SCRUB_SECONDS {
                 let reason =
                     format!("{} ends no background check without a finding", machine.name());
@@ -432,12 +455,14 @@ pub(crate) fn check_zones(cluster: &Deployment) {
         .into_iter()
         .map(|node| (cluster.nodes.store_id(node), cluster.zone(node)))
         .collect();
+
     let routes = cluster.nodes.regions().expect("the cluster serves");
     for region in routes.iter().filter_map(|route| route.region.as_ref()) {
         let used: BTreeSet<_> =
             region.peers.iter().filter_map(|peer| zones.get(&peer.store_id)).collect();
         assert_eq!(used.len(), 3, "region {} is only in the zones {used:?}", region.id);
     }
+
     let reason = format!("each of {} regions has a replica in every zone", routes.len());
     record().judge("zones", routes.len() as u64 > SETTINGS.idle_regions, reason);
 }
@@ -454,12 +479,14 @@ fn wrong_clock(scene: &mut Scene) {
 /// The spare machine joins the victim's zone, and the victim becomes the spare.
 fn add_and_drain(scene: &mut Scene) {
     let Scene { cluster, machine, .. } = *scene;
+
     let spare =
         (0..=NODES).find(|node| !cluster.running().contains(node)).expect("five of six run");
     cluster.set_zone(spare, cluster.zone(scene.victim));
     cluster.restore_links();
     cluster.nodes.store(spare).spawn();
     let joined = now();
+
     cluster.until_repaired();
     // The node may exit once its store is removed.
     let process = cluster.take(machine.name());
@@ -481,6 +508,7 @@ fn add_and_drain(scene: &mut Scene) {
     // The stopped node may have been the leader, and `ctl` does not repeat a change that meets an election.
     within(HEALTH_TIMEOUT_SECONDS, || !cluster.ask("scheduler members").is_empty());
     try_finish(&cluster.ctl("scheduler members remove").arg(machine.name()));
+
     scene.machine.wipe();
     // The next fault may make the new member the leader.
     sleep(joined + REDIAL_SECONDS - now());
@@ -526,6 +554,7 @@ pub(crate) fn kill_all(cluster: &Deployment) {
     progress("all nodes are killed, and everything is read back");
     let machines: Vec<_> =
         cluster.running().into_iter().map(|node| cluster.nodes.store(node)).collect();
+
     for machine in machines.iter() {
         machine.freeze();
     }
@@ -535,6 +564,7 @@ pub(crate) fn kill_all(cluster: &Deployment) {
     for machine in machines.iter() {
         machine.spawn();
     }
+
     cluster.until_repaired();
     until_served();
 }
@@ -542,20 +572,24 @@ pub(crate) fn kill_all(cluster: &Deployment) {
 /// Splits regions amid the keys of the loads, and merges them again, whatever fault there is. Any request may fail.
 pub(crate) fn split_and_merge(cluster: &Deployment) {
     const CUTS_MAX: usize = 8;
+
     let mut rng = Rng::for_purpose(SETTINGS.seed, "regions");
     let scheduler = cluster.scheduler_client("client");
     let mut cuts = BTreeSet::<Vec<u8>>::new();
     let mut splits = 0;
     // A short run may end before the first merge.
     let merge_deadline = now() + REPAIR_SECONDS;
+
     while !record().are_faults_over || (splits == cuts.len() && now() < merge_deadline) {
         sleep(5.0);
         let Ok(regions) = block_on(scheduler.scan_regions(b"", 10_000)) else { continue };
         let regions: Vec<_> = regions.into_iter().filter_map(|route| route.region).collect();
         record().measure("regions", "cluster", regions.len() as f64);
+
         cuts.retain(|cut| {
             !regions.iter().any(|region| region.start_key < *cut && region.end_key > *cut)
         });
+
         if cuts.len() < CUTS_MAX {
             let key = encode_bytes(&busy_key(&mut rng));
             let is_new = regions.iter().all(|region| region.start_key != key);
@@ -582,6 +616,7 @@ pub(crate) fn split_and_merge(cluster: &Deployment) {
                 .run_to_end();
         }
     }
+
     let merges = splits - cuts.len();
     record().judge(
         "regions",

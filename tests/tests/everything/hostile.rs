@@ -43,6 +43,7 @@ pub(crate) fn run(cluster: &Deployment) {
         targets.iter().map(|key| (key.clone(), Vec::from(SECRET))).collect();
     owner.raw().put_many(secrets.clone()).expect("the cluster serves");
     owner.transaction(|txn| txn.put_many(secrets.clone())).expect("the cluster serves");
+
     let scheduler = cluster.scheduler_client("hostile");
     let addresses = cluster
         .nodes
@@ -52,18 +53,22 @@ pub(crate) fn run(cluster: &Deployment) {
         block_on(async { scheduler.dialer().connect_lazy(&endpoint(address).expect("an address")) })
     };
     let channels = addresses.map(|address| (address.clone(), dial(&address))).collect();
+
     let schema = Schema::read();
     let rng = Rng::for_purpose(SETTINGS.seed, "hostile");
     let mut hostile = Hostile { schema, rng, scheduler, channels, sent: 0, accepted: 0 };
+
     while !record().are_loads_over {
         block_on(hostile.send_wave(cluster));
         sleep(2.0);
     }
+
     let kept =
         [owner.raw().get_many(&targets), owner.begin().and_then(|txn| txn.get_many(&targets))];
     for values in kept {
         assert_eq!(values.expect("the cluster serves"), secrets);
     }
+
     let Hostile { sent, accepted, .. } = hostile;
     let reason = format!(
         "{sent} requests, {accepted} accepted, have neither seen nor changed the keys beside its own"
@@ -76,16 +81,19 @@ impl Hostile {
         let stores = self.scheduler.stores().await.ok()?.into_iter();
         let stores: BTreeMap<_, _> =
             stores.map(|store| (store.id, self.channels[&store.address].clone())).collect();
+
         let foreign_ts = self.scheduler.timestamp().await.ok()?.get() - 1;
         let ids = stores.keys().copied().collect();
         let number = self.rng.below(WAVES);
         let wave = Wave::new(&self.scheduler, Keys::Range, ids, number, foreign_ts).await?;
+
         let mut calls = Vec::new();
         while calls.len() < REQUESTS_PER_WAVE {
             let call = self.schema.pick(&mut self.rng);
             if call.path.ends_with("/KvDeleteRange") && !self.rng.one_in(10) {
                 continue;
             }
+
             let (store, request) = Generator::request(&self.schema, &wave, &mut self.rng, call);
             let any = cluster
                 .nodes
@@ -94,6 +102,7 @@ impl Hostile {
                 .to_string();
             let channel =
                 if call.is_for_store() { stores.get(&store)? } else { &self.channels[&any] };
+
             calls.push(async move {
                 let began = now();
                 let responses = wire::send(channel.clone(), call.path.clone(), request).await;
@@ -105,8 +114,10 @@ impl Hostile {
                 u64::from(is_accepted)
             });
         }
+
         self.sent += calls.len() as u64;
         self.accepted += join_all(calls).await.iter().sum::<u64>();
+
         remove_locks(stores.get(&wave.transactional.peer?.store_id)?, &wave).await
     }
 }
@@ -114,6 +125,7 @@ impl Hostile {
 async fn remove_locks(store: &Channel, wave: &Wave) -> Option<()> {
     let send = |call, request| wire::send(store.clone(), format!("/tikvpb.Tikv/{call}"), request);
     let context = || Some(wave.transactional.clone());
+
     let start_key = "m".into();
     let end_key = "n".into();
     let scan = ScanLockRequest {
@@ -124,6 +136,7 @@ async fn remove_locks(store: &Channel, wave: &Wave) -> Option<()> {
         end_key,
     };
     let response = send("KvScanLock", scan.encode_to_vec()).await.concat();
+
     for lock in ScanLockResponse::decode(&response[..]).ok()?.locks {
         for holder in lock.shared_lock_infos.iter().chain([&lock]) {
             let mut rollback = BatchRollbackRequest { context: context(), ..Default::default() };
@@ -131,5 +144,6 @@ async fn remove_locks(store: &Channel, wave: &Wave) -> Option<()> {
             send("KvBatchRollback", rollback.encode_to_vec()).await;
         }
     }
+
     Some(())
 }

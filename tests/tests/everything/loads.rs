@@ -57,6 +57,7 @@ fn start_apiserver(cluster: &Deployment) {
     finish(&cluster.ctl("etcd create kubernetes"));
     let [certs, key, own] = ["certs", "accounts.key", "apiserver"].map(|name| cluster.path(name));
     finish(&tool("openssl", &format!("genrsa -out {key} 2048")));
+
     let servers = cluster.list(|node| format!("https://{}:20200", node.host()));
     let flags = format!(
         "--etcd-servers={servers} --etcd-cafile={certs}/ca.crt --etcd-certfile={certs}/{TENANT}.crt \
@@ -65,6 +66,7 @@ fn start_apiserver(cluster: &Deployment) {
          --service-account-signing-key-file={key} --service-account-issuer=https://kubernetes"
     );
     let tokens = cluster.nodes.env().write_file("tokens", "admin,admin,1,system:masters");
+
     cluster.keep(
         "kube-apiserver",
         tool("kube-apiserver", &flags).flag("--token-auth-file", tokens).spawn(),
@@ -87,16 +89,19 @@ fn start_go(cluster: &Deployment) -> JoinHandle<Option<()>> {
     let schedulers = cluster.nodes.endpoints();
     let seed = SETTINGS.seed;
     let mib = SETTINGS.data_mib;
+
     let mut go = tool(
         program(),
         &format!("run {schedulers} {certs} {seed} {mib} {mount} https://127.0.0.1:6443"),
     )
     .spawn();
+
     let mut progressed = now();
     while let Some(line) = Some(go.next_line()).filter(|line| !line.starts_with("ready")) {
         progressed = if line.starts_with("done") { now() } else { progressed };
         assert!(now() - progressed < REPAIR_SECONDS, "the loads cannot write their data");
     }
+
     background("processes", move || {
         let mut is_stopping = false;
         let mut saved = (0, now());
@@ -112,6 +117,7 @@ fn start_go(cluster: &Deployment) -> JoinHandle<Option<()>> {
                 saved = (log.len(), now());
             }
         }
+
         let ended = go.wait_for_exit();
         save_log("loads", &ended.stderr[saved.0..]);
         assert!(ended.status.success(), "the loads in Go have ended with {}", ended.status);

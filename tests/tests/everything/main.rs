@@ -160,12 +160,14 @@ fn run_in_namespaces() {
     {
         return report_skipped("everything at once", &format!("it needs root, and {device}"));
     }
+
     let tools = ["juicefs", "kube-apiserver", "mkfs.ext4", "openssl", "ip"];
     if let Some(tool) =
         tools.iter().find(|tool| Command::new(tool).arg("--version").output().is_err())
     {
         return report_skipped("everything at once", &format!("{tool} is not installed"));
     }
+
     let _alone = install_lock("everything");
     match skerry_tests::go::build(Path::new("./loads"), &loads::program()) {
         Err(reason) if reason == skerry_tests::go::NOT_INSTALLED => {
@@ -173,10 +175,12 @@ fn run_in_namespaces() {
         }
         built => built.expect("the loads compile"),
     }
+
     // Always the same place, so that the gigabytes of a failed run go with the next.
     let data = target_directory().join("everything/data");
     renew(&data);
     renew(&SETTINGS.folder);
+
     let status = root::unshare(&["--pid", "--kill-child", "--mount-proc"])
         .arg(std::env::current_exe().expect("a running test knows its own path"))
         .args(["one_cluster_bears", "--include-ignored", "--nocapture"])
@@ -188,6 +192,7 @@ fn run_in_namespaces() {
         "the disks and backups stay in {} until the next run",
         data.display()
     );
+
     renew(&data);
     // A test binary also succeeds if it has run no test.
     assert!(SETTINGS.folder.join("report.html").exists(), "the drill has not run");

@@ -61,8 +61,10 @@ pub(crate) fn measure(cluster: &Deployment) {
         let began = now();
         let before = core_seconds();
         sleep(INTERVAL_SECONDS);
+
         notice_exits(cluster);
         measure_nodes(cluster);
+
         // This node is alone in its zone, so it has a replica of every region.
         let machine = cluster.nodes.store(LONG_LIVED);
         if let Some(count) = cluster.metric(machine, "skerry_raft_sleeping_replicas") {
@@ -71,6 +73,7 @@ pub(crate) fn measure(cluster: &Deployment) {
         if let Some(ts) = cluster.get("/gc/status")["gc_safe_point"].as_u64().filter(|ts| *ts > 0) {
             record().measure("lag, s", "GC safe point", age_seconds(ts));
         }
+
         for ((of, before), after) in
             ["the drill", "idle"].into_iter().zip(before).zip(core_seconds())
         {
@@ -99,10 +102,12 @@ fn summary() -> String {
     let record = record();
     let span = now() - PROGRESS_SECONDS..now();
     let done: usize = record.loads.values().map(|load| during(&load.done, &span).len()).sum();
+
     let median = |figure: &str, of: &str| {
         let curve = record.figures.get(figure).and_then(|curves| curves.get(of));
         curve.and_then(|curve| quantile(curve, &span, 0.5)).unwrap_or_default()
     };
+
     format!(
         "  {:.0} operations/s, {:.0} regions hibernate, standby lag {:.0} s, {:.2} cores used, {:.2} idle",
         done as f64 / PROGRESS_SECONDS,
@@ -143,9 +148,11 @@ fn report_exit(name: &str, ended: &ProcessOutput) {
 fn measure_nodes(cluster: &Deployment) {
     let mut total_mib = 0.0;
     let mut snapshots_mib = 0.0;
+
     for machine in cluster.nodes.stores() {
         let mut files = files(&machine.directory());
         files.retain(|(path, _)| !path.ends_with("reserve"));
+
         // The page cache of this machine would hold all data, which that of a small one cannot.
         let tables = files
             .iter()
@@ -153,11 +160,13 @@ fn measure_nodes(cluster: &Deployment) {
         for table in tables.flat_map(|(path, _)| File::open(path)) {
             fadvise(table, 0, None, Advice::DontNeed).expect("it is a file");
         }
+
         let disk_mib = (files.iter().map(|(_, size)| size).sum::<u64>() >> 20) as f64;
         total_mib += disk_mib;
         let snapshots =
             files.iter().filter(|(path, _)| path.iter().any(|component| component == "snapshots"));
         snapshots_mib += (snapshots.map(|(_, size)| size).sum::<u64>() >> 20) as f64;
+
         let Some(id) = machine.pid() else { continue };
         let Some(&kib) = numbers(format!("/proc/{id}/status"), "VmRSS:").first() else { continue };
         let open = fs::read_dir(format!("/proc/{id}/fd")).into_iter().flatten().count();
@@ -167,6 +176,7 @@ fn measure_nodes(cluster: &Deployment) {
             record().measure(figure, machine.name(), value);
         }
     }
+
     for (of, mib) in [(ALL, total_mib), ("snapshots", snapshots_mib)] {
         record().measure(DISK, of, mib / (3 * SETTINGS.data_mib) as f64);
     }
@@ -178,6 +188,7 @@ pub(crate) fn follow_health(cluster: &Deployment) {
         sleep(0.3);
         let verdict = cluster.get("/verdict");
         let Some(findings) = verdict["findings"].as_array() else { continue };
+
         let mut titles = Vec::new();
         for finding in findings {
             let title = &mut finding["title"].as_str().expect("text").to_string();
@@ -189,8 +200,10 @@ pub(crate) fn follow_health(cluster: &Deployment) {
             if !last.contains(title) {
                 save_log("health", &format!("{:.1} s: {title}. {}\n", now(), finding["advice"]));
             }
+
             let mut record = record();
             record.findings.entry(title.clone()).or_default().push(now());
+
             // A log that lags without an error shows only that the machine is slow.
             let is_lag = title.ends_with("is behind")
                 && !finding["advice"].to_string().contains("The error");

@@ -30,12 +30,15 @@ pub(crate) fn run(cluster: &Deployment) {
     let clients: Vec<_> = (0..CLIENTS)
         .map(|number| {
             let options = Options::default().with_replica_reads(number % 3 == 0);
+
             work(cluster.client().as_async().with_options(options), number)
         })
         .collect();
+
     let file = SETTINGS.folder.join("registers.json");
     let history = block_on(join_all(clients)).concat();
     std::fs::write(&file, format!("[{}]", history.join(",\n"))).expect("the folder is ours");
+
     let judge = loads::tool(loads::program(), &format!("registers {}", file.display()));
     for line in finish(&judge).stdout.lines() {
         loads::note(line);
@@ -46,13 +49,16 @@ async fn work(client: Client, number: usize) -> Vec<String> {
     let mut rng = Rng::for_purpose(SETTINGS.seed, &format!("register {number}"));
     let mut history = Vec::new();
     let mut known = BTreeMap::<String, String>::new();
+
     while !record().are_loads_over {
         sleep_for_async(Duration::from_secs_f64(PERIOD_SECONDS - now() % PERIOD_SECONDS)).await;
+
         // The first two only read: a write would soon lead them away from a deposed leader.
         let kind = if number < 2 { "get" } else { ["get", "put", "swap"][rng.index(3)] };
         let key = key(&mut rng);
         let new = format!("{number}-{}", history.len());
         let old = known.entry(key.clone()).or_default();
+
         let began = now();
         let client = client.with_deadline(Duration::from_secs(10));
         let outcome = match kind {
@@ -68,9 +74,11 @@ async fn work(client: Client, number: usize) -> Vec<String> {
                 })
             }
         };
+
         let ended = now();
         let is_done = outcome.is_ok();
         record().count(if kind == "get" { "reads" } else { "registers" }, is_done, ended - began);
+
         let seen = outcome.ok().flatten().unwrap_or_default().escape_ascii().to_string();
         let access = json!({"client": number, "key": key, "kind": kind, "old": old, "new": new, "seen": seen,
             "began": (began * 1e9) as u64, "ended": (ended * 1e9) as u64, "unknown": !is_done});
@@ -78,5 +86,6 @@ async fn work(client: Client, number: usize) -> Vec<String> {
         *old =
             if is_done && (kind == "put" || kind == "swap" && seen == *old) { new } else { seen };
     }
+
     history
 }

@@ -26,9 +26,11 @@ pub(crate) fn page(record: &Record) -> String {
     let Settings { seed, data_mib, .. } = &*SETTINGS;
     let span = &record.span;
     let word = if record.is_good() { "good" } else { "BAD" };
+
     let verdicts = record.verdicts.iter().map(|(name, verdict)| {
         [name.clone(), format!("<b class={0}>{0}</b>", verdict.word()), lines(&verdict.reasons)]
     });
+
     let faults = record.episodes.iter().zip(1..).map(|(episode, number)| {
         let (load, pause) = longest_pause(record, &episode.span);
         let times = format!("{}–{}", clock(episode.span.start), clock(episode.span.end));
@@ -40,6 +42,7 @@ pub(crate) fn page(record: &Record) -> String {
             format!("{pause:.1} s, {load}"),
         ]
     });
+
     let loads = record.loads.iter().map(|(name, load)| {
         let [p50, p99, most] = [0.5, 0.99, 1.0]
             .map(|part| format!("{:.1}", quantile(&load.done, span, part).unwrap_or(f64::NAN)));
@@ -54,10 +57,12 @@ pub(crate) fn page(record: &Record) -> String {
             format!("{:.1}", load.pause(span)),
         ]
     });
+
     let rates = of_loads(record, |done, step| {
         Some(during(done, step).len() as f64 / (step.end - step.start))
     });
     let latencies = |part| of_loads(record, |done, step| quantile(done, step, part));
+
     [
         format!("<!doctype html><html lang=en><meta charset=utf-8><title>Everything at once</title><style>{STYLE}</style>"),
         format!("<h1>Everything at once: <span class={word}>{word}</span></h1>"),
@@ -98,6 +103,7 @@ fn of_loads(
     let Range { start, end } = record.span;
     let step = f64::max((end - start) / f64::from(POINTS), 3.0);
     let starts = (0..POINTS).map(|index| start + f64::from(index) * step);
+
     let curve = |done| {
         starts
             .clone()
@@ -125,11 +131,13 @@ fn chart(
     let step =
         round_steps.find(|step| step * 5.0 >= most).filter(|_| !is_logarithmic).unwrap_or(1.0);
     let steps = (most / step).ceil();
+
     let x = |time: f64| (WIDTH * (time - span.start) / (span.end - span.start)).round();
     let y = |scaled: f64| (HEIGHT * (1.0 - scaled / (steps * step))).round();
 
     let mut legend = String::new();
     let mut svg = String::new();
+
     for (episode, number) in record.episodes.iter().zip(1..) {
         let left = x(episode.span.start);
         let width = x(episode.span.end) - x(episode.span.start);
@@ -138,6 +146,7 @@ fn chart(
             episode.title
         );
     }
+
     for value in (0..=steps as u32).map(|index| f64::from(index) * step) {
         let y = y(value);
         let label = if is_logarithmic { 10_f64.powi(value as i32) } else { value };
@@ -145,6 +154,7 @@ fn chart(
             "<path d='M0 {y}h{WIDTH}' stroke='#e4e4e4'/><text x=-6 y={y} dy=4 text-anchor=end>{label}</text>"
         );
     }
+
     let minutes = (span.start / 60.0).ceil() as usize..(span.end / 60.0).ceil() as usize;
     for time in minutes.clone().step_by(minutes.len() / 16 + 1).map(|minute| minute as f64 * 60.0) {
         svg += &format!(
@@ -153,6 +163,7 @@ fn chart(
             clock(time)
         );
     }
+
     for ((name, curve), colour) in curves.iter().zip(COLOURS.iter().cycle()) {
         legend += &format!("<small style='color: {colour}'>{name}</small>");
         // A node that is away leaves a gap.
@@ -166,6 +177,7 @@ fn chart(
             svg += &format!("<path d='M{}' stroke='{colour}'/>", points.join(" "));
         }
     }
+
     format!(
         "<h3>{title}{legend}</h3><svg viewBox='-48 -18 {} {}'>{svg}</svg>\n",
         WIDTH + 64.0,

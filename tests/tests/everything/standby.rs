@@ -29,6 +29,7 @@ impl Standby {
         let folder = cluster.path("backups");
         // Each new scheduler leader visits all regions again. The interval must allow for several such faults in a row.
         finish(&cluster.ctl(&format!("backup every 4m {folder} --keep 8m --log")));
+
         let launch = cluster
             .nodes
             .env()
@@ -42,11 +43,13 @@ impl Standby {
             launch,
         };
         cluster.keep("standby", process);
+
         let status = || cluster.ctl("backup status").run_to_end().stdout;
         if !within(REPAIR_SECONDS, || status().contains("taken")) {
             let reason = format!("the first backup is late: {}", status());
             record().judge("backups", false, reason);
         }
+
         cluster.keep("follower", standby.follower(cluster).spawn());
         attempt("standby", || standby.catch_up(cluster));
 
@@ -99,6 +102,7 @@ impl Standby {
     pub(crate) fn promote_and_compare(&self, cluster: &Deployment) {
         progress("the standby is promoted and compared");
         self.catch_up(cluster);
+
         finish(&cluster.ctl("backup stop"));
         let follower = cluster.take("follower");
         let address = self.scheduler.to_string();
@@ -115,6 +119,7 @@ impl Standby {
             let txns = clients.each_ref().map(|client| client.begin().expect("it serves"));
             count += compare(txns.each_ref().map(|txn| txn.iter(&scan)));
         }
+
         let objects = compare([cluster.etcd_address(LONG_LIVED), self.etcd].map(|at| {
             let all = EtcdTestClient::with_dialer(at, cluster.nodes.dialer(TENANT))
                 .range(all_keys_request())
@@ -122,11 +127,13 @@ impl Standby {
             let lasting = all.kvs.into_iter().filter(|pair| pair.lease == 0);
             lasting.map(|pair| Ok((pair.key.to_vec(), (pair.value, pair.mod_revision))))
         }));
+
         for words in ["fsck URL", "fsck URL --path / --recursive"] {
             let log = finish(&juicefs(cluster, &address, words)).stderr;
             assert!(!log.contains("<ERROR>"), "{log}");
         }
         finish(&cluster.ctl(&format!("backup verify {}", cluster.path("backups"))));
+
         let reason = format!(
             "it has the same {count} pairs and {objects} keys of the tenant; juicefs fsck and backup verify pass"
         );

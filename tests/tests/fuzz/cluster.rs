@@ -71,6 +71,7 @@ impl Cluster {
         for name in [LIMITED, TENANT] {
             authority.issue(name, &CertSubject::client(name, 100)).expect("the directory is ours");
         }
+
         let config = format!(
             "security.limited-clients = [{{ name = '{LIMITED}', {} }}]\nstorage.lock-wait-timeout = '10ms'\n{}",
             keys.limit(),
@@ -85,21 +86,25 @@ impl Cluster {
             launch = launch.program(program.as_ref());
         }
         let process = launch.start();
+
         let [owner, fuzzer] = ["client", holder].map(|name| {
             Dialer::with_files(folder.ca(), folder.cert(name), folder.key(name)).expect("its files")
         });
         let dial = |dialer: &Dialer, address: &str| {
             dialer.connect_lazy(&endpoint(address).expect("an address"))
         };
+
         let address = process.addresses().scheduler.to_string();
         let mut channels = BTreeMap::from([(None, dial(&fuzzer, &address))]);
         let scheduler = SchedulerClient::connect_with(&[address], owner.clone()).await;
         let scheduler = scheduler.expect("it is ready");
+
         let mut stores = BTreeMap::new();
         for store in scheduler.stores().await.expect("it is ready") {
             channels.insert(Some(store.id), dial(&fuzzer, &store.address));
             stores.insert(store.id, TikvClient::new(dial(&owner, &store.address)));
         }
+
         // HTTP knows keyspaces by their names.
         let admin = Dialer::with_folder(folder.path()).expect("its files");
         let mut admin =
@@ -112,6 +117,7 @@ impl Cluster {
                 .expect("it is ready");
             assert_eq!(made.json()["id"], id);
         }
+
         Cluster { keys, collects, scheduler, stores, channels, fuzzer, admin, process, _env: env }
     }
 
@@ -188,18 +194,21 @@ impl Cluster {
         for key in self.keys.foreign(Raw) {
             self.put(key.into()).await;
         }
+
         let keys: Vec<_> = self.keys.foreign(Transactional).into_iter().map(Bytes::from).collect();
         for key in &keys {
             let commit =
                 async || self.prewrite(key, self.timestamp().await, true).await.then_some(());
             until_async("a foreign key is committed", commit).await;
         }
+
         // A commit in one phase may have taken the next timestamp.
         self.timestamp().await;
         let start_ts = self.timestamp().await;
         for key in &keys[keys.len() / 2..] {
             assert!(self.prewrite(key, start_ts, false).await || self.collects);
         }
+
         start_ts
     }
 
@@ -210,6 +219,7 @@ impl Cluster {
             let get = RawGetRequest { key: key.clone(), ..Default::default() };
             data.push(format!("{key:?}: {:?}", ask!(self.raw_get(Raw, &key, get.clone()))));
         }
+
         for key in self.keys.foreign(Transactional).into_iter().map(Bytes::from) {
             data.push(if self.collects {
                 let get = GetRequest { key: key.clone(), version: u64::MAX, ..Default::default() };
@@ -223,6 +233,7 @@ impl Cluster {
                 )
             });
         }
+
         data
     }
 

@@ -59,16 +59,20 @@ async fn run_seed(holder: &str, seed: u64) -> Tally {
     let mut rng = Rng::for_purpose(seed, holder);
     let mut cluster = Cluster::start(holder, Keys::Range, false).await;
     let mut tally = Tally::default();
+
     let (address, owner, ports) = cluster.etcd().await;
     for number in 0..WAVES {
         let key = String::from_utf8(Keys::Range.of_wave(KeyMode::Transactional, number));
         owner.put(&(key.expect("it is text") + "b"), SECRET).expect("a put");
     }
+
     let foreign_data = || until("it is read", || owner.range(all_keys_request()).ok()).kvs;
     let before = foreign_data();
+
     for number in 0..WAVES {
         let mut wave = cluster.wave(number, 0).await;
         wave.revision = disarm(&ports[0]).await;
+
         for (path, body) in JSON.repeat(3) {
             let head = format!("POST /v3/{path}");
             let mut body = body.to_string();
@@ -78,6 +82,7 @@ async fn run_seed(holder: &str, seed: u64) -> Tally {
             let request = http::Request { name: head.clone(), head, body };
             tokio::spawn(http::send(cluster.fuzzer.clone(), address, request));
         }
+
         let calls = (0..CALLS_PER_WAVE).map(|_| {
             let call = std::iter::repeat_with(|| schema.pick(&mut rng))
                 .find(|call| is_etcd_call(&call.path));
@@ -90,12 +95,14 @@ async fn run_seed(holder: &str, seed: u64) -> Tally {
             );
             async move { (call, request, responses.await) }
         });
+
         let ended: Vec<_> =
             stream::iter(calls).buffer_unordered(2 * crate::IN_FLIGHT).collect().await;
         for ended in ended {
             tally.count(ended);
         }
     }
+
     tally.changed =
         Some(foreign_data()).filter(|after| *after != before).map(|after| format!("{after:?}"));
     disarm(&ports[0]).await;

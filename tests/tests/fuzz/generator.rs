@@ -51,6 +51,7 @@ impl Wave {
         for ts in &mut timestamps {
             *ts = scheduler.timestamp().await.ok()?.get();
         }
+
         let route = async |mode| route(scheduler, keys, mode, &keys.of_wave(mode, number)).await;
         Some(Wave {
             number,
@@ -74,6 +75,7 @@ pub(crate) async fn route(
 ) -> Option<Context> {
     let found = scheduler.region(&keys.boundary(mode, key)).await.ok()?;
     let (region, leader) = found.region.zip(found.leader.filter(|leader| leader.store_id != 0))?;
+
     Some(Context {
         region_id: region.id,
         region_epoch: region.region_epoch,
@@ -115,13 +117,16 @@ impl<'a> Generator<'a> {
             wave,
             rng,
         };
+
         let mut request = generator.fields(&call.request, 100);
         let leader = generator.route().peer.unwrap_or_default();
         let any = generator.pick(&wave.stores);
+
         if rng.percent(2) && !request.is_empty() {
             let place = rng.index(request.len());
             request[place] ^= 1 << rng.below(8);
         }
+
         (if rng.percent(5) { any } else { leader.store_id }, request)
     }
 
@@ -160,9 +165,11 @@ impl<'a> Generator<'a> {
             ".kvrpcpb.KeyError" => (Vec::new(), self.wild_percent),
             _ => (Vec::new(), 100),
         };
+
         self.inside.push(name);
         let fields = self.fields(name, percent);
         self.inside.pop();
+
         [base, fields].concat()
     }
 
@@ -212,6 +219,7 @@ impl<'a> Generator<'a> {
         if self.is_wild() {
             return if is_list { self.pick(&[0, 1, 2, 9]) } else { self.pick(&[0, 1, 1, 1]) };
         }
+
         let is_left_out = match field.name() {
             "for_update_ts" | "pessimistic_actions" if self.is_inside("Prewrite") => {
                 !self.is_pessimistic
@@ -232,12 +240,14 @@ impl<'a> Generator<'a> {
             "keys" if self.is_inside("PessimisticRollback") => self.rng.percent(50),
             _ => false,
         };
+
         u64::from(!is_left_out) * if is_list { self.length } else { 1 }
     }
 
     fn field(&mut self, field: &'a Field, out: &mut Vec<u8>) {
         let tag = field.number() as u32;
         let name = field.name();
+
         match field.r#type() {
             Type::Message => bytes::encode(tag, &self.message(field.type_name()), out),
             Type::String => bytes::encode(tag, &self.text(name).into_bytes(), out),
@@ -273,11 +283,13 @@ impl<'a> Generator<'a> {
         let keys = self.wave.keys;
         let mode = self.mode();
         let mut key = keys.of_wave(mode, self.wave.number);
+
         if !self.is_wild() {
             key.push(self.pick(if name.contains("primary") { b"aaab" } else { b"abcd" }));
             let is_boundary = self.is_inside(".watchpb.") && !name.ends_with("_key");
             return if is_boundary { keys.boundary(mode, &key) } else { key };
         }
+
         match self.rng.below(10) {
             0..=2 => return self.pick(&keys.targets(mode)),
             3 => return self.pick(&keys.prefixes(mode)),
@@ -291,6 +303,7 @@ impl<'a> Generator<'a> {
             // Around the length of a group of the encoding, and around the limit.
             _ => key.resize(self.pick(&[8, 9, 16, 17, 8_192, 8_193]), self.pick(&[0, 0xff])),
         }
+
         key
     }
 
@@ -309,6 +322,7 @@ impl<'a> Generator<'a> {
     fn number(&mut self, name: &str) -> u64 {
         let Wave { timestamps, foreign_ts, stores, .. } = self.wave;
         let has = |parts: &[&str]| parts.iter().any(|part| name.contains(part));
+
         let plausible = match name {
             "start_version" | "start_ts" | "lock_ts" | "txn" if self.rng.percent(10) => *foreign_ts,
             "start_version" | "start_ts" | "lock_ts" | "txn" => self.pick(&timestamps[..3]),
@@ -324,6 +338,7 @@ impl<'a> Generator<'a> {
             _ if has(&["ttl", "limit"]) => self.pick(&[0, 1, 100]),
             _ => self.rng.below(4),
         };
+
         match self.is_wild() {
             true if self.rng.percent(30) => plausible.wrapping_add(self.pick(&[1, u64::MAX])),
             true => self.extreme(),

@@ -86,10 +86,12 @@ pub(crate) fn request(wave: &Wave, rng: &mut Rng) -> Request {
             "GET /kv/ranges/@",
         ],
     );
+
     let name = kind.replace('@', one_of(rng, &["raw", "txn"]));
     let [one, other] = [(); 2].map(|()| key(wave, rng));
     let key = percent_encode(&one);
     let end = percent_encode(&other);
+
     let (mut target, mut body, options): (_, _, &[_]) = match kind {
         "POST /kv/txn" => ("?".to_string(), transaction(wave, rng), &[]),
         "GET /kv/inspect/@" => (format!("?key={key}"), String::new(), &[]),
@@ -114,11 +116,13 @@ pub(crate) fn request(wave: &Wave, rng: &mut Rng) -> Request {
             (format!("?key={key}"), String::new(), &["&with_ttl=true", "&nearest=true", "&stale=1"])
         }
     };
+
     target.extend(options.iter().copied().filter(|_| rng.percent(25)));
     if matches!(wave.keys, Keys::Keyspace) {
         let id = if rng.percent(80) { KEYSPACE } else { KEYSPACE - 1 + rng.below(4) as u8 };
         target.push_str(&format!("&keyspace=k{id}"));
     }
+
     let headers = [
         "If-Match: *",
         "If-None-Match: *",
@@ -126,6 +130,7 @@ pub(crate) fn request(wave: &Wave, rng: &mut Rng) -> Request {
         "Skerry-Caller: 0.0.0.0:0",
     ];
     let mut header = if rng.percent(25) { one_of(rng, &headers) } else { "" }.to_string();
+
     for text in [&mut target, &mut header, &mut body] {
         damage(text, rng);
     }

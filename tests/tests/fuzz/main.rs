@@ -110,9 +110,11 @@ async fn run_seed(holder: &str, keys: Keys, seed: u64, tally: &mut Tally) {
     let schema = Schema::read();
     let mut rng = Rng::for_purpose(seed, holder);
     let mut cluster = Cluster::start(holder, keys, collects).await;
+
     let foreign_ts = cluster.write_foreign_data().await;
     let before = cluster.foreign_data().await;
     assert!(before.iter().all(|entry| entry.contains(SECRET)), "{before:#?}");
+
     let mut in_flight = FuturesUnordered::new();
     let mut by_http = tokio::task::JoinSet::new();
     for number in 0..REQUESTS_PER_SEED / REQUESTS_PER_WAVE {
@@ -120,6 +122,7 @@ async fn run_seed(holder: &str, keys: Keys, seed: u64, tally: &mut Tally) {
         for _ in 0..HTTP_REQUESTS_PER_WAVE {
             by_http.spawn(cluster.http(http::request(&wave, &mut rng)));
         }
+
         for _ in 0..REQUESTS_PER_WAVE {
             let call = schema.pick(&mut rng);
             let (store, request) = Generator::request(&schema, &wave, &mut rng, call);
@@ -131,16 +134,19 @@ async fn run_seed(holder: &str, keys: Keys, seed: u64, tally: &mut Tally) {
             }
         }
     }
+
     for ended in in_flight.collect::<Vec<_>>().await {
         tally.count(ended);
     }
     for ended in by_http.join_all().await {
         tally.count_http(ended);
     }
+
     let after = cluster.foreign_data().await;
     if let Some((before, after)) = before.iter().zip(&after).find(|(old, new)| old != new) {
         tally.changed.get_or_insert(format!("{before} became {after}"));
     }
+
     cluster.stop().await;
 }
 
@@ -150,6 +156,7 @@ async fn fuzz(holder: &str, layouts: &[Keys]) {
     let seeds = number_from_environment("SEEDS").unwrap_or(REQUESTS / REQUESTS_PER_SEED);
     let mut tally = Tally::default();
     let watch = Stopwatch::start();
+
     for seed in first..first + seeds {
         run_seed(holder, layouts[seed as usize % layouts.len()], seed, &mut tally).await;
         if holder == LIMITED {
@@ -160,14 +167,17 @@ async fn fuzz(holder: &str, layouts: &[Keys]) {
             );
         }
     }
+
     tally.print();
     println!("{} requests in {:.0?}", seeds * REQUESTS_PER_SEED, watch.elapsed());
+
     for name in ESSENTIAL {
         assert!(tally.calls[&format!("/tikvpb.Tikv/{name}")].1 > 0, "no {name} has succeeded");
     }
     for (name, (_, succeeded)) in tally.calls.iter().filter(|(name, _)| name.contains(" /kv/")) {
         assert!(*succeeded > 0 || name.starts_with("HEAD"), "no {name} has succeeded");
     }
+
     if holder != LIMITED {
         assert!(tally.seen_by_http.is_some(), "foreign data was never read over HTTP");
         for name in ["KvScan", "WatchLog", "WatchPage"] {

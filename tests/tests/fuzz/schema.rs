@@ -70,10 +70,12 @@ impl Schema {
     pub(crate) fn read() -> Schema {
         let set = FileDescriptorSet::decode(skerry_proto::FILE_DESCRIPTOR_SET);
         let files = set.expect("the build has made it").file;
+
         let mut schema = Schema::default();
         for file in &files {
             schema.add_types(&format!(".{}", file.package()), &file.message_type, &file.enum_type);
         }
+
         let services =
             files.iter().flat_map(|file| file.service.iter().map(move |service| (file, service)));
         for (file, service) in services {
@@ -89,6 +91,7 @@ impl Schema {
                 schema.calls.push(call);
             }
         }
+
         schema
     }
 
@@ -102,6 +105,7 @@ impl Schema {
             let numbers = each.value.iter().map(|value| value.number() as u64);
             self.enums.insert(format!("{scope}.{}", each.name()), numbers.collect());
         }
+
         for message in messages {
             let name = format!("{scope}.{}", message.name());
             self.add_types(&name, &message.nested_type, &message.enum_type);

@@ -14,6 +14,7 @@ pub(crate) const CANCEL_AFTER: Duration = Duration::from_secs(1);
 /// Returns the responses. A status follows them as text, behind a zero, with which no message can begin.
 pub(crate) async fn send(channel: Channel, path: String, request: Vec<u8>) -> Vec<Vec<u8>> {
     let mut responses = Vec::new();
+
     let call = async {
         let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
         grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
@@ -24,6 +25,7 @@ pub(crate) async fn send(channel: Channel, path: String, request: Vec<u8>) -> Ve
         }
         Ok::<(), Status>(())
     };
+
     if let Ok(Err(status)) = tokio::time::timeout(CANCEL_AFTER, call).await {
         responses.push(format!("\0{}", status.message()).into_bytes());
     }

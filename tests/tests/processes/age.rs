@@ -34,7 +34,9 @@ async fn load(client: &Client, keys: Range<u64>, bytes: u64) {
         };
         let pairs: Vec<_> =
             (first..first + 500).map(|number| (key(number), value(number))).collect();
+
         client.raw().put_many(pairs.clone()).await.expect("raw puts");
+
         // A busy machine may take longer than the life time.
         let write = async || client.transaction(async |txn| txn.put_many(pairs.clone())).await.ok();
         wait::until_async("a commit", write).await;
@@ -50,6 +52,7 @@ fn metric(process: &Process, name: &str) -> f64 {
 /// One of the requests that read a key.
 async fn request(client: Client, kind: u64, key: String) -> skerry_client::Result<bool> {
     let mut txn = client.begin().await?;
+
     Ok(match kind % 8 {
         0 => client.raw().get(key).await?.is_some(),
         1 => client.raw().get_many([key]).await?.len() == 1,
@@ -71,20 +74,27 @@ async fn reads_wait_for_the_disk_together_while_the_only_network_thread_serves_c
     let Some(disk) = SlowDisk::new(env.path("disk")) else { return };
     let config = env.write_file("one.toml", "server.worker-threads = 1");
     let launch = env.playground().flag("--config", config).environment(disk.environment());
+
     let process = launch.start();
     load(&connect(&process).await, 0..7_000, 200).await;
+
+    // Restart, so that the first pairs are only on disk.
     process.stop();
+
     let process = launch.start();
     let client = connect(&process).await;
     // These are in the memtable. Blocks would not stay cached, because RocksDB rewrites files after a start.
     load(&client, 9_000..9_500, 8).await;
+
     disk.hang_reads();
     let cold: JoinSet<_> =
         (1..=32).map(|number| request(client.clone(), number, key(200 * number))).collect();
     wait::until("all of them read at once", || (disk.hanging_reads() >= 32).then_some(()));
+
     for kind in 0..8 {
         assert!(request(client.clone(), kind, key(9_020 - 2 * kind)).await.expect("an answer"));
     }
+
     disk.set_sync_delay(Duration::ZERO);
     assert!(cold.join_all().await.into_iter().all(|result| result.expect("an answer")));
 }

@@ -84,6 +84,7 @@ fn almost_http() -> Vec<Vec<u8>> {
     let huge_frame = [0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1];
     let headers_of_nonsense =
         [0, 0, 8, 1, 4, 0, 0, 0, 1, 0xff, 0xff, 0xff, 0xff, 0x7f, 0x80, 0x80, 0];
+
     vec![
         Vec::new(),
         b"\r\n\r\n".to_vec(),
@@ -106,6 +107,7 @@ async fn garbage_on_every_port_harms_only_its_sender() {
     let env = TestEnv::new();
     let mut process = env.playground().start();
     let friend = Friend::start(&process).await;
+
     for port in ports(process.addresses()) {
         let blobs = (0..BLOBS).map(noise).chain(almost_http());
         for (number, blob) in blobs.enumerate() {
@@ -115,6 +117,7 @@ async fn garbage_on_every_port_harms_only_its_sender() {
         }
         friend.is_well().await;
     }
+
     friend.stop().await;
     assert!(process.is_running());
     process.stop().assert_success();
@@ -153,6 +156,7 @@ async fn requests_cut_short_are_errors_to_their_sender() {
     let process = env.playground().start();
     let friend = Friend::start(&process).await;
     let addresses = process.addresses();
+
     let methods = [
         (addresses.scheduler, "/pdpb.PD/GetRegion"),
         (addresses.scheduler, "/pdpb.PD/Bootstrap"),
@@ -160,6 +164,7 @@ async fn requests_cut_short_are_errors_to_their_sender() {
         (addresses.store, "/tikvpb.Tikv/RawBatchGet"),
         (addresses.store, "/tikvpb.Tikv/BatchCommands"),
     ];
+
     for (address, method) in methods {
         for (scenario, body) in BROKEN_BODIES {
             let code = client::call_with_body(address, method, body).await;
@@ -173,6 +178,7 @@ async fn requests_cut_short_are_errors_to_their_sender() {
         }
         friend.is_well().await;
     }
+
     friend.stop().await;
     process.stop().assert_success();
 }
@@ -182,6 +188,7 @@ async fn a_call_that_does_not_exist_is_unimplemented() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let Addresses { scheduler, store, .. } = process.addresses();
+
     let empty = "\0\0\0\0\0";
     for (address, method) in [
         (scheduler, "/pdpb.PD/NoSuchCall"),
@@ -195,6 +202,7 @@ async fn a_call_that_does_not_exist_is_unimplemented() {
         let code = client::call_with_body(address, method, empty).await;
         assert_eq!(code, Code::Unimplemented, "{method}");
     }
+
     process.stop().assert_success();
 }
 
@@ -205,23 +213,29 @@ async fn requests_that_lie_about_their_region_are_told_the_truth() {
     let scheduler = process.addresses().scheduler;
     let connected = RawClient::connect(scheduler, ApiVersion::V1).await;
     let client = connected.expect("a ready store is found");
+
     let truth = client.context().expect("a region was found");
     let ask = async |context: Option<kvrpcpb::Context>| {
         let get = kvrpcpb::RawGetRequest { context, key: "k".into(), ..Default::default() };
         let answer = client.store().raw_get(get).await.expect("an answer").into_inner();
         answer.region_error.expect("a region error")
     };
+
     let no_region = kvrpcpb::Context { region_id: 999_999, ..truth.clone() };
     assert!(ask(Some(no_region)).await.region_not_found.is_some());
+
     let mut stranger = truth.clone();
     stranger.peer = truth.peer.map(|peer| skerry_proto::metapb::Peer { store_id: 999_999, ..peer });
     assert!(ask(Some(stranger)).await.store_not_match.is_some());
+
     let mut old = truth.clone();
     old.region_epoch = Some(skerry_proto::metapb::RegionEpoch { conf_ver: 1, version: 0 });
     let told = ask(Some(old)).await.epoch_not_match.expect("an old epoch is told the new one");
     assert_eq!(told.current_regions[0].region_epoch, truth.region_epoch);
+
     // A missing context is not malformed, but names no store and no region either.
     ask(None).await;
+
     assert_eq!(client.get("k").await.expect("a get"), None);
     process.stop().assert_success();
 }
@@ -231,16 +245,19 @@ async fn hot_and_routed_calls_fail_and_count_alike() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let Addresses { store, status, .. } = process.addresses();
+
     for (flaw, body) in BROKEN_BODIES {
         let code = client::call_with_body(store, "/tikvpb.Tikv/RawGet", body).await;
         let routed = client::call_with_body(store, "/tikvpb.Tikv/RawGetKeyTTL", body).await;
         assert_eq!(code, routed, "{flaw}");
+
         let (_, metrics) = client::http(status, "GET", "/metrics");
         for method in ["RawGet", "RawGetKeyTTL"] {
             let labels = format!("code=\"{}\",method=\"{method}\"", i32::from(code));
             assert!(metrics.contains(&labels), "{labels}");
         }
     }
+
     process.stop().assert_success();
 }
 

@@ -23,6 +23,7 @@ fn every_workload_runs_against_a_cluster_and_its_figures_add_up() {
     let env = TestEnv::new();
     let cluster = env.replicated_playground().start();
     let scheduler = cluster.addresses().scheduler.to_string();
+
     let workloads = [
         "put",
         "get",
@@ -39,6 +40,7 @@ fn every_workload_runs_against_a_cluster_and_its_figures_add_up() {
         "four-puts",
         "bank",
     ];
+
     let ended = bench(&workloads)
         .flag("--scheduler-addr", scheduler)
         .flag("--operations", "200")
@@ -47,12 +49,14 @@ fn every_workload_runs_against_a_cluster_and_its_figures_add_up() {
         .flag("--duration", "45")
         .run_to_end();
     ended.assert_success();
+
     let results = results(&ended);
     assert_eq!(results["complete"], true);
     let results = results["results"].as_array().expect("a list").clone();
     let names: Vec<&str> =
         results.iter().filter_map(|result| result["workload"].as_str()).collect();
     assert_eq!(names, workloads);
+
     for result in &results {
         assert_eq!(
             (&result["operations"], &result["failed"]),
@@ -64,6 +68,7 @@ fn every_workload_runs_against_a_cluster_and_its_figures_add_up() {
         assert!(number("p50_ms") > 0.0 && number("p50_ms") <= number("p99_ms"), "{result}");
         assert!(number("p99_ms") <= number("max_ms"), "{result}");
     }
+
     cluster.stop().assert_success();
 }
 
@@ -84,9 +89,11 @@ async fn a_running_cluster_is_left_as_it_was() {
     let cluster = env.replicated_playground().start();
     let scheduler = cluster.addresses().scheduler.to_string();
     let client = tikv_client::RawClient::new(vec![scheduler.clone()]).await.expect("a client");
+
     for key in ["bench", "benchmarks", "benchabc"] {
         client.put(key.to_string(), "a user's").await.expect("a put");
     }
+
     let run = |words: &[&str]| {
         let launch = bench(words).flag("--scheduler-addr", scheduler.clone());
         let launch = launch.flag("--operations", "300").flag("--regions", "4");
@@ -96,20 +103,25 @@ async fn a_running_cluster_is_left_as_it_was() {
         let all = "a".to_string().."z".to_string();
         client.scan_keys(all, 10_000).await.expect("they are read").len()
     };
+
     run(&["put", "get", "--keep"]).await.assert_success();
     assert_eq!(keys().await, 503);
+
     run(&["get", "--no-load"]).await.assert_success();
     assert_eq!(keys().await, 503);
+
     let ended = run(&["put", "txn-two-regions", "bank"]).await;
     ended.assert_success();
     assert!(ended.stderr.contains("removed the"), "{ended:?}");
     assert_eq!(keys().await, 3, "those of users are left");
+
     let client = tikv_client::TransactionClient::new(vec![scheduler.clone()]).await;
     let mut reader = client.expect("a client").begin_optimistic().await.expect("a transaction");
     let all = "a".to_string().."z".to_string();
     let left = reader.scan_keys(all, 10_000).await.expect("they are read").count();
     assert_eq!(left, 0);
     reader.rollback().await.expect("it has written nothing");
+
     cluster.stop().assert_success();
 }
 
@@ -117,6 +129,7 @@ async fn a_running_cluster_is_left_as_it_was() {
 fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
     let env = TestEnv::new();
     let cluster = env.replicated_playground().start();
+
     let process = bench(&["put"])
         .flag("--scheduler-addr", cluster.addresses().scheduler.to_string())
         .flag("--clients", "4")
@@ -124,9 +137,11 @@ fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
         .flag("--operations", "800")
         .flag("--duration", "45")
         .start_until_logged("ops/s");
+
     cluster.signal(Signal::STOP);
     wait::sleep_for(Duration::from_millis(1_500));
     cluster.signal(Signal::CONT);
+
     let ended = process.wait_for_exit();
     ended.assert_success();
     let results = results(&ended);
@@ -134,6 +149,7 @@ fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
     assert_eq!(number(&results, "operations"), 800.0, "{results}");
     assert!(number(&results, "p99_ms") > 700.0, "{results}");
     assert!(number(&results, "per_second") < 220.0, "the rate is a limit: {results}");
+
     cluster.stop().assert_success();
 }
 
@@ -142,12 +158,14 @@ async fn a_bank_from_which_money_is_stolen_is_found_out() {
     let env = TestEnv::new();
     let cluster = env.replicated_playground().start();
     let scheduler = cluster.addresses().scheduler.to_string();
+
     let process = bench(&["bank"])
         .flag("--scheduler-addr", scheduler.clone())
         .flag("--accounts", "12")
         .flag("--duration", "600")
         .start_until_logged("ops/s");
     let client = tikv_client::TransactionClient::new(vec![scheduler]).await.expect("a client");
+
     // Give the first account far more than the total. This may conflict with the benchmark's clients.
     let account = format!("bench{:016x}", (0.5 / 12.0 * u64::MAX as f64) as u64);
     wait::until_async("the account is robbed", async || {
@@ -160,10 +178,12 @@ async fn a_bank_from_which_money_is_stolen_is_found_out() {
         txn.commit().await.ok()
     })
     .await;
+
     let ended =
         tokio::task::spawn_blocking(move || process.wait_for_exit()).await.expect("it ends");
     ended.assert_failed(&["bank: the 12 accounts hold", "and not 12000"]);
     assert!(results(&ended)["results"][0]["bank"]["broken"].is_string(), "{ended:#?}");
+
     cluster.stop().assert_success();
 }
 
@@ -252,8 +272,10 @@ fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
     let address = scheduler.addresses().scheduler;
     let mut stores: Vec<Process> =
         ["one", "two", "three"].map(|name| env.named_server(address, name).start()).into();
+
     let first = bench(&["put"]).flag("--scheduler-addr", address.to_string());
     let first = first.flag("--operations", "10");
+
     // Three replicas are made before two of them are lost.
     wait::until("the region has three replicas", || {
         let (_, body) = skerry_tests::client::http(address, "GET", "/pd/api/v1/regions");
@@ -263,6 +285,7 @@ fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
         (!regions.is_empty() && regions.iter().all(is_whole)).then_some(())
     });
     first.run_to_end().assert_success();
+
     for store in stores.drain(1..) {
         store.kill();
     }

@@ -27,6 +27,7 @@ fn a_store_that_missed_two_splits_and_the_log_catches_up_by_snapshot() {
     let ledger = Ledger::default();
     ledger.write(cluster.address(), 0..50, 1_000);
     let regions = cluster.regions().expect("the scheduler answers").len();
+
     cluster.store(2).kill();
     ledger.write(cluster.address(), 50..400, 4_000);
     until("the region was cut twice", || {
@@ -34,11 +35,14 @@ fn a_store_that_missed_two_splits_and_the_log_catches_up_by_snapshot() {
     });
     // The new regions' logs must be truncated too, or the store could catch up without snapshots.
     ledger.write(cluster.address(), 0..400, 100);
+
     cluster.store(2).start();
     cluster.wait_until_replicated(3);
     until("the store has everything", || ledger.verify_at_store(&cluster, 2));
+
     let installed = cluster.store(2).log().matches("snapshot installed").count();
     assert!(installed >= 2, "it was not by snapshots: {}", cluster.store(2).log());
+
     // Its replicas work: it forms a majority with either of the others, and may lead.
     for other in [0, 1] {
         cluster.store(other).kill();
@@ -47,6 +51,7 @@ fn a_store_that_missed_two_splits_and_the_log_catches_up_by_snapshot() {
         cluster.store(other).start();
         cluster.wait_until_replicated(3);
     }
+
     cluster.stop();
 }
 
@@ -60,7 +65,9 @@ fn a_snapshot_with_a_flipped_bit_is_sent_again() {
     let ledger = Ledger::default();
     // Large enough to be caught in transit.
     ledger.write(cluster.address(), 0..600, 4_000);
+
     cluster.add_store().start();
+
     let sent = until("a snapshot is on its way", || {
         [0, 1].into_iter().find_map(|number| {
             let directory = cluster.store(number).directory().join("snapshots");
@@ -76,13 +83,17 @@ fn a_snapshot_with_a_flipped_bit_is_sent_again() {
             Some((number, complete?))
         })
     });
+
     let (sender, table) = sent;
     let _corrupted = corrupt(&table, Corruption::BitAtTheEnd);
+
     cluster.wait_until_replicated(3);
     until("the newcomer has everything", || ledger.verify_at_store(&cluster, 2));
+
     let said = cluster.store(sender).log();
     assert!(said.contains("a snapshot was not sent; raft will try again"), "{said}");
     assert!(said.contains("[corruption=file "), "{said}");
+
     ledger.assert_no_lost_writes(cluster.address());
     cluster.stop();
 }
@@ -101,9 +112,11 @@ fn remains(directory: &Path) -> Remains {
     let opened = opened.expect("a stopped store's directory");
     let rocks = RocksConfig::default();
     let engine = RocksEngine::open(&opened.data_path(), &rocks, None).expect("its data");
+
     let view = engine.view();
     let mut regions = 0;
     let mut pairs = 0;
+
     for family in ColumnFamily::ALL {
         let mut cursor = view.cursor(family, &KeyRange::default()).expect("it reads");
         let mut standing = cursor.seek_to_first().expect("it reads");
@@ -116,6 +129,7 @@ fn remains(directory: &Path) -> Remains {
             standing = cursor.next().expect("it reads");
         }
     }
+
     let log = opened.open_log(&config, &rocks).expect("its log");
     let logs = log.regions().expect("it reads");
     let files = std::fs::read_dir(directory.join("snapshots")).map_or(0, Iterator::count);
@@ -134,12 +148,15 @@ fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
         .start();
     let ledger = Ledger::default();
     ledger.write(cluster.address(), 0..200, 4_000);
+
     cluster.add_store().start();
     let ids: Vec<u64> = (0..4).map(|number| cluster.store_id(number)).collect();
+
     // Remove the leader's store, so that a transfer is needed first.
     let leaver = cluster.leader();
     let stay: Vec<usize> = (0..4).filter(|number| *number != leaver).collect();
     cluster.scheduler_proxy().place_replicas(stay.iter().map(|number| ids[*number]));
+
     until("every region has moved", || {
         let regions = cluster.regions().ok()?;
         let stores = |region: &Region| -> Vec<u64> {
@@ -153,11 +170,14 @@ fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
         wanted.sort_unstable();
         regions.iter().all(|region| stores(region) == wanted).then_some(())
     });
+
     let orders = cluster.scheduler_proxy().instruction_counts();
     for order in ["add", "promote", "transfer", "remove"] {
         assert!(orders.contains_key(order), "never ordered: {order}; {orders:?}");
     }
+
     until("the fourth store has everything", || ledger.verify_at_store(&cluster, 3));
+
     until("the other holds no region", || {
         let (_, status) = http(cluster.store(leaver).addresses().status, "GET", "/status");
         let status: serde_json::Value = serde_json::from_str(&status).ok()?;
@@ -167,11 +187,14 @@ fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
     until("it has collected the snapshots that it sent", || {
         (std::fs::read_dir(&snapshots).ok()?.count() == 0).then_some(())
     });
+
     cluster.store(leaver).stop();
     let left = remains(&cluster.store(leaver).directory());
     assert_eq!((left.regions, left.pairs, left.files), (0, 0, 0), "something was left behind");
     assert_eq!(left.logs, Vec::<u64>::new(), "logs were left behind");
+
     ledger.assert_no_lost_writes(cluster.address());
+
     // Empty as it is, it starts again.
     cluster.store(leaver).start();
     cluster.stop();

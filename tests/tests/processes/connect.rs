@@ -74,9 +74,11 @@ async fn calls_to_the_scheduler_can_be_repeated() {
     let process = env.playground().start();
     let addresses = [process.addresses().scheduler.to_string()];
     let scheduler = SchedulerClient::connect(&addresses).await.expect("it serves");
+
     let store = scheduler.stores().await.expect("it serves").remove(0);
     let region = scheduler.region(b"a").await.expect("it serves").region.expect("a region");
     let ts = scheduler.timestamp().await.expect("a timestamp").get();
+
     let mut ids = Vec::new();
     for _ in 0..2 {
         assert!(!scheduler.bootstrap(store.clone(), region.clone()).await.expect("an answer"));
@@ -84,7 +86,9 @@ async fn calls_to_the_scheduler_can_be_repeated() {
         assert!(scheduler.set_barrier("twice", ts, 60).await.expect("it is set") <= ts);
         ids.extend(scheduler.allocate_ids(2).await.expect("new ids"));
     }
+
     assert!(ids.is_sorted_by(|one, next| one < next), "{ids:?}");
     assert_eq!(scheduler.stores().await.expect("it serves").len(), 1);
+
     process.stop().assert_success();
 }

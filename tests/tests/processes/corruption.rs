@@ -98,9 +98,11 @@ fn newest(mut files: Vec<PathBuf>) -> PathBuf {
 fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
     let scenario = Scenario::begin(RAFT_ENGINE);
     scenario.cluster.store(VICTIM).stop();
+
     let log = raft_engine_files(&scenario.directory());
     assert!(log.len() > 2, "the log lies in one file only: {log:?}");
     let last = newest(log.clone());
+
     for (path, kind) in [
         (&last, Corruption::BitInTheMiddle),
         (&last, Corruption::BitAtTheEnd),
@@ -120,6 +122,7 @@ fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
         }
         corrupted.undo();
     }
+
     scenario.assert_kept();
     scenario.end();
 }
@@ -131,6 +134,7 @@ fn tables_corrupted_at_rest_are_found_when_they_are_read() {
         scenario.cluster.store(VICTIM).stop();
         let directory = scenario.directory().join(part);
         let table = largest_file(&directory, "sst");
+
         for kind in [Corruption::BitInTheMiddle, Corruption::Truncated, Corruption::Removed] {
             println!("{kind:?} of {}", table.display());
             let corrupted = corrupt(&table, kind);
@@ -144,9 +148,11 @@ fn tables_corrupted_at_rest_are_found_when_they_are_read() {
                     assert_eq!((part, kind), ("raft/rocksdb", Corruption::BitInTheMiddle))
                 }
             }
+
             scenario.cluster.store(VICTIM).kill();
             corrupted.undo();
         }
+
         scenario.end();
     }
 }
@@ -161,8 +167,10 @@ fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
         for kind in [Corruption::Truncated, Corruption::BitAtTheEnd, Corruption::BitInTheMiddle] {
             let scenario = Scenario::begin(config);
             scenario.cluster.store(VICTIM).kill();
+
             let path = newest(files_with_extension(&scenario.directory().join(log), ending));
             let corrupted = corrupt(&path, kind);
+
             match scenario.fate() {
                 Fate::Refused(ended) => {
                     println!("{kind:?} of {}: {:?}", corrupted.name(), ended.error_messages());
@@ -173,6 +181,7 @@ fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
                 }
                 Fate::Serves => println!("{kind:?} of {}: serves", corrupted.name()),
             }
+
             scenario.assert_kept();
         }
     }

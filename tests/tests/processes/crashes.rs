@@ -73,20 +73,25 @@ fn fifty_kills_lose_no_acknowledged_write() {
     let launch = env.playground();
     let ledger = Ledger::default();
     let mut slowest = Duration::ZERO;
+
     for round in 0..KILLS {
         println!("round {round}");
         let mut process = start_and_check(&launch, &ledger);
         slowest = slowest.max(process.startup_time());
+
         let load = write_pairs(&process, &ledger);
         // Some rounds die among their first writes, others after a hundred.
         wait_for(&load, &mut process, 1 + splitmix64(round) % 120);
+
         assert!(process.is_running(), "it died by itself: {}", process.stderr());
         process.kill();
         load.stop();
     }
+
     start_and_check(&launch, &ledger).stop().assert_success();
     let writes = ledger.acknowledged_keys().len() as u64;
     println!("{KILLS} kills, {writes} acknowledged writes kept");
+
     assert!(writes > KILLS * 20, "too few writes to mean anything");
     report_measurement("slowest start after a kill", &slowest, "goal: at most 10 s");
 }
@@ -161,13 +166,16 @@ fn writes_across_a_change_of_leader_are_acknowledged_and_kept() {
 fn cut_power(env: &TestEnv, launch: &Launcher, cuts: u64) {
     let data = env.path("data");
     std::fs::create_dir(&data).expect("a directory below the temporary one can be made");
+
     let ledger = Ledger::default();
     let mut rng = Rng::new(2026);
+
     for round in 0..cuts {
         let Some(cut) = PowerCut::record(&data) else { return };
         let dies_itself = rng.below(3) == 0;
         let operation = if dies_itself { rng.below(OPERATIONS_MAX) } else { u64::MAX >> 1 };
         let recorded = launch.clone().environment(cut.environment_crashing_at(operation));
+
         match recorded.try_start() {
             Ok(process) if dies_itself => write_for_a_while(process, round, &ledger),
             Ok(process) => {
@@ -176,11 +184,14 @@ fn cut_power(env: &TestEnv, launch: &Launcher, cuts: u64) {
             }
             Err(ended) => assert!(dies_itself && ended.was_killed(), "{ended:#?}"),
         }
+
         println!("{round}: {}", cut.cut(rng.below(u64::MAX)));
     }
+
     let process = launch.start();
     ledger.assert_no_lost_writes(process.addresses().scheduler);
     process.stop().assert_success();
+
     let writes = ledger.acknowledged_keys().len() as u64;
     println!("{cuts} power cuts, {writes} acknowledged writes kept");
     assert!(writes > cuts * 10, "too few writes to mean anything");
@@ -206,16 +217,19 @@ fn a_full_disk_ends_the_process_with_one_sentence_and_harms_nothing() {
     if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
+
     let env = TestEnv::new();
     let Some(disk) = SmallDisk::mount(env.path("disk"), "24m") else {
         skerry_tests::report_skipped("full disk", "mounting is not allowed");
         return;
     };
+
     let careless = env.write_file("careless.toml", "[storage]\ndisk-free-min = 0\n");
     let data = disk.path().join("data");
     let launch = env.playground().flag("--config", careless).flag("--data-dir", data);
     let process = launch.start();
     let scheduler = process.addresses().scheduler;
+
     let mut router = Router::new(scheduler, wait::WAIT_TIMEOUT);
     let ledger = Ledger::default();
     for number in 1.. {
@@ -226,6 +240,7 @@ fn a_full_disk_ends_the_process_with_one_sentence_and_harms_nothing() {
         ledger.acknowledge(&write);
         assert!(number < 4096, "64 MB were written to a disk of 24 MB");
     }
+
     process.wait_for_exit().assert_failed(&["full"]);
     let writes = ledger.acknowledged_keys().len();
     assert!(writes > 100, "the disk was full after {writes} writes");

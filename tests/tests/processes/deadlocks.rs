@@ -30,6 +30,7 @@ async fn lock(mut leader: RegionLeader, key: &str, start: u64) -> PessimisticLoc
         ..Default::default()
     };
     let tag = Bytes::from(format!("statement of {start}"));
+
     let request = PessimisticLockRequest {
         context: Some(kvrpcpb::Context { resource_group_tag: tag, ..leader.context }),
         mutations: vec![mutation],
@@ -40,6 +41,7 @@ async fn lock(mut leader: RegionLeader, key: &str, start: u64) -> PessimisticLoc
         wait_timeout: LOCK_WAIT_TIMEOUT_MS,
         ..Default::default()
     };
+
     leader.store.kv_pessimistic_lock(request).await.expect("an answer").into_inner()
 }
 
@@ -70,6 +72,7 @@ async fn lead_from(address: SocketAddr, key: &str, store_id: u64) {
             Launcher::new("ctl").flag("--scheduler-addr", address.to_string()),
             |launch, word| launch.arg(word),
         );
+
     until_async("the store leads", async || {
         if leader(address, key).await.store_id() == store_id {
             return Some(());
@@ -175,8 +178,10 @@ async fn a_request_that_waited_says_for_how_long_the_lock_has_been_in_its_way() 
     let process = env.playground().start();
     let address = process.addresses().scheduler;
     let mut leader = leader(address, "a").await;
+
     let answer = lock(leader.clone(), "a", 10).await;
     assert!(answer.errors.is_empty(), "{answer:?}");
+
     let mutation =
         Mutation { op: kvrpcpb::Op::PessimisticLock.into(), key: "a".into(), ..Default::default() };
     let request = PessimisticLockRequest {
@@ -190,7 +195,9 @@ async fn a_request_that_waited_says_for_how_long_the_lock_has_been_in_its_way() 
         ..Default::default()
     };
     let answer = leader.store.kv_pessimistic_lock(request).await.expect("an answer").into_inner();
+
     let locked = answer.errors[0].locked.as_ref().expect("it is locked");
     assert!(locked.duration_to_last_update_ms >= 50, "{locked:?}");
+
     process.stop().assert_success();
 }

@@ -147,12 +147,15 @@ fn leave_by(leave: impl FnOnce(&mut Terminal)) {
     let env = TestEnv::new();
     let temporary = env.path("tmp");
     std::fs::create_dir(&temporary).expect("it is not there");
+
     let mut terminal = Terminal::run(&["demo", "split"], 100, 30, &temporary);
     terminal.wait_for_output(ENTER_ALTERNATE_SCREEN);
     terminal.wait_for_output("leads");
     terminal.wait_for_output("regions, in the order of their keys");
+
     leave(&mut terminal);
     let (status, shown) = terminal.wait_for_exit();
+
     assert!(status.success(), "{status}: {shown}");
     let (_, after) =
         shown.rsplit_once(LEAVE_ALTERNATE_SCREEN).expect("the terminal was given back");

@@ -22,6 +22,7 @@ fn write_until_killed(directory: &Path, first: u64, more: u64) -> u64 {
         .spawn()
         .expect("the writer can be executed");
     let mut said = BufReader::new(writer.stdout.take().expect("it was piped"));
+
     let mut next = first;
     let mut line = String::new();
     while next < first + more {
@@ -30,8 +31,10 @@ fn write_until_killed(directory: &Path, first: u64, more: u64) -> u64 {
         assert!(length > 0, "the writer has ended by itself after {next}");
         next = 1 + line.trim().parse::<u64>().expect("it says numbers");
     }
+
     writer.kill().expect("it runs");
     writer.wait().expect("it was started here");
+
     // Read the acknowledgements printed before it died.
     let mut rest = String::new();
     said.read_to_string(&mut rest).expect("the pipe ends with it");
@@ -48,8 +51,10 @@ fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
     let env = TestEnv::new();
     let directory = env.path("db");
     let mut next = 0;
+
     for life in 0..LIVES {
         next = write_until_killed(&directory, next, 20 + 31 * life);
+
         let db = Db::open(&directory).expect("a killed database opens");
         let txn = db.begin().expect("a timestamp");
         for number in 0..next {
@@ -62,10 +67,12 @@ fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
             assert_eq!(txn.get(format!("low/{number}")), Ok(value.clone()), "pair {number}");
             assert_eq!(txn.get(high(number)), Ok(value), "pair {number} of the second region");
         }
+
         // The transaction in progress is there entirely or not at all.
         let low = txn.get(format!("low/{next}"));
         let high = txn.get(high(next));
         assert_eq!(low, high, "half of transaction {next} is there");
+
         println!("run {life}: {next} numbers are stored");
         drop(txn);
         db.close().expect("it closes");
@@ -92,15 +99,18 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
     let env = TestEnv::new();
     let (file, scheduler) = config(&env, 3);
     let db = Db::from_config(&file).expect("three servers start");
+
     for number in 0..100 {
         db.raw().put(name(number), "raw").expect("a put");
     }
     assert_eq!(db.raw().update("nothing", "never"), Ok(false));
     assert_eq!(db.raw().remove(name(99)), Ok(true));
     assert_eq!(db.raw().scan(.., 1_000).expect("a scan").len(), 99);
+
     db.transaction(|txn| txn.put_many((0..50).map(|number| (name(number), "txn"))))
         .expect("a transaction");
     assert_eq!(db.begin().expect("a timestamp").scan(.., 1_000).expect("a scan").len(), 50);
+
     let is_kept = || {
         let (_, page) = skerry_tests::client::http(
             ([127, 0, 0, 1], scheduler).into(),
@@ -109,6 +119,7 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
         );
         page.contains("library-")
     };
+
     let barrier = db
         .keep(&db.begin().expect("a timestamp"), std::time::Duration::from_secs(600))
         .expect("it is young");
@@ -141,6 +152,7 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
 #[test]
 fn databases_of_several_servers_live_side_by_side_on_any_ports() {
     let env = TestEnv::new();
+
     let open = |name: &str| {
         let path = env.path(name);
         let text =
@@ -148,6 +160,7 @@ fn databases_of_several_servers_live_side_by_side_on_any_ports() {
         let file = env.write_file(&format!("{name}.yaml"), &text);
         Db::from_config(&file).expect("it finds ports")
     };
+
     for _ in 0..2 {
         let both = ["one", "other"].map(open);
         for (db, value) in both.iter().zip(["1", "2"]) {
@@ -163,15 +176,18 @@ fn databases_of_several_servers_live_side_by_side_on_any_ports() {
 /// Reads the data and runs a transaction with the crate `tikv-client`, through the servers' ports.
 fn read_as_a_client(scheduler: u16) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime starts");
+
     runtime.block_on(async {
         let address = || vec![format!("127.0.0.1:{scheduler}")];
         let raw = RawClient::new(address()).await.expect("the scheduler is there");
         let found = raw.get(name(3)).await.expect("a get");
         assert_eq!(found.as_deref(), Some(&b"raw"[..]));
+
         let client = TransactionClient::new(address()).await.expect("the scheduler is there");
         let mut txn = client.begin_optimistic().await.expect("a transaction");
         let found = txn.get(name(3)).await.expect("a get");
         assert_eq!(found.as_deref(), Some(&b"txn"[..]));
+
         txn.put("from outside".to_string(), "hello").await.expect("a put");
         txn.commit().await.expect("there is no conflict");
     });
@@ -181,9 +197,11 @@ fn read_as_a_client(scheduler: u16) {
 #[test]
 fn a_playground_serves_what_the_library_has_written() {
     let env = TestEnv::new();
+
     let db = Db::open(env.path("data")).expect("it opens");
     db.raw().put("k", "from the library").expect("a put");
     db.close().expect("it closes");
+
     let process = env.playground().start();
     let scheduler = process.addresses().scheduler;
     let runtime = tokio::runtime::Runtime::new().expect("a runtime starts");
@@ -193,9 +211,12 @@ fn a_playground_serves_what_the_library_has_written() {
         assert_eq!(found.as_deref(), Some(&b"from the library"[..]));
         client.put("k".to_string(), "from a client").await.expect("a put");
     });
+
+    // Only one process can have the directory open.
     let busy = Db::open(env.path("data")).map(|_| ()).expect_err("a playground has it open");
     assert!(busy.to_string().contains("open already"), "{busy}");
     process.stop().assert_success();
+
     let db = Db::open(env.path("data")).expect("it opens");
     assert_eq!(db.raw().get("k"), Ok(Some(b"from a client".to_vec())));
     assert!(fs::read_dir(env.path("data")).expect("it is there").count() >= 2);

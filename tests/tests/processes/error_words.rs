@@ -25,9 +25,11 @@ async fn errors_have_the_words_that_clients_look_for() {
     let cluster = Cluster::builder().separate_processes(1, 1).config(configuration).start();
     let leader =
         RegionLeader::for_key(cluster.address(), b"k", ApiVersion::V1).await.expect("a leader");
+
     let mut said = of_writes(leader.clone()).await;
     said.extend(of_scheduler(cluster.address()).await);
     said.extend(of_reads(leader, &cluster).await);
+
     let rows = include_str!("../../../docs/reference/error_words.md")
         .lines()
         .filter(|line| line.starts_with("| a"));
@@ -40,6 +42,7 @@ async fn errors_have_the_words_that_clients_look_for() {
         assert_eq!(text.contains(words), has == "always", "{row}\n{text}");
         unlisted.remove(cells[1]);
     }
+
     assert!(unlisted.is_empty(), "{unlisted:#?}");
 }
 
@@ -58,13 +61,17 @@ async fn of_writes(RegionLeader { mut store, context }: RegionLeader) -> Said {
         commit_version: 20,
         ..Default::default()
     };
+
     store.kv_prewrite(prewrite(10)).await.expect("an answer");
     store.kv_commit(commit(10)).await.expect("an answer");
+
     let conflict = store.kv_prewrite(prewrite(11)).await.expect("an answer").into_inner();
     let unlocked = store.kv_commit(commit(11)).await.expect("an answer").into_inner();
+
     let pessimistic_actions = vec![PessimisticAction::DoPessimisticCheck.into()];
     let pessimistic = PrewriteRequest { for_update_ts: 12, pessimistic_actions, ..prewrite(12) };
     let lost = store.kv_prewrite(pessimistic).await.expect("an answer").into_inner();
+
     let lock = Mutation { op: Op::PessimisticLock.into(), key: "k".into(), ..Default::default() };
     let after_commit = PessimisticLockRequest {
         context: Some(context.clone()),
@@ -75,6 +82,7 @@ async fn of_writes(RegionLeader { mut store, context }: RegionLeader) -> Said {
         ..Default::default()
     };
     let over = store.kv_pessimistic_lock(after_commit).await.expect("an answer").into_inner();
+
     Said::from([
         ("a prewrite meets a newer commit", conflict.errors[0].retryable.clone()),
         ("a commit finds no lock", unlocked.error.expect("an error").retryable),
@@ -87,8 +95,10 @@ async fn of_scheduler(address: SocketAddr) -> Said {
     let mut scheduler = client::scheduler(address);
     let cluster_id = client::cluster_id(&mut scheduler).await.expect("an id");
     let header = || Some(pdpb::RequestHeader { cluster_id, ..Default::default() });
+
     let raise = pdpb::UpdateGcSafePointRequest { header: header(), safe_point: SAFE_POINT };
     scheduler.update_gc_safe_point(raise).await.expect("an answer");
+
     let store = pdpb::GetStoreRequest { header: header(), store_id: 999 };
     let above = pdpb::AdvanceGcSafePointRequest {
         header: header(),
@@ -104,6 +114,7 @@ async fn of_scheduler(address: SocketAddr) -> Said {
     let above = scheduler.advance_gc_safe_point(above).await;
     let below = scheduler.set_gc_barrier(below).await;
     let service = client::store(address).raw_get(RawGetRequest::default()).await;
+
     Said::from([
         ("an unknown store", format!("{:?}", scheduler.get_store(store).await)),
         ("a gc safe point above the txn safe point", format!("{above:?}")),
@@ -119,11 +130,13 @@ async fn of_reads(RegionLeader { mut store, context }: RegionLeader, cluster: &C
         version,
         ..Default::default()
     };
+
     let too_old = until_async("the store has heard of the safe point", async || {
         store.kv_get(get(SAFE_POINT - 1, context.clone())).await.ok()?.into_inner().error
     })
     .await;
     let foreign = store.kv_get(get(SAFE_POINT, Context { cluster_id: 1, ..context.clone() })).await;
+
     // A read at a far future timestamp waits for the scheduler.
     cluster.scheduler(0).kill();
     let slow = get(u64::MAX / 4, Context { max_execution_duration_ms: 50, ..context });
@@ -131,6 +144,7 @@ async fn of_reads(RegionLeader { mut store, context }: RegionLeader, cluster: &C
     let frame = BatchCommandsRequest { requests, request_ids: vec![1], ..Default::default() };
     let answers = store.batch_commands(stream::iter([frame]).chain(stream::pending())).await;
     let late = answers.expect("a stream").into_inner().message().await;
+
     Said::from([
         ("a read below the safe point", too_old.abort),
         ("a request for another cluster", foreign.expect_err("a refusal").to_string()),

@@ -84,6 +84,7 @@ fn the_library_runs_its_scenario() {
 fn a_node_of_its_own_takes_puts_and_gets_and_remembers() {
     let env = TestEnv::new();
     let address = format!("127.0.0.1:{}", free_port());
+
     let say = |lines: &str| {
         let mut node = Command::new(example("node"))
             .args(["--id", "1", "--address", &address, "--data-dir"])
@@ -93,12 +94,14 @@ fn a_node_of_its_own_takes_puts_and_gets_and_remembers() {
             .stderr(Stdio::piped())
             .spawn()
             .expect("it can be executed");
+
         // Closing its input stops it.
         let mut input = node.stdin.take().expect("stdin was asked for as a pipe");
         input.write_all(lines.as_bytes()).expect("it reads");
         drop(input);
         stdout_of(node.wait_with_output().expect("a child can be waited for"))
     };
+
     let scenario = say("put apple red\nget apple\nget pear\nwhat\n");
     assert_tells(&scenario, &["Done(None)", "Done(Some(\"red\"))", "put KEY VALUE, or get KEY"]);
     assert_tells(&say("get apple\n"), &["Done(Some(\"red\"))"]);

@@ -8,26 +8,33 @@ fn habits_from_elsewhere_work_or_are_pointed_the_way() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let address = process.addresses().scheduler;
+
     for put in ["ha 1 --ttl 1h30m", "hb 2", "i 3"] {
         ctl(address, &format!("raw put {put}")).assert_success();
     }
     assert_eq!(ctl(address, "raw get --prefix h").stdout, "ha\t1\nhb\t2");
     assert_eq!(ctl(address, "raw scan hb i").stdout, "hb\t2");
     assert!(ctl(address, "raw scan h*").stderr.contains("--prefix"));
+
     let left: u64 = ctl(address, "raw ttl ha").stdout.parse().expect("a number");
     assert!((5_000..=5_400).contains(&left), "{left}");
     assert!(ctl(address, "raw ttl hb").stderr.contains("never expires"));
+
     assert!(ctl(address, "raw put k v --ttl soon").stderr.contains("such as 10m"));
     assert!(ctl(address, "raw expire hb 5").stderr.contains("put --ttl"));
     assert!(ctl(address, "member list").stderr.contains("scheduler members"));
+
     ctl(address, "txn put t 1 --ttl 1m").assert_failed(&["only raw keys can expire"]);
+
     ctl(address, "txn put alice 70").assert_success();
     for (words, hint) in [("raw get alice", "use `txn get`"), ("txn get i", "use `raw get`")] {
         until(hint, || ctl(address, words).stderr.contains(hint).then_some(()));
     }
     assert_eq!(ctl(address, "raw get t").error_messages(), ["skerry: not found"]);
+
     let as_etcdctl = Launcher::new("ctl").flag("--endpoints", address.to_string()).arg("tso");
     as_etcdctl.run_to_end().assert_success();
+
     process.stop().assert_success();
 }
 
@@ -53,6 +60,7 @@ fn an_operator_ignores_none_of_its_arguments() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let regions = || ctl(process.addresses().scheduler, "region list").stdout;
+
     let id = regions()
         .lines()
         .nth(1)
@@ -62,8 +70,10 @@ fn an_operator_ignores_none_of_its_arguments() {
     let add = |name, rest| {
         ctl(process.addresses().scheduler, &format!("operator add {name} {id} {rest}"))
     };
+
     add("transfer-region", "1 1 1").assert_failed(&["store 1 is named twice"]);
     add("split-region", "--policy scan --key mango").assert_failed(&["usekey"]);
+
     add("split-region", "--key mango").assert_success();
     until("it is split there", || regions().contains("mango").then_some(()));
 }

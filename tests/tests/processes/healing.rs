@@ -85,6 +85,7 @@ fn flip(path: &Path) {
 fn kinds(directory: &Path) -> BTreeMap<String, PathBuf> {
     let mut paths = Vec::new();
     let mut open = vec![directory.to_path_buf()];
+
     while let Some(path) = open.pop() {
         match fs::read_dir(&path) {
             Ok(entries) => open.extend(entries.flatten().map(|entry| entry.path())),
@@ -92,6 +93,7 @@ fn kinds(directory: &Path) -> BTreeMap<String, PathBuf> {
         }
     }
     paths.sort();
+
     let kind = |path: &Path| {
         let name = path.strip_prefix(directory).expect("it lies below").to_string_lossy();
         name.replace(|letter: char| letter.is_ascii_digit(), "")
@@ -127,21 +129,25 @@ fn the_background_check_finds_a_broken_table_and_only_its_replicas_are_replaced(
 fn a_bit_flipped_in_any_kind_of_file_gives_no_wrong_answer_and_needs_no_operator() {
     let scenario = Scenario::begin();
     let directory = scenario.cluster.store(VICTIM).directory();
+
     for (round, kind) in kinds(&directory).into_keys().enumerate() {
         let first = 200 + 20 * round;
         scenario.ledger.write(scenario.cluster.address(), first..first + 20, 1_000);
         scenario.until_whole();
         let Some(path) = kinds(&directory).remove(&kind) else { continue };
+
         let watch = Stopwatch::start();
         flip(&path);
         // Most files are read only at a start.
         scenario.cluster.store(VICTIM).kill();
         scenario.cluster.store(VICTIM).start();
+
         scenario.until_said("has found no corruption");
         scenario.until_whole();
         let id = scenario.cluster.try_store_id(VICTIM);
         println!("{kind}: healed after {:?}, as store {id:?}", watch.elapsed());
     }
+
     scenario.ledger.assert_no_lost_writes(scenario.cluster.address());
     scenario.cluster.assert_alive();
 }
@@ -265,6 +271,7 @@ fn falsify(directory: &Path) {
     let engine = RocksEngine::open(directory, &RocksConfig::default(), None).expect("its data");
     let view = engine.view();
     let mut batch = WriteBatch::new();
+
     for family in ColumnFamily::ALL {
         let mut cursor = view.cursor(family, &KeyRange::default()).expect("it reads");
         let mut has_pair = cursor.seek_to_first().expect("it reads");
@@ -277,6 +284,7 @@ fn falsify(directory: &Path) {
             has_pair = cursor.next().expect("it reads");
         }
     }
+
     assert!(!batch.is_empty());
     engine.write(batch, Durability::Synced).expect("it writes");
 }

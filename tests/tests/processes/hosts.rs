@@ -45,6 +45,7 @@ fn stores_are_known_by_their_hosts_and_are_targets_until_they_are_removed() {
     let single = env.write_file("single.toml", "[scheduler]\nreplicas-max = 1");
     let scheduler = env.scheduler().flag("--config", single).start();
     let at = scheduler.addresses().scheduler;
+
     let names = || {
         let groups = get(at, "prometheus/targets");
         let groups = groups.as_array().expect("a list").iter();
@@ -54,6 +55,7 @@ fn stores_are_known_by_their_hosts_and_are_targets_until_they_are_removed() {
             .join(" ")
     };
     assert_eq!(names(), "scheduler-1");
+
     let register = |address: &str, status: &str| {
         let launch = env.named_server(at, address).flag("--advertise-addr", address);
         launch.flag("--status-addr", status).arg("--insecure").start()
@@ -61,10 +63,13 @@ fn stores_are_known_by_their_hosts_and_are_targets_until_they_are_removed() {
     let _first = register("db1.invalid:1", "0.0.0.0:0");
     register("db2.invalid:1", "127.0.0.1:0").kill();
     let _last = register("db2.invalid:2", "0.0.0.0:0");
+
     assert_eq!(names(), "scheduler-1 db1 db2");
     assert_eq!(get(at, "stores")["stores"][0]["store"]["name"], "db1");
+
     ctl(at, "store label db1 a=b").assert_success();
     ctl(at, "store label db2 a=b").assert_failed(&["several stores", "db2.invalid:2"]);
+
     ctl(at, "store offline db2.invalid:2").assert_success();
     ctl(at, "store label db2 a=b").assert_success();
     assert_eq!(names(), "scheduler-1 db1");

@@ -19,6 +19,7 @@ fn a_keyspace_is_made_found_configured_and_switched_off() {
     let process = env.replicated_playground().flag("--api-version", "2").start();
     let address = process.addresses().scheduler;
     let nothing = json!({});
+
     let new = json!({ "name": "tenant", "config": { "owner": "me" } });
     let (status, made) = keyspaces(address, "POST", "", &new);
     assert_eq!(
@@ -26,11 +27,13 @@ fn a_keyspace_is_made_found_configured_and_switched_off() {
         (200, &json!(1), &json!("ENABLED")),
         "{made}"
     );
+
     // Regions are split at the keyspace's bounds, so that a full scan stops there.
     let (_, regions) = client::http(address, "GET", "/pd/api/v1/regions");
     for prefix in ["72000001", "72000002", "78000001", "78000002"] {
         assert!(regions.contains(&format!("\"start_key\": \"{prefix}")), "{prefix}: {regions}");
     }
+
     // No merge removes such a boundary.
     let listed: Value = serde_json::from_str(&regions).expect("JSON");
     let id_where = |bound: &str| {
@@ -45,6 +48,7 @@ fn a_keyspace_is_made_found_configured_and_switched_off() {
     let merge =
         format!("operator add merge-region {} {}", id_where("end_key"), id_where("start_key"));
     skerry_tests::process::ctl(address, &merge).assert_failed(&["boundary"]);
+
     assert_eq!(keyspaces(address, "GET", "/tenant", &nothing), (200, made.clone()));
     assert_eq!(keyspaces(address, "GET", "/id/1", &nothing), (200, made));
     let (_, page) = keyspaces(address, "GET", "?limit=1", &nothing);
@@ -56,8 +60,10 @@ fn a_keyspace_is_made_found_configured_and_switched_off() {
     let change = json!({ "config": { "owner": null, "size": "small" } });
     let (_, changed) = keyspaces(address, "PATCH", "/tenant/config", &change);
     assert_eq!(changed["config"], json!({ "size": "small" }));
+
     let off = json!({ "state": "disabled" });
     assert_eq!(keyspaces(address, "PUT", "/tenant/state", &off).1["state"], "DISABLED");
+
     for (method, path, body) in [
         ("POST", "", new),
         ("POST", "", json!({ "name": "no name" })),
@@ -86,6 +92,7 @@ async fn a_keyspace_that_is_wiped_leaves_its_neighbours_whole() {
     for name in names {
         assert_eq!(keyspaces(address, "POST", "", &json!({ "name": name })).0, 200);
     }
+
     // Next to both ends of a keyspace.
     let keys = [vec![0], vec![0xFF; 9]];
     let mut clients = Vec::new();
@@ -94,6 +101,7 @@ async fn a_keyspace_that_is_wiped_leaves_its_neighbours_whole() {
         let config = Config::default().with_keyspace(name);
         let raw = RawClient::new_with_config(at.clone(), config.clone()).await.expect("a client");
         let txn = TransactionClient::new_with_config(at, config).await.expect("a client");
+
         let mut writer = txn.begin_optimistic().await.expect("a transaction");
         for key in &keys {
             raw.put(key.clone(), name).await.expect("a raw put");
@@ -102,8 +110,10 @@ async fn a_keyspace_that_is_wiped_leaves_its_neighbours_whole() {
         writer.commit().await.expect("a commit");
         clients.push((raw, txn));
     }
+
     clients[1].0.delete_range(..).await.expect("raw keys are wiped");
     clients[1].1.unsafe_destroy_range(..).await.expect("versions are wiped");
+
     for (name, (raw, txn)) in names.into_iter().zip(&clients) {
         let expected = (name != "wiped").then(|| name.as_bytes().to_vec());
         let mut reader = txn.begin_optimistic().await.expect("a transaction");
@@ -113,5 +123,6 @@ async fn a_keyspace_that_is_wiped_leaves_its_neighbours_whole() {
         }
         reader.rollback().await.expect("it wrote nothing");
     }
+
     process.stop().assert_success();
 }

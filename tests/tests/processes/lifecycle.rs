@@ -32,14 +32,17 @@ fn a_store_that_waits_is_live_and_its_probe_port_gives_nothing_else() {
     let Addresses { scheduler, status: probe, .. } = Addresses::free();
     let launch = env.server(scheduler).flag("--probe-addr", probe.to_string());
     let waiting = launch.start_until_logged("probes are served");
+
     let codes = ["/livez", "/readyz", "/metrics"].map(|path| http(probe, "GET", path).0);
     assert_eq!(codes, [200, 503, 404]);
+
     let idle = [(); 9].map(|()| {
         let mut connection = TcpStream::connect(probe).expect("it listens");
         let _ = std::io::Write::write_all(&mut connection, b"GET /livez HTTP/1.1\r\n\r\n");
         connection
     });
     until_logged(&waiting, "connections-per-address-max");
+
     drop(idle);
     until("it has room again", || {
         send_raw(probe, b"GET /livez HTTP/1.0\r\n\r\n").filter(|response| !response.is_empty())
@@ -123,7 +126,9 @@ fn a_store_stops_when_the_others_are_whole_and_is_ready_when_it_has_caught_up() 
 fn a_node_also_waits_for_the_schedulers() {
     let cluster = Cluster::builder().separate_processes(3, 1).config(QUICK).start();
     let id = cluster.store_id(0);
+
     cluster.scheduler(2).kill();
+
     for (call, member, reason) in [
         ("prepare-stop", Some(0), "is not healthy"),
         ("prepare-stop", None, "lacks a replica"),

@@ -78,15 +78,19 @@ fn an_operator_merges_two_neighbours_and_no_others() {
     let scheduler = cluster.address();
     split_evenly(scheduler, 4);
     cluster.wait_until_replicated(3);
+
     let ids: Vec<u64> =
         Placement::fetch(scheduler).regions.iter().map(|region| region.id).collect();
     let merge = |source: usize, target: usize| {
         ctl(scheduler, &format!("operator add merge-region {} {}", ids[source], ids[target]))
     };
+
     merge(0, 2).assert_failed(&["neighbour"]);
+
     wait::until("the merge is accepted", || merge(1, 2).status.success().then_some(()));
     wait::until("the regions are merged", || (count(&cluster) < ids.len()).then_some(()));
     let region = |id: u64| get_pd_json(scheduler, &format!("/region/id/{id}"));
     assert_eq!(region(ids[2])["start_key"], region(ids[0])["end_key"]);
+
     cluster.stop();
 }

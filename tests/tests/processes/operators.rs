@@ -35,9 +35,11 @@ fn a_person_moves_replicas_and_empties_a_store() {
     let scheduler = process.addresses().scheduler;
     // Pause the balancers, so that every later change is one that the test asked for.
     ctl(scheduler, "scheduler pause all 600").assert_success();
+
     let region = get(scheduler, "/regions")["regions"][0].clone();
     let id = region["id"].as_u64().expect("a number");
     let look = || places(&get(scheduler, &format!("/region/id/{id}")));
+
     let stores = get(scheduler, "/stores");
     let all: Vec<u64> = stores["stores"]
         .as_array()
@@ -46,12 +48,14 @@ fn a_person_moves_replicas_and_empties_a_store() {
         .filter_map(|store| store["store"]["id"].as_u64())
         .collect();
     assert_eq!(all.len(), 4, "{stores}");
+
     let (held, leader) = places(&region);
     let free = *all.iter().find(|store| !held.contains(store)).expect("three of four hold it");
     let heir = *held.iter().find(|store| Some(**store) != leader).expect("two follow");
 
     ctl(scheduler, &format!("operator add transfer-leader {id} {heir}")).assert_success();
     wait::until("the heir leads", || (look().1 == Some(heir)).then_some(()));
+
     let old = leader.expect("a ready region is led");
     ctl(scheduler, &format!("operator add transfer-peer {id} {old} {free}")).assert_success();
     let moved = || {
@@ -59,6 +63,7 @@ fn a_person_moves_replicas_and_empties_a_store() {
         (stores.contains(&free) && !stores.contains(&old)).then_some(())
     };
     wait::until("the replica has moved", moved);
+
     // The move is explained, and an impossible one is refused with a reason.
     let explained = ctl(scheduler, &format!("operator explain {id}"));
     explained.assert_success();
@@ -82,6 +87,7 @@ fn a_person_moves_replicas_and_empties_a_store() {
     let stuck = ctl(scheduler, &format!("operator explain {id}"));
     assert!(stuck.stdout.contains("stuck: "), "{stuck:?}");
     assert!(stuck.stdout.contains("has a replica already"), "{stuck:?}");
+
     ctl(scheduler, &format!("store cancel-offline {old}")).assert_success();
     let listed = ctl(scheduler, "store list");
     assert!(!listed.stdout.contains("Offline"), "{listed:?}");

@@ -38,8 +38,10 @@ fn what_workflows_call_is_there_and_runs() {
         ".github/workflows/site.yml",
         "action.yml",
     ];
+
     let makefile = text("Makefile");
     let mut called = 0;
+
     for workflow in workflows {
         for line in text(workflow).lines().filter(|line| line.contains("run: ")) {
             let words: Vec<&str> = line
@@ -50,6 +52,7 @@ fn what_workflows_call_is_there_and_runs() {
                 if !path.starts_with("packaging/") && !path.starts_with(".ci/") {
                     continue;
                 }
+
                 called += 1;
                 let checked = Command::new("bash").arg("-n").arg(root().join(path)).status();
                 assert!(checked.expect("bash runs").success(), "{workflow} calls {path}");
@@ -58,6 +61,7 @@ fn what_workflows_call_is_there_and_runs() {
                 let mode = std::os::unix::fs::PermissionsExt::mode(&permissions);
                 assert_eq!(mode & 0o111, 0o111, "{path} cannot be executed");
             }
+
             if let Some(at) = words.iter().position(|word| *word == "make") {
                 called += 1;
                 let target = format!("\n{}: ", words[at + 1]);
@@ -65,6 +69,7 @@ fn what_workflows_call_is_there_and_runs() {
             }
         }
     }
+
     assert!(called >= 7, "the workflows were not understood: {called} calls");
 }
 
@@ -86,8 +91,10 @@ fn each_nightly_part_has_a_job() {
 fn one_version_is_named_everywhere() {
     let action = format!("    default: '{}'\n", version());
     assert!(text("action.yml").contains(&action), "action.yml downloads another version");
+
     let chart = format!("\nversion: {0}\nappVersion: {0}\n", version());
     assert!(text("packaging/chart/Chart.yaml").contains(&chart), "the chart has another version");
+
     let page = text("docs/start/in_tests.md") + &text("packaging/compose/compose.yaml");
     let mut named = 0;
     for before in ["skerry-", "download/v", "skerry@v", "skerry:"] {
@@ -99,6 +106,7 @@ fn one_version_is_named_everywhere() {
             assert!(rest.starts_with(version()), "{before}{}", rest.lines().next().unwrap_or(rest));
         }
     }
+
     assert!(named >= 8, "docs/start/in_tests.md was not understood: {named} versions");
 }
 
@@ -123,16 +131,19 @@ fn every_command_has_a_page_and_is_completed() {
     let env = TestEnv::new();
     let pages = env.path("man");
     Launcher::new("man").arg(&pages).run_to_end().assert_success();
+
     for page in ["skerry.1", "skerry-playground.1", "skerry-ctl-raw-put.1"] {
         assert!(pages.join(page).exists(), "there is no {page}");
     }
     assert!(!pages.join("skerry-guarded.1").exists(), "it is for the program itself");
+
     // These commands print more lines than a `Launcher` buffers.
     let printed = |words: &[&str]| {
         let ended = Command::new(binary()).args(words).output().expect("the binary runs");
         assert!(ended.status.success(), "{words:?}: {ended:?}");
         String::from_utf8(ended.stdout).expect("text")
     };
+
     assert!(printed(&["man"]).contains("skerry\\-playground(1)"));
     for shell in ["bash", "zsh", "fish"] {
         assert!(printed(&["completions", shell]).contains("playground"), "{shell}");
@@ -144,17 +155,21 @@ fn ready_is_said_of_a_cluster_that_serves_and_of_no_other() {
     let env = TestEnv::new();
     let playground = env.replicated_playground();
     let scheduler = playground.addresses().scheduler.to_string();
+
     let ready = |timeout: &str| {
         let ask = Launcher::new("ctl").arg("ready").flag("--wait", timeout);
         ask.flag("--scheduler-addr", scheduler.clone())
     };
+
     ready("0").run_to_end().assert_refused(&["not ready"]);
+
     let cluster = playground.start();
     let ended = ready("20").run_to_end();
     ended.assert_success();
     assert_eq!(ended.stdout, "ready: 2 regions have a leader and at least 3 replicas");
     ready("20").flag("--replicas", "3").run_to_end().assert_success();
     ready("0").flag("--replicas", "4").run_to_end().assert_refused(&["has 3 of 4 replicas"]);
+
     cluster.stop().assert_success();
     ready("1").run_to_end().assert_refused(&["not ready"]);
 }
@@ -180,6 +195,7 @@ fn one_line_gives_a_job_a_cluster() {
     let env = TestEnv::new();
     let folder = env.path("release");
     let archive = release(&folder);
+
     let stores = free_ports(2);
     let outputs = env.path("outputs");
     let scheduler = free_ports(1);
@@ -188,6 +204,7 @@ fn one_line_gives_a_job_a_cluster() {
         "--stores 1 --scheduler-addr 127.0.0.1:{scheduler} --store-addr 127.0.0.1:{stores} \
          --status-addr 127.0.0.1:{status}"
     );
+
     let start = || -> Output {
         let mut command = Command::new(root().join("packaging/ci/start"));
         let command = command.env("SKERRY_VERSION", version()).env("SKERRY_DOWNLOAD", &folder);
@@ -195,19 +212,23 @@ fn one_line_gives_a_job_a_cluster() {
         let command = command.env("RUNNER_TEMP", &folder).env_remove("GITHUB_PATH");
         command.output().expect("the script runs")
     };
+
     let started = start();
     assert!(started.status.success(), "{}", String::from_utf8_lossy(&started.stderr));
+
     let said = fs::read_to_string(&outputs).expect("outputs are written");
     let output = |key: &str| {
         let line = said.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
         line.unwrap_or_else(|| panic!("no {key} in {said:?}")).to_string()
     };
     assert_eq!(output("scheduler"), format!("127.0.0.1:{scheduler}"));
+
     let ready = Launcher::new("ctl").arg("ready").flag("--scheduler-addr", output("scheduler"));
     let ended = ready.run_to_end();
     let process = output("pid").parse().ok().and_then(Pid::from_raw).expect("a process");
     kill_process(process, Signal::TERM).expect("it runs");
     ended.assert_success();
+
     let address = format!("127.0.0.1:{scheduler}");
     wait::until("the playground ends", || TcpStream::connect(&address).is_err().then_some(()));
 

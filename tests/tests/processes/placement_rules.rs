@@ -18,6 +18,7 @@ fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
     let launch = env.replicated_playground().flag("--stores", "5");
     let process =
         launch.flag("--store-addr", "127.0.0.1:0").flag("--status-addr", "127.0.0.1:0").start();
+
     let ask = |method: &str, path: &str, body: &str| -> Value {
         let address = process.addresses().scheduler;
         let path = format!("/pd/api/v1{path}");
@@ -25,6 +26,7 @@ fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
         assert_eq!(status, 200, "{path}: {answer}");
         serde_json::from_str(&answer).expect("JSON")
     };
+
     let labels = [("c", "hdd"), ("b", "ssd"), ("b", "ssd"), ("b", "ssd"), ("a", "hdd")];
     let listed = ask("GET", "/stores", "");
     let stores = [0, 1, 2, 3, 4].map(|at| &listed["stores"][at]["store"]["id"]);
@@ -37,9 +39,11 @@ fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
         let labels = json!({ "zone": zone, "disk": disk }).to_string();
         ask("POST", &format!("/store/{store}/label"), &labels);
     }
+
     for block in DOCUMENT.split("```").filter_map(|block| block.strip_prefix("json")) {
         ask("POST", "/config/rules", block);
     }
+
     let is_placed = |key: &str, is_fast: bool| {
         let path = format!("/pd/api/v1/region/key/{key}");
         let (status, body) =
@@ -62,10 +66,12 @@ fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
             && peers.len() == 4
             && on(stores[0]).is_some_and(|peer| peer["is_learner"] == true)
     };
+
     until("all regions are as the rules want them", || {
         let are_placed = is_placed("a", false) && is_placed("l", true) && is_placed("z", false);
         (are_placed && ask("GET", "/regions/replicated", "") == "REPLICATED").then_some(())
     });
+
     learner_serves_reads(process.addresses().scheduler, &listed["stores"][0]["store"]);
     process.stop().assert_success();
 }
@@ -106,14 +112,17 @@ fn ctl_takes_and_shows_user_keys_in_rules_and_split_errors() {
 async fn learner_serves_reads(scheduler: SocketAddr, store: &Value) {
     let writer = skerry_client::Client::connect(&scheduler.to_string()).await.expect("a cluster");
     writer.raw().put("a", "fresh").await.expect("a put");
+
     let region = writer.region_cache().find(b"a").expect("it is cached").region;
     let peer = region.peers.iter().find(|peer| store["id"] == peer.store_id).copied();
     let region_id = region.id;
     let region_epoch = region.region_epoch;
     let context =
         Some(Context { region_id, region_epoch, peer, replica_read: true, ..Context::default() });
+
     let address: SocketAddr =
         store["address"].as_str().and_then(|text| text.parse().ok()).expect("an address");
+
     let read = until_async("the learner responds", async || {
         let request =
             RawGetRequest { context: context.clone(), key: "a".into(), ..Default::default() };

@@ -61,6 +61,7 @@ impl Writer {
     /// message if it failed.
     fn found(&mut self) -> Result<Option<Progress>, String> {
         let mut progress = Progress::new();
+
         while let Some(line) = self.next_line() {
             match line.split(' ').collect::<Vec<_>>()[..] {
                 ["opening"] => {}
@@ -71,6 +72,7 @@ impl Writer {
                 _ => panic!("not a line of the writer: {line:?}"),
             }
         }
+
         let status = self.child.wait().expect("it ended");
         if status.signal() == Some(libc::SIGKILL) {
             return Ok(None);
@@ -111,8 +113,10 @@ fn lose_power_repeatedly(engine: &str, seed: u64, cuts: u64) -> Result<(), Strin
     let env = tempfile::tempdir().expect("a directory");
     let directory = env.path().join("store");
     fs::create_dir(&directory).expect("create");
+
     let mut rng = Rng::new(seed);
     let mut acknowledged = Progress::new();
+
     for life in 0..cuts {
         let Some(cut) = PowerCut::record(&directory) else { return Ok(()) };
         // Either it kills itself at some operation, often while still opening, or the test kills it.
@@ -123,18 +127,22 @@ fn lose_power_repeatedly(engine: &str, seed: u64, cuts: u64) -> Result<(), Strin
         };
         let environment = cut.environment_crashing_at(operation);
         let mut writer = Writer::start(&[engine], &directory, "1000000", environment);
+
         if let Some(found) = writer.found().map_err(|words| format!("life {life}: {words}"))? {
             check(&acknowledged, &found).map_err(|loss| format!("life {life}: {loss}"))?;
             acknowledged = found;
             writer.kill_after(writes, &mut acknowledged);
         }
+
         let loss = cut.cut(rng.below(u64::MAX));
         println!("{engine} {seed}, run {life}: {loss}, {acknowledged:?} acknowledged");
     }
+
     let mut writer = Writer::start(&[engine], &directory, "5", []);
     let found = writer.found().map_err(|words| format!("at the end: {words}"))?;
     check(&acknowledged, &found.expect("the writer was not killed"))
         .map_err(|loss| format!("at the end: {loss}"))?;
+
     while writer.next_line().is_some() {}
     assert!(writer.child.wait().expect("it ends").success());
     Ok(())
@@ -189,12 +197,15 @@ fn without_syncing_each_engine_is_caught() {
         let directory = env.path().join("store");
         fs::create_dir(&directory).expect("create");
         let Some(cut) = PowerCut::record(&directory) else { return };
+
         let arguments = [engine, "--without-sync"];
         let mut writer = Writer::start(&arguments, &directory, "1000000", cut.environment());
         let found = writer.found().expect("an empty store opens");
         let mut acknowledged = found.expect("the writer was not killed");
         writer.kill_after(20, &mut acknowledged);
+
         println!("{engine}: {}", cut.cut_to_synced_state());
+
         let mut writer = Writer::start(&arguments, &directory, "0", []);
         // Either it forgot without noticing, or it noticed and refused to start.
         let found = writer.found().map(|found| found.expect("the writer was not killed"));
@@ -210,12 +221,15 @@ fn a_cut_leaves_exactly_what_was_synced() {
     let directory = env.path().join("store");
     fs::create_dir(&directory).expect("create");
     let Some(cut) = PowerCut::record(&directory) else { return };
+
     let mut writer = Writer::start(&["files"], &directory, "0", cut.environment());
     writer.found().expect("it changes files");
     writer.child.kill().expect("kill");
     writer.child.wait().expect("it is dead");
+
     let loss = cut.cut_to_synced_state();
     let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap_or("(gone)".into());
+
     // Name changes after the last sync of their directory are undone.
     assert_eq!(read("kept"), "(gone)");
     assert_eq!(read("kept-for-good"), "synced");
@@ -223,8 +237,10 @@ fn a_cut_leaves_exactly_what_was_synced() {
     assert_eq!(read("shrunk"), "long before");
     assert_eq!(read("regrown"), "abcd\0\0");
     assert_eq!(read("new"), "(gone)");
+
     // The directory's own name was synced, and nothing in it.
     assert!(directory.join("folder").is_dir());
     assert_eq!((read("folder/inside"), read("folder/unnamed")), ("(gone)".into(), "(gone)".into()));
+
     assert_eq!(loss.names, 5, "{loss}");
 }

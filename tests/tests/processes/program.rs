@@ -21,14 +21,17 @@ fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
     let env = TestEnv::new();
     let mut process = env.playground().start();
     let addresses = process.addresses();
+
     for address in [addresses.scheduler, addresses.store, addresses.status] {
         let line = process.ready_line();
         assert!(line.contains(&address.to_string()), "no {address} in {line:?}");
     }
+
     let commands: Vec<String> = (0..3).map(|_| process.next_line()).collect();
     for command in &commands {
         assert!(command.starts_with("  "), "a command to paste is indented: {command:?}");
     }
+
     let has_curl = Command::new("curl").arg("--version").output().is_ok();
     let mut printed = Vec::new();
     for command in &commands {
@@ -36,22 +39,26 @@ fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
             report_skipped(command, "curl is not installed");
             continue;
         }
+
         // From an empty directory: a pasted command may not depend on where it is pasted.
         let ran = Command::new("sh").args(["-c", command]).current_dir(env.path("")).output();
         let ran = ran.expect("every system has sh");
         assert!(ran.status.success(), "{command}: {ran:?}");
         printed.push(String::from_utf8_lossy(&ran.stdout).into_owned());
     }
+
     assert!(
         printed[1..].iter().all(|output| output.contains("world")),
         "put and get are a pair: {printed:?}"
     );
+
     process.stop().assert_success();
 }
 
 #[test]
 fn one_switch_moves_all_ports_together() {
     let _env = TestEnv::new();
+
     // Other listeners hold the three ports that the flags name.
     let first = skerry_tests::process::free_ports(6);
     let offset = 3;
@@ -63,8 +70,10 @@ fn one_switch_moves_all_ports_together() {
         store: moved(base.store),
         status: moved(base.status),
     };
+
     let strangers = [base.scheduler, base.store, base.status].map(TcpListener::bind);
     assert!(strangers.iter().all(Result::is_ok), "free ports can be taken");
+
     let process = Launcher::new("playground")
         .flag("--stores", "1")
         .flag("--scheduler-addr", base.scheduler.to_string())
@@ -74,9 +83,11 @@ fn one_switch_moves_all_ports_together() {
         .arg("--ephemeral")
         .with_addresses(addresses)
         .start();
+
     let put = ctl(addresses.scheduler, "raw put moved together");
     put.assert_success();
     assert_eq!(client::http(addresses.status, "GET", "/status").0, 200);
+
     process.stop().assert_success();
 }
 
@@ -93,8 +104,10 @@ fn an_ephemeral_playground_leaves_nothing_behind() {
         .environment([("TMPDIR", env.path(""))])
         .with_addresses(ports)
         .start();
+
     ctl(ports.scheduler, "raw put here today").assert_success();
     process.stop().assert_success();
+
     let left = std::fs::read_dir(env.path("")).expect("the env is a directory").count();
     assert_eq!(left, 0, "files were left in the temporary directory");
 }
@@ -402,6 +415,7 @@ async fn a_store_knows_the_time_when_its_scheduler_is_gone() {
     let address = scheduler.addresses().scheduler;
     let store = env.server(address).start();
     let client = connect(address).await;
+
     // Unprompted, the store asks for the time and for the safe point, without which it serves no transaction.
     wait::until("the store has asked", || {
         let (_, metrics) = client::http(store.addresses().status, "GET", "/metrics");
@@ -411,31 +425,38 @@ async fn a_store_knows_the_time_when_its_scheduler_is_gone() {
         };
         (has_asked("tso") && has_asked("gc_report")).then_some(())
     });
+
     let given = timestamps(address, 1).await[0].unsigned_abs();
     scheduler.kill();
+
     let context =
         client.context().map(|context| Context { max_execution_duration_ms: 5_000, ..context });
     let get = GetRequest { context, key: "k".into(), version: given, ..GetRequest::default() };
     let got = client.store().kv_get(get).await.expect("an answer").into_inner();
     assert!(got.not_found && got.region_error.is_none() && got.error.is_none(), "{got:?}");
+
     store.stop().assert_success();
 }
 
 /// Fetches `count` batches of seven timestamps and returns the largest of each.
 async fn timestamps(address: SocketAddr, count: u32) -> Vec<i64> {
     use skerry_proto::pdpb::{RequestHeader, TsoRequest};
+
     let mut scheduler = client::scheduler(address);
     let cluster_id = client::cluster_id(&mut scheduler).await.expect("the scheduler has an id");
     let header = RequestHeader { cluster_id, ..RequestHeader::default() };
+
     let request = TsoRequest { header: Some(header), count: 7 };
     let requests = tokio_stream::iter(vec![request; count as usize]);
     let mut answers = scheduler.tso(requests).await.expect("a stream").into_inner();
+
     let mut timestamps = Vec::new();
     while let Some(answer) = answers.message().await.expect("an answer") {
         let timestamp = answer.timestamp.expect("an answer carries a timestamp");
         assert_eq!(answer.count, 7);
         timestamps.push((timestamp.physical << 18) + timestamp.logical);
     }
+
     assert_eq!(timestamps.len(), count as usize, "one answer for each request");
     timestamps
 }
@@ -447,10 +468,13 @@ async fn a_store_goes_on_while_its_scheduler_restarts() {
     let scheduler = scheduler_launch.start();
     let address = scheduler.addresses().scheduler;
     let store = env.server(address).start();
+
     let client = connect(address).await;
     client.put("before", "1").await.expect("a put");
+
     scheduler.kill();
     client.put("without", "2").await.expect("a store needs no scheduler to write");
+
     let scheduler = scheduler_launch.start();
     // The store's heartbeat finds the new process by itself: then its region has a leader again.
     let client = wait::until_async("the scheduler knows the region again", async || {
@@ -459,6 +483,7 @@ async fn a_store_goes_on_while_its_scheduler_restarts() {
     .await;
     let found = client.batch_get(["before", "without"]).await.expect("a get");
     assert_eq!(found.len(), 2);
+
     store.stop().assert_success();
     scheduler.stop().assert_success();
 }
@@ -484,17 +509,21 @@ fn the_scheduler_answers_http_on_the_port_that_speaks_grpc() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let scheduler = process.addresses().scheduler;
+
     for page in ["regions", "stores", "members", "health", "version", "cluster"] {
         let (code, body) = client::http(scheduler, "GET", &format!("/pd/api/v1/{page}"));
         assert_eq!(code, 200, "{page}: {body}");
         serde_json::from_str::<serde_json::Value>(&body).expect("every page is JSON");
     }
+
     let (_, regions) = client::http(scheduler, "GET", "/pd/api/v1/regions");
     let regions: serde_json::Value = serde_json::from_str(&regions).expect("a page is JSON");
     assert_eq!(regions["count"], 2, "{regions}");
+
     // Programs wait for this code before they use the scheduler.
     assert_eq!(client::http(scheduler, "HEAD", "/pd/api/v1/regions").0, 405);
     assert_eq!(client::http(scheduler, "GET", "/pd/api/v1/nothing").0, 404);
+
     process.stop().assert_success();
 }
 
@@ -503,14 +532,17 @@ fn data_stays_where_it_was_put() {
     let env = TestEnv::new();
     let launch = env.playground();
     let process = launch.start();
+
     ctl(process.addresses().scheduler, "raw put stay here").assert_success();
     assert!(process.ready_line().contains(&*env.path("data").to_string_lossy()));
     process.stop().assert_success();
+
     for part in ["scheduler", "store-1"] {
         let manifest = Path::new("data").join(part).join("skerry-manifest.toml");
         let manifest = env.path(&manifest.to_string_lossy());
         assert!(manifest.exists(), "{} is missing", manifest.display());
     }
+
     let process = launch.start();
     let got = ctl(process.addresses().scheduler, "raw get stay");
     assert_eq!(got.stdout, "here");

@@ -53,15 +53,18 @@ fn the_document_has_each_public_call_once_and_a_reason_for_each_that_is_not_serv
         }
         _ => None,
     };
+
     let mut public: BTreeSet<String> =
         read("proto/tests/kvproto.tsv").lines().filter_map(rpc).collect();
     let paths = read("proto/tests/pd_paths.txt");
     public.extend(paths.lines().filter(|line| !line.starts_with('#')).map(String::from));
+
     for Row { call, answer, note } in rows() {
         assert!(public.remove(&call), "{call} is not public, or is listed twice");
         let has_reason = ["empty", "refused"].contains(&&answer[..]) && !note.is_empty();
         assert!(answer == "served" || has_reason, "{call}: {answer:?} {note:?}");
     }
+
     assert!(public.is_empty(), "not listed: {public:#?}");
 }
 
@@ -70,6 +73,7 @@ async fn grpc_calls_are_answered_as_the_document_says() {
     let env = TestEnv::new();
     let process = env.replicated_playground().start();
     let addresses = process.addresses();
+
     let mut wrong = Vec::new();
     for Row { call, answer, .. } in rows().iter().filter(|row| !row.call.contains(' ')) {
         let path = format!("/{call}");
@@ -78,16 +82,19 @@ async fn grpc_calls_are_answered_as_the_document_says() {
             false if is_etcd_call(&path) => process.etcd_address(),
             false => addresses.scheduler,
         };
+
         let empty_request = client::call_with_body(address, &path, "\0\0\0\0\0");
         let code = if answer == "refused" {
             empty_request.await
         } else {
             tokio::time::timeout(STREAM_TIMEOUT, empty_request).await.unwrap_or(Code::Ok)
         };
+
         if (code == Code::Unimplemented) != (answer == "refused") {
             wrong.push(format!("{call} is listed as {answer}: {code:?}"));
         }
     }
+
     assert!(wrong.is_empty(), "{wrong:#?}");
     process.stop().assert_success();
 }
@@ -97,15 +104,18 @@ fn http_paths_are_answered_as_the_document_says() {
     let env = TestEnv::new();
     let process = env.replicated_playground().start();
     let address = process.addresses().scheduler;
+
     let mut wrong = Vec::new();
     let values = placeholders(address);
     for Row { call, answer, note } in rows() {
         let Some((method, path)) = call.split_once(' ') else { continue };
+
         // Calls that would change something get ids that do not exist.
         let path = values.iter().fold(path.to_string(), |path, (name, value)| {
             path.replace(name, if method == "GET" { value } else { "999999" })
         });
         let (status, body) = client::http_with_body(address, method, &path, body_for(&path));
+
         let json: Value = serde_json::from_str(&body).unwrap_or_default();
         let error = json["error"].as_str();
         let is_so = match &answer[..] {
@@ -121,10 +131,12 @@ fn http_paths_are_answered_as_the_document_says() {
                         && error.is_some_and(|message| !message.starts_with("nothing is at")))
             }
         };
+
         if !is_so {
             wrong.push(format!("{call} is listed as {answer}: {status} {body}"));
         }
     }
+
     assert!(wrong.is_empty(), "{wrong:#?}");
     process.stop().assert_success();
 }
@@ -138,6 +150,7 @@ fn body_for(path: &str) -> &'static str {
 fn placeholders(address: SocketAddr) -> [(&'static str, String); 9] {
     let (_, region) = client::http(address, "GET", "/pd/api/v1/region/key/a");
     let region: Value = serde_json::from_str(&region).expect("a region");
+
     [
         ("{region}", region["id"].to_string()),
         ("{store}", region["peers"][0]["store_id"].to_string()),

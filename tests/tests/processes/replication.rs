@@ -34,6 +34,7 @@ async fn a_playground_of_three_stores_has_three_replicas_and_keeps_its_data() {
     let env = TestEnv::new();
     let launch = env.replicated_playground();
     let process = launch.start();
+
     let shown = status(&launch);
     let regions = shown["regions"].as_array().expect("a list");
     assert_eq!(regions.len(), 2, "{shown}");
@@ -42,11 +43,14 @@ async fn a_playground_of_three_stores_has_three_replicas_and_keeps_its_data() {
         assert_eq!(peers.len(), 3, "{shown}");
         assert!(peers.iter().all(|peer| peer["role"] == "Voter"), "{shown}");
     }
+
     connect(&launch).await.put("kept", "by three").await.expect("a put");
     process.kill();
+
     let process = launch.start();
     let kept = connect(&launch).await.get("kept").await.expect("a get");
     assert_eq!(kept, Some(Bytes::from("by three")));
+
     let said = process.stderr();
     let ended = process.stop();
     ended.assert_success();
@@ -73,16 +77,19 @@ fn a_cluster_serves_while_the_scheduler_or_one_store_is_away() {
     let cluster = Cluster::builder().separate_processes(1, 3).start();
     let mut client = Router::new(cluster.address(), ATTEMPT_TIMEOUT);
     client.put("a", "1").expect("a put");
+
     cluster.scheduler(0).kill();
     for number in 0..50 {
         client.put(&format!("k{number}"), "v").expect("without a scheduler");
     }
     cluster.scheduler(0).start();
+
     let leader = cluster.leader();
     cluster.store(leader).kill();
     until_ok("two of three stores take a write", || client.put("b", "2"));
     cluster.store(leader).start();
     cluster.wait_until_replicated(3);
+
     assert_eq!(client.get("a").expect("a get"), Some(Bytes::from("1")));
     cluster.stop();
 }
@@ -93,20 +100,24 @@ fn stores_find_each_other_again_while_the_scheduler_is_away() {
     let cluster = Cluster::builder().separate_processes(1, 3).proxies().start();
     let mut client = Router::new(cluster.address(), ATTEMPT_TIMEOUT);
     let mut written = 0;
+
     let mut until_written = || {
         written += 1;
         let value = written.to_string();
         until_ok("a write is done", || client.put("k", &value));
         assert_eq!(until_ok("a read is served", || client.get("k")), Some(value.into()));
     };
+
     until_written();
     cluster.scheduler(0).kill();
+
     // One by one, as in an upgrade.
     for store in 0..3 {
         cluster.store(store).kill();
         cluster.store(store).start();
         until_written();
     }
+
     // All at once, as when a site has lost power.
     for store in cluster.stores() {
         store.kill();
@@ -115,6 +126,7 @@ fn stores_find_each_other_again_while_the_scheduler_is_away() {
         store.start();
     }
     until_written();
+
     // A partition long enough for all connections to time out.
     for store in 0..3 {
         cluster.isolate(store);
@@ -122,6 +134,7 @@ fn stores_find_each_other_again_while_the_scheduler_is_away() {
     sleep_for(Duration::from_secs(6));
     cluster.heal_partitions();
     until_written();
+
     cluster.scheduler(0).start();
     cluster.wait_until_replicated(3);
     cluster.stop();
@@ -131,18 +144,22 @@ fn stores_find_each_other_again_while_the_scheduler_is_away() {
 #[test]
 fn a_store_that_is_stopped_lets_others_lead_first() {
     let cluster = Cluster::builder().separate_processes(1, 3).start();
+
     for store in 0..3 {
         let mut client = Router::new(cluster.address(), ATTEMPT_TIMEOUT);
         let replicas = client.route(b"k").expect("the scheduler answers").replicas.clone();
+
         cluster.store(store).stop();
         // Every replica is asked once, and nothing is waited for.
         let is_written = replicas.iter().any(|replica| block_on(replica.put("k", "v")).is_ok());
         assert!(is_written, "store {store}");
+
         cluster.store(store).start();
         cluster.wait_until_replicated(3);
         // The scheduler's information may be stale, and a restarted store does not vote for a second.
         sleep_for(Duration::from_secs(2));
     }
+
     cluster.stop();
 }
 
@@ -168,23 +185,28 @@ async fn raft_messages_of_strangers_are_refused() {
     let env = TestEnv::new();
     let launch = env.replicated_playground();
     let process = launch.start();
+
     let message = RaftMessage { region_id: 2, message: Bytes::from("x"), ..Default::default() };
     let batch = BatchRaftMessage { msgs: vec![message], ..Default::default() }.encode_to_vec();
     let header = [batch.len() as u32, crc32c::crc32c(&batch)].map(u32::to_be_bytes).concat();
+
     let answers = |cluster: String| {
         let handshake = format!("skerry raft messages v1\n{cluster} 1 a:1\n");
         let mut connection = TcpStream::connect(launch.addresses().store).expect("it listens");
         connection.write_all(&[handshake.as_bytes(), &header, &batch].concat()).expect("it reads");
         std::io::read_to_string(connection).expect("it is closed in order")
     };
+
     assert!(answers(String::new()).starts_with("refused: raft messages must name their cluster"));
     assert!(answers("7".to_string()).starts_with("refused: this store belongs to cluster"));
+
     // For another store: counted, and the connection is ended, so that its sender looks for the right one.
     let own_cluster = answers(status(&launch)["cluster_id"].to_string());
     assert!(own_cluster.starts_with("ok\nrefused: this is s"), "{own_cluster}");
     let (_, metrics) = http(launch.addresses().status, "GET", "/metrics");
     let counted = metrics.lines().find(|line| line.starts_with("skerry_raft_misdirected"));
     assert!(counted.is_some_and(|line| line.ends_with(" 1")), "{counted:?}");
+
     connect(&launch).await.put("k", "v").await.expect("it serves on");
     process.stop().assert_success();
 }
@@ -198,12 +220,15 @@ fn a_region_that_grows_is_cut_and_its_clients_go_on() {
     );
     let launch = env.replicated_playground().flag("--config", small);
     let process = launch.start();
+
     let ledger = Ledger::default();
     ledger.write(launch.addresses().scheduler, 0..400, 4_000);
+
     until("the region was cut", || {
         let regions = status(&launch)["regions"].as_array().map_or(0, Vec::len);
         (regions > 3).then_some(())
     });
+
     ledger.assert_no_lost_writes(launch.addresses().scheduler);
     process.stop().assert_success();
 }

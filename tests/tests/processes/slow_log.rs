@@ -53,12 +53,14 @@ async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
 
     // Of three writers of one key, the first syncs, the second waits for its latch, and the third for a permit.
     disk.set_sync_delay(SYNC);
+
     let swap = async || {
         let context = client.context();
         let key = client.key(KEY);
         let swap = RawCasRequest { context, key, previous_not_exist: true, ..Default::default() };
         client.store().raw_compare_and_swap(swap).await.expect("an answer");
     };
+
     tokio::join!(swap(), swap(), swap());
     disk.set_sync_delay(Duration::ZERO);
     for stage in ["log_ms", "latch_ms", "queue_ms"] {
@@ -68,6 +70,7 @@ async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
     // The second transaction waits for the lock of the first, until the store's time limit.
     let mut leader =
         RegionLeader::for_key(address, KEY.as_bytes(), ApiVersion::V1).await.expect("a leader");
+
     for _ in 0..2 {
         let now = ctl(address, "tso").stdout.lines().next().and_then(|line| line.parse().ok());
         let start_version = now.expect("a timestamp");
@@ -83,6 +86,7 @@ async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
         };
         leader.store.kv_pessimistic_lock(lock).await.expect("an answer");
     }
+
     logged(&process, "KvPessimisticLock", "lock_ms");
     let (_, metrics) = client::http(process.addresses().status, "GET", "/metrics");
     for line in
@@ -95,6 +99,7 @@ async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
         let slow = activity(&process, "?keys=show")["slow"].as_array()?.clone();
         slow.into_iter().find(|entry| entry["key"] == KEY && entry["lock_us"].as_u64() > Some(0))
     });
+
     assert!(!activity(&process, "").to_string().contains(KEY));
     assert!(!process.stop().stderr.contains(KEY));
 }

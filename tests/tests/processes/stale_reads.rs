@@ -42,13 +42,16 @@ async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer
         [storage]\ndisk-reserve-size = \"0B\"\nresolved-ts-interval = '100ms'\n";
     let cluster = Cluster::builder().separate_processes(1, 3).config(configuration).start();
     let written = commit(&cluster, "old").await;
+
     let follower = (cluster.leader() + 1) % 3;
     let addresses = cluster.store(follower).addresses();
     let mut store = client::store(addresses.store);
+
     // Rounds are more frequent than the hibernation delay: if they woke replicas, none would ever sleep.
     until("both replicas of the follower sleep", || {
         http(addresses.status, "GET", "/metrics").1.find("\nskerry_raft_sleeping_replicas 2")
     });
+
     let resolved = until_resolved_beyond(&cluster, until_resolved_beyond(&cluster, written));
     until_async("the follower has heard", async || {
         let told = store.get_store_safe_ts(StoreSafeTsRequest::default()).await.ok()?;
@@ -69,15 +72,18 @@ async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer
     };
     let answer = leader.store.kv_prewrite(prewrite).await.expect("an answer");
     assert_eq!(answer.into_inner(), PrewriteResponse::default());
+
     let store_id = cluster.store_id(follower);
     let region = cluster.regions().expect("regions").remove(0).region.expect("a region");
     let peer = region.peers.into_iter().find(|peer| peer.store_id == store_id);
     let context = Some(Context { peer, stale_read: true, ..leader.context });
+
     let get = async |version| {
         let get =
             GetRequest { context: context.clone(), key: "k".into(), version, ..Default::default() };
         store.clone().kv_get(get).await.expect("an answer").into_inner()
     };
+
     let newer = now(&cluster).await;
     assert!(
         get(newer).await.error.is_some_and(|error| error.locked.is_some()),
@@ -88,6 +94,7 @@ async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer
     for other in (0..3).filter(|other| *other != follower) {
         cluster.store(other).kill();
     }
+
     assert_eq!(get(resolved).await, GetResponse { value: "old".into(), ..Default::default() });
     assert!(get(newer).await.region_error.is_some(), "only a leader could tell");
 }

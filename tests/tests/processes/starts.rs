@@ -42,6 +42,7 @@ async fn use_once(told: &BTreeMap<String, String>, key: &str) {
 fn live_once(env: &TestEnv, name: &str) -> (Duration, Duration) {
     let file = env.path(name);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+
     let watch = Stopwatch::start();
     let process = Launcher::new("playground")
         .arg("--ephemeral")
@@ -52,10 +53,12 @@ fn live_once(env: &TestEnv, name: &str) -> (Duration, Duration) {
     let ready = watch.elapsed();
     runtime.block_on(use_once(&told(&file), name));
     let written = watch.elapsed();
+
     let ended = process.stop();
     ended.assert_success();
     assert_eq!(ended.stderr, "", "there is nothing to tell about a cluster that comes and goes");
     assert!(!file.exists(), "a clean end removes {}", file.display());
+
     (ready, written)
 }
 
@@ -64,6 +67,7 @@ fn playgrounds_start_serve_and_end_many_times_side_by_side_and_leave_nothing() {
     let starts = number_from_environment("SKERRY_STARTS").unwrap_or(STARTS);
     let env = TestEnv::new();
     std::fs::create_dir(env.path("temporary")).expect("a directory");
+
     let times = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for first in 0..SIDE_BY_SIDE {
@@ -77,14 +81,17 @@ fn playgrounds_start_serve_and_end_many_times_side_by_side_and_leave_nothing() {
             });
         }
     });
+
     let left = std::fs::read_dir(env.path("temporary")).expect("it is there");
     let left: Vec<_> = left.map(|entry| entry.expect("it can be read").file_name()).collect();
     assert!(left.is_empty(), "files are left: {left:?}");
+
     let mut times = times.into_inner();
     assert_eq!(times.len() as u64, starts);
     times.sort();
     let (ready, written) = times[times.len() / 2];
     let slowest = times.iter().map(|(_, written)| written).max().expect("one at least");
+
     println!(
         "{starts} starts, {SIDE_BY_SIDE} at once: half of them ready after {ready:?}, a write answered after \
          {written:?}, the slowest after {slowest:?}"
@@ -105,22 +112,26 @@ async fn a_store_that_comes_back_on_another_port_is_found_there() {
     let scheduler = any_port(&env, "scheduler", "scheduler").start();
     let found = told(&env.path("scheduler.ready"))["scheduler"].clone();
     assert_eq!(scheduler.ready_line(), format!("Ready: scheduler {found}"));
+
     let store = any_port(&env, "server", "store")
         .flag("--status-addr", "127.0.0.1:0")
         .flag("--scheduler-addr", &found);
     let mut homes = Vec::new();
+
     for round in ["first", "second"] {
         let process: Process = store.start();
         let told = told(&env.path("store.ready"));
         assert!(process.ready_line().contains(&told["stores"]), "{}", process.ready_line());
         assert_ne!(address(&told["status"]).port(), 0);
         assert_eq!((&told["scheduler"], &told["pid"]), (&found, &process.id().to_string()));
+
         // Through the scheduler, which must know where it is now.
         RawClient::connect_when_ready(address(&found)).await;
         use_once(&told, round).await;
         homes.push(told["stores"].clone());
         process.stop().assert_success();
     }
+
     assert!(homes.iter().all(|home| address(home).port() != 0), "{homes:?}");
     scheduler.stop().assert_success();
 }
@@ -135,15 +146,18 @@ fn a_playground_on_any_ports_comes_back_with_all_its_stores_on_others() {
         .arg("--any-port")
         .flag("--ready-file", &file)
         .flag("--data-dir", env.path("data"));
+
     for again in [launch.clone().flag("--stores", "4"), launch.clone()] {
         let process = again.start();
         let told = told(&file);
         assert_eq!(told["stores"].split(',').count(), 4, "{told:?}");
         runtime.block_on(use_once(&told, "stay"));
+
         let ended = process.stop();
         ended.assert_success();
         assert!(ended.stdout.contains("data of 4 stores is kept in"), "{ended:?}");
     }
+
     launch.flag("--stores", "3").run_to_end().assert_refused(&["4 stores", "--stores 3"]);
 }
 

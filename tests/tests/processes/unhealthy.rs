@@ -110,23 +110,29 @@ fn a_store_that_was_removed_does_not_come_back() {
     let launch = env.scheduler().flag("--config", settings);
     let scheduler = launch.start();
     let address = scheduler.addresses().scheduler;
+
     let quick = env.write_file("quick.toml", QUICK);
     let [stays, leaves] = ["stays", "leaves"]
         .map(|name| env.named_server(address, name).flag("--config", quick.clone()));
     let stays = stays.start();
     let leaving = leaves.start();
+
     let id = store_id(&leaving);
     ctl(address, &format!("store offline {id}")).assert_success();
     leaving.stop().assert_success();
+
     ctl(address, "store remove-tombstones").assert_success();
     assert!(!ctl(address, "store list").stdout.contains("Tombstone"));
+
     let refused =
         ["removed from the cluster for good", "with an empty one it joins as a new store"];
     leaves.run_to_end().assert_refused(&refused);
+
     // Nor after a restart of the scheduler.
     scheduler.stop().assert_success();
     let scheduler = launch.start();
     leaves.run_to_end().assert_refused(&refused);
+
     stays.stop().assert_success();
     scheduler.stop().assert_success();
 }

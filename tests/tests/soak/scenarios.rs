@@ -68,6 +68,7 @@ impl fmt::Display for Told {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let counts = &self.0;
+
         write!(
             formatter,
             "{} transfers, {} audits, {} large transactions of {LARGE} keys, {} reads of all of them both ways, \
@@ -100,12 +101,14 @@ impl Scenarios {
         let client = Arc::new(client.expect("a ready cluster is found"));
         let raw = RawClient::new_with_config(endpoints(), config()).await;
         let raw = raw.expect("a ready cluster is found");
+
         let teller =
             Teller { client: Arc::clone(&client), counts: Arc::default(), over: Arc::default() };
         until_async("the bank is open", async || {
             teller.change("opening", |txn| Box::pin(open_bank(txn))).await.ok()
         })
         .await;
+
         let mut tasks = Vec::new();
         for banker in 0..BANKERS {
             tasks.push(tokio::spawn(teller.clone().bank(banker)));
@@ -115,6 +118,7 @@ impl Scenarios {
         tasks.push(tokio::spawn(teller.clone().read_large()));
         tasks.push(tokio::spawn(teller.clone().put_raw(raw)));
         let counter = tokio::spawn(teller.clone().count());
+
         let Teller { counts, over, .. } = teller;
         Scenarios { client, counts, over, tasks, counter }
     }
@@ -122,6 +126,7 @@ impl Scenarios {
     /// Waits until every scenario has made further progress.
     pub(super) async fn get_on(&self) {
         let counts = &self.counts;
+
         let all = || {
             let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
             [
@@ -133,19 +138,23 @@ impl Scenarios {
                 ("raw", read(&counts.raw)),
             ]
         };
+
         let before = all();
         let watch = Stopwatch::start();
         loop {
             let still = before.into_iter().zip(all()).filter(|(then, now)| then == now);
             let still: Vec<&str> = still.map(|((scenario, _), _)| scenario).collect();
+
             if still.is_empty() {
                 return;
             }
+
             if watch.elapsed() > TIMEOUT {
                 let complaints = &counts.complaints;
                 let locks = self.locks().await;
                 panic!("{still:?} did not get on: {complaints:#?}; locks now: {locks:#?}");
             }
+
             sleep_for_async(Duration::from_millis(50)).await;
         }
     }
@@ -154,6 +163,7 @@ impl Scenarios {
     async fn locks(&self) -> Vec<String> {
         let Ok(now) = self.client.current_timestamp().await else { return Vec::new() };
         let found = self.client.scan_locks(&now, account(0)..large(LARGE), 100_000).await;
+
         let tell = |lock: ProtoLockInfo| {
             format!(
                 "{} of the transaction that began at {} ({} ms before), life {} ms, primary {}, type {}, async {}",
@@ -166,6 +176,7 @@ impl Scenarios {
                 lock.use_async_commit
             )
         };
+
         found.unwrap_or_default().into_iter().map(tell).take(20).collect()
     }
 
@@ -175,15 +186,18 @@ impl Scenarios {
         for task in self.tasks {
             task.await.expect("a scenario that fails has said why");
         }
+
         let (done, unknown) = self.counter.await.expect("a scenario that fails has said why");
         let found = until_async("the counter is read", async || {
             let mut now = snapshot(&self.client).await?;
             now.get(Key::from("counter".to_string())).await.ok()
         })
         .await;
+
         let found = number(&found.unwrap_or_default());
         let may_be = done..=done + unknown;
         assert!(may_be.contains(&found), "the counter is {found}, which is not in {may_be:?}");
+
         Told(self.counts)
     }
 }
@@ -213,17 +227,20 @@ impl Teller {
     ) -> tikv_client::Result<()> {
         let options = options.drop_check(CheckLevel::None);
         let mut txn = self.client.begin_with_options(options).await?;
+
         let worked = work(&mut txn).await;
         let is_committing = worked.is_ok();
         let done = match worked {
             Ok(()) => txn.commit().await.map(|_| ()),
             failed => failed,
         };
+
         // Roll back, so that others need not wait for the locks to expire. Not after a commit of unknown outcome,
         // though: that could undo half of it.
         if done.as_ref().is_err_and(|error| !is_committing || is_refusal(error)) {
             let _ = txn.rollback().await;
         }
+
         if let Err(error) = &done {
             self.counts.complain(scenario, error);
         }
@@ -238,14 +255,17 @@ impl Teller {
             TransactionOptions::new_optimistic().use_async_commit(),
             TransactionOptions::new_optimistic().try_one_pc(),
         ];
+
         let mut draw = splitmix64(banker);
         for way in ways.into_iter().cycle() {
             if !self.goes_on() {
                 return;
             }
+
             draw = splitmix64(draw);
             let from = draw % ACCOUNTS;
             let to = (draw >> 32) % ACCOUNTS;
+
             let moved = self.change_as("bank", way, |txn| Box::pin(transfer(txn, from, to))).await;
             self.counts.transfers.fetch_add(u64::from(moved.is_ok()), Ordering::Relaxed);
         }
@@ -256,6 +276,7 @@ impl Teller {
         while self.goes_on() {
             let Some(mut now) = snapshot(&self.client).await else { continue };
             let range = account(0)..account(ACCOUNTS);
+
             let found = match now.scan(range, 1_000).await {
                 Ok(found) => found,
                 Err(error) => {
@@ -263,10 +284,12 @@ impl Teller {
                     continue;
                 }
             };
+
             let found: Vec<KvPair> = found.collect();
             let sum: u64 = found.iter().map(|KvPair(_, balance)| number(balance)).sum();
             assert_eq!(found.len() as u64, ACCOUNTS, "an account is gone");
             assert_eq!(sum, ACCOUNTS * BALANCE, "money was made or lost: {found:?}");
+
             self.counts.audits.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -286,10 +309,12 @@ impl Teller {
     async fn read_large(self) {
         while self.goes_on() {
             let Some(mut now) = snapshot(&self.client).await else { continue };
+
             let range = || large(0)..large(LARGE);
             let upwards = now.scan(range(), 2_000).await.map(Iterator::collect::<Vec<KvPair>>);
             let downwards =
                 now.scan_reverse(range(), 2_000).await.map(Iterator::collect::<Vec<KvPair>>);
+
             let (upwards, mut downwards) = match (upwards, downwards) {
                 (Ok(upwards), Ok(downwards)) => (upwards, downwards),
                 (Err(error), _) | (_, Err(error)) => {
@@ -297,13 +322,16 @@ impl Teller {
                     continue;
                 }
             };
+
             let is_whole = upwards.is_empty() || upwards.len() as u64 == LARGE;
             assert!(is_whole, "{} of {LARGE} keys of a transaction are there", upwards.len());
             let first = upwards.first().map(|KvPair(_, value)| value);
             let is_one = upwards.iter().all(|KvPair(_, value)| Some(value) == first);
             assert!(is_one, "values of two transactions are there at once");
+
             downwards.reverse();
             assert!(upwards == downwards, "downwards it looks different");
+
             self.counts.large_reads.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -328,10 +356,12 @@ impl Teller {
         // The last value that was acknowledged, and those that may come at any time.
         let mut last = None;
         let mut unknown = BTreeSet::new();
+
         for value in 1_u64.. {
             if !self.goes_on() {
                 return;
             }
+
             match client.put(key(), value.to_string()).await {
                 Ok(()) => last = Some(value),
                 Err(error) => {
@@ -339,6 +369,7 @@ impl Teller {
                     unknown.insert(Some(value));
                 }
             }
+
             let found = match client.get(key()).await {
                 Ok(found) => found,
                 Err(error) => {
@@ -346,6 +377,7 @@ impl Teller {
                     continue;
                 }
             };
+
             let found = found.map(|text| number(&text));
             assert!(found == last || unknown.contains(&found), "{found:?} after {last:?}");
             self.counts.raw.fetch_add(2, Ordering::Relaxed);
@@ -383,11 +415,13 @@ async fn transfer(txn: &mut Transaction, from: u64, to: u64) -> tikv_client::Res
     if from == to {
         return Ok(());
     }
+
     // Read under a lock: a pessimistic transaction locks the newest version, and a plain read may see an older one.
     let from = account(from);
     let to = account(to);
     let rich = number(&txn.get_for_update(from.clone()).await?.expect("never closed"));
     let poor = number(&txn.get_for_update(to.clone()).await?.expect("never closed"));
+
     if rich == 0 {
         return Ok(());
     }

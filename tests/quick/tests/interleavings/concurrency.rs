@@ -25,6 +25,7 @@ fn no_read_misses_a_commit_below_it(admits: fn(&ConcurrencyManager, Ts) -> bool)
         let concurrency = ConcurrencyManager::new();
         let written = AtomicBool::new(false);
         let read_at = Ts::from(20);
+
         thread::scope(|scope| {
             let missed =
                 scope.spawn(|| admits(&concurrency, read_at) && !written.load(Ordering::SeqCst));
@@ -35,11 +36,14 @@ fn no_read_misses_a_commit_below_it(admits: fn(&ConcurrencyManager, Ts) -> bool)
                 written.store(true, Ordering::SeqCst);
                 published.min_commit_ts()
             });
+
             // An older read must not lower `max_ts`.
             let _ = admits(&concurrency, Ts::from(15));
+
             // Another commit is refused as too early, and must remove only its own locks.
             let refused = concurrency.publish(vec![lock(b"c", 12)], Ts::from(13), Ts::from(12));
             assert!(refused.is_none());
+
             let missed = missed.join();
             let committed = committed.join();
             let committed = committed.expect("it ends");

@@ -17,12 +17,14 @@ fn a_full_disk_elsewhere_is_not_forgotten_because_another_has_space_again() {
         let region = Arc::new(Region { peers: vec![peer(1), peer(2)], ..Region::default() });
         space.on_report(StoreId::new(3), DiskUsage::Full);
         let admit = || space.admit(DiskUsage::Full, || Some(region.clone()));
+
         thread::scope(|scope| {
             scope.spawn(|| space.on_report(StoreId::new(2), DiskUsage::Full));
             scope.spawn(|| space.on_report(StoreId::new(3), DiskUsage::Enough));
             // A concurrent write also checks.
             let _ = admit();
         });
+
         assert!(space.is_any_other_full(), "store 2 has said that its disk is full");
     });
 }

@@ -41,6 +41,7 @@ fn a_shared_answer_is_above_all_that_was_given_before_it_was_asked_for() {
     in_any_order(|| {
         let scheduler = Arc::new(Scheduler::default());
         let horizon = TsHorizon::new(scheduler.clone());
+
         thread::scope(|scope| {
             for _ in 0..3 {
                 scope.spawn(|| {
@@ -49,6 +50,7 @@ fn a_shared_answer_is_above_all_that_was_given_before_it_was_asked_for() {
                     assert!(newest > before, "{newest:?} is not above {before:?}");
                 });
             }
+
             // This caller may be cancelled while its request is in flight.
             impatiently(horizon.fetch_ts());
         });

@@ -14,10 +14,12 @@ fn inbox<T>() -> Inbox<T> {
 fn the_owner_is_woken_for_every_message() {
     in_any_order(|| {
         let inbox = inbox();
+
         thread::scope(|scope| {
             scope.spawn(|| inbox.push([1]));
             scope.spawn(|| inbox.offer(2, 9, Urgency::Urgent).expect("there is capacity"));
             scope.spawn(|| assert_eq!(inbox.offer_all(vec![(3, 1), (4, 1)], |_| false), 0));
+
             // Messages left over from a batch cause no second wakeup.
             let take = |_| inbox.take(&mut None, 1).expect("it is open");
             let mut taken: Vec<i32> = (0..4).flat_map(take).collect();
@@ -32,12 +34,14 @@ fn a_message_that_can_wait_does_not_wait_for_what_has_come_already() {
     in_any_order(|| {
         let inbox = inbox();
         inbox.expect(1);
+
         thread::scope(|scope| {
             scope.spawn(|| inbox.push_expected("entries are written", 1));
             scope.spawn(|| inbox.push_with_urgency("a split is applied", Urgency::Deferrable));
             scope.spawn(|| {
                 inbox.offer("a proposal", 1, Urgency::Deferrable).expect("there is capacity")
             });
+
             let mut taken = 0;
             // The first may stay behind as a deferred result, but never keeps the others waiting.
             while taken < 2 {
@@ -52,6 +56,7 @@ fn a_message_that_can_wait_does_not_wait_for_what_has_come_already() {
 fn what_a_stopped_store_has_accepted_is_taken_by_the_owner_or_left_for_an_answer() {
     in_any_order(|| {
         let inbox = inbox();
+
         thread::scope(|scope| {
             let accept = |number: &i32| inbox.offer(*number, 1, Urgency::Urgent).is_ok();
             let client = scope.spawn(move || (1..4).filter(accept).collect::<Vec<i32>>());
@@ -59,6 +64,7 @@ fn what_a_stopped_store_has_accepted_is_taken_by_the_owner_or_left_for_an_answer
                 let batches = std::iter::from_fn(|| inbox.take(&mut None, 2));
                 batches.flatten().collect::<Vec<i32>>()
             });
+
             inbox.close();
             let mut answered = owner.join().expect("it ends");
             answered.extend(inbox.drain());
@@ -117,6 +123,7 @@ fn two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behi
 fn a_worker_is_not_left_queued_behind_a_round_that_hangs() {
     in_any_order(|| {
         let (inboxes, queue) = Inbox::<usize>::pool(3, Capacity::INTERNAL);
+
         // Each thread takes one worker and never returns to the pool. A lost wake-up is then a deadlock.
         let run = || loop {
             let searcher = queue.search().wait().expect("it is open");
@@ -125,6 +132,7 @@ fn a_worker_is_not_left_queued_behind_a_round_that_hangs() {
                 break;
             }
         };
+
         thread::scope(|scope| {
             for _ in &inboxes {
                 scope.spawn(run);

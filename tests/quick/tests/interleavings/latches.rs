@@ -13,6 +13,7 @@ fn a_key_has_one_holder_and_every_request_gets_its_turn() {
     in_any_order(|| {
         let latches = Latches::new();
         let is_held = [const { AtomicBool::new(false) }; 3];
+
         let acquire =
             |keys: [usize; 2]| latches.acquire(keys.map(|key| Bytes::from(key.to_string())));
         let hold = |keys: [usize; 2]| {
@@ -23,6 +24,7 @@ fn a_key_has_one_holder_and_every_request_gets_its_turn() {
                 is_held[key].store(false, Ordering::SeqCst);
             }
         };
+
         thread::scope(|scope| {
             for keys in [[0, 1], [1, 2], [2, 0]] {
                 let acquire = &acquire;
@@ -33,11 +35,13 @@ fn a_key_has_one_holder_and_every_request_gets_its_turn() {
                     drop(latch);
                 });
             }
+
             // This request is cancelled, possibly just as it gets the latch.
             if let Some(_latch) = impatiently(acquire([0, 2])) {
                 hold([0, 2]);
             }
         });
+
         assert_eq!(latches.key_count(), 0);
     });
 }

@@ -73,11 +73,13 @@ fn a_leader_whose_lease_has_ended_serves_nothing_that_another_may_have_overwritt
     in_any_order(|| {
         let leader = Leader::with(7);
         let elsewhere = AtomicU64::new(7);
+
         thread::scope(|scope| {
             scope.spawn(|| {
                 leader.clock.advance_ms(LEASE_MS);
                 elsewhere.store(8, Ordering::SeqCst);
             });
+
             for with_view in [true, false] {
                 let leader = &leader;
                 let elsewhere = &elsewhere;
@@ -96,6 +98,7 @@ fn a_leader_serves_nothing_older_than_a_follower_that_was_told_to_read() {
     in_any_order(|| {
         let leader = Leader::with(7);
         let elsewhere = AtomicU64::new(7);
+
         thread::scope(|scope| {
             scope.spawn(|| {
                 leader.delegate.raise_read_floor(8);
@@ -105,6 +108,7 @@ fn a_leader_serves_nothing_older_than_a_follower_that_was_told_to_read() {
                 leader.engine.0.store(8, Ordering::SeqCst);
                 leader.delegate.set_applied(8);
             });
+
             for with_view in [true, false] {
                 let leader = &leader;
                 let elsewhere = &elsewhere;
@@ -115,6 +119,7 @@ fn a_leader_serves_nothing_older_than_a_follower_that_was_told_to_read() {
                 });
             }
         });
+
         assert_eq!(leader.read(true), Some(8), "the leader has caught up");
     });
 }
@@ -123,11 +128,13 @@ fn a_leader_serves_nothing_older_than_a_follower_that_was_told_to_read() {
 fn nothing_is_served_after(change: fn(&ReadDelegates)) {
     in_any_order(move || {
         let leader = Leader::with(7);
+
         thread::scope(|scope| {
             scope.spawn(|| {
                 change(&leader.registry);
                 leader.engine.0.store(0, Ordering::SeqCst);
             });
+
             for with_view in [true, false] {
                 let leader = &leader;
                 scope.spawn(move || {

@@ -35,8 +35,10 @@ impl Locked {
             Some(holder) => Some(waits.enqueue(&self.key, holder, asks, &Bytes::new())?),
             None => None,
         };
+
         let holder = *latched.get_or_insert(asks);
         drop(latched);
+
         if let Some(turn) = turn {
             turn.end_with_holder(holder);
         }
@@ -63,6 +65,7 @@ fn every_transaction_that_waits_gets_its_turn() {
     in_any_order(|| {
         let waits = LockWaits::new();
         let locked = Locked::new(b"k");
+
         thread::scope(|scope| {
             for ts in [10, 20, 30] {
                 let waits = &waits;
@@ -72,6 +75,7 @@ fn every_transaction_that_waits_gets_its_turn() {
                     locked.unlock(waits);
                 });
             }
+
             // This request is cancelled, possibly just as its turn comes.
             match locked.ask(&waits, Ts::from(5), None) {
                 Ok(Some(wait)) => drop(impatiently(wait.turn())),
@@ -79,6 +83,7 @@ fn every_transaction_that_waits_gets_its_turn() {
                 Err(cycle) => panic!("there is no cycle: {cycle:?}"),
             }
         });
+
         assert_eq!(waits.waiter_count(), 0);
     });
 }
@@ -88,6 +93,7 @@ fn two_transactions_that_wait_for_each_other_are_told() {
     in_any_order(|| {
         let waits = LockWaits::new();
         let keys = [Locked::new(b"a"), Locked::new(b"b")];
+
         thread::scope(|scope| {
             for (ts, first, second) in [(10, 0, 1), (20, 1, 0)] {
                 let waits = &waits;
@@ -102,6 +108,7 @@ fn two_transactions_that_wait_for_each_other_are_told() {
                 });
             }
         });
+
         assert_eq!(waits.waiter_count(), 0);
     });
 }

@@ -134,10 +134,12 @@ fn in_any_order(scenario: impl Fn() + Send + Sync + 'static) {
     let mut config = Config::new();
     // Otherwise `shuttle` warns that it treats all memory orderings as `SeqCst`.
     config.silence_warnings = true;
+
     if let Some(schedule) = text_from_environment("SCHEDULE") {
         Runner::new(ReplayScheduler::new_from_encoded(&schedule), config).run(scenario);
         return;
     }
+
     let orders = number_from_environment("SCHEDULES").unwrap_or(ORDERS);
     let orders = usize::try_from(orders).expect("they are counted one by one");
     let scenario = Arc::new(scenario);

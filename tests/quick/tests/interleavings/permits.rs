@@ -30,6 +30,7 @@ fn requests_take_no_more_capacity_than_there_is_and_none_waits_for_ever() {
     in_any_order(|| {
         let permits = Permits::new(COMMANDS_MAX, BYTES_MAX);
         let taken = Taken::default();
+
         thread::scope(|scope| {
             for size in [2, 3, BYTES_MAX] {
                 let permits = &permits;
@@ -39,11 +40,13 @@ fn requests_take_no_more_capacity_than_there_is_and_none_waits_for_ever() {
                     taken.serve(size);
                 });
             }
+
             // This request is cancelled, possibly just as it gets its permit.
             if let Some(_permit) = impatiently(permits.acquire(4)) {
                 taken.serve(4);
             }
         });
+
         assert!(impatiently(permits.acquire(BYTES_MAX)).is_some(), "capacity was lost");
     });
 }

@@ -23,6 +23,7 @@ impl ReadJob for Slices {
 fn every_read_is_done_or_refused_while_the_pool_stops() {
     in_any_order(|| {
         let pool = ReadPool::start(1, 1);
+
         thread::scope(|scope| {
             for slices in [1, 2] {
                 let pool = &pool;
@@ -31,6 +32,7 @@ fn every_read_is_done_or_refused_while_the_pool_stops() {
                     assert!(matches!(done, Ok(()) | Err(Error::Stopping)), "{done:?}");
                 });
             }
+
             pool.stop();
         });
     });

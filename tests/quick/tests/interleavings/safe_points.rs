@@ -22,6 +22,7 @@ fn a_read_is_served_only_from_a_view_that_was_complete() {
         let points = SafePoints::new(Arc::new(clock.clone()));
         points.update(Ts::from(10), Duration::ZERO, LEASE);
         let is_complete = AtomicBool::new(true);
+
         thread::scope(|scope| {
             scope.spawn(|| {
                 // After this much silence the scheduler stops waiting for the store, and the others collect.
@@ -29,6 +30,7 @@ fn a_read_is_served_only_from_a_view_that_was_complete() {
                 is_complete.store(false, Ordering::SeqCst);
                 points.update(Ts::from(50), clock.monotonic(), LEASE);
             });
+
             for _ in 0..2 {
                 scope.spawn(|| {
                     let view = is_complete.load(Ordering::SeqCst);
@@ -45,6 +47,7 @@ fn below_a_safe_point_that_is_kept_no_lock_is_written_and_no_version_is_missed()
     in_any_order(|| {
         let points = SafePoints::disabled();
         let is_kept = AtomicBool::new(false);
+
         thread::scope(|scope| {
             scope.spawn(|| {
                 let admission = points.admit_lock(Ts::from(40));
@@ -52,17 +55,20 @@ fn below_a_safe_point_that_is_kept_no_lock_is_written_and_no_version_is_missed()
                     assert!(!is_kept.load(Ordering::SeqCst), "all locks were looked at already");
                 }
             });
+
             scope.spawn(|| {
                 let has_all = !is_kept.load(Ordering::SeqCst);
                 let admitted = points.check_read(Ts::from(40));
                 assert!(has_all || !matches!(admitted, Ok(true)), "versions are missing");
             });
+
             scope.spawn(|| points.update(Ts::from(60), Duration::ZERO, LEASE));
             points.update(Ts::from(50), Duration::ZERO, LEASE);
             if points.enforced() >= Ts::from(50) {
                 is_kept.store(true, Ordering::SeqCst);
             }
         });
+
         assert_eq!((points.announced(), points.enforced()), (Ts::from(60), Ts::from(60)));
     });
 }

@@ -162,6 +162,7 @@ fn bugs_planted_in_the_handling_of_full_disks_are_found() {
 fn bugs_planted_in_merges_and_recoveries_are_found() {
     use skerry_raftstore::planted::Planted::*;
     use skerry_scheduler::planted::Planted::*;
+
     find_all(&[
         (Store(AbsorbBeforeAll), RAFT_WITH_MERGES, 1),
         (Store(AbsorbAtAnyEpoch), RAFT_WITH_MERGES, 17),
@@ -210,6 +211,7 @@ fn bugs_planted_in_the_scheduler_are_found() {
 fn bugs_planted_in_backups_are_found() {
     use skerry_backup::planted::Planted::*;
     use skerry_scheduler::planted::Planted::*;
+
     find_all(&[
         (Scheduler(RangeDeletionForgotten), BACKUP.settings, 2),
         (Backup(BarrierBeforeSegment), BACKUP.settings, 3),
@@ -230,6 +232,7 @@ fn bugs_planted_in_watches_are_found() {
     use skerry_client_core::planted::Planted::*;
     use skerry_raftstore::planted::Planted::*;
     use skerry_storage::planted::Planted::*;
+
     find_all(&[
         (Store(PublishedAfterAnswer), WATCH.settings, 1),
         (Store(LockTableUnscanned), WATCH.settings, 1),
@@ -274,6 +277,7 @@ fn bugs_planted_in_members_are_found() {
 fn bugs_planted_in_executors_are_found() {
     use skerry_client_core::planted::Planted::LockIgnoresReads;
     use skerry_storage::planted::Planted::*;
+
     find_all(&[
         (Client(LockIgnoresReads), TRANSACTIONAL.settings, 15),
         (Executor(RollbackForgotten), TRANSACTIONAL.settings, 1),
@@ -313,6 +317,7 @@ fn bugs_planted_in_executors_are_found() {
 fn bugs_planted_in_etcd_are_found() {
     use skerry_etcd::planted::Planted::*;
     use skerry_raftstore::planted::Planted::*;
+
     find_all(&[
         (Etcd(BatchWithoutTerm), ETCD.settings, 1),
         (Etcd(SecondBatchInFlight), ETCD.settings, 1),

@@ -29,6 +29,7 @@ impl Watched {
     /// Follows both watches to the present. Each must deliver `count` changes on the way.
     async fn must_deliver(&mut self, count: usize) {
         let now = self.client.transport().timestamp().await.expect("no faults are injected");
+
         for watch in &mut self.watches {
             let mut delivered = 0;
             loop {
@@ -39,6 +40,7 @@ impl Watched {
                     other => panic!("unexpected event: {other:?}"),
                 }
             }
+
             assert_eq!(delivered, count);
         }
     }

@@ -67,6 +67,7 @@ fn outside_code_blocks(text: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn links_between_documents_lead_somewhere() {
     let mut violations = Vec::new();
+
     for document in files(".md") {
         let path = root().join(&document.path);
         let directory = path.parent().expect("a file has a parent directory");
@@ -82,6 +83,7 @@ fn links_between_documents_lead_somewhere() {
             }
         }
     }
+
     assert_no_violations("a link in a document leads to a file", violations);
 }
 
@@ -137,6 +139,7 @@ fn the_parts_of_tinykv_are_in_files_of_their_names() {
 fn named_items(text: &str) -> Vec<(&str, &str)> {
     let spans: Vec<&str> = text.split('`').collect();
     let mut items = Vec::new();
+
     for window in spans.windows(3) {
         if let &[item, separator, path] = window
             && separator.trim() == "in"
@@ -147,6 +150,7 @@ fn named_items(text: &str) -> Vec<(&str, &str)> {
             items.push((name, path));
         }
     }
+
     items
 }
 

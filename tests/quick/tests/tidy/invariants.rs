@@ -119,6 +119,7 @@ fn has_test(file: &SourceFile, name: &str) -> bool {
 #[test]
 fn an_invariant_without_a_check_is_found() {
     let code = "fn strict() {\n    assert!(a);\n}\nfn lax() {\n}\n#[test]\nfn tried() {\n}\n";
+
     for (header, count) in [
         ("**Invariant.** A. Asserted in `strict`. Checked by\n`tried` and `golden`.", 0),
         ("**Invariants.**\n\n1. A.\n2. B.\n\nChecked by `tried`.\n\nMore text.", 0),

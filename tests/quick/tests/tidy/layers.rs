@@ -60,6 +60,7 @@ fn owning_modules<'a>(
     layers: &BTreeMap<&'a str, usize>,
 ) -> BTreeMap<&'a str, &'a str> {
     let mut owners: BTreeMap<_, _> = layers.keys().map(|module| (*module, *module)).collect();
+
     for export in library.code().split("use ").skip(1).filter_map(|rest| rest.split(';').next()) {
         let mut names = words(export).skip_while(|word| ["self", "crate"].contains(word));
         if let Some(module) = names.next().filter(|name| layers.contains_key(name)) {
@@ -68,6 +69,7 @@ fn owning_modules<'a>(
             }
         }
     }
+
     owners
 }
 
@@ -83,8 +85,10 @@ fn layers(library: &SourceFile) -> BTreeMap<&str, usize> {
 /// Returns the first segment of each path from the root: `a` and `c` for `crate::{a::b, c}`.
 fn root_names(code: &str) -> Vec<&str> {
     let mut names = Vec::new();
+
     for path in code.split("crate::").skip(1) {
         names.extend(words(path).next());
+
         let mut depth = 0;
         for (position, character) in path.char_indices() {
             match character {
@@ -96,6 +100,7 @@ fn root_names(code: &str) -> Vec<&str> {
             }
         }
     }
+
     names
 }
 
@@ -112,6 +117,7 @@ fn a_use_of_a_higher_layer_is_found_however_it_is_spelled() {
         "lib.rs",
         "//! | module |\n//! | `low`, `beside` |\n//! | `high` |\nmod low; mod beside; mod high;\npub use high::Item;",
     );
+
     for (path, text, expected) in [
         ("high.rs", "use crate::low::Item;", 0),
         ("low/inner.rs", "use super::high;", 0),

@@ -323,6 +323,7 @@ const NETWORK_PATHS: &[&str] = &[
 #[test]
 fn only_the_edge_knows_the_wire() {
     let mut violations = Vec::new();
+
     for file in rust_files() {
         if NETWORK_PATHS.iter().any(|prefix| file.path.starts_with(prefix))
             || file.path.contains("/tests/")
@@ -337,6 +338,7 @@ fn only_the_edge_knows_the_wire() {
             }
         }
     }
+
     assert_no_violations("only the code in NETWORK_PATHS uses networking libraries", violations);
 }
 
@@ -378,6 +380,7 @@ fn actions_are_pinned_by_hash() {
     let is_hash =
         |word: &str| word.len() == 40 && word.chars().all(|digit| digit.is_ascii_hexdigit());
     let mut violations = Vec::new();
+
     for file in files(".yml") {
         for (_, action) in file.text.lines().filter_map(|line| line.split_once("uses: ")) {
             if !action.starts_with("./") && !action.split(['@', ' ']).nth(1).is_some_and(is_hash) {
@@ -385,6 +388,7 @@ fn actions_are_pinned_by_hash() {
             }
         }
     }
+
     assert_no_violations(
         "a workflow pins each third-party action to a commit, because a tag can be moved",
         violations,
@@ -413,6 +417,7 @@ fn every_golden_script_is_reached_by_a_test() {
     let scripts = all_files.iter().filter(|file| file.path.contains("/scripts/"));
     let directories: BTreeSet<&Path> =
         scripts.filter_map(|script| Path::new(&script.path).parent()).collect();
+
     for directory in directories {
         let directory = directory.to_str().expect("paths are UTF-8");
         // Tests name the directory from the root of their crate.
@@ -422,6 +427,7 @@ fn every_golden_script_is_reached_by_a_test() {
             violations.push(directory.to_string());
         }
     }
+
     assert_no_violations("a golden script is run by a test", violations);
 }
 
@@ -432,6 +438,7 @@ fn every_planted_bug_is_looked_for() {
             .map(|path| fs::read_to_string(root().join(path)).expect("the file exists"))
             .concat();
     let mut violations = Vec::new();
+
     for file in rust_files().iter().filter(|file| !file.is_test()) {
         for ((line, text), (_, next)) in file.code_lines().zip(file.code_lines().skip(1)) {
             // The bug's name may be on the line after the macro's.
@@ -443,6 +450,7 @@ fn every_planted_bug_is_looked_for() {
             }
         }
     }
+
     assert_no_violations(
         "a planted bug has a row in tests/quick/tests/simulation/planted.rs",
         violations,

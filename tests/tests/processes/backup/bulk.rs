@@ -32,10 +32,12 @@ async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
     let (_source, from) = cluster(&env, "source");
     let folder = place(&env, "backups");
     let client = connect(from).await;
+
     fill_raw(&client, 20_000).await;
     fill(&client, 3_000).await;
     run(from, &format!("backup create {folder} --rate 0"));
     let expected = (raw_pairs(&client).await, txn_pairs(&client).await);
+
     for (name, words) in [
         ("restored", format!("backup restore {folder}")),
         ("imported", format!("import tikv://{from} --raw --txn --no-ttl")),
@@ -43,15 +45,19 @@ async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
         let (target, to) = cluster(&env, name);
         let regions = || json(to, "region list").as_array().expect("a list").len();
         let before = regions();
+
         run(to, &words);
         assert!(ingested_tables(&target) >= 10, "{name}");
         assert_eq!(regions(), before + 1, "{name}");
+
         // Regression: it was split at a raw key, and TiKV's transactional clients failed in both parts.
         let scheduler = SchedulerClient::connect(&[to.to_string()]).await.unwrap();
         for region in scheduler.scan_regions(b"", 100).await.unwrap() {
             let start = region.region.unwrap().start_key;
             assert!(start.is_empty() || decode_bytes(&start).is_ok(), "{name}: {start:?}");
         }
+
+        // The ingested tables survive a kill.
         target.kill();
         let (_target, to) = cluster(&env, name);
         let copy = connect(to).await;
@@ -121,20 +127,24 @@ async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
     const SECRET: &str = "a-secret-of-this-job";
+
     let env = TestEnv::new();
     let s3 = FakeS3::start();
     let launch =
         |name| env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name));
     let (process, at) = started(launch("data").environment([("NO_PROXY", "127.0.0.1")]));
+
     let key = place(&env, "key");
     run(at, &format!("backup keygen {key}"));
     run(at, "txn put a 1");
     run(at, "raw put r 2");
+
     let with_s3 = |at, words: &str| {
         let launch = command(at, &format!("--json backup {words} --key-file {key}"))
             .environment(s3.environment());
         parsed(launch.environment([("AWS_SECRET_ACCESS_KEY", SECRET)]).run_to_end())
     };
+
     for verb in ["create", "restore --into-keyspace other --into-prefix old/"] {
         let done = with_s3(at, &format!("{verb} s3://{BUCKET}/one"));
         assert!(
@@ -146,7 +156,10 @@ async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
         contents(&connect(at).await.in_keyspace(1_u32.try_into().ok())).await,
         "old/a=1 | old/r=2"
     );
+
     assert_eq!(with_s3(at, &format!("create {}", place(&env, "folder")))["store_jobs"], 0);
+
+    // The secret is neither in the log nor in the data directory.
     assert!(!process.stop().stderr.contains(SECRET));
     let found =
         std::process::Command::new("grep").args(["-rq", SECRET]).arg(env.path("data")).status();
@@ -157,10 +170,12 @@ async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
     let [(_, proxy), ..] = elsewhere.environment();
     let (_process, at) =
         started(launch("misled").environment([("HTTP_PROXY", &*proxy), ("NO_PROXY", "none")]));
+
     for words in [format!("restore s3://{BUCKET}/one"), format!("create s3://{BUCKET}/two")] {
         let done = with_s3(at, &words);
         assert!(done["store_trouble"].to_string().contains("[corruption=backup-file]"), "{done}");
     }
+
     assert_eq!(contents(&connect(at).await).await, "a=1 | r=2");
     assert_eq!(with_s3(at, &format!("verify s3://{BUCKET}/two"))["files"], 2);
 }

@@ -259,6 +259,7 @@ fn a_standby_follows_keyspaces_that_swap_their_names() {
     };
     let (_source, from) = start("source");
     let (_standby, to) = start("standby");
+
     let key_in = |keyspace| format!("/kv/txn/name?keyspace={keyspace}");
     for name in ["a", "b"] {
         assert_eq!(
@@ -273,6 +274,7 @@ fn a_standby_follows_keyspaces_that_swap_their_names() {
         );
         assert_eq!(http_with_body(from, "PUT", &key_in(name), name).0, 204);
     }
+
     run(from, &format!("backup every 1h {folder} --log"));
     let follower = follow(command(to, &format!("backup restore {folder}")));
     reach(to, "standby", 1);
@@ -281,6 +283,7 @@ fn a_standby_follows_keyspaces_that_swap_their_names() {
     for names in ["a spare", "b a", "spare b"] {
         run(from, &format!("keyspace rename {names}"));
     }
+
     reach(from, "log", now(from));
     run(to, "backup promote --detach");
     assert_eq!(["a", "b"].map(|name| http(to, "GET", &key_in(name)).1), ["b", "a"]);

@@ -15,16 +15,20 @@ async fn the_empty_key_is_backed_up_restored_exported_and_imported() {
             .map(|name| started(launch(name).flag("--api-version", version)));
         let folder = place(&env, "backups");
         let file = place(&env, "pairs.jsonl");
+
         for value in ["old", "new"] {
             for put in ["raw put", "txn put"] {
                 command(from, put).arg("").arg(value).run_to_end().assert_success();
             }
             run(from, &format!("backup create {folder}"));
         }
+
         run(to, &format!("backup restore {folder}"));
+
         run(to, &format!("export {file}"));
         run(last, &format!("import {file}"));
         assert_eq!(contents(&connect(last).await).await, "=new | =new");
+
         ctl(last, &format!("import {file}")).assert_failed(&["target range already contains"]);
     }
 }

@@ -22,18 +22,21 @@ const LETTERS: [char; 4] = ['a', 'h', 'p', 'w'];
 async fn spread(env: &TestEnv) -> (Process, SocketAddr) {
     let (process, address) = started(env.replicated_playground());
     client::split_at_keys(address, &["g", "n", "t"]).await.expect("the splits");
+
     for (number, index) in (0..4).zip([0, 1, 2, 0]) {
         until("a leader has moved", || {
             let region = &json(address, "region list")[number];
             let mut stores: Vec<_> =
                 region["stores"].as_array()?.iter().filter_map(Value::as_u64).collect();
             stores.sort_unstable();
+
             let id = &region["id"];
             let store = *stores.get(index)?;
             ctl(address, &format!("operator add transfer-leader {id} {store}"));
             (region["leader_store"] == store).then_some(())
         });
     }
+
     (process, address)
 }
 
@@ -102,12 +105,14 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
     let (_source, from) = spread(&env).await;
     let client = connect(from).await;
     fill(&client, 2_000).await;
+
     let ycsb = Launcher::new("bench").arg("ycsb-a").flag("--scheduler-addr", from.to_string());
     let ycsb = ycsb
         .flag("--keys", "1000")
         .flag("--clients", "2")
         .flag("--duration", "600")
         .start_until_logged("");
+
     let writer = client.clone();
     let transactions = repeat(&stop, move |number| {
         let client = writer.clone();
@@ -119,6 +124,7 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
             txn.commit().await.expect("a commit");
         }
     });
+
     let tasks = [chain(&client, &stop), transactions];
     until("the benchmark has loaded its keys", || {
         let created = json(from, &format!("backup create {} --rate 0", place(&env, "early")));
@@ -133,10 +139,12 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
         )
     };
     let create = |url: &str| with_s3(from, &format!("backup create {url}"));
+
     let made = [create(&folder), create(&bucket), create(&bucket)];
     println!("backups under load: {made:?}");
     assert_eq!(made[2]["number"], 2, "the first is found, although it is not listed yet");
     assert!(made[2]["new_bytes"].as_u64() < made[1]["new_bytes"].as_u64(), "it is incremental");
+
     ycsb.kill();
     stop.store(true, Ordering::SeqCst);
     futures_util::future::try_join_all(tasks).await.expect("no client has failed");
@@ -155,6 +163,7 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
         assert_eq!(backup["raw_pairs"], raw.len());
         assert!(*backup != last || raw == raw_pairs(&client).await, "the raw keys differ");
     }
+
     assert_eq!(with_s3(from, &format!("backup expire {bucket} --keep 0s"))["deleted_backups"], 2);
     assert_eq!(with_s3(from, &format!("backup verify {bucket}"))["backups"], 1);
     assert!(s3.failures() > 10);
@@ -166,14 +175,17 @@ async fn the_raw_pairs_of_all_regions_are_of_one_moment() {
     let stop = Arc::new(AtomicBool::new(false));
     let (_source, address) = spread(&env).await;
     let writing = chain(&connect(address).await, &stop);
+
     let folder = place(&env, "backups");
     let mut pauses = Vec::new();
     let mut lengths = Vec::new();
+
     for _ in 0..30 {
         pauses.extend(json(address, &format!("backup create {folder}"))["raw_pause_ms"].as_f64());
         let repository = Repository::open(&folder).expect("it is there");
         let manifest = repository.require_manifest(None).await.expect("a backup");
         let moment = Moment::new(&repository, &manifest, manifest.ts).expect("whole");
+
         let mut keys = Vec::new();
         for piece in moment.pieces.iter().filter(|piece| piece.space == Space::Raw) {
             let take = async |records: Vec<Record>| {
@@ -184,8 +196,10 @@ async fn the_raw_pairs_of_all_regions_are_of_one_moment() {
         }
         lengths.push(whole_chain(keys.iter().map(|key| &key[..])));
     }
+
     stop.store(true, Ordering::SeqCst);
     writing.await.expect("no write has failed");
+
     pauses.sort_by(f64::total_cmp);
     println!("raw writes waited for at most {:.1} ms, {:.1} in the median", pauses[29], pauses[15]);
     assert!(lengths.is_sorted() && lengths[0] < lengths[29], "{lengths:?}");

@@ -51,6 +51,7 @@ async fn send(address: SocketAddr, request: PrewriteRequest) -> bool {
 async fn leave_locks(cluster: &Cluster) {
     split_at_keys(cluster.address(), &["m"]).await.expect("a split");
     let [stuck, orphan, pushed, complete] = [(); 4].map(|()| cluster.timestamp());
+
     for request in [
         prewrite("a-stuck", "z-stuck", stuck),
         prewrite("z-stuck", "z-stuck", stuck),

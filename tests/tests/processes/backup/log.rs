@@ -40,6 +40,7 @@ async fn keys_of_resumed_copy(at: SocketAddr, ts: u64) -> Vec<String> {
     let end = now(at);
     let mut watch = connect(at).await.watch(options).await.expect("it opens");
     let mut keys = std::collections::BTreeSet::from([b"lost".to_vec()]);
+
     loop {
         match watch.next().await.expect("it goes on") {
             Event::Checkpoint(ts) if ts.get() >= end => break,
@@ -53,6 +54,7 @@ async fn keys_of_resumed_copy(at: SocketAddr, ts: u64) -> Vec<String> {
             _ => {}
         }
     }
+
     keys.into_iter().map(|key| String::from_utf8(key).expect("text")).collect()
 }
 
@@ -62,17 +64,23 @@ async fn a_watch_of_the_old_cluster_drops_lost_writes_after_a_restore_or_a_promo
     let [(_source, from), (_restored, restored), (_standby, standby)] =
         ["source", "restored", "standby"].map(|name| cluster(&env, name));
     let folder = place(&env, "backups");
+
     run(from, "txn put kept 1");
     run(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
+
     let _follower = follow(command(standby, &format!("backup restore {folder}")));
     reach(standby, "standby", 1);
+
+    // This write comes after the log has stopped, so neither copy has it.
     run(from, "backup stop");
     until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));
     run(from, "txn put lost 1");
     let token = now(from);
+
     run(restored, &format!("backup restore {folder}"));
     run(standby, "backup promote");
+
     for at in [restored, standby] {
         assert_eq!(keys_of_resumed_copy(at, token).await, ["kept"]);
     }
@@ -84,14 +92,17 @@ async fn backups_go_on_while_the_scheduler_cannot_reach_a_store() {
     let env = TestEnv::new();
     let from = source.address();
     let (_target, to) = cluster(&env, "target");
+
     source.transfer_leader("a", 1);
     run(from, "txn put a 1");
     run(from, "raw put b 2");
+
     source.block_external_traffic(1);
     let folder = place(&env, "backups");
     run(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
     reach(from, "log", now(from));
+
     run(to, &format!("backup restore {folder}"));
     assert_eq!([run(to, "txn get a").trim(), run(to, "raw get b").trim()], ["1", "2"]);
 }
@@ -136,17 +147,22 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
     let folder = place(&env, "backups");
     let key = place(&env, "key");
     let backup = |at, words: &str| ctl(at, &format!("backup {words} {folder} --key-file {key}"));
+
     run(from, &format!("backup keygen {key}"));
     run(from, "txn put a/1 1 b/1 1");
     let client = connect(from).await;
     client.raw().put_many([("q", "1"), ("r", "1"), ("s", "1")]).await.unwrap();
+
     backup(from, "every 1h --log").assert_success();
     reach(from, "log", 0);
+
     run(from, "txn put a/1 secret-value");
     let first = now(from);
+
     delete(from, "a/", "a0", false).await;
     run(from, "txn put a/2 3");
     let second = now(from);
+
     delete(from, "b/", "b0", true).await;
     client.raw().delete_range("q".."r").await.unwrap();
     client.raw().put_with_ttl("r", "2", 1).await.unwrap();
@@ -155,6 +171,7 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
         client.raw().get("r").await.unwrap().is_none().then_some(())
     })
     .await;
+
     let last = reach(from, "log", now(from))["segment"].as_u64().unwrap();
     source.kill();
 
@@ -164,8 +181,10 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
     let copy = connect(to).await;
     assert_eq!(contents(&copy).await, "1/1=secret-value 2/2=3 3/a/2=3 | 3/s=2");
     assert!((8_000..=9_000).contains(&copy.raw().ttl("3/s").await.unwrap().unwrap()));
+
     backup(to, "restore --overwrite").assert_failed(&["needs an empty destination"]);
     backup(to, "restore --at 2100-01-01T00:00:00Z").assert_failed(&["its log ends at"]);
+
     assert!(backup(to, "list").stdout.contains("The log restores any moment"));
     assert!(backup(to, "verify").stdout.contains("segments of the log"));
 
@@ -173,6 +192,7 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
     for content in (1..=last).map(|number| std::fs::read(path(number)).unwrap()) {
         assert!(!String::from_utf8_lossy(&content).contains("secret"));
     }
+
     std::fs::write(path(last - 1), "garbage").unwrap();
     for words in ["verify", "restore --into-prefix 4/"] {
         backup(to, words).assert_failed(&[&path(last - 1)]);
@@ -249,17 +269,23 @@ async fn a_killed_replay_resumes_to_its_own_moment() {
     let (_target, to) = cluster(&env, "target");
     let folder = place(&env, "backups");
     let client = connect(from).await;
+
     run(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
     fill_raw(&client, 4_000).await;
     reach(from, "log", now(from));
+
     let restore = format!("backup restore {folder}");
     let expected = raw_pairs(&client).await;
+
     let slow = command(to, &format!("{restore} --rate 1")).start_until_logged("");
     until("it writes", || ctl(to, "raw get key-00000").stdout.starts_with('0').then_some(()));
     slow.kill();
+
+    // The log goes on, but the resumed restore still ends at the moment that it chose first.
     run(from, "raw put later 1");
     reach(from, "log", now(from));
+
     run(to, &format!("{restore} --resume"));
     assert!(raw_pairs(&connect(to).await).await == expected);
 }
@@ -311,6 +337,7 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
     let source = Cluster::builder().separate_processes(3, 1).config(gc).build();
     source.store(0).set_flag("--scheduler-addr", &source.endpoints());
     source.start();
+
     let env = source.env();
     source.ctl("ready --wait 60 --replicas 1").assert_success();
     let (_standby, to) = cluster(env, "standby");
@@ -318,11 +345,14 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
     let every = format!("backup every 1h {folder} --log");
     let leader = source.scheduler_leader();
     let from = source.scheduler(leader).scheduler_address();
+
     run(from, &every);
     let since = reach(from, "log", 0)["since"].clone();
     let restore = command(to, &format!("backup restore {folder}"));
     let follower = follow(restore.clone());
     run(from, "txn put a 1 b 1");
+
+    // Another scheduler continues the same log.
     source.scheduler(leader).kill();
     let from = source.scheduler(source.scheduler_leader()).scheduler_address();
     assert_eq!(reach(to, "standby", now(from))["since"], since);
@@ -331,6 +361,7 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
     run(from, "backup stop");
     until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));
     run(from, "txn delete b");
+
     let barriers = run(from, "gc status");
     for name in barriers.split_whitespace().filter(|word| word.starts_with("scheduled-backup")) {
         run(from, &format!("gc barrier delete {name}"));
@@ -339,21 +370,27 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
     until("collection passes the log", || {
         (json(from, "gc status")["gc_safe_point"].as_u64() > Some(ts)).then_some(())
     });
+
     run(from, &every);
     follower.wait_for_exit().assert_failed(&["lacks the changes", "--restart"]);
+
     let follower = follow(restore.arg("--restart"));
     reach(to, "standby", now(from));
+
     run(from, "backup stop");
     until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));
     let runs = json(to, &format!("backup list {folder}"));
     let runs: Vec<_> = runs.as_array().unwrap().iter().filter(|run| run["log"] == true).collect();
     assert_eq!(runs.len(), 2);
+
     let segments = std::fs::read_dir(format!("{folder}/log/000000")).unwrap();
     let last =
         segments.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u64>().ok()).max();
     until("it has all", || (reach(to, "standby", 0)["segment"].as_u64() == last).then_some(()));
+
     follower.kill();
     std::fs::rename(&folder, env.path("gone")).unwrap();
+
     ctl(to, "backup promote").assert_failed(&["--as-is"]);
     run(to, "backup promote --as-is");
     assert_eq!(block_on(async { contents(&connect(to).await).await }), "a=1 | ");
@@ -368,14 +405,18 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     let (standby, to) = cluster(&env, "standby");
     let [shop, late] =
         ["shop", "late"].map(|name| EtcdTestClient::new(source.etcd_address()).tenant(name));
+
     let kvs = |etcd: &EtcdTestClient| etcd.range(all_keys_request()).unwrap().kvs;
     let leases = |etcd: &EtcdTestClient| LeaseClient::new(etcd.channel());
+
     run(from, "etcd create gone");
     run(from, "etcd create shop");
     shop.put("a", "1").unwrap();
+
     run(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
     let _follower = follow(command(to, &format!("backup restore {folder}")));
+
     for words in ["delete gone", "create late", "quota shop 1GiB"] {
         run(from, &format!("etcd {words}"));
     }
@@ -386,8 +427,10 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     }
     let revision = shop.put("a", "2").unwrap();
     let then = kvs(&shop);
+
     block_on(leases(&shop).lease_revoke(LeaseRevokeRequest { id: 8 })).unwrap();
     let last = shop.put("a", "3").unwrap();
+
     // Together they take several loads, and their deletion is too large for a response.
     for number in 0..5 {
         late.put(&number.to_string().repeat(900_000), "").unwrap();
@@ -395,17 +438,20 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     late.put("z", "1").unwrap();
     let digits = DeleteRangeRequest { key: "0".into(), range_end: "9".into(), prev_kv: false };
     block_on(late.kv().delete_range(digits)).unwrap();
+
     for (name, revision) in [("shop", last), ("late", 8)] {
         until("it is reported", || {
             (json(from, &format!("etcd show {name}"))["revision"] == revision).then_some(())
         });
     }
     reach(to, "standby", now(from));
+
     let copy = |name| EtcdTestClient::new(standby.etcd_address()).tenant(name);
     assert!(copy("shop").get("a").is_err());
     let restore = |words: &str| ctl(to, &format!("backup restore {folder} --etcd-tenant {words}"));
     ctl(to, "etcd delete shop").assert_failed(&["is a standby"]);
     restore("shop").assert_failed(&["is a standby"]);
+
     for verb in ["create", "every 1h"] {
         let elsewhere = place(&env, "elsewhere");
         ctl(to, &format!("backup {verb} {elsewhere}")).assert_failed(&["is a standby"]);

@@ -20,6 +20,7 @@ pub(super) async fn delete(
     let context = Some(context);
     let start_key = start.into();
     let end_key = end.into();
+
     if is_unsafe {
         let request = UnsafeDestroyRangeRequest { context, start_key, end_key };
         assert_eq!(
@@ -85,22 +86,27 @@ async fn a_deletion_during_a_backup_moves_its_timestamp_and_fails_an_export() {
     let (_process, at) = cluster(&env, "data");
     let file = place(&env, "pairs");
     fill(&connect(at).await, 26 * 400).await;
+
     let slowly = |words: String| {
         tokio::task::spawn_blocking(move || ctl(at, &format!("--json {words} --rate 1")))
     };
     let has_barrier =
         |name| until("it has begun", || run(at, "gc status").contains(name).then_some(()));
+
     let backup = slowly(format!("backup create {}", place(&env, "backups")));
     has_barrier("backup-");
     let export = slowly(format!("export {file}"));
     has_barrier("copy-");
+
     let before = json(at, "tso")["ts"].as_u64();
     delete(at, "b", "q", false).await;
+
     let backup = parsed(backup.await.expect("it ends"));
     assert!(
         backup["ts"].as_u64() > before && backup["transactional_pairs"] == 11 * 400,
         "{backup}"
     );
+
     export.await.expect("it ends").assert_failed(&[r#"from "b" before "q""#]);
     assert!(!env.path("pairs").exists());
 }

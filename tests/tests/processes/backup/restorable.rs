@@ -49,6 +49,7 @@ async fn encrypted_backups_need_their_key() {
     let env = TestEnv::new();
     let (_process, at) = cluster(&env, "data");
     let folder = place(&env, "backups");
+
     let [(right, right_name), (wrong, wrong_name)] = ["right", "wrong"].map(|name| {
         let file = place(&env, name);
         (
@@ -61,16 +62,20 @@ async fn encrypted_backups_need_their_key() {
         )
     });
     ctl(at, &format!("backup keygen {right}")).assert_failed(&["exists"]);
+
     run(at, "txn put key secret");
     run(at, &format!("backup every 1h {folder} --key-file {right}"));
     until("there is a backup", || json(at, "backup status")["status"]["last_backup"][0].as_u64());
+
     assert!(files_with(&format!("{folder}/data"), "secret").is_empty());
     assert!(files_with(&format!("{folder}/backups"), "pieces").is_empty());
+
     for verb in ["create", "create --full", "restore", "list", "verify", "expire --keep 0s"] {
         ctl(at, &format!("backup {verb} {folder}")).assert_failed(&[&right_name, "--key-file"]);
         ctl(at, &format!("backup {verb} {folder} --key-file {wrong}"))
             .assert_failed(&[&right_name, &wrong_name]);
     }
+
     run(at, &format!("backup restore {folder} --key-file {right} --into-prefix old/"));
     assert_eq!(contents(&connect(at).await).await, "key=secret old/key=secret | ");
 }
@@ -84,6 +89,7 @@ async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
     let (_old, from) = v2("old");
     let (_new, to) = v2("new");
     let folder = place(&env, "backups");
+
     let send = |method, path: &str, body: Value| {
         assert_eq!(
             http_with_body(from, method, &format!("/pd/api/v2/keyspaces{path}"), &body.to_string())
@@ -91,6 +97,7 @@ async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
             200
         )
     };
+
     for (id, steps) in [(1u32, 0), (2, 1), (3, 3)] {
         send(
             "POST",
@@ -108,6 +115,7 @@ async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
             send("PUT", &format!("/k{id}/state"), serde_json::json!({ "state": state }));
         }
     }
+
     let listed = |at| {
         http(at, "GET", "/pd/api/v2/keyspaces")
             .1
@@ -117,10 +125,12 @@ async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
             .collect::<Vec<_>>()
     };
     run(from, &format!("backup create {folder}"));
+
     let empty = listed(to);
     let too_long = "p".repeat(8 << 10);
     ctl(to, &format!("backup restore {folder} --into-prefix {too_long}"))
         .assert_failed(&["key-size-max"]);
+
     let (_plain, v1) = cluster(&env, "v1");
     let with_family = place(&env, "v1-backups");
     connect(v1)
@@ -131,6 +141,7 @@ async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
     run(v1, &format!("backup create {with_family}"));
     ctl(to, &format!("backup restore {with_family} --into-keyspace new"))
         .assert_failed(&["only API version 1"]);
+
     assert_eq!(listed(to), empty);
 
     assert_eq!(json(to, &format!("backup restore {folder}"))["pairs"], 2, "none of the tombstone");

@@ -28,14 +28,17 @@ fn serve_around_the_leader(client: impl Fn(&str, &str)) {
     let at = scheduler.addresses().scheduler;
     let stores = ["a", "b", "c"].map(|name| env.named_server(at, name).start());
     ctl(at, "config set leader-schedule-limit 0").assert_success();
+
     let get = |path: &str| {
         serde_json::from_str::<Value>(&http(at, "GET", &format!("/pd/api/v1/{path}")).1).ok()
     };
+
     // After an election the client needs no forwarding, and runs again.
     until("a call is forwarded", || {
         let region = get("region/key/a")?;
         let voters = region["peers"].as_array()?.iter().filter(|peer| peer["role_name"] == "Voter");
         (voters.count() == 3 && region["end_key"] != "").then_some(())?;
+
         let store = get(&format!("store/{}", region["leader"]["store_id"]))?;
         client(&at.to_string(), store["store"]["address"].as_str()?);
         stores.iter().any(forwarded).then_some(())

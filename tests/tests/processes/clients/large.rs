@@ -67,16 +67,19 @@ async fn put_all(client: &TransactionClient, text: &str) {
 async fn assert_all(client: &TransactionClient, text: &str) {
     let mut now = snapshot(client).await;
     let range = || name(0)..name(KEYS);
+
     let upwards: Vec<KvPair> = now.scan(range(), KEYS + 1).await.expect("a scan").collect();
     assert_eq!(upwards.len(), KEYS as usize);
     for (number, KvPair(found, value)) in (0..KEYS).zip(&upwards) {
         assert!(*found == name(number), "{found:?} where {number} should be");
         assert_eq!(String::from_utf8_lossy(value), format!("{text} {number}"));
     }
+
     let downwards = now.scan_reverse(range(), KEYS + 1).await.expect("a reverse scan");
     let mut downwards: Vec<KvPair> = downwards.collect();
     downwards.reverse();
     assert!(downwards == upwards, "a scan downwards over all regions differs");
+
     let some = now.scan_keys_reverse(name(100)..name(200), 30).await.expect("a reverse scan");
     let some: Vec<Key> = some.collect();
     assert!(some == (170..200).rev().map(name).collect::<Vec<Key>>(), "{some:?}");
@@ -87,14 +90,18 @@ async fn ten_thousand_keys_change_at_once_while_their_regions_are_cut() {
     let env = TestEnv::new();
     let cluster = start(&env).await;
     let client = client(&cluster).await;
+
     put_all(&client, "first").await;
     until_regions(&cluster, REGIONS_MIN).await;
+
     // Regions keep splitting meanwhile.
     put_all(&client, "second").await;
     assert_all(&client, "second").await;
+
     let mut now = snapshot(&client).await;
     let found = now.batch_get((0..KEYS).step_by(7).map(name)).await.expect("a batch get");
     assert_eq!(found.count(), KEYS.div_ceil(7) as usize);
+
     println!("{} regions", region_count(&cluster));
     cluster.process.stop().assert_success();
 }
@@ -103,11 +110,13 @@ async fn ten_thousand_keys_change_at_once_while_their_regions_are_cut() {
 async fn add_one_to_all(client: &TransactionClient, counters: [u32; 3]) -> tikv_client::Result<()> {
     let options = TransactionOptions::new_optimistic().drop_check(CheckLevel::None);
     let mut txn = client.begin_with_options(options).await?;
+
     for counter in counters {
         let text = txn.get(name(counter)).await?.unwrap_or_default();
         let number: u32 = String::from_utf8_lossy(&text).parse().unwrap_or(0);
         txn.put(name(counter), (number + 1).to_string()).await?;
     }
+
     match txn.commit().await {
         Ok(_) => Ok(()),
         Err(error) => {
@@ -122,15 +131,18 @@ async fn add_one_to_all(client: &TransactionClient, counters: [u32; 3]) -> tikv_
 async fn of_many_that_write_the_same_keys_of_many_regions_one_wins_each_time() {
     const CLIENTS: u32 = 4;
     const STEPS: u32 = 8;
+
     let env = TestEnv::new();
     let cluster = start(&env).await;
     let client = std::sync::Arc::new(client(&cluster).await);
+
     let mut txn = client.begin_optimistic().await.expect("a transaction");
     for number in 0..300 {
         txn.put(name(number), "0").await.expect("a put is kept");
     }
     txn.commit().await.expect("there is no conflict");
     until_regions(&cluster, 10).await;
+
     let counters = [10, 150, 290];
     let clients: Vec<_> = (0..CLIENTS)
         .map(|_| std::sync::Arc::clone(&client))
@@ -148,21 +160,25 @@ async fn of_many_that_write_the_same_keys_of_many_regions_one_wins_each_time() {
     for client in clients {
         client.await.expect("a client does not panic");
     }
+
     let mut now = snapshot(&client).await;
     for counter in counters {
         let found = now.get(name(counter)).await.expect("a get");
         assert_eq!(found, value(&(CLIENTS * STEPS).to_string()), "counter {counter}");
     }
+
     cluster.process.stop().assert_success();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_its_lock_lives() {
     const TTL: Duration = Duration::from_secs(2);
+
     let env = TestEnv::new();
     let cluster = Cluster::start(&env, ApiVersion::V1).await;
     let client = client(&cluster).await;
     let by_hand = cluster.by_hand().await;
+
     let start_version = client.current_timestamp().await.expect("a timestamp").version();
     let locked = wait::Stopwatch::start();
     let put = Mutation { key: "victim".into(), value: "lost".into(), ..Default::default() };
@@ -176,6 +192,7 @@ async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_
     };
     let answer = by_hand.store().kv_prewrite(prewrite).await.expect("an answer").into_inner();
     assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
+
     wait::until_async("the lock is over", async || {
         let options = TransactionOptions::new_optimistic().drop_check(CheckLevel::None);
         let mut txn = client.begin_with_options(options).await.ok()?;
@@ -184,12 +201,14 @@ async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_
     })
     .await;
     let blocked = locked.elapsed();
+
     assert!(blocked + Duration::from_millis(500) >= TTL, "its lock was not respected: {blocked:?}");
     skerry_tests::report_measurement(
         "time that an abandoned lock blocks",
         &blocked,
         &format!("its TTL: {TTL:?}"),
     );
+
     assert_eq!(snapshot(&client).await.get(key("victim")).await.expect("a get"), value("saved"));
     cluster.process.stop().assert_success();
 }

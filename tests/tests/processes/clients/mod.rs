@@ -150,6 +150,7 @@ async fn batches_are_answered_in_the_order_of_the_keys() {
 async fn scans_go_both_ways_and_stop_at_their_limit() {
     on_both_versions(async |Cluster { client, .. }| {
         put_letters(client).await;
+
         let range = || key("b")..key("e");
         let found = client.scan(range(), 3).await.expect("a scan");
         assert_eq!(texts(found), ["b=bb", "c=cc", "d=dd"]);
@@ -157,15 +158,20 @@ async fn scans_go_both_ways_and_stop_at_their_limit() {
         assert_eq!(texts(found), ["b=bb", "c=cc", "d=dd"]);
         let found = client.scan(key("x")..key("z"), 10).await.expect("a scan of nothing");
         assert!(found.is_empty());
+
         let found = client.scan(key("b")..=key("e"), 2).await.expect("a scan");
         assert_eq!(texts(found), ["b=bb", "c=cc"]);
+
         let found = client.scan_keys(key("a")..key("f"), 5).await.expect("a scan of keys");
         assert_eq!(key_texts(found), ["a", "b", "c", "d", "e"]);
+
         let found = client.scan_reverse(range(), 3).await.expect("a reverse scan");
         assert_eq!(texts(found), ["d=dd", "c=cc", "b=bb"]);
         let found = client.scan_keys_reverse(range(), 1).await.expect("a reverse scan of keys");
         assert_eq!(key_texts(found), ["d"]);
+
         assert!(client.scan(range(), 0).await.expect("a scan of nothing").is_empty());
+
         let found = client.batch_scan([key("a")..key("c"), key("d")..key("f")], 1).await;
         assert_eq!(texts(found.expect("a batch scan")), ["a=aa", "d=dd"]);
     })
@@ -192,6 +198,7 @@ async fn a_scan_that_ends_outside_its_region_is_cut_at_the_region() {
     let env = TestEnv::new();
     let cluster = Cluster::start(&env, ApiVersion::V2).await;
     put_letters(&cluster.client).await;
+
     let by_hand = cluster.by_hand().await;
     let above = Bytes::from_static(b"r\0\0\x01");
     let scan = kvrpcpb::RawScanRequest {
@@ -203,12 +210,14 @@ async fn a_scan_that_ends_outside_its_region_is_cut_at_the_region() {
     };
     let found = by_hand.scan_with(scan.clone()).await.expect("an end is cut, not refused");
     assert_eq!(found.len(), 2);
+
     let start_key = above;
     let end_key = by_hand.key("b");
     let reverse = kvrpcpb::RawScanRequest { start_key, end_key, reverse: true, ..scan };
     let found = by_hand.scan_with(reverse).await.expect("an upper bound is cut, not refused");
     let keys: Vec<&[u8]> = found.iter().map(|(key, _)| &key[..]).collect();
     assert_eq!(keys, [b"e", b"d", b"c", b"b"]);
+
     cluster.process.stop().assert_success();
 }
 
@@ -217,10 +226,12 @@ async fn limit_zero_and_equal_ends_find_nothing_and_harm_nothing() {
     on_both_versions(async |cluster| {
         put_letters(&cluster.client).await;
         let by_hand = cluster.by_hand().await;
+
         assert!(by_hand.scan("a", "e", 0).await.expect("a scan of nothing").is_empty());
         assert!(by_hand.scan("b", "b", 9).await.expect("an empty range").is_empty());
         assert!(by_hand.scan("d", "b", 9).await.expect("an inverted range").is_empty());
         assert_eq!(by_hand.scan("a", "e", 9).await.expect("a scan").len(), 4);
+
         let scan = kvrpcpb::RawScanRequest {
             context: by_hand.context(),
             start_key: by_hand.key("a"),
@@ -238,14 +249,17 @@ async fn limit_zero_and_equal_ends_find_nothing_and_harm_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_thousand_keys_are_got_by_one_request() {
     const KEYS: u32 = 100_000;
+
     on_both_versions(async |Cluster { client, .. }| {
         let name = |index: u32| key(&format!("{index:06}"));
         client.batch_put((0..KEYS).map(|index| KvPair::new(name(index), "v"))).await.expect("puts");
+
         let found = client.batch_get((0..KEYS).map(name)).await.expect("one large batch get");
         assert_eq!(found.len(), KEYS as usize);
         for (index, KvPair(found, value)) in (0..KEYS).zip(found) {
             assert!(found == name(index) && value == b"v", "{index} is wrong");
         }
+
         let keys = client.scan_keys(name(0)..name(KEYS), 10_240).await.expect("the largest scan");
         assert_eq!(keys.len(), 10_240);
     })
@@ -272,12 +286,14 @@ async fn compare_and_swap_swaps_only_what_was_expected() {
         let swap = async |before: Option<Value>, after: &str| {
             atomic.compare_and_swap(key("k"), before, after).await.expect("a swap is answered")
         };
+
         assert_eq!(swap(value("x"), "y").await, (None, false));
         assert_eq!(swap(None, "one").await, (None, true));
         assert_eq!(swap(None, "two").await, (value("one"), false));
         assert_eq!(swap(value("one"), "").await, (value("one"), true));
         assert_eq!(swap(None, "three").await, (value(""), false), "empty is not missing");
         assert_eq!(swap(value(""), "four").await, (value(""), true));
+
         assert_eq!(client.get(key("k")).await.expect("a get"), value("four"));
     })
     .await;
@@ -287,11 +303,13 @@ async fn compare_and_swap_swaps_only_what_was_expected() {
 async fn count_up(client: RawClient, times: u32) {
     for _ in 0..times {
         let mut expected = None;
+
         loop {
             let number: u32 = expected.as_ref().map_or(0, |text: &Value| {
                 String::from_utf8_lossy(text).parse().expect("the counter is a number")
             });
             let next = (number + 1).to_string();
+
             let swap = client.compare_and_swap(key("counter"), expected.clone(), next).await;
             match swap.expect("a swap is answered") {
                 (_, true) => break,
@@ -367,16 +385,19 @@ async fn timestamps_are_unique_and_grow() {
         let config = config(cluster.api_version);
         let client = TransactionClient::new_with_config(endpoints(&cluster.process), config).await;
         let client = std::sync::Arc::new(client.expect("a ready cluster is found"));
+
         let mut last = 0;
         for _ in 0..20 {
             let next = client.current_timestamp().await.expect("a timestamp").version();
             assert!(next > last, "{next} after {last}");
             last = next;
         }
+
         let asking: Vec<_> = (0..256)
             .map(|_| std::sync::Arc::clone(&client))
             .map(|client| tokio::spawn(async move { client.current_timestamp().await }))
             .collect();
+
         let mut seen = BTreeSet::new();
         for asked in asking {
             let timestamp = asked.await.expect("a client does not panic").expect("a timestamp");
@@ -395,13 +416,16 @@ async fn a_client_of_the_other_api_version_is_refused_in_words() {
             ApiVersion::V2 => (ApiVersion::V1, "V1"),
             _ => (ApiVersion::V2, "V2"),
         };
+
         let by_hand = cluster.by_hand().await;
         let mut context = by_hand.context().expect("a region was found");
         context.api_version = other as i32;
         let key = Bytes::from([DEFAULT_KEYSPACE, b"k"].concat());
         let get = kvrpcpb::RawGetRequest { context: Some(context), key, ..Default::default() };
+
         let answer = by_hand.store().raw_get(get).await.expect("an answer").into_inner();
         assert!(answer.error.contains(its_name), "{answer:?}");
+
         // A client with the right API version still works.
         cluster.client.put("k".to_string(), "v").await.expect("a put");
     })
@@ -415,15 +439,19 @@ async fn a_client_outlives_a_restart_of_the_cluster() {
     let process = launch.start();
     let client = RawClient::new_with_config(endpoints(&process), config(ApiVersion::V1)).await;
     let client = client.expect("a ready cluster is found");
+
     client.put(key("before"), "kept").await.expect("a put");
+
     process.kill();
     let process = launch.start();
+
     // The first requests hit broken connections; the client reconnects by itself.
     let found =
         wait::until_async("the client is back", async || client.get(key("before")).await.ok())
             .await;
     assert_eq!(found, value("kept"));
     client.put(key("after"), "written").await.expect("a put");
+
     process.stop().assert_success();
 }
 
@@ -449,8 +477,10 @@ fn the_python_client_reads_and_writes() {
         Ok(interpreter) => interpreter,
         Err(reason) => return report_skipped("the Python client", &reason),
     };
+
     let env = TestEnv::new();
     let process = env.replicated_playground().start();
+
     for name in ["raw.py", "txn.py"] {
         let script = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("python").join(name);
         let ran = Command::new(&interpreter)
@@ -458,10 +488,12 @@ fn the_python_client_reads_and_writes() {
             .arg(process.addresses().scheduler.to_string())
             .output()
             .expect("an interpreter can be executed");
+
         let out = String::from_utf8_lossy(&ran.stdout);
         let err = String::from_utf8_lossy(&ran.stderr);
         assert!(ran.status.success(), "{name}: {out}\n{err}");
         assert!(out.ends_with("all scenarios hold\n"), "{name}: {out}\n{err}");
     }
+
     process.stop().assert_success();
 }

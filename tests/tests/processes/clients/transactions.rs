@@ -75,6 +75,7 @@ async fn what_is_rolled_back_was_never_there_and_raw_pairs_are_apart() {
     on_both_versions(async |cluster| {
         let client = client(cluster).await;
         cluster.client.put(key("k"), "raw").await.expect("a raw put");
+
         for mut txn in [
             client.begin_optimistic().await.expect("a transaction"),
             client.begin_pessimistic().await.expect("a transaction"),
@@ -83,6 +84,7 @@ async fn what_is_rolled_back_was_never_there_and_raw_pairs_are_apart() {
             txn.rollback().await.expect("a rollback");
             assert_eq!(get(&client, "k").await, None);
         }
+
         put_all(&client, TransactionOptions::new_optimistic(), &[("k", "txn")]).await;
         assert_eq!(cluster.client.get(key("k")).await.expect("a raw get"), value("raw"));
         assert_eq!(get(&client, "k").await, value("txn"));
@@ -94,15 +96,18 @@ async fn what_is_rolled_back_was_never_there_and_raw_pairs_are_apart() {
 async fn of_two_that_write_one_key_the_second_fails() {
     on_both_versions(async |cluster| {
         let client = client(cluster).await;
+
         let mut first = client.begin_optimistic().await.expect("a transaction");
         let mut second = client.begin_optimistic().await.expect("a transaction");
         for (txn, text) in [(&mut first, "one"), (&mut second, "two")] {
             assert_eq!(txn.get(key("k")).await.expect("a get"), None);
             txn.put(key("k"), text).await.expect("a put");
         }
+
         first.commit().await.expect("it is the first to commit");
         let error = second.commit().await.expect_err("it read what is no longer true");
         assert!(format!("{error:?}").contains("onflict"), "{error:?}");
+
         second.rollback().await.expect("a rollback");
         assert_eq!(get(&client, "k").await, value("one"));
     })
@@ -119,6 +124,7 @@ async fn the_shortcuts_commit_as_two_phases_do() {
             TransactionOptions::new_pessimistic().use_async_commit(),
             TransactionOptions::new_pessimistic().try_one_pc(),
         ];
+
         for (round, way) in ways.into_iter().enumerate() {
             let text = format!("round {round}");
             put_all(&client, way, &[("a", &text), ("b", &text), ("c", &text)]).await;
@@ -149,8 +155,10 @@ async fn a_locked_key_is_waited_for() {
     on_both_versions(async |cluster| {
         let client = std::sync::Arc::new(client(cluster).await);
         put_all(&client, TransactionOptions::new_optimistic(), &[("k", "before")]).await;
+
         let mut first = client.begin_pessimistic().await.expect("a transaction");
         assert_eq!(first.get_for_update(key("k")).await.expect("a lock"), value("before"));
+
         let waits = std::sync::Arc::clone(&client);
         let second = tokio::spawn(async move {
             let mut txn = waits.begin_pessimistic().await.expect("a transaction");
@@ -162,11 +170,13 @@ async fn a_locked_key_is_waited_for() {
                 txn = waits.begin_pessimistic().await.expect("a transaction");
                 locked = txn.get_for_update(key("k")).await;
             }
+
             let found = locked.expect("the lock is gone in time");
             txn.put(key("k"), "second").await.expect("a put");
             txn.commit().await.expect("it has the lock");
             found
         });
+
         first.rollback().await.expect("a rollback");
         assert_eq!(second.await.expect("a client does not panic"), value("before"));
         assert_eq!(get(&client, "k").await, value("second"));
@@ -197,6 +207,7 @@ async fn add_one_in(txn: &mut Transaction) -> tikv_client::Result<()> {
 async fn a_counter_locked_by_many_clients_counts_every_step() {
     on_both_versions(async |cluster| {
         let client = std::sync::Arc::new(client(cluster).await);
+
         let counters: Vec<_> = (0..4)
             .map(|_| std::sync::Arc::clone(&client))
             .map(|client| {
@@ -210,6 +221,7 @@ async fn a_counter_locked_by_many_clients_counts_every_step() {
         for counter in counters {
             counter.await.expect("a client does not panic");
         }
+
         assert_eq!(get(&client, "counter").await, value("20"));
     })
     .await;

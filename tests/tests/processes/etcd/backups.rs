@@ -46,6 +46,7 @@ fn fill(etcd: &EtcdTestClient, count: usize) -> RangeResponse {
         etcd.put(&format!("key-{number}"), &format!("{number:04}").repeat(25_000))
             .expect("the tenant responds");
     }
+
     etcd.put("leased", "1").expect("the tenant responds");
     block_on(
         LeaseClient::new(etcd.channel()).lease_grant(LeaseGrantRequest { id: LEASE, ttl: 900 }),
@@ -57,6 +58,7 @@ fn fill(etcd: &EtcdTestClient, count: usize) -> RangeResponse {
         ..Default::default()
     }))
     .expect("the tenant responds");
+
     etcd.range(all_keys_request()).expect("the tenant responds")
 }
 
@@ -64,12 +66,15 @@ fn fill(etcd: &EtcdTestClient, count: usize) -> RangeResponse {
 fn assert_copy(copy: &EtcdTestClient, original: &RangeResponse) {
     let found = copy.range(all_keys_request()).expect("the tenant responds");
     assert!(found.kvs == original.kvs, "{} keys differ from {}", found.count, original.count);
+
     let new = found.header.expect("the tenant responds");
     let old = original.header.expect("the tenant responds");
     assert!(new.revision > old.revision + 1_000_000_000);
     assert_ne!(new.cluster_id, old.cluster_id);
+
     let past = copy.range(RangeRequest { revision: old.revision, ..all_keys_request() });
     assert!(past.expect_err("the past is compacted").message().contains("compacted"));
+
     let request = LeaseTimeToLiveRequest { id: LEASE, keys: true };
     let lease = block_on(LeaseClient::new(copy.channel()).lease_time_to_live(request))
         .expect("the tenant responds")
@@ -189,6 +194,7 @@ fn an_export_stays_at_its_revision_through_a_change_of_leader_and_a_compaction()
     let etcd = forwarding::client(cluster.store(0));
     // More than the stream's buffers hold.
     let original = fill(&etcd, 150);
+
     let leader = forwarding::leader(&cluster, &etcd);
     let client =
         BackupClient::new(EtcdTestClient::new(cluster.store(leader).addresses().store).channel());
@@ -196,11 +202,13 @@ fn an_export_stays_at_its_revision_through_a_change_of_leader_and_a_compaction()
     let mut parts = block_on(client.max_decoding_message_size(usize::MAX).export(request)).unwrap();
     let mut response = next_response(parts.get_mut()).unwrap();
     let mut kvs = Vec::new();
+
     forwarding::move_leader(&cluster, leader);
     let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
     block_on(etcd.kv().delete_range(all)).unwrap();
     let revision = etcd.put("later", "").unwrap();
     block_on(etcd.kv().compact(CompactionRequest { revision, physical: true })).unwrap();
+
     while response.revision == 0 {
         kvs.extend(Load::decode(response.part).unwrap().kvs);
         response = next_response(parts.get_mut()).unwrap();

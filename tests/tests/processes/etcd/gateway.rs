@@ -148,6 +148,7 @@ fn json_has_the_forms_and_statuses_of_etcd_and_the_limits_of_grpc() {
     let process = env.playground().start();
     let address = process.etcd_address();
     until("the tenant serves", || EtcdTestClient::new(address).get("a").ok());
+
     let large = |bytes| format!(r#"{{"key": "YQ==", "value": "{}"}}"#, "A".repeat(bytes));
     for (head, body, status, words) in [
         ("POST /v3/kv/put", large(2_200_000), 400, "etcdserver: request is too large"),
@@ -163,6 +164,7 @@ fn json_has_the_forms_and_statuses_of_etcd_and_the_limits_of_grpc() {
         let response = ask(address, head, &body);
         assert!(response.0 == status && response.1.contains(words), "{words}: {response:?}");
     }
+
     for pair in DIALOGUE.lines().collect::<Vec<_>>().chunks(2) {
         let (status, text) = match pair[0].split_once(' ') {
             Some((path, body)) => ask(address, &format!("POST {path}"), body),
@@ -228,20 +230,24 @@ fn a_waiter_that_hangs_up_leaves_the_queue_of_a_lock_also_at_a_store_without_a_r
     let addresses = [port, port + 1].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let launch = env.replicated_playground().flag("--stores", "2").flag("--config", config);
     let _process = launch.flag("--etcd-addr", addresses[0].to_string()).start();
+
     for address in addresses {
         let etcd = EtcdTestClient::new(address);
         let lock = "POST /v3/lock/lock";
         until("the tenant serves", || etcd.get("a").ok());
         let is_queued = |lease| etcd.get(&format!("l/{lease}")).unwrap().is_some();
+
         let [mut owner, leaving, mut next] = [7, 8, 9].map(|lease| {
             ask(address, "POST /v3/lease/grant", &json!({"TTL": 1000, "ID": lease}).to_string());
             let call = send(address, lock, &json!({"name": "bA==", "lease": lease}).to_string());
             until("it has its key", || is_queued(lease).then_some(()));
             call
         });
+
         let mut observer = stream(address, "POST /v3/election/observe", r#"{"name": "bA=="}"#);
         drop(leaving);
         until("its key is gone", || (!is_queued(8)).then_some(()));
+
         for (call, lease) in [(&mut owner, "7"), (&mut next, "9")] {
             assert_eq!(in_time(call.receive_head()).status, 200);
             let held = line(&mut observer)["result"]["kv"].take();

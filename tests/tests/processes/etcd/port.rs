@@ -41,6 +41,7 @@ fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
     }
     let dialer =
         |name| Dialer::with_files(folder.ca(), folder.cert(name), folder.key(name)).unwrap();
+
     // So one of the two stores forwards.
     let config = "scheduler.max-replicas = 1\nscheduler.region-schedule-limit = 0\n\
                   security.limited-clients = [{ name = 'limited', start = 'a' }]";
@@ -51,18 +52,21 @@ fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
         .flag("--certs", folder.path())
         .flag("--config", env.write_file("tls.toml", config))
         .start();
+
     let mut api =
         block_on(HttpConnection::open(&dialer("admin"), process.addresses().scheduler)).unwrap();
     assert_eq!(
         block_on(api.request("POST /pd/api/v1/etcd", br#"{"name": "shop"}"#)).unwrap().status,
         200
     );
+
     for port in &ports {
         let at = |holder| EtcdTestClient::with_dialer(port, dialer(holder));
         let mut watch = at("shop").tenant("default").watch("owner").unwrap();
         at("client").put("owner", "default").unwrap();
         at("shop").put("owner", "shop").unwrap();
         assert!(next_response(&mut watch).unwrap().events[0].ends_with(b"shop"));
+
         for (holder, expected) in [
             ("shop", ["shop"; 2]),
             ("client", ["default"; 2]),
@@ -77,9 +81,11 @@ fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
             });
             assert_eq!(got, expected, "{holder} at {port}");
         }
+
         let posing = with_header(all_keys_request(), "skerry-etcd-tenant", b"2");
         assert_eq!(block_on(at("shop").kv().range(posing)).unwrap().get_ref().kvs[0].value, "shop");
     }
+
     check_main_port(process.addresses().store, dialer);
 }
 
@@ -87,6 +93,7 @@ fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
 fn check_main_port(store: SocketAddr, dialer: impl Fn(&'static str) -> Dialer) {
     // A node gets past its role, but has not named the store that it means.
     let [denied, misdirected] = [Code::PermissionDenied, Code::Unavailable].map(Some);
+
     for (holder, executes, forwards) in [
         ("shop", denied, denied),
         ("client", denied, denied),
@@ -96,6 +103,7 @@ fn check_main_port(store: SocketAddr, dialer: impl Fn(&'static str) -> Dialer) {
         let main = EtcdTestClient::with_dialer(store, dialer(holder));
         let mut stores = EtcdClient::new(main.channel());
         let command = Some(Command { request: Some(command::Request::Range(all_keys_request())) });
+
         let errors = [
             block_on(stores.execute(ExecuteRequest { tenant_id: 1, command })).err(),
             block_on(stores.forward(tokio_stream::empty())).err(),
@@ -118,6 +126,7 @@ fn refusals_have_etcds_words_or_name_the_way() {
     let address = process.etcd_address();
     let others = process.addresses();
     let etcd = EtcdTestClient::new(address);
+
     let put = |bytes| {
         etcd.put("a", &"x".repeat(bytes))
             .map_err(|status| (status.code(), status.message().to_string()))
@@ -129,13 +138,17 @@ fn refusals_have_etcds_words_or_name_the_way() {
     );
     let too_long = "grpc: received message larger than max (2097160 vs. 2097152)";
     assert_eq!(put(2 << 20), Err((Code::ResourceExhausted, too_long.into())));
+
     let garbled =
         block_on(etcd.kv().range(with_header(all_keys_request(), "client-api-version", b"\xff")));
     assert_eq!(garbled.unwrap_err().message(), "etcdserver: invalid client api version");
+
     let mut auth = auth_client::AuthClient::new(etcd.channel());
     let refusal = block_on(auth.authenticate(AuthenticateRequest::default())).unwrap_err();
     assert_eq!(refusal.message(), "etcdserver: authentication is not enabled");
+
     block_on(HealthClient::new(etcd.channel()).check(Request::new(Default::default()))).unwrap();
+
     let foreign = block_on(async {
         HttpConnection::open_plaintext(address)
             .await
@@ -163,6 +176,7 @@ fn refusals_have_etcds_words_or_name_the_way() {
         list.unwrap().get_ref().members[0].client_ur_ls,
         [format!("http://shop.localhost:{}", address.port())]
     );
+
     let mut watch = shop.watch("a").unwrap();
     let metrics = || http(others.status, "GET", "/metrics").1;
     for line in [
@@ -172,6 +186,7 @@ fn refusals_have_etcds_words_or_name_the_way() {
     ] {
         assert!(metrics().contains(&format!("skerry_etcd_{line}\n")), "{line}");
     }
+
     http(others.scheduler, "DELETE", "/pd/api/v1/etcd/shop");
     assert_eq!(next_response(&mut watch).unwrap_err().code(), Code::NotFound);
     assert!(!metrics().contains("shop"));

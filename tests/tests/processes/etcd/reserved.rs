@@ -13,9 +13,11 @@ fn no_request_of_tikvs_api_reaches_a_tenant() {
     let cluster = Cluster::builder().separate_processes(1, 1).start();
     let etcd = EtcdTestClient::new(cluster.store(0).etcd_address());
     etcd.put("key", "value").unwrap();
+
     let mut regions = cluster.regions().unwrap().into_iter().filter_map(|route| route.region);
     let region = regions.find(|region| TenantId::from_region(region).is_some()).unwrap();
     let client = block_on(RawClient::for_key(cluster.address(), &region.start_key)).unwrap();
+
     macro_rules! send {
         ($method:ident, $request:ident { $($field:ident: $value:expr),* }) => {{
             #[allow(clippy::needless_update)]
@@ -23,6 +25,7 @@ fn no_request_of_tikvs_api_reaches_a_tenant() {
             block_on(client.store().$method(request)).unwrap().into_inner()
         }};
     }
+
     let raw = region.start_key;
     let end = region.end_key;
     let user = Bytes::from([decode_bytes(&raw).unwrap().0, vec![1]].concat());
@@ -39,6 +42,7 @@ fn no_request_of_tikvs_api_reaches_a_tenant() {
     ] {
         assert!(error.contains("reserved for etcd tenants"), "{error}");
     }
+
     let rollback =
         send!(kv_batch_rollback, BatchRollbackRequest { keys: vec![user], start_version: 9 });
     let scan = send!(raw_scan, RawScanRequest { start_key: raw, limit: 9 });
@@ -46,6 +50,7 @@ fn no_request_of_tikvs_api_reaches_a_tenant() {
     let destroyed =
         send!(unsafe_destroy_range, UnsafeDestroyRangeRequest { start_key: raw, end_key: end });
     assert_eq!((rollback, scan, deleted, destroyed), Default::default());
+
     assert_eq!(etcd.get("key").unwrap().as_deref(), Some("value"));
     cluster.stop();
 }

@@ -91,6 +91,7 @@ fn a_wall_clock_that_jumps_moves_neither_leases_nor_compaction() {
     let at = scheduler.addresses().scheduler;
     let server = clock.apply_to(env.server(scheduler.addresses().scheduler));
     let mut store = server.start();
+
     json(at, "etcd create default --auto-compaction-retention 1h");
     let hold = |etcd: &EtcdTestClient, key: &'static str, ttl| {
         let granted = block_on(
@@ -103,8 +104,10 @@ fn a_wall_clock_that_jumps_moves_neither_leases_nor_compaction() {
         };
         block_on(etcd.kv().put(put)).unwrap();
     };
+
     hold(&EtcdTestClient::new(store.etcd_address()), "long", 3_600);
     let oldest = RangeRequest { revision: 1, ..all_keys_request() };
+
     for (hours, restarts) in [(48, false), (96, true), (-48, false)] {
         hold(&EtcdTestClient::new(store.etcd_address()), "short", 2);
         clock.set_offset_hours(hours);
@@ -112,10 +115,12 @@ fn a_wall_clock_that_jumps_moves_neither_leases_nor_compaction() {
             store.stop();
             store = server.start();
         }
+
         let etcd = EtcdTestClient::new(store.etcd_address());
         until("the short lease ends", || etcd.get("short").ok().filter(Option::is_none));
         assert!(etcd.get("long").unwrap().is_some() && etcd.range(oldest.clone()).is_ok());
     }
+
     json(at, "etcd set default --auto-compaction-retention 1s");
     let error = until("it compacts", || {
         EtcdTestClient::new(store.etcd_address()).range(oldest.clone()).err()

@@ -21,11 +21,13 @@ fn start(keys: usize, value_bytes: usize) -> Cluster {
                   [storage]\ndisk-reserve-size = 0\ndisk-free-min = 0\n\
                   [server]\nrequest-size-max = '16MiB'\nrequests-in-flight-size-max = '16MiB'";
     let mut cluster = Cluster::builder().separate_processes(1, 1).config(config).start();
+
     let etcd = client(cluster.store(0));
     until("the tenant serves", || etcd.get("a").ok());
     for number in 0..keys {
         etcd.put(&format!("k{number}"), &"v".repeat(value_bytes)).expect("the tenant responds");
     }
+
     cluster.add_store().start();
     until("the second store serves", || client(cluster.store(1)).get("a").ok());
     cluster

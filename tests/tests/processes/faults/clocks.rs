@@ -33,12 +33,14 @@ fn one_wrong_clock_of_four_is_named_and_moves_neither_expiry_nor_timestamps() {
         let address = if is_scheduler { wrong.scheduler_address() } else { wrong.store_address() };
         let clock = wrong.clock();
         cluster.ctl_ok("raw cas lease first --ttl 3600");
+
         for (hours, restarts) in [(3, false), (-3, false), (YEAR, true), (-YEAR, true)] {
             clock.set_offset_hours(hours);
             if restarts {
                 wrong.kill();
                 wrong.start();
             }
+
             assert!(
                 Ts::from(cluster.timestamp()).physical_ms().abs_diff(SystemClock.wall_ms())
                     < 60_000
@@ -46,6 +48,7 @@ fn one_wrong_clock_of_four_is_named_and_moves_neither_expiry_nor_timestamps() {
             cluster.transfer_all_leaders(0);
             assert!(!cluster.ctl("raw cas lease second").status.success());
             cluster.ctl_ok("raw put session open --ttl 3600");
+
             until_health(
                 cluster.address(),
                 false,
@@ -56,6 +59,7 @@ fn one_wrong_clock_of_four_is_named_and_moves_neither_expiry_nor_timestamps() {
                 assert_about_an_hour(&cluster, key);
             }
         }
+
         clock.set_offset_hours(0);
         until_health(cluster.address(), true, "healthy");
     }
@@ -65,22 +69,27 @@ fn one_wrong_clock_of_four_is_named_and_moves_neither_expiry_nor_timestamps() {
 async fn a_store_that_starts_without_its_scheduler_serves_only_keys_without_expiry() {
     let Some(cluster) = start_with_clocks(1) else { return };
     let clock = cluster.store(0).clock();
+
     cluster.ctl_ok("raw put lease first --ttl 3600");
     cluster.ctl_ok("raw put lasting 1");
     let client = RawClient::connect(cluster.address(), ApiVersion::V1).await.expect("a leader");
+
     for instance in cluster.instances() {
         instance.kill();
     }
     clock.set_offset_hours(YEAR);
     cluster.store(0).start();
+
     until_async("it serves", async || client.get("lasting").await.ok()?).await;
     for refused in [client.get("lease").await.map(drop), client.put_with_ttl("new", "1", 60).await]
     {
         assert!(refused.is_err_and(|error| error.to_string().contains("needs the cluster's time")));
     }
+
     cluster.scheduler(0).start();
     until_health(cluster.address(), false, "no majority shows which is right");
     assert!(client.get("lease").await.is_err());
+
     cluster.store(0).kill();
     clock.set_offset_hours(0);
     cluster.store(0).start();
@@ -95,6 +104,7 @@ fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
             instance.clock().set_offset_hours(hours);
         }
     };
+
     let folder = cluster.env().path("backups").display().to_string();
     let two_more = |cluster: &Cluster| {
         let list = || {
@@ -107,14 +117,17 @@ fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
         assert_eq!(after[0]["number"], 1, "none is deleted");
         after[before + 1]["time"].as_str().expect("a time").to_string()
     };
+
     cluster.ctl_ok("txn put key 1");
     cluster.ctl_ok("raw put session open --ttl 3600");
     cluster.ctl_ok(&format!("backup create {folder}"));
     cluster.ctl_ok(&format!("backup every 1s {folder} --keep 7d"));
+
     set_clocks(8 * 24);
     two_more(&cluster);
     let good_time = two_more(&cluster);
     until_health(cluster.address(), false, "the clock of");
+
     // Nor does the clock of `ctl` count.
     for words in ["expire --keep 7d", "restore --into-prefix copy/"] {
         let launch = Launcher::new("ctl")
@@ -128,6 +141,7 @@ fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
             .assert_success();
     }
     assert_about_an_hour(&cluster, "copy/session");
+
     // No node can know that all clocks are ahead from the start.
     let [wrong_time, _] = [8 * 24, 0].map(|hours| {
         for instance in cluster.instances() {
@@ -137,6 +151,7 @@ fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
         for instance in cluster.instances() {
             instance.start();
         }
+
         if hours == 0 {
             until_health(cluster.address(), false, "most clocks are behind");
             cluster.ctl_ok("clock confirm");
@@ -144,6 +159,7 @@ fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
         two_more(&cluster)
     });
     until_health(cluster.address(), true, "timestamps are ahead of the clock");
+
     let restore = |time| cluster.ctl(&format!("backup restore {folder} --at {time} --overwrite"));
     restore(wrong_time).assert_failed(&["ahead of its clock"]);
     restore(good_time).assert_success();

@@ -36,26 +36,32 @@ fn an_old_scheduler_gives_no_id_or_timestamp_twice_and_raises_an_alarm() {
     cluster.store(0).set_flag("--api-version", "2");
     let cluster = start_paused(cluster);
     let at = cluster.address();
+
     let create = |name: &str| {
         http_with_body(at, "POST", "/pd/api/v2/keyspaces", &format!(r#"{{"name": "{name}"}}"#))
     };
     let ids =
         || Placement::fetch(at).regions.iter().map(|region| region.id).collect::<BTreeSet<_>>();
+
     take_copy(cluster.scheduler(0));
     until_health(at, true, "healthy");
     assert_eq!(create("first").0, 200);
     let old_ids = ids();
     let old_ts = cluster.timestamp();
+
     kill_and_put_back(cluster.scheduler(0));
     cluster.scheduler(0).start();
+
     assert!(cluster.timestamp() > old_ts);
     assert_eq!(create("too-early").0, 400);
     until("the keyspace is found", || {
         (http(at, "GET", "/pd/api/v2/keyspaces/recovered-1").0 == 200).then_some(())
     });
+
     cluster.scheduler(0).kill();
     cluster.scheduler(0).start();
     assert!(until_health(at, false, "from an old copy").contains("skerry ctl alarm disarm"));
+
     cluster.ctl_ok("alarm disarm");
     until_health(at, true, "healthy");
     assert!(create("second").1.contains(r#""id": 2"#));
@@ -79,15 +85,18 @@ fn an_old_store_is_replaced_before_it_votes() {
 #[test]
 fn an_old_store_without_other_replicas_runs_only_when_told_to() {
     let cluster = start_paused(builder(1).build());
+
     cluster.ctl_ok("raw put key old");
     take_copy(cluster.store(0));
     cluster.ctl_ok("raw put key new");
+
     kill_and_put_back(cluster.store(0));
     for _ in 0..2 {
         let refused = cluster.store(0).launch().run_to_end();
         assert!(refused.stderr.contains("[corruption=old-copy]"), "{refused:?}");
     }
     until_health(cluster.address(), false, "[corruption=old-copy]");
+
     remove(&cluster.store(0).directory(), "generation");
     cluster.store(0).start();
     assert_eq!(cluster.ctl_ok("raw get key"), "old");

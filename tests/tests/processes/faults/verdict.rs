@@ -16,9 +16,12 @@ fn a_dead_store_gets_no_leader_and_shows_alike_everywhere() {
     cluster.transfer_all_leaders(0);
     let at = cluster.address();
     let dead = cluster.store_id(2);
+
     cluster.store(2).kill();
     until_health(at, false, &format!("store {dead} is not responding"));
+
     cluster.ctl_ok(&format!("scheduler add grant-leader {dead}"));
+
     let parsed =
         |text: &str| serde_json::from_str::<Value>(text).expect("it is JSON")["findings"].take();
     until("all agree", || {
@@ -30,6 +33,7 @@ fn a_dead_store_gets_no_leader_and_shows_alike_everywhere() {
     {
         assert!(metrics.contains(line), "{metrics}");
     }
+
     for path in ["/operators", "/operators/records"] {
         assert!(!get_pd_json(at, path).to_string().contains("grant-leader"));
     }

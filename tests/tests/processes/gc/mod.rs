@@ -126,6 +126,7 @@ impl ByHand {
                 .collect(),
             ..Default::default()
         };
+
         let answer = self.0.store.kv_prewrite(request).await.expect("an answer").into_inner();
         assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
     }
@@ -158,6 +159,7 @@ impl ByHand {
             lock_ttl: 3_600_000,
             ..Default::default()
         };
+
         let store = &mut self.0.store;
         let answer = store.kv_pessimistic_lock(request).await.expect("an answer").into_inner();
         assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
@@ -226,34 +228,41 @@ async fn what_dead_clients_have_left_is_ended_wherever_their_primary_keys_are() 
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;
     split_at_keys(address, &["m"]).await.expect("two regions");
+
     let mut left = leader(address, "a").await;
     let mut right = leader(address, "z").await;
     for key in ["committed", "a1", "a2", "a3"] {
         put(&client, key, Some("old")).await;
     }
+
     // One transaction committed its primary key in the other region, and died.
     let start = now(&client).await;
     right.prewrite("z1", "z1", start).await;
     left.prewrite("committed", "z1", start).await;
     right.commit("z1", start, now(&client).await).await;
+
     // One did not commit its primary key, and one never locked it.
     let start = now(&client).await;
     right.prewrite("z2", "z2", start).await;
     left.prewrite("a1", "z2", start).await;
     left.prewrite("a2", "z3", now(&client).await).await;
+
     // One had all the locks of an async commit, so it is committed; one lacks a lock, so it is not.
     let start = now(&client).await;
     right.prewrite_async("z4", "z4", start, &["async"]).await;
     left.prewrite_async("async", "z4", start, &["async"]).await;
     let start = now(&client).await;
     right.prewrite_async("z5", "z5", start, &["never"]).await;
+
     // One held a pessimistic lock.
     let start = now(&client).await;
     left.reserve("a3", start).await;
+
     assert_eq!((left.locks(start).await, right.locks(start).await), (5, 3));
 
     collect(address, start);
     assert_eq!((left.locks(start).await, right.locks(start).await), (0, 0));
+
     let after = now(&client).await;
     let mut found = Vec::new();
     for key in ["committed", "z1", "a1", "z2", "a2", "async", "z4", "never", "z5", "a3"] {
@@ -272,6 +281,7 @@ async fn what_dead_clients_have_left_is_ended_wherever_their_primary_keys_are() 
         "a3=old",
     ];
     assert_eq!(found, expected);
+
     process.stop().assert_success();
 }
 
@@ -282,9 +292,11 @@ async fn a_large_async_commit_is_resolved_by_all_of_its_secondary_keys() {
     let process = launch(&env, BY_HAND).start();
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;
+
     split_at_keys(address, &["m"]).await.expect("two regions");
     let mut left = leader(address, "a").await;
     let mut right = leader(address, "z").await;
+
     for (primary, locked, expected) in [("z1", 100, Some("new")), ("z2", 99, None)] {
         let keys: Vec<_> = (0..100).map(|number| format!("a{primary}{number:04000}")).collect();
         let keys: Vec<_> = keys.iter().map(String::as_str).collect();
@@ -293,6 +305,7 @@ async fn a_large_async_commit_is_resolved_by_all_of_its_secondary_keys() {
         for key in &keys[..locked] {
             left.prewrite_async(key, primary, start, &[key]).await;
         }
+
         collect(address, start);
         assert_eq!((left.locks(start).await, right.locks(start).await), (0, 0));
         let after = now(&client).await;
@@ -300,6 +313,7 @@ async fn a_large_async_commit_is_resolved_by_all_of_its_secondary_keys() {
             assert_eq!(get(&client, key, after).await.as_deref(), expected, "{primary}");
         }
     }
+
     process.stop().assert_success();
 }
 
@@ -345,6 +359,7 @@ async fn a_service_that_needs_old_versions_keeps_them() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
     const KEYS: usize = 1_000;
+
     let env = TestEnv::new();
     let config = "[scheduler]\nleader-schedule-limit = 0\ngc-life-time = '0s'\n\n\
                   [gc]\npoll-interval = '100ms'\nio-bytes-per-second = \"80KiB\"\n";
@@ -352,6 +367,7 @@ async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
     let process = launch.start();
     let address = process.addresses().scheduler;
     let client = transactions(&process).await;
+
     for version in 0..8 {
         let mut txn = client.begin_optimistic().await.expect("a transaction");
         for number in 0..KEYS {
@@ -361,26 +377,31 @@ async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
     }
     let last = now(&client).await;
     let mut store = leader(address, "k000").await;
+
     ctl(address, "run").assert_success();
     wait::until_async("something is dropped", async || {
         (store.records("k000").await == 1).then_some(())
     })
     .await;
     assert!(store.records("k999").await > 1, "it is in the middle");
+
     process.kill();
 
     let process = launch.start();
     let client = transactions(&process).await;
     let mut store = leader(address, "k000").await;
+
     wait::until("it ends by itself what it had begun", || {
         let reached = status(address)["last_round"]["safe_point"].as_u64();
         reached.is_some_and(|reached| reached >= last).then_some(())
     });
+
     let after = now(&client).await;
     for number in (0..KEYS).step_by(23).chain([KEYS - 1]) {
         let key = format!("k{number:03}");
         assert_eq!(store.records(&key).await, 1, "{key}");
         assert_eq!(get(&client, &key, after).await, Some(format!("{number}.7")));
     }
+
     process.stop().assert_success();
 }

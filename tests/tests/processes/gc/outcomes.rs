@@ -61,6 +61,7 @@ impl Cluster {
     async fn dead_clients(&mut self) -> Vec<(&'static str, u64, bool)> {
         let Cluster { client, left, right, .. } = self;
         let mut dead = Vec::new();
+
         for (primary, a, y) in [("z1", "a1", "y1"), ("z2", "a2", "y2"), ("z3", "a3", "y3")] {
             let start = now(client).await;
             right.prewrite_async(y, primary, start, &[]).await;
@@ -71,14 +72,17 @@ impl Cluster {
                 // This one is never locked.
                 _ => {}
             }
+
             // The read gives the primary lock the highest `min_commit_ts`.
             get(client, "zz", now(client).await).await;
             right.prewrite_async(primary, primary, start, &[a, y]).await;
             dead.push((primary, start, primary == "z1"));
         }
+
         let start = now(client).await;
         right.prewrite_async("z4", "z4", start, &[]).await;
         dead.push(("z4", start, true));
+
         dead
     }
 
@@ -136,17 +140,20 @@ async fn the_rust_clients_collector_neither_loses_a_commit_nor_commits_a_part() 
 async fn the_locks_of_a_region_end_as_their_primary_keys_do() {
     let mut cluster = Cluster::start().await;
     let Cluster { client, left, right, .. } = &mut cluster;
+
     let start = now(client).await;
     left.reserve("abandoned", start).await;
     left.prewrite("a1", "z1", start).await;
     right.prewrite("z1", "z1", start).await;
     right.commit("z1", start, now(client).await).await;
     left.resolve(start, 0).await;
+
     // This one has not committed, so it must not commit later.
     let start = now(client).await;
     left.prewrite("a2", "z2", start).await;
     right.prewrite("z2", "z2", start).await;
     left.resolve(start, 0).await;
+
     cluster.ends_with(&["a1", "z1"]).await;
 }
 
@@ -163,15 +170,19 @@ async fn across_a_broken_link(resolve: impl AsyncFnOnce(SocketAddr, u64)) {
     cluster.wait_until_replicated(3);
     cluster.transfer_leader("a", 0);
     cluster.transfer_leader("z", 1);
+
     let client = TransactionClient::new(vec![address.to_string()]).await.expect("a cluster");
     let mut left = leader(address, "a").await;
     let mut right = leader(address, "z").await;
+
     let start_version = now(&client).await;
     left.prewrite("a", "z", start_version).await;
     right.prewrite("z", "z", start_version).await;
     right.commit("z", start_version, now(&client).await).await;
+
     cluster.block_link(0, 1);
     resolve(address, start_version).await;
+
     assert_eq!(leader(address, "a").await.locks(start_version).await, 0);
     assert_eq!(get(&client, "a", now(&client).await).await.as_deref(), Some("new"));
 }
@@ -201,6 +212,7 @@ async fn garbage_is_collected_while_a_store_cannot_reach_a_primary_key() {
 async fn a_rollback_after_a_commit_of_unknown_outcome_undoes_all_or_nothing() {
     let mut cluster = Cluster::start().await;
     let Cluster { client, left, right, .. } = &mut cluster;
+
     for (a, z, is_async, is_committed) in [
         ("a1", "z1", false, true),
         ("a2", "z2", false, false),
@@ -216,18 +228,22 @@ async fn a_rollback_after_a_commit_of_unknown_outcome_undoes_all_or_nothing() {
             (true, true) => left.resolve(start, 0).await,
             (false, _) => {}
         }
+
         assert_eq!(left.roll_back(&[a], start, "").await, !is_committed, "{a}");
         assert_eq!(right.locks(start).await, 0, "{z} has ended");
         left.resolve(start, 0).await;
     }
+
     // A faulty client has two primary keys, and only the second has committed.
     let start = now(client).await;
     left.prewrite("a5", "z5", start).await;
     left.prewrite("a6", "z6", start).await;
     right.prewrite("z6", "z6", start).await;
     right.commit("z6", start, now(client).await).await;
+
     assert!(!left.roll_back(&["a5", "a6"], start, "").await);
     left.resolve(start, 0).await;
+
     cluster.ends_with(&["a1", "a3", "a6", "z1", "z3", "z6"]).await;
 }
 
@@ -246,6 +262,7 @@ async fn our_own_client_rolls_back_without_the_primary_key() {
 async fn an_async_commit_may_have_a_key_that_is_only_checked() {
     let mut cluster = Cluster::start().await;
     let options = TransactionOptions::new_optimistic().use_async_commit();
+
     let mut txn = cluster.client.begin_with_options(options.clone()).await.expect("a transaction");
     for key in ["a1", "b1", "z1"] {
         txn.insert(key.to_string(), "new").await.expect("it is buffered");
@@ -256,9 +273,11 @@ async fn an_async_commit_may_have_a_key_that_is_only_checked() {
         (cluster.locks().await == (0, 0)).then_some(())
     })
     .await;
+
     let mut txn = cluster.client.begin_with_options(options).await.expect("a transaction");
     txn.insert("a1".to_string(), "again").await.expect("it is buffered");
     txn.delete("a1".to_string()).await.expect("it is buffered");
     assert!(txn.commit().await.is_err(), "the key exists");
+
     cluster.ends_with(&["a1", "z1"]).await;
 }

@@ -16,16 +16,19 @@ fn the_curl_lines_print_what_the_page_says() {
     let session = format!("\n{}", snippets::blocks("docs/use/http.md", "console").concat());
     let steps: Vec<_> = session.split("\n$ ").skip(1).collect();
     assert!(steps.len() > 10);
+
     for has_tls in [false, true].into_iter().filter(|_| is_installed("curl")) {
         let env = TestEnv::new();
         let launch = env.playground();
         let cluster = if has_tls { launch.arg("--tls") } else { launch }.start();
+
         for step in steps.iter().filter(|step| step.contains("certs/") == has_tls) {
             // A command goes on in indented lines.
             let step = step
                 .replace("\n ", " ")
                 .replace(DOCUMENTED_SCHEDULER_ADDRESS, &cluster.addresses().scheduler.to_string());
             let (command, expected) = step.split_once('\n').unwrap_or((&step, ""));
+
             let mut shell = Command::new("sh");
             shell.args(["-c", command]).env("no_proxy", "*").current_dir(env.path("data"));
             assert_eq!(checked_output(&mut shell).trim(), expected.trim(), "{command}");
@@ -39,8 +42,10 @@ fn schemathesis_finds_nothing() {
         Ok(interpreter) => interpreter,
         Err(reason) => return report_skipped("the OpenAPI description", &reason),
     };
+
     let env = TestEnv::new();
     let cluster = env.playground().flag("--api-version", "2").start();
+
     let mut run = Command::new(interpreter);
     let config = concat!(env!("CARGO_MANIFEST_DIR"), "/python/schemathesis.toml");
     run.args(["-m", "schemathesis.cli", "--config-file", config, "run", "--checks=all"]);
@@ -50,6 +55,7 @@ fn schemathesis_finds_nothing() {
     if !is_full_size() {
         run.args(["--max-examples=5", "--generation-deterministic"]);
     }
+
     println!("{}", checked_output(run.env("no_proxy", "*").current_dir(env.path(""))));
     cluster.stop().assert_success();
 }

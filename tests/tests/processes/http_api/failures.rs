@@ -19,8 +19,10 @@ async fn the_status_tells_not_done_from_unknown() {
     let scheduler = env.scheduler().start();
     let mut http = HttpConnection::open_plaintext(scheduler.addresses().scheduler).await;
     http.expect_status(503, "PUT /kv/raw/early?timeout=1", "").await;
+
     let launch = env.server(scheduler.addresses().scheduler);
     let store = launch.start();
+
     // Returns the key of the first put that gets `status`.
     let mut number = 0;
     let mut put_until = async |status, mode| {
@@ -33,7 +35,10 @@ async fn the_status_tells_not_done_from_unknown() {
         };
         until_async(&format!("a put gets {status}"), put).await
     };
+
     put_until(204, "raw").await;
+
+    // A stopped store may still carry out what it was sent, so the outcome is unknown.
     store.signal(Signal::STOP);
     put_until(504, "raw").await;
     put_until(504, "txn").await;
@@ -41,8 +46,11 @@ async fn the_status_tells_not_done_from_unknown() {
         .await
         .expect_status(503, "GET /kv/raw/k?timeout=1", "")
         .await;
+
+    // A dead store refuses connections, so these puts are known not to be done.
     store.kill();
     let refused = [put_until(503, "raw").await, put_until(503, "txn").await];
+
     let _store = launch.start();
     put_until(204, "raw").await;
     for key in refused {
@@ -95,6 +103,7 @@ async fn the_bank_holds_its_sum_while_nodes_are_killed() {
     let cluster = Cluster::builder().start();
     let addresses = [0, 1, 2].map(|node| cluster.scheduler(node).scheduler_address());
     until_async("it splits", async || split_at_keys(addresses[0], &["2", "4"]).await.ok()).await;
+
     let puts: Vec<_> = (0..ACCOUNTS).map(|account| put(account, 100)).collect();
     let opening = json!({"if": [{"key": "0", "exists": false}], "then": puts});
     until_async("the bank opens", async || {
@@ -105,6 +114,7 @@ async fn the_bank_holds_its_sum_while_nodes_are_killed() {
     // One teller at each node, so two of them are at followers.
     let is_over = Cell::new(false);
     let done = [0; 3].map(Cell::new);
+
     let teller = async |node: usize| {
         let mut rng = Rng::new(node as u64);
         let mut outcomes = Vec::new();
@@ -117,10 +127,12 @@ async fn the_bank_holds_its_sum_while_nodes_are_killed() {
         }
         outcomes
     };
+
     let until_served = async |node: usize| {
         let goal = done[node].get() + 2;
         until_async("transfers go on", async || (done[node].get() >= goal).then_some(())).await;
     };
+
     let kills = if is_full_size() { 30 } else { 3 };
     let killer = async {
         let mut rng = Rng::new(7);
@@ -135,6 +147,7 @@ async fn the_bank_holds_its_sum_while_nodes_are_killed() {
         }
         is_over.set(true);
     };
+
     let outcomes = tokio::join!(join_all((0..3).map(teller)), killer).0.concat();
 
     until_async("the last audit is done", async || audit(addresses[0]).await).await;
@@ -145,6 +158,7 @@ async fn the_bank_holds_its_sum_while_nodes_are_killed() {
     for (receipt, outcome) in &outcomes {
         assert_ne!(*outcome, Some(!receipts.contains(&format!("\"{receipt}\""))), "{receipt}");
     }
+
     let counts = [Some(true), Some(false), None]
         .map(|kind| outcomes.iter().filter(|(_, outcome)| *outcome == kind).count());
     println!("{kills} kills; transfers committed, failed and unknown: {counts:?}");

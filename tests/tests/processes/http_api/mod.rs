@@ -40,6 +40,7 @@ async fn any_bytes_are_keys_and_values_that_other_clients_see() {
     let env = TestEnv::new();
     let cluster = env.playground().start();
     let (mut http, client) = connect(&cluster).await;
+
     let all: Vec<_> = (0..=255).collect();
     let keys: [(&str, &[u8]); 6] = [
         ("", b""),
@@ -49,6 +50,7 @@ async fn any_bytes_are_keys_and_values_that_other_clients_see() {
         ("?key=a+b%2B", b"a b+"),
         (&percent_encode(&all), &all),
     ];
+
     for (mode, (path, key)) in ["raw", "txn"].iter().flat_map(|mode| keys.map(|case| (*mode, case)))
     {
         let get = format!("GET /kv/{mode}/?key={}", percent_encode(key));
@@ -59,11 +61,13 @@ async fn any_bytes_are_keys_and_values_that_other_clients_see() {
             seen,
             ["raw", "txn"].map(|read_mode| Ok((read_mode == mode).then(|| key.to_vec())))
         );
+
         for _ in 0..2 {
             http.expect_status(204, &format!("DELETE /kv/{mode}/{path}"), "").await;
             http.expect_status(404, &get, "").await;
         }
     }
+
     http.expect_status(
         204,
         "PUT /kv/raw/k\nTransfer-Encoding: chunked",
@@ -84,6 +88,7 @@ async fn any_bytes_are_keys_and_values_that_other_clients_see() {
         metrics
             .contains("skerry_http_request_seconds_count{code=\"404\",operation=\"txn_get\"} 12\n")
     );
+
     drop((http, client));
     tokio::task::spawn_blocking(|| cluster.stop()).await.unwrap().assert_success();
 }
@@ -93,6 +98,7 @@ async fn scans_are_paged_by_count_and_by_size_across_regions() {
     let env = TestEnv::new();
     let cluster = env.playground().start();
     let (mut http, _) = connect(&cluster).await;
+
     for (mode, boundary) in [("raw", "b1"), ("txn", "b2")] {
         for key in ["", "a", "b1", "b2", "b3", "c"] {
             http.expect_status(204, &format!("PUT /kv/{mode}/{key}"), key).await;
@@ -101,6 +107,7 @@ async fn scans_are_paged_by_count_and_by_size_across_regions() {
             split_at_keys(cluster.addresses().scheduler, &[boundary]).await.ok()
         })
         .await;
+
         for (query, expected) in [
             ("limit=3", json!([["", "a", "b1"], ["b2", "b3", "c"]])),
             ("limit=1&end=b", json!([[""], ["a"]])),
@@ -111,6 +118,7 @@ async fn scans_are_paged_by_count_and_by_size_across_regions() {
         ] {
             assert_eq!(pages(&mut http, &format!("/kv/{mode}?{query}")).await, expected, "{query}");
         }
+
         for (key, bytes) in [("x1", MIB / 2), ("x2", MIB / 2), ("x3", 1), ("x4", 2 * MIB)] {
             http.expect_status(204, &format!("PUT /kv/{mode}/{key}"), vec![b'v'; bytes]).await;
             assert_eq!(
@@ -123,6 +131,7 @@ async fn scans_are_paged_by_count_and_by_size_across_regions() {
         let keys = http.expect_status(200, &format!("GET {large}&keys_only=true"), "").await.json();
         assert_eq!(keys["items"][3], json!({"key": "x4"}));
     }
+
     let mut steps = vec![json!({"op": "get", "key": "x4"}); 10];
     steps[0] = json!({"op": "delete", "key": "a"});
     http.expect_status(413, "POST /kv/txn", json!({"then": steps}).to_string()).await;
@@ -139,6 +148,7 @@ async fn preconditions_decide_and_raw_keys_expire() {
     let env = TestEnv::new();
     let cluster = env.playground().start();
     let (mut http, _) = connect(&cluster).await;
+
     for mode in ["raw", "txn"] {
         let value = vec![1; 20_000];
         let tag =
@@ -164,10 +174,12 @@ async fn preconditions_decide_and_raw_keys_expire() {
             http.expect_status(status, &format!("{method} /kv/{mode}/k\n{header}"), "").await;
         }
     }
+
     http.expect_status(204, "PUT /kv/raw/k?ttl=9000\nIf-None-Match: *", "").await;
     http.expect_status(204, "PUT /kv/raw/k\nIf-Match: *", "keeps the expiry").await;
     let left = http.expect_status(200, "GET /kv/raw/k?with_ttl=true", "").await;
     assert!((8_000..=9_001).contains(&left.header("skerry-ttl").parse::<u32>().unwrap()));
+
     http.expect_status(204, "PUT /kv/raw/k?ttl=1", "").await;
     let is_gone = async || {
         (http.request_with_long_timeout("GET /kv/raw/k", b"").await.status == 404).then_some(())
@@ -182,11 +194,13 @@ async fn one_swap_wins_and_none_overwrites_a_plain_put() {
     let mut callers =
         join_all((0..4).map(|_| HttpConnection::open_plaintext(cluster.addresses().scheduler)))
             .await;
+
     for round in 0..100 {
         let path = if round % 5 == 0 { "/kv/txn/k" } else { "/kv/raw/k" };
         let put = format!("PUT {path}");
         let tag = callers[0].expect_status(204, &put, "old").await;
         let swap = format!("{put}\nIf-Match: {}", tag.header("etag"));
+
         let writes = [(&swap, "swapped"), (&swap, "swapped"), (&swap, "swapped"), (&put, "put")];
         let racing = callers.iter_mut().zip(writes).take(3 + round % 2);
         let responses =
@@ -194,6 +208,7 @@ async fn one_swap_wins_and_none_overwrites_a_plain_put() {
                 http.request_with_long_timeout(head, value.as_bytes())
             }))
             .await;
+
         assert!(responses[..3].iter().filter(|response| response.status != 412).count() <= 1);
         let value = callers[0].expect_status(200, &format!("GET {path}"), "").await.text();
         assert_eq!(value, ["swapped", "put"][round % 2]);
@@ -206,6 +221,7 @@ async fn a_transaction_conflicts_on_keys_that_it_only_reads() {
     let cluster = env.playground().start();
     let (mut http, client) = connect(&cluster).await;
     let mut other = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
+
     // Write skew: each writes its own key and reads the other's, so only one may find that missing.
     for round in 0..20 {
         let [one, two] = [("a", "b"), ("b", "a")].map(|(own, read)| {
@@ -216,16 +232,19 @@ async fn a_transaction_conflicts_on_keys_that_it_only_reads() {
                 _ => json!({"then": [{"op": "get", "key": key}, put]}).to_string(),
             }
         });
+
         let both = tokio::join!(
             http.expect_status(200, "POST /kv/txn", one),
             other.expect_status(200, "POST /kv/txn", two)
         );
         assert_ne!(both.0.json(), both.1.json());
     }
+
     // A reader passes a lock; a writer gives up. Repeated, because a slow machine may let the lock expire.
     until_async("a transaction loses", async || {
         let mut holder = client.begin().await.ok()?;
         holder.get_for_update("held").await.ok()?;
+
         let mut body = json!({"if": [{"key": "held", "exists": false}]});
         http.expect_status(200, "POST /kv/txn", body.to_string()).await;
         body["then"] = json!([{"op": "delete", "key": "free"}]);
@@ -244,11 +263,13 @@ async fn a_write_outlives_its_caller_but_half_a_body_writes_nothing() {
     let env = TestEnv::new();
     let cluster = env.playground().start();
     let (mut http, client) = connect(&cluster).await;
+
     let vanish = async |head| {
         let mut caller = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
         caller.send(head, b"value").await.unwrap();
         sleep_for_async(std::time::Duration::from_millis(200)).await;
     };
+
     until_async("the write is done", async || {
         let mut holder = client.begin().await.ok()?;
         holder.get_for_update("whole").await.ok()?;
@@ -259,6 +280,7 @@ async fn a_write_outlives_its_caller_but_half_a_body_writes_nothing() {
         client.begin().await.ok()?.get("whole").await.ok()?
     })
     .await;
+
     http.expect_status(404, "GET /kv/raw/half", "").await;
 }
 
@@ -267,6 +289,7 @@ async fn the_smallest_memory_budget_holds_seven_of_the_largest_bodies() {
     let env = TestEnv::new();
     let file = env.write_file("small.toml", "storage.memory-usage-limit = '512MiB'");
     let cluster = env.playground().flag("--config", file).start();
+
     let announce = async || {
         let mut http = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
         http.send("PUT /kv/raw/k\nContent-Length: 4194304\nExpect: 100-continue", b"")
@@ -275,12 +298,14 @@ async fn the_smallest_memory_budget_holds_seven_of_the_largest_bodies() {
         assert_eq!(http.receive_head().await.unwrap().status, 100);
         http
     };
+
     let stalled = join_all((0..7).map(|_| announce())).await;
     let put = async || {
         connect(&cluster).await.0.expect_status(204, "PUT /kv/raw/k", vec![7; 4 * MIB]).await
     };
     let waits = async || tokio::time::timeout(std::time::Duration::from_secs(2), put()).await.err();
     until_async("the eighth waits", waits).await;
+
     drop(stalled);
     put().await;
     let (mut http, _) = connect(&cluster).await;
@@ -292,12 +317,15 @@ async fn keyspaces_are_chosen_by_name_while_they_are_enabled() {
     let env = TestEnv::new();
     let cluster = env.playground().flag("--api-version", "2").start();
     let (mut http, client) = connect(&cluster).await;
+
     let admin = |method, path: &str, body| {
         let path = format!("/pd/api/v2/keyspaces{path}");
         assert_eq!(http_with_body(cluster.addresses().scheduler, method, &path, body).0, 200);
     };
+
     http.expect_status(403, "GET /kv/raw/k?keyspace=shop", "").await;
     admin("POST", "", r#"{"name": "shop"}"#);
+
     for mode in ["raw", "txn"] {
         http.expect_status(204, &format!("PUT /kv/{mode}/default"), "").await;
         http.expect_status(204, &format!("PUT /kv/{mode}/?keyspace=shop"), "mine").await;
@@ -314,6 +342,7 @@ async fn keyspaces_are_chosen_by_name_while_they_are_enabled() {
         client.in_keyspace(KeyspaceId::try_from(1).ok()).raw().get("").await,
         Ok(Some("mine".into()))
     );
+
     admin("PUT", "/shop/state", r#"{"state": "DISABLED"}"#);
     let is_refused = async || {
         (http.request_with_long_timeout("GET /kv/raw?keyspace=shop", b"").await.status == 403)
@@ -326,6 +355,7 @@ async fn keyspaces_are_chosen_by_name_while_they_are_enabled() {
 async fn browsers_run_no_value_and_foreign_sites_reach_none() {
     let env = TestEnv::new();
     let cluster = env.playground().start();
+
     let ask = async |status, head: &str, body| {
         HttpConnection::open_plaintext(cluster.addresses().scheduler)
             .await
@@ -333,6 +363,7 @@ async fn browsers_run_no_value_and_foreign_sites_reach_none() {
             .await
     };
     ask(204, "PUT /kv/txn/a.html\nContent-Type: text/html", "<script>alert(1)</script>").await;
+
     for headers in [
         "Origin: https://evil.example",
         "Origin: null",
@@ -347,6 +378,7 @@ async fn browsers_run_no_value_and_foreign_sites_reach_none() {
             ask(403, &format!("{line}\n{headers}"), "").await;
         }
     }
+
     let value =
         ask(200, "GET /kv/txn/a.html\nAccept: text/html\nOrigin: http://localhost", "").await;
     assert_eq!(
@@ -354,6 +386,7 @@ async fn browsers_run_no_value_and_foreign_sites_reach_none() {
             .map(|name| value.header(name)),
         ["application/octet-stream", "nosniff", "default-src 'none'; sandbox"]
     );
+
     // What Node's `fetch` sends to a service of Kubernetes.
     ask(200, "GET /kv/txn\nHost: skerry.default.svc\nAccept-Language: *\nSec-Fetch-Mode: cors", "")
         .await;
@@ -363,6 +396,7 @@ async fn browsers_run_no_value_and_foreign_sites_reach_none() {
 async fn bad_input_gets_a_4xx_with_one_sentence() {
     let env = TestEnv::new();
     let cluster = env.playground().start();
+
     let gets = |count| json!({"then": vec![json!({"op": "get", "key": ""}); count]}).to_string();
     let huge = "x".repeat(4 * MIB + 1);
     let post = "POST /kv/txn";
@@ -406,6 +440,7 @@ async fn bad_input_gets_a_4xx_with_one_sentence() {
         (400, post, &gets(129), "at most 128 entries"),
         (400, post, &gets(2_000), "too many entries"),
     ];
+
     for (status, head, body, words) in cases {
         let error = HttpConnection::open_plaintext(cluster.addresses().scheduler)
             .await
@@ -418,6 +453,7 @@ async fn bad_input_gets_a_4xx_with_one_sentence() {
             "{sentence}"
         );
     }
+
     let (mut http, _) = connect(&cluster).await;
     assert_eq!(pages(&mut http, "/kv/raw?").await, json!([[]]));
     http.expect_status(200, post, gets(128)).await;

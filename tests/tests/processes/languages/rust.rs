@@ -193,6 +193,7 @@ fn call_bank(bank: SocketAddr, method: &str, path: &str) -> (u16, String) {
 fn transfer_until_stopped(bank: SocketAddr, from: usize, progress: &Progress) -> usize {
     let to = (from + 1) % ACCOUNTS;
     let mut moved = 0;
+
     while !progress.should_stop.load(Ordering::Relaxed) {
         let (status, body) =
             call_bank(bank, "PUT", &format!("/transfers/{from}-{moved}/{from}/{to}/1"));
@@ -203,6 +204,7 @@ fn transfer_until_stopped(bank: SocketAddr, from: usize, progress: &Progress) ->
             assert_eq!(body, "insufficient funds");
         }
     }
+
     moved
 }
 

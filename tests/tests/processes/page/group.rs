@@ -82,16 +82,20 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
 fn copies_a_line_by_keyboard_that_works(page: &mut Page) {
     let allow = json!({ "permissions": ["clipboardReadWrite", "clipboardSanitizedWrite"] });
     page.browser.call("Browser.grantPermissions", allow);
+
     page.browser.evaluate("document.querySelector('#balancers summary').focus()");
     for key in ["Enter", "Tab", "Enter"] {
         page.browser.press(key);
     }
     page.until_says("#announcer", "Copied");
+
     let line = page.browser.evaluate("navigator.clipboard.readText()");
     let start = format!("skerry ctl --scheduler-addr {} ", page.scheduler);
     let words = line.as_str().and_then(|line| line.strip_prefix(&start)).expect("a ctl line");
+
     ctl(page.scheduler, words).assert_success();
     page.until_says("#balancers", "paused for");
+
     let kept = "document.activeElement.matches('#balancers details[open] button')";
     assert_eq!(page.browser.evaluate(kept), true, "an update keeps the focus and the open details");
 }
@@ -130,15 +134,19 @@ fn top_follows_the_cluster_in_a_terminal_and_restores_it() {
     let env = TestEnv::new();
     let playground = env.playground().start();
     let scheduler = playground.addresses().scheduler;
+
     let words = ["ctl", "--scheduler-addr", &scheduler.to_string(), "top"];
     let mut terminal = Terminal::run(&words, 100, 30, &env.path(""));
+
     // Only changed cells are drawn, so each awaited line differs in colour from the one before.
     ctl(scheduler, "config set max-replicas 1").assert_success();
     terminal.wait_for_output("All is well");
     ctl(scheduler, "config set halt-scheduling true").assert_success();
     terminal.wait_for_output("Scheduling is halted");
+
     playground.kill();
     terminal.wait_for_output("No contact with the cluster");
+
     terminal.press(b"q");
     let (status, shown) = terminal.wait_for_exit();
     assert!(

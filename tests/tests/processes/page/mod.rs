@@ -81,6 +81,7 @@ impl Page {
     #[track_caller]
     fn agrees_with_ctl(&mut self) {
         self.agrees("read.isHealthy()", "health", |health| health["healthy"].clone());
+
         self.agrees("read.stores()", "store list", |stores| {
             let row = |store: &Value| {
                 json!([
@@ -93,6 +94,7 @@ impl Page {
             };
             each(stores).filter(|store| store["state"] != "Tombstone").map(row).collect()
         });
+
         self.agrees("read.regions()", "region list", |regions| {
             let row = |region: &Value| {
                 let mut stores: Vec<_> = each(&region["stores"]).map(Value::as_u64).collect();
@@ -101,12 +103,14 @@ impl Page {
             };
             each(regions).map(row).collect()
         });
+
         self.agrees("read.operators()", "operator list", |operators| {
             let row = |operator: &Value| {
                 json!([operator["desc"], operator["region_id"], operator["why"]])
             };
             each(operators).map(row).collect()
         });
+
         self.agrees("read.balancers()", "scheduler list", |balancers| {
             each(balancers).map(|balancer| json!([balancer["name"], balancer["status"]])).collect()
         });
@@ -115,17 +119,20 @@ impl Page {
                 .map(|member| json!([member["name"], member["role"], member["health"]]))
                 .collect()
         });
+
         self.agrees("read.collection()", "gc status", |status| {
             let barriers: Value =
                 each(&status["barriers"]).map(|barrier| barrier["name"].clone()).collect();
             json!([status["phase"], !status["last_round"].is_null(), barriers])
         });
+
         self.agrees("read.findings()", "top", |top| {
             each(&top["overview"]["findings"]).map(|finding| finding["title"].clone()).collect()
         });
         self.agrees("read.texts('.event p')", "events", |events| {
             each(events).map(|event| event["text"].clone()).collect()
         });
+
         self.offers_valid_commands();
         assert_eq!(self.browser.errors, [""; 0]);
     }

@@ -39,6 +39,7 @@ fn report(number: u64, count: u64, store_count: u64) -> RegionHeartbeatRequest {
         store_id: 1 + (chance % store_count + step) % store_count,
         ..Peer::default()
     };
+
     let region = Region {
         id: FIRST_ID + number,
         start_key: key(number).into(),
@@ -46,6 +47,7 @@ fn report(number: u64, count: u64, store_count: u64) -> RegionHeartbeatRequest {
         region_epoch: Some(RegionEpoch { conf_ver: 3, version: 2 }),
         peers: [0, 1, 4].map(peer).into(),
     };
+
     RegionHeartbeatRequest {
         region: Some(region),
         leader: Some(peer(0)),
@@ -63,11 +65,13 @@ async fn populate(address: SocketAddr, count: u64) {
     let mut client = scheduler(address);
     let cluster_id = cluster_id(&mut client).await.expect("it runs");
     let header = || Some(RequestHeader { cluster_id, ..RequestHeader::default() });
+
     let store = |id: u64| {
         let address = format!("10.0.{}.{}:20160", id / 256, id % 256);
         let version = "8.5.5".to_string();
         Some(Store { id, address, version, ..Store::default() })
     };
+
     let region = Region {
         id: FIRST_ID,
         region_epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }),
@@ -76,6 +80,7 @@ async fn populate(address: SocketAddr, count: u64) {
     };
     let first = BootstrapRequest { header: header(), store: store(1), region: Some(region) };
     client.bootstrap(first).await.expect("bootstrap");
+
     for id in 1..=store_count {
         client
             .put_store(PutStoreRequest { header: header(), store: store(id) })
@@ -95,6 +100,7 @@ async fn populate(address: SocketAddr, count: u64) {
             RegionHeartbeatRequest { header: header(), ..report(number, count, store_count) };
         by_leader.entry(report.leader.unwrap_or_default().store_id).or_default().push(report);
     }
+
     for led in by_leader.into_values() {
         let answers = client.region_heartbeat(tokio_stream::iter(led)).await.expect("a stream");
         answers.into_inner().all(|_| true).await;

@@ -63,7 +63,9 @@ fn a_browser_without_a_certificate_sees_the_page_through_ctl() {
 fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
     let env = TestEnv::new();
     let cluster = cluster(&env);
+
     ctl_page(&env, &cluster, "client").run_to_end().assert_failed(&["metrics"]);
+
     let launch = ctl_page(&env, &cluster, "admin");
     let proxy = launch.start();
     let other = launch.start();
@@ -71,6 +73,7 @@ fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
     let address = own[2];
     let token = own[3];
     assert!(address.starts_with("127.0.0.1:") && token.len() == 32, "{own:?}");
+
     let ask = |request: &str, headers: &str| {
         let request = request.replace("TOKEN", token).replace("OTHER", others[3]);
         let mut stream = TcpStream::connect(address).expect("it listens");
@@ -81,8 +84,10 @@ fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
         stream.read_to_string(&mut response).expect("it responds");
         response
     };
+
     assert!(ask("GET /TOKEN/", "").contains("content-security-policy: default-src 'none'"));
     assert!(ask("GET /TOKEN/page/activity?keys=show", "").contains("hot_keys"));
+
     for (request, headers, reason) in [
         ("GET /page/overview", "", "the full URL"),
         ("GET /OTHER/page/overview", "", "the full URL"),
@@ -102,6 +107,7 @@ fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
             "{request}: {response}"
         );
     }
+
     let port = address.trim_start_matches("127.0.0.1:");
     launch.flag("--port", port).run_to_end().assert_failed(&["cannot listen", address]);
     proxy.stop().assert_success();
@@ -112,11 +118,14 @@ fn the_documented_line_makes_a_p12_that_opens_the_page() {
     if ["openssl", "curl"].iter().any(|tool| Command::new(tool).arg("--help").output().is_err()) {
         return report_skipped("the .p12 file", "openssl or curl is not installed");
     }
+
     let env = TestEnv::new();
     let cluster = cluster(&env);
+
     let text = include_str!("../../../../docs/operate/web_ui.md");
     let line = text.lines().find(|line| line.starts_with("    openssl ")).expect("it is there");
     shell(&env, &format!("{line} -passout pass:typed"));
+
     let curl =
         "curl -sSf --noproxy '*' --cacert certs/ca.crt --cert-type P12 --cert skerry.p12:typed";
     let overview =

@@ -45,6 +45,7 @@ impl<'a> Reader<'a> {
         let config = format!("--config '{}'", env.write_file("quick.toml", QUICK).display());
         let store = free_ports(4);
         let status = free_ports(4);
+
         let program = binary();
         let stand_in = format!(
             "#!/bin/sh\ncase $1 in\n\
@@ -56,6 +57,7 @@ impl<'a> Reader<'a> {
         std::fs::create_dir_all(env.path("target/debug")).expect("a directory can be made");
         let stand_in = env.write_file("target/debug/skerry", &stand_in);
         std::fs::set_permissions(stand_in, PermissionsExt::from_mode(0o755)).expect("it is ours");
+
         let shell = Command::new("bash")
             .current_dir(env.path(""))
             .env("SKERRY_SCHEDULER_ADDR", scheduler.to_string())
@@ -64,6 +66,7 @@ impl<'a> Reader<'a> {
             .process_group(0)
             .spawn()
             .expect("bash is installed");
+
         let text = std::fs::read_to_string(docs().join("start/tour.md")).expect("the tour exists");
         let text = text
             .replace("127.0.0.1:2379", &scheduler.to_string())
@@ -107,9 +110,11 @@ impl<'a> Reader<'a> {
     fn types(&mut self, words: &str) -> String {
         let block = self.blocks.pop_front().expect("the tour has another block");
         assert!(block.contains(words), "the next block is not about {words}:\n{block}");
+
         let [output, status] = ["output", "status"].map(|name| self.env.path(name));
         let input = self.shell.stdin.as_mut().expect("it is piped");
         let mut printed = String::new();
+
         for line in block.lines() {
             let _ = std::fs::remove_file(&status);
             writeln!(input, "{{ {line}\n}} > {output:?} 2>&1 < /dev/null; echo $? > {status:?}")
@@ -119,6 +124,7 @@ impl<'a> Reader<'a> {
             printed += &read(&output);
             assert_eq!(code, "0\n", "{line}: {printed}");
         }
+
         printed
     }
 }
@@ -151,6 +157,7 @@ impl Page {
         if !takes_pictures() {
             return;
         }
+
         self.browser.evaluate("document.activeElement.blur()");
         for (width, scheme) in
             [390, 800, 1_280].into_iter().flat_map(|width| [(width, "light"), (width, "dark")])
@@ -159,6 +166,7 @@ impl Page {
             let file = target_directory().join(format!("pictures/{name}-{width}-{scheme}.png"));
             self.browser.screenshot("body", "body", &file);
         }
+
         self.browser.resize(1_280, 1.5, "light");
         self.browser.screenshot(from, to, &docs().join(format!("pictures/{name}.webp")));
         self.browser.resize(1_280, 1.0, "light");
@@ -266,21 +274,26 @@ fn balance(page: &mut Page) {
     page.click_control("[data-action=add]");
     page.browser.wait_until("read.stores()[3]?.[4] > 0");
     page.until_says("#operators", "unevenly spread");
+
     page.until_says("#hot-keys td", "hidden");
     page.until_says("#slow-requests td", "hidden");
     page.browser.wait_until("/^[1-9]/.test(read.text('#activity b'))");
+
     if takes_pictures() {
         // Some history for the charts.
         sleep_for(Duration::from_secs(150));
     }
     page.picture("cluster", "body", "#activity");
     page.picture("why", "#operators", "#operators");
+
     page.browser.click("#show-keys");
     page.agrees("read.texts('#hot-keys code')[0]", "top --show-keys", |top| {
         Value::from(top["activity"]["hot_keys"][0]["key"].as_str().unwrap_or("none"))
     });
     page.browser.click("#show-keys");
+
     page.agrees_with_ctl();
+
     // Around these widths, the longer numbers stop fitting.
     let numbered = [700, 900, 1_000, 1_100, 1_600].map(|width| {
         page.browser.resize(width, 1.0, "light");
@@ -290,6 +303,7 @@ fn balance(page: &mut Page) {
         numbered.iter().all(|share| *share == 0 || *share == 1) && numbered[4] == 1,
         "{numbered:?}"
     );
+
     one_store(page);
 }
 

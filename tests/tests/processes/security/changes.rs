@@ -19,14 +19,17 @@ async fn until_whole(dialer: &Dialer, scheduler: SocketAddr) {
             let (_, text) = ask(dialer, scheduler, &format!("GET /pd/api/v1/{path}")).await.ok()?;
             serde_json::from_str::<serde_json::Value>(text.split_once("\r\n\r\n")?.1).ok()
         };
+
         let members = page("health").await?;
         let regions = page("regions").await?;
+
         let is_voter =
             |member: &&serde_json::Value| member["health"] == true && member["role"] != "learner";
         let is_whole = |region: &serde_json::Value| {
             let peers = region["peers"].as_array().into_iter().flatten();
             peers.filter(|peer| peer["role_name"] == "Voter").count() == 3
         };
+
         let has_members = members.as_array()?.iter().filter(is_voter).count() == 3;
         (has_members && regions["regions"].as_array()?.iter().all(is_whole)).then_some(())
     })
@@ -42,17 +45,20 @@ async fn tls_is_turned_on_and_off_again_by_rolling_restarts() {
     let plain: Vec<Launcher> = cluster.stores().map(Instance::launch).collect();
     let scheduler = cluster.address();
     let mut load = start_repeating_load(scheduler, Dialer::default()).await;
+
     // Each mode, and whether the clients use TLS while the nodes change to it.
     let up = [("accept", false), ("prefer", false), ("require", true)];
     let down = [("prefer", true), ("accept", false), ("", false)];
     let mut had_tls = false;
     let mut rounds = 0;
+
     for (mode, has_tls) in up.into_iter().chain(down) {
         let dialer = if has_tls { certs.dialer("client") } else { Dialer::default() };
         if std::mem::replace(&mut had_tls, has_tls) != has_tls {
             rounds += std::mem::replace(&mut load, start_repeating_load(scheduler, dialer).await)
                 .finish();
         }
+
         for (node, launch) in cluster.stores().zip(&plain) {
             node.stop();
             let secured = certs.secure(launch.clone(), QUICK).flag("--tls-mode", mode);
@@ -62,10 +68,12 @@ async fn tls_is_turned_on_and_off_again_by_rolling_restarts() {
             until_whole(&admin, launch.addresses().scheduler).await;
             load.wait_for_writes(1);
         }
+
         let works = async |dialer| call(&dialer, scheduler, "/pdpb.PD/GetMembers").await.is_some();
         assert_eq!(works(Dialer::default()).await, mode != "require", "plain in {mode:?}");
         assert_eq!(works(certs.dialer("client")).await, !mode.is_empty(), "TLS in {mode:?}");
     }
+
     println!("{} rounds without a failed call", rounds + load.finish());
 }
 
@@ -87,6 +95,7 @@ async fn rotations_and_a_new_authority_fail_no_call() {
     let scheduler = cluster.address();
     let client = certs.dialer("client");
     let load = start_load(scheduler, connect(scheduler, client.clone()).await);
+
     let until_shown = async |days_min: u64| {
         let ports = cluster
             .stores()
@@ -107,7 +116,7 @@ async fn rotations_and_a_new_authority_fail_no_call() {
         load.wait_for_writes(1);
     }
 
-    // 1. All trust both authorities. 2. All get certificates of the new one. 3. All forget the old one.
+    // The cluster changes to a new authority, in three steps.
     let here = &certs.folder;
     let there = &next.folder;
     let old = certs.folder.authority();
@@ -119,26 +128,34 @@ async fn rotations_and_a_new_authority_fail_no_call() {
         }
         all
     };
+
+    // 1. All trust both authorities.
     let before = reloads().await;
     install(here.ca(), &[old.ca(), there.ca()]);
     let all_reloaded =
         async || reloads().await.iter().zip(&before).all(|(now, then)| now > then).then_some(());
     until_async("all nodes trust both", all_reloaded).await;
+
+    // 2. All get certificates of the new one.
     next.authority.issue_roles(&[], 500).expect("they are issued");
     for holder in ["node", "client", "metrics"] {
         install(here.key(holder), &[there.key(holder)]);
         install(here.cert(holder), &[there.cert(holder)]);
     }
     until_shown(500).await;
+
     let renewed = next.dialer("client").validity().map(|validity| validity.own);
     let has_renewed =
         async || (client.validity().map(|validity| validity.own) == renewed).then_some(());
     until_async("the client has its new certificate", has_renewed).await;
     load.wait_for_writes(1);
+
+    // 3. All forget the old one.
     let outdated = certs.dialer("admin");
     assert!(ask(&outdated, scheduler, "GET /health").await.is_ok());
     install(here.ca(), &[there.ca()]);
     install(here.crl(), &[there.crl()]);
+
     for node in cluster.instances() {
         let status = node.addresses().status;
         // The connections between the nodes were made with the first certificates.
@@ -148,6 +165,7 @@ async fn rotations_and_a_new_authority_fail_no_call() {
         until_async("connections of the old authority are cut", has_cut).await;
         assert!(ask(&outdated, status, "GET /status").await.is_err());
     }
+
     until_whole(&next.dialer("admin"), scheduler).await;
     load.wait_for_writes(1);
     println!("{} rounds without a failed call", load.finish());
@@ -159,16 +177,20 @@ const RELOADS: &str = "skerry_certificate_reloads_total{result=\"ok\"}";
 fn earlier_hosts_stay_in_the_certificate_and_a_node_refuses_one_without_its_own() {
     let env = TestEnv::new();
     let certs = Certs::create(&env, "certs");
+
     let create = |words: &str| {
         let launch = Launcher::new("cert").arg("create").flag("--dir", certs.folder.path());
         words.split(' ').fold(launch, Launcher::arg).run_to_end().stdout
     };
+
     create("127.0.0.2 db1");
     assert!(create("db4").contains("127.0.0.2, db1, db4."));
+
     let launch = env.scheduler();
     let address = format!("127.0.0.2:{}", launch.addresses().scheduler.port());
     let launch = certs.secure(launch, QUICK).flag("--addr", &address);
     let scheduler = launch.start();
+
     create("--remove 127.0.0.2");
     let health = Launcher::new("ctl")
         .flag("--scheduler-addr", address)
@@ -178,6 +200,7 @@ fn earlier_hosts_stay_in_the_certificate_and_a_node_refuses_one_without_its_own(
     skerry_tests::wait::until("it says why it keeps the old files", || {
         health.run_to_end().stdout.contains(reason).then_some(())
     });
+
     scheduler.kill();
     assert!(launch.run_to_end().stderr.contains(reason));
 }

@@ -28,6 +28,7 @@ fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
     let env = TestEnv::new();
     let (mut process, folder) = playground(&env);
     let shell = |line: &str| output(Command::new("sh").args(["-c", line]));
+
     assert!(process.ready_line().contains("status https://"));
     shell(&process.next_line());
     assert_eq!(shell(&process.next_line()), "world\n");
@@ -35,11 +36,13 @@ fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
     assert_eq!(shell(&get), "world");
     assert!(shell(&format!("{get} --head --http2")).contains("content-length: 5"));
     assert!(process.next_line().starts_with("  etcdctl --endpoints https://"));
+
     let curl = process.next_line();
     for (flags, version) in [("--http1.1", "1.1"), ("--http2", "2"), ("--tls-max 1.2", "2")] {
         let page = shell(&format!("{curl} {flags} --write-out '%{{http_version}}'"));
         assert!(page.contains("\"count\": 3") && page.ends_with(version), "{flags}: {page}");
     }
+
     let scheduler = process.addresses().scheduler;
     let skerry = binary();
     let certs = folder.path().display();
@@ -51,6 +54,7 @@ fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
         5,
         "{health}"
     );
+
     shell(&format!("{program} bench put get --operations 100 --keys 100"));
 
     // Three days are little only at the end of a long lifetime.
@@ -58,16 +62,19 @@ fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
     aged.valid_s.start -= 362 * DAY_S;
     Authority::open(&folder).unwrap().issue(ADMIN.file_stem, &aged).unwrap();
     assert!(shell(&format!("{program} ctl health")).starts_with("healthy; the certificate of"));
+
     for words in ["store list", "health", "tso", "raw get k"] {
         let plain = skerry_tests::process::ctl(scheduler, words);
         plain.assert_failed(&["needs TLS", "--certs"]);
         assert!(!plain.stderr.contains("error"), "{plain:?}");
     }
+
     let db = Db::connect_with(
         &scheduler.to_string(),
         Dialer::with_folder(folder.path()).expect("a folder"),
     );
     assert_eq!(db.expect("a cluster").raw().get("hello"), Ok(Some(b"world".to_vec())));
+
     process.stop().assert_success();
 }
 
@@ -82,13 +89,16 @@ fn a_benchmark_starts_its_own_servers_with_tls() {
 async fn the_rust_client_needs_only_the_role_client() {
     let env = TestEnv::new();
     let (process, folder) = playground(&env);
+
     let config = Config::default().with_timeout(WAIT_TIMEOUT);
     let config = config.with_security(folder.ca(), folder.cert("client"), folder.key("client"));
     let endpoints = vec![process.addresses().scheduler.to_string()];
+
     let raw =
         RawClient::new_with_config(endpoints.clone(), config.clone()).await.expect("a cluster");
     raw.put("k".to_string(), "raw").await.expect("a put");
     assert_eq!(raw.get("k".to_string()).await.expect("a get"), Some(b"raw".to_vec()));
+
     let client = TransactionClient::new_with_config(endpoints, config).await.expect("a cluster");
     let mut txn = client.begin_pessimistic().await.expect("a timestamp");
     txn.put("k".to_string(), "txn").await.expect("a lock");
@@ -101,8 +111,10 @@ fn the_go_client_needs_an_admin_only_to_collect_garbage() {
         Ok(program) => program,
         Err(reason) => return report_skipped("the Go client", &reason),
     };
+
     let env = TestEnv::new();
     let (process, folder) = playground(&env);
+
     let files = [
         ("CA_PATH", folder.ca()),
         ("CERT_PATH", folder.cert("client")),
@@ -110,6 +122,7 @@ fn the_go_client_needs_an_admin_only_to_collect_garbage() {
     ];
     let ran =
         Command::new(program).arg(process.addresses().scheduler.to_string()).envs(files).output();
+
     let out = String::from_utf8_lossy(&ran.expect("it was just built").stdout).into_owned();
     let wrong: Vec<&str> = out.lines().filter(|line| line.contains("WRONG")).collect();
     assert!(
@@ -125,10 +138,12 @@ fn python_reads_pages_through_tls_and_its_client_works_while_plain_is_allowed() 
         Ok(interpreter) => interpreter,
         Err(reason) => return report_skipped("the Python client", &reason),
     };
+
     let env = TestEnv::new();
     let certs = Certs::create(&env, "certs");
     let process = certs.secure(env.playground(), "[security]\nmode = 'prefer'\n").start();
     let scheduler = process.addresses().scheduler;
+
     let script = format!(
         "import os, ssl, urllib.request, tikv_client\n\
          tls = ssl.create_default_context(cafile='ca.crt')\n\
@@ -142,6 +157,7 @@ fn python_reads_pages_through_tls_and_its_client_works_while_plain_is_allowed() 
     );
     let out =
         output(Command::new(interpreter).args(["-c", &script]).current_dir(certs.folder.path()));
+
     let urls = ["http", "https"].map(|scheme| format!("\"{scheme}://{scheduler}\""));
     assert!(urls.iter().all(|url| out.contains(url)) && out.ends_with("b'plain'\n"), "{out}");
 }

@@ -41,15 +41,18 @@ fn plant(certs: &Certs, at: SocketAddr, env: &TestEnv) {
     for words in ["raw put canary-key canary-value", "txn put canary-key canary-value", &schedule] {
         certs.ctl(at, words).assert_success();
     }
+
     let rule = r#"{"group_id": "g", "id": "planted", "role": "voter", "count": 1,
         "start_key": "63616e6172790000fd", "end_key": "63616e6172797a00fe"}"#;
     assert_eq!(http_with_body(at, "POST", "/pd/api/v1/config/rule", rule).0, 200);
     until("the rule has split regions", || {
         certs.ctl(at, "region list").stdout.contains("canaryz").then_some(())
     });
+
     // The audit log quotes the path of this one, and the body of the next.
     certs.ctl(at, "scheduler remove canary");
     certs.ctl(at, "config set password canary");
+
     until("a backup has failed", || {
         let _ = std::fs::remove_dir_all(&place).and_then(|()| std::fs::write(&place, ""));
         http(at, "GET", "/pd/api/v1/events").1.contains("backup").then_some(())
@@ -61,6 +64,7 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
     for redact in ["true", "'marker'", "false"] {
         let env = TestEnv::new();
         let certs = Certs::create(&env, "certs");
+
         let config = format!(
             "log = {{ level = 'debug', redact = {redact} }}\nserver.slow-request-threshold = '1ms'\n\
              [security]\nmode = 'prefer'\nlimited-clients = [{{ name = 'a', start = 'canary' }}]\n"
@@ -69,8 +73,10 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
         let process = launch.environment([("AWS_SECRET_ACCESS_KEY", "canary")]).start();
         let at = process.addresses().scheduler;
         let file = env.path("report.tgz").display().to_string();
+
         plant(&certs, at, &env);
         certs.ctl(at, "config set block-cache-size 77MiB").assert_success();
+
         for (port, path) in [
             (at, "/diagnostics/canary"),
             (at, "/diagnostics"),
@@ -81,6 +87,7 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
             let refused = ask(&certs.dialer("metrics"), port, &format!("GET {path}")).await;
             assert_eq!(refused.expect("a response").0, 403);
         }
+
         for path in
             ["/diagnostics", "/pd/api/v1/regions", "/pd/api/v1/config/rules", "/pd/api/v1/verdict"]
         {
@@ -89,10 +96,12 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
 
         let ended = certs.ctl(at, &format!("diagnose {file} --profile-seconds 1"));
         assert!(ended.status.success() && !ended.stdout.contains("missing"), "{ended:?}");
+
         let all = unpacked(&file);
         assert_eq!(canaries(&all), [""; 0], "with {redact}");
         let key = std::fs::read_to_string(certs.folder.key("admin")).expect("a key");
         assert!(key.lines().all(|line| !all.contains(line)));
+
         assert_has(
             &all,
             &[
@@ -106,6 +115,7 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
             ],
         );
         assert_eq!(all.contains("store serves"), redact != "false");
+
         certs.ctl(at, &format!("diagnose {file}")).assert_failed(&["exists"]);
     }
 }
@@ -115,18 +125,22 @@ fn an_archive_has_what_is_left_of_a_cluster() {
     let cluster = Cluster::builder().separate_processes(3, 2).start();
     let env = cluster.env();
     let at = cluster.address();
+
     let [store, dead] = [cluster.store(0), cluster.store(1)];
     let status = store.addresses().status;
     let dead_status = dead.addresses().status;
     until("the member has the row", || {
         http(at, "GET", "/diagnostics").1.contains(&dead_status.to_string()).then_some(())
     });
+
     for process in [dead, cluster.scheduler(1), cluster.scheduler(2)] {
         process.kill();
     }
+
     let folder = |kind, address: SocketAddr| format!("{kind}-127.0.0.1-{}", address.port());
     let [first, second] = ["1.tgz", "2.tgz"].map(|name| env.path(name).display().to_string());
     let said = ctl(at, &format!("diagnose {first}")).stdout;
+
     assert_has(
         &said,
         &[

@@ -26,6 +26,7 @@ impl Cluster {
     async fn start(env: &TestEnv) -> Cluster {
         let certs = Certs::create(env, "certs");
         certs.authority.issue("shop", &CertSubject::client("shop", 1)).expect("a certificate");
+
         let config = "server = { request-size-max = '9MiB', requests-in-flight-size-max = '16MiB' }\n\
             scheduler = { leader-schedule-limit = 0, region-schedule-limit = 0, replica-schedule-limit = 0 }\n\
             security = { limited-clients = [{ name = 'shop', start = 's', end = 't' }] }";
@@ -33,8 +34,10 @@ impl Cluster {
         let at = scheduler.addresses().scheduler;
         let [target, proxy] =
             ["a", "b"].map(|name| certs.secure(env.named_server(at, name), config).start());
+
         let client = SchedulerClient::connect_with(&[at.to_string()], certs.dialer("admin")).await;
         let client = client.expect("a scheduler");
+
         let context = until_async("the first region is split", async || {
             let found = client.region(b"").await.ok()?;
             let region = found.region.filter(|region| !region.end_key.is_empty())?;
@@ -43,6 +46,7 @@ impl Cluster {
             let peer = Some(found.leader?);
             Some(Context { region_id, region_epoch, peer, ..Default::default() })
         });
+
         Cluster { context: Some(context.await), scheduler, target, proxy, certs }
     }
 

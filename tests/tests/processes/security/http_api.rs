@@ -27,11 +27,14 @@ async fn roles_ranges_and_quotas_hold_over_http() {
         let env = TestEnv::new();
         let (certs, process) = start(&env, mode);
         let scheduler = process.addresses().scheduler;
+
         let open = async |name| HttpConnection::open(&certs.dialer(name), scheduler).await.unwrap();
         let mut a = open("a").await;
         let mut b = open("b").await;
+
         open("metrics").await.expect_status(403, "GET /kv/raw/a/k", "").await;
         a.expect_status(403, "GET /kv/raw/b\nSkerry-Caller: 127.0.0.1:0 cn=62", "").await;
+
         for kind in ["raw", "txn"] {
             b.expect_status(204, &format!("PUT /kv/{kind}/b"), "foreign").await;
             a.expect_status(204, &format!("PUT /kv/{kind}/a/k"), vec![b'v'; 300_000]).await;
@@ -43,6 +46,7 @@ async fn roles_ranges_and_quotas_hold_over_http() {
                 assert!(refused.text().contains("limited to other keys"));
             }
         }
+
         let get = json!([{"op": "get", "key": "b"}]);
         for body in [
             json!({"if": [{"key": "b", "exists": true}]}),
@@ -57,6 +61,7 @@ async fn roles_ranges_and_quotas_hold_over_http() {
             certs.ctl(scheduler, "quota set client/a 100KiB").status.success().then_some(())
         };
         until_async("the tenant is known", set).await;
+
         for put in ["PUT /kv/raw/a/more", "PUT /kv/txn/a/more", "PUT /kv/raw/a/more\nIf-Match: *"] {
             until_async("the store knows", async || {
                 (a.request_with_long_timeout(put, b"v").await.status == 507).then_some(())
@@ -64,6 +69,7 @@ async fn roles_ranges_and_quotas_hold_over_http() {
             .await;
             b.expect_status(204, put, "v").await;
         }
+
         a.expect_status(204, "DELETE /kv/raw/a/k", "").await;
     }
 }

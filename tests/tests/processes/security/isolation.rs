@@ -45,16 +45,20 @@ impl Cluster {
         let env = TestEnv::new();
         let certs = Certs::create(&env, "certs");
         let dialers = [issue(&certs, "a"), issue(&certs, "b"), certs.dialer("client")];
+
         let config = format!(
             "storage.lock-wait-timeout = '50s'\n[security]\nmode = 'accept'\nlimited-clients = [{limits}]"
         );
         let process = certs.secure(env.playground(), &config).start();
+
         let scheduler = process.addresses().scheduler;
         let store = process.addresses().store;
+
         let client = connect(scheduler, certs.dialer("client")).await;
         client.raw().put("ready", "").await.expect("the region has a leader");
         let context =
             RegionLeader::for_key(scheduler, b"a", ApiVersion::V1).await.expect("a leader").context;
+
         let [a, b, unlimited] = dialers.map(|dialer| Caller {
             store: TikvClient::new(channel(&dialer, store)),
             context: context.clone(),
@@ -109,6 +113,7 @@ impl Caller {
         let primary_lock = key.into();
         let for_update_ts = start_version;
         let lock_ttl = u64::MAX;
+
         let mut response = send!(
             self,
             kv_pessimistic_lock,
@@ -134,6 +139,7 @@ async fn a_limited_client_has_the_store_decide_only_its_own_async_commits() {
     let cluster = Cluster::start(LIMITS).await;
     let Cluster { a, b, unlimited, .. } = &cluster;
     let start_version = cluster.now().await;
+
     // That of `a` is complete. That of `b` is still locking its keys.
     for (caller, key, secondaries) in [(a, "a/1", vec![]), (b, "b/1", vec!["b/2".into()])] {
         let mutations = vec![mutation(Op::Put, key)];
@@ -151,10 +157,12 @@ async fn a_limited_client_has_the_store_decide_only_its_own_async_commits() {
         );
         assert_eq!(prewritten.errors, []);
     }
+
     let txn_infos = vec![TxnInfo { txn: start_version, status: 0 }];
     assert_eq!(send!(a, kv_resolve_lock, ResolveLockRequest { txn_infos }).error, None);
     let locked_keys: Vec<_> = cluster.locks().await.into_iter().map(|lock| lock.key).collect();
     assert_eq!(locked_keys, ["b/1"]);
+
     let key = "a/1".into();
     let version = cluster.now().await;
     assert_eq!(send!(unlimited, kv_get, GetRequest { key, version }).value, "new");
@@ -164,6 +172,7 @@ async fn a_limited_client_has_the_store_decide_only_its_own_async_commits() {
 async fn a_misled_client_resolves_each_lock_by_its_own_primary_key() {
     let cluster = Cluster::start(LIMITS).await;
     let Cluster { b, unlimited, .. } = &cluster;
+
     // The Go client remembers outcomes by start timestamp, so it is also misled when it names keys.
     for keys in [vec![], vec!["b/2".into()]] {
         let start_version = cluster.commit_half().await;
@@ -173,9 +182,11 @@ async fn a_misled_client_resolves_each_lock_by_its_own_primary_key() {
         let found = send!(b, kv_get, GetRequest { key, version, need_commit_ts: true });
         assert!(found.commit_ts > start_version, "half of a commit is lost: {found:?}");
     }
+
     let start_version = cluster.now().await;
     b.prewrite(&["b/3"], start_version).await;
     assert_eq!(b.lock("b/4", start_version, 1).await, None);
+
     for commit_version in [cluster.now().await, 0] {
         send!(unlimited, kv_resolve_lock, ResolveLockRequest { start_version, commit_version });
     }
@@ -274,6 +285,7 @@ async fn a_forged_lock_hides_no_commit_from_reads_and_backups() {
 async fn a_limited_client_pushes_no_commit_into_the_future() {
     let cluster = Cluster::start(LIMITS).await;
     let Cluster { a, b, .. } = &cluster;
+
     for way in 0..6 {
         let key = "a/k".into();
         let ts = cluster.now().await + Ts::compose(900, 0).get();
@@ -297,6 +309,7 @@ async fn a_limited_client_pushes_no_commit_into_the_future() {
             )),
             _ => drop(a.lock("a/k", ts, 1).await),
         }
+
         let mutations = vec![mutation(Op::Put, "b/k")];
         let start_version = cluster.now().await;
         let done = send!(
@@ -319,10 +332,12 @@ async fn a_forged_wait_closes_no_cycle_but_a_real_one_does() {
     let Cluster { a, b, unlimited, .. } = &cluster;
     let holder = cluster.now().await;
     let waiter = cluster.now().await;
+
     for (caller, key, start_ts) in [(b, "b/secret", holder), (b, "b/k", waiter), (a, "a/k", waiter)]
     {
         assert_eq!(caller.lock(key, start_ts, 1).await, None);
     }
+
     let others = async {
         until_async("b waits", async || {
             let waits =
@@ -335,6 +350,7 @@ async fn a_forged_wait_closes_no_cycle_but_a_real_one_does() {
         assert_eq!(forged.deadlock, None);
         assert!(b.lock("b/k", holder, 1_000).await.is_some_and(|error| error.deadlock.is_some()));
     };
+
     tokio::select! {
         ended = b.lock("b/secret", waiter, 0) => panic!("its wait has ended: {ended:?}"),
         () = others => {}
@@ -346,6 +362,7 @@ async fn the_locks_of_a_limited_client_expire_within_minutes() {
     let cluster = Cluster::start(LIMITS).await;
     let a = &cluster.a;
     let start_version = cluster.now().await;
+
     a.prewrite(&["a/1", "a/2"], start_version).await;
     a.lock("a/3", start_version, 1).await;
     send!(
@@ -357,6 +374,7 @@ async fn the_locks_of_a_limited_client_expire_within_minutes() {
             advise_lock_ttl: u64::MAX
         }
     );
+
     let locks = cluster.locks().await;
     assert_eq!(locks.iter().filter(|lock| lock.lock_ttl < 600_000).count(), 3, "{locks:?}");
 }
@@ -365,11 +383,13 @@ async fn the_locks_of_a_limited_client_expire_within_minutes() {
 async fn a_split_needs_its_right_and_stored_bounds_are_no_longer_than_keys() {
     let limits = format!("{LIMITS}, {{ name = 'b', start = 'c/', end = 'c0', split = true }}");
     let cluster = Cluster::start(&limits).await;
+
     let long = format!("c/{:10000}", "");
     let start_key = "c/".into();
     let end_key = long.clone().into();
     let deleted = send!(cluster.b, kv_delete_range, DeleteRangeRequest { start_key, end_key });
     assert!(deleted.error.contains("over the limit"), "{deleted:?}");
+
     let split = async |key: &str| {
         send!(
             cluster.b,

@@ -30,6 +30,7 @@ fn issue(env: &TestEnv, name: &str, issuer: &str, key: &str, extensions: &str) {
     } else {
         format!("-CA {issuer}.crt -CAkey {issuer}.key -CAcreateserial")
     };
+
     let script = format!(
         "openssl genpkey -algorithm {key} -out {name}.key
          openssl req -new -key {name}.key -subj /CN={name} |
@@ -146,6 +147,7 @@ fn a_start_and_config_check_explain_an_unusable_certificate() {
         ("roleless", "root", P256, "subjectAltName=IP:127.0.0.1", "security.node-names"),
         ("version-1", "root", P256, "", "X.509 version 1"),
     ];
+
     for (name, issuer, key, extensions, _) in &cases {
         issue(&env, name, issuer, key, extensions);
     }
@@ -154,6 +156,7 @@ fn a_start_and_config_check_explain_an_unusable_certificate() {
         "openssl pkey -in encrypted.key -aes128 -passout pass:secret -out new; mv new encrypted.key",
     );
     shell(&env, "cp usage.key mismatch.key");
+
     // Since release 3.2, OpenSSL always writes version 3.
     if !shell(&env, "openssl x509 -in version-1.crt -text").contains("Version: 1") {
         cases.pop();
@@ -168,6 +171,7 @@ fn a_start_and_config_check_explain_an_unusable_certificate() {
         )
     };
     let check = |name| Launcher::new("config").arg("check").arg(config_of(name)).run_to_end();
+
     for (name, .., words) in cases {
         env.scheduler()
             .flag("--config", config_of(name))
@@ -177,6 +181,7 @@ fn a_start_and_config_check_explain_an_unusable_certificate() {
         checked.assert_failed(&["1 problem"]);
         assert!(checked.stdout.contains(words), "{checked:?}");
     }
+
     issue(&env, "good", "root", P256, NODE);
     check("good").assert_success();
 }

@@ -59,6 +59,7 @@ async fn beyond_its_quota_a_scope_reads_and_deletes_and_others_write() {
         let dialers = ["a", "b"]
             .map(|name| if version == "1" { issue(&certs, name) } else { Dialer::default() });
         let keyspace = KeyspaceId::try_from(1).ok().filter(|_| version == "2");
+
         let process = launch.start();
         let scheduler = process.addresses().scheduler;
         if keyspace.is_some() {
@@ -67,12 +68,14 @@ async fn beyond_its_quota_a_scope_reads_and_deletes_and_others_write() {
                 200
             );
         }
+
         let client = connect(scheduler, dialers[0].clone()).await.in_keyspace(keyspace);
         let other = connect(scheduler, dialers[1].clone()).await;
         let value = || vec![0; 1 << 20];
         other.raw().put("b/raw", value()).await.expect("a put");
         client.raw().put("a/raw", value()).await.expect("a put");
         commit(&client, "a/txn", Some(value())).await.expect("a commit");
+
         until_stores(scheduler, scope, 2_048).await;
 
         ctl(scheduler, "quota set client/typo 1MiB")
@@ -90,13 +93,16 @@ async fn beyond_its_quota_a_scope_reads_and_deletes_and_others_write() {
 
         client.raw().delete_range("a/r".."a/s").await.expect("a delete");
         until_refused(&client, false).await;
+
         ctl(scheduler, &format!("quota set {scope} 500KiB")).assert_success();
+
         drop((client, other));
         process.stop();
         let process = launch.start();
         let scheduler = process.addresses().scheduler;
         let client = connect(scheduler, dialers[0].clone()).await.in_keyspace(keyspace);
         until_refused(&client, true).await;
+
         ctl(scheduler, &format!("quota unset {scope}")).assert_success();
         until_refused(&client, false).await;
     }

@@ -37,6 +37,7 @@ impl Port {
                         line.write_all(RAFT_CONNECTION.as_bytes()).await.and(line.flush().await);
                     let _ = line.read_to_end(&mut answer).await;
                 }
+
                 let answer = String::from_utf8_lossy(&answer);
                 answer.contains("belongs to cluster")
                     || answer.contains("receives no raft messages")
@@ -80,14 +81,18 @@ fn bad_peers(env: &TestEnv, certs: &Certs) -> Vec<(&'static str, Peer)> {
         certs.authority.issue(file, &subject).expect("it is issued");
         Peer::Dialing(certs.dialer(file))
     };
+
     let revoked = with("revoked", node.clone());
     let revoke = Launcher::new("cert").arg("revoke").arg(certs.folder.cert("revoked"));
     revoke.flag("--dir", certs.folder.path()).run_to_end().assert_success();
+
     let other = Certs::create(env, "other").folder;
     let foreign = Dialer::with_files(certs.folder.ca(), other.cert("node"), other.key("node"));
+
     let start = node.valid_s.start;
     let end = node.valid_s.end;
     let server = CertSubject { is_client: false, hosts: vec!["localhost".into()], ..node.clone() };
+
     vec![
         ("plain", Peer::Dialing(Dialer::default())),
         ("no-certificate", Peer::WithoutCertificate),
@@ -114,6 +119,7 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
     let processes =
         [certs.secure(env.server(processes.addresses().scheduler), config).start(), processes];
     let skerry_tests::process::Addresses { scheduler, store, status } = processes[0].addresses();
+
     let ports = [
         (store, "/tikvpb.Tikv/UnsafeDestroyRange", status),
         (store, "/tikvpb.Tikv/CheckLeader", status),
@@ -125,11 +131,13 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
         (status, "GET /status", status),
     ];
     let ports = ports.map(|(address, request, page)| Port { address, request, page });
+
     let load = start_load(scheduler, connect(scheduler, certs.dialer("client")).await);
     let watcher = certs.dialer("metrics");
     for port in ports {
         assert!(port.lets_in(&Peer::Dialing(certs.dialer("node")), &certs).await, "{port:?}");
     }
+
     let mut cases = 0;
     for (reason, peer) in &peers {
         let count = async |page| refusals(&watcher, page, reason).await;
@@ -138,15 +146,19 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
             assert!(!port.lets_in(peer, &certs).await, "{reason} at {port:?}");
         });
         cases += futures_util::future::join_all(tried).await.len();
+
         for (page, before) in [status, scheduler].into_iter().zip(before) {
             let expected = ports.iter().filter(|port| port.page == page).count() as u64;
             let counted = async || (count(page).await >= before + expected).then_some(());
             until_async(&format!("{reason} is counted at {page}"), counted).await;
         }
+
         load.wait_for_writes(1);
     }
+
     println!("{cases} cases were rejected, while valid clients completed {} rounds", load.finish());
     assert_eq!(cases, 96);
+
     for process in processes {
         let ended = process.stop();
         ended.assert_success();

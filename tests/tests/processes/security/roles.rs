@@ -17,6 +17,7 @@ async fn each_role_gets_its_own_at_every_member_and_admins_are_logged() {
     let first = format!("127.0.0.1:{}", skerry_tests::process::free_ports(3));
     let launch = env.playground().flag("--schedulers", "3").flag("--scheduler-addr", &first);
     let process = certs.secure(launch, "[log]\nlevel = 'info'\n").start();
+
     let first: SocketAddr = first.parse().expect("an address");
     let members = [0, 1, 2].map(|number| SocketAddr::new(first.ip(), first.port() + number));
     let table = [
@@ -28,6 +29,7 @@ async fn each_role_gets_its_own_at_every_member_and_admins_are_logged() {
         ("/memberpb.Members/Join", "node"),
         ("GET /pdpb.PD/AllocID", "node"),
     ];
+
     for member in members {
         for (request, allowed) in table {
             for holder in ["node", "admin", "client", "metrics"] {
@@ -40,11 +42,14 @@ async fn each_role_gets_its_own_at_every_member_and_admins_are_logged() {
                 assert_eq!(is_denied, !allowed.contains(holder), "{holder}: {request} at {member}");
             }
         }
+
         let node = certs.dialer("node");
         assert_eq!(call(&node, member, "/pdpb.PD/New").await, Some(Code::Unimplemented));
         assert!(refusals(&node, member, "path").await > 0);
+
         certs.ctl(member, "config set max-replicas 5").assert_success();
     }
+
     let log = process.stop().stderr;
     let audit = log
         .lines()
@@ -57,6 +62,7 @@ async fn each_role_gets_its_own_at_every_member_and_admins_are_logged() {
 async fn streamed(dialer: &Dialer, store: SocketAddr, commands: Vec<Cmd>) -> Vec<String> {
     let request_ids: Vec<u64> = (0..commands.len() as u64).collect();
     let mut texts = vec![String::new(); commands.len()];
+
     let requests =
         commands.into_iter().map(|cmd| batch_commands_request::Request { cmd: Some(cmd) });
     let frame =
@@ -64,11 +70,13 @@ async fn streamed(dialer: &Dialer, store: SocketAddr, commands: Vec<Cmd>) -> Vec
     let stream =
         TikvClient::new(channel(dialer, store)).batch_commands(tokio_stream::once(frame)).await;
     let mut stream = stream.expect("a client may open it").into_inner();
+
     while let Some(frame) = stream.message().await.expect("the stream ends well") {
         for (id, response) in frame.request_ids.iter().zip(frame.responses) {
             texts[*id as usize] = format!("{response:?}");
         }
     }
+
     texts
 }
 
@@ -100,10 +108,12 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
     let certs = Certs::create(&env, "certs");
     let shop = issue(&certs, "shop");
     let process = certs.secure(env.playground(), LIMITS).start();
+
     let scheduler = [process.addresses().scheduler.to_string()];
     let scheduler =
         Arc::new(SchedulerClient::connect_with(&scheduler, shop.clone()).await.expect("a cluster"));
     let reversed = |prefix| Scan::prefix(prefix).with_reverse(true);
+
     for transport in [GrpcOptions::UNARY, GrpcOptions::STREAM] {
         let client = Client::from_scheduler(scheduler.clone(), transport).await.expect("a cluster");
         client.raw().put("shop/a", "1").await.expect("its own key");
@@ -111,16 +121,19 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
             assert_outside(client.raw().put(key, "1").await);
             assert_outside(client.raw().get(key).await);
         }
+
         for own in [Scan::prefix("shop/"), reversed("shop/")] {
             assert_eq!(count(&client, &own).await.expect("its own range"), 1);
         }
         for wider in [Scan::default(), Scan::prefix("shop"), reversed("shop")] {
             assert_outside(count(&client, &wider).await);
         }
+
         let mut txn = client.begin().await.expect("a timestamp");
         txn.put("shop/a", "1").expect("it is buffered");
         txn.commit().await.expect("its own key");
     }
+
     let mut gc =
         skerry_proto::gcpb::gc_client::GcClient::new(channel(&shop, process.addresses().scheduler));
     for (start, code) in [("shop/", Code::Ok), ("bank/", Code::PermissionDenied)] {
@@ -137,6 +150,7 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
             code
         );
     }
+
     let mutations = vec![Mutation { key: "shop/a".into(), ..Default::default() }];
     let commands = vec![
         Cmd::RawGet(Box::new(RawGetRequest { key: "shop/a".into(), ..Default::default() })),
@@ -148,6 +162,7 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
         })),
     ];
     let texts = streamed(&shop, process.addresses().store, commands).await;
+
     assert!(!texts[0].contains("certificate"), "{texts:?}");
     assert!(
         texts[1].contains("lacks the role admin") && texts[2].contains("limited to other keys"),
@@ -161,6 +176,7 @@ async fn a_limited_client_ends_no_transaction_at_a_foreign_primary_key() {
     let certs = Certs::create(&env, "certs");
     let shop = issue(&certs, "shop");
     let process = certs.secure(env.playground(), &format!("{LIMITS}mode = 'accept'\n")).start();
+
     let leader = skerry_tests::client::RegionLeader::for_key(
         process.addresses().scheduler,
         b"a",
@@ -170,6 +186,7 @@ async fn a_limited_client_ends_no_transaction_at_a_foreign_primary_key() {
     let skerry_tests::client::RegionLeader { mut store, context, .. } = leader.expect("a leader");
     let context = Some(context);
     let start_version = 5;
+
     let mutations = ["bank/a", "shop/a"].map(|key| Mutation {
         key: key.into(),
         value: "v".into(),
@@ -183,14 +200,17 @@ async fn a_limited_client_ends_no_transaction_at_a_foreign_primary_key() {
         ..Default::default()
     };
     store.kv_prewrite(prewrite).await.expect("two locks");
+
     let resolve =
         ResolveLockRequest { context: context.clone(), start_version, ..Default::default() };
     let mut limited = TikvClient::new(channel(&shop, process.addresses().store));
     limited.kv_resolve_lock(resolve).await.expect("it names no key");
+
     // It may end the lock at its own key, but the store does not go to the primary key for it.
     let keys = vec!["shop/a".into()];
     let rollback = BatchRollbackRequest { context: context.clone(), start_version, keys };
     limited.kv_batch_rollback(rollback).await.expect("the key is its own");
+
     let scan = ScanLockRequest { context, max_version: 9, ..Default::default() };
     let locks = store.kv_scan_lock(scan).await.expect("a scan").into_inner().locks;
     let locked_keys: Vec<_> = locks.into_iter().map(|lock| lock.key).collect();

@@ -66,6 +66,7 @@ async fn a_limited_client_watches_only_its_keys_without_a_name_until_it_is_revok
 async fn the_watches_of_one_client_leave_memory_for_its_requests_and_for_other_clients() {
     let env = TestEnv::new();
     let (certs, _process, at) = start(&env, 60_000);
+
     let open = async |name| HttpConnection::open(&certs.dialer(name), at).await.unwrap();
     let head = "GET /kv/watch/raw?key=a/k&timeout=60";
     let watch = async |name| {
@@ -73,17 +74,21 @@ async fn the_watches_of_one_client_leave_memory_for_its_requests_and_for_other_c
         http.send(head, b"").await.unwrap();
         (http.receive_head().await.unwrap().status == 200).then_some(http)
     };
+
     let mut streams = Vec::new();
     while let Some(http) = watch("a").await {
         streams.push(http);
         assert!(streams.len() < 100);
     }
+
     open("a").await.expect_status(429, head, "").await;
     let for_browser =
         open("a").await.expect_status(200, &format!("{head}\nAccept: text/event-stream"), "").await;
     assert!(for_browser.text().contains(r#""status":429"#));
+
     open("a").await.expect_status(204, "PUT /kv/raw/a/other", vec![0; 100_000]).await;
     assert!(watch("client").await.is_some());
+
     drop(streams);
     until_async("the memory is back", async || watch("a").await).await;
 }
@@ -94,11 +99,13 @@ async fn a_stream_that_is_not_read_is_cut_and_holds_up_no_write() {
     let (certs, _process, at) = start(&env, 2_000);
     let mut unread = HttpConnection::open(&certs.dialer("a"), at).await.unwrap();
     let client = connect(at, certs.dialer("a")).await;
+
     unread.watch("GET /kv/watch/raw?prefix=a/").await;
     // More than the buffers of a socket hold.
     for _ in 0..24 {
         client.raw().put("a/k", vec![b'\n'; 256 << 10]).await.unwrap();
     }
+
     let metrics = certs.dialer("metrics");
     until_async("it is cut", async || {
         skerry_tests::wait::sleep_for_async(std::time::Duration::from_millis(200)).await;

@@ -7,6 +7,7 @@ fn a_new_directory_needs_tls_or_a_word_and_an_old_one_only_warns() {
     let env = TestEnv::new();
     let certs = Certs::create(&env, "certs");
     let scheduler = env.scheduler().start();
+
     let own = format!("127.0.0.1:{}", skerry_tests::process::free_port());
     let node = Launcher::new("node").flag("--join", own).flag("--store-addr", "127.0.0.1:0");
     let everywhere =
@@ -17,6 +18,7 @@ fn a_new_directory_needs_tls_or_a_word_and_an_old_one_only_warns() {
         node.flag("--status-addr", "0.0.0.0:0"),
         everywhere.clone(),
     ];
+
     for (number, launch) in launches.into_iter().enumerate() {
         let launch = launch.flag("--data-dir", env.path(&format!("open-{number}")));
         // Twice: a refused start must not make the directory an old one.
@@ -26,11 +28,14 @@ fn a_new_directory_needs_tls_or_a_word_and_an_old_one_only_warns() {
             .flag("--tls-mode", "prefer")
             .run_to_end()
             .assert_refused(&["--insecure"]);
+
         let log = launch.clone().arg("--insecure").start().stop().stderr;
         assert!(!log.contains("without TLS"), "{log}");
+
         let log = launch.start().stop().stderr;
         assert!(log.contains("WARN") && log.contains("without TLS"), "{log}");
     }
+
     certs
         .secure(everywhere.flag("--data-dir", env.path("locked")), "")
         .start()
@@ -59,6 +64,7 @@ fn a_foreign_site_is_refused_at_both_http_ports_even_with_a_certificate() {
     let env = TestEnv::new();
     let certs = Certs::create(&env, "certs");
     let process = certs.secure(env.playground(), "").start();
+
     for address in [process.addresses().scheduler, process.addresses().status] {
         let own = format!("Origin: https://{address}");
         let cases = [
@@ -66,6 +72,7 @@ fn a_foreign_site_is_refused_at_both_http_ports_even_with_a_certificate() {
             ("Origin: https://evil.example", "403"),
             ("Host: evil.example", "403"),
         ];
+
         for ((header, status), version) in
             cases.iter().flat_map(|case| [(case, "--http1.1"), (case, "--http2")])
         {
@@ -81,6 +88,7 @@ fn a_foreign_site_is_refused_at_both_http_ports_even_with_a_certificate() {
                 "--noproxy * --cacert ca.crt --cert admin.crt --key admin.key -w %{http_code}"
                     .split(' '),
             );
+
             let out = curl
                 .arg(format!("https://{address}/metrics"))
                 .output()

@@ -69,6 +69,7 @@ fn the_scheduler_is_found_by_every_form_of_its_address_also_in_the_environment()
     let env = TestEnv::new();
     let scheduler = env.scheduler().start();
     let address = scheduler.addresses().scheduler;
+
     // One form of address in a store's flags, another in its file.
     let file = format!("[server]\nscheduler-addr = \"http://{address}/\"\n");
     let file = env.write_file("store.toml", &file);
@@ -79,6 +80,7 @@ fn the_scheduler_is_found_by_every_form_of_its_address_also_in_the_environment()
         .flag("--status-addr", ports.status.to_string())
         .flag("--data-dir", env.path("store"))
         .start();
+
     let unreachable = "127.0.0.1:1";
     for form in [
         format!("{address}"),
@@ -95,8 +97,10 @@ fn the_scheduler_is_found_by_every_form_of_its_address_also_in_the_environment()
         ended.assert_success();
         assert!(ended.stderr.contains("SKERRY_SCHEDULER_ADDR"), "{ended:?}");
     }
+
     let wrong = in_environment("localhost:", &["ctl", "raw", "get", "k"]);
     wrong.assert_refused(&["localhost", "HOST:PORT"]);
+
     store.stop().assert_success();
     scheduler.stop().assert_success();
 }

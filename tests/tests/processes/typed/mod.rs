@@ -61,13 +61,16 @@ impl<'a> Stage<'a> {
                      [scheduler]\nleader-schedule-limit = 0\n";
         let launch = env.replicated_playground().flag("--stores", "4");
         let cluster = launch.flag("--config", env.write_file("quick.toml", quick)).start();
+
         let home = env.path("target/debug");
         std::fs::create_dir_all(&home).expect("a directory can be made");
         symlink(binary(), home.join("skerry")).expect("the program can be put there");
+
         // A stand-in for `your-tests` in the documents: a client that needs the cluster's address.
         let client = "#!/bin/sh\nskerry ctl --scheduler-addr $PD_ENDPOINTS raw put hello world\n";
         let client = env.write_file("your-tests", client);
         std::fs::set_permissions(client, Permissions::from_mode(0o755)).expect("it is ours");
+
         let verbs = told::verbs();
         Stage { env, grammar, verbs, cluster, servers: Vec::new(), scheduler: None, started: 0 }
     }
@@ -79,6 +82,7 @@ impl<'a> Stage<'a> {
             let (_, body) = client::http(self.cluster.addresses().scheduler, "GET", &path);
             serde_json::from_str(&body).expect("JSON")
         };
+
         let regions = get("/regions");
         let stores = get("/stores");
         let region = &regions["regions"][0];
@@ -88,12 +92,14 @@ impl<'a> Stage<'a> {
         let all = stores["stores"].as_array().into_iter().flatten();
         let spare = all.map(|store| &store["store"]["id"]).find(|id| !held.contains(id));
         let follower = held.iter().find(|store| **store != leader);
+
         let mut values = vec![
             ("ID".to_string(), leader.to_string()),
             ("REGION".to_string(), region["id"].to_string()),
         ];
         values.extend(follower.map(|store| ("STORE".to_string(), store.to_string())));
         values.extend(spare.map(|store| ("SPARE".to_string(), store.to_string())));
+
         // Each host has an address of its own on this machine, and so all its usual ports.
         let [.., high, low] = std::process::id().to_be_bytes();
         values.extend(
@@ -102,6 +108,7 @@ impl<'a> Stage<'a> {
             }),
         );
         values.extend(listed::VALUES.map(|(name, value)| (name.to_string(), value.to_string())));
+
         values
     }
 
@@ -125,6 +132,7 @@ impl<'a> Stage<'a> {
             .env_remove("MAKEFLAGS")
             .output()
             .expect("every system has timeout and sh");
+
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         if ran.status.success() {
             Ok(text(&ran.stdout))
@@ -177,6 +185,7 @@ impl<'a> Stage<'a> {
                 }
             }
         };
+
         ran.map(|()| Done::Ran)
     }
 
@@ -192,6 +201,7 @@ impl<'a> Stage<'a> {
             let words = self.words(command)?;
             return self.serve(verb, &words[2..]);
         }
+
         self.stop_servers();
         let mut script = format!("{before}\n{command}");
         if verb == "bench" && !is_asked {
@@ -201,6 +211,7 @@ impl<'a> Stage<'a> {
                 script.push_str(&format!(" --scheduler-addr {DOCUMENTED_SCHEDULER_ADDRESS}"));
             }
         }
+
         self.shell(&self.aimed(&script)).map(drop)
     }
 
@@ -211,6 +222,7 @@ impl<'a> Stage<'a> {
             let address = words.iter().skip_while(|word| *word != flag).nth(1);
             address.is_none_or(|address| address.starts_with("127.0.0.1:"))
         };
+
         let mut launch = words.iter().fold(Launcher::new(verb), |launch, word| launch.arg(word));
         let ports = match verb {
             "playground" => vec!["--scheduler-addr", "--store-addr", "--status-addr"],
@@ -224,6 +236,7 @@ impl<'a> Stage<'a> {
             }
             launch = launch.flag(flag, address);
         }
+
         if verb == "server" && is_free("--scheduler-addr") {
             let scheduler = self.scheduler.clone().unwrap_or_else(|| self.start_scheduler());
             launch = launch.flag("--scheduler-addr", scheduler);
@@ -231,6 +244,7 @@ impl<'a> Stage<'a> {
         if !has("--ephemeral") {
             launch = launch.flag("--data-dir", self.directory());
         }
+
         let started = launch.try_start().map_err(|ended| format!("{ended:#?}"))?;
         self.servers.push(started);
         Ok(())
@@ -289,6 +303,7 @@ impl<'a> Stage<'a> {
                 _ => {}
             }
         }
+
         let dry = command.replacen("make", "make --no-print-directory -n", 1);
         let printed = self.shell(&format!("cd '{}'; {dry}", told::root().display()))?;
         let runs = printed.lines().filter_map(|line| line.trim().strip_prefix("exec "));
@@ -343,6 +358,7 @@ fn with_variables(command: &str) -> String {
 /// Whether the Makefile, a script or a test looks at a variable.
 fn is_read(name: &str) -> bool {
     let pattern = format!("\"{name}\"|[$][({{]?{name}\\b");
+
     let mut search = Command::new("git");
     search.args([
         "grep",
@@ -356,6 +372,7 @@ fn is_read(name: &str) -> bool {
         "*.rs",
         "*.sh",
     ]);
+
     search.current_dir(told::root()).status().expect("git searches").success()
 }
 
@@ -419,9 +436,11 @@ fn everything_that_we_tell_people_to_type_works() {
     let told = told::everywhere(&grammar);
     let env = TestEnv::new();
     let mut stage = Stage::new(&env, &grammar);
+
     let mut seen = BTreeSet::new();
     let mut broken = Vec::new();
     let mut tally: BTreeMap<String, usize> = BTreeMap::new();
+
     for command in &told {
         if !seen.insert((command.kind, &command.text)) {
             continue;
@@ -441,11 +460,14 @@ fn everything_that_we_tell_people_to_type_works() {
                 "does not work".to_string()
             }
         };
+
         println!("{:.1?} {}: {}: {done}", watch.elapsed(), command.place, command.text.trim());
         *tally.entry(done).or_default() += 1;
     }
+
     stage.stop_servers();
     stage.cluster.stop().assert_success();
+
     println!("\n{} commands in {} places:", seen.len(), told.len());
     for (done, count) in tally.iter() {
         println!("{count:5} {done}");
@@ -459,6 +481,7 @@ fn everything_that_we_tell_people_to_type_works() {
             ));
         }
     }
+
     for (copy, _) in rust_lines() {
         if !told.iter().any(|command| squeezed(&command.text) == squeezed(copy)) {
             broken.push(format!(
@@ -466,6 +489,7 @@ fn everything_that_we_tell_people_to_type_works() {
             ));
         }
     }
+
     let hint = "fix the document or the program; what cannot run, and what placeholders stand for, is \
                 in tests/tests/processes/typed/listed.rs";
     assert!(

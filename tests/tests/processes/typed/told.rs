@@ -55,6 +55,7 @@ impl Grammar {
         let mut grammar =
             Grammar { commands: BTreeSet::new(), flags: BTreeSet::new(), help: Vec::new() };
         let mut open = vec![("skerry".to_string(), skerry_cli::clap_command())];
+
         while let Some((name, command)) = open.pop() {
             let mut help: Vec<String> = Vec::new();
             help.extend(
@@ -68,6 +69,7 @@ impl Grammar {
                 let texts = [argument.get_help(), argument.get_long_help()];
                 help.extend(texts.into_iter().flatten().map(ToString::to_string));
             }
+
             grammar.help.push((name.clone(), help.join("\n")));
             let inner = command.get_subcommands();
             open.extend(inner.map(|subcommand| {
@@ -75,6 +77,7 @@ impl Grammar {
             }));
             grammar.commands.insert(name);
         }
+
         grammar.flags.extend(["--help", "--version"].map(String::from));
         grammar
     }
@@ -84,10 +87,12 @@ impl Grammar {
         if words.starts_with("--") && words.len() > 3 {
             return Some((Kind::Flag, words.to_string()));
         }
+
         let mut rest = words.split(' ').skip_while(|word| is_setting(word));
         let first = rest.next()?;
         let second = rest.next()?;
         let is_of_ctl = self.commands.contains(&format!("skerry ctl {first} {second}"));
+
         let whole = match first {
             "ctl" => format!("skerry {words}"),
             _ if PROGRAMS.contains(&first) => words.to_string(),
@@ -122,11 +127,13 @@ pub(super) fn root() -> PathBuf {
 /// Everything, in the order in which it is read.
 pub(super) fn everywhere(grammar: &Grammar) -> Vec<Told> {
     let mut told = Vec::new();
+
     for (path, text) in files(&["README.md", "CONTRIBUTING.md"]).into_iter().chain(pages()) {
         if !path.starts_with("docs/results/") && path != TOUR {
             told.extend(by_document(&path, &text, grammar));
         }
     }
+
     for (path, text) in files(&[
         "kv/src/*.rs",
         "kv/storage/*.rs",
@@ -139,9 +146,11 @@ pub(super) fn everywhere(grammar: &Grammar) -> Vec<Told> {
             told.extend(by_messages(&path, &text, grammar));
         }
     }
+
     for (command, help) in &grammar.help {
         told.extend(by_text(&format!("{command} --help"), help, grammar));
     }
+
     told.extend(by_make(&make_help()));
     told
 }
@@ -164,11 +173,13 @@ fn files(patterns: &[&str]) -> Vec<(String, String)> {
         .output()
         .expect("git lists the files");
     let listed = String::from_utf8(listed.stdout).expect("paths are UTF-8");
+
     // A file deleted but not yet committed is listed and not there.
     let read = |path: &str| std::fs::read_to_string(root().join(path)).ok();
     let found: Vec<_> =
         listed.lines().filter_map(|path| Some((path.to_string(), read(path)?))).collect();
     assert!(!found.is_empty(), "no {patterns:?} was found: is this a git checkout?");
+
     found
 }
 
@@ -197,11 +208,13 @@ fn by_document(path: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
     let mut fence: Option<(Option<Kind>, usize, String)> = None;
     let mut indented = String::new();
     let mut is_after_blank = true;
+
     for (number, line) in (1..).zip(text.lines().chain([""])) {
         let is_indented = is_after_blank && fence.is_none() && line.starts_with("    ");
         if !is_indented && !indented.is_empty() {
             found.extend(of_indented(number, &std::mem::take(&mut indented)));
         }
+
         if let Some(tag) = line.strip_prefix("```") {
             fence = match fence.take() {
                 None => Some((kind_of(tag), number + 1, String::new())),
@@ -219,21 +232,26 @@ fn by_document(path: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
         } else {
             prose.push_str(line);
         }
+
         prose.push('\n');
         is_after_blank = is_indented || line.trim().is_empty();
     }
+
     let is_closed = fence.is_none() && prose.matches('`').count().is_multiple_of(2);
     assert!(is_closed, "{path}: a block or a piece in backticks has no end");
+
     let quoted = quoted(&prose).into_iter();
     found.extend(
         quoted.filter_map(|(line, words)| {
             grammar.told(&words).map(|(kind, text)| (line, kind, text))
         }),
     );
+
     // Decisions are about other programs, too.
     found.retain(|(_, kind, _)| *kind != Kind::Flag || !path.starts_with("docs/decisions/"));
     // `languages.rs` runs these, some with TLS.
     found.retain(|(_, kind, _)| *kind != Kind::Python || path != "docs/use/python.md");
+
     found.sort_by_key(|(line, ..)| *line);
     let told = found.into_iter();
     told.map(|(line, kind, text)| Told { place: format!("{path}:{line}"), kind, text }).collect()
@@ -266,6 +284,7 @@ fn by_messages(path: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
         code.lines().map(str::trim).filter(|line| !line.starts_with("//")).collect();
     // Join string literals that continue on the next line.
     let code = code.join("\n").replace("\\\n", "").replace("\\\"", "\"");
+
     let mut told = Vec::new();
     for line in code.lines() {
         told.extend(by_text(path, &with_placeholders(line), grammar));
@@ -275,6 +294,7 @@ fn by_messages(path: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
             told.extend(found.map(|(kind, text)| Told { place: path.to_string(), kind, text }));
         }
     }
+
     told
 }
 
@@ -331,7 +351,9 @@ fn a_document_tells_in_blocks_and_in_backticks() {
                     skerry ctl tso  # now\n\n    make run\n\n```rust\nlet a = 1;\n```\n\n\
                     ```text\nnothing\n```\nAnd `ctl health` with\n`--json`, or `raw get`.\n\n    \
                     sleep 9 &\n    kill $!\n";
+
     let told = by_document("a.md", document, &Grammar::of_program());
+
     let wanted = [
         ("a.md:3", Kind::Shell, "SEED=7 make sim"),
         ("a.md:4", Kind::Shell, "skerry ctl store list"),

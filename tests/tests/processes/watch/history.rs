@@ -18,11 +18,13 @@ fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
         .start();
     let at = cluster.address();
     let client = connect(cluster.address());
+
     let [mut txn, mut raw] = Mirror::both(&client, Start::Now);
     let mut away = Mirror::both(&client, Start::Now);
     for mirror in &mut away {
         mirror.close();
     }
+
     let mut commits = Vec::new();
     let mut check = |step: &str| {
         put(&client, "j k1 k9 l", step);
@@ -31,6 +33,7 @@ fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
         commits.push(commit);
         raw.catch_up()
     };
+
     let regions = || Placement::fetch(at).regions;
     let operate = |words: String, is_done: &dyn Fn() -> bool| {
         until(&words, || {
@@ -40,6 +43,7 @@ fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
             is_done().then_some(())
         });
     };
+
     check("first");
     until("it splits", || block_on(split_at_keys(at, &["k5"])).ok());
     assert!(!check("split").contains("reload"));
@@ -68,6 +72,7 @@ fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
         store.start();
     }
     check("restarted");
+
     assert_eq!(away.each_mut().map(Mirror::catch_up)[0], commits.join("; "));
     cluster.assert_alive();
 }
@@ -76,6 +81,7 @@ fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
 async fn delete_range(at: SocketAddr, is_unsafe: bool) -> Result<(), tonic::Status> {
     let RegionLeader { mut store, context, .. } =
         RegionLeader::for_key(at, b"k", ApiVersion::V1).await.expect("a leader");
+
     macro_rules! call {
         ($method:ident, $request:ty) => {{
             let mut request = <$request>::default();
@@ -84,6 +90,7 @@ async fn delete_range(at: SocketAddr, is_unsafe: bool) -> Result<(), tonic::Stat
             assert_eq!(store.$method(request).await?.into_inner(), Default::default());
         }};
     }
+
     if is_unsafe {
         call!(unsafe_destroy_range, UnsafeDestroyRangeRequest);
     } else {
@@ -97,9 +104,11 @@ async fn delete_range(at: SocketAddr, is_unsafe: bool) -> Result<(), tonic::Stat
 fn range_deletions_and_a_restore_reach_open_watches_and_resumed_ones() {
     let env = TestEnv::new();
     let (_process, at, client) = start(&env, "");
+
     put(&client, "k1 k2 k9", "old");
     let backups = env.path("backups").display().to_string();
     run(at, &format!("backup create {backups}"));
+
     let [mut open, mut away] = [(); 2].map(|()| Mirror::both(&client, Start::Snapshot));
     let mut check = || {
         for mirror in &mut away {
@@ -108,7 +117,9 @@ fn range_deletions_and_a_restore_reach_open_watches_and_resumed_ones() {
         }
         open.each_mut().map(|mirror| (mirror.catch_up(), mirror.pairs.len()))
     };
+
     check();
+
     for is_unsafe in [false, true] {
         block_on(delete_range(at, is_unsafe)).unwrap();
         put(&client, "k2", "new");
@@ -118,6 +129,7 @@ fn range_deletions_and_a_restore_reach_open_watches_and_resumed_ones() {
             is_unsafe || seen.iter().all(|(changes, _)| changes == "delete k..k5; k2=new"),
             "{seen:?}"
         );
+
         run(at, &format!("backup restore {backups} --overwrite"));
         assert_eq!(check().map(|(_, key_count)| key_count), [3, 3]);
     }
@@ -128,24 +140,29 @@ fn once_the_log_has_passed_a_token_raw_keys_reload_and_commits_are_still_exact()
     let env = TestEnv::new();
     let config = "[raftstore]\nlog-gc-count-max = 4";
     let launch = env.playground().flag("--config", env.write_file("skerry.toml", config));
+
     let mut process = Some(launch.start());
     let client = connect(launch.addresses().scheduler);
     let mut mirrors = Mirror::both(&client, Start::Now);
+
     until("the log has passed", || {
         put(&client, "k1", "a");
         for mirror in &mut mirrors {
             mirror.catch_up();
             mirror.close();
         }
+
         client.transaction(|txn| txn.delete("k1")).and(client.raw().remove("k1")).unwrap();
         put(&client, "k2", "b");
         put(&client, "k2", "c");
         for _ in 0..20 {
             put(&client, "other", "");
         }
+
         // A store keeps recent entries in memory too.
         process.take().unwrap().stop().assert_success();
         process = Some(launch.start());
+
         let [txn, raw] = mirrors.each_mut().map(Mirror::catch_up);
         assert_eq!(txn, "k1=-; k2=b; k2=c");
         raw.contains("reload").then_some(())

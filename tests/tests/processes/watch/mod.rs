@@ -75,9 +75,11 @@ impl Mirror {
     #[track_caller]
     fn catch_up(&mut self) -> String {
         let Mirror { client, options, watch, pairs } = self;
+
         let watch = watch.get_or_insert_with(|| client.watch(options.clone()).expect("it resumes"));
         let txn = client.begin().expect("a timestamp");
         let time = Stopwatch::start();
+
         let mut seen = Vec::new();
         let shown = |change: &Change| {
             format!(
@@ -86,6 +88,7 @@ impl Mirror {
                 change.value.as_deref().unwrap_or(b"-").escape_ascii()
             )
         };
+
         loop {
             let event =
                 watch.next_timeout(WAIT_TIMEOUT.saturating_sub(time.elapsed())).expect("no error");
@@ -105,6 +108,7 @@ impl Mirror {
                     ),
                     Event::Reload { start, end, pairs, .. } => ("reload".into(), start..end, pairs),
                 };
+
             seen.push(text);
             pairs.retain(|key, _| !gone.contains(key));
             for Change { key, value, .. } in changes {
@@ -112,6 +116,7 @@ impl Mirror {
                 pairs.extend(value.map(|value| (key, value)));
             }
         }
+
         let all = Scan::prefix("k");
         let stored: Result<_, _> = if options.is_raw() {
             client.raw().iter(&all).collect()
@@ -119,6 +124,7 @@ impl Mirror {
             txn.iter(&all).collect()
         };
         assert_eq!(Ok(&*pairs), stored.as_ref(), "{options:?} after {seen:?}");
+
         seen.join("; ")
     }
 }

@@ -68,6 +68,7 @@ impl Cluster {
                 use_async_commit,
                 ..Default::default()
             };
+
             let response = store.kv_prewrite(request).await.expect("a response").into_inner();
             response.region_error.is_none().then_some(response)
         })

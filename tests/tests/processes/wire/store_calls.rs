@@ -19,6 +19,7 @@ impl Cluster {
         let context = self.client.context();
         let key = Bytes::from(key);
         let value = Bytes::from(value);
+
         let prewrite = PrewriteRequest {
             context: context.clone(),
             mutations: vec![Mutation { key: key.clone(), value, ..Default::default() }],
@@ -29,6 +30,7 @@ impl Cluster {
         };
         let answer = self.client.store().kv_prewrite(prewrite).await.expect("an answer");
         assert_eq!(*answer.get_ref(), PrewriteResponse::default());
+
         let commit = CommitRequest {
             context,
             start_version: start,
@@ -55,6 +57,7 @@ impl Cluster {
             use_async_commit: true,
             ..Default::default()
         };
+
         let written = self.client.store().kv_prewrite(prewrite).await.expect("an answer");
         let written = written.into_inner();
         assert!(written.errors.is_empty() && written.region_error.is_none(), "{written:?}");
@@ -79,6 +82,7 @@ impl Cluster {
 async fn a_region_is_cut_where_a_client_wants_it() {
     let cluster = Cluster::start().await;
     let context = cluster.client.context();
+
     let split = SplitRegionRequest {
         context: context.clone(),
         split_keys: vec!["m".into(), "f".into(), "m".into()],
@@ -87,9 +91,11 @@ async fn a_region_is_cut_where_a_client_wants_it() {
     };
     let answer = cluster.client.store().split_region(split.clone()).await.expect("an answer");
     let answer = answer.into_inner();
+
     assert!(answer.region_error.is_none() && answer.errors.is_empty(), "{answer:?}");
     let starts: Vec<_> = answer.regions.iter().map(|region| region.start_key.clone()).collect();
     assert_eq!(starts, [Vec::new(), encode_bytes(b"f"), encode_bytes(b"m")]);
+
     let known = until_async("the scheduler knows the parts", async || {
         let mut scheduler = client::scheduler(cluster.process.addresses().scheduler);
         let question = GetRegionRequest { header: cluster.header().await, region_key: "g".into() };
@@ -102,6 +108,7 @@ async fn a_region_is_cut_where_a_client_wants_it() {
     let again = cluster.client.store().split_region(split).await.expect("an answer").into_inner();
     let error = again.region_error.expect("the region has changed");
     assert!(error.epoch_not_match.is_some_and(|told| !told.current_regions.is_empty()));
+
     // A split at an existing boundary does nothing; one in another region is refused.
     let part = answer.regions[1].clone();
     let split_at = async |key: &'static str| {
@@ -120,12 +127,14 @@ async fn a_region_is_cut_where_a_client_wants_it() {
         let mut store = cluster.store(leader.store_id).await;
         Some(store.split_region(request).await.expect("an answer").into_inner())
     };
+
     // Its leader may be any of the three, and may change while it is asked.
     until_async("the leader of the part finds nothing to do", async || {
         let answer = split_at("f").await?;
         answer.region_error.is_none().then(|| assert_eq!(answer.regions.len(), 1))
     })
     .await;
+
     let refusal = until_async("the leader of the part refuses a long raw key", async || {
         split_at("guests/1234").await?.errors.pop()
     });
@@ -134,31 +143,37 @@ async fn a_region_is_cut_where_a_client_wants_it() {
         split_at("z").await?.region_error?.key_not_in_region
     })
     .await;
+
     cluster.stop();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_destroyed_range_is_gone_at_once_from_every_store_and_nothing_else_is() {
     let cluster = Cluster::start().await;
+
     for (number, key) in ["a", "m", "z"].into_iter().enumerate() {
         cluster.commit(key, "txn", 10 * (number as u64 + 1)).await;
         cluster.client.put(key, "raw").await.expect("a put");
     }
+
     let header = cluster.header().await;
     let mut scheduler = client::scheduler(cluster.process.addresses().scheduler);
     let question = GetAllStoresRequest { header, ..Default::default() };
     let stores = scheduler.get_all_stores(question).await.expect("stores").into_inner().stores;
     assert_eq!(stores.len(), 3);
+
     for store in stores {
         // No context, because the request is not about a region.
         let request =
             UnsafeDestroyRangeRequest { context: None, start_key: "b".into(), end_key: "z".into() };
         let answer = client::store(&store.address).unsafe_destroy_range(request).await;
         assert_eq!(answer.expect("an answer").into_inner(), UnsafeDestroyRangeResponse::default());
+
         let open = UnsafeDestroyRangeRequest { start_key: "b".into(), ..Default::default() };
         let refused = client::store(&store.address).unsafe_destroy_range(open).await;
         assert!(refused.expect("an answer").into_inner().error.contains("a start and an end"));
     }
+
     let mut store = cluster.client.store();
     let context = cluster.client.context();
     let context = context.expect("a region");
@@ -167,8 +182,10 @@ async fn a_destroyed_range_is_gone_at_once_from_every_store_and_nothing_else_is(
         assert_eq!(got.not_found, !stays, "{key}");
         assert_eq!(cluster.client.get(key).await.expect("a get").is_some(), stays, "{key}");
     }
+
     cluster.commit("m", "again", 200).await;
     assert_eq!(cluster.read_at(&mut store, context, "m", 300).await.value, "again");
+
     cluster.stop();
 }
 
@@ -177,11 +194,13 @@ async fn a_destroyed_range_is_gone_at_once_from_every_store_and_nothing_else_is(
 async fn what_was_acknowledged_before_its_range_was_destroyed_comes_back_nowhere() {
     let cluster = Cluster::start().await;
     let (peers, _) = cluster.replicas().await;
+
     let mut stores = Vec::new();
     for peer in &peers {
         stores.push(cluster.store(peer.store_id).await);
     }
     let context = cluster.client.context().expect("a region");
+
     for round in 1..=20_u64 {
         cluster.commit("m", "v", 10 * round).await;
         let destroy = stores.iter().cloned().map(|mut store| async move {
@@ -190,15 +209,18 @@ async fn what_was_acknowledged_before_its_range_was_destroyed_comes_back_nowhere
             let request = UnsafeDestroyRangeRequest { context: None, start_key, end_key };
             store.unsafe_destroy_range(request).await.expect("an answer").into_inner()
         });
+
         for answer in join_all(destroy).await {
             assert_eq!(answer, UnsafeDestroyRangeResponse::default());
         }
+
         for (peer, store) in peers.iter().zip(&mut stores) {
             let context = Context { peer: Some(*peer), replica_read: true, ..context.clone() };
             let read = cluster.read_at(store, context, "m", 1_000).await;
             assert!(read.not_found, "round {round}, store {}: {read:?}", peer.store_id);
         }
     }
+
     cluster.stop();
 }
 
@@ -240,14 +262,17 @@ async fn a_read_at_a_timestamp_that_was_never_issued_is_refused_everywhere_and_l
     let cluster = Cluster::start().await;
     let (peers, _) = cluster.replicas().await;
     let made_up = u64::MAX - 1;
+
     for peer in peers {
         let mut store = cluster.store(peer.store_id).await;
         let context = cluster.client.context().expect("a region");
         let context = Context { peer: Some(peer), replica_read: true, ..context };
+
         let refused = cluster.read_at(&mut store, context, "k", made_up).await;
         let abort = refused.error.expect("it is refused").abort;
         assert!(abort.contains("has not issued timestamp"), "{abort:?}");
     }
+
     assert!(cluster.commits_above("k", "v", 50).await < made_up / 2);
     cluster.stop();
 }

@@ -58,6 +58,7 @@ fn any(context: &Option<Context>, number: u64) -> Command {
     let key = Bytes::from(format!("key {number:04}"));
     let version = number + 1;
     let context = context.clone();
+
     match number % 6 {
         0 => put(&context, key, "v"),
         1 => get(&context, key),
@@ -99,10 +100,12 @@ async fn a_thousand_commands_on_one_stream_are_each_answered_once() {
     let cluster = Cluster::start().await;
     let context = cluster.client.context();
     let mut stream = CommandStream::open(cluster.client.store()).await.expect("a stream");
+
     for frame in 0..10 {
         let commands = (0..100).map(|step| any(&context, frame * 100 + step));
         stream.send(commands).await;
     }
+
     let mut answers = stream.take(1_000).await.expect("answers");
     answers.sort_by_key(|(id, _)| *id);
     let ids = answers.iter().map(|(id, _)| *id);
@@ -111,6 +114,7 @@ async fn a_thousand_commands_on_one_stream_are_each_answered_once() {
         // Numbers of commands begin with 1.
         assert!(is_good(id - 1, answer), "{id}: {answer:?}");
     }
+
     drop(stream);
     cluster.stop();
 }
@@ -151,10 +155,12 @@ async fn when_the_leader_moves_each_command_is_told_and_the_stream_goes_on() {
     let cluster = Cluster::start().await;
     let context = cluster.client.context();
     let mut stream = CommandStream::open(cluster.client.store()).await.expect("a stream");
+
     let sent = stream.send((0..200).map(|number| put(&context, format!("{number}"), "v"))).await;
     cluster.move_leader().await;
     let after = stream.send((0..200).map(|number| put(&context, format!("{number}"), "w"))).await;
     stream.send([nothing(1)]).await;
+
     let answers = stream.take(401).await.expect("the stream goes on");
     let ids: BTreeSet<u64> = answers.iter().map(|(id, _)| *id).collect();
     assert!(ids.into_iter().eq(sent..sent + 401), "each is answered once");
@@ -163,11 +169,13 @@ async fn when_the_leader_moves_each_command_is_told_and_the_stream_goes_on() {
         let error = answer.region_error.as_ref().expect("another one leads");
         assert!(error.not_leader.is_some(), "{id}: {error:?}");
     }
+
     let now = connect(&cluster.process).await;
     let mut stream = CommandStream::open(now.store()).await.expect("a stream");
     stream.send([put(&now.context(), "0", "x")]).await;
     let answers = stream.take(1).await.expect("an answer");
     assert_eq!(answers[0].1, Some(Answer::RawPut(Box::default())));
+
     drop(stream);
     cluster.stop();
 }
@@ -177,20 +185,24 @@ async fn a_stream_that_breaks_off_or_sends_nonsense_disturbs_no_other() {
     let cluster = Cluster::start().await;
     let context = cluster.client.context();
     let mut well = CommandStream::open(cluster.client.store()).await.expect("a stream");
+
     for round in 0..20_u64 {
         let mut gone = CommandStream::open(cluster.client.store()).await.expect("a stream");
         gone.send((0..200).map(|number| any(&context, number))).await;
         drop(gone);
+
         let mut broken = CommandStream::open(cluster.client.store()).await.expect("a stream");
         let request_ids = vec![round];
         broken.send_frame(BatchCommandsRequest { request_ids, ..Default::default() }).await;
         let end = broken.next().await.expect_err("an error ends it");
         assert_eq!(end.code(), Code::InvalidArgument);
+
         let first = well.send((0..50).map(|number| any(&context, 1_000 + number))).await;
         let answers = well.take(50).await.expect("answers");
         let ids: BTreeSet<u64> = answers.iter().map(|(id, _)| *id).collect();
         assert!(ids.into_iter().eq(first..first + 50));
     }
+
     drop(well);
     cluster.stop();
 }
@@ -238,6 +250,7 @@ async fn ten_thousand_streams_cost_bounded_memory_and_are_all_served() {
     let cluster = Cluster::start().await;
     let address = cluster.process.addresses().store;
     let before = resident(&cluster);
+
     let watch = Stopwatch::start();
     let mut streams = Vec::new();
     while streams.len() < STREAMS {
@@ -247,6 +260,7 @@ async fn ten_thousand_streams_cost_bounded_memory_and_are_all_served() {
             streams.push(stream.expect("a connection may have so many"));
         }
     }
+
     for round in 0..2 {
         for stream in &mut streams {
             stream.send([nothing(round)]).await;
@@ -255,9 +269,11 @@ async fn ten_thousand_streams_cost_bounded_memory_and_are_all_served() {
             assert_eq!(stream.take(1).await.expect("an answer").len(), 1);
         }
     }
+
     let each = resident(&cluster).saturating_sub(before) / STREAMS as u64;
     println!("{STREAMS} streams in {:?}: {each} bytes each", watch.elapsed());
     assert!(each < STREAM_BYTES_MAX, "{each} bytes for a silent stream");
+
     cluster.client.put("a friend", "is served").await.expect("a put");
     drop(streams);
     cluster.stop();

@@ -113,6 +113,7 @@ impl Provoker {
         let x = || key("x");
         let y = || key("y");
         let put = || mutations(Op::Put, "x");
+
         send!(self.kv_prewrite(PrewriteRequest {
             mutations: put(),
             primary_lock: y(),
@@ -121,7 +122,9 @@ impl Provoker {
         }));
         send!(self.kv_prewrite(PrewriteRequest { mutations: put(), primary_lock: y(), start_version: 11 }) => Locked "locked: Some");
         send!(self.kv_get(GetRequest { key: x(), version: 14 }) => Locked "locked: Some");
+
         send!(self.kv_check_txn_status(CheckTxnStatusRequest { primary_key: x(), lock_ts: 10, verify_is_primary: true }) => PrimaryMismatch "primary_mismatch: Some");
+
         send!(self.kv_commit(CommitRequest { keys: vec![y()], start_version: 10, commit_version: 13 }) => TxnLockNotFound "not locked");
         send!(self.kv_commit(CommitRequest { keys: vec![x()], start_version: 10, commit_version: 11 }) => CommitTsExpired "commit_ts_expired: Some");
         send!(self.kv_commit(CommitRequest { keys: vec![x()], start_version: 10, commit_version: 9 }) => Invalid "not after the start");
@@ -130,11 +133,14 @@ impl Provoker {
             start_version: 10,
             commit_version: 13
         }));
+
         send!(self.kv_batch_rollback(BatchRollbackRequest { keys: vec![x()], start_version: 10 }) => Committed "has committed key");
         send!(self.kv_prewrite(PrewriteRequest { mutations: put(), primary_lock: x(), start_version: 12 }) => WriteConflict "write conflict");
         send!(self.kv_prewrite(PrewriteRequest { mutations: mutations(Op::Insert, "x"), primary_lock: x(), start_version: 14 }) => AlreadyExists "already_exist: Some");
+
         let absent = vec![Mutation { assertion: Assertion::NotExist.into(), ..put().remove(0) }];
         send!(self.kv_prewrite(PrewriteRequest { mutations: absent, primary_lock: x(), start_version: 15, assertion_level: AssertionLevel::Strict.into() }) => AssertionFailed "assertion_failed: Some");
+
         send!(self.kv_txn_heart_beat(TxnHeartBeatRequest { primary_lock: x(), start_version: 99 }) => TxnNotFound "txn_not_found: Some");
         send!(self.kv_get(GetRequest { key: x(), version: u64::MAX / 4 }) => TsNotIssued "has not issued");
     }
@@ -151,10 +157,12 @@ impl Provoker {
             wait_timeout: 1_000,
             ..Default::default()
         };
+
         let exclusive = Op::PessimisticLock;
         let shared = Op::SharedPessimisticLock;
         let store = self.store.clone();
         let ask = async |request| format!("{:?}", store.clone().kv_pessimistic_lock(request).await);
+
         for request in [
             lock(exclusive, "a", 30),
             lock(exclusive, "b", 31),
@@ -163,6 +171,7 @@ impl Provoker {
         ] {
             self.note(ask(request).await);
         }
+
         let both = tokio::join!(ask(lock(exclusive, "b", 30)), ask(lock(exclusive, "a", 31)));
         for (error, words, response) in [
             ("Deadlock", "deadlock: Some", both.0 + &both.1),
@@ -173,6 +182,7 @@ impl Provoker {
             self.count(error, words, &response);
         }
         send!(self.kv_prewrite(PrewriteRequest { mutations: mutations(Op::Put, "a"), primary_lock: key("a"), start_version: 30 }) => LockKindMismatch "of another kind");
+
         let checked = vec![prewrite_request::PessimisticAction::DoPessimisticCheck.into()];
         send!(self.kv_prewrite(PrewriteRequest { mutations: mutations(Op::Put, "a"), primary_lock: key("a"), start_version: 34, for_update_ts: 34, pessimistic_actions: checked }) => PessimisticLockNotFound "is gone");
     }
@@ -181,17 +191,22 @@ impl Provoker {
         let x = || key("x");
         let y = || key("y");
         let large = |bytes: usize| Bytes::from(CANARY.repeat(bytes / CANARY.len()));
+
         send!(self.raw_put(RawPutRequest { key: large(50_000), value: x() }) => KeyTooLong "a key of");
         send!(self.raw_put(RawPutRequest { key: x(), value: large(12 << 20) }) => EntryTooLarge "a write of");
         send!(self.raw_get(RawGetRequest { key: x(), cf: "other".into() }) => UnknownColumnFamily "is not served");
+
         let pairs = vec![KvPair { key: x(), value: large(2 << 20), ..Default::default() }];
         send!(self.raw_batch_put(RawBatchPutRequest { pairs: pairs.clone(), ttls: vec![1, 2] }) => TtlCountMismatch "2 TTLs");
         send!(self.raw_batch_put(RawBatchPutRequest { pairs: pairs }));
         send!(self.raw_batch_get(RawBatchGetRequest { keys: vec![x(); 40] }) => ResponseTooLarge "ask for fewer");
+
         let ranges = vec![KeyRange { start_key: x(), end_key: y() }];
         send!(self.raw_checksum(RawChecksumRequest { ranges: ranges, algorithm: 7 }) => UnknownAlgorithm "algorithm 7");
+
         let many = (0..5_000).map(|number| key(&number.to_string())).collect();
         send!(self.split_region(SplitRegionRequest { split_keys: many }) => Admin "too many to split");
+
         send!(self.cut(CutRequest { cut: 1, step: 1 }) => CutNotFound "no such cut");
         send!(self.kv_delete_range(DeleteRangeRequest { start_key: y(), end_key: x() }));
         send!(self.unsafe_destroy_range(UnsafeDestroyRangeRequest { start_key: y(), end_key: x() }) => Invalid "must start before");
@@ -199,6 +214,7 @@ impl Provoker {
 
     async fn misrouted(&mut self) {
         let outside = || Bytes::from("a-canary-of-another-region");
+
         send!(self.raw_get(RawGetRequest { key: outside() }) => KeyNotInRegion "key_not_in_region: Some");
         send!(self.raw_scan(RawScanRequest { start_key: outside(), end_key: key("x"), limit: 1 }));
         send!(
@@ -208,6 +224,7 @@ impl Provoker {
             })
         );
         send!(self.split_region(SplitRegionRequest { split_key: outside() }));
+
         type Mistake = fn(&mut Context);
         let mistakes: [(&str, &str, Mistake); 6] = [
             ("RegionNotFound", "region_not_found: Some", |context| context.region_id += 99),
@@ -219,6 +236,7 @@ impl Provoker {
             ("StaleCommand", "stale_command: Some", |context| context.term = 1),
             ("ApiVersionNotMatch", "bootstrapped with", |context| context.api_version = 2),
         ];
+
         for (error, words, mistake) in mistakes {
             let mut context = self.context.clone();
             mistake(&mut context);

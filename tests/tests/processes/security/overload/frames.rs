@@ -40,6 +40,7 @@ async fn flood_until_closed(address: SocketAddr, flood: Flood) {
     let mut socket = TcpStream::connect(address).await.expect("it listens");
     socket.write_all(PREFACE).await.expect("it reads");
     let (mut reader, mut writer) = socket.split();
+
     let sending = async {
         for first in (1..).step_by(1_000) {
             let frames: Vec<_> = (first..first + 1_000).step_by(2).flat_map(flood).collect();
@@ -48,6 +49,7 @@ async fn flood_until_closed(address: SocketAddr, flood: Flood) {
             }
         }
     };
+
     let mut discarded = tokio::io::sink();
     tokio::select! {
         () = sending => {}
@@ -61,6 +63,7 @@ async fn floods_of_frames_end_their_connections_at_every_port() {
     let store = site.store.addresses();
     let scheduler = site.scheduler.addresses().scheduler;
     let plain = Dialer::default();
+
     for (port, metrics) in [
         (store.store, store.status),
         (store.status, store.status),
@@ -75,6 +78,7 @@ async fn floods_of_frames_end_their_connections_at_every_port() {
             assert_eq!(refusals(&plain, metrics, "http2").await, before + 1, "{name} at {port}");
         }
     }
+
     for process in [&site.store, &site.scheduler] {
         assert!(peak_mib(process) < 256, "{} MiB", peak_mib(process));
     }

@@ -45,11 +45,13 @@ impl Site {
         let address = scheduler.addresses().scheduler;
         let store =
             env.server(address).flag("--config", env.write_file("store.toml", config)).start();
+
         let friend = connect(address, Dialer::default()).await;
         friend.raw().put("big", vec![7; 4 * MIB]).await.expect("a put");
         let mut txn = friend.begin().await.expect("a timestamp");
         txn.put("big", vec![7; 4 * MIB]).expect("a put");
         txn.commit().await.expect("a commit");
+
         let leader =
             RegionLeader::for_key(address, b"big", ApiVersion::V1).await.expect("it has served");
         Site { leader, friend, store, scheduler, _env: env }
@@ -116,6 +118,7 @@ async fn a_small_request_that_would_take_much_memory_is_refused_by_the_name_of_a
     let site = Site::start("").await;
     let mut store = site.leader.store.clone();
     let ts = site.ts().await;
+
     let mutation =
         |op: Op, key: String| Mutation { op: op.into(), key: key.into(), ..Default::default() };
     let values = PessimisticLockRequest {
@@ -146,6 +149,7 @@ async fn a_small_request_that_would_take_much_memory_is_refused_by_the_name_of_a
         let errors = store.kv_prewrite(prewrite).await.expect("a response").into_inner().errors;
         assert!(errors[0].abort.contains(words), "{errors:?}");
     }
+
     for (address, path, item) in [
         (site.store.addresses().store, at_store("RawBatchPut"), b"\x12\0"),
         (site.scheduler.addresses().scheduler, "/pdpb.PD/BatchScanRegions".to_string(), b"\x1a\0"),
@@ -158,12 +162,14 @@ async fn a_small_request_that_would_take_much_memory_is_refused_by_the_name_of_a
             "{status}"
         );
     }
+
     let query =
         pdpb::QueryRegionRequest { keys: vec![Bytes::new(); 300_000], ..Default::default() };
     let mut scheduler = client::scheduler(site.scheduler.addresses().scheduler);
     let mut regions =
         scheduler.query_region(tokio_stream::once(query)).await.expect("a stream").into_inner();
     assert_eq!(regions.message().await.expect_err("a refusal").code(), Code::OutOfRange);
+
     site.assert_friend_is_served().await;
     assert!(peak_mib(&site.store) < 768, "{} MiB", peak_mib(&site.store));
 }
@@ -179,6 +185,7 @@ async fn clients_that_accept_no_responses_take_only_their_shares_and_are_cut_off
     }
     let frame = commands(Cmd::RawGet(Box::new(get)), 300).encode_to_vec();
     calls.spawn(send(site.deaf(), at_store("BatchCommands"), framed(&frame), true));
+
     until_async("both are cut off", async || {
         site.assert_friend_is_served().await;
         assert!(peak_mib(&site.store) < 1_024, "{} MiB", peak_mib(&site.store));
@@ -193,6 +200,7 @@ async fn requests_that_never_arrive_or_never_end_hold_up_no_other_group() {
     let site = Site::start("").await;
     let mut calls = JoinSet::new();
     let channel = client::channel(site.store.addresses().store);
+
     let mut frame = commands(
         Cmd::Empty(Box::new(BatchCommandsEmptyRequest { test_id: 0, delay_time: 60_000 })),
         4_000,
@@ -210,6 +218,7 @@ async fn requests_that_never_arrive_or_never_end_hold_up_no_other_group() {
         axum::body::Body::new(sleepers.expect("a stream").into_body()),
         usize::MAX,
     ));
+
     for _ in 0..5 {
         // The header of a message of 64 MiB.
         calls.spawn(send(
@@ -221,7 +230,9 @@ async fn requests_that_never_arrive_or_never_end_hold_up_no_other_group() {
     }
     let refused = calls.join_next().await.expect("five").expect("no panic").expect("a response");
     assert!(refused.headers().contains_key(skerry_proto::grpc::RETRY_HEADER), "{refused:?}");
+
     site.assert_friend_is_served().await;
+
     let ping = tokio_stream::once(commands(Cmd::Empty(Box::default()), 1));
     let mut answers =
         site.leader.store.clone().batch_commands(ping).await.expect("a stream").into_inner();
@@ -234,6 +245,7 @@ async fn a_client_that_needs_more_than_its_share_at_once_is_served_bit_by_bit() 
         "server.request-size-max = '16MiB'\nserver.requests-in-flight-size-max = '16MiB'",
     )
     .await;
+
     let mut tasks = JoinSet::new();
     for number in 0..12 {
         let client = site.friend.clone();
@@ -245,6 +257,7 @@ async fn a_client_that_needs_more_than_its_share_at_once_is_served_bit_by_bit() 
             );
         });
     }
+
     tasks.join_all().await;
 }
 
@@ -254,10 +267,12 @@ async fn connections_whose_requests_wait_unread_are_closed_beyond_a_budget() {
         "server.request-size-max = '16MiB'\nserver.requests-in-flight-size-max = '16MiB'",
     )
     .await;
+
     let addresses = site.store.addresses();
     let half = framed(&vec![0; 8 * MIB]).slice(..4 * MIB);
     let begin = |_| send(client::channel(addresses.store), at_store("RawPut"), half.clone(), true);
     let _calls: JoinSet<_> = (0..90).map(begin).collect();
+
     until_async("some are closed", async || {
         (refusals(&Dialer::default(), addresses.status, "backlog").await > 5).then_some(())
     })
@@ -273,6 +288,7 @@ async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
     follower.set_flag("--config", &config.to_string_lossy());
     follower.start();
     cluster.wait_until_schedulers_healthy();
+
     let mut friend = KvClient::new(client::channel(cluster.scheduler(1).scheduler_address()));
     let put = etcdserverpb::PutRequest {
         key: "/tidb/k".into(),
@@ -280,11 +296,13 @@ async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
         ..Default::default()
     };
     friend.put(put).await.expect("a put");
+
     let range = etcdserverpb::RangeRequest { key: "/tidb/k".into(), ..Default::default() };
     let deaf = endpoint(&cluster.scheduler(1).scheduler_address().to_string())
         .expect("an address")
         .initial_stream_window_size(0)
         .connect_lazy();
+
     let all = async {
         let mut unread = Vec::new();
         for _ in 0..200 {
@@ -300,12 +318,14 @@ async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
             friend.range(range.clone()).await.expect("a friend's read");
         }
     };
+
     tokio::time::timeout(WAIT_TIMEOUT, all).await.expect("the friend is served");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_range_with_huge_bounds_is_not_destroyed_and_blocks_no_write() {
     let site = Site::start("").await;
+
     for bytes in [MIB, 5 * MIB] {
         let end_key = vec![b'z'; bytes].into();
         let request =
@@ -316,6 +336,7 @@ async fn a_range_with_huge_bounds_is_not_destroyed_and_blocks_no_write() {
         let response = format!("{:?}", response.expect("it ends"));
         assert!(response.contains("the limit"), "{response:.300}");
     }
+
     let mut txn = site.friend.begin().await.expect("a timestamp");
     assert!(txn.get("big").await.expect("a get").is_some());
     txn.put("big", "small").expect("a put");
@@ -326,6 +347,7 @@ async fn a_range_with_huge_bounds_is_not_destroyed_and_blocks_no_write() {
 async fn a_client_cannot_split_or_scatter_without_end() {
     let site = Site::start("storage.key-size-max = '64KiB'").await;
     let address = site.scheduler.addresses().scheduler;
+
     // With keys as long as the first, a store may have 300 replicas.
     let keys = |count| {
         (0..count)
@@ -334,10 +356,12 @@ async fn a_client_cannot_split_or_scatter_without_end() {
             })
             .collect::<Vec<_>>()
     };
+
     let split =
         SplitRegionRequest { context: site.context(), split_keys: keys(300), ..Default::default() };
     let response = format!("{:?}", site.leader.store.clone().split_region(split).await);
     assert!(response.contains("the limit for clients"), "{response:.300}");
+
     let mut scheduler = client::scheduler(address);
     let cluster_id = client::cluster_id(&mut scheduler).await.expect("an id");
     let header = || Some(pdpb::RequestHeader { cluster_id, ..Default::default() });
@@ -347,6 +371,7 @@ async fn a_client_cannot_split_or_scatter_without_end() {
         let response = format!("{:?}", scheduler.split_regions(split).await);
         assert!(response.contains(words), "{response:.300}");
     }
+
     let scatter = pdpb::SplitAndScatterRegionsRequest {
         header: header(),
         split_keys: vec![skerry_proto::codec::encode_bytes(b"m").into()],
@@ -357,6 +382,7 @@ async fn a_client_cannot_split_or_scatter_without_end() {
         format!("{:?}", scheduler.split_and_scatter_regions(scatter).await)
             .contains("the name of a group")
     );
+
     let now = RegionLeader::for_key(address, b"big", ApiVersion::V1).await.expect("a leader");
     assert_eq!(now.context.region_epoch, site.leader.context.region_epoch, "nothing was split");
 }
@@ -374,6 +400,7 @@ fn worst_requests(
         if is_store { (63 * MIB, 127 * MIB) } else { (4 * MIB - 999, 63 * MIB) };
     let (lists, singles): (Vec<_>, Vec<_>) =
         message.field.iter().partition(|descriptor| descriptor.label() == Label::Repeated);
+
     let mut short = Vec::new();
     for (tag, descriptor) in
         singles.iter().map(|descriptor| (descriptor.number() as u32, descriptor))
@@ -394,12 +421,14 @@ fn worst_requests(
             _ => {}
         }
     }
+
     let value = singles
         .iter()
         .rfind(|descriptor| descriptor.r#type() == Type::Bytes)
         .map_or(999, |descriptor| descriptor.number() as u32);
     let mut all = vec![short.clone(), short.clone()];
     field::encode(value, &vec![b'z'; length_max], &mut all[1]);
+
     for (list, is_distinct) in lists.iter().flat_map(|list| [(list, true), (list, false)]) {
         let item = |number: usize, request: &mut Vec<u8>| {
             let key =
@@ -419,6 +448,7 @@ fn worst_requests(
             };
             field::encode(list.number() as u32, &content, request);
         };
+
         let mut one = Vec::new();
         let mut request = short.clone();
         item(0, &mut one);
@@ -428,6 +458,7 @@ fn worst_requests(
         }
         all.push(request);
     }
+
     all.dedup();
     all
 }
@@ -452,10 +483,12 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
     let methods = services.flat_map(|(name, service)| {
         service.method.iter().map(move |method| (format!("{name}/{}", method.name()), method))
     });
+
     let timeout = Duration::from_millis(
         skerry_tests::number_from_environment("OVERLOAD_MS").unwrap_or(4_000),
     );
     let only = skerry_tests::text_from_environment("CALL").unwrap_or_default();
+
     let mut beyond = Vec::new();
     for (path, method) in methods.filter(|(path, _)| path.contains(&only)).filter(|(path, _)| {
         !matches!(
@@ -469,6 +502,7 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
         let cluster_id = client::cluster_id(&mut PdClient::new(client::channel(scheduler)))
             .await
             .expect("an id");
+
         let (address, first) = if is_store {
             (site.store.addresses().store, site.leader.context.encode_to_vec())
         } else {
@@ -491,6 +525,7 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
                 () = all => {}
                 () = sleep_for_async(timeout) => {}
             }
+
             site.friend
                 .raw()
                 .put("friend", "served")
@@ -498,10 +533,12 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
                 .unwrap_or_else(|error| panic!("beside {path}: {error}"));
             site.ts().await;
         }
+
         let store = peak_mib(&site.store);
         let scheduler = peak_mib(&site.scheduler);
         println!("{path}: store {store} MiB, scheduler {scheduler} MiB");
         beyond.extend((store > 1_536 || scheduler > 512).then_some(path));
     }
+
     assert!(beyond.is_empty(), "{beyond:?}");
 }
