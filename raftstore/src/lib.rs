@@ -22,7 +22,7 @@
 //! | `store` | all actors of one store: the `Router`, the `RaftWorker`s and the `StoreWorker` |
 //!
 //! **Invariant.** Nothing here reads a clock, draws a random number, starts a thread or sleeps except through
-//! [`skerry_base::time`]. Checked by `clippy.toml` and `a_seed_is_a_run`.
+//! [`skerry_base::time`]. Checked by `clippy.toml` and `a_seed_determines_its_run`.
 
 pub mod apply;
 pub mod background;

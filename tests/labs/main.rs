@@ -86,7 +86,7 @@ fn every_lab_is_named_as_in_the_table() {
 /// A lab that is there and not ignored runs with all others, and a failure is theirs to report.
 #[test]
 #[cfg_attr(not(feature = "all"), ignore = "needs all projects")]
-fn every_lab_of_the_table_is_here_and_not_ignored() {
+fn every_listed_lab_exists_and_is_not_ignored() {
     let due = due();
     assert!(due.len() >= 221, "the table of labs was not understood: {due:?}");
     let all = listed(&["--list"]);

@@ -95,7 +95,7 @@ fn test_candidate_start_new_election_2aa() {
 }
 
 #[test]
-fn a_store_asks_before_it_starts_an_election() {
+fn a_store_sends_pre_votes_before_an_election() {
     let mut member = Member::start(&store_config(1), &voters(3), HardState::default(), &[]);
     member.assume(Follower);
     member.wait(19);
@@ -382,7 +382,7 @@ fn test_disruptive_follower_2aa() {
 }
 
 #[test]
-fn a_disruptive_follower_of_a_store_comes_back_quietly() {
+fn with_pre_vote_a_returning_follower_deposes_no_leader() {
     let mut network = a_group_whose_leader_is_late(store_config);
     assert_eq!(network[3].role(), (PreCandidate, 2));
 
@@ -413,7 +413,7 @@ fn a_store_cut_off_for_long_has_not_raised_its_term() {
 }
 
 #[test]
-fn a_store_steps_down_that_no_quorum_answers() {
+fn a_leading_store_steps_down_without_a_quorum() {
     let mut network = Network::configured(5, store_config);
     network.campaign(1);
     // With one follower away, and another, it still has a quorum and leads.

@@ -210,7 +210,7 @@ fn test_old_messages_2ab() {
 
 /// With the safeguards on, an old append is not ignored: the response carries the current term.
 #[test]
-fn a_store_tells_an_old_leader_of_the_newer_term() {
+fn an_old_leader_learns_the_newer_term_from_a_store() {
     let mut member = Member::start(&store_config(1), &voters(3), hard_state(3, 1, 0), &[]);
     member.step(old_append()).expect("an append is heard");
     let answers: Vec<_> = member.take_messages();

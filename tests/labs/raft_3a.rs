@@ -237,7 +237,7 @@ fn a_transfer_between_stores_is_not_held_up_by_the_lease() {
 }
 
 #[test]
-fn a_store_gives_a_transfer_up_after_an_election_time() {
+fn a_store_abandons_a_leader_transfer_after_an_election_timeout() {
     let mut network = pending_transfer(store_config);
     for _ in 0..9 {
         network.tick(1);

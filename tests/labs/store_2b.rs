@@ -96,7 +96,7 @@ fn test_one_partition_2b() {
 
 /// Labs are deterministic.
 #[test]
-fn a_lab_is_the_same_twice() {
+fn labs_are_deterministic() {
     let faults = Generic { unreliable: true, crash: true, partitions: true, ..Generic::default() };
     let lab = Generic { clients: 3, rounds: 1, ..faults };
     let traces = || lab.run().iter().map(|summary| summary.trace_hash).collect::<Vec<_>>();

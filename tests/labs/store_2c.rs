@@ -114,7 +114,7 @@ fn test_snapshot_unreliable_recover_concurrent_partition_2c() {
 
 /// The labs can fail: a log that is truncated too early is detected.
 #[test]
-fn a_log_that_is_cut_before_its_application_is_durable_is_found_by_2c() {
+fn a_log_truncated_before_its_apply_is_durable_is_found_by_2c() {
     let planted = Some(Planted::TruncatePastDurable);
     Generic { rounds: 1, planted, ..generic() }.must_fail("a log is truncated only up to");
 }

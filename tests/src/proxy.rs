@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_is_found_by_its_ends() {
+    fn a_socket_is_found_by_its_addresses() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let to = listener.local_addr().expect("an address");
         let stream = TcpStream::connect(to).expect("a connection");

@@ -141,7 +141,7 @@ fn cut_connections(cluster: &Cluster, leader: usize, fault: Fault, draw: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
+async fn killed_stores_lose_nothing_and_histories_stay_linearizable() {
     let seconds = chaos_seconds();
     let seed = chaos_seed();
 
@@ -309,7 +309,7 @@ fn idle_regions_stay_linearizable_during_an_upgrade() {
 
 /// Checks that partitions really affect the stores' traffic: an isolated leader is replaced.
 #[test]
-fn a_leader_that_is_cut_off_is_succeeded() {
+fn an_isolated_leader_is_replaced() {
     let cluster = Cluster::builder().separate_processes(1, 3).proxies().start();
     let ledger = Ledger::default();
     ledger.write(cluster.address(), 0..20, 100);

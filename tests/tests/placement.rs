@@ -384,7 +384,7 @@ fn found_on_disk(cluster: &Cluster, number: usize) -> (Vec<u64>, bool) {
 }
 
 #[test]
-fn a_store_that_is_to_leave_gets_empty() {
+fn an_offline_store_is_drained() {
     let size = Size::wanted();
     // So that each of the four stores has `size.regions` replicas.
     let cluster = spread_cluster(size, size.regions * STORES / REPLICAS);
@@ -469,7 +469,7 @@ fn assert_no_voter_missing(placement: &Placement) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scheduler_that_is_killed_while_it_moves_things_harms_nothing() {
+async fn killing_the_scheduler_during_moves_loses_no_replica_or_write() {
     let size = Size::wanted();
     let cluster = spread_cluster(size, size.regions);
     let scheduler = cluster.address();

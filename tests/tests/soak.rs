@@ -113,7 +113,7 @@ fn count(scheduler: SocketAddr) -> u64 {
 
 #[ignore = "nightly"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_find_what_they_may_rely_on_in_a_storm() {
+async fn clients_keep_their_guarantees_under_kills_splits_and_leader_moves() {
     let rounds = number_from_environment("SOAK_ROUNDS").unwrap_or(ROUNDS);
     let seconds = number_from_environment("SOAK_SECONDS").unwrap_or(SECONDS);
     let mut draw = number_from_environment("SOAK_SEED").unwrap_or(2026);

@@ -164,13 +164,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn days_are_those_of_the_calendar() {
+    fn day_numbers_become_calendar_dates() {
         let days = [0, 59, 11_016, 20_778].map(day);
         assert_eq!(days, ["1970-01-01", "1970-03-01", "2000-02-29", "2026-11-21"]);
     }
 
     #[test]
-    fn the_busy_part_counts_no_waiting() {
+    fn cpu_usage_excludes_io_wait() {
         let before = processors("cpu  10 0 10 70 10 0 0 0 0 0\ncpu0 1\n").expect("ticks");
         let after = processors("cpu  20 0 20 130 30 0 0 0 0 0\n").expect("ticks");
         assert_eq!(share(before, after), 0.2);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_mount_above_a_path_holds_it() {
+    fn a_path_belongs_to_its_longest_mount_point() {
         let mounts = "/dev/vda / ext4 rw 0 0\nshm /dev/shm tmpfs rw 0 0\n";
         assert_eq!(filesystem(mounts, Path::new("/dev/shm/x")), Some("tmpfs"));
         assert_eq!(filesystem(mounts, Path::new("/var/tmp")), Some("ext4"));

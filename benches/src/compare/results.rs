@@ -241,14 +241,14 @@ mod tests {
     }
 
     #[test]
-    fn a_round_counts_if_its_references_agree() {
+    fn a_round_counts_if_its_reference_measurements_agree() {
         let round = |after| Round { before: references(100.0), after: references(after) };
         assert!(round(120.0).is_steady() && round(81.0).is_steady());
         assert!(!round(130.0).is_steady() && !round(75.0).is_steady());
     }
 
     #[test]
-    fn only_rounds_that_count_are_in_a_spread() {
+    fn statistics_include_only_counted_rounds() {
         let mut results = Results::default();
         for (rate, is_counted) in [(10.0, true), (1.0, false), (30.0, true), (20.0, true)] {
             let sample = Sample { per_second: rate, ..Sample::default() };
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_as_it_was_written() {
+    fn saved_results_are_read_back_unchanged() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("compare-2026-11-21.json");
         let mut results = Results::default();

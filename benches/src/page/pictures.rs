@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_picture_holds_its_lines_and_is_the_same_each_time() {
+    fn a_chart_has_its_curves_and_is_deterministic() {
         let curve = |name: &str| Curve { name: name.into(), points: vec![(1.0, 5.0), (64.0, 9.0)] };
         let curves = [curve("skerry"), curve("etcd")];
         let axes = Axes { x: "clients", y: "puts", is_doubling: true };
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_drawn_of_nothing() {
+    fn empty_results_give_no_chart() {
         assert!(all(&Results::default()).expect("nothing fails").is_empty());
     }
 }

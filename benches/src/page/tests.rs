@@ -22,7 +22,7 @@ fn invented() -> Results {
 }
 
 #[test]
-fn the_page_is_what_is_made_of_the_results() {
+fn the_benchmark_page_matches_the_saved_results() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("it lies in the root");
     for (path, text) in made(root).expect("it can be made") {
         let there = std::fs::read_to_string(root.join(&path)).unwrap_or_default();
@@ -31,7 +31,7 @@ fn the_page_is_what_is_made_of_the_results() {
 }
 
 #[test]
-fn sections_are_replaced_and_all_else_is_kept() {
+fn generated_sections_are_replaced_and_other_text_is_kept() {
     let sections = vec![("one", "new\n".to_string())];
     let page = "before\n<!-- made: one -->\nold\n<!-- end -->\nbehind\n";
     let expected = "before\n<!-- made: one -->\nnew\n<!-- end -->\nbehind\n";
@@ -51,7 +51,7 @@ fn a_busy_machine_is_named_on_the_page() {
 }
 
 #[test]
-fn figures_stand_in_a_table() {
+fn measurements_are_shown_in_a_table() {
     let text = figures(&invented());
     assert_eq!(text.lines().count(), 4, "{text}");
     assert!(text.contains("| etcd | - | put | 1000 | 0 | 1000 | servers |"), "{text}");
@@ -63,7 +63,7 @@ fn figures_stand_in_a_table() {
 }
 
 #[test]
-fn all_three_pictures_are_drawn_and_stand_on_the_page() {
+fn all_three_charts_are_drawn_and_linked_from_the_page() {
     let mut results = invented();
     let sample = Sample { regions: Some(1_000), ..Sample::default() };
     let points = vec![(1.0, sample.clone()), (2.0, sample)];

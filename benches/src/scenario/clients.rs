@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_is_seen_wherever_it_began() {
+    fn a_stall_counts_in_every_interval_that_it_overlaps() {
         let ms = Duration::from_millis;
         let history =
             History { seen: vec![seen(0, 10, true), seen(90, 200, true), seen(400, 5, true)] };

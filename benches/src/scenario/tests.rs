@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn of_several_trials_the_middle_and_the_largest_are_told() {
+fn several_trials_report_their_median_and_maximum() {
     let mut report = Report::default();
     report.add_trials("time", vec![3.0, 1.0, 2.0], "s");
     report.add_trials("nothing", vec![], "s");
@@ -12,7 +12,7 @@ fn of_several_trials_the_middle_and_the_largest_are_told() {
 }
 
 #[test]
-fn figures_are_rounded_to_what_can_be_known() {
+fn figures_are_rounded_to_significant_digits() {
     let values = [1_234.56, 12.34, 1.234, 0.012_34].map(rounded);
     assert_eq!(values, ["1235", "12.3", "1.23", "0.012"]);
 }

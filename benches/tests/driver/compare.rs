@@ -145,7 +145,7 @@ fn a_complete_run_measures_both_builds_and_saves_the_results() {
 }
 
 #[test]
-fn an_interrupt_in_the_middle_keeps_what_was_found_and_ends_what_was_started() {
+fn an_interrupt_saves_partial_results_and_stops_all_processes() {
     let env = TestEnv::new();
 
     let run = Run::start(&env, "in batches, 256 in flight");
@@ -174,7 +174,7 @@ fn an_interrupt_in_the_middle_keeps_what_was_found_and_ends_what_was_started() {
 }
 
 #[test]
-fn a_place_where_a_sync_costs_nothing_is_refused() {
+fn a_scratch_directory_on_tmpfs_is_refused() {
     let memory = Path::new("/dev/shm");
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
     if !mounts.lines().any(|line| line.contains(" /dev/shm tmpfs ")) {

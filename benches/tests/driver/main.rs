@@ -42,7 +42,7 @@ fn figure(report: &Value, prefix: &str) -> f64 {
 }
 
 #[test]
-fn a_killed_store_is_found_to_be_replaced_in_every_region() {
+fn the_failover_scenario_sees_every_region_recover() {
     let report = short_scenario("failover --regions 4");
 
     // An election takes at least an election timeout, unless the killed store led nothing.

@@ -14,7 +14,7 @@
 //! 1. A job may run twice. Only the coordinator writes manifests, so a file whose response was lost is merely unused.
 //! 2. A restore does not end while a job of it may still write ([`StoreWorkers::wait_for_lost_jobs`]).
 //!
-//! Checked by `stores_move_the_files_of_an_object_store_and_keep_no_secret` and
+//! Checked by `stores_transfer_backup_files_and_do_not_retain_the_credentials` and
 //! `settling_outlasts_a_job_whose_response_was_lost`.
 //!
 //! The coordinator sends no jobs for a local directory, whose files must all be on one machine.

@@ -4,8 +4,8 @@
 //! which asks the kernel for a parent-death signal and then execs the program. The setting survives `exec`.
 //!
 //! **Invariant.** Servers are started from the main thread, because the kernel sends the signal when the parent
-//! *thread* exits. Checked by `servers_end_even_if_it_is_killed` and
-//! `a_killed_store_is_found_to_be_replaced_in_every_region`.
+//! *thread* exits. Checked by `a_killed_benchmark_leaves_no_server_running` and
+//! `the_failover_scenario_sees_every_region_recover`.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};

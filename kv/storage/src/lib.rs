@@ -15,7 +15,7 @@
 //! | `watch` | the changes of a range, from raft logs and stored data |
 //!
 //! **Invariant.** Nothing here uses tokio, tonic or axum, so all of it runs in the simulator. Checked by
-//! `only_the_edge_knows_the_wire`.
+//! `only_the_network_layer_uses_networking_libraries`.
 
 pub mod account;
 pub mod error;

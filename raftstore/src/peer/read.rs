@@ -25,7 +25,7 @@
 //!
 //! Checked by `no_two_rounds_of_reads_have_the_same_context_not_even_in_two_lives_of_a_store`,
 //! `a_read_whose_question_was_lost_is_asked_again_and_one_without_an_answer_ends`,
-//! `a_leader_serves_nothing_older_than_a_follower_that_was_told_to_read` and
+//! `a_lease_read_is_never_older_than_an_earlier_follower_read` and
 //! `a_follower_that_can_serve_a_read_only_much_later_asks_again`.
 
 use std::collections::VecDeque;

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_body_is_removed() {
+    fn an_exercise_removes_only_the_function_body() {
         let file = |body| {
             format!("/// Doc.\nfn get(\n) {{\n    {body}\n}}\n/// Doc.\nfn get_all() {{}}\n")
         };
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_never_overwritten() -> Result<()> {
+    fn an_existing_exercise_copy_is_never_overwritten() -> Result<()> {
         let root = std::env::temp_dir().join(format!("skerry-course-{}", std::process::id()));
         fs::create_dir_all(&root)?;
         fs::write(root.join("README.md"), "original")?;

@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_file_that_grew_everything_synced_survives() {
+    fn a_grown_file_keeps_all_synced_bytes() {
         let live: Vec<u8> = (0..20_000_u32).map(|number| (number % 251) as u8).collect();
         let durable = &live[..9_000];
         let outcomes = outcomes(&live, durable);
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_file_that_was_overwritten_each_byte_is_the_old_or_the_new_one() {
+    fn each_byte_of_an_overwritten_file_is_old_or_new() {
         let live = vec![b'n'; 20_000];
         let durable = vec![b'o'; 20_000];
         let outcomes = outcomes(&live, &durable);
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_file_that_was_cut_the_bytes_before_the_cut_survive() {
+    fn a_truncated_file_keeps_the_bytes_before_its_new_end() {
         let durable = vec![b'x'; 10_000];
         assert!(
             outcomes(&durable[..4_000], &durable)

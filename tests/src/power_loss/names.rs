@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_name_survives_if_its_own_directory_was_synced_behind_it() {
+    fn a_new_name_survives_if_its_directory_is_synced_afterwards() {
         let created = "create 2 11 new\n";
         assert_eq!(after(created, 0), ["folder", "old=10"]);
         assert_eq!(after(created, 1), ["folder", "folder/new=11", "old=10"]);
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_a_directory_goes_where_it_goes() {
+    fn files_follow_their_directory() {
         let moved = "mkdir 1 3 made\ncreate 3 11 a\nsync 3\nrename 1 1 made kept\n";
         assert_eq!(after(moved, 0), ["folder", "old=10"]);
         assert_eq!(after(moved, 1), ["folder", "made", "made/a=11", "old=10"]);
@@ -258,20 +258,20 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_name_comes_back_unless_that_was_synced() {
+    fn a_removed_name_comes_back_unless_the_removal_was_synced() {
         assert_eq!(after("remove 1 old\n", 0), ["folder", "old=10"]);
         assert_eq!(after("remove 1 old\nsync 1\n", 0), ["folder"]);
     }
 
     #[test]
-    fn a_renaming_whose_source_was_lost_still_brings_the_file() {
+    fn a_rename_keeps_its_file_even_if_the_source_name_was_lost() {
         // The new name's directory was synced, the old one's never.
         let moved = "create 1 11 a\nrename 1 2 a b\nsync 2\n";
         assert_eq!(after(moved, 0), ["folder", "folder/b=11", "old=10"]);
     }
 
     #[test]
-    fn an_incomplete_last_line_is_left_out() {
+    fn an_incomplete_last_journal_line_is_ignored() {
         assert_eq!(after("remove 1 old\nsync 1\ncreate 2 11", 9), ["folder"]);
     }
 }

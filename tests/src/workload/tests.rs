@@ -4,7 +4,7 @@ use super::*;
 
 /// An auto-resizing histogram does not grow in `saturating_record`, which once capped all times at 2 ms.
 #[test]
-fn long_times_are_told_from_short_ones() {
+fn the_latency_histogram_does_not_cap_long_times() {
     let mut times = Statistics::new().latencies_us;
     for took in [300, 5_000, 700_000] {
         times.saturating_record(took);

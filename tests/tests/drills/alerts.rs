@@ -39,7 +39,7 @@ fn every_alert_has_a_drill() {
 }
 
 #[test]
-fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
+fn a_healthy_playground_fills_every_panel_and_raises_no_alert() {
     let env = TestEnv::new();
     let launch = env.replicated_playground().flag("--config", env.write_file("usual.toml", ""));
     let playground = launch.start();

@@ -208,7 +208,7 @@ fn the_production_page_works_as_written() {
 }
 
 #[test]
-fn the_variant_with_an_own_authority_works_as_written() {
+fn the_production_page_works_with_an_external_authority() {
     if !skerry_tests::root::enter_root_namespaces() {
         return;
     }

@@ -15,7 +15,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(180);
 const NOTICED: Duration = Duration::from_secs(10);
 
 #[test]
-fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
+fn a_store_whose_disk_hangs_loses_leadership_and_exits() {
     // A minute at full size, less in the smoke test.
     let soon = if is_full_size() { "" } else { "[raftstore]\nhang-exit-timeout = '10s'\n" };
     let Some(cluster) =

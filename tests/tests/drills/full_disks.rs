@@ -124,7 +124,7 @@ fn free_space(cluster: &Cluster, ledger: &Ledger) {
 }
 
 #[test]
-fn clients_fill_three_disks_and_every_store_lives_on() {
+fn clients_fill_three_disks_and_no_store_exits() {
     if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
@@ -279,7 +279,7 @@ fn a_full_and_a_dead_store_of_three_refuse_new_data_and_take_deletes() {
 
 /// The node restarts itself if it writes before it has released its reserve.
 #[test]
-fn a_leading_node_that_loses_its_last_byte_stops_no_write() {
+fn writes_continue_when_the_leading_node_runs_out_of_disk() {
     let Some((cluster, full)) = nodes_with_one_leader() else { return };
     let other = (full + 1) % 3;
     let address = cluster.store(other).scheduler_address();

@@ -124,7 +124,7 @@ async fn commit(client: &TransactionClient, number: u64) -> tikv_client::Result<
 }
 
 #[test]
-fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
+fn clients_survive_transfers_and_kills_of_the_scheduler_leader() {
     let cluster = Cluster::builder().separate_processes(3, 1).start();
     cluster.ctl("ready --wait 60").assert_success();
 
@@ -185,7 +185,7 @@ fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_is_replaced() {
+fn a_scheduler_leader_whose_disk_hangs_is_replaced() {
     let Some(cluster) = Cluster::builder().separate_processes(3, 1).slow_disks().try_start() else {
         return;
     };

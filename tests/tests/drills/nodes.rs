@@ -27,7 +27,7 @@ fn until_healthy(cluster: &Cluster) {
 }
 
 #[test]
-fn three_nodes_need_nothing_but_their_command_line() {
+fn three_nodes_recover_from_faults_without_an_operator() {
     let cluster =
         Cluster::builder().proxies().config(if is_full_size() { "" } else { QUICK }).start();
     until_healthy(&cluster);

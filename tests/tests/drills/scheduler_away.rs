@@ -18,7 +18,7 @@ const BETWEEN_STORES: Duration = Duration::from_secs(3);
 const SILENCE: Duration = Duration::from_secs(6);
 
 #[test]
-fn stores_are_restarted_and_connections_break_while_the_scheduler_is_dead() {
+fn writes_survive_restarts_and_partitions_without_a_scheduler() {
     let cluster = Cluster::builder().separate_processes(1, 3).proxies().start();
     let writer = Workload::builder(cluster.address())
         .writers(1)

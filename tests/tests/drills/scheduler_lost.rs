@@ -21,7 +21,7 @@ fn recover_scheduler(cluster: &Cluster) -> Result<(), ProcessOutput> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scheduler_whose_data_is_lost_is_put_together_again_from_what_the_stores_know() {
+async fn a_lost_scheduler_is_rebuilt_from_the_stores() {
     let mut cluster = Cluster::builder().separate_processes(1, 3).start();
     let ledger = Ledger::default();
     ledger.write(cluster.address(), 0..20, 100);

@@ -64,7 +64,7 @@ fn work(
 }
 
 #[test]
-fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
+fn juicefs_continues_on_the_standby_of_a_killed_cluster() {
     if Command::new("juicefs").arg("version").output().is_err() {
         return skerry_tests::report_skipped("JuiceFS on a standby", "juicefs is not installed");
     }

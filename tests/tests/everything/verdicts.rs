@@ -116,7 +116,7 @@ fn a_leak_is_a_trend_and_a_warm_up_or_a_peak_is_not() {
 }
 
 #[test]
-fn a_load_that_stops_for_good_has_a_pause() {
+fn a_load_that_never_resumes_counts_as_paused() {
     let mut record = Record::default();
     record.loads.entry("bank".into()).or_default().done = vec![(1.0, 0.0), (5.0, 0.0)];
     assert_eq!(longest_pause(&record, &(0.0..50.0)), ("bank".into(), 45.0));

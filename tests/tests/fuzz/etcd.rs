@@ -127,7 +127,7 @@ async fn disarm(etcd: &EtcdTestClient) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "nightly"]
-async fn an_etcd_tenant_touches_no_other_and_ends_no_process() {
+async fn an_etcd_tenant_reaches_no_other_and_crashes_no_process() {
     let first = number_from_environment("FIRST_SEED").unwrap_or(0);
     for seed in first..first + number_from_environment("SEEDS").unwrap_or(SEEDS) {
         let tally = run_seed(TENANT, seed).await;

@@ -192,24 +192,24 @@ async fn fuzz(holder: &str, layouts: &[Keys]) {
 
 #[tokio::test]
 #[ignore = "nightly"]
-async fn a_client_of_a_range_touches_nothing_else() {
+async fn a_client_limited_to_a_range_reaches_no_other_key() {
     fuzz(LIMITED, &[Keys::Range]).await;
 }
 
 #[tokio::test]
 #[ignore = "nightly"]
-async fn a_client_of_a_keyspace_touches_nothing_else() {
+async fn a_client_limited_to_a_keyspace_reaches_no_other_key() {
     fuzz(LIMITED, &[Keys::Keyspace]).await;
 }
 
 #[tokio::test]
 #[ignore = "nightly"]
-async fn a_client_ends_no_process() {
+async fn random_client_requests_crash_no_process() {
     fuzz("client", &[Keys::Range, Keys::Keyspace]).await;
 }
 
 #[tokio::test]
 #[ignore = "nightly"]
-async fn an_admin_ends_no_process() {
+async fn random_admin_requests_crash_no_process() {
     fuzz("admin", &[Keys::Range, Keys::Keyspace]).await;
 }

@@ -100,7 +100,7 @@ async fn reads_wait_for_the_disk_together_while_the_only_network_thread_serves_c
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deleted_data_leaves_the_disk_by_itself_and_later_rounds_let_its_region_sleep() {
+async fn deleted_data_leaves_the_disk_and_later_gc_rounds_let_its_region_hibernate() {
     let env = TestEnv::new();
     let process =
         env.replicated_playground().flag("--config", env.write_file("gc.toml", SHORT_LIFE)).start();

@@ -124,7 +124,7 @@ async fn garbage_on_every_port_harms_only_its_sender() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_connections_keep_no_client_out_and_do_not_hold_up_the_end() {
+async fn idle_connections_block_neither_clients_nor_shutdown() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let mut silent = Vec::new();
@@ -151,7 +151,7 @@ const BROKEN_BODIES: [(&str, &str); 6] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_cut_short_are_errors_to_their_sender() {
+async fn truncated_requests_fail_only_for_their_sender() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let friend = Friend::start(&process).await;
@@ -207,7 +207,7 @@ async fn a_call_that_does_not_exist_is_unimplemented() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_lie_about_their_region_are_told_the_truth() {
+async fn a_wrong_request_context_gets_a_region_error() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let scheduler = process.addresses().scheduler;
@@ -241,7 +241,7 @@ async fn requests_that_lie_about_their_region_are_told_the_truth() {
 }
 
 #[tokio::test]
-async fn hot_and_routed_calls_fail_and_count_alike() {
+async fn fast_path_and_routed_calls_fail_and_are_counted_alike() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let Addresses { store, status, .. } = process.addresses();
@@ -262,7 +262,7 @@ async fn hot_and_routed_calls_fail_and_count_alike() {
 }
 
 #[tokio::test]
-async fn a_client_cannot_create_a_label_value() {
+async fn a_client_cannot_create_a_metric_label_value() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let Addresses { store, status, .. } = process.addresses();

@@ -84,7 +84,7 @@ fn a_running_cluster_of_one_store_is_split_without_waiting_for_more_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_cluster_is_left_as_it_was() {
+async fn a_benchmark_removes_its_own_keys_and_no_others() {
     let env = TestEnv::new();
     let cluster = env.replicated_playground().start();
     let scheduler = cluster.addresses().scheduler.to_string();
@@ -126,7 +126,7 @@ async fn a_running_cluster_is_left_as_it_was() {
 }
 
 #[test]
-fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
+fn a_stall_counts_in_the_latency_of_all_operations_due_during_it() {
     let env = TestEnv::new();
     let cluster = env.replicated_playground().start();
 
@@ -154,7 +154,7 @@ fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bank_from_which_money_is_stolen_is_found_out() {
+async fn the_bank_workload_detects_a_wrong_total() {
     let env = TestEnv::new();
     let cluster = env.replicated_playground().start();
     let scheduler = cluster.addresses().scheduler.to_string();
@@ -213,7 +213,7 @@ fn number(results: &Value, name: &str) -> f64 {
 }
 
 #[test]
-fn servers_end_even_if_it_is_killed() {
+fn a_killed_benchmark_leaves_no_server_running() {
     // Files that it cannot clean up are removed with the test's directory.
     let env = TestEnv::new();
     let launch = bench(&["put", "--separate"]).flag("--scratch", env.path(""));
@@ -266,7 +266,7 @@ fn impossible_runs_are_refused_with_the_reason() {
 }
 
 #[test]
-fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
+fn a_benchmark_without_a_leader_fails_instead_of_reporting_a_rate() {
     let env = TestEnv::new();
     let scheduler = env.scheduler().start();
     let address = scheduler.addresses().scheduler;

@@ -138,7 +138,7 @@ fn remains(directory: &Path) -> Remains {
 
 /// By orders that the test gives: a fourth store gets a replica of everything, and another gives all of its own up.
 #[test]
-fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
+fn replicas_move_to_a_new_store_and_leave_nothing_on_the_old_one() {
     // The director acts only on reports, and a sleeping leader reports only every five minutes.
     let awake = "hibernate-after = 0\nreport-interval = '1s'\n";
     let mut cluster = Cluster::builder()

@@ -10,7 +10,7 @@ use skerry_tests::wait::{Stopwatch, WAIT_TIMEOUT};
 use tikv_client::{Config, TransactionClient};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn transactions_survive_their_leader_and_raw_pairs_the_scheduler_too() {
+async fn transactions_survive_a_lost_leader_and_raw_pairs_also_a_lost_scheduler() {
     let cluster = Cluster::builder().separate_processes(1, 3).start();
     let address = cluster.address().to_string();
     let watch = Stopwatch::start();

@@ -160,7 +160,7 @@ fn tables_corrupted_at_rest_are_found_when_they_are_read() {
 /// After a crash the store cannot know where its log ended. It may treat a missing tail as torn or refuse to start, but
 /// must not give a wrong answer.
 #[test]
-fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
+fn a_raft_log_corrupted_after_a_crash_is_refused_unless_only_its_tail_is_torn() {
     for (config, log, ending) in
         [(RAFT_ENGINE, "raft/raft-engine", "raftlog"), (ROCKSDB, "raft/rocksdb", "log")]
     {

@@ -130,7 +130,7 @@ fn power_cuts_of_all_stores_lose_no_acknowledged_write() {
 }
 
 #[test]
-fn nor_do_they_with_the_raft_log_in_rocksdb() {
+fn power_cuts_lose_no_write_with_rocksdb_log() {
     let env = TestEnv::new();
     let rocks = env.write_file("rocks.toml", "[raft-engine]\nenable = false\n");
     let launch = env.replicated_playground().flag("--config", rocks);
@@ -198,7 +198,7 @@ fn cut_power(env: &TestEnv, launch: &Launcher, cuts: u64) {
 }
 
 #[test]
-fn stopping_under_load_answers_everyone_and_keeps_what_was_acknowledged() {
+fn stopping_under_load_answers_every_request_and_keeps_acknowledged_writes() {
     let env = TestEnv::new();
     let launch = env.playground();
     let mut process = launch.start();
@@ -213,7 +213,7 @@ fn stopping_under_load_answers_everyone_and_keeps_what_was_acknowledged() {
 
 /// Usually clients are refused long before (`drills/full_disks.rs`).
 #[test]
-fn a_full_disk_ends_the_process_with_one_sentence_and_harms_nothing() {
+fn a_full_disk_ends_the_process_with_a_clear_error_and_loses_no_write() {
     if !skerry_tests::root::enter_root_namespaces() {
         return;
     }

@@ -26,7 +26,7 @@ fn node(env: &TestEnv, address: SocketAddr, join: &[SocketAddr], data_dir: &str)
 }
 
 #[test]
-fn a_path_can_move_between_the_flag_and_the_file() {
+fn the_data_directory_can_be_given_by_flag_or_by_configuration_file() {
     for begins_with_flag in [true, false] {
         let env = TestEnv::new();
         let [address, moved] = addresses();
@@ -72,7 +72,7 @@ fn a_new_store_beside_an_old_one_joins_only_its_cluster() {
 }
 
 #[test]
-fn nodes_without_their_schedulers_rejoin_but_found_no_cluster() {
+fn nodes_without_their_schedulers_rejoin_but_create_no_new_cluster() {
     let env = TestEnv::new();
     let join: [SocketAddr; 3] = addresses();
     let disk = |number: usize| env.path(&format!("disk{number}"));

@@ -109,7 +109,7 @@ async fn two_of_three_wait(address: SocketAddr) -> [RegionLeader; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cycle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_named() {
+async fn a_cycle_of_three_transactions_on_three_stores_is_broken_and_reported() {
     let env = TestEnv::new();
     let process = env.replicated_playground().start();
     let address = process.addresses().scheduler;
@@ -173,7 +173,7 @@ async fn a_cycle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_n
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_waited_says_for_how_long_the_lock_has_been_in_its_way() {
+async fn a_timed_out_lock_request_reports_how_long_the_lock_was_held() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let address = process.addresses().scheduler;

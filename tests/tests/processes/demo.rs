@@ -103,7 +103,7 @@ fn number(facts: &Value, name: &str) -> u64 {
 }
 
 #[test]
-fn load_makes_one_region_into_many() {
+fn load_splits_one_region_into_many() {
     let facts = watch("split", 4, 11);
     assert!(number(&facts, "regions_at_first") <= 2, "{facts}");
     assert!(number(&facts, "regions") >= 32, "{facts}");
@@ -112,7 +112,7 @@ fn load_makes_one_region_into_many() {
 }
 
 #[test]
-fn regions_flow_to_a_store_that_joins_and_from_one_that_dies() {
+fn regions_move_to_a_new_store_and_away_from_a_dead_one() {
     let facts = watch("balance", 4, 12);
     assert!(number(&facts, "moved_to_newcomer") >= 12, "{facts}");
     assert!(number(&facts, "held_by_killed") > 0, "{facts}");
@@ -164,12 +164,12 @@ fn leave_by(leave: impl FnOnce(&mut Terminal)) {
 }
 
 #[test]
-fn q_leaves_the_terminal_as_it_was_and_nothing_behind() {
+fn the_q_key_restores_the_terminal_and_removes_all_files() {
     leave_by(|terminal| terminal.press(b"q"));
 }
 
 #[test]
-fn so_do_an_interrupt_and_a_signal() {
+fn signals_restore_the_terminal() {
     leave_by(|terminal| terminal.press(b"\x03"));
     leave_by(|terminal| terminal.signal(rustix::process::Signal::TERM));
 }

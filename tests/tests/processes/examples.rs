@@ -32,7 +32,7 @@ fn assert_tells(scenario: &str, lines: &[&str]) {
 }
 
 #[test]
-fn the_replicated_map_runs_its_scenario() {
+fn the_kvstore_example_runs_its_scenario() {
     let _env = TestEnv::new();
     let output = Command::new(example("kvstore")).output().expect("it can be executed");
     let lines = [
@@ -46,7 +46,7 @@ fn the_replicated_map_runs_its_scenario() {
 }
 
 #[test]
-fn the_node_runs_its_scenario() {
+fn the_node_example_runs_its_scenario() {
     let _env = TestEnv::new();
     let output = Command::new(example("node")).output().expect("it can be executed");
     let lines = [
@@ -60,7 +60,7 @@ fn the_node_runs_its_scenario() {
 }
 
 #[test]
-fn the_library_runs_its_scenario() {
+fn the_embedded_example_runs_its_scenario() {
     let env = TestEnv::new();
     let output = Command::new(example("embedded")).output().expect("it can be executed");
     let lines = [
@@ -81,7 +81,7 @@ fn the_library_runs_its_scenario() {
 }
 
 #[test]
-fn a_node_of_its_own_takes_puts_and_gets_and_remembers() {
+fn the_node_example_serves_commands_and_keeps_its_data() {
     let env = TestEnv::new();
     let address = format!("127.0.0.1:{}", free_port());
 

@@ -4,7 +4,7 @@ use skerry_tests::process::{Launcher, TestEnv, binary, ctl};
 use skerry_tests::wait::until;
 
 #[test]
-fn habits_from_elsewhere_work_or_are_pointed_the_way() {
+fn commands_of_other_databases_work_or_get_a_hint() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let address = process.addresses().scheduler;

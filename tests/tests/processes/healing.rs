@@ -237,7 +237,7 @@ fn an_unknown_kind_of_corruption_stops_the_store_and_deletes_nothing() {
 }
 
 #[test]
-fn a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old() {
+fn healing_resumes_after_a_kill_and_the_new_store_keeps_the_labels() {
     let scenario = Scenario::begin();
     let scheduler = scenario.cluster.address();
     let directory = scenario.cluster.store(VICTIM).directory();
@@ -290,7 +290,7 @@ fn falsify(directory: &Path) {
 }
 
 #[test]
-fn nothing_is_given_up_while_the_region_cannot_do_without_it() {
+fn a_corrupted_replica_is_kept_while_its_region_needs_it() {
     let scenario = Scenario::begin();
     let table = scenario.uncached_table();
     scenario.cluster.store(0).kill();

@@ -76,7 +76,7 @@ fn stores_are_known_by_their_hosts_and_are_targets_until_they_are_removed() {
 }
 
 #[test]
-fn a_node_whose_port_is_taken_is_not_told_to_become_a_store() {
+fn a_node_whose_port_is_taken_is_not_advised_to_become_a_store() {
     let taken = format!("127.0.0.1:{}", free_port());
     let _listener = std::net::TcpListener::bind(&taken).expect("it is free");
     let node = Launcher::new("node").flag("--join", &taken);
@@ -84,7 +84,7 @@ fn a_node_whose_port_is_taken_is_not_told_to_become_a_store() {
 }
 
 #[test]
-fn a_node_that_is_not_in_its_list_is_told_how_to_join() {
+fn a_node_missing_from_its_join_list_gets_advice() {
     let node = Launcher::new("node").flag("--join", "198.51.100.1").arg("--insecure");
     node.run_to_end().assert_refused(&["belongs to another machine", "skerry server"]);
 }

@@ -14,7 +14,7 @@ fn keyspaces(address: SocketAddr, method: &str, path: &str, body: &Value) -> (u1
 }
 
 #[test]
-fn a_keyspace_is_made_found_configured_and_switched_off() {
+fn a_keyspace_is_created_listed_configured_and_disabled() {
     let env = TestEnv::new();
     let process = env.replicated_playground().flag("--api-version", "2").start();
     let address = process.addresses().scheduler;
@@ -84,7 +84,7 @@ fn a_keyspace_is_made_found_configured_and_switched_off() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_keyspace_that_is_wiped_leaves_its_neighbours_whole() {
+async fn wiping_a_keyspace_leaves_its_neighbours_intact() {
     let env = TestEnv::new();
     let process = env.replicated_playground().flag("--api-version", "2").start();
     let address = process.addresses().scheduler;

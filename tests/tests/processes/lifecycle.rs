@@ -27,7 +27,7 @@ fn until_logged(process: &Process, words: &str) {
 }
 
 #[test]
-fn a_store_that_waits_is_live_and_its_probe_port_gives_nothing_else() {
+fn a_waiting_store_is_live_and_its_probe_port_serves_only_probes() {
     let env = TestEnv::new();
     let Addresses { scheduler, status: probe, .. } = Addresses::free();
     let launch = env.server(scheduler).flag("--probe-addr", probe.to_string());
@@ -87,7 +87,7 @@ async fn a_stopping_store_does_not_hold_a_follower_read() {
 }
 
 #[test]
-fn a_store_stops_when_the_others_are_whole_and_is_ready_when_it_has_caught_up() {
+fn a_store_stops_only_when_others_are_healthy_and_is_ready_once_caught_up() {
     let env = TestEnv::new();
     let scheduler = env.scheduler().start();
     let address = scheduler.addresses().scheduler;
@@ -123,7 +123,7 @@ fn a_store_stops_when_the_others_are_whole_and_is_ready_when_it_has_caught_up() 
 }
 
 #[test]
-fn a_node_also_waits_for_the_schedulers() {
+fn a_node_stops_and_becomes_ready_only_with_healthy_schedulers() {
     let cluster = Cluster::builder().separate_processes(3, 1).config(QUICK).start();
     let id = cluster.store_id(0);
 

@@ -66,7 +66,7 @@ fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
 }
 
 #[test]
-fn a_store_follows_the_last_member_and_forgets_it_when_pointed_elsewhere() {
+fn a_store_follows_the_last_member_and_refuses_another_cluster() {
     let cluster = Cluster::builder().separate_processes(3, 1).start();
     let leader = cluster.scheduler_leader();
     cluster.ctl("ready --wait 60").assert_success();
@@ -180,7 +180,7 @@ async fn a_leader_that_no_follower_confirms_instructs_no_region() {
 }
 
 #[test]
-fn the_same_line_three_times_is_a_cluster() {
+fn three_nodes_with_the_same_command_line_form_a_cluster() {
     let env = TestEnv::new();
     let first = free_ports(3);
     let join = [0, 1, 2].map(|offset| format!("127.0.0.1:{}", first + offset));
@@ -226,7 +226,7 @@ fn a_playground_keeps_its_three_schedulers_on_any_ports() {
 }
 
 #[tokio::test]
-async fn an_empty_process_shows_no_cluster_id() {
+async fn a_node_without_a_cluster_reports_no_cluster_id() {
     let env = TestEnv::new();
     let first = free_ports(3);
     let join = [0, 1, 2].map(|offset| format!("127.0.0.1:{}", first + offset));

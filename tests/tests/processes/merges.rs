@@ -24,7 +24,7 @@ fn count(cluster: &Cluster) -> usize {
 }
 
 #[test]
-fn a_thousand_emptied_regions_become_a_few_and_no_client_is_harmed() {
+fn a_thousand_empty_regions_merge_without_failing_a_client() {
     let cluster = Cluster::builder().separate_processes(1, 3).config(CONFIGURATION).start();
     let scheduler = cluster.address();
     split_evenly(scheduler, REGIONS);

@@ -24,7 +24,7 @@ fn places(region: &Value) -> (Vec<u64>, Option<u64>) {
 }
 
 #[test]
-fn a_person_moves_replicas_and_empties_a_store() {
+fn ctl_moves_replicas_and_drains_a_store() {
     let env = TestEnv::new();
     let config = "[server]\nstore-heartbeat-interval = '200ms'\n";
     let process = env

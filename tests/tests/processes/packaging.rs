@@ -27,7 +27,7 @@ fn version() -> &'static str {
 }
 
 #[test]
-fn what_workflows_call_is_there_and_runs() {
+fn the_scripts_and_targets_that_workflows_call_exist() {
     let workflows = [
         ".github/actions/rust/action.yml",
         ".github/workflows/build.yml",
@@ -88,7 +88,7 @@ fn each_nightly_part_has_a_job() {
 }
 
 #[test]
-fn one_version_is_named_everywhere() {
+fn all_packaging_files_name_the_current_version() {
     let action = format!("    default: '{}'\n", version());
     assert!(text("action.yml").contains(&action), "action.yml downloads another version");
 
@@ -127,7 +127,7 @@ fn the_installed_configuration_is_right_and_services_have_time_to_stop() {
 }
 
 #[test]
-fn every_command_has_a_page_and_is_completed() {
+fn every_command_has_a_man_page_and_shell_completion() {
     let env = TestEnv::new();
     let pages = env.path("man");
     Launcher::new("man").arg(&pages).run_to_end().assert_success();
@@ -151,7 +151,7 @@ fn every_command_has_a_page_and_is_completed() {
 }
 
 #[test]
-fn ready_is_said_of_a_cluster_that_serves_and_of_no_other() {
+fn ctl_ready_succeeds_only_for_a_serving_cluster() {
     let env = TestEnv::new();
     let playground = env.replicated_playground();
     let scheduler = playground.addresses().scheduler.to_string();
@@ -191,7 +191,7 @@ fn release(folder: &Path) -> String {
 }
 
 #[test]
-fn one_line_gives_a_job_a_cluster() {
+fn the_ci_script_downloads_and_starts_a_cluster() {
     let env = TestEnv::new();
     let folder = env.path("release");
     let archive = release(&folder);

@@ -71,7 +71,7 @@ fn the_sample_load_survives_each_control() {
 }
 
 #[test]
-fn the_events_date_an_added_store_by_its_own_start() {
+fn the_event_of_an_added_store_has_its_start_time() {
     let env = TestEnv::new();
     let scheduler = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let _process = env
@@ -97,7 +97,7 @@ fn the_events_date_an_added_store_by_its_own_start() {
 }
 
 #[test]
-fn a_node_refuses_the_controls() {
+fn a_node_refuses_the_playground_controls() {
     let env = TestEnv::new();
     let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let _node = env

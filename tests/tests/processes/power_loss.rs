@@ -176,7 +176,7 @@ fn the_data_engine_keeps_what_it_acknowledged() {
 }
 
 #[test]
-fn so_does_it_with_blob_files() {
+fn the_data_engine_with_blob_files_keeps_what_it_acknowledged() {
     nothing_acknowledged_is_lost("blobs");
 }
 
@@ -216,7 +216,7 @@ fn without_syncing_each_engine_is_caught() {
 }
 
 #[test]
-fn a_cut_leaves_exactly_what_was_synced() {
+fn a_power_cut_leaves_exactly_what_was_synced() {
     let env = tempfile::tempdir().expect("a directory");
     let directory = env.path().join("store");
     fs::create_dir(&directory).expect("create");

@@ -56,7 +56,7 @@ fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
 }
 
 #[test]
-fn one_switch_moves_all_ports_together() {
+fn a_port_offset_moves_all_ports_together() {
     let _env = TestEnv::new();
 
     // Other listeners hold the three ports that the flags name.
@@ -211,7 +211,7 @@ fn a_directory_that_cannot_be_used_is_named() {
 }
 
 #[test]
-fn a_directory_of_something_else_is_refused_and_left_alone() {
+fn a_directory_with_foreign_files_is_refused_and_unchanged() {
     let env = TestEnv::new();
     let launch = env.playground();
     launch.start().stop().assert_success();
@@ -230,7 +230,7 @@ fn a_directory_of_something_else_is_refused_and_left_alone() {
 }
 
 #[test]
-fn wrong_usage_is_told_with_exit_code_2() {
+fn wrong_usage_exits_with_code_2() {
     let _env = TestEnv::new();
     for launch in [Launcher::new("playgruond"), Launcher::new("server").arg("--port")] {
         let ended = launch.run_to_end();
@@ -378,7 +378,7 @@ fn ctl_without_a_cluster_names_the_address_it_tried() {
 }
 
 #[test]
-fn ctl_at_the_port_of_a_store_says_what_answers_there() {
+fn ctl_at_a_store_port_reports_that_it_is_a_store() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let addresses = process.addresses();
@@ -409,7 +409,7 @@ async fn timestamps_never_go_back_over_kills_of_the_scheduler() {
 
 /// A store fetches the scheduler's time by itself, before any client request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_knows_the_time_when_its_scheduler_is_gone() {
+async fn a_store_serves_issued_timestamps_without_its_scheduler() {
     let env = TestEnv::new();
     let scheduler = env.scheduler().start();
     let address = scheduler.addresses().scheduler;
@@ -489,7 +489,7 @@ async fn a_store_goes_on_while_its_scheduler_restarts() {
 }
 
 #[test]
-fn the_status_port_tells_the_state_and_every_setting() {
+fn the_status_port_shows_the_state_and_every_setting() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let status = process.addresses().status;
@@ -528,7 +528,7 @@ fn the_scheduler_answers_http_on_the_port_that_speaks_grpc() {
 }
 
 #[test]
-fn data_stays_where_it_was_put() {
+fn a_playground_keeps_its_data_across_a_restart() {
     let env = TestEnv::new();
     let launch = env.playground();
     let process = launch.start();

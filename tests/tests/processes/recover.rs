@@ -9,7 +9,7 @@ use skerry_tests::workload::{KeyPattern, Ledger, Workload};
 const CONFIGURATION: &str = "[scheduler]\nstore-disconnect-timeout = '6s'\n";
 
 #[test]
-fn the_last_store_of_three_carries_on_and_the_lost_ones_are_refused() {
+fn recovery_keeps_the_last_store_of_three_and_refuses_the_lost_ones() {
     let mut cluster = Cluster::builder().separate_processes(1, 3).config(CONFIGURATION).start();
     let scheduler = cluster.address();
     split_evenly(scheduler, 16);
@@ -49,7 +49,7 @@ fn the_last_store_of_three_carries_on_and_the_lost_ones_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_without_any_replica_stay_unavailable_until_they_are_wanted_empty() {
+async fn keys_without_any_replica_stay_unavailable_until_they_are_recreated_empty() {
     let mut cluster = Cluster::builder()
         .separate_processes(1, 1)
         .config(&format!("{CONFIGURATION}max-replicas = 1\n"))

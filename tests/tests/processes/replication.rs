@@ -142,7 +142,7 @@ fn stores_find_each_other_again_while_the_scheduler_is_away() {
 
 /// Regression: the regions of a stopped store had no leader for a second.
 #[test]
-fn a_store_that_is_stopped_lets_others_lead_first() {
+fn a_stopping_store_transfers_its_leaders_first() {
     let cluster = Cluster::builder().separate_processes(1, 3).start();
 
     for store in 0..3 {
@@ -181,7 +181,7 @@ fn a_store_that_joins_later_gets_its_replicas_by_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn raft_messages_of_strangers_are_refused() {
+async fn raft_messages_for_another_cluster_or_store_are_refused() {
     let env = TestEnv::new();
     let launch = env.replicated_playground();
     let process = launch.start();
@@ -212,7 +212,7 @@ async fn raft_messages_of_strangers_are_refused() {
 }
 
 #[test]
-fn a_region_that_grows_is_cut_and_its_clients_go_on() {
+fn a_growing_region_splits_and_loses_no_write() {
     let env = TestEnv::new();
     let small = env.write_file(
         "small.toml",

@@ -105,7 +105,7 @@ async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_scheduler_learns_rates_and_the_hot_key_and_tells_no_client() {
+async fn the_scheduler_learns_rates_and_hot_keys_and_hides_keys_from_clients() {
     let env = TestEnv::new();
     let Some(disk) = SlowDisk::new(env.path("disk")) else { return };
     let process = start(&env, &disk, "redact = false\n");

@@ -36,7 +36,7 @@ fn until_resolved_beyond(cluster: &Cluster, ts: u64) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer() {
+async fn a_lone_follower_serves_stale_reads_only_up_to_the_resolved_timestamp() {
     let configuration = "[scheduler]\nleader-schedule-limit = 0\n\
         [raftstore]\nhibernate-after = \"1s\"\n\
         [storage]\ndisk-reserve-size = \"0B\"\nresolved-ts-interval = '100ms'\n";

@@ -63,7 +63,7 @@ fn live_once(env: &TestEnv, name: &str) -> (Duration, Duration) {
 }
 
 #[test]
-fn playgrounds_start_serve_and_end_many_times_side_by_side_and_leave_nothing() {
+fn concurrent_playgrounds_start_serve_and_clean_up() {
     let starts = number_from_environment("SKERRY_STARTS").unwrap_or(STARTS);
     let env = TestEnv::new();
     std::fs::create_dir(env.path("temporary")).expect("a directory");
@@ -138,7 +138,7 @@ async fn a_store_that_comes_back_on_another_port_is_found_there() {
 
 /// Regression: a playground of five that was restarted without `--stores` started three, and was never ready.
 #[test]
-fn a_playground_on_any_ports_comes_back_with_all_its_stores_on_others() {
+fn a_playground_restarts_with_all_its_stores_on_other_ports() {
     let env = TestEnv::new();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let file = env.path("ready");
@@ -163,7 +163,7 @@ fn a_playground_on_any_ports_comes_back_with_all_its_stores_on_others() {
 
 /// The error that a second `make run` gets while the first is running.
 #[test]
-fn a_second_playground_beside_the_first_is_told_what_to_do() {
+fn a_second_playground_on_the_same_ports_gets_advice() {
     let env = TestEnv::new();
     let first = env.playground();
     let process = first.start();

@@ -164,7 +164,7 @@ fn from_json(json: &Value) -> Vec<u8> {
 }
 
 #[test]
-fn arbitrary_bytes_pass_through_every_way_in_and_out() {
+fn arbitrary_bytes_survive_every_input_and_output_format() {
     let cluster = Cluster::start();
     // A failed case leaves keys behind, which would mislead the shrinking.
     let cases = if skerry_tests::is_full_size() { 1_000 } else { 16 };

@@ -9,7 +9,7 @@
 //! *other* replicas have lost writes that this store has. The store then raises an alarm at the scheduler.
 //!
 //! **Invariant.** The marker outlives every step, so a process that is killed in the middle resumes the healing.
-//! Checked by `a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old`.
+//! Checked by `healing_resumes_after_a_kill_and_the_new_store_keeps_the_labels`.
 
 use std::path::Path;
 use std::sync::Once;

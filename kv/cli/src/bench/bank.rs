@@ -7,7 +7,7 @@
 //!    while others transfer, and a final audit follows the run.
 //!
 //! **Invariant.** A wrong sum ends the run with an error: the measured rates are those of a broken store. Checked by
-//! `a_bank_from_which_money_is_stolen_is_found_out`.
+//! `the_bank_workload_detects_a_wrong_total`.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,7 +1,7 @@
 //! A demo's output: a full-screen terminal, or lines of text.
 //!
 //! **Invariant.** The terminal is restored however the demo ends, even on a panic. Checked by
-//! `q_leaves_the_terminal_as_it_was_and_nothing_behind` and `so_do_an_interrupt_and_a_signal`.
+//! `the_q_key_restores_the_terminal_and_removes_all_files` and `signals_restore_the_terminal`.
 
 use std::io::{IsTerminal, stdout};
 use std::time::Duration;

@@ -15,7 +15,8 @@
 //! A read is cancelled when its caller disconnects. A write runs to completion, so that it leaves no locks behind.
 //!
 //! **Invariant.** Every error but 504 means that nothing was written. Checked by
-//! `the_bank_holds_its_sum_while_nodes_are_killed` and `the_status_tells_not_done_from_unknown`.
+//! `the_bank_holds_its_sum_while_nodes_are_killed` and
+//! `the_status_code_distinguishes_failed_writes_from_unknown_outcomes`.
 //!
 //! **Invariant.** Stores see the caller, not the node. Checked by `roles_ranges_and_quotas_hold_over_http`.
 //!

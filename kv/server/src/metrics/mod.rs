@@ -4,7 +4,7 @@
 //! at scrape time by a [`MetricsSource`] registered at startup.
 //!
 //! **Invariant.** No label value comes from a client, so cardinality is bounded. Checked by
-//! `a_client_cannot_create_a_label_value`.
+//! `a_client_cannot_create_a_metric_label_value`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -17,7 +17,7 @@
 //!
 //! **Invariant.** A component stops only after all its users, so the engine is unreachable by the time it closes. Every
 //! shutdown step is bounded, so shutdown terminates. Checked by
-//! `stopping_under_load_answers_everyone_and_keeps_what_was_acknowledged` and
+//! `stopping_under_load_answers_every_request_and_keeps_acknowledged_writes` and
 //! `a_server_that_stops_waits_for_seconds_for_what_does_not_end`.
 
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** The raftstore stops before its engines close, and responds to all pending requests. Checked by
 //! `a_client_that_waits_for_a_replica_is_answered_when_the_store_stops` and
-//! `stopping_under_load_answers_everyone_and_keeps_what_was_acknowledged`.
+//! `stopping_under_load_answers_every_request_and_keeps_acknowledged_writes`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -7,7 +7,7 @@
 //! 3. The memory of the response stays reserved until the response is sent.
 //!
 //! **Invariant.** A client cannot tell which way its call took: handlers, errors and metrics are the same. No hot call
-//! is audited. Checked by `hot_and_routed_calls_fail_and_count_alike` and `no_hot_call_is_audited`.
+//! is audited. Checked by `fast_path_and_routed_calls_fail_and_are_counted_alike` and `no_hot_call_is_audited`.
 
 use std::convert::Infallible;
 use std::pin::pin;

@@ -12,7 +12,7 @@
 //! **Invariant.** Bad input ends only its own work: invalid HTTP/2 closes its connection, an undecodable message fails
 //! its call, and memory is reserved within its resource group's share. `docs/operate/tenants.md` says what is not
 //! bounded. Checked by
-//! `garbage_on_every_port_harms_only_its_sender`, `requests_cut_short_are_errors_to_their_sender` and
+//! `garbage_on_every_port_harms_only_its_sender`, `truncated_requests_fail_only_for_their_sender` and
 //! `clients_that_accept_no_responses_take_only_their_shares_and_are_cut_off`.
 
 use std::future::Future;

@@ -18,7 +18,7 @@
 //!   own view then has nothing newer than T.
 //!
 //! Checked by `a_region_is_pinned_if_it_has_stayed_or_was_not_written` and
-//! `the_raw_pairs_of_all_regions_are_of_one_moment`.
+//! `a_backup_has_the_raw_pairs_of_all_regions_as_of_one_moment`.
 //!
 //! A backup that dies cannot block clients: a write that has waited too long abandons the cut, and views
 //! that are no longer read are dropped.

@@ -10,7 +10,7 @@ use crate::in_any_order;
 use crate::raftstore::shared::disk_space::DiskSpace;
 
 #[test]
-fn a_full_disk_elsewhere_is_not_forgotten_because_another_has_space_again() {
+fn concurrent_disk_reports_lose_no_full_disk() {
     in_any_order(|| {
         let space = DiskSpace::new(StoreId::new(1));
         let peer = |store_id| Peer { store_id, ..Peer::default() };

@@ -37,7 +37,7 @@ impl TimestampSource for Scheduler {
 }
 
 #[test]
-fn a_shared_answer_is_above_all_that_was_given_before_it_was_asked_for() {
+fn a_shared_timestamp_is_above_all_issued_before_its_request() {
     in_any_order(|| {
         let scheduler = Arc::new(Scheduler::default());
         let horizon = TsHorizon::new(scheduler.clone());

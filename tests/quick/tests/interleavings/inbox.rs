@@ -11,7 +11,7 @@ fn inbox<T>() -> Inbox<T> {
 }
 
 #[test]
-fn the_owner_is_woken_for_every_message() {
+fn an_inbox_wakes_its_owner_for_every_message() {
     in_any_order(|| {
         let inbox = inbox();
 
@@ -30,7 +30,7 @@ fn the_owner_is_woken_for_every_message() {
 }
 
 #[test]
-fn a_message_that_can_wait_does_not_wait_for_what_has_come_already() {
+fn a_deferrable_message_does_not_wait_for_a_result_that_has_arrived() {
     in_any_order(|| {
         let inbox = inbox();
         inbox.expect(1);
@@ -53,7 +53,7 @@ fn a_message_that_can_wait_does_not_wait_for_what_has_come_already() {
 }
 
 #[test]
-fn what_a_stopped_store_has_accepted_is_taken_by_the_owner_or_left_for_an_answer() {
+fn a_closed_inbox_loses_no_accepted_message() {
     in_any_order(|| {
         let inbox = inbox();
 
@@ -74,7 +74,7 @@ fn what_a_stopped_store_has_accepted_is_taken_by_the_owner_or_left_for_an_answer
 }
 
 #[test]
-fn a_result_that_arrives_during_the_turn_in_which_it_becomes_wanted_is_taken() {
+fn a_deferred_result_is_delivered_if_it_arrives_just_as_it_becomes_wanted() {
     in_any_order(|| {
         let inbox = &inbox();
         let mut hold = None;

@@ -9,7 +9,7 @@ use crate::kv::storage::latches::Latches;
 use crate::{impatiently, in_any_order};
 
 #[test]
-fn a_key_has_one_holder_and_every_request_gets_its_turn() {
+fn a_latch_has_one_holder_and_every_request_gets_it() {
     in_any_order(|| {
         let latches = Latches::new();
         let is_held = [const { AtomicBool::new(false) }; 3];

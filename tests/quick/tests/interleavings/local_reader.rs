@@ -94,7 +94,7 @@ fn a_leader_whose_lease_has_ended_serves_nothing_that_another_may_have_overwritt
 }
 
 #[test]
-fn a_leader_serves_nothing_older_than_a_follower_that_was_told_to_read() {
+fn a_lease_read_is_never_older_than_an_earlier_follower_read() {
     in_any_order(|| {
         let leader = Leader::with(7);
         let elsewhere = AtomicU64::new(7);
@@ -147,17 +147,17 @@ fn nothing_is_served_after(change: fn(&ReadDelegates)) {
 }
 
 #[test]
-fn a_replica_that_is_destroyed_serves_nothing_of_what_is_left_of_it() {
+fn a_destroyed_replica_serves_no_local_read() {
     nothing_is_served_after(|registry| registry.remove(REGION));
 }
 
 #[test]
-fn a_region_that_was_cut_is_not_served_as_a_whole() {
+fn a_split_region_serves_no_local_read_of_its_old_range() {
     nothing_is_served_after(|registry| registry.invalidate(REGION));
 }
 
 #[test]
-fn a_delegate_that_was_replaced_serves_nothing() {
+fn a_replaced_read_delegate_serves_nothing() {
     nothing_is_served_after(|registry| registry.set(delegate()));
 }
 

@@ -89,7 +89,7 @@ fn every_transaction_that_waits_gets_its_turn() {
 }
 
 #[test]
-fn two_transactions_that_wait_for_each_other_are_told() {
+fn a_deadlock_of_two_transactions_is_detected() {
     in_any_order(|| {
         let waits = LockWaits::new();
         let keys = [Locked::new(b"a"), Locked::new(b"b")];

@@ -26,7 +26,7 @@ impl Taken {
 }
 
 #[test]
-fn requests_take_no_more_capacity_than_there_is_and_none_waits_for_ever() {
+fn permits_never_exceed_their_capacity_and_no_request_starves() {
     in_any_order(|| {
         let permits = Permits::new(COMMANDS_MAX, BYTES_MAX);
         let taken = Taken::default();

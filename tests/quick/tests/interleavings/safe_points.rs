@@ -16,7 +16,7 @@ const LEASE_MS: u64 = 10;
 const LEASE: Option<Duration> = Some(Duration::from_millis(LEASE_MS));
 
 #[test]
-fn a_read_is_served_only_from_a_view_that_was_complete() {
+fn a_read_is_admitted_only_if_gc_cannot_have_removed_its_versions() {
     in_any_order(|| {
         let clock = ManualClock::default();
         let points = SafePoints::new(Arc::new(clock.clone()));
@@ -43,7 +43,7 @@ fn a_read_is_served_only_from_a_view_that_was_complete() {
 }
 
 #[test]
-fn below_a_safe_point_that_is_kept_no_lock_is_written_and_no_version_is_missed() {
+fn an_enforced_safe_point_admits_no_older_lock_or_read() {
     in_any_order(|| {
         let points = SafePoints::disabled();
         let is_kept = AtomicBool::new(false);
@@ -74,7 +74,7 @@ fn below_a_safe_point_that_is_kept_no_lock_is_written_and_no_version_is_missed()
 }
 
 #[test]
-fn news_wake_all_that_wait_for_them() {
+fn a_safe_point_update_wakes_all_waiters() {
     in_any_order(|| {
         let points = SafePoints::new(Arc::new(ManualClock::default()));
         thread::scope(|scope| {

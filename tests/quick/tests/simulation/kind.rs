@@ -151,7 +151,7 @@ impl SeedKind {
         let speed =
             speedometer.report(summaries.values().map(|summary| summary.simulated_time).sum());
 
-        // In the quick tier, `a_seed_is_a_run` alone checks that runs are deterministic.
+        // In the quick tier, `a_seed_determines_its_run` alone checks that runs are deterministic.
         if count > QUICK_SEEDS {
             let replay = &self.run_all(std::iter::once(first))[&first];
             let original = &summaries[&first];

@@ -627,7 +627,7 @@ fn swarm_seeds_hold() {
 
 /// The same seed always produces the same run, and different seeds produce different runs.
 #[test]
-fn a_seed_is_a_run() {
+fn a_seed_determines_its_run() {
     let run = |seed| {
         let short = Settings { fault_duration: 20 * SECOND, ..Settings::from_seed(seed) };
         skerry_sim::run(short).unwrap_or_else(|failure| panic!("{failure}"))

@@ -65,7 +65,7 @@ fn outside_code_blocks(text: &str) -> impl Iterator<Item = &str> {
 }
 
 #[test]
-fn links_between_documents_lead_somewhere() {
+fn links_between_documents_have_targets() {
     let mut violations = Vec::new();
 
     for document in files(".md") {
@@ -165,7 +165,7 @@ fn defines(code: &str, name: &str) -> bool {
 }
 
 #[test]
-fn the_rules_themselves_can_fail() {
+fn the_document_rules_detect_violations() {
     assert_eq!(named_items("`A` in\n`kv/a.rs`, `B` or `kv/b.rs`"), [("A", "kv/a.rs")]);
     assert!(defines("pub(crate) struct Router<T> {", "Router"));
     assert!(!defines("use a::Router;\n// struct Router\nstruct Routers;", "Router"));

@@ -127,7 +127,7 @@ fn the_same_files_are_found_without_git() {
 }
 
 #[test]
-fn every_file_says_what_it_is() {
+fn every_file_has_a_header() {
     let without_header = rust_files().into_iter().filter(|file| !file.text.starts_with("//!"));
     assert_no_violations(
         "a Rust file starts with a //! header",
@@ -141,7 +141,7 @@ fn count_code_lines<'a>(lines: impl Iterator<Item = &'a str>) -> usize {
 }
 
 #[test]
-fn files_hold_one_concept() {
+fn no_file_is_too_long() {
     let mut violations = Vec::new();
     for file in rust_files() {
         let lines = count_code_lines(file.code().lines());
@@ -156,7 +156,7 @@ fn files_hold_one_concept() {
 }
 
 #[test]
-fn functions_fit_on_a_screen() {
+fn no_function_is_too_long() {
     let mut violations = Vec::new();
     for file in rust_files() {
         for Function { name, first_line, length } in functions(&file.text) {
@@ -221,7 +221,7 @@ fn function_name(line: &str) -> Option<&str> {
 }
 
 #[test]
-fn lines_are_readable() {
+fn no_line_is_too_long() {
     let mut violations = Vec::new();
     for file in rust_files() {
         for (index, line) in file.text.lines().enumerate() {
@@ -235,7 +235,7 @@ fn lines_are_readable() {
 }
 
 #[test]
-fn nothing_is_left_for_later_in_code() {
+fn code_has_no_notes_about_unfinished_work() {
     // Split so that this file does not find itself.
     let words =
         [concat!("FIX", "ME"), concat!("TO", "DO"), concat!("dbg", "!("), concat!("XX", "X")];
@@ -321,7 +321,7 @@ const NETWORK_PATHS: &[&str] = &[
 ];
 
 #[test]
-fn only_the_edge_knows_the_wire() {
+fn only_the_network_layer_uses_networking_libraries() {
     let mut violations = Vec::new();
 
     for file in rust_files() {
@@ -458,7 +458,7 @@ fn every_planted_bug_is_looked_for() {
 }
 
 #[test]
-fn the_rules_themselves_can_fail() {
+fn the_size_rules_count_only_lines_of_code() {
     let text = "\n#[cfg(test)]\nmod tests;\nfn checked() {}".to_string();
     assert!(SourceFile { path: "kv/src/a.rs".to_string(), text }.code().contains("checked"));
     let long = format!("fn scenario() {{\n{}}}\n", "    work();\n".repeat(FUNCTION_LINES_MAX));

@@ -70,7 +70,7 @@ fn scripts_need_only_what_macos_has() {
 }
 
 #[test]
-fn each_kind_of_mistake_is_found() {
+fn each_kind_of_unportable_script_is_detected() {
     let count = |body: &str| {
         portability_violations(&SourceFile {
             path: "a".into(),

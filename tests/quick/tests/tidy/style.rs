@@ -186,7 +186,7 @@ fn string_length(before: &str, text: &str) -> usize {
 }
 
 #[test]
-fn the_rules_themselves_can_fail() {
+fn the_style_rules_detect_violations() {
     let is_rejected = |source: &str| {
         let code = without_comments_and_strings(source);
         IDIOMS.iter().any(|(_, is_violated)| is_violated(&code))

@@ -79,7 +79,7 @@ async fn a_cluster_with_small_entries_gets_small_batches() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
+async fn an_interrupted_restore_or_import_resumes_from_the_same_source() {
     let env = TestEnv::new();
     let (_source, from) = cluster(&env, "source");
     let (_target, to) = cluster(&env, "target");
@@ -125,7 +125,7 @@ async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
+async fn stores_transfer_backup_files_and_do_not_retain_the_credentials() {
     const SECRET: &str = "a-secret-of-this-job";
 
     let env = TestEnv::new();
@@ -182,7 +182,7 @@ async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
 
 /// A store holds a few files in memory, where a pair takes far more than its bytes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tiny_pairs_fill_a_file_by_their_number() {
+async fn a_backup_file_has_a_limited_number_of_pairs() {
     let env = TestEnv::new();
     let (_source, at) = cluster(&env, "source");
     let folder = place(&env, "backups");

@@ -43,7 +43,7 @@ fn a_lost_segment_is_reported_and_a_new_backup_closes_the_gap() {
 }
 
 #[test]
-fn a_restart_erases_a_standby_only_for_a_verified_copy_that_is_as_new() {
+fn restarting_a_standby_needs_a_verified_backup_that_is_at_least_as_new() {
     let env = TestEnv::new();
     let folder = place(&env, "backups");
     let (source, from) = cluster(&env, "source");
@@ -220,7 +220,7 @@ fn a_tenant_is_backed_up_across_a_broken_link() {
 }
 
 #[test]
-fn a_standby_whose_store_is_rolled_back_copies_all_again() {
+fn a_standby_whose_store_is_rolled_back_copies_everything_again() {
     let env = TestEnv::new();
     let folder = place(&env, "backups");
     let (source, from) = cluster(&env, "source");
@@ -290,7 +290,7 @@ fn a_standby_follows_keyspaces_that_swap_their_names() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_copies_keys_without_a_keyspace_or_says_that_it_could_not() {
+async fn a_standby_copies_keys_outside_keyspaces_or_reports_its_failure() {
     let env = TestEnv::new();
     let folder = place(&env, "backups");
     let start = |name| {

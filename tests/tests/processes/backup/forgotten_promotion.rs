@@ -53,7 +53,7 @@ fn check_nothing_is_erased(standby: &Cluster, scheduler: &Instance, location: &s
 }
 
 #[test]
-fn an_old_copy_of_the_scheduler_erases_nothing() {
+fn an_old_copy_of_the_scheduler_does_not_erase_a_promoted_standby() {
     let standby = Cluster::builder().separate_processes(1, 1).start();
     let location = follow_and_lose_primary(&standby);
     let scheduler = standby.scheduler(0);
@@ -117,7 +117,7 @@ fn a_surviving_scheduler_that_missed_the_promotion_erases_nothing() {
 }
 
 #[test]
-fn the_record_moves_with_its_region_and_is_out_of_reach_of_clients() {
+fn the_promotion_record_moves_with_its_region_and_is_hidden_from_clients() {
     let mut standby = Cluster::builder()
         .separate_processes(1, 1)
         .config("[scheduler]\nreplicas-max = 1\n")

@@ -7,7 +7,7 @@ use skerry_tests::wait::until;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_costs_what_has_changed() {
+async fn an_incremental_backup_copies_only_changes() {
     let env = TestEnv::new();
     let (source, from) = cluster(&env, "source");
     let (_target, to) = cluster(&env, "target");

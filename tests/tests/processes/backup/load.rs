@@ -170,7 +170,7 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_raw_pairs_of_all_regions_are_of_one_moment() {
+async fn a_backup_has_the_raw_pairs_of_all_regions_as_of_one_moment() {
     let env = TestEnv::new();
     let stop = Arc::new(AtomicBool::new(false));
     let (_source, address) = spread(&env).await;

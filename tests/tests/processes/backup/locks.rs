@@ -85,7 +85,7 @@ fn back_up_and_restore(source: &Cluster, target: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_ends_the_transactions_that_it_cannot_push() {
+async fn a_backup_resolves_the_locks_that_it_cannot_push() {
     let source = one_node();
     let target = one_node();
     leave_locks(&source).await;
@@ -123,7 +123,7 @@ async fn follow_log(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_ends_the_transactions_that_it_cannot_push() {
+async fn the_backup_log_resolves_the_locks_that_it_cannot_push() {
     let cluster = one_node();
     let committed = follow_log(cluster.address(), Duration::ZERO, leave_locks(&cluster)).await;
     assert_eq!(committed, [b"b", b"y"]);

@@ -109,7 +109,7 @@ async fn backups_go_on_while_the_scheduler_cannot_reach_a_store() {
 
 /// As if its file system were unmounted for a while.
 #[test]
-fn the_log_waits_for_its_folder_and_starts_over_only_when_told() {
+fn the_backup_log_waits_for_its_directory_and_restarts_only_on_request() {
     let env = TestEnv::new();
     let (_source, from) = cluster(&env, "source");
     let (_target, to) = cluster(&env, "target");
@@ -263,7 +263,7 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_replay_resumes_to_its_own_moment() {
+async fn a_killed_replay_resumes_to_its_original_timestamp() {
     let env = TestEnv::new();
     let (_source, from) = cluster(&env, "source");
     let (_target, to) = cluster(&env, "target");

@@ -80,7 +80,7 @@ async fn a_deleted_range_does_not_return_and_collected_versions_cost_only_their_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_successor_has_the_expiry_times_and_column_families_and_later_timestamps() {
+async fn a_restored_cluster_keeps_ttls_and_column_families_and_issues_later_timestamps() {
     let env = TestEnv::new();
     let (_old, from) = cluster(&env, "old");
     let folder = place(&env, "backups");

@@ -8,7 +8,7 @@ use super::log::{follow, now, reach};
 use super::*;
 
 #[test]
-fn a_cluster_that_is_rolled_back_leaves_its_location_as_it_was() {
+fn a_cluster_that_is_rolled_back_does_not_write_to_its_backup_location() {
     let env = TestEnv::new();
     let folder = place(&env, "backups");
     let launch = env.playground().flag("--data-dir", env.path("source"));
@@ -42,7 +42,7 @@ fn a_cluster_that_is_rolled_back_leaves_its_location_as_it_was() {
 }
 
 #[test]
-fn a_copy_of_a_cluster_writes_only_after_a_confirmation_and_then_alone() {
+fn a_cloned_cluster_takes_over_the_backup_location_only_after_a_confirmation() {
     let env = TestEnv::new();
     let create = format!("backup create {}", place(&env, "backups"));
     let (source, from) = cluster(&env, "source");

@@ -37,7 +37,7 @@ pub(super) async fn delete(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_range_and_the_moments_that_a_deletion_took_are_refused() {
+async fn a_range_deletion_blocks_only_restores_of_its_keys_and_times() {
     // If all deleted keys are newer than the first backup, the stores' data shows nothing.
     for (is_unsafe, old_keys) in [(false, "a/1 100 b 100"), (true, "b 100")] {
         let env = TestEnv::new();

@@ -81,7 +81,7 @@ async fn encrypted_backups_need_their_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
+async fn keyspaces_are_restored_with_their_state_and_a_refused_restore_changes_nothing() {
     let env = TestEnv::new();
     let v2 = |name| {
         started(env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)))

@@ -21,7 +21,7 @@ pub(super) fn session(java: &Java, arguments: &[&str]) -> String {
 }
 
 #[test]
-fn a_session_opens_without_a_retry() {
+fn a_java_session_opens_without_a_retry() {
     let Some(java) = installed() else { return };
     for version in ["1", "2"] {
         let env = TestEnv::new();

@@ -86,7 +86,7 @@ async fn assert_all(client: &TransactionClient, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_keys_change_at_once_while_their_regions_are_cut() {
+async fn ten_thousand_keys_change_atomically_while_their_regions_split() {
     let env = TestEnv::new();
     let cluster = start(&env).await;
     let client = client(&cluster).await;
@@ -128,7 +128,7 @@ async fn add_one_to_all(client: &TransactionClient, counters: [u32; 3]) -> tikv_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_that_write_the_same_keys_of_many_regions_one_wins_each_time() {
+async fn conflicting_transactions_across_regions_lose_no_update() {
     const CLIENTS: u32 = 4;
     const STEPS: u32 = 8;
 
@@ -215,7 +215,7 @@ async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_
 
 /// Raw pairs are not commit records: common clients read them backwards only within a region.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn raw_pairs_are_not_cut_by_their_number() {
+async fn raw_pairs_do_not_split_a_region_by_their_count() {
     let env = TestEnv::new();
     let cluster = start(&env).await;
     let before = region_count(&cluster);

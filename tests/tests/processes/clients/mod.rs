@@ -102,7 +102,7 @@ async fn put_letters(client: &RawClient) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_put_can_be_got_overwritten_and_deleted() {
+async fn a_raw_pair_is_written_read_overwritten_and_deleted() {
     on_both_versions(async |Cluster { client, .. }| {
         assert_eq!(client.get(key("k")).await.expect("a get"), None);
         client.put(key("k"), "one").await.expect("a put");
@@ -117,7 +117,7 @@ async fn what_is_put_can_be_got_overwritten_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_value_is_a_value_and_a_large_one_comes_back_whole() {
+async fn empty_and_large_values_are_read_back_unchanged() {
     on_both_versions(async |Cluster { client, .. }| {
         client.put(key("empty"), "").await.expect("a put");
         assert_eq!(client.get(key("empty")).await.expect("a get"), value(""));
@@ -222,7 +222,7 @@ async fn a_scan_that_ends_outside_its_region_is_cut_at_the_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limit_zero_and_equal_ends_find_nothing_and_harm_nothing() {
+async fn scans_with_limit_zero_or_an_empty_range_return_nothing() {
     on_both_versions(async |cluster| {
         put_letters(&cluster.client).await;
         let by_hand = cluster.by_hand().await;
@@ -247,7 +247,7 @@ async fn limit_zero_and_equal_ends_find_nothing_and_harm_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hundred_thousand_keys_are_got_by_one_request() {
+async fn one_request_reads_a_hundred_thousand_keys() {
     const KEYS: u32 = 100_000;
 
     on_both_versions(async |Cluster { client, .. }| {
@@ -267,7 +267,7 @@ async fn a_hundred_thousand_keys_are_got_by_one_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_empty_key_is_a_key() {
+async fn the_empty_key_is_a_valid_key() {
     on_both_versions(async |cluster| {
         let client = &cluster.client;
         client.put(Key::EMPTY, "v").await.expect("a put");
@@ -320,7 +320,7 @@ async fn count_up(client: RawClient, times: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_counter_swapped_by_many_clients_counts_every_step() {
+async fn concurrent_compare_and_swap_loses_no_increment() {
     on_both_versions(async |Cluster { client, .. }| {
         let atomic = client.with_atomic_for_cas();
         let counters: Vec<_> = (0..6).map(|_| tokio::spawn(count_up(atomic.clone(), 20))).collect();
@@ -333,7 +333,7 @@ async fn a_counter_swapped_by_many_clients_counts_every_step() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pair_with_a_ttl_tells_its_age_and_goes() {
+async fn a_pair_with_a_ttl_reports_its_remaining_time_and_expires() {
     on_both_versions(async |cluster| {
         let client = &cluster.client;
         client.put(key("stays"), "v").await.expect("a put");
@@ -364,7 +364,7 @@ async fn a_pair_with_a_ttl_tells_its_age_and_goes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_is_deleted_without_its_end() {
+async fn a_range_deletion_excludes_its_end_key() {
     on_both_versions(async |Cluster { client, .. }| {
         put_letters(client).await;
         client.put_with_ttl(key("bb"), "v", 1_000).await.expect("a put");
@@ -410,7 +410,7 @@ async fn timestamps_are_unique_and_grow() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_of_the_other_api_version_is_refused_in_words() {
+async fn a_client_of_the_wrong_api_version_is_refused_with_the_reason() {
     on_both_versions(async |cluster| {
         let (other, its_name) = match cluster.api_version {
             ApiVersion::V2 => (ApiVersion::V1, "V1"),
@@ -456,7 +456,7 @@ async fn a_client_outlives_a_restart_of_the_cluster() {
 }
 
 #[test]
-fn the_go_client_of_today_finds_what_it_expects() {
+fn the_go_client_passes_its_scenarios() {
     let program = match go::build_client() {
         Ok(program) => program,
         Err(reason) => return report_skipped("the Go client", &reason),

@@ -31,7 +31,7 @@ async fn put_all(client: &TransactionClient, options: TransactionOptions, pairs:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_transaction_writes_is_seen_when_it_has_committed() {
+async fn writes_become_visible_at_commit() {
     on_both_versions(async |cluster| {
         let client = client(cluster).await;
         let mut txn = client.begin_optimistic().await.expect("a transaction");
@@ -71,7 +71,7 @@ async fn what_a_transaction_writes_is_seen_when_it_has_committed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_rolled_back_was_never_there_and_raw_pairs_are_apart() {
+async fn transactions_see_neither_rolled_back_writes_nor_raw_pairs() {
     on_both_versions(async |cluster| {
         let client = client(cluster).await;
         cluster.client.put(key("k"), "raw").await.expect("a raw put");
@@ -93,7 +93,7 @@ async fn what_is_rolled_back_was_never_there_and_raw_pairs_are_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_that_write_one_key_the_second_fails() {
+async fn the_second_of_two_conflicting_transactions_fails() {
     on_both_versions(async |cluster| {
         let client = client(cluster).await;
 
@@ -115,7 +115,7 @@ async fn of_two_that_write_one_key_the_second_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_shortcuts_commit_as_two_phases_do() {
+async fn async_and_one_phase_commits_write_all_their_keys() {
     on_both_versions(async |cluster| {
         let client = client(cluster).await;
         let ways = [
@@ -151,7 +151,7 @@ async fn an_async_commit_may_have_ten_thousand_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_locked_key_is_waited_for() {
+async fn a_pessimistic_transaction_waits_for_a_locked_key() {
     on_both_versions(async |cluster| {
         let client = std::sync::Arc::new(client(cluster).await);
         put_all(&client, TransactionOptions::new_optimistic(), &[("k", "before")]).await;
@@ -204,7 +204,7 @@ async fn add_one_in(txn: &mut Transaction) -> tikv_client::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_counter_locked_by_many_clients_counts_every_step() {
+async fn concurrent_pessimistic_transactions_lose_no_increment() {
     on_both_versions(async |cluster| {
         let client = std::sync::Arc::new(client(cluster).await);
 

@@ -248,7 +248,7 @@ fn a_certificate_has_the_permissions_of_the_user_that_it_names() {
 }
 
 #[test]
-fn tokens_pass_between_stores_whose_clocks_differ() {
+fn auth_tokens_are_valid_on_stores_whose_clocks_differ() {
     let Some(cluster) = Cluster::builder().nodes(3).skewed_clocks().try_start() else { return };
     let clients: Vec<_> =
         cluster.stores().map(|store| EtcdTestClient::new(store.etcd_address())).collect();

@@ -126,7 +126,7 @@ fn tenants_are_backed_up_by_their_changes_and_restored_with_their_cluster() {
 }
 
 #[test]
-fn a_restore_overwrites_no_tenant_and_serves_no_half() {
+fn a_restore_overwrites_no_tenant_and_serves_no_partial_one() {
     let env = TestEnv::new();
     let cluster = env.playground().start();
     let at = cluster.addresses().scheduler;
@@ -166,7 +166,7 @@ fn a_restore_overwrites_no_tenant_and_serves_no_half() {
 }
 
 #[test]
-fn a_resumed_restore_keeps_the_whole_tenants_and_begins_the_others_again() {
+fn a_resumed_restore_keeps_complete_tenants_and_restarts_the_others() {
     let env = TestEnv::new();
     let cluster = env.playground().start();
     let at = cluster.addresses().scheduler;

@@ -143,7 +143,7 @@ fn line(stream: &mut HttpConnection) -> Value {
 }
 
 #[test]
-fn json_has_the_forms_and_statuses_of_etcd_and_the_limits_of_grpc() {
+fn the_json_gateway_has_etcds_formats_statuses_and_limits() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let address = process.etcd_address();
@@ -178,7 +178,7 @@ fn json_has_the_forms_and_statuses_of_etcd_and_the_limits_of_grpc() {
 }
 
 #[test]
-fn a_stream_takes_requests_as_they_come_and_ends_with_its_error() {
+fn a_json_stream_takes_requests_as_they_arrive_and_ends_with_its_error() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let address = process.etcd_address();

@@ -120,7 +120,7 @@ fn check_main_port(store: SocketAddr, dialer: impl Fn(&'static str) -> Dialer) {
 }
 
 #[test]
-fn refusals_have_etcds_words_or_name_the_way() {
+fn refusals_use_etcds_messages_or_give_advice() {
     let env = TestEnv::new();
     let process = env.playground().start();
     let address = process.etcd_address();

@@ -180,7 +180,7 @@ fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
 }
 
 #[test]
-fn tenants_outlive_a_scheduler_that_is_down_put_back_or_lost() {
+fn tenants_survive_a_scheduler_that_is_down_rolled_back_or_lost() {
     let env = TestEnv::new();
     let launch = env.scheduler();
     let data = env.path("scheduler");

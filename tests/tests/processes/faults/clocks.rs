@@ -97,7 +97,7 @@ async fn a_store_that_starts_without_its_scheduler_serves_only_keys_without_expi
 }
 
 #[test]
-fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
+fn a_backup_schedule_survives_wrong_clocks_and_their_times_are_refused() {
     let Some(cluster) = start_with_clocks(1) else { return };
     let set_clocks = |hours| {
         for instance in cluster.instances() {
@@ -166,7 +166,7 @@ fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
 }
 
 #[test]
-fn the_wrong_clock_of_a_founder_does_not_become_the_time_of_its_cluster() {
+fn a_wrong_clock_at_bootstrap_does_not_become_the_cluster_time() {
     for hours in [YEAR, -YEAR] {
         for builder in [Cluster::builder().separate_processes(3, 0), builder(3)] {
             let Some(cluster) = builder.skewed_clocks().try_build() else { return };

@@ -83,7 +83,7 @@ fn an_old_store_is_replaced_before_it_votes() {
 }
 
 #[test]
-fn an_old_store_without_other_replicas_runs_only_when_told_to() {
+fn an_old_store_without_other_replicas_runs_only_after_an_operator_allows_it() {
     let cluster = start_paused(builder(1).build());
 
     cluster.ctl_ok("raw put key old");

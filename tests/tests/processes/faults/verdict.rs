@@ -11,7 +11,7 @@ use skerry_tests::wait::until;
 use super::{builder, start_paused, until_health};
 
 #[test]
-fn a_dead_store_gets_no_leader_and_shows_alike_everywhere() {
+fn a_dead_store_gets_no_leader_and_all_health_views_agree() {
     let cluster = start_paused(builder(3).build());
     cluster.transfer_all_leaders(0);
     let at = cluster.address();
@@ -51,7 +51,7 @@ fn stores_that_reach_the_scheduler_but_not_each_other_are_not_healthy() {
 }
 
 #[test]
-fn a_query_passes_over_schedulers_that_hang_or_reach_no_leader() {
+fn ctl_skips_schedulers_that_hang_or_reach_no_leader() {
     let cluster = Cluster::builder().separate_processes(3, 0).start();
     let leader = cluster.scheduler_leader();
     let left = cluster.scheduler((leader + 1) % 3).scheduler_address();

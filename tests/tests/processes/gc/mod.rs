@@ -222,7 +222,7 @@ async fn old_versions_vanish_and_reads_below_the_safe_point_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_dead_clients_have_left_is_ended_wherever_their_primary_keys_are() {
+async fn gc_resolves_abandoned_locks_whose_primary_keys_are_in_other_regions() {
     let env = TestEnv::new();
     let process = launch(&env, BY_HAND).start();
     let address = process.addresses().scheduler;
@@ -318,7 +318,7 @@ async fn a_large_async_commit_is_resolved_by_all_of_its_secondary_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_that_needs_old_versions_keeps_them() {
+async fn a_service_safe_point_keeps_old_versions() {
     let env = TestEnv::new();
     let process = launch(&env, BY_HAND).start();
     let address = process.addresses().scheduler;
@@ -357,7 +357,7 @@ async fn a_service_that_needs_old_versions_keeps_them() {
 
 /// The GC life time is short, and collection is throttled so that the kills hit it in mid-round.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
+async fn a_gc_round_resumes_after_a_kill_and_loses_nothing() {
     const KEYS: usize = 1_000;
 
     let env = TestEnv::new();

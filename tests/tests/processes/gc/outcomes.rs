@@ -137,7 +137,7 @@ async fn the_rust_clients_collector_neither_loses_a_commit_nor_commits_a_part() 
 
 /// A Rust client that has checked a pessimistic lock takes its removal for the rollback of the whole transaction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_locks_of_a_region_end_as_their_primary_keys_do() {
+async fn locks_are_resolved_by_the_outcome_of_their_primary_keys() {
     let mut cluster = Cluster::start().await;
     let Cluster { client, left, right, .. } = &mut cluster;
 
@@ -248,7 +248,7 @@ async fn a_rollback_after_a_commit_of_unknown_outcome_undoes_all_or_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn our_own_client_rolls_back_without_the_primary_key() {
+async fn skerrys_client_rolls_back_without_the_primary_key() {
     let mut cluster = Cluster::start().await;
     let start = now(&cluster.client).await;
     cluster.left.prewrite("a", "z", start).await;

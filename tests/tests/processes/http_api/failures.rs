@@ -14,7 +14,7 @@ use super::*;
 const ACCOUNTS: usize = 6;
 
 #[tokio::test]
-async fn the_status_tells_not_done_from_unknown() {
+async fn the_status_code_distinguishes_failed_writes_from_unknown_outcomes() {
     let env = TestEnv::new();
     let scheduler = env.scheduler().start();
     let mut http = HttpConnection::open_plaintext(scheduler.addresses().scheduler).await;

@@ -144,7 +144,7 @@ async fn scans_are_paged_by_count_and_by_size_across_regions() {
 }
 
 #[tokio::test]
-async fn preconditions_decide_and_raw_keys_expire() {
+async fn conditional_requests_are_enforced_and_raw_keys_expire() {
     let env = TestEnv::new();
     let cluster = env.playground().start();
     let (mut http, _) = connect(&cluster).await;
@@ -352,7 +352,7 @@ async fn keyspaces_are_chosen_by_name_while_they_are_enabled() {
 }
 
 #[tokio::test]
-async fn browsers_run_no_value_and_foreign_sites_reach_none() {
+async fn browsers_cannot_execute_values_and_other_sites_cannot_read_them() {
     let env = TestEnv::new();
     let cluster = env.playground().start();
 

@@ -101,7 +101,7 @@ fn copies_a_line_by_keyboard_that_works(page: &mut Page) {
 }
 
 #[test]
-fn another_site_in_the_browser_gets_nothing() {
+fn another_site_in_the_browser_cannot_read_the_web_ui() {
     let env = TestEnv::new();
     let Some(mut browser) = browser(&env) else { return };
     let config = env.write_file("hosts.toml", "[scheduler]\nallowed-hosts = [\"skerry.test\"]\n");

@@ -140,7 +140,7 @@ fn measure(page: &mut Page, count: u64) {
 }
 
 #[test]
-fn one_of_very_many_regions_can_be_reached() {
+fn the_web_ui_can_select_one_of_very_many_regions() {
     let wanted = number_from_environment("REGIONS");
     // More than fit into one response.
     let count = wanted.unwrap_or(12_000);

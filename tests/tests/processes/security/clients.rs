@@ -24,7 +24,7 @@ fn output(command: &mut Command) -> String {
 }
 
 #[test]
-fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
+fn the_commands_that_a_tls_playground_prints_work_and_a_missing_flag_is_explained() {
     let env = TestEnv::new();
     let (mut process, folder) = playground(&env);
     let shell = |line: &str| output(Command::new("sh").args(["-c", line]));

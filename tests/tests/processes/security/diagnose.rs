@@ -60,7 +60,7 @@ fn plant(certs: &Certs, at: SocketAddr, env: &TestEnv) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_archive_for_a_bug_report_has_no_canary() {
+async fn a_diagnostic_archive_contains_no_user_data() {
     for redact in ["true", "'marker'", "false"] {
         let env = TestEnv::new();
         let certs = Certs::create(&env, "certs");
@@ -121,7 +121,7 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
 }
 
 #[test]
-fn an_archive_has_what_is_left_of_a_cluster() {
+fn a_diagnostic_archive_covers_the_surviving_processes() {
     let cluster = Cluster::builder().separate_processes(3, 2).start();
     let env = cluster.env();
     let at = cluster.address();
@@ -158,7 +158,7 @@ fn an_archive_has_what_is_left_of_a_cluster() {
 }
 
 #[test]
-fn a_dead_store_that_showed_keys_may_have_left_them_in_the_texts_of_others() {
+fn an_archive_omits_messages_if_a_dead_store_did_not_redact_keys() {
     let env = TestEnv::new();
     let scheduler = env.scheduler().start();
     let at = scheduler.addresses().scheduler;

@@ -135,7 +135,7 @@ fn mutation(op: Op, key: &'static str) -> Mutation {
 }
 
 #[tokio::test]
-async fn a_limited_client_has_the_store_decide_only_its_own_async_commits() {
+async fn a_limited_client_resolves_only_its_own_async_commits() {
     let cluster = Cluster::start(LIMITS).await;
     let Cluster { a, b, unlimited, .. } = &cluster;
     let start_version = cluster.now().await;
@@ -327,7 +327,7 @@ async fn a_limited_client_pushes_no_commit_into_the_future() {
 }
 
 #[tokio::test]
-async fn a_forged_wait_closes_no_cycle_but_a_real_one_does() {
+async fn a_forged_lock_wait_causes_no_deadlock_but_a_real_one_does() {
     let cluster = Cluster::start(LIMITS).await;
     let Cluster { a, b, unlimited, .. } = &cluster;
     let holder = cluster.now().await;

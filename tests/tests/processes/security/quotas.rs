@@ -45,7 +45,7 @@ async fn until_stores(scheduler: SocketAddr, scope: &str, kib: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn beyond_its_quota_a_scope_reads_and_deletes_and_others_write() {
+async fn a_scope_over_its_quota_can_only_read_and_delete() {
     for (version, stores, scope) in [("1", "3", "client/a"), ("2", "1", "keyspace/shop")] {
         let env = TestEnv::new();
         let certs = Certs::create(&env, "certs");

@@ -11,7 +11,7 @@ use skerry_proto::tikvpb::{BatchCommandsRequest, batch_commands_request};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_role_gets_its_own_at_every_member_and_admins_are_logged() {
+async fn every_scheduler_enforces_roles_and_audits_admins() {
     let env = TestEnv::new();
     let certs = Certs::create(&env, "certs");
     let first = format!("127.0.0.1:{}", skerry_tests::process::free_ports(3));
@@ -218,7 +218,7 @@ async fn a_limited_client_ends_no_transaction_at_a_foreign_primary_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_of_one_keyspace_has_all_of_it_and_nothing_of_the_next() {
+async fn a_client_limited_to_a_keyspace_reaches_all_of_it_and_no_other() {
     let env = TestEnv::new();
     let certs = Certs::create(&env, "certs");
     let tenant = issue(&certs, "tenant");

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_new_directory_needs_tls_or_a_word_and_an_old_one_only_warns() {
+fn a_new_directory_needs_tls_or_insecure_and_an_old_one_only_warns() {
     let env = TestEnv::new();
     let certs = Certs::create(&env, "certs");
     let scheduler = env.scheduler().start();
@@ -44,7 +44,7 @@ fn a_new_directory_needs_tls_or_a_word_and_an_old_one_only_warns() {
 }
 
 #[test]
-fn keys_are_private_and_the_authority_is_apart() {
+fn key_files_are_private_and_the_authority_has_its_own_directory() {
     use std::os::unix::fs::PermissionsExt;
     let env = TestEnv::new();
     let Certs { folder, .. } = Certs::create(&env, "certs");

@@ -19,7 +19,7 @@ fn config(words: &[&str]) -> ProcessOutput {
 }
 
 #[test]
-fn a_setting_that_was_changed_wins_over_the_file_says_so_and_goes_back() {
+fn a_changed_setting_overrides_the_file_until_it_is_unset() {
     let env = TestEnv::new();
     let file = env.write_file("skerry.toml", "[scheduler]\nmax-store-down-time = \"10m\"\n");
     let launch = env.playground().flag("--config", &file);
@@ -106,7 +106,7 @@ fn the_scheduler_is_found_by_every_form_of_its_address_also_in_the_environment()
 }
 
 #[test]
-fn what_people_type_from_habit_works() {
+fn common_abbreviations_of_commands_work() {
     let env = TestEnv::new();
     let process: Process = env.playground().start();
     let address = process.addresses().scheduler;
@@ -135,7 +135,7 @@ fn what_people_type_from_habit_works() {
 }
 
 #[test]
-fn a_file_is_told_everything_that_is_wrong_with_it_at_once() {
+fn all_errors_of_a_configuration_file_are_reported_at_once() {
     let env = TestEnv::new();
     let text = "[raftstore]\nregion-size-max = \"10MiB\"\ntick = 5\n[server]\naddr = 7\n";
     let file = env.write_file("wrong.toml", text);

@@ -9,7 +9,7 @@
 //! 5. Python and Rust snippets run as written.
 //! 6. `typed/listed.rs` lists commands that cannot run, with the reason, and those that need setup.
 //!
-//! `make verify PART=processes FILTER="type_works --nocapture"` prints what was done with each.
+//! `make verify PART=processes FILTER="documented_command --nocapture"` prints what was done with each.
 
 mod listed;
 mod told;
@@ -431,7 +431,7 @@ fn rust_lines() -> [Lines; 3] {
 }
 
 #[test]
-fn everything_that_we_tell_people_to_type_works() {
+fn every_documented_command_works() {
     let grammar = Grammar::of_program();
     let told = told::everywhere(&grammar);
     let env = TestEnv::new();

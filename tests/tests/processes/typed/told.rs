@@ -346,7 +346,7 @@ fn texts(told: Vec<Told>) -> Vec<(String, Kind, String)> {
 }
 
 #[test]
-fn a_document_tells_in_blocks_and_in_backticks() {
+fn commands_are_found_in_the_blocks_and_backticks_of_documents() {
     let document = "# Title\n\nSay `SEED=7 make\nsim`, or `store list` of `kv/src`:\n\n    \
                     skerry ctl tso  # now\n\n    make run\n\n```rust\nlet a = 1;\n```\n\n\
                     ```text\nnothing\n```\nAnd `ctl health` with\n`--json`, or `raw get`.\n\n    \
@@ -369,7 +369,7 @@ fn a_document_tells_in_blocks_and_in_backticks() {
 }
 
 #[test]
-fn a_message_tells_in_backticks_and_after_run() {
+fn commands_are_found_in_the_backticks_and_hints_of_messages() {
     let source = "// `make nothing`\nlet a = \"say so with `skerry ctl store offline \\\n    \
                   {id}`\";\nlet b = \"try: make run; or not\";\n#[cfg(test)]\nmod tests {\n\
                   // `make less`\n}";
@@ -379,7 +379,7 @@ fn a_message_tells_in_backticks_and_after_run() {
 }
 
 #[test]
-fn make_tells_its_verbs_and_what_can_be_set() {
+fn targets_and_variables_are_found_in_make_help() {
     let told = by_make("  make sim     Run seeds (SEEDS=500), or one (SEED=7)\n  make fmt  F\n");
     let texts: Vec<_> = told.iter().map(|told| &told.text[..]).collect();
     assert_eq!(texts, ["make sim", "make sim SEEDS=500", "make sim SEED=7", "make fmt"]);

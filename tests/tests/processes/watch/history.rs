@@ -136,7 +136,7 @@ fn range_deletions_and_a_restore_reach_open_watches_and_resumed_ones() {
 }
 
 #[test]
-fn once_the_log_has_passed_a_token_raw_keys_reload_and_commits_are_still_exact() {
+fn after_log_truncation_raw_watches_reload_and_transactional_ones_stay_exact() {
     let env = TestEnv::new();
     let config = "[raftstore]\nlog-gc-count-max = 4";
     let launch = env.playground().flag("--config", env.write_file("skerry.toml", config));
@@ -170,7 +170,7 @@ fn once_the_log_has_passed_a_token_raw_keys_reload_and_commits_are_still_exact()
 }
 
 #[test]
-fn a_start_becomes_too_old_unless_a_name_keeps_it() {
+fn a_watch_token_expires_unless_its_watch_is_named() {
     let env = TestEnv::new();
     let config =
         "scheduler = { gc-life-time = '3s', gc-interval = '200ms' }\ngc.poll-interval = '100ms'";

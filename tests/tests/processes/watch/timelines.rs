@@ -21,7 +21,7 @@ fn closed_mirrors(client: &Client) -> [Mirror; 2] {
 }
 
 #[test]
-fn a_token_of_another_cluster_reloads() {
+fn a_watch_token_of_another_cluster_causes_a_reload() {
     let clusters = [(); 2].map(|()| Cluster::builder().nodes(1).start());
     let first = connect(clusters[0].address());
     let second = connect(clusters[1].address());

@@ -79,7 +79,7 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_is_cut_where_a_client_wants_it() {
+async fn a_region_is_split_at_the_keys_that_a_client_requests() {
     let cluster = Cluster::start().await;
     let context = cluster.client.context();
 
@@ -148,7 +148,7 @@ async fn a_region_is_cut_where_a_client_wants_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_destroyed_range_is_gone_at_once_from_every_store_and_nothing_else_is() {
+async fn destroying_a_range_removes_exactly_its_keys_from_every_store() {
     let cluster = Cluster::start().await;
 
     for (number, key) in ["a", "m", "z"].into_iter().enumerate() {
@@ -191,7 +191,7 @@ async fn a_destroyed_range_is_gone_at_once_from_every_store_and_nothing_else_is(
 
 /// Regression: followers apply a commit a moment after the client learns of it, and so kept destroyed data forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_before_its_range_was_destroyed_comes_back_nowhere() {
+async fn keys_of_a_destroyed_range_reappear_on_no_replica() {
     let cluster = Cluster::start().await;
     let (peers, _) = cluster.replicas().await;
 
@@ -278,7 +278,7 @@ async fn a_read_at_a_timestamp_that_was_never_issued_is_refused_everywhere_and_l
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_tells_how_it_is_and_what_it_can_promise() {
+async fn a_store_serves_health_checks_and_read_indexes_only_for_its_cluster() {
     let cluster = Cluster::start().await;
     let mut store = cluster.client.store();
     let address = format!("http://{}", cluster.process.addresses().store);

@@ -151,7 +151,7 @@ async fn a_command_that_waits_for_a_lock_holds_up_none_behind_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn when_the_leader_moves_each_command_is_told_and_the_stream_goes_on() {
+async fn after_a_leader_move_each_command_gets_not_leader_and_the_stream_stays_open() {
     let cluster = Cluster::start().await;
     let context = cluster.client.context();
     let mut stream = CommandStream::open(cluster.client.store()).await.expect("a stream");
@@ -181,7 +181,7 @@ async fn when_the_leader_moves_each_command_is_told_and_the_stream_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_that_breaks_off_or_sends_nonsense_disturbs_no_other() {
+async fn a_broken_or_malformed_stream_disturbs_no_other() {
     let cluster = Cluster::start().await;
     let context = cluster.client.context();
     let mut well = CommandStream::open(cluster.client.store()).await.expect("a stream");

@@ -7,7 +7,7 @@
 //! 4. Dropping [`Servers`] kills the processes and removes the directory.
 //!
 //! **Invariant.** Processes are started by the main thread (see [`crate::supervisor`]). Checked by
-//! `servers_end_even_if_it_is_killed` and `a_killed_store_is_found_to_be_replaced_in_every_region`.
+//! `a_killed_benchmark_leaves_no_server_running` and `the_failover_scenario_sees_every_region_recover`.
 
 use std::path::Path;
 use std::time::Duration;

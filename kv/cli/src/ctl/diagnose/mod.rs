@@ -6,7 +6,7 @@
 //! 4. Files that could not be fetched are listed in `missing.txt`, with the reason.
 //!
 //! **Invariant.** The archive has no key, value or secret, whatever `log.redact` is. Checked by
-//! `an_archive_for_a_bug_report_has_no_canary`.
+//! `a_diagnostic_archive_contains_no_user_data`.
 //!
 //! The command reads no files, so it collects nothing from a process that has exited.
 

@@ -11,7 +11,7 @@
 //! find the leader and each other, and compare their clocks.
 //!
 //! **Invariant.** An empty process shows no cluster id. Stores treat a wrong one as fatal. Checked by
-//! `an_empty_process_shows_no_cluster_id`.
+//! `a_node_without_a_cluster_reports_no_cluster_id`.
 
 mod diagnostics;
 mod discovery;

@@ -22,7 +22,7 @@
 //!
 //! **Invariant.** A timestamp issued by the scheduler is never rejected. Checked by
 //! `a_scheduler_whose_clock_was_set_forward_is_believed` and
-//! `a_shared_answer_is_above_all_that_was_given_before_it_was_asked_for`.
+//! `a_shared_timestamp_is_above_all_issued_before_its_request`.
 //!
 //! The store does not know the scheduler's exact time. Accepted timestamps, and so commits, can be ahead
 //! by the tolerance, plus however much the local clock gained or the scheduler's was set back since the last fetch. A

@@ -14,7 +14,7 @@
 //!
 //! **Invariant.** A read either fails, or sees every commit at or below its timestamp. Checked by
 //! `what_commits_while_a_view_is_on_its_way_to_a_reader_commits_above_it` and
-//! `a_read_is_served_only_from_a_view_that_was_complete`.
+//! `a_read_is_admitted_only_if_gc_cannot_have_removed_its_versions`.
 //!
 //! A store issues no timestamps and chooses no safe point. Both come from the scheduler.
 

@@ -56,7 +56,7 @@ async fn everything_said(env: &TestEnv, redact: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn canaries_are_found_only_when_asked_for_and_then_between_markers() {
+async fn user_data_is_redacted_or_marked_as_configured() {
     let env = TestEnv::new();
     let hidden = everything_said(&env, "true").await;
     println!("{} lines were searched", hidden.lines().count());

@@ -240,7 +240,7 @@ async fn requests_that_never_arrive_or_never_end_hold_up_no_other_group() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_needs_more_than_its_share_at_once_is_served_bit_by_bit() {
+async fn a_client_that_exceeds_its_memory_share_is_served_gradually() {
     let site = Site::start(
         "server.request-size-max = '16MiB'\nserver.requests-in-flight-size-max = '16MiB'",
     )
@@ -344,7 +344,7 @@ async fn a_range_with_huge_bounds_is_not_destroyed_and_blocks_no_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_cannot_split_or_scatter_without_end() {
+async fn splits_and_scatters_by_clients_are_limited() {
     let site = Site::start("storage.key-size-max = '64KiB'").await;
     let address = site.scheduler.addresses().scheduler;
 

@@ -11,7 +11,7 @@
 //! | BatchRollback | a commit that has failed for the client may have succeeded | rolls back the primary key first |
 //!
 //! **Invariant.** These requests end a prewritten lock only as its primary key has ended. Checked by
-//! `the_locks_of_a_region_end_as_their_primary_keys_do`.
+//! `locks_are_resolved_by_the_outcome_of_their_primary_keys`.
 //!
 //! The store does not verify a ResolveLock that names keys, or a BatchRollback from Skerry's client.
 //! Their senders follow the protocol, and need not wait for the region of the primary key.
