@@ -17,7 +17,7 @@ fn ingested_tables(process: &Process) -> u64 {
 
 /// Runs a command slowly, and kills it once it has saved some progress.
 fn interrupt(at: SocketAddr, words: &str) {
-    let process = command(at, &format!("{words} --rate 1")).start_until_logged("");
+    let process = ctl_launcher(at, &format!("{words} --rate 1")).start_until_logged("");
     until("it has a checkpoint", || {
         let state: Value = serde_json::from_str(&http(at, "GET", "/pd/api/v1/backup").1).ok()?;
         let has_progress = |restore: &Value| restore["checkpoint"]["done"].as_u64() > Some(0);
@@ -29,24 +29,24 @@ fn interrupt(at: SocketAddr, words: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
     let env = TestEnv::new();
-    let (_source, from) = cluster(&env, "source");
-    let folder = place(&env, "backups");
+    let (_source, from) = start_cluster(&env, "source");
+    let folder = path_text(&env, "backups");
     let client = connect(from).await;
 
     fill_raw(&client, 20_000).await;
-    fill(&client, 3_000).await;
-    run(from, &format!("backup create {folder} --rate 0"));
+    fill_txn(&client, 3_000).await;
+    ctl_ok(from, &format!("backup create {folder} --rate 0"));
     let expected = (raw_pairs(&client).await, txn_pairs(&client).await);
 
     for (name, words) in [
         ("restored", format!("backup restore {folder}")),
         ("imported", format!("import tikv://{from} --raw --txn --no-ttl")),
     ] {
-        let (target, to) = cluster(&env, name);
-        let regions = || json(to, "region list").as_array().expect("a list").len();
+        let (target, to) = start_cluster(&env, name);
+        let regions = || ctl_json(to, "region list").as_array().expect("a list").len();
         let before = regions();
 
-        run(to, &words);
+        ctl_ok(to, &words);
         assert!(ingested_tables(&target) >= 10, "{name}");
         assert_eq!(regions(), before + 1, "{name}");
 
@@ -59,7 +59,7 @@ async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
 
         // The ingested tables survive a kill.
         target.kill();
-        let (_target, to) = cluster(&env, name);
+        let (_target, to) = start_cluster(&env, name);
         let copy = connect(to).await;
         assert!((raw_pairs(&copy).await, txn_pairs(&copy).await) == expected, "{name}");
     }
@@ -69,58 +69,61 @@ async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
 async fn a_cluster_with_small_entries_gets_small_batches() {
     let env = TestEnv::new();
     let config = env.write_file("small.toml", "[storage]\nentry-size-max = \"1MiB\"\n");
-    let (_source, from) = cluster(&env, "source");
-    let (_target, to) = started(env.playground().flag("--config", config));
-    fill(&connect(from).await, 2_000).await;
+    let (_source, from) = start_cluster(&env, "source");
+    let (_target, to) = start_with_address(env.playground().flag("--config", config));
+    fill_txn(&connect(from).await, 2_000).await;
     fill_raw(&connect(from).await, 500).await;
     for (kind, pairs) in [("txn", 2_000), ("raw", 500)] {
-        assert_eq!(json(to, &format!("import tikv://{from} --{kind} --no-ttl"))["pairs"], pairs);
+        assert_eq!(
+            ctl_json(to, &format!("import tikv://{from} --{kind} --no-ttl"))["pairs"],
+            pairs
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_restore_or_import_resumes_from_the_same_source() {
     let env = TestEnv::new();
-    let (_source, from) = cluster(&env, "source");
-    let (_target, to) = cluster(&env, "target");
-    let folder = place(&env, "backups");
+    let (_source, from) = start_cluster(&env, "source");
+    let (_target, to) = start_cluster(&env, "target");
+    let folder = path_text(&env, "backups");
     let keys: Vec<_> = (1..20).map(|number| format!("key-{:05}", 200 * number)).collect();
     client::split_at_keys(from, &keys.iter().map(String::as_str).collect::<Vec<_>>())
         .await
         .expect("the splits");
     fill_raw(&connect(from).await, 4_000).await;
-    run(from, &format!("backup create {folder} --rate 0"));
+    ctl_ok(from, &format!("backup create {folder} --rate 0"));
     let mut expected = raw_pairs(&connect(from).await).await;
     let restore = format!("backup restore {folder}");
     interrupt(to, &restore);
-    run(from, "raw put key-03999 newer");
-    run(from, &format!("backup create {folder} --rate 0"));
-    run(to, "raw put key-00000 not-written-again");
+    ctl_ok(from, "raw put key-03999 newer");
+    ctl_ok(from, &format!("backup create {folder} --rate 0"));
+    ctl_ok(to, "raw put key-00000 not-written-again");
     expected.insert("key-00000".into(), "not-written-again".into());
 
     ctl(to, &format!("{restore} --overwrite")).assert_failed(&["backup 1", "--resume"]);
     ctl(to, &format!("{restore} --resume --backup 2")).assert_failed(&["is of backup 1"]);
-    assert_eq!(json(to, &format!("{restore} --resume"))["pairs"], 4_000);
+    assert_eq!(ctl_json(to, &format!("{restore} --resume"))["pairs"], 4_000);
     assert!(raw_pairs(&connect(to).await).await == expected, "the pairs differ");
     ctl(to, &format!("{restore} --resume")).assert_failed(&["leave out --resume"]);
 
     interrupt(to, &format!("{restore} --overwrite"));
     ctl(to, &format!("{restore} --restart")).assert_failed(&["target range already contains"]);
     // After a restart, even a refused one, nothing that the first run has written is skipped.
-    run(to, "raw delete key-00000");
-    run(to, &format!("{restore} --resume"));
-    assert!(run(to, "raw get key-00000").starts_with("00000"));
+    ctl_ok(to, "raw delete key-00000");
+    ctl_ok(to, &format!("{restore} --resume"));
+    assert!(ctl_ok(to, "raw get key-00000").starts_with("00000"));
 
     let import = format!("import tikv://{from} --raw --no-ttl --into-prefix copy/");
     interrupt(to, &import);
-    assert_eq!(json(to, &format!("{import} --resume"))["pairs"], 4_000);
+    assert_eq!(ctl_json(to, &format!("{import} --resume"))["pairs"], 4_000);
     interrupt(to, &format!("{import} --overwrite"));
-    run(to, "raw put copy/key-00000 not-written-again");
+    ctl_ok(to, "raw put copy/key-00000 not-written-again");
     ctl(to, &format!("{import} --resume")).assert_failed(&["key-00000", "differs"]);
 
     let import = import.replace("copy/", "again/");
     interrupt(to, &import);
-    run(to, "raw put again/no-longer-in-the-source 1");
+    ctl_ok(to, "raw put again/no-longer-in-the-source 1");
     ctl(to, &format!("{import} --resume")).assert_failed(&["the copy has 4001 keys"]);
 }
 
@@ -132,17 +135,17 @@ async fn stores_transfer_backup_files_and_do_not_retain_the_credentials() {
     let s3 = FakeS3::start();
     let launch =
         |name| env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name));
-    let (process, at) = started(launch("data").environment([("NO_PROXY", "127.0.0.1")]));
+    let (process, at) = start_with_address(launch("data").environment([("NO_PROXY", "127.0.0.1")]));
 
-    let key = place(&env, "key");
-    run(at, &format!("backup keygen {key}"));
-    run(at, "txn put a 1");
-    run(at, "raw put r 2");
+    let key = path_text(&env, "key");
+    ctl_ok(at, &format!("backup keygen {key}"));
+    ctl_ok(at, "txn put a 1");
+    ctl_ok(at, "raw put r 2");
 
     let with_s3 = |at, words: &str| {
-        let launch = command(at, &format!("--json backup {words} --key-file {key}"))
+        let launch = ctl_launcher(at, &format!("--json backup {words} --key-file {key}"))
             .environment(s3.environment());
-        parsed(launch.environment([("AWS_SECRET_ACCESS_KEY", SECRET)]).run_to_end())
+        json_output(launch.environment([("AWS_SECRET_ACCESS_KEY", SECRET)]).run_to_end())
     };
 
     for verb in ["create", "restore --into-keyspace other --into-prefix old/"] {
@@ -157,7 +160,7 @@ async fn stores_transfer_backup_files_and_do_not_retain_the_credentials() {
         "old/a=1 | old/r=2"
     );
 
-    assert_eq!(with_s3(at, &format!("create {}", place(&env, "folder")))["store_jobs"], 0);
+    assert_eq!(with_s3(at, &format!("create {}", path_text(&env, "folder")))["store_jobs"], 0);
 
     // The secret is neither in the log nor in the data directory.
     assert!(!process.stop().stderr.contains(SECRET));
@@ -168,8 +171,9 @@ async fn stores_transfer_backup_files_and_do_not_retain_the_credentials() {
     // This store's requests lead to another server.
     let elsewhere = FakeS3::start();
     let [(_, proxy), ..] = elsewhere.environment();
-    let (_process, at) =
-        started(launch("misled").environment([("HTTP_PROXY", &*proxy), ("NO_PROXY", "none")]));
+    let (_process, at) = start_with_address(
+        launch("misled").environment([("HTTP_PROXY", &*proxy), ("NO_PROXY", "none")]),
+    );
 
     for words in [format!("restore s3://{BUCKET}/one"), format!("create s3://{BUCKET}/two")] {
         let done = with_s3(at, &words);
@@ -184,14 +188,14 @@ async fn stores_transfer_backup_files_and_do_not_retain_the_credentials() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_file_has_a_limited_number_of_pairs() {
     let env = TestEnv::new();
-    let (_source, at) = cluster(&env, "source");
-    let folder = place(&env, "backups");
+    let (_source, at) = start_cluster(&env, "source");
+    let folder = path_text(&env, "backups");
     connect(at)
         .await
         .raw()
         .put_many((0..200_000).map(|number| (format!("k{number:08}"), "v")))
         .await
         .expect("a write");
-    run(at, &format!("backup create {folder} --rate 0"));
-    assert!(json(at, &format!("backup verify {folder}"))["files"].as_u64() >= Some(2));
+    ctl_ok(at, &format!("backup create {folder} --rate 0"));
+    assert!(ctl_json(at, &format!("backup verify {folder}"))["files"].as_u64() >= Some(2));
 }

@@ -21,38 +21,38 @@ fn segment_with_all_writes(at: SocketAddr) -> u64 {
 #[test]
 fn a_lost_segment_is_reported_and_a_new_backup_closes_the_gap() {
     let env = TestEnv::new();
-    let folder = place(&env, "backups");
-    let (_source, from) = cluster(&env, "source");
-    run(from, &format!("backup every 1h {folder} --log"));
+    let folder = path_text(&env, "backups");
+    let (_source, from) = start_cluster(&env, "source");
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
     let lost = segment_with_all_writes(from);
-    run(from, "txn put later 1");
+    ctl_ok(from, "txn put later 1");
     let written_ts = now(from);
     until("the log goes on", || (segment_with_all_writes(from) > lost + 1).then_some(()));
     remove_segment(&folder, lost);
 
-    until_health_says(from, "are corrupted");
+    until_health_reports(from, "are corrupted");
     let point = until("the new backup is inspected", || {
-        Some(json(from, "backup status")["recovery_point"].take())
+        Some(ctl_json(from, "backup status")["recovery_point"].take())
             .filter(|point| point["backup"] != 1)
     });
     assert!(point["ts"].as_u64() > Some(written_ts), "{point}");
 
-    let (_target, to) = cluster(&env, "target");
-    run(to, &format!("backup restore {folder} --at {}", point["ts"]));
-    assert_eq!(run(to, "txn get later"), "1");
+    let (_target, to) = start_cluster(&env, "target");
+    ctl_ok(to, &format!("backup restore {folder} --at {}", point["ts"]));
+    assert_eq!(ctl_ok(to, "txn get later"), "1");
 }
 
 #[test]
 fn restarting_a_standby_needs_a_verified_backup_that_is_at_least_as_new() {
     let env = TestEnv::new();
-    let folder = place(&env, "backups");
-    let (source, from) = cluster(&env, "source");
-    let (_standby, to) = cluster(&env, "standby");
-    run(from, "txn put a 1");
-    run(from, &format!("backup every 1h {folder} --log"));
-    let follower = follow(command(to, &format!("backup restore {folder}")));
+    let folder = path_text(&env, "backups");
+    let (source, from) = start_cluster(&env, "source");
+    let (_standby, to) = start_cluster(&env, "standby");
+    ctl_ok(from, "txn put a 1");
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    let follower = follow(ctl_launcher(to, &format!("backup restore {folder}")));
     let first = segment_with_all_writes(from);
-    run(from, "txn put b 2");
+    ctl_ok(from, "txn put b 2");
     reach(to, "standby", now(from));
     source.kill();
     follower.kill();
@@ -70,18 +70,18 @@ fn restarting_a_standby_needs_a_verified_backup_that_is_at_least_as_new() {
     restart("--restart").assert_failed(&["has later changes", "Nothing was erased"]);
 
     std::fs::remove_dir_all(&folder).unwrap();
-    assert!(run(to, "backup promote --as-is").contains("Make sure that it stays stopped"));
-    assert_eq!(run(to, "txn get a b"), "a\t1\nb\t2");
+    assert!(ctl_ok(to, "backup promote --as-is").contains("Make sure that it stays stopped"));
+    assert_eq!(ctl_ok(to, "txn get a b"), "a\t1\nb\t2");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_is_killed_within_a_step_is_promoted_without_its_location() {
     let env = TestEnv::new();
-    let folder = place(&env, "backups");
-    let (source, from) = cluster(&env, "source");
-    let (_standby, to) = cluster(&env, "standby");
-    run(from, &format!("backup every 1h {folder} --log"));
-    let slowly = command(to, &format!("backup restore {folder} --rate 1"));
+    let folder = path_text(&env, "backups");
+    let (source, from) = start_cluster(&env, "source");
+    let (_standby, to) = start_cluster(&env, "standby");
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    let slowly = ctl_launcher(to, &format!("backup restore {folder} --rate 1"));
     let follower = follow(slowly.clone());
     reach(to, "standby", now(from));
     follower.kill();
@@ -101,20 +101,20 @@ async fn a_standby_that_is_killed_within_a_step_is_promoted_without_its_location
     follower.kill();
     std::fs::remove_dir_all(&folder).unwrap();
 
-    run(to, "backup promote --as-is");
+    ctl_ok(to, "backup promote --as-is");
     assert!(raw_pairs(&connect(to).await).await == expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_restore_is_an_alarm_until_it_is_resumed() {
     let env = TestEnv::new();
-    let folder = place(&env, "backups");
-    let (_source, from) = cluster(&env, "source");
-    let (_target, to) = cluster(&env, "target");
+    let folder = path_text(&env, "backups");
+    let (_source, from) = start_cluster(&env, "source");
+    let (_target, to) = start_cluster(&env, "target");
     fill_raw(&connect(from).await, 4_000).await;
-    run(from, &format!("backup create {folder}"));
+    ctl_ok(from, &format!("backup create {folder}"));
 
-    let slow = command(to, &format!("backup restore {folder} --rate 1")).spawn();
+    let slow = ctl_launcher(to, &format!("backup restore {folder} --rate 1")).spawn();
     until("it writes", || ctl(to, "raw get key-00000").stdout.starts_with('0').then_some(()));
     slow.kill();
     until_within(Duration::from_secs(90), "it is unhealthy", || {
@@ -125,16 +125,18 @@ async fn an_interrupted_restore_is_an_alarm_until_it_is_resumed() {
         .assert_failed(&["target range already contains"]);
     assert!(ctl(to, "health").stdout.contains("was interrupted"));
 
-    run(to, &format!("backup restore {folder} --resume"));
-    run(to, "health");
+    ctl_ok(to, &format!("backup restore {folder} --resume"));
+    ctl_ok(to, "health");
 }
 
 #[test]
 fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probed() {
     let env = TestEnv::new();
-    let folder = place(&env, "backups");
+    let folder = path_text(&env, "backups");
     let start = |name| {
-        started(env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)))
+        start_with_address(
+            env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)),
+        )
     };
     let (source, from) = start("source");
     let (target, to) = start("target");
@@ -144,8 +146,8 @@ fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probe
     }
 
     assert_eq!(http_with_body(from, "POST", "/pd/api/v2/keyspaces", r#"{"name":"old"}"#).0, 200);
-    run(from, &format!("backup every 1h {folder} --log"));
-    let _follower = follow(command(beside, &format!("backup restore {folder}")));
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    let _follower = follow(ctl_launcher(beside, &format!("backup restore {folder}")));
 
     // Only the log has these.
     EtcdTestClient::new(source.etcd_address()).put("k", "v").unwrap();
@@ -156,17 +158,18 @@ fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probe
     reach(beside, "standby", now(from));
     source.kill();
 
-    assert_eq!(json(to, &format!("backup restore {folder} --with-settings"))["pairs"], 1);
-    until("the store has the setting", || run(to, "config show").contains("777").then_some(()));
+    assert_eq!(ctl_json(to, &format!("backup restore {folder} --with-settings"))["pairs"], 1);
+    until("the store has the setting", || ctl_ok(to, "config show").contains("777").then_some(()));
     assert!(
-        run(beside, "backup promote --force").contains("not applied: server.slow-request-ms 777")
+        ctl_ok(beside, "backup promote --force")
+            .contains("not applied: server.slow-request-ms 777")
     );
     for (process, at) in [(&target, to), (&standby, beside)] {
         let value = until("the tenant serves", || {
             EtcdTestClient::new(process.etcd_address()).get("k").ok()
         });
         assert_eq!(value.as_deref(), Some("v"));
-        let quotas = json(at, "quota list");
+        let quotas = ctl_json(at, "quota list");
         let shop =
             quotas.as_array().unwrap().iter().find(|usage| usage["tenant"] == "keyspace/shop");
         assert_eq!(shop.expect("it has the new name")["quota_bytes"], 7_u64 << 30);
@@ -177,23 +180,23 @@ fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probe
 #[test]
 fn a_foreign_restore_leaves_the_history_of_a_cluster_in_use() {
     let env = TestEnv::new();
-    let own = place(&env, "own");
-    let foreign = place(&env, "foreign");
-    let (_other, other) = cluster(&env, "other");
-    let (_main, main) = started(env.playground().flag("--api-version", "2"));
-    run(other, "txn put guest 1");
-    run(other, &format!("backup create {foreign}"));
-    run(main, &format!("backup create {own} --next-within 1h"));
-    run(main, "txn put a good");
+    let own = path_text(&env, "own");
+    let foreign = path_text(&env, "foreign");
+    let (_other, other) = start_cluster(&env, "other");
+    let (_main, main) = start_with_address(env.playground().flag("--api-version", "2"));
+    ctl_ok(other, "txn put guest 1");
+    ctl_ok(other, &format!("backup create {foreign}"));
+    ctl_ok(main, &format!("backup create {own} --next-within 1h"));
+    ctl_ok(main, "txn put a good");
     let moment = now(main);
 
-    run(main, &format!("backup restore {foreign} --into-keyspace guest"));
-    run(main, &format!("backup create {own}"));
-    run(
+    ctl_ok(main, &format!("backup restore {foreign} --into-keyspace guest"));
+    ctl_ok(main, &format!("backup create {own}"));
+    ctl_ok(
         main,
         &format!("backup restore {own} --at {moment} --keyspace DEFAULT --into-prefix undo/"),
     );
-    assert_eq!(run(main, "txn get undo/a"), "good");
+    assert_eq!(ctl_ok(main, "txn get undo/a"), "good");
 }
 
 #[test]
@@ -201,7 +204,7 @@ fn a_tenant_is_backed_up_across_a_broken_link() {
     let source =
         skerry_tests::cluster::Cluster::builder().separate_processes(1, 3).proxies().start();
     let env = TestEnv::new();
-    let folder = place(&env, "backups");
+    let folder = path_text(&env, "backups");
     source.wait_until_replicated(3);
     source.ctl_ok("etcd create shop");
     until("it serves", || {
@@ -222,18 +225,18 @@ fn a_tenant_is_backed_up_across_a_broken_link() {
 #[test]
 fn a_standby_whose_store_is_rolled_back_copies_everything_again() {
     let env = TestEnv::new();
-    let folder = place(&env, "backups");
-    let (source, from) = cluster(&env, "source");
+    let folder = path_text(&env, "backups");
+    let (source, from) = start_cluster(&env, "source");
     let standby = skerry_tests::cluster::Cluster::builder().separate_processes(1, 1).start();
     let store = standby.store(0);
     let to = standby.address();
-    run(from, &format!("backup every 1h {folder} --log"));
-    let follower = follow(command(to, &format!("backup restore {folder}")));
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    let follower = follow(ctl_launcher(to, &format!("backup restore {folder}")));
     reach(to, "standby", 1);
     store.stop();
     copy_directory(&store.directory(), &env.path("snapshot"));
     store.start();
-    run(from, "txn put a 1");
+    ctl_ok(from, "txn put a 1");
     reach(to, "standby", now(from));
     follower.kill();
     source.kill();
@@ -246,16 +249,18 @@ fn a_standby_whose_store_is_rolled_back_copies_everything_again() {
 
     ctl(to, "backup promote --as-is --detach")
         .assert_failed(&["[corruption=", "is still a standby"]);
-    run(to, "backup promote --force");
-    assert_eq!(run(to, "txn get a"), "1");
+    ctl_ok(to, "backup promote --force");
+    assert_eq!(ctl_ok(to, "txn get a"), "1");
 }
 
 #[test]
 fn a_standby_follows_keyspaces_that_swap_their_names() {
     let env = TestEnv::new();
-    let folder = place(&env, "backups");
+    let folder = path_text(&env, "backups");
     let start = |name| {
-        started(env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)))
+        start_with_address(
+            env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)),
+        )
     };
     let (_source, from) = start("source");
     let (_standby, to) = start("standby");
@@ -275,26 +280,28 @@ fn a_standby_follows_keyspaces_that_swap_their_names() {
         assert_eq!(http_with_body(from, "PUT", &key_in(name), name).0, 204);
     }
 
-    run(from, &format!("backup every 1h {folder} --log"));
-    let follower = follow(command(to, &format!("backup restore {folder}")));
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    let follower = follow(ctl_launcher(to, &format!("backup restore {folder}")));
     reach(to, "standby", 1);
     follower.kill();
 
     for names in ["a spare", "b a", "spare b"] {
-        run(from, &format!("keyspace rename {names}"));
+        ctl_ok(from, &format!("keyspace rename {names}"));
     }
 
     reach(from, "log", now(from));
-    run(to, "backup promote --detach");
+    ctl_ok(to, "backup promote --detach");
     assert_eq!(["a", "b"].map(|name| http(to, "GET", &key_in(name)).1), ["b", "a"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_copies_keys_outside_keyspaces_or_reports_its_failure() {
     let env = TestEnv::new();
-    let folder = place(&env, "backups");
+    let folder = path_text(&env, "backups");
     let start = |name| {
-        started(env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)))
+        start_with_address(
+            env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)),
+        )
     };
     let (_source, from) = start("source");
     let (_standby, to) = start("standby");
@@ -307,13 +314,13 @@ async fn a_standby_copies_keys_outside_keyspaces_or_reports_its_failure() {
     for id in [1, 70] {
         inside(from, id).await.raw().put("key", "in the backup").await.expect("a put");
     }
-    run(from, &format!("backup every 1h {folder} --log"));
-    let _follower = follow(command(to, &format!("backup restore {folder}")));
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    let _follower = follow(ctl_launcher(to, &format!("backup restore {folder}")));
     reach(to, "standby", 1);
     inside(from, 80).await.raw().put("key", "in the log").await.expect("a put");
     reach(to, "standby", now(from));
 
-    let output = run(to, "backup promote --detach");
+    let output = ctl_ok(to, "backup promote --detach");
     assert!(output.contains("missing here for these ids: 1."), "{output}");
     for (id, expected) in [(1, None), (70, Some("in the backup")), (80, Some("in the log"))] {
         let value = inside(to, id).await.raw().get("key").await.expect("a get");
@@ -327,7 +334,7 @@ fn a_tenant_without_a_leader_keeps_no_other_key_from_being_backed_up() {
         .separate_processes(1, 1)
         .config("[scheduler]\nreplicas-max = 1\n")
         .start();
-    let folder = place(source.env(), "backups");
+    let folder = path_text(source.env(), "backups");
     let at = source.address();
     source.ctl_ok("config set region-schedule-limit 0");
     source.ctl_ok("etcd create shop");

@@ -12,21 +12,21 @@ async fn the_empty_key_is_backed_up_restored_exported_and_imported() {
         let env = TestEnv::new();
         let launch = |name| env.playground().flag("--data-dir", env.path(name));
         let [(_one, from), (_two, to), (_three, last)] = ["one", "two", "three"]
-            .map(|name| started(launch(name).flag("--api-version", version)));
-        let folder = place(&env, "backups");
-        let file = place(&env, "pairs.jsonl");
+            .map(|name| start_with_address(launch(name).flag("--api-version", version)));
+        let folder = path_text(&env, "backups");
+        let file = path_text(&env, "pairs.jsonl");
 
         for value in ["old", "new"] {
             for put in ["raw put", "txn put"] {
-                command(from, put).arg("").arg(value).run_to_end().assert_success();
+                ctl_launcher(from, put).arg("").arg(value).run_to_end().assert_success();
             }
-            run(from, &format!("backup create {folder}"));
+            ctl_ok(from, &format!("backup create {folder}"));
         }
 
-        run(to, &format!("backup restore {folder}"));
+        ctl_ok(to, &format!("backup restore {folder}"));
 
-        run(to, &format!("export {file}"));
-        run(last, &format!("import {file}"));
+        ctl_ok(to, &format!("export {file}"));
+        ctl_ok(last, &format!("import {file}"));
         assert_eq!(contents(&connect(last).await).await, "=new | =new");
 
         ctl(last, &format!("import {file}")).assert_failed(&["target range already contains"]);
@@ -37,8 +37,8 @@ async fn the_empty_key_is_backed_up_restored_exported_and_imported() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scans_find_the_empty_key_beside_the_lowest_boundary() {
     let env = TestEnv::new();
-    let (_process, at) = cluster(&env, "data");
-    run(at, "config set raw-boundaries allow");
+    let (_process, at) = start_cluster(&env, "data");
+    ctl_ok(at, "config set raw-boundaries allow");
     let scheduler = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");
     let split = async || scheduler.split_regions(vec!["\0".into(), EMPTY_KEY.into()]).await;
     until_async("it is split", async || split().await.ok()?.then_some(())).await;

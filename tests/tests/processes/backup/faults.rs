@@ -9,16 +9,16 @@ use super::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
     let env = TestEnv::new();
-    let (_source, from) = cluster(&env, "source");
-    let (_target, to) = cluster(&env, "target");
-    let folder = place(&env, "backups");
+    let (_source, from) = start_cluster(&env, "source");
+    let (_target, to) = start_cluster(&env, "target");
+    let folder = path_text(&env, "backups");
     client::split_at_keys(from, &["m"]).await.expect("a split");
-    fill(&connect(from).await, 200).await;
-    run(from, "raw put key value");
-    run(from, &format!("backup create {folder}"));
-    run(from, "txn put a-new 1");
-    run(from, &format!("backup create {folder}"));
-    assert_eq!(json(from, &format!("backup expire {folder} --keep 0s"))["deleted_backups"], 1);
+    fill_txn(&connect(from).await, 200).await;
+    ctl_ok(from, "raw put key value");
+    ctl_ok(from, &format!("backup create {folder}"));
+    ctl_ok(from, "txn put a-new 1");
+    ctl_ok(from, &format!("backup create {folder}"));
+    assert_eq!(ctl_json(from, &format!("backup expire {folder} --keep 0s"))["deleted_backups"], 1);
 
     let files = ["backups", "data"]
         .map(|name| std::fs::read_dir(format!("{folder}/{name}")).expect("it is there"));
@@ -38,26 +38,26 @@ async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
         std::fs::write(&file, whole).expect("it is ours");
     }
     assert_eq!(contents(&connect(to).await).await, " | ");
-    assert_eq!(json(to, &format!("backup restore {folder}"))["pairs"], 202);
+    assert_eq!(ctl_json(to, &format!("backup restore {folder}"))["pairs"], 202);
 
     std::fs::write(format!("{folder}/backups/000002"), "garbage").expect("it is ours");
-    assert!(run(from, &format!("backup create {folder}")).contains("read in full"));
-    assert!(run(from, &format!("backup list {folder}")).contains("CORRUPTED"));
-    run(from, &format!("backup verify {folder} 3"));
+    assert!(ctl_ok(from, &format!("backup create {folder}")).contains("read in full"));
+    assert!(ctl_ok(from, &format!("backup list {folder}")).contains("CORRUPTED"));
+    ctl_ok(from, &format!("backup verify {folder} 3"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_backup_is_resumed_and_survives_a_killed_store() {
     let source = Cluster::builder().separate_processes(1, 3).start();
     let from = source.address();
-    let folder = place(source.env(), "backups");
+    let folder = path_text(source.env(), "backups");
     let letters: Vec<_> = ('b'..='z').map(String::from).collect();
     client::split_at_keys(from, &letters.iter().map(String::as_str).collect::<Vec<_>>())
         .await
         .expect("the splits");
     let client = connect(from).await;
-    fill(&client, 8_000).await;
-    let create = command(from, &format!("--json backup create {folder} --rate 1"));
+    fill_txn(&client, 8_000).await;
+    let create = ctl_launcher(from, &format!("--json backup create {folder} --rate 1"));
     let first = create.start_until_logged("");
     let unfinished = source.env().path("backups/unfinished");
     let has_files =
@@ -66,14 +66,14 @@ async fn a_killed_backup_is_resumed_and_survives_a_killed_store() {
     first.kill();
     ctl(from, &format!("backup verify {folder}")).assert_failed(&["has no backup"]);
 
-    run(from, "txn put a-fill-0 changed z-new 1");
+    ctl_ok(from, "txn put a-fill-0 changed z-new 1");
     let second = create.start_until_logged("");
     let leader = source.leader();
     source.store(leader).kill();
-    assert_eq!(parsed(second.wait_for_exit())["resumed"], true);
+    assert_eq!(json_output(second.wait_for_exit())["resumed"], true);
     assert!(!unfinished.exists());
-    let (_target, to) = cluster(source.env(), "target");
-    run(to, &format!("backup restore {folder}"));
+    let (_target, to) = start_cluster(source.env(), "target");
+    ctl_ok(to, &format!("backup restore {folder}"));
     assert!(txn_pairs(&connect(to).await).await == txn_pairs(&client).await, "the pairs differ");
 }
 
@@ -84,7 +84,8 @@ fn a_mistyped_setting_of_an_object_store_does_not_end_the_scheduler() {
     // The first is checked in advance; on the second, the store's client panics.
     for (endpoint, reason) in [("minio:9000", "must begin with"), ("http://a b", "crashed")] {
         let launch = env.playground().flag("--data-dir", env.path(reason)).environment(keys);
-        let (mut process, at) = started(launch.environment([("AWS_ENDPOINT", endpoint)]));
+        let (mut process, at) =
+            start_with_address(launch.environment([("AWS_ENDPOINT", endpoint)]));
         ctl(at, "backup every 1h s3://bucket").assert_failed(&[reason, "was not set"]);
         assert!(process.is_running());
     }
@@ -98,7 +99,7 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
     let env = source.env();
     source.ctl("ready --wait 60 --replicas 1").assert_success();
     source.ctl("txn put a 1").assert_success();
-    let folder = place(env, "backups");
+    let folder = path_text(env, "backups");
     source.ctl(&format!("backup every 1s {folder} --keep 2s")).assert_success();
     let last = || {
         let status: Value =
@@ -110,7 +111,7 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
     old_leader.kill();
     until("the next leader goes on", || last().filter(|number| *number >= before + 4));
     source.ctl("backup stop").assert_success();
-    let listed = parsed(source.ctl(&format!("--json backup list {folder}")));
+    let listed = json_output(source.ctl(&format!("--json backup list {folder}")));
     assert!(listed[0]["number"].as_u64() > Some(1), "none has expired: {listed}");
     assert!(listed[0]["earliest_ts"].as_u64() < listed[0]["ts"].as_u64(), "none is incremental");
     assert!(source.ctl("backup status").stdout.contains("makes no backups"));
@@ -124,7 +125,7 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
     // This passes the probe, and fails only the backup.
     std::fs::create_dir(env.path("blocked")).expect("a directory");
     let blocked = env.write_file("blocked/data", "");
-    let every = || source.ctl(&format!("backup every 1h {}", place(env, "blocked")));
+    let every = || source.ctl(&format!("backup every 1h {}", path_text(env, "blocked")));
     until("it fails while `ctl` waits", || Some(every()).filter(|output| !output.status.success()))
         .assert_failed(&["the first backup failed"]);
     until("the failure is shown", || {

@@ -10,13 +10,13 @@ use super::*;
 
 /// Makes `standby` follow a primary, which then dies. Returns the backup location.
 fn follow_and_lose_primary(standby: &Cluster) -> String {
-    let location = place(standby.env(), "backups");
-    let (primary, from) = cluster(standby.env(), "primary");
-    run(from, "txn put old 1");
-    run(from, "etcd kv put old 1");
-    run(from, &format!("backup every 1h {location} --log"));
+    let location = path_text(standby.env(), "backups");
+    let (primary, from) = start_cluster(standby.env(), "primary");
+    ctl_ok(from, "txn put old 1");
+    ctl_ok(from, "etcd kv put old 1");
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
 
-    let _follower = follow(command(standby.address(), &format!("backup restore {location}")));
+    let _follower = follow(ctl_launcher(standby.address(), &format!("backup restore {location}")));
     reach(standby.address(), "standby", now(from));
     primary.kill();
     location
@@ -44,10 +44,10 @@ fn check_nothing_is_erased(standby: &Cluster, scheduler: &Instance, location: &s
         ctl(address, &format!("backup restore {location} --follow{flags}"))
             .assert_failed(&["was promoted", "Nothing was erased"]);
     }
-    assert!(run(address, "backup promote").contains("All writes since then are kept"));
+    assert!(ctl_ok(address, "backup promote").contains("All writes since then are kept"));
 
-    assert_eq!(run(address, "txn scan"), "new\t2\nold\t1");
-    assert_eq!(run(address, "raw scan"), "new\t2");
+    assert_eq!(ctl_ok(address, "txn scan"), "new\t2\nold\t1");
+    assert_eq!(ctl_ok(address, "raw scan"), "new\t2");
     let etcd = EtcdTestClient::new(standby.store(0).etcd_address());
     assert_eq!(etcd.get("new").expect("a response").as_deref(), Some("2"));
 }
@@ -89,7 +89,7 @@ fn a_standby_stays_closed_when_its_scheduler_goes_back_to_before_it_followed() {
     standby.ctl("backup promote").assert_failed(&["--restart --force"]);
 
     let restart = format!("backup restore {location} --restart --force");
-    let _follower = follow(command(standby.address(), &restart));
+    let _follower = follow(ctl_launcher(standby.address(), &restart));
     until("it has a complete copy", || {
         standby.ctl("backup promote --as-is").status.success().then_some(())
     });

@@ -9,33 +9,33 @@ use super::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_incremental_backup_copies_only_changes() {
     let env = TestEnv::new();
-    let (source, from) = cluster(&env, "source");
-    let (_target, to) = cluster(&env, "target");
-    let folder = place(&env, "backups");
+    let (source, from) = start_cluster(&env, "source");
+    let (_target, to) = start_cluster(&env, "target");
+    let folder = path_text(&env, "backups");
     let client = connect(from).await;
     fill_raw(&client, 5_000).await;
-    fill(&client, 1_000).await;
+    fill_txn(&client, 1_000).await;
     let create = |address| {
-        let made = json(address, &format!("backup create {folder} --rate 0"));
+        let made = ctl_json(address, &format!("backup create {folder} --rate 0"));
         ["read_bytes", "new_bytes"].map(|name| made[name].as_u64().expect("a size"))
     };
     create(from);
     assert_eq!(create(from), [0, 0]);
 
-    run(from, "raw put key-03000 changed");
-    run(from, "raw put key-03000+ new");
-    run(from, "raw delete key-03001");
-    run(from, "txn put a-fill-0 changed");
+    ctl_ok(from, "raw put key-03000 changed");
+    ctl_ok(from, "raw put key-03000+ new");
+    ctl_ok(from, "raw delete key-03001");
+    ctl_ok(from, "txn put a-fill-0 changed");
     let [read, added] = create(from);
     assert!(read < 3 << 20 && added < 200, "{read} and {added} bytes");
     assert_eq!(create(from), [0, 0]);
 
     // A store that restarts has forgotten this write.
-    run(from, "raw put key-00001 changed");
+    ctl_ok(from, "raw put key-00001 changed");
     source.kill();
-    let (_source, from) = cluster(&env, "source");
+    let (_source, from) = start_cluster(&env, "source");
     assert!(create(from)[0] > 20_000_000);
-    run(to, &format!("backup restore {folder}"));
+    ctl_ok(to, &format!("backup restore {folder}"));
     let client = connect(from).await;
     let restored = connect(to).await;
     assert!(raw_pairs(&restored).await == raw_pairs(&client).await, "the raw keys differ");
@@ -45,13 +45,13 @@ async fn an_incremental_backup_copies_only_changes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_and_destroyed_pairs_leave_the_next_backup() {
     let env = TestEnv::new();
-    let (process, at) = cluster(&env, "data");
-    let folder = place(&env, "backups");
+    let (process, at) = start_cluster(&env, "data");
+    let folder = path_text(&env, "backups");
     let pairs = || {
-        let made = json(at, &format!("backup create {folder}"));
+        let made = ctl_json(at, &format!("backup create {folder}"));
         ["raw_pairs", "transactional_pairs"].map(|field| made[field].clone())
     };
-    run(at, "txn put b 1");
+    ctl_ok(at, "txn put b 1");
     connect(at).await.raw().put_with_ttl("session", "s", 2).await.expect("a put");
     pairs();
     until("it has expired", || (!ctl(at, "raw get session").status.success()).then_some(()));

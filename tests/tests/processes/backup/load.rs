@@ -20,12 +20,12 @@ const LETTERS: [char; 4] = ['a', 'h', 'p', 'w'];
 
 /// Starts three stores with four regions, whose leaders are spread over all of them.
 async fn spread(env: &TestEnv) -> (Process, SocketAddr) {
-    let (process, address) = started(env.replicated_playground());
+    let (process, address) = start_with_address(env.replicated_playground());
     client::split_at_keys(address, &["g", "n", "t"]).await.expect("the splits");
 
     for (number, index) in (0..4).zip([0, 1, 2, 0]) {
         until("a leader has moved", || {
-            let region = &json(address, "region list")[number];
+            let region = &ctl_json(address, "region list")[number];
             let mut stores: Vec<_> =
                 region["stores"].as_array()?.iter().filter_map(Value::as_u64).collect();
             stores.sort_unstable();
@@ -86,14 +86,15 @@ async fn snapshot(address: SocketAddr, ts: u64) -> Pairs {
 /// Starts a cluster of one, three or five stores. The processes must be kept.
 fn cluster_of(env: &TestEnv, stores: usize) -> (Vec<Process>, SocketAddr) {
     let directory = |name: &str| env.path(&format!("{name}-of-{stores}"));
-    let (scheduler, address) = started(env.scheduler().flag("--data-dir", directory("scheduler")));
+    let (scheduler, address) =
+        start_with_address(env.scheduler().flag("--data-dir", directory("scheduler")));
     let small = env.write_file("small.toml", "[storage]\ndisk-reserve-size = \"0B\"\n");
     let store = |number| {
         let launch = env.named_server(address, "").flag("--config", &small);
         launch.flag("--data-dir", directory(&format!("store-{number}"))).start()
     };
     let processes = (0..stores).map(store).chain([scheduler]).collect();
-    run(address, &format!("ready --wait 60 --replicas {}", stores.min(3)));
+    ctl_ok(address, &format!("ready --wait 60 --replicas {}", stores.min(3)));
     (processes, address)
 }
 
@@ -104,7 +105,7 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
     let stop = Arc::new(AtomicBool::new(false));
     let (_source, from) = spread(&env).await;
     let client = connect(from).await;
-    fill(&client, 2_000).await;
+    fill_txn(&client, 2_000).await;
 
     let ycsb = Launcher::new("bench").arg("ycsb-a").flag("--scheduler-addr", from.to_string());
     let ycsb = ycsb
@@ -127,15 +128,18 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
 
     let tasks = [chain(&client, &stop), transactions];
     until("the benchmark has loaded its keys", || {
-        let created = json(from, &format!("backup create {} --rate 0", place(&env, "early")));
+        let created =
+            ctl_json(from, &format!("backup create {} --rate 0", path_text(&env, "early")));
         (created["raw_pairs"].as_u64() > Some(1_100)).then_some(())
     });
 
-    let folder = place(&env, "backups");
+    let folder = path_text(&env, "backups");
     let bucket = format!("s3://{BUCKET}/some/path");
     let with_s3 = |address, words: &str| {
-        parsed(
-            command(address, &format!("--json {words}")).environment(s3.environment()).run_to_end(),
+        json_output(
+            ctl_launcher(address, &format!("--json {words}"))
+                .environment(s3.environment())
+                .run_to_end(),
         )
     };
     let create = |url: &str| with_s3(from, &format!("backup create {url}"));
@@ -176,12 +180,13 @@ async fn a_backup_has_the_raw_pairs_of_all_regions_as_of_one_moment() {
     let (_source, address) = spread(&env).await;
     let writing = chain(&connect(address).await, &stop);
 
-    let folder = place(&env, "backups");
+    let folder = path_text(&env, "backups");
     let mut pauses = Vec::new();
     let mut lengths = Vec::new();
 
     for _ in 0..30 {
-        pauses.extend(json(address, &format!("backup create {folder}"))["raw_pause_ms"].as_f64());
+        pauses
+            .extend(ctl_json(address, &format!("backup create {folder}"))["raw_pause_ms"].as_f64());
         let repository = Repository::open(&folder).expect("it is there");
         let manifest = repository.require_manifest(None).await.expect("a backup");
         let moment = Moment::new(&repository, &manifest, manifest.ts).expect("whole");
@@ -226,13 +231,13 @@ async fn a_distant_cluster_is_backed_up_during_raw_writes() {
     }
 
     let env = TestEnv::new();
-    let directory = place(&env, "backups");
-    run(address, &format!("backup create {directory}"));
+    let directory = path_text(&env, "backups");
+    ctl_ok(address, &format!("backup create {directory}"));
     stop.store(true, Ordering::SeqCst);
     writing.await.expect("no write has failed");
 
-    let (_target, target_address) = cluster(&env, "target");
-    run(target_address, &format!("backup restore {directory}"));
+    let (_target, target_address) = start_cluster(&env, "target");
+    ctl_ok(target_address, &format!("backup restore {directory}"));
     let restored = raw_pairs(&connect(target_address).await).await;
     whole_chain(restored.keys().map(|key| &key[..]));
     assert!(restored.len() >= written_before);

@@ -41,7 +41,7 @@ fn a_schedule_is_refused_unless_all_schedulers_share_its_location() {
     schedule("/proc/self/cwd/mount-point").assert_failed(&["lacks a file", "was not set"]);
     assert_eq!(cluster.ctl_json("backup status")["schedule"], Value::Null);
 
-    let shared = place(&env, "shared");
+    let shared = path_text(&env, "shared");
     schedule(&shared).assert_success();
     assert!(!file_names(&shared).iter().any(|name| name.starts_with("probe")));
 
@@ -53,18 +53,18 @@ fn a_schedule_is_refused_unless_all_schedulers_share_its_location() {
 #[test]
 fn a_scheduled_backup_waits_for_a_share_that_is_not_mounted() {
     let env = TestEnv::new();
-    let location = place(&env, "backups");
-    let (source, from) = cluster(&env, "source");
-    run(from, &format!("backup every 1s {location} --log"));
+    let location = path_text(&env, "backups");
+    let (source, from) = start_cluster(&env, "source");
+    ctl_ok(from, &format!("backup every 1s {location} --log"));
 
     source.kill();
     std::fs::rename(&location, env.path("unmounted")).unwrap();
-    let (_source, from) = cluster(&env, "source");
-    until_health_says(from, "does not exist");
+    let (_source, from) = start_cluster(&env, "source");
+    until_health_reports(from, "does not exist");
     assert!(!Path::new(&location).exists());
 
     std::fs::create_dir(&location).unwrap();
-    until_health_says(from, "lacks the file `shared`");
+    until_health_reports(from, "lacks the file `shared`");
     assert_eq!(file_names(&location), [""; 0]);
 
     std::fs::rename(env.path("unmounted"), &location).unwrap();
@@ -74,7 +74,7 @@ fn a_scheduled_backup_waits_for_a_share_that_is_not_mounted() {
 #[tokio::test]
 async fn a_write_does_not_create_a_directory_that_has_vanished_since_it_was_opened() {
     let env = TestEnv::new();
-    let location = place(&env, "backups");
+    let location = path_text(&env, "backups");
     let repository = Repository::open_or_create(&location).unwrap();
     std::fs::remove_dir(&location).unwrap();
 
@@ -84,27 +84,27 @@ async fn a_write_does_not_create_a_directory_that_has_vanished_since_it_was_open
 
 /// Makes a backup that shares no file with earlier ones, and expires as much as possible. Returns the oldest backup.
 fn supersede_and_expire(source: SocketAddr, location: &str) -> Value {
-    run(source, "raw put key-00000 changed");
-    run(source, &format!("backup create {location} --full"));
-    json(source, &format!("backup expire {location} --keep 0s"))["oldest"].take()
+    ctl_ok(source, "raw put key-00000 changed");
+    ctl_ok(source, &format!("backup create {location} --full"));
+    ctl_json(source, &format!("backup expire {location} --keep 0s"))["oldest"].take()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expiry_keeps_the_backup_of_a_restore_until_that_has_ended() {
     let env = TestEnv::new();
-    let location = place(&env, "backups");
-    let (_source, from) = cluster(&env, "source");
-    let (_target, to) = cluster(&env, "target");
+    let location = path_text(&env, "backups");
+    let (_source, from) = start_cluster(&env, "source");
+    let (_target, to) = start_cluster(&env, "target");
     fill_raw(&connect(from).await, 4_000).await;
     let expected = raw_pairs(&connect(from).await).await;
-    run(from, &format!("backup create {location}"));
+    ctl_ok(from, &format!("backup create {location}"));
 
-    let slow = command(to, &format!("backup restore {location} --rate 1")).spawn();
+    let slow = ctl_launcher(to, &format!("backup restore {location} --rate 1")).spawn();
     until("it writes", || ctl(to, "raw get key-00000").stdout.starts_with('0').then_some(()));
     slow.kill();
     assert_eq!(supersede_and_expire(from, &location), 1);
 
-    run(to, &format!("backup restore {location} --resume"));
+    ctl_ok(to, &format!("backup restore {location} --resume"));
     assert!(raw_pairs(&connect(to).await).await == expected);
     assert_eq!(supersede_and_expire(from, &location), 3);
 }
@@ -112,44 +112,44 @@ async fn expiry_keeps_the_backup_of_a_restore_until_that_has_ended() {
 #[test]
 fn expiry_keeps_what_a_standby_needs_until_it_is_promoted() {
     let env = TestEnv::new();
-    let location = place(&env, "backups");
-    let (_source, from) = cluster(&env, "source");
-    let (_standby, to) = cluster(&env, "standby");
-    run(from, &format!("backup every 1h {location} --log"));
-    let follower = follow(command(to, &format!("backup restore {location}")));
+    let location = path_text(&env, "backups");
+    let (_source, from) = start_cluster(&env, "source");
+    let (_standby, to) = start_cluster(&env, "standby");
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
+    let follower = follow(ctl_launcher(to, &format!("backup restore {location}")));
     reach(to, "standby", now(from));
     follower.kill();
 
     let oldest = supersede_and_expire(from, &location);
     assert!(
-        oldest.as_u64() < json(from, &format!("backup describe {location}"))["number"].as_u64()
+        oldest.as_u64() < ctl_json(from, &format!("backup describe {location}"))["number"].as_u64()
     );
-    run(to, "backup promote --detach");
+    ctl_ok(to, "backup promote --detach");
     assert_ne!(supersede_and_expire(from, &location), oldest);
 }
 
 #[test]
 fn the_mistaken_claim_of_another_cluster_blocks_no_restore_and_no_promotion() {
     let env = TestEnv::new();
-    let location = place(&env, "backups");
-    let (source, from) = cluster(&env, "source");
-    run(from, &format!("backup every 1h {location} --log"));
+    let location = path_text(&env, "backups");
+    let (source, from) = start_cluster(&env, "source");
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
     reach(from, "log", 0);
-    run(from, "txn put only-in-the-log 1");
+    ctl_ok(from, "txn put only-in-the-log 1");
     reach(from, "log", now(from));
     source.kill();
 
-    let (_stranger, stranger) = cluster(&env, "stranger");
-    run(stranger, &format!("backup create {}", place(&env, "other")));
+    let (_stranger, stranger) = start_cluster(&env, "stranger");
+    ctl_ok(stranger, &format!("backup create {}", path_text(&env, "other")));
     std::fs::copy(env.path("other/owner"), env.path("backups/owner")).unwrap();
 
-    run(stranger, &format!("backup verify {location}"));
-    run(stranger, &format!("backup restore {location}"));
-    assert_eq!(run(stranger, "txn get only-in-the-log"), "1");
+    ctl_ok(stranger, &format!("backup verify {location}"));
+    ctl_ok(stranger, &format!("backup restore {location}"));
+    assert_eq!(ctl_ok(stranger, "txn get only-in-the-log"), "1");
     ctl(stranger, &format!("backup create {location}")).assert_failed(&["choose another location"]);
 
-    let (_standby, to) = cluster(&env, "standby");
-    let _follower = follow(command(to, &format!("backup restore {location}")));
-    run(to, "backup promote --force");
-    assert_eq!(run(to, "txn get only-in-the-log"), "1");
+    let (_standby, to) = start_cluster(&env, "standby");
+    let _follower = follow(ctl_launcher(to, &format!("backup restore {location}")));
+    ctl_ok(to, "backup promote --force");
+    assert_eq!(ctl_ok(to, "txn get only-in-the-log"), "1");
 }

@@ -14,7 +14,7 @@ use skerry_tests::cluster::Cluster;
 use skerry_tests::wait::{WAIT_TIMEOUT, until, until_async};
 
 use super::range_deletions::delete;
-use super::{connect, contents, fill, place, raw_pairs, run, txn_pairs};
+use super::{connect, contents, ctl_ok, fill_txn, path_text, raw_pairs, txn_pairs};
 
 const ENTRY_BYTES: usize = 1 << 20;
 
@@ -79,7 +79,7 @@ fn locked_keys(cluster: &Cluster, flags: &str) -> Vec<String> {
 }
 
 fn back_up_and_restore(source: &Cluster, target: &Cluster) {
-    let folder = place(source.env(), "backups");
+    let folder = path_text(source.env(), "backups");
     source.ctl_ok(&format!("backup create {folder}"));
     target.ctl_ok(&format!("backup restore {folder}"));
 }
@@ -155,7 +155,7 @@ async fn an_operator_finds_and_aborts_an_old_lock() {
 async fn constant_range_deletions_stop_neither_a_backup_nor_the_log() {
     let cluster = one_node();
     let address = cluster.address();
-    fill(&connect(address).await, 2_000).await;
+    fill_txn(&connect(address).await, 2_000).await;
     let deleters = [false, true].map(|is_unsafe| {
         tokio::spawn(async move {
             loop {
@@ -164,7 +164,7 @@ async fn constant_range_deletions_stop_neither_a_backup_nor_the_log() {
         })
     });
 
-    run(address, &format!("backup create {}", place(cluster.env(), "backups")));
+    ctl_ok(address, &format!("backup create {}", path_text(cluster.env(), "backups")));
     follow_log(address, Duration::from_secs(3), async {}).await;
     for deleter in deleters {
         assert!(!deleter.is_finished(), "a deletion has failed");

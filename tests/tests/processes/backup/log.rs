@@ -14,7 +14,7 @@ use super::range_deletions::delete;
 use super::*;
 
 pub(super) fn now(at: SocketAddr) -> u64 {
-    json(at, "tso")["ts"].as_u64().expect("a timestamp")
+    ctl_json(at, "tso")["ts"].as_u64().expect("a timestamp")
 }
 
 /// Waits until the `log` or the `standby` has all changes up to `ts`. Returns its status.
@@ -62,24 +62,24 @@ async fn keys_of_resumed_copy(at: SocketAddr, ts: u64) -> Vec<String> {
 async fn a_watch_of_the_old_cluster_drops_lost_writes_after_a_restore_or_a_promotion() {
     let env = TestEnv::new();
     let [(_source, from), (_restored, restored), (_standby, standby)] =
-        ["source", "restored", "standby"].map(|name| cluster(&env, name));
-    let folder = place(&env, "backups");
+        ["source", "restored", "standby"].map(|name| start_cluster(&env, name));
+    let folder = path_text(&env, "backups");
 
-    run(from, "txn put kept 1");
-    run(from, &format!("backup every 1h {folder} --log"));
+    ctl_ok(from, "txn put kept 1");
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
 
-    let _follower = follow(command(standby, &format!("backup restore {folder}")));
+    let _follower = follow(ctl_launcher(standby, &format!("backup restore {folder}")));
     reach(standby, "standby", 1);
 
     // This write comes after the log has stopped, so neither copy has it.
-    run(from, "backup stop");
-    until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));
-    run(from, "txn put lost 1");
+    ctl_ok(from, "backup stop");
+    until("the barrier goes", || (!ctl_ok(from, "gc status").contains("backup-log")).then_some(()));
+    ctl_ok(from, "txn put lost 1");
     let token = now(from);
 
-    run(restored, &format!("backup restore {folder}"));
-    run(standby, "backup promote");
+    ctl_ok(restored, &format!("backup restore {folder}"));
+    ctl_ok(standby, "backup promote");
 
     for at in [restored, standby] {
         assert_eq!(keys_of_resumed_copy(at, token).await, ["kept"]);
@@ -91,76 +91,76 @@ async fn backups_go_on_while_the_scheduler_cannot_reach_a_store() {
     let source = Cluster::builder().separate_processes(1, 3).proxies().start();
     let env = TestEnv::new();
     let from = source.address();
-    let (_target, to) = cluster(&env, "target");
+    let (_target, to) = start_cluster(&env, "target");
 
     source.transfer_leader("a", 1);
-    run(from, "txn put a 1");
-    run(from, "raw put b 2");
+    ctl_ok(from, "txn put a 1");
+    ctl_ok(from, "raw put b 2");
 
     source.block_external_traffic(1);
-    let folder = place(&env, "backups");
-    run(from, &format!("backup every 1h {folder} --log"));
+    let folder = path_text(&env, "backups");
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
     reach(from, "log", now(from));
 
-    run(to, &format!("backup restore {folder}"));
-    assert_eq!([run(to, "txn get a").trim(), run(to, "raw get b").trim()], ["1", "2"]);
+    ctl_ok(to, &format!("backup restore {folder}"));
+    assert_eq!([ctl_ok(to, "txn get a").trim(), ctl_ok(to, "raw get b").trim()], ["1", "2"]);
 }
 
 /// As if its file system were unmounted for a while.
 #[test]
 fn the_backup_log_waits_for_its_directory_and_restarts_only_on_request() {
     let env = TestEnv::new();
-    let (_source, from) = cluster(&env, "source");
-    let (_target, to) = cluster(&env, "target");
-    let folder = place(&env, "backups");
+    let (_source, from) = start_cluster(&env, "source");
+    let (_target, to) = start_cluster(&env, "target");
+    let folder = path_text(&env, "backups");
     let away = env.path("away");
     let every = format!("backup every 1h {folder} --log");
     let lose_folder = || {
         std::fs::rename(&folder, &away).unwrap();
         until("it is missed", || {
-            run(from, "backup status").contains("check that it is mounted").then_some(())
+            ctl_ok(from, "backup status").contains("check that it is mounted").then_some(())
         });
     };
-    run(from, &every);
+    ctl_ok(from, &every);
     let since = reach(from, "log", 0)["since"].clone();
     lose_folder();
-    run(from, "txn put a 1");
+    ctl_ok(from, "txn put a 1");
     // As a mount would, this hides what a write that was under way has left there.
     let _if_any = std::fs::remove_dir_all(&folder);
     std::fs::rename(&away, &folder).unwrap();
     assert_eq!(reach(from, "log", now(from))["since"], since);
-    run(to, &format!("backup verify {folder}"));
-    run(to, &format!("backup restore {folder}"));
-    assert_eq!(run(to, "txn get a").trim(), "1");
+    ctl_ok(to, &format!("backup verify {folder}"));
+    ctl_ok(to, &format!("backup restore {folder}"));
+    assert_eq!(ctl_ok(to, "txn get a").trim(), "1");
 
     lose_folder();
-    run(from, &every);
+    ctl_ok(from, &every);
     assert_ne!(reach(from, "log", now(from))["since"], since);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_moment_is_restored_from_an_encrypted_log() {
     let env = TestEnv::new();
-    let (source, from) = cluster(&env, "source");
-    let (_target, to) = cluster(&env, "target");
-    let folder = place(&env, "backups");
-    let key = place(&env, "key");
+    let (source, from) = start_cluster(&env, "source");
+    let (_target, to) = start_cluster(&env, "target");
+    let folder = path_text(&env, "backups");
+    let key = path_text(&env, "key");
     let backup = |at, words: &str| ctl(at, &format!("backup {words} {folder} --key-file {key}"));
 
-    run(from, &format!("backup keygen {key}"));
-    run(from, "txn put a/1 1 b/1 1");
+    ctl_ok(from, &format!("backup keygen {key}"));
+    ctl_ok(from, "txn put a/1 1 b/1 1");
     let client = connect(from).await;
     client.raw().put_many([("q", "1"), ("r", "1"), ("s", "1")]).await.unwrap();
 
     backup(from, "every 1h --log").assert_success();
     reach(from, "log", 0);
 
-    run(from, "txn put a/1 secret-value");
+    ctl_ok(from, "txn put a/1 secret-value");
     let first = now(from);
 
     delete(from, "a/", "a0", false).await;
-    run(from, "txn put a/2 3");
+    ctl_ok(from, "txn put a/2 3");
     let second = now(from);
 
     delete(from, "b/", "b0", true).await;
@@ -206,14 +206,14 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
     let s3 = FakeS3::start();
     let launch =
         |name| env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name));
-    let (source, from) = started(launch("source").environment(s3.environment()));
+    let (source, from) = start_with_address(launch("source").environment(s3.environment()));
     let target = launch("standby");
-    let (standby, to) = started(target.clone());
-    let with_s3 = |at, words| command(at, words).environment(s3.environment());
+    let (standby, to) = start_with_address(target.clone());
+    let with_s3 = |at, words| ctl_launcher(at, words).environment(s3.environment());
     let restore = |at| with_s3(at, "backup restore s3://bucket/skerry");
     let refused = |at, words| restore(at).arg("--follow").run_to_end().assert_failed(&[words]);
-    run(from, "txn put a 1 b 1");
-    run(from, "backup every 1h s3://bucket/skerry --log");
+    ctl_ok(from, "txn put a 1 b 1");
+    ctl_ok(from, "backup every 1h s3://bucket/skerry --log");
     reach(from, "log", 0);
     refused(from, "of itself");
     let follower = follow(restore(to));
@@ -240,7 +240,7 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
     let (_, refusal) = http_with_body(to, "PUT", "/pd/api/v2/keyspaces/shop/state", disable);
     assert!(refusal.contains("is a standby"), "{refusal}");
     shop.raw().delete_range("s"..).await.unwrap();
-    run(from, "txn delete b");
+    ctl_ok(from, "txn delete b");
     reach(from, "log", now(from));
     let last_ts = now(from);
     source.kill();
@@ -249,7 +249,7 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
     assert_eq!(contents(&connect(to).await).await, "a=1 | ");
     assert_eq!(contents(&inside(to, 2).await).await, " | r=1");
     assert!(now(to) > last_ts);
-    run(to, "txn put b 2");
+    ctl_ok(to, "txn put b 2");
     follower.signal(rustix::process::Signal::CONT);
     follower.wait_for_exit().assert_success();
     assert_eq!(contents(&connect(to).await).await, "a=1 b=2 | ");
@@ -265,12 +265,12 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_replay_resumes_to_its_original_timestamp() {
     let env = TestEnv::new();
-    let (_source, from) = cluster(&env, "source");
-    let (_target, to) = cluster(&env, "target");
-    let folder = place(&env, "backups");
+    let (_source, from) = start_cluster(&env, "source");
+    let (_target, to) = start_cluster(&env, "target");
+    let folder = path_text(&env, "backups");
     let client = connect(from).await;
 
-    run(from, &format!("backup every 1h {folder} --log"));
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
     fill_raw(&client, 4_000).await;
     reach(from, "log", now(from));
@@ -278,15 +278,15 @@ async fn a_killed_replay_resumes_to_its_original_timestamp() {
     let restore = format!("backup restore {folder}");
     let expected = raw_pairs(&client).await;
 
-    let slow = command(to, &format!("{restore} --rate 1")).start_until_logged("");
+    let slow = ctl_launcher(to, &format!("{restore} --rate 1")).start_until_logged("");
     until("it writes", || ctl(to, "raw get key-00000").stdout.starts_with('0').then_some(()));
     slow.kill();
 
     // The log goes on, but the resumed restore still ends at the moment that it chose first.
-    run(from, "raw put later 1");
+    ctl_ok(from, "raw put later 1");
     reach(from, "log", now(from));
 
-    run(to, &format!("{restore} --resume"));
+    ctl_ok(to, &format!("{restore} --resume"));
     assert!(raw_pairs(&connect(to).await).await == expected);
 }
 
@@ -296,22 +296,22 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
     let env = TestEnv::new();
     let Some(clock) = skerry_tests::skewed_clock::SkewedClock::new(&env) else { return };
     clock.set_offset_hours(1);
-    let [certs, folder] = ["certs", "backups"].map(|name| place(&env, name));
+    let [certs, folder] = ["certs", "backups"].map(|name| path_text(&env, name));
     Launcher::new("cert").flag("--dir", &certs).arg("create").run_to_end().assert_success();
     let launch = |name| env.playground().flag("--certs", &certs).flag("--data-dir", env.path(name));
     let [(source, from), (_standby, to)] =
-        [clock.apply_to(launch("source")), launch("standby")].map(started);
+        [clock.apply_to(launch("source")), launch("standby")].map(start_with_address);
     let admin = |words: &str| format!("--certs {certs} {words}");
-    let now = |at| json(at, &admin("tso"))["ts"].as_u64();
-    run(from, &admin("txn put a 1"));
+    let now = |at| ctl_json(at, &admin("tso"))["ts"].as_u64();
+    ctl_ok(from, &admin("txn put a 1"));
     let written_ts = now(from);
-    run(from, &admin(&format!("backup every 1h {folder} --log")));
+    ctl_ok(from, &admin(&format!("backup every 1h {folder} --log")));
     until("a backup is made", || {
-        run(from, &admin("backup status")).contains("taken").then_some(())
+        ctl_ok(from, &admin("backup status")).contains("taken").then_some(())
     });
     let after_backup_ts = now(from);
     until("the log has passed the backup", || {
-        let log_ts = json(from, &admin("backup status"))["log"]["ts"].as_u64();
+        let log_ts = ctl_json(from, &admin("backup status"))["log"]["ts"].as_u64();
         (log_ts >= after_backup_ts).then_some(())
     });
 
@@ -321,12 +321,12 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
     // The follower waits for the backup's files.
     let rename = |old, new| std::fs::rename(env.path(old), env.path(new)).unwrap();
     rename("backups/data", "away");
-    let _follower = command(to, &admin(&format!("backup restore {folder} --follow")))
+    let _follower = ctl_launcher(to, &admin(&format!("backup restore {folder} --follow")))
         .start_until_logged("[corruption=backup-file]");
     ctl(to, &admin("backup promote --as-is")).assert_failed(&["half a transaction"]);
     rename("away", "backups/data");
-    run(to, &admin("backup promote"));
-    assert_eq!(run(to, &admin("txn get a")).trim(), "1");
+    ctl_ok(to, &admin("backup promote"));
+    assert_eq!(ctl_ok(to, &admin("txn get a")).trim(), "1");
     assert!(now(to) > written_ts);
 }
 
@@ -340,17 +340,17 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
 
     let env = source.env();
     source.ctl("ready --wait 60 --replicas 1").assert_success();
-    let (_standby, to) = cluster(env, "standby");
-    let folder = place(env, "backups");
+    let (_standby, to) = start_cluster(env, "standby");
+    let folder = path_text(env, "backups");
     let every = format!("backup every 1h {folder} --log");
     let leader = source.scheduler_leader();
     let from = source.scheduler(leader).scheduler_address();
 
-    run(from, &every);
+    ctl_ok(from, &every);
     let since = reach(from, "log", 0)["since"].clone();
-    let restore = command(to, &format!("backup restore {folder}"));
+    let restore = ctl_launcher(to, &format!("backup restore {folder}"));
     let follower = follow(restore.clone());
-    run(from, "txn put a 1 b 1");
+    ctl_ok(from, "txn put a 1 b 1");
 
     // Another scheduler continues the same log.
     source.scheduler(leader).kill();
@@ -358,28 +358,28 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
     assert_eq!(reach(to, "standby", now(from))["since"], since);
     source.scheduler(leader).start();
 
-    run(from, "backup stop");
-    until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));
-    run(from, "txn delete b");
+    ctl_ok(from, "backup stop");
+    until("the barrier goes", || (!ctl_ok(from, "gc status").contains("backup-log")).then_some(()));
+    ctl_ok(from, "txn delete b");
 
-    let barriers = run(from, "gc status");
+    let barriers = ctl_ok(from, "gc status");
     for name in barriers.split_whitespace().filter(|word| word.starts_with("scheduled-backup")) {
-        run(from, &format!("gc barrier delete {name}"));
+        ctl_ok(from, &format!("gc barrier delete {name}"));
     }
     let ts = now(from);
     until("collection passes the log", || {
-        (json(from, "gc status")["gc_safe_point"].as_u64() > Some(ts)).then_some(())
+        (ctl_json(from, "gc status")["gc_safe_point"].as_u64() > Some(ts)).then_some(())
     });
 
-    run(from, &every);
+    ctl_ok(from, &every);
     follower.wait_for_exit().assert_failed(&["lacks the changes", "--restart"]);
 
     let follower = follow(restore.arg("--restart"));
     reach(to, "standby", now(from));
 
-    run(from, "backup stop");
-    until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));
-    let runs = json(to, &format!("backup list {folder}"));
+    ctl_ok(from, "backup stop");
+    until("the barrier goes", || (!ctl_ok(from, "gc status").contains("backup-log")).then_some(()));
+    let runs = ctl_json(to, &format!("backup list {folder}"));
     let runs: Vec<_> = runs.as_array().unwrap().iter().filter(|run| run["log"] == true).collect();
     assert_eq!(runs.len(), 2);
 
@@ -392,7 +392,7 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
     std::fs::rename(&folder, env.path("gone")).unwrap();
 
     ctl(to, "backup promote").assert_failed(&["--as-is"]);
-    run(to, "backup promote --as-is");
+    ctl_ok(to, "backup promote --as-is");
     assert_eq!(block_on(async { contents(&connect(to).await).await }), "a=1 | ");
 }
 
@@ -400,25 +400,25 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
 fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     let env = TestEnv::new();
     let launch = env.playground();
-    let folder = place(&env, "backups");
-    let (source, from) = started(launch);
-    let (standby, to) = cluster(&env, "standby");
+    let folder = path_text(&env, "backups");
+    let (source, from) = start_with_address(launch);
+    let (standby, to) = start_cluster(&env, "standby");
     let [shop, late] =
         ["shop", "late"].map(|name| EtcdTestClient::new(source.etcd_address()).tenant(name));
 
     let kvs = |etcd: &EtcdTestClient| etcd.range(all_keys_request()).unwrap().kvs;
     let leases = |etcd: &EtcdTestClient| LeaseClient::new(etcd.channel());
 
-    run(from, "etcd create gone");
-    run(from, "etcd create shop");
+    ctl_ok(from, "etcd create gone");
+    ctl_ok(from, "etcd create shop");
     shop.put("a", "1").unwrap();
 
-    run(from, &format!("backup every 1h {folder} --log"));
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
-    let _follower = follow(command(to, &format!("backup restore {folder}")));
+    let _follower = follow(ctl_launcher(to, &format!("backup restore {folder}")));
 
     for words in ["delete gone", "create late", "quota shop 1GiB"] {
-        run(from, &format!("etcd {words}"));
+        ctl_ok(from, &format!("etcd {words}"));
     }
     for (lease, key) in [(7, "kept"), (8, "revoked")] {
         block_on(leases(&shop).lease_grant(LeaseGrantRequest { id: lease, ttl: 900 })).unwrap();
@@ -441,7 +441,7 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
 
     for (name, revision) in [("shop", last), ("late", 8)] {
         until("it is reported", || {
-            (json(from, &format!("etcd show {name}"))["revision"] == revision).then_some(())
+            (ctl_json(from, &format!("etcd show {name}"))["revision"] == revision).then_some(())
         });
     }
     reach(to, "standby", now(from));
@@ -453,18 +453,18 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     restore("shop").assert_failed(&["is a standby"]);
 
     for verb in ["create", "every 1h"] {
-        let elsewhere = place(&env, "elsewhere");
+        let elsewhere = path_text(&env, "elsewhere");
         ctl(to, &format!("backup {verb} {elsewhere}")).assert_failed(&["is a standby"]);
     }
     let loading = r#"{"name":"early","needs_load":true}"#;
     assert!(http_with_body(to, "POST", "/pd/api/v1/etcd", loading).1.contains("is a standby"));
 
-    run(to, "backup promote --detach");
+    ctl_ok(to, "backup promote --detach");
     assert_eq!([kvs(&copy("shop")), kvs(&copy("late"))], [kvs(&shop), kvs(&late)]);
     let listed = block_on(leases(&copy("shop")).lease_leases(LeaseLeasesRequest {})).unwrap();
     assert_eq!(listed.into_inner().leases, [LeaseStatus { id: 7 }]);
     assert!(copy("shop").put("a", "4").unwrap() > last);
-    let first = &json(to, "etcd list")[0];
+    let first = &ctl_json(to, "etcd list")[0];
     assert!(first["id"] == 2 && first["quota_bytes"] == 1 << 30, "{first}");
 
     restore(&format!("shop --revision {revision} --into-etcd-tenant then")).assert_success();

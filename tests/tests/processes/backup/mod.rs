@@ -1,5 +1,8 @@
-//! Tests backups, restores, imports and exports of real clusters through `skerry ctl`. This file has the shared
-//! helpers.
+//! Tests backups, restores, imports and exports of real clusters through `skerry ctl`.
+//!
+//! A typical test starts a source and a target cluster, writes to the source, backs it up, restores the backup into the
+//! target, and compares their pairs. This file has the helpers for these steps. They identify a cluster by the address
+//! of its scheduler, which most tests call `from` or `to`.
 
 mod bulk;
 mod disasters;
@@ -24,101 +27,128 @@ use std::net::SocketAddr;
 
 use futures_util::TryStreamExt as _;
 use serde_json::Value;
+use skerry_base::time::splitmix64;
 use skerry_client::{Client, Options};
 use skerry_tests::process::{Launcher, Process, ProcessOutput, TestEnv, ctl};
-use skerry_tests::wait::WAIT_TIMEOUT;
+use skerry_tests::wait::{WAIT_TIMEOUT, until};
 
 type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Starts a playground of one store, with its data in `name`.
-fn cluster(env: &TestEnv, name: &str) -> (Process, SocketAddr) {
-    started(env.playground().flag("--data-dir", env.path(name)))
+// ---- Starting clusters ------------------------------------------------------------------------------
+
+/// Starts a playground with one store, and its data in the directory `name`. See [`start_with_address`].
+fn start_cluster(env: &TestEnv, name: &str) -> (Process, SocketAddr) {
+    start_with_address(env.playground().flag("--data-dir", env.path(name)))
 }
 
-fn started(launch: Launcher) -> (Process, SocketAddr) {
-    (launch.start(), launch.addresses().scheduler)
+/// Starts a process, and returns it with the address of its scheduler. Dropping the process kills it.
+fn start_with_address(launcher: Launcher) -> (Process, SocketAddr) {
+    (launcher.start(), launcher.addresses().scheduler)
 }
 
-fn command(address: SocketAddr, words: &str) -> Launcher {
-    let launch = Launcher::new("ctl").flag("--scheduler-addr", address.to_string());
-    words.split(' ').fold(launch, |launch, word| launch.arg(word))
+// ---- Running `skerry ctl`, with arguments that are separated by spaces ------------------------------
+
+/// Prepares a command without running it, so that the test can run it in the background or set its environment.
+fn ctl_launcher(address: SocketAddr, arguments: &str) -> Launcher {
+    Launcher::new("ctl").flag("--scheduler-addr", address.to_string()).args(arguments)
 }
 
-/// Runs a command that must succeed, and returns its output.
+/// Runs a command that must succeed, and returns its stdout.
 #[track_caller]
-fn run(address: SocketAddr, words: &str) -> String {
-    let ended = ctl(address, words);
-    ended.assert_success();
-    ended.stdout
+fn ctl_ok(address: SocketAddr, arguments: &str) -> String {
+    let output = ctl(address, arguments);
+    output.assert_success();
+    output.stdout
 }
 
+/// Like [`ctl_ok`], with `--json`.
 #[track_caller]
-fn json(address: SocketAddr, words: &str) -> Value {
-    parsed(ctl(address, &format!("--json {words}")))
+fn ctl_json(address: SocketAddr, arguments: &str) -> Value {
+    json_output(ctl(address, &format!("--json {arguments}")))
 }
 
+/// Checks that a command has succeeded, and parses its stdout.
 #[track_caller]
-fn parsed(ended: ProcessOutput) -> Value {
-    ended.assert_success();
-    serde_json::from_str(&ended.stdout).expect("it prints JSON")
+fn json_output(output: ProcessOutput) -> Value {
+    output.assert_success();
+    serde_json::from_str(&output.stdout).expect("the command prints JSON")
 }
 
+/// Waits until the output of `ctl health` contains `text`, whether or not the cluster is healthy.
 #[track_caller]
-fn until_health_says(address: SocketAddr, words: &str) {
-    skerry_tests::wait::until(words, || {
+fn until_health_reports(address: SocketAddr, text: &str) {
+    until(&format!("health reports {text:?}"), || {
         let health = ctl(address, "health");
-        (health.stdout + &health.stderr).contains(words).then_some(())
+        (health.stdout.contains(text) || health.stderr.contains(text)).then_some(())
     });
 }
 
-fn place(env: &TestEnv, name: &str) -> String {
+/// Returns the path of `name` in the test's directory as a string, for use in a command.
+fn path_text(env: &TestEnv, name: &str) -> String {
     env.path(name).display().to_string()
 }
 
+// ---- Reading and writing pairs ----------------------------------------------------------------------
+
+/// Connects a client that waits long, and that repeats a raw write whose outcome is unknown.
 async fn connect(address: SocketAddr) -> Client {
-    let client = Client::connect(&address.to_string()).await.expect("a cluster");
-    client.with_options(Options::default().with_timeout(WAIT_TIMEOUT).with_repeat_raw_writes(true))
+    let client = Client::connect(&address.to_string()).await.expect("the cluster is ready");
+    let options = Options::default().with_timeout(WAIT_TIMEOUT).with_repeat_raw_writes(true);
+    client.with_options(options)
 }
 
+/// Reads all raw pairs.
 async fn raw_pairs(client: &Client) -> Pairs {
-    client.raw().stream(..).try_collect().await.expect("a scan")
+    client.raw().stream(..).try_collect().await.expect("the scan succeeds")
 }
 
+/// Reads all transactional pairs at the current timestamp.
 async fn txn_pairs(client: &Client) -> Pairs {
-    let txn = client.begin().await.expect("a timestamp");
-    txn.stream(..).try_collect().await.expect("a scan")
+    let txn = client.begin().await.expect("the scheduler issues a timestamp");
+    txn.stream(..).try_collect().await.expect("the scan succeeds")
 }
 
-/// Returns a small cluster's pairs as `a=1 b=2 | r=3`: the transactional ones, then the raw ones.
+/// Returns all pairs of a small cluster as `a=1 b=2 | r=3`: first the transactional ones, then the raw ones.
 async fn contents(client: &Client) -> String {
-    let shown = |pairs: Pairs| {
-        let each = pairs
-            .iter()
-            .map(|(key, value)| format!("{}={}", key.escape_ascii(), value.escape_ascii()));
-        each.collect::<Vec<_>>().join(" ")
-    };
-    format!("{} | {}", shown(txn_pairs(client).await), shown(raw_pairs(client).await))
+    let transactional = format_pairs(&txn_pairs(client).await);
+    let raw = format_pairs(&raw_pairs(client).await);
+    format!("{transactional} | {raw}")
 }
 
-/// Writes `count` transactional pairs of a kilobyte that does not compress, spread over the alphabet.
-async fn fill(client: &Client, count: u64) {
-    let pair = |number: u64| {
-        let words = (0..128).map(|word| skerry_base::time::splitmix64(number << 8 | word));
-        let key = format!("{}-fill-{number}", char::from(b'a' + (number % 26) as u8));
-        (key, words.flat_map(u64::to_le_bytes).collect::<Vec<_>>())
-    };
-    for first in (0..count).step_by(1_000) {
-        let numbers = first..count.min(first + 1_000);
+fn format_pairs(pairs: &Pairs) -> String {
+    let formatted: Vec<String> = pairs
+        .iter()
+        .map(|(key, value)| format!("{}={}", key.escape_ascii(), value.escape_ascii()))
+        .collect();
+    formatted.join(" ")
+}
+
+/// Writes `count` transactional pairs of 1 KiB. See [`incompressible_pair`].
+async fn fill_txn(client: &Client, count: u64) {
+    const PAIRS_PER_TRANSACTION: u64 = 1_000;
+
+    for first in (0..count).step_by(PAIRS_PER_TRANSACTION as usize) {
+        let end = count.min(first + PAIRS_PER_TRANSACTION);
         client
-            .transaction(async |txn| txn.put_many(numbers.clone().map(pair)))
+            .transaction(async |txn| txn.put_many((first..end).map(incompressible_pair)))
             .await
-            .expect("a commit");
+            .expect("the transaction commits");
     }
 }
 
-/// Writes `count` raw pairs of 4,000 bytes.
+/// Returns a pair whose value is 1 KiB of pseudo-random bytes. The keys are spread over the alphabet: `a-fill-0`,
+/// `b-fill-1` and so on.
+fn incompressible_pair(number: u64) -> (String, Vec<u8>) {
+    let letter = char::from(b'a' + (number % 26) as u8);
+    let key = format!("{letter}-fill-{number}");
+
+    let random_numbers = (0..128).map(|index| splitmix64(number << 8 | index));
+    let value = random_numbers.flat_map(u64::to_le_bytes).collect();
+    (key, value)
+}
+
+/// Writes `count` raw pairs of 4,000 bytes, with the keys `key-00000`, `key-00001` and so on.
 async fn fill_raw(client: &Client, count: usize) {
-    let pairs =
-        (0..count).map(|number| (format!("key-{number:05}"), format!("{number:05}").repeat(800)));
-    client.raw().put_many(pairs).await.expect("a put");
+    let pair = |number| (format!("key-{number:05}"), format!("{number:05}").repeat(800));
+    client.raw().put_many((0..count).map(pair)).await.expect("the write succeeds");
 }

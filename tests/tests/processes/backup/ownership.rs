@@ -10,77 +10,77 @@ use super::*;
 #[test]
 fn a_cluster_that_is_rolled_back_does_not_write_to_its_backup_location() {
     let env = TestEnv::new();
-    let folder = place(&env, "backups");
+    let folder = path_text(&env, "backups");
     let launch = env.playground().flag("--data-dir", env.path("source"));
-    let (source, from) = started(launch.clone());
-    run(from, "txn put alice 100 bob 100 carol 100");
-    run(from, &format!("backup every 1h {folder} --log"));
+    let (source, from) = start_with_address(launch.clone());
+    ctl_ok(from, "txn put alice 100 bob 100 carol 100");
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
     source.kill();
     copy_directory(&env.path("source"), &env.path("snapshot"));
 
     // An ordinary restart keeps the location.
     let source = launch.start();
-    run(from, "txn put alice 0 bob 200");
+    ctl_ok(from, "txn put alice 0 bob 200");
     reach(from, "log", now(from));
     source.kill();
 
     std::fs::remove_dir_all(env.path("source")).unwrap();
     std::fs::rename(env.path("snapshot"), env.path("source")).unwrap();
     let _source = launch.start();
-    run(from, "txn put alice 0 carol 200");
-    until_health_says(from, "holds a history that this cluster lacks");
+    ctl_ok(from, "txn put alice 0 carol 200");
+    until_health_reports(from, "holds a history that this cluster lacks");
     ctl(from, &format!("backup create {folder}")).assert_failed(&["back up to a new one"]);
 
-    let (_target, to) = cluster(&env, "target");
-    run(to, &format!("backup verify {folder}"));
-    run(to, &format!("backup restore {folder}"));
-    assert_eq!(run(to, "txn get alice bob carol"), "alice\t0\nbob\t200\ncarol\t100");
+    let (_target, to) = start_cluster(&env, "target");
+    ctl_ok(to, &format!("backup verify {folder}"));
+    ctl_ok(to, &format!("backup restore {folder}"));
+    assert_eq!(ctl_ok(to, "txn get alice bob carol"), "alice\t0\nbob\t200\ncarol\t100");
 
-    run(from, &format!("backup every 1h {} --log", place(&env, "new")));
+    ctl_ok(from, &format!("backup every 1h {} --log", path_text(&env, "new")));
     until("it is healthy", || ctl(from, "health").status.success().then_some(()));
 }
 
 #[test]
 fn a_cloned_cluster_takes_over_the_backup_location_only_after_a_confirmation() {
     let env = TestEnv::new();
-    let create = format!("backup create {}", place(&env, "backups"));
-    let (source, from) = cluster(&env, "source");
-    run(from, "txn put a 1");
-    run(from, &create);
+    let create = format!("backup create {}", path_text(&env, "backups"));
+    let (source, from) = start_cluster(&env, "source");
+    ctl_ok(from, "txn put a 1");
+    ctl_ok(from, &create);
     source.stop().assert_success();
     copy_directory(&env.path("source"), &env.path("copy"));
 
-    let (copy, at) = cluster(&env, "copy");
+    let (copy, at) = start_cluster(&env, "copy");
     ctl(at, &create).assert_failed(&["If this cluster is a copy"]);
-    run(at, &format!("backup create {}", place(&env, "elsewhere")));
+    ctl_ok(at, &format!("backup create {}", path_text(&env, "elsewhere")));
     ctl(at, &create).assert_failed(&["confirm-move"]);
-    run(at, "backup confirm-move");
-    run(at, &create);
+    ctl_ok(at, "backup confirm-move");
+    ctl_ok(at, &create);
     copy.kill();
 
-    let (_source, from) = cluster(&env, "source");
+    let (_source, from) = start_cluster(&env, "source");
     ctl(from, &create).assert_failed(&["holds a history that this cluster lacks"]);
 }
 
 #[test]
 fn a_location_has_one_owner_and_files_of_another_are_not_combined_with_its_own() {
     let env = TestEnv::new();
-    let (_one, one) = cluster(&env, "one");
-    let (_two, two) = cluster(&env, "two");
-    let folder = place(&env, "backups");
-    run(one, &format!("backup every 1h {folder} --log"));
+    let (_one, one) = start_cluster(&env, "one");
+    let (_two, two) = start_cluster(&env, "two");
+    let folder = path_text(&env, "backups");
+    ctl_ok(one, &format!("backup every 1h {folder} --log"));
     reach(one, "log", 0);
-    run(two, &format!("backup create {}", place(&env, "other")));
+    ctl_ok(two, &format!("backup create {}", path_text(&env, "other")));
     reach(one, "log", now(one));
-    run(one, "backup stop");
+    ctl_ok(one, "backup stop");
 
     // Without its manifest, the location looks as it does during a first backup.
     std::fs::remove_dir_all(env.path("other/backups")).unwrap();
-    ctl(one, &format!("backup create {}", place(&env, "other")))
+    ctl(one, &format!("backup create {}", path_text(&env, "other")))
         .assert_failed(&["holds backups of cluster"]);
 
-    run(two, &format!("backup create {}", place(&env, "other")));
+    ctl_ok(two, &format!("backup create {}", path_text(&env, "other")));
     std::fs::remove_dir_all(env.path("backups/backups")).unwrap();
     copy_directory(&env.path("other/backups"), &env.path("backups/backups"));
     for verb in ["verify", "restore"] {
@@ -91,17 +91,17 @@ fn a_location_has_one_owner_and_files_of_another_are_not_combined_with_its_own()
 #[test]
 fn a_claim_by_a_cluster_without_backups_in_the_location_is_replaced() {
     let env = TestEnv::new();
-    let (_owner, owner) = cluster(&env, "owner");
-    let (_stranger, stranger) = cluster(&env, "stranger");
-    let folder = place(&env, "backups");
+    let (_owner, owner) = start_cluster(&env, "owner");
+    let (_stranger, stranger) = start_cluster(&env, "stranger");
+    let folder = path_text(&env, "backups");
     let create = format!("backup create {folder}");
-    run(owner, &create);
-    run(stranger, &format!("backup create {}", place(&env, "other")));
+    ctl_ok(owner, &create);
+    ctl_ok(stranger, &format!("backup create {}", path_text(&env, "other")));
 
     std::fs::copy(env.path("other/owner"), env.path("backups/owner")).unwrap();
     ctl(stranger, &create).assert_failed(&["holds backups of cluster"]);
-    run(owner, &create);
-    run(owner, &format!("backup verify {folder}"));
+    ctl_ok(owner, &create);
+    ctl_ok(owner, &format!("backup verify {folder}"));
 
     // The other cluster's claim stands where it has a backup, even if that is not the newest.
     for manifest in std::fs::read_dir(env.path("other/backups")).unwrap() {
@@ -118,41 +118,42 @@ fn an_object_store_that_ignores_conditional_writes_is_refused() {
     let env = TestEnv::new();
     let s3 = FakeS3::start();
     s3.ignore_conditions();
-    let (_source, from) = cluster(&env, "source");
-    let create = command(from, "backup create s3://bucket/skerry").environment(s3.environment());
+    let (_source, from) = start_cluster(&env, "source");
+    let create =
+        ctl_launcher(from, "backup create s3://bucket/skerry").environment(s3.environment());
     create.run_to_end().assert_failed(&["ignores conditional writes"]);
 }
 
 #[test]
 fn a_promotion_beside_a_live_cluster_needs_force_and_stops_its_writes() {
     let env = TestEnv::new();
-    let folder = place(&env, "backups");
-    let (_source, from) = cluster(&env, "source");
-    run(from, "txn put a 1");
-    run(from, &format!("backup every 1h {folder} --log"));
-    let standbys = ["first", "second", "drill"].map(|name| cluster(&env, name));
+    let folder = path_text(&env, "backups");
+    let (_source, from) = start_cluster(&env, "source");
+    ctl_ok(from, "txn put a 1");
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    let standbys = ["first", "second", "drill"].map(|name| start_cluster(&env, name));
     let [first, second, drill] = standbys.each_ref().map(|(_, address)| *address);
-    let _followers =
-        [first, second, drill].map(|at| follow(command(at, &format!("backup restore {folder}"))));
+    let _followers = [first, second, drill]
+        .map(|at| follow(ctl_launcher(at, &format!("backup restore {folder}"))));
     reach(first, "standby", 1);
 
     // Neither a refusal nor a drill disturbs the other cluster or its standby.
     for words in ["backup promote", "backup promote --as-is"] {
         ctl(first, words).assert_failed(&["still writing"]);
     }
-    run(drill, "backup promote --detach");
-    run(drill, "txn put a drill");
-    run(from, "txn put a 2");
+    ctl_ok(drill, "backup promote --detach");
+    ctl_ok(drill, "txn put a drill");
+    ctl_ok(from, "txn put a 2");
     reach(first, "standby", now(from));
 
-    run(first, "backup promote --force");
-    assert_eq!(run(first, "txn get a"), "2");
-    until_health_says(from, "was replaced");
+    ctl_ok(first, "backup promote --force");
+    assert_eq!(ctl_ok(first, "txn get a"), "2");
+    until_health_reports(from, "was replaced");
     until("it refuses writes", || (!ctl(from, "raw put b 1").status.success()).then_some(()));
-    assert_eq!(run(from, "txn get a"), "2");
+    assert_eq!(ctl_ok(from, "txn get a"), "2");
     ctl(second, "backup promote").assert_failed(&["promoted already"]);
 
-    run(from, "backup allow-writes");
+    ctl_ok(from, "backup allow-writes");
     until("it takes writes", || ctl(from, "raw put b 1").status.success().then_some(()));
     ctl(from, &format!("backup create {folder}")).assert_failed(&["was promoted"]);
 }
@@ -160,19 +161,19 @@ fn a_promotion_beside_a_live_cluster_needs_force_and_stops_its_writes() {
 #[test]
 fn a_log_that_has_moved_elsewhere_is_not_taken_for_a_dead_cluster() {
     let env = TestEnv::new();
-    let folder = place(&env, "old");
-    let (_source, from) = cluster(&env, "source");
-    let (_standby, to) = cluster(&env, "standby");
-    run(from, &format!("backup every 1h {folder} --log"));
-    let _follower = follow(command(to, &format!("backup restore {folder}")));
+    let folder = path_text(&env, "old");
+    let (_source, from) = start_cluster(&env, "source");
+    let (_standby, to) = start_cluster(&env, "standby");
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    let _follower = follow(ctl_launcher(to, &format!("backup restore {folder}")));
     reach(to, "standby", 1);
 
-    let new_folder = place(&env, "new");
-    run(from, &format!("backup every 1h {new_folder} --log"));
+    let new_folder = path_text(&env, "new");
+    ctl_ok(from, &format!("backup every 1h {new_folder} --log"));
     until("the old log is closed", || env.path("old/abandoned").exists().then_some(()));
     ctl(to, "backup promote").assert_failed(&["was given a new schedule"]);
 
     // It is the same history, so the standby moves without --force.
-    let _follower = follow(command(to, &format!("backup restore {new_folder} --restart")));
+    let _follower = follow(ctl_launcher(to, &format!("backup restore {new_folder} --restart")));
     reach(to, "standby", now(from));
 }

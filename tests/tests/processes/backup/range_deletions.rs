@@ -7,7 +7,10 @@ use skerry_tests::client::RegionLeader;
 use skerry_tests::process::{TestEnv, ctl};
 use skerry_tests::wait::until;
 
-use super::{cluster, connect, contents, fill, json, parsed, place, run, started};
+use super::{
+    connect, contents, ctl_json, ctl_ok, fill_txn, json_output, path_text, start_cluster,
+    start_with_address,
+};
 
 pub(super) async fn delete(
     at: SocketAddr,
@@ -42,22 +45,22 @@ async fn a_range_deletion_blocks_only_restores_of_its_keys_and_times() {
     for (is_unsafe, old_keys) in [(false, "a/1 100 b 100"), (true, "b 100")] {
         let env = TestEnv::new();
         let launch = env.playground();
-        let folder = place(&env, "backups");
-        let (process, at) = started(launch.clone());
-        run(at, &format!("txn put {old_keys}"));
-        let first = json(at, &format!("backup create {folder}"))["ts"].to_string();
-        run(at, "txn put a/1 30 b 170");
-        let before = json(at, "tso")["ts"].to_string();
+        let folder = path_text(&env, "backups");
+        let (process, at) = start_with_address(launch.clone());
+        ctl_ok(at, &format!("txn put {old_keys}"));
+        let first = ctl_json(at, &format!("backup create {folder}"))["ts"].to_string();
+        ctl_ok(at, "txn put a/1 30 b 170");
+        let before = ctl_json(at, "tso")["ts"].to_string();
         delete(at, "a/", "a0", is_unsafe).await;
-        run(at, "txn put a/2 1");
-        let after = json(at, "tso")["ts"].to_string();
-        run(at, "txn put a/2 2");
+        ctl_ok(at, "txn put a/2 1");
+        let after = ctl_json(at, "tso")["ts"].to_string();
+        ctl_ok(at, "txn put a/2 2");
         process.kill();
         let _process = launch.start();
         let range = r#"the transactional keys from "a/" before "a0""#;
-        assert!(run(at, &format!("backup create {folder}")).contains(range));
+        assert!(ctl_ok(at, &format!("backup create {folder}")).contains(range));
 
-        let (_other, to) = cluster(&env, "other");
+        let (_other, to) = start_cluster(&env, "other");
         let restore = |ts: &str, words: &str| {
             ctl(to, &format!("backup restore {folder} --at {ts} --into-prefix {words}"))
         };
@@ -83,25 +86,25 @@ async fn a_range_deletion_blocks_only_restores_of_its_keys_and_times() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deletion_during_a_backup_moves_its_timestamp_and_fails_an_export() {
     let env = TestEnv::new();
-    let (_process, at) = cluster(&env, "data");
-    let file = place(&env, "pairs");
-    fill(&connect(at).await, 26 * 400).await;
+    let (_process, at) = start_cluster(&env, "data");
+    let file = path_text(&env, "pairs");
+    fill_txn(&connect(at).await, 26 * 400).await;
 
     let slowly = |words: String| {
         tokio::task::spawn_blocking(move || ctl(at, &format!("--json {words} --rate 1")))
     };
     let has_barrier =
-        |name| until("it has begun", || run(at, "gc status").contains(name).then_some(()));
+        |name| until("it has begun", || ctl_ok(at, "gc status").contains(name).then_some(()));
 
-    let backup = slowly(format!("backup create {}", place(&env, "backups")));
+    let backup = slowly(format!("backup create {}", path_text(&env, "backups")));
     has_barrier("backup-");
     let export = slowly(format!("export {file}"));
     has_barrier("copy-");
 
-    let before = json(at, "tso")["ts"].as_u64();
+    let before = ctl_json(at, "tso")["ts"].as_u64();
     delete(at, "b", "q", false).await;
 
-    let backup = parsed(backup.await.expect("it ends"));
+    let backup = json_output(backup.await.expect("it ends"));
     assert!(
         backup["ts"].as_u64() > before && backup["transactional_pairs"] == 11 * 400,
         "{backup}"

@@ -9,7 +9,7 @@ use skerry_tests::etcd::{EtcdTestClient, block_on};
 use skerry_tests::wait::until;
 
 use super::log::{follow, now, reach};
-use super::{command, place, run};
+use super::{ctl_launcher, ctl_ok, path_text};
 
 #[track_caller]
 fn change_backups(cluster: &Cluster, change: &Value) {
@@ -31,21 +31,21 @@ fn rebuild_scheduler(cluster: &Cluster) {
 #[test]
 fn a_standby_stays_closed_when_its_scheduler_is_rebuilt() {
     let standby = Cluster::builder().separate_processes(1, 1).start();
-    let (_source, from) = super::cluster(standby.env(), "source");
-    let folder = place(standby.env(), "backups");
+    let (_source, from) = super::start_cluster(standby.env(), "source");
+    let folder = path_text(standby.env(), "backups");
     let follow_once = |flags: &str| {
         let _follower =
-            follow(command(standby.address(), &format!("backup restore {folder}{flags}")));
+            follow(ctl_launcher(standby.address(), &format!("backup restore {folder}{flags}")));
         reach(standby.address(), "standby", now(from));
     };
-    run(from, &format!("backup every 1h {folder} --log"));
+    ctl_ok(from, &format!("backup every 1h {folder} --log"));
     reach(from, "log", 0);
     follow_once("");
 
     rebuild_scheduler(&standby);
     standby.ctl("backup promote --as-is").assert_failed(&["no complete copy"]);
     standby.ctl("txn put a 0").assert_failed(&["is a standby"]);
-    run(from, "txn put a later");
+    ctl_ok(from, "txn put a later");
     follow_once(" --restart --force");
 
     rebuild_scheduler(&standby);
@@ -61,7 +61,7 @@ fn a_replaced_cluster_refuses_writes_even_after_a_restart_without_a_scheduler() 
     cluster.ctl_ok("etcd create shop");
     let shop = EtcdTestClient::new(store.etcd_address()).tenant("shop");
     until("the tenant serves", || shop.put("a", "kept").ok());
-    cluster.ctl_ok(&format!("backup every 1h {}", place(cluster.env(), "backups")));
+    cluster.ctl_ok(&format!("backup every 1h {}", path_text(cluster.env(), "backups")));
 
     let state = http_with_body(cluster.address(), "GET", "/pd/api/v1/backup", "").1;
     let state: Value = serde_json::from_str(&state).unwrap();
@@ -79,7 +79,7 @@ fn a_replaced_cluster_refuses_writes_even_after_a_restart_without_a_scheduler() 
 
     assert!(cluster.ctl_ok("txn get a").contains("kept"));
     assert_eq!(shop.get("a").unwrap().as_deref(), Some("kept"));
-    cluster.ctl_ok(&format!("backup create {}", place(cluster.env(), "elsewhere")));
+    cluster.ctl_ok(&format!("backup create {}", path_text(cluster.env(), "elsewhere")));
 
     // A client with a cached route needs no scheduler.
     let mut leader =

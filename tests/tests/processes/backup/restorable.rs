@@ -9,7 +9,7 @@ use skerry_tests::client::{self, http, http_with_body};
 use skerry_tests::process::{TestEnv, ctl};
 use skerry_tests::wait::until;
 
-use super::{cluster, connect, contents, json, place, run, started};
+use super::{connect, contents, ctl_json, ctl_ok, path_text, start_cluster, start_with_address};
 
 /// Returns the files in a folder that have this text.
 fn files_with(folder: &str, text: &str) -> Vec<PathBuf> {
@@ -22,39 +22,39 @@ fn files_with(folder: &str, text: &str) -> Vec<PathBuf> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup() {
     let env = TestEnv::new();
-    let (_old, at) = cluster(&env, "old");
-    let (_new, to) = cluster(&env, "new");
-    let folder = place(&env, "backups");
+    let (_old, at) = start_cluster(&env, "old");
+    let (_new, to) = start_cluster(&env, "new");
+    let folder = path_text(&env, "backups");
     client::split_at_keys(at, &["m"]).await.expect("it splits");
-    run(at, "txn put a first n second");
-    run(at, &format!("backup create {folder}"));
+    ctl_ok(at, "txn put a first n second");
+    ctl_ok(at, &format!("backup create {folder}"));
     fs::remove_file(&files_with(&format!("{folder}/data"), "first")[0]).expect("it is there");
-    assert!(run(at, &format!("backup list {folder}")).contains("CORRUPTED"));
+    assert!(ctl_ok(at, &format!("backup list {folder}")).contains("CORRUPTED"));
     let range = r#"the transactional keys before "m""#;
     ctl(to, &format!("backup restore {folder}"))
         .assert_failed(&[range, "[corruption=backup-file]"]);
-    assert!(run(to, &format!("backup restore {folder} --skip-corrupted")).contains(range));
+    assert!(ctl_ok(to, &format!("backup restore {folder} --skip-corrupted")).contains(range));
     assert_eq!(contents(&connect(to).await).await, "n=second | ");
 
-    run(at, &format!("backup every 1h {folder}"));
+    ctl_ok(at, &format!("backup every 1h {folder}"));
     until("it is repaired", || {
         ctl(at, "health").stdout.contains("earlier backups in").then_some(())
     });
-    run(to, &format!("backup restore {folder} --overwrite"));
+    ctl_ok(to, &format!("backup restore {folder} --overwrite"));
     assert_eq!(contents(&connect(to).await).await, "a=first n=second | ");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn encrypted_backups_need_their_key() {
     let env = TestEnv::new();
-    let (_process, at) = cluster(&env, "data");
-    let folder = place(&env, "backups");
+    let (_process, at) = start_cluster(&env, "data");
+    let folder = path_text(&env, "backups");
 
     let [(right, right_name), (wrong, wrong_name)] = ["right", "wrong"].map(|name| {
-        let file = place(&env, name);
+        let file = path_text(&env, name);
         (
             file.clone(),
-            run(at, &format!("backup keygen {file}"))
+            ctl_ok(at, &format!("backup keygen {file}"))
                 .split(' ')
                 .nth(2)
                 .expect("it is named")
@@ -63,9 +63,11 @@ async fn encrypted_backups_need_their_key() {
     });
     ctl(at, &format!("backup keygen {right}")).assert_failed(&["exists"]);
 
-    run(at, "txn put key secret");
-    run(at, &format!("backup every 1h {folder} --key-file {right}"));
-    until("there is a backup", || json(at, "backup status")["status"]["last_backup"][0].as_u64());
+    ctl_ok(at, "txn put key secret");
+    ctl_ok(at, &format!("backup every 1h {folder} --key-file {right}"));
+    until("there is a backup", || {
+        ctl_json(at, "backup status")["status"]["last_backup"][0].as_u64()
+    });
 
     assert!(files_with(&format!("{folder}/data"), "secret").is_empty());
     assert!(files_with(&format!("{folder}/backups"), "pieces").is_empty());
@@ -76,7 +78,7 @@ async fn encrypted_backups_need_their_key() {
             .assert_failed(&[&right_name, &wrong_name]);
     }
 
-    run(at, &format!("backup restore {folder} --key-file {right} --into-prefix old/"));
+    ctl_ok(at, &format!("backup restore {folder} --key-file {right} --into-prefix old/"));
     assert_eq!(contents(&connect(at).await).await, "key=secret old/key=secret | ");
 }
 
@@ -84,11 +86,13 @@ async fn encrypted_backups_need_their_key() {
 async fn keyspaces_are_restored_with_their_state_and_a_refused_restore_changes_nothing() {
     let env = TestEnv::new();
     let v2 = |name| {
-        started(env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)))
+        start_with_address(
+            env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)),
+        )
     };
     let (_old, from) = v2("old");
     let (_new, to) = v2("new");
-    let folder = place(&env, "backups");
+    let folder = path_text(&env, "backups");
 
     let send = |method, path: &str, body: Value| {
         assert_eq!(
@@ -124,26 +128,30 @@ async fn keyspaces_are_restored_with_their_state_and_a_refused_restore_changes_n
             .map(String::from)
             .collect::<Vec<_>>()
     };
-    run(from, &format!("backup create {folder}"));
+    ctl_ok(from, &format!("backup create {folder}"));
 
     let empty = listed(to);
     let too_long = "p".repeat(8 << 10);
     ctl(to, &format!("backup restore {folder} --into-prefix {too_long}"))
         .assert_failed(&["key-size-max"]);
 
-    let (_plain, v1) = cluster(&env, "v1");
-    let with_family = place(&env, "v1-backups");
+    let (_plain, v1) = start_cluster(&env, "v1");
+    let with_family = path_text(&env, "v1-backups");
     connect(v1)
         .await
         .put_many_with_ttls("lock", [("a".into(), "1".into(), 0)])
         .await
         .expect("a put");
-    run(v1, &format!("backup create {with_family}"));
+    ctl_ok(v1, &format!("backup create {with_family}"));
     ctl(to, &format!("backup restore {with_family} --into-keyspace new"))
         .assert_failed(&["only API version 1"]);
 
     assert_eq!(listed(to), empty);
 
-    assert_eq!(json(to, &format!("backup restore {folder}"))["pairs"], 2, "none of the tombstone");
+    assert_eq!(
+        ctl_json(to, &format!("backup restore {folder}"))["pairs"],
+        2,
+        "none of the tombstone"
+    );
     assert_eq!(listed(to), listed(from));
 }
