@@ -1,139 +1,167 @@
 //! Tests the lifecycle of a scheduler group from an operator's view. `tests/tests/drills/` tests failures under load.
+//!
+//! [`Cluster`] numbers its schedulers from 0, but their names count from 1: `scheduler(3)` is `scheduler-4`.
+
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 
 use skerry_proto::metapb::{Peer, PeerRole, Region, RegionEpoch, Store};
-use skerry_proto::pdpb::{BootstrapRequest, RegionHeartbeatRequest, RequestHeader};
+use skerry_proto::pdpb::{
+    BootstrapRequest, RegionHeartbeatRequest, RegionHeartbeatResponse, RequestHeader,
+};
 use skerry_tests::client::{self, http, http_with_body};
 use skerry_tests::cluster::Cluster;
-use skerry_tests::process::{Launcher, TestEnv, ctl, free_ports};
+use skerry_tests::process::{Launcher, Process, TestEnv, ctl, free_ports};
 use skerry_tests::wait::{WAIT_TIMEOUT, until, until_async};
 use skerry_tests::workload::SchedulerLoad;
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+/// What a node without data logs while it waits for the other nodes of its `--join` list.
+const WAITING_FOR_OTHER_NODES: &str = "may have a cluster already";
 
 #[test]
 fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
     let mut cluster = Cluster::builder().separate_processes(1, 1).start();
     let load = SchedulerLoad::start(cluster.address());
-    cluster.ctl("config set store-limit 77").assert_success();
+    cluster.ctl_ok("config set store-limit 77");
     cluster.ctl("scheduler members transfer").assert_refused(&["only scheduler", "--join"]);
-    for voters in [1, 3, 3, 5] {
-        // Any one member is enough to find the group.
+
+    // The group keeps its number of voters odd, so the second and the fourth member join as learners.
+    for expected_voters in [1, 3, 3, 5] {
         cluster.add_scheduler().start();
         cluster.wait_until_schedulers_healthy();
-        assert_eq!(
-            cluster.members().iter().filter(|member| member["role"] != "learner").count(),
-            voters
-        );
+        let members = cluster.members();
+        let voters = members.iter().filter(|member| member["role"] != "learner").count();
+        assert_eq!(voters, expected_voters);
     }
-    cluster.ctl("scheduler pause balance-leader 600").assert_success();
-    assert_eq!(
-        http_with_body(
-            cluster.scheduler(2).scheduler_address(),
-            "POST",
-            "/pd/api/v1/config?ttlSecond=600",
-            r#"{"max-snapshot-count": 55}"#
-        )
-        .0,
-        200
+
+    // Make two temporary changes, which must survive the changes of leader below.
+    cluster.ctl_ok("scheduler pause balance-leader 600");
+    let (status, _) = http_with_body(
+        cluster.scheduler(2).scheduler_address(),
+        "POST",
+        "/pd/api/v1/config?ttlSecond=600",
+        r#"{"max-snapshot-count": 55}"#,
     );
-    cluster.ctl("scheduler members priority scheduler-4 9").assert_success();
+    assert_eq!(status, 200);
+
+    cluster.ctl_ok("scheduler members priority scheduler-4 9");
     until("the highest priority leads", || (cluster.scheduler_leader() == 3).then_some(()));
-    for name in ["scheduler-1", "scheduler-4"] {
-        until("it can be removed", || {
-            cluster.ctl(&format!("scheduler members remove {name}")).status.success().then_some(())
-        });
+
+    // Remove the first member and the leader.
+    let removed = [0, 3];
+    for number in removed {
+        remove_member(&cluster, cluster.scheduler(number).name());
     }
-    assert!(![0, 3].contains(&cluster.scheduler_leader()));
-    // A removed member still passes requests on.
+    assert!(!removed.contains(&cluster.scheduler_leader()));
+
+    // The load and these requests go to the first member, which still forwards them.
+    let first_member = cluster.address();
     load.wait_for_progress();
     load.finish();
-    assert!(ctl(cluster.address(), "config get store-limit").stdout.contains("77"));
-    assert!(http(cluster.address(), "GET", "/pd/api/v1/config").1.contains(r#""value": 55"#));
-    assert!(
-        http(cluster.address(), "GET", "/pd/api/v1/schedulers?status=paused")
-            .1
-            .contains("balance-leader")
-    );
-    for number in [0, 3] {
+    assert!(ctl(first_member, "config get store-limit").stdout.contains("77"));
+    let (_, config) = http(first_member, "GET", "/pd/api/v1/config");
+    assert!(config.contains(r#""value": 55"#), "{config}");
+    let (_, paused) = http(first_member, "GET", "/pd/api/v1/schedulers?status=paused");
+    assert!(paused.contains("balance-leader"), "{paused}");
+
+    for number in removed {
         cluster.scheduler(number).stop();
     }
     cluster.wait_until_schedulers_healthy();
-    // The store was given only the address of the first.
+
+    // The store's command line names only the first member, so the store must remember the others.
     cluster.store(0).stop();
     cluster.store(0).start();
-    cluster.ctl("txn put after all").assert_success();
+    cluster.ctl_ok("txn put after all");
 }
 
 #[test]
 fn a_store_follows_the_last_member_and_refuses_another_cluster() {
     let cluster = Cluster::builder().separate_processes(3, 1).start();
     let leader = cluster.scheduler_leader();
-    cluster.ctl("ready --wait 60").assert_success();
-    for removed in [(leader + 1) % 3, leader] {
-        let remove =
-            format!("scheduler members remove {}", cluster.scheduler(removed).scheduler_address());
-        until("it is removed", || cluster.ctl(&remove).status.success().then_some(()));
-    }
-    until("the last member leads", || {
-        (cluster.scheduler_leader() == (leader + 2) % 3).then_some(())
-    });
-    until("the store reports to it", || cluster.ctl("health").status.success().then_some(()));
-    cluster.store(0).stop();
+    let follower = (leader + 1) % 3;
+    let last_member = (leader + 2) % 3;
+    cluster.ctl_ok("ready --wait 60");
 
-    let other = cluster.env().scheduler().start();
-    cluster
-        .store(0)
-        .launch()
-        .flag("--scheduler-addr", other.addresses().scheduler.to_string())
-        .run_to_end()
-        .assert_refused(&["cluster"]);
+    for number in [follower, leader] {
+        remove_member(&cluster, &cluster.scheduler(number).scheduler_address().to_string());
+    }
+    until("the last member leads", || (cluster.scheduler_leader() == last_member).then_some(()));
+    until("the store reports to the last member", || {
+        cluster.ctl("health").status.success().then_some(())
+    });
+
+    cluster.store(0).stop();
+    let other_cluster = cluster.env().scheduler().start();
+    let other_address = other_cluster.addresses().scheduler.to_string();
+    let misdirected_store = cluster.store(0).launch().flag("--scheduler-addr", other_address);
+    misdirected_store.run_to_end().assert_refused(&["cluster"]);
+}
+
+/// Removes the member with this name or address, and retries while the group refuses.
+fn remove_member(cluster: &Cluster, member: &str) {
+    let command = format!("scheduler members remove {member}");
+    until("the member is removed", || cluster.ctl(&command).status.success().then_some(()));
 }
 
 #[test]
 fn a_lost_majority_is_recovered_from_one_member() {
     let cluster = Cluster::builder().separate_processes(3, 0).start();
-    let _store = cluster.env().server(cluster.scheduler(1).scheduler_address()).start();
-    let load = SchedulerLoad::start(cluster.scheduler(1).scheduler_address());
-    cluster.ctl("config set store-limit 77").assert_success();
-    cluster.ctl(&format!("scheduler members transfer {}", cluster.address())).assert_success();
-    load.wait_for_progress();
-    for number in [1, 2] {
-        cluster.scheduler(number).kill();
-    }
-    until("it gives up", || cluster.ctl("store list").stderr.contains("majority").then_some(()));
-    cluster.scheduler(0).kill();
+    let survivor = cluster.scheduler(0);
+    let lost = [cluster.scheduler(1), cluster.scheduler(2)];
 
-    let recover = cluster.scheduler(0).launch().arg("--lost-majority");
+    // The store and the clients are given only the address of a member that will be lost.
+    let _store = cluster.env().server(lost[0].scheduler_address()).start();
+    let load = SchedulerLoad::start(lost[0].scheduler_address());
+    cluster.ctl_ok("config set store-limit 77");
+    cluster.ctl_ok(&format!("scheduler members transfer {}", survivor.scheduler_address()));
+    load.wait_for_progress();
+
+    for member in lost {
+        member.kill();
+    }
+    until("the survivor reports the lost majority", || {
+        cluster.ctl("store list").stderr.contains("majority").then_some(())
+    });
+    survivor.kill();
+
+    // Without `--yes`, the recovery only prints its plan.
+    let recover = survivor.launch().arg("--lost-majority");
     let plan = recover.run_to_end().stdout;
-    assert!(
-        plan.contains("The plan was not carried out")
-            && plan.contains(&cluster.scheduler(2).scheduler_address().to_string()),
-        "{plan}"
-    );
+    assert!(plan.contains("The plan was not carried out"), "{plan}");
+    assert!(plan.contains(&lost[1].scheduler_address().to_string()), "{plan}");
+
+    // The recovery makes the survivor a single scheduler, so it cannot be repeated.
     recover.clone().arg("--yes").run_to_end().assert_success();
     recover.run_to_end().assert_refused(&["not the directory of a member"]);
-    cluster.scheduler(0).spawn();
+
+    survivor.spawn();
     load.wait_for_progress();
     assert!(cluster.ctl("config get store-limit").stdout.contains("77"));
     assert!(cluster.ctl_ok("alarm list").contains("recovered from one member"));
     cluster.ctl_ok("alarm disarm");
-    for number in [1, 2] {
-        cluster
-            .scheduler(number)
-            .launch()
-            .run_to_end()
-            .assert_failed(&["recovered without this one"]);
-        cluster.scheduler(number).wipe();
-        cluster.scheduler(number).spawn();
+
+    // The lost members can join again only without their old data.
+    for member in lost {
+        member.launch().run_to_end().assert_failed(&["recovered without this one"]);
+        member.wipe();
+        member.spawn();
     }
     cluster.wait_until_schedulers_healthy();
+
+    // The group tolerates the loss of its leader again.
     cluster.scheduler(cluster.scheduler_leader()).kill();
     load.wait_for_progress();
     load.finish();
 }
 
-/// It cannot know whether it is deposed, and goes on as leader for an election timeout. The test plays the store.
+/// A leader that has lost its followers accepts heartbeats until it steps down, an election timeout later. It may have
+/// a successor meanwhile, so it must not respond with an instruction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_no_follower_confirms_instructs_no_region() {
     let config = "[scheduler]\nstrict-timestamps = true";
@@ -156,91 +184,133 @@ async fn a_leader_that_no_follower_confirms_instructs_no_region() {
         let mut client = client::scheduler(cluster.scheduler(leader).scheduler_address());
         let cluster_id = client::cluster_id(&mut client).await.ok()?;
         let header = Some(RequestHeader { cluster_id, ..Default::default() });
-        let address = "127.0.0.1:1".into();
-        let version = "8.5.5".into();
-        let store = Some(Store { id: 1, address, version, ..Store::default() });
-        let region = Some(region(1, PeerRole::Voter));
-        client.bootstrap(BootstrapRequest { header: header.clone(), store, region }).await.ok()?;
-        let (heartbeats, stream) = tokio::sync::mpsc::channel(1);
-        heartbeats.send(heartbeat(header.clone(), 2)).await.ok()?;
-        let answers = client.region_heartbeat(ReceiverStream::new(stream)).await.ok()?;
-        let mut answers = answers.into_inner().map_while(Result::ok);
-        answers.next().await?.change_peer_v2.map(|_| (leader, header, heartbeats, answers))
-    })
-    .await;
 
-    for follower in [leader + 1, leader + 2] {
-        cluster.scheduler(follower % 3).kill();
+        let bootstrap = BootstrapRequest {
+            header: header.clone(),
+            store: Some(Store {
+                id: Self::ID,
+                address: "127.0.0.1:1".into(),
+                version: "8.5.5".into(),
+                ..Store::default()
+            }),
+            region: Some(Self::region(1, PeerRole::Voter)),
+        };
+        client.bootstrap(bootstrap).await.ok()?;
+
+        let (heartbeats, receiver) = mpsc::channel(2);
+        heartbeats.send(Self::heartbeat(header.clone(), Self::JOINT_CONF_VER)).await.ok()?;
+        let stream = client.region_heartbeat(ReceiverStream::new(receiver)).await.ok()?;
+        let mut responses = stream.into_inner();
+
+        let first_response = responses.next().await?.ok()?;
+        let is_instruction = first_response.change_peer_v2.is_some();
+        is_instruction.then_some(FakeStore { header, heartbeats, responses })
     }
-    // On a slow machine it may have stepped down already.
-    let _ = heartbeats.send(heartbeat(header, 4)).await;
-    let is_told =
-        answers.any(|response| response.region_epoch.is_some_and(|epoch| epoch.conf_ver == 4));
-    assert!(!timeout(WAIT_TIMEOUT, is_told).await.expect("the stream ends when it steps down"));
+
+    /// Sends a heartbeat, unless the scheduler has ended the stream.
+    async fn send_heartbeat(&self, conf_ver: u64) {
+        let _ = self.heartbeats.send(Self::heartbeat(self.header.clone(), conf_ver)).await;
+    }
+
+    /// Collects responses until the scheduler ends the stream. The store's side stays open meanwhile.
+    async fn remaining_responses(mut self) -> Vec<RegionHeartbeatResponse> {
+        let responses = (&mut self.responses).map_while(Result::ok).collect();
+        timeout(WAIT_TIMEOUT, responses).await.expect("the stream ends when the leader steps down")
+    }
+
+    fn heartbeat(header: Option<RequestHeader>, conf_ver: u64) -> RegionHeartbeatRequest {
+        let region = Self::region(conf_ver, PeerRole::IncomingVoter);
+        RegionHeartbeatRequest {
+            header,
+            leader: Some(region.peers[0]),
+            region: Some(region),
+            term: 6,
+            ..Default::default()
+        }
+    }
+
+    fn region(conf_ver: u64, role: PeerRole) -> Region {
+        Region {
+            id: 2,
+            region_epoch: Some(RegionEpoch { conf_ver, version: 1 }),
+            peers: vec![Peer { id: 3, store_id: Self::ID, role: role.into() }],
+            ..Region::default()
+        }
+    }
 }
 
 #[test]
 fn three_nodes_with_the_same_command_line_form_a_cluster() {
     let env = TestEnv::new();
-    let first = free_ports(3);
-    let join = [0, 1, 2].map(|offset| format!("127.0.0.1:{}", first + offset));
-    let config =
-        format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", env.path("data"));
-    let line = Launcher::new("node")
-        .flag("--join", join.join(","))
-        .flag("--store-addr", "127.0.0.1:0")
-        .flag("--config", env.write_file("node.toml", &config));
-    let mut nodes = [
-        line.start_until_logged("may have a cluster already"),
-        line.start_until_logged(""),
-        line.start_until_logged(""),
-    ];
-    assert!(nodes.iter_mut().all(|node| node.next_line().starts_with("Ready: scheduler")));
-    ctl(join[2].parse().expect("an address"), "ready --replicas 3 --wait 60").assert_success();
-    line.run_to_end().assert_refused(&["--join", "in use"]);
-}
+    let (launcher, addresses) = launcher_for_three_nodes(&env);
 
-/// All members come back at other addresses.
-#[test]
-fn a_playground_keeps_its_three_schedulers_on_any_ports() {
-    let env = TestEnv::new();
-    let playground = Launcher::new("playground")
-        .arg("--any-port")
-        .flag("--stores", "1")
-        .flag("--data-dir", env.path("data"));
-    for (launch, words, expected) in [
-        (playground.clone().flag("--schedulers", "3"), "txn put k kept", ""),
-        (playground, "txn get k", "kept"),
-    ] {
-        let process = launch.start();
-        let address = process
-            .ready_line()
-            .split([' ', ','])
-            .nth(2)
-            .and_then(|word| word.parse().ok())
-            .expect("an address");
-        assert_eq!(ctl(address, "scheduler members").stdout.matches("healthy").count(), 3);
-        assert!(ctl(address, words).stdout.contains(expected));
-        process.stop().assert_success();
+    let first = launcher.start_until_logged(WAITING_FOR_OTHER_NODES);
+    let mut nodes = [first, launcher.spawn(), launcher.spawn()];
+    for node in &mut nodes {
+        let line = node.next_line();
+        assert!(line.starts_with("Ready: scheduler"), "{line}");
     }
+    ctl(addresses[2], "ready --replicas 3 --wait 60").assert_success();
+
+    // No address is left for a fourth node.
+    launcher.run_to_end().assert_refused(&["--join", "in use"]);
 }
 
 #[tokio::test]
 async fn a_node_without_a_cluster_reports_no_cluster_id() {
     let env = TestEnv::new();
-    let first = free_ports(3);
-    let join = [0, 1, 2].map(|offset| format!("127.0.0.1:{}", first + offset));
+    let (launcher, addresses) = launcher_for_three_nodes(&env);
+    let node = launcher.start_until_logged(WAITING_FOR_OTHER_NODES);
+    assert!(TcpStream::connect(addresses[0]).is_ok(), "the node's port is not open");
+
+    // The request may wait, fail or return 0.
+    let mut scheduler = client::scheduler(addresses[0]);
+    let cluster_id = timeout(Duration::from_secs(2), client::cluster_id(&mut scheduler)).await;
+    assert!(!matches!(cluster_id, Ok(Ok(1..))), "{cluster_id:?}");
+    node.kill();
+}
+
+/// Returns a command line for all three nodes of a cluster, and the addresses in its `--join`. Each node takes the
+/// first of them that is free.
+fn launcher_for_three_nodes(env: &TestEnv) -> (Launcher, [SocketAddr; 3]) {
+    let first_port = free_ports(3);
+    let addresses = [0, 1, 2].map(|offset| SocketAddr::from(([127, 0, 0, 1], first_port + offset)));
     let config =
         format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", env.path("data"));
-    let node = Launcher::new("node")
-        .flag("--join", join.join(","))
+
+    let launcher = Launcher::new("node")
+        .flag("--join", addresses.map(|address| address.to_string()).join(","))
         .flag("--store-addr", "127.0.0.1:0")
-        .flag("--config", env.write_file("node.toml", &config))
-        .start_until_logged("may have a cluster already");
-    assert!(std::net::TcpStream::connect(&join[0]).is_ok(), "its port is open");
-    let mut scheduler = client::scheduler(join[0].parse().expect("an address"));
-    let time_limit = std::time::Duration::from_secs(2);
-    let shown = tokio::time::timeout(time_limit, client::cluster_id(&mut scheduler)).await;
-    assert!(!matches!(shown, Ok(Ok(1..))), "{shown:?}");
-    node.kill();
+        .flag("--config", env.write_file("node.toml", &config));
+    (launcher, addresses)
+}
+
+#[test]
+fn a_playground_keeps_its_three_schedulers_on_any_ports() {
+    let env = TestEnv::new();
+    let launcher = Launcher::new("playground")
+        .arg("--any-port")
+        .flag("--stores", "1")
+        .flag("--data-dir", env.path("data"));
+    let healthy_members =
+        |address| ctl(address, "scheduler members").stdout.matches("healthy").count();
+
+    let playground = launcher.clone().flag("--schedulers", "3").start();
+    let address = scheduler_address(&playground);
+    assert_eq!(healthy_members(address), 3);
+    ctl(address, "txn put k kept").assert_success();
+    playground.stop().assert_success();
+
+    // All members come back at other addresses, although `--schedulers` is not repeated.
+    let playground = launcher.start();
+    let address = scheduler_address(&playground);
+    assert_eq!(healthy_members(address), 3);
+    assert!(ctl(address, "txn get k").stdout.contains("kept"));
+    playground.stop().assert_success();
+}
+
+/// Returns the first address in the line `Ready: scheduler ADDRESS, ...`.
+fn scheduler_address(playground: &Process) -> SocketAddr {
+    let address = playground.ready_line().split([' ', ',']).nth(2);
+    address.and_then(|address| address.parse().ok()).expect("the ready line has an address")
 }
