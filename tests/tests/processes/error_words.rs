@@ -10,9 +10,11 @@ use skerry_proto::pdpb;
 use skerry_proto::tikvpb::BatchCommandsRequest;
 use skerry_proto::tikvpb::batch_commands_request::Request;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd;
+use skerry_proto::tikvpb::batch_commands_response::response::Cmd as CommandResponse;
 use skerry_tests::client::{self, ApiVersion, RegionLeader};
 use skerry_tests::cluster::Cluster;
 use skerry_tests::wait::until_async;
+use tonic::Status;
 
 /// The text of each error, by its name in the table.
 type Said = BTreeMap<&'static str, String>;
@@ -111,16 +113,32 @@ async fn of_scheduler(address: SocketAddr) -> Said {
         ttl_seconds: 60,
         ..Default::default()
     };
-    let above = scheduler.advance_gc_safe_point(above).await;
-    let below = scheduler.set_gc_barrier(below).await;
+
+    let store = scheduler.get_store(store).await.map(|response| response.into_inner().header);
+    let above =
+        scheduler.advance_gc_safe_point(above).await.map(|response| response.into_inner().header);
+    let below = scheduler.set_gc_barrier(below).await.map(|response| response.into_inner().header);
     let service = client::store(address).raw_get(RawGetRequest::default()).await;
 
     Said::from([
-        ("an unknown store", format!("{:?}", scheduler.get_store(store).await)),
-        ("a gc safe point above the txn safe point", format!("{above:?}")),
-        ("a barrier below the txn safe point", format!("{below:?}")),
-        ("an unknown service", format!("{service:?}")),
+        ("an unknown store", scheduler_error(store)),
+        ("a gc safe point above the txn safe point", scheduler_error(above)),
+        ("a barrier below the txn safe point", scheduler_error(below)),
+        ("an unknown service", status_text(&service.expect_err("a scheduler has no keys"))),
     ])
+}
+
+/// Returns the text of an error that is either in a response's header or a gRPC status.
+fn scheduler_error(result: Result<Option<pdpb::ResponseHeader>, Status>) -> String {
+    match result {
+        Ok(header) => header.and_then(|header| header.error).expect("an error").message,
+        Err(status) => status_text(&status),
+    }
+}
+
+/// Returns the text in which a Go client searches: the name of the code, and the message.
+fn status_text(status: &Status) -> String {
+    format!("code = {:?} desc = {}", status.code(), status.message())
 }
 
 async fn of_reads(RegionLeader { mut store, context }: RegionLeader, cluster: &Cluster) -> Said {
@@ -143,11 +161,19 @@ async fn of_reads(RegionLeader { mut store, context }: RegionLeader, cluster: &C
     let requests = vec![Request { cmd: Some(Cmd::Get(Box::new(slow))) }];
     let frame = BatchCommandsRequest { requests, request_ids: vec![1], ..Default::default() };
     let answers = store.batch_commands(stream::iter([frame]).chain(stream::pending())).await;
-    let late = answers.expect("a stream").into_inner().message().await;
+    let frame = answers.expect("a stream").into_inner().message().await;
+    let frame = frame.expect("the stream is open").expect("a response");
+    let Some(CommandResponse::Get(late)) = &frame.responses[0].cmd else {
+        panic!("not the response to a get: {frame:?}");
+    };
+    let busy = late.region_error.as_ref().and_then(|error| error.server_is_busy.as_ref());
 
     Said::from([
         ("a read below the safe point", too_old.abort),
         ("a request for another cluster", foreign.expect_err("a refusal").to_string()),
-        ("a read in a stream runs out of time", format!("{late:?}")),
+        (
+            "a read in a stream runs out of time",
+            busy.expect("the store reports that it is busy").reason.clone(),
+        ),
     ])
 }

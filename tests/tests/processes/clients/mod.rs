@@ -25,11 +25,25 @@ use skerry_proto::kvrpcpb;
 use skerry_tests::client::{self, ApiVersion, DEFAULT_KEYSPACE};
 use skerry_tests::process::{Process, TestEnv};
 use skerry_tests::{go, python, report_skipped, wait};
-use tikv_client::{Config, Key, KvPair, RawClient, TimestampExt, TransactionClient, Value};
+use tikv_client::{
+    Config, Key, KvPair, ProtoKeyError, RawClient, TimestampExt, TransactionClient, Value,
+};
 
 /// A request may take this long before the client gives up, which is longer than its default: a machine
 /// that runs tests is busy.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the first key error in an error of the crate, which wraps it differently for each kind of request.
+pub(super) fn key_error(error: &tikv_client::Error) -> Option<&ProtoKeyError> {
+    use tikv_client::Error::{ExtractedErrors, KeyError, MultipleKeyErrors, PessimisticLockError};
+
+    match error {
+        KeyError(error) => Some(error),
+        ExtractedErrors(errors) | MultipleKeyErrors(errors) => errors.iter().find_map(key_error),
+        PessimisticLockError { inner, .. } => key_error(inner),
+        _ => None,
+    }
+}
 
 /// A running playground and the client for it.
 struct Cluster {

@@ -1,6 +1,7 @@
 //! Transactions of the crate `tikv-client`, unmodified: optimistic and pessimistic, in two phases, with async commit
 //! and in one phase; several clients at a time, and one that dies between its two phases.
 
+use skerry_proto::kvrpcpb::write_conflict::Reason;
 use skerry_proto::kvrpcpb::{Mutation, PrewriteRequest};
 use tikv_client::{CheckLevel, Snapshot, Transaction, TransactionOptions};
 
@@ -20,6 +21,12 @@ async fn snapshot(client: &TransactionClient) -> Snapshot {
 
 async fn get(client: &TransactionClient, name: &str) -> Option<Value> {
     snapshot(client).await.get(key(name)).await.expect("a get")
+}
+
+/// Returns the reason of a write conflict, or `None` for any other error.
+fn conflict_reason(error: &tikv_client::Error) -> Option<Reason> {
+    let conflict = key_error(error)?.conflict.as_ref()?;
+    Reason::try_from(conflict.reason).ok()
 }
 
 async fn put_all(client: &TransactionClient, options: TransactionOptions, pairs: &[(&str, &str)]) {
@@ -106,7 +113,7 @@ async fn the_second_of_two_conflicting_transactions_fails() {
 
         first.commit().await.expect("it is the first to commit");
         let error = second.commit().await.expect_err("it read what is no longer true");
-        assert!(format!("{error:?}").contains("onflict"), "{error:?}");
+        assert_eq!(conflict_reason(&error), Some(Reason::Optimistic), "{error:?}");
 
         second.rollback().await.expect("a rollback");
         assert_eq!(get(&client, "k").await, value("one"));
@@ -164,8 +171,7 @@ async fn a_pessimistic_transaction_waits_for_a_locked_key() {
             let mut txn = waits.begin_pessimistic().await.expect("a transaction");
             let mut locked = txn.get_for_update(key("k")).await;
             // A request that had to wait gets a retry error, as with TiKV.
-            if locked.as_ref().is_err_and(|error| format!("{error:?}").contains("PessimisticRetry"))
-            {
+            if locked.as_ref().err().and_then(conflict_reason) == Some(Reason::PessimisticRetry) {
                 txn.rollback().await.expect("a rollback");
                 txn = waits.begin_pessimistic().await.expect("a transaction");
                 locked = txn.get_for_update(key("k")).await;

@@ -68,18 +68,17 @@ fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
         assert!(next_response(&mut watch).unwrap().events[0].ends_with(b"shop"));
 
         for (holder, expected) in [
-            ("shop", ["shop"; 2]),
-            ("client", ["default"; 2]),
-            ("admin", ["default", "shop"]),
-            ("stranger", ["NotFound"; 2]),
-            ("limited", ["PermissionDenied"; 2]),
-            ("metrics", ["PermissionDenied"; 2]),
+            ("shop", [Ok("shop"); 2]),
+            ("client", [Ok("default"); 2]),
+            ("admin", [Ok("default"), Ok("shop")]),
+            ("stranger", [Err(Code::NotFound); 2]),
+            ("limited", [Err(Code::PermissionDenied); 2]),
+            ("metrics", [Err(Code::PermissionDenied); 2]),
         ] {
-            let got = ["default", "shop"].map(|name| at(holder).tenant(name).get("owner"));
-            let got = got.map(|result| {
-                result.map_or_else(|status| format!("{:?}", status.code()), Option::unwrap)
-            });
-            assert_eq!(got, expected, "{holder} at {port}");
+            let owners = ["default", "shop"]
+                .map(|name| at(holder).tenant(name).get("owner").map_err(|status| status.code()));
+            let expected = expected.map(|result| result.map(|owner| Some(owner.to_string())));
+            assert_eq!(owners, expected, "{holder} at {port}");
         }
 
         let posing = with_header(all_keys_request(), "skerry-etcd-tenant", b"2");

@@ -16,6 +16,8 @@ use skerry_tests::process::{self, Launcher, Process, ProcessOutput, TestEnv};
 use skerry_tests::wait;
 use tikv_client::{Config, Snapshot, TimestampExt, TransactionClient, TransactionOptions};
 
+use crate::clients::key_error;
+
 mod outcomes;
 
 /// A cluster that collects only on request, and then up to the present.
@@ -199,7 +201,8 @@ async fn old_versions_vanish_and_reads_below_the_safe_point_are_refused() {
     let stores = status["stores"].as_array().expect("a list");
     assert!(stores.iter().map(dropped).sum::<u64>() >= 4, "{status}");
     let refused = snapshot(&client, early).get("k".to_string()).await.expect_err("it may be gone");
-    assert!(format!("{refused:?}").contains("GC life time"), "{refused:?}");
+    let is_too_old = key_error(&refused).is_some_and(|error| error.abort.contains("GC life time"));
+    assert!(is_too_old, "{refused:?}");
 
     // Such an old transaction cannot lock any more: the records that would show its conflicts are gone.
     let mut request = PrewriteRequest {

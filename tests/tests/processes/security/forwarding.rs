@@ -6,6 +6,7 @@ use skerry_net::CALLER_HEADER;
 use skerry_net::authority::CertSubject;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::batch_commands_request::{self, request::Cmd};
+use skerry_proto::tikvpb::batch_commands_response::response::Cmd as CommandResponse;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use skerry_tests::process::Process;
@@ -153,7 +154,13 @@ async fn a_forwarded_call_has_the_rights_of_its_client_until_that_is_revoked() {
     .await;
 
     let mut open = cluster.stream("shop", cluster.put("t", 1)).await;
-    assert!(format!("{:?}", open.message().await).contains("limited to other keys"));
+    let frame = open.message().await.expect("the stream is open").expect("a response");
+    let Some(CommandResponse::RawPut(response)) = &frame.responses[0].cmd else {
+        panic!("not the response to a put: {frame:?}");
+    };
+    let error = response.region_error.as_ref().expect("the put is refused");
+    assert!(error.message.contains("limited to other keys"), "{error:?}");
+
     cluster.certs.authority.revoke(&cluster.certs.folder.cert("shop")).expect("a new list");
     let ended = tokio::time::timeout(WAIT_TIMEOUT, open.message()).await.expect("the stream ends");
     assert!(ended.is_err() && shop.raw_put(put("s")).await.is_err());

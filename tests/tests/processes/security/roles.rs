@@ -5,6 +5,7 @@ use skerry_client::{Error, Scan};
 use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd;
+use skerry_proto::tikvpb::batch_commands_response::response::Cmd as CommandResponse;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::{BatchCommandsRequest, batch_commands_request};
 
@@ -58,10 +59,10 @@ async fn every_scheduler_enforces_roles_and_audits_admins() {
     assert_eq!(changes.count(), 3, "{log}");
 }
 
-/// Sends commands in one frame. Returns the text of each response, in their order.
-async fn streamed(dialer: &Dialer, store: SocketAddr, commands: Vec<Cmd>) -> Vec<String> {
+/// Sends commands in one frame. Returns their responses in the same order.
+async fn streamed(dialer: &Dialer, store: SocketAddr, commands: Vec<Cmd>) -> Vec<CommandResponse> {
     let request_ids: Vec<u64> = (0..commands.len() as u64).collect();
-    let mut texts = vec![String::new(); commands.len()];
+    let mut responses = vec![None; commands.len()];
 
     let requests =
         commands.into_iter().map(|cmd| batch_commands_request::Request { cmd: Some(cmd) });
@@ -73,11 +74,11 @@ async fn streamed(dialer: &Dialer, store: SocketAddr, commands: Vec<Cmd>) -> Vec
 
     while let Some(frame) = stream.message().await.expect("the stream ends well") {
         for (id, response) in frame.request_ids.iter().zip(frame.responses) {
-            texts[*id as usize] = format!("{response:?}");
+            responses[*id as usize] = response.cmd;
         }
     }
 
-    texts
+    responses.into_iter().map(|response| response.expect("each command has a response")).collect()
 }
 
 const LIMITS: &str = "[security]\nlimited-clients = [\
@@ -161,13 +162,22 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
             ..Default::default()
         })),
     ];
-    let texts = streamed(&shop, process.addresses().store, commands).await;
+    let responses = streamed(&shop, process.addresses().store, commands).await;
 
-    assert!(!texts[0].contains("certificate"), "{texts:?}");
-    assert!(
-        texts[1].contains("lacks the role admin") && texts[2].contains("limited to other keys"),
-        "{texts:?}"
-    );
+    let [
+        CommandResponse::RawGet(get),
+        CommandResponse::Gc(gc),
+        CommandResponse::Prewrite(prewrite),
+    ] = &responses[..]
+    else {
+        panic!("the responses do not match the commands: {responses:?}");
+    };
+    let [get_error, gc_error, prewrite_error] =
+        [&get.region_error, &gc.region_error, &prewrite.region_error]
+            .map(|error| error.as_ref().map_or("", |error| &error.message));
+    assert!(!get_error.contains("certificate") && !get.error.contains("certificate"), "{get:?}");
+    assert!(gc_error.contains("lacks the role admin"), "{gc:?}");
+    assert!(prewrite_error.contains("limited to other keys"), "{prewrite:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

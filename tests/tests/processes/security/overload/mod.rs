@@ -333,8 +333,11 @@ async fn a_range_with_huge_bounds_is_not_destroyed_and_blocks_no_write() {
         let mut store = site.leader.store.clone();
         let response =
             tokio::time::timeout(WAIT_TIMEOUT, store.unsafe_destroy_range(request)).await;
-        let response = format!("{:?}", response.expect("it ends"));
-        assert!(response.contains("the limit"), "{response:.300}");
+        let error = match response.expect("the request ends") {
+            Ok(response) => response.into_inner().error,
+            Err(status) => status.message().to_string(),
+        };
+        assert!(error.contains("the limit"), "{error:.300}");
     }
 
     let mut txn = site.friend.begin().await.expect("a timestamp");
@@ -359,17 +362,22 @@ async fn splits_and_scatters_by_clients_are_limited() {
 
     let split =
         SplitRegionRequest { context: site.context(), split_keys: keys(300), ..Default::default() };
-    let response = format!("{:?}", site.leader.store.clone().split_region(split).await);
-    assert!(response.contains("the limit for clients"), "{response:.300}");
+    let response = site.leader.store.clone().split_region(split).await.expect("a response");
+    let error = &response.get_ref().errors.first().expect("the split is refused").abort;
+    assert!(error.contains("the limit for clients"), "{error:.300}");
 
     let mut scheduler = client::scheduler(address);
     let cluster_id = client::cluster_id(&mut scheduler).await.expect("an id");
     let header = || Some(pdpb::RequestHeader { cluster_id, ..Default::default() });
+    let error_in = |header: Option<pdpb::ResponseHeader>| {
+        header.and_then(|header| header.error).expect("the request is refused").message
+    };
     for (count, words) in [(300, "the limit for clients"), (4_097, "too many to split at")] {
         let split =
             pdpb::SplitRegionsRequest { header: header(), split_keys: keys(count), retry_limit: 0 };
-        let response = format!("{:?}", scheduler.split_regions(split).await);
-        assert!(response.contains(words), "{response:.300}");
+        let response = scheduler.split_regions(split).await.expect("a response");
+        let error = error_in(response.into_inner().header);
+        assert!(error.contains(words), "{error:.300}");
     }
 
     let scatter = pdpb::SplitAndScatterRegionsRequest {
@@ -378,10 +386,9 @@ async fn splits_and_scatters_by_clients_are_limited() {
         group: "g".repeat(2_000),
         ..Default::default()
     };
-    assert!(
-        format!("{:?}", scheduler.split_and_scatter_regions(scatter).await)
-            .contains("the name of a group")
-    );
+    let response = scheduler.split_and_scatter_regions(scatter).await.expect("a response");
+    let error = error_in(response.into_inner().header);
+    assert!(error.contains("the name of a group"), "{error:.300}");
 
     let now = RegionLeader::for_key(address, b"big", ApiVersion::V1).await.expect("a leader");
     assert_eq!(now.context.region_epoch, site.leader.context.region_epoch, "nothing was split");
