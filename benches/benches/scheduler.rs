@@ -52,8 +52,8 @@ struct Pure {
     now: Duration,
     /// Heartbeats between two ticks, assuming that they arrive evenly.
     reports_a_tick: u64,
-    heard: u64,
-    told: u64,
+    heartbeats: u64,
+    instructions: u64,
     ticking: Duration,
 }
 
@@ -65,8 +65,8 @@ impl Pure {
             cluster: Cluster::restore(ClusterId::new(1), &config, Vec::new(), now),
             now: Duration::ZERO,
             reports_a_tick: (regions * REPORTS_A_MINUTE / 600).max(1),
-            heard: 0,
-            told: 0,
+            heartbeats: 0,
+            instructions: 0,
             ticking: Duration::ZERO,
         };
 
@@ -98,16 +98,16 @@ impl Pure {
     }
 
     /// Handles each heartbeat once. Returns how long that took.
-    fn hear(&mut self, reports: &[Vec<u8>], stores: u64) -> Duration {
+    fn handle_heartbeats(&mut self, reports: &[Vec<u8>], stores: u64) -> Duration {
         let clock = SystemClock;
         let began = clock.monotonic();
 
         for bytes in reports {
-            if self.heard.is_multiple_of(self.reports_a_tick) {
+            if self.heartbeats.is_multiple_of(self.reports_a_tick) {
                 self.tick(stores);
             }
 
-            self.heard += 1;
+            self.heartbeats += 1;
             let now = self.moment();
             let report = RegionHeartbeatRequest::decode(&bytes[..]).expect("it was encoded here");
             let leader = report.leader.expect("it was given one").store();
@@ -198,15 +198,15 @@ fn measure_regions(regions: u64) {
 
     let before = resident_bytes().unwrap_or(0);
     let mut pure = Pure::new(regions);
-    let first = pure.hear(&rounds[0], STORES);
+    let first = pure.handle_heartbeats(&rounds[0], STORES);
     let memory = resident_bytes().unwrap_or(0).saturating_sub(before);
 
-    let again = pure.hear(&rounds[1], STORES);
+    let again = pure.handle_heartbeats(&rounds[1], STORES);
     let quiet_tick = std::mem::take(&mut pure.ticking);
 
     pure.add_store(STORES + 1);
-    let told = pure.told;
-    let moving = pure.hear(&rounds[2], STORES + 1);
+    let instructions_before = pure.instructions;
+    let moving = pure.handle_heartbeats(&rounds[2], STORES + 1);
 
     let rate = |took: Duration| regions as f64 / took.as_secs_f64();
     println!("| {regions} regions, one thread | figure |\n| --- | --- |");
@@ -215,12 +215,15 @@ fn measure_regions(regions: u64) {
     println!("| repeated heartbeats per second | {:.0} |", rate(again));
     println!("| longest tick | {:.1} ms |", quiet_tick.as_secs_f64() * 1e3);
     println!("| heartbeats per second while a store is filled | {:.0} |", rate(moving));
-    println!("| instructions to leaders while filling | {} |", pure.told - told);
+    println!(
+        "| instructions to leaders while filling | {} |",
+        pure.instructions - instructions_before
+    );
     println!("| longest tick while filling | {:.1} ms |", pure.ticking.as_secs_f64() * 1e3);
 }
 
 /// The number of timestamps issued, with the wall and CPU time taken.
-struct Stamped {
+struct TimestampMeasurement {
     count: u64,
     took: Duration,
     cpu: f64,
@@ -259,7 +262,7 @@ async fn ask(url: String, cluster_id: u64, size: u32, ends: Duration) -> u64 {
     count
 }
 
-async fn measure_timestamps(size: u32, seconds: u64) -> Stamped {
+async fn measure_timestamps(size: u32, seconds: u64) -> TimestampMeasurement {
     let engine = Arc::new(MemoryEngine::new());
     let logger = Logger::root(Discard, o!());
     let scheduler =
@@ -288,7 +291,7 @@ async fn measure_timestamps(size: u32, seconds: u64) -> Stamped {
 
     stop.send(()).expect("it serves");
     served.await.expect("serving does not panic").expect("it stops in peace");
-    Stamped { count, took, cpu }
+    TimestampMeasurement { count, took, cpu }
 }
 
 /// The number after `name=` on the command line.
@@ -311,7 +314,8 @@ fn main() {
     println!("\n| timestamps per request | per second | CPU time each |\n| --- | --- | --- |");
     let runtime = tokio::runtime::Runtime::new().expect("threads");
     for size in [1, 16, 256] {
-        let Stamped { count, took, cpu } = runtime.block_on(measure_timestamps(size, seconds));
+        let TimestampMeasurement { count, took, cpu } =
+            runtime.block_on(measure_timestamps(size, seconds));
         let rate = count as f64 / took.as_secs_f64();
         let each = cpu / count as f64 * 1e9;
         println!("| {size} | {rate:.0} | {each:.0} ns |");

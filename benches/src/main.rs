@@ -151,7 +151,7 @@ fn measure(arguments: CompareArguments, default_program: PathBuf) -> Result<()> 
     };
 
     let results = compare::run(&options)?;
-    println!("{}", page::told(&results));
+    println!("{}", page::summary(&results));
     println!("results: {}", options.results.display());
     if is_usual { page::write(&root) } else { Ok(()) }
 }

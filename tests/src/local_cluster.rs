@@ -101,13 +101,13 @@ impl LocalCluster {
         &self.regions
     }
 
-    /// The store that leads a region, as far as the scheduler has heard.
+    /// The store that leads a region, according to the scheduler.
     pub fn leader(&self, region_id: u64) -> Option<u64> {
         let reports = self.world.reports.read();
         reports.get(&region_id).map(|report| report.leader.store_id)
     }
 
-    /// The region of a key, and the store that leads it, as far as the scheduler has heard.
+    /// The region of a key, and the store that leads it, according to the scheduler.
     pub fn look_up(&self, key: &[u8]) -> Option<(metapb::Region, u64)> {
         let reports = self.world.reports.read();
         let of_key = reports.values().filter(|report| report.region.contains_key(key));

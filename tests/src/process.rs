@@ -403,10 +403,10 @@ impl Process {
         let stderr = Arc::new(Mutex::new(String::new()));
         let out = child.stdout.take().expect("stdout was asked for as a pipe");
         let err = child.stderr.take().expect("stderr was asked for as a pipe");
-        let heard = Arc::clone(&stderr);
+        let shared_stderr = Arc::clone(&stderr);
         let readers = vec![
             spawn("child-stdout", move || read_lines(out, &lines)),
-            spawn("child-stderr", move || read_text(err, &heard)),
+            spawn("child-stderr", move || read_text(err, &shared_stderr)),
         ];
 
         Process {

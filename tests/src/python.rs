@@ -49,8 +49,8 @@ fn ensure_virtualenv(name: &str, packages: &str) -> Result<PathBuf, String> {
         .ok_or_else(|| format!("{name} needs Python {VERSION}, which is not installed"))?;
     let run = |command: &mut Command| {
         let output = command.output().map_err(|error| error.to_string())?;
-        let said = || String::from_utf8_lossy(&output.stderr).into_owned();
-        output.status.success().then_some(()).ok_or_else(said)
+        let stderr = || String::from_utf8_lossy(&output.stderr).into_owned();
+        output.status.success().then_some(()).ok_or_else(stderr)
     };
 
     run(Command::new(system).args(["-m", "venv", "--clear"]).arg(&home))

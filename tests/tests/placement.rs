@@ -149,7 +149,7 @@ fn until_quiet(cluster: &Cluster, holds: impl Fn(&Placement) -> bool) -> Placeme
 }
 
 /// Prints a measurement.
-fn tell(sentence: &str) {
+fn print_measurement(sentence: &str) {
     println!("placement: {sentence}");
 }
 
@@ -203,7 +203,7 @@ fn replicas_of_a_dead_store_are_replaced() {
 
     cluster.store(victim).kill();
     let healed = until_healed(&cluster, id);
-    tell(&format!(
+    print_measurement(&format!(
         "killed a store with {held} of {} regions: all have three replicas on live stores after {healed:?} \
          (a store counts as down after {} ms)",
         size.regions, size.down_ms
@@ -219,7 +219,7 @@ fn replicas_of_a_dead_store_are_replaced() {
     cluster.store(victim).start();
     until("it is up", || (state_of(&cluster, id) == "Up").then_some(()));
     until_cleaned(&cluster, victim);
-    tell(&format!(
+    print_measurement(&format!(
         "the killed store came back and had no stale replicas after {:?}",
         stale.elapsed()
     ));
@@ -231,7 +231,10 @@ fn replicas_of_a_dead_store_are_replaced() {
     cluster.store(victim).wipe();
     until_healed(&cluster, id);
     cluster.store(victim).start();
-    tell(&format!("with an empty disk it rejoined {:?} after it was killed", wiped.elapsed()));
+    print_measurement(&format!(
+        "with an empty disk it rejoined {:?} after it was killed",
+        wiped.elapsed()
+    ));
     let new = cluster.store_id(victim);
     assert_ne!(new, id, "a store without its disk is another store");
     assert_eq!(state_of(&cluster, id), "Tombstone");
@@ -274,7 +277,7 @@ fn moves_needed(placement: &Placement, stores: &[u64]) -> usize {
 }
 
 /// Counts finished operators by purpose and outcome.
-fn what_was_done(cluster: &Cluster) -> BTreeMap<String, usize> {
+fn count_finished_operators(cluster: &Cluster) -> BTreeMap<String, usize> {
     let ended = get_pd_json(cluster.address(), "/operators/records?object=true");
     let mut counts = BTreeMap::new();
     for operator in ended.as_array().into_iter().flatten() {
@@ -322,7 +325,7 @@ fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
     let settled = until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
     let moves = (settled.conf_changes() - before.conf_changes()) / CHANGES_PER_MOVE;
 
-    tell(&format!(
+    print_measurement(&format!(
         "{} regions of {} KiB on three stores, a fourth empty: balanced within 10 % after {even_after:?}, {moves} moves \
          (the fewest possible: {least}); held at the end: {:?}",
         before.regions.len(),
@@ -339,7 +342,7 @@ fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
     assert!(
         moves * 10 <= least as u64 * 12,
         "{moves} moves where {least} do: {:#?}",
-        what_was_done(&cluster)
+        count_finished_operators(&cluster)
     );
 
     let busy = steady_writers(&cluster).pause_ms(0).start();
@@ -349,9 +352,9 @@ fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
         rested.conf_changes(),
         settled.conf_changes(),
         "something moved without need: {:#?}",
-        what_was_done(&cluster)
+        count_finished_operators(&cluster)
     );
-    tell(&format!("then no replica moved for {:?}, under load", size.rest));
+    print_measurement(&format!("then no replica moved for {:?}, under load", size.rest));
 
     writers.finish();
     busy.finish();
@@ -402,7 +405,7 @@ fn an_offline_store_is_drained() {
 
     let lines: Vec<&str> = shown.stdout.lines().collect();
     let progress = lines.iter().filter(|line| line.contains(" regions left")).count();
-    tell(&format!(
+    print_measurement(&format!(
         "a store of {held} regions was emptied in {took:?}; its progress was shown in {progress} lines, the first: {}",
         lines.first().unwrap_or(&"none")
     ));
@@ -417,7 +420,7 @@ fn an_offline_store_is_drained() {
 
     cluster.store(leaving).stop();
     assert_eq!(found_on_disk(&cluster, leaving), (Vec::new(), false));
-    tell("its data directory holds no region and no pair");
+    print_measurement("its data directory holds no region and no pair");
 
     cluster.stop();
 }
@@ -446,11 +449,12 @@ async fn take_timestamps(address: SocketAddr, is_over: Arc<AtomicBool>) -> (u64,
             continue;
         };
 
-        let told = answer.timestamp.expect("an answer has a timestamp");
+        let timestamp = answer.timestamp.expect("an answer has a timestamp");
         let part = |part: i64| u64::try_from(part).expect("timestamps are positive");
         // The last of the batch.
-        let last = Ts::compose(part(told.physical), part(told.logical));
-        let first = Ts::compose(part(told.physical), part(told.logical) + 1 - u64::from(BATCH));
+        let last = Ts::compose(part(timestamp.physical), part(timestamp.logical));
+        let first =
+            Ts::compose(part(timestamp.physical), part(timestamp.logical) + 1 - u64::from(BATCH));
 
         assert!(first > highest, "{first:?} was given after {highest:?}");
         highest = last;
@@ -517,14 +521,19 @@ async fn killing_the_scheduler_during_moves_loses_no_replica_or_write() {
     let (count, highest) = taking.await.expect("no timestamp went back");
 
     let kills = size.scheduler_kills;
-    tell(&format!(
+    print_measurement(&format!(
         "killed the scheduler {kills} times while it moved replicas of {} regions ({orphans} operators under way at \
          the kills, {} changes of replicas in all): no region lost a replica",
         size.regions,
         after.conf_changes() - before.conf_changes()
     ));
-    tell(&format!("{count} timestamps, each above the one before; the highest {}", highest.get()));
-    tell(&format!("{written_alone} writes were acknowledged while the scheduler was away"));
+    print_measurement(&format!(
+        "{count} timestamps, each above the one before; the highest {}",
+        highest.get()
+    ));
+    print_measurement(&format!(
+        "{written_alone} writes were acknowledged while the scheduler was away"
+    ));
 
     assert!(written_alone > 0, "clients stood still without the scheduler");
 

@@ -126,14 +126,14 @@ async fn clients_keep_their_guarantees_under_kills_splits_and_leader_moves() {
         let mut faults = FaultCounts::default();
         storm(&cluster, Duration::from_secs(seconds), &mut draw, &mut faults).await;
         scenarios.get_on().await;
-        let told = scenarios.end().await;
+        let counts = scenarios.end().await;
 
         let regions = count(scheduler);
         cluster.wait_until_replicated(3);
         cluster.stop();
 
         println!(
-            "soak: round {round}: {} leaders moved, {} stores killed, {regions} regions; {told}",
+            "soak: round {round}: {} leaders moved, {} stores killed, {regions} regions; {counts}",
             faults.leaders_moved, faults.stores_killed
         );
         assert!(regions > 10, "the regions were not cut");

@@ -77,7 +77,7 @@ impl Options {
         self.is_interrupted.load(Ordering::Relaxed)
     }
 
-    fn go_on(&self) -> Result<()> {
+    fn check_interrupt(&self) -> Result<()> {
         if self.is_interrupted() { Err("interrupted".to_string()) } else { Ok(()) }
     }
 
@@ -121,7 +121,7 @@ fn steps(options: &Options, results: &mut Results) -> Result<()> {
     let mut absent: Vec<_> =
         options.before.is_none().then(|| plan::BEFORE.to_string()).into_iter().collect();
     for number in 1..=options.rounds {
-        say(&format!("round {number} of {}", options.rounds));
+        print_progress(&format!("round {number} of {}", options.rounds));
         round(options, results, &mut absent)?;
         results.save(&options.partial())?;
     }
@@ -155,19 +155,19 @@ fn round(options: &Options, results: &mut Results, absent: &mut Vec<String>) -> 
     let round = Round { before, after };
     let is_counted = round.is_steady();
     if !is_counted {
-        say(&format!("this round does not count: {}", round.difference()));
+        print_progress(&format!("this round does not count: {}", round.difference()));
     }
 
     for (job, sample) in samples {
         results.add(job.name, job.system, sample, is_counted);
     }
     results.rounds.push(round);
-    options.go_on()
+    options.check_interrupt()
 }
 
 /// Records a failed job. A system that is not installed is skipped from now on; other jobs run again next round.
 fn note_failure(results: &mut Results, absent: &mut Vec<String>, job: &Job, reason: &str) {
-    say(&format!("{} on {}: {reason}", job.name, job.system));
+    print_progress(&format!("{} on {}: {reason}", job.name, job.system));
     let line = format!("{} on {}: {reason}", job.name, job.system);
     if !results.failures.contains(&line) {
         results.failures.push(line);
@@ -220,7 +220,7 @@ fn sweeps(options: &Options, results: &mut Results, absent: &[String]) -> Result
                 Err(_) if options.is_interrupted() => {}
                 Err(reason) => {
                     let failure = format!("{name} at {value} on {}: {reason}", job.system);
-                    say(&failure);
+                    print_progress(&failure);
                     results.failures.push(failure);
                 }
             }
@@ -228,7 +228,7 @@ fn sweeps(options: &Options, results: &mut Results, absent: &[String]) -> Result
 
         let system = job.system.to_string();
         results.sweeps.push(Sweep { name: name.to_string(), system, points });
-        options.go_on()?;
+        options.check_interrupt()?;
     }
 
     Ok(())
@@ -239,7 +239,7 @@ fn scenarios(options: &Options, results: &mut Results, absent: &[String]) -> Res
         if !options.wants(job.name) || absent.iter().any(|system| system == job.system) {
             continue;
         }
-        options.go_on()?;
+        options.check_interrupt()?;
 
         let words = [&["scenario"], job.words].concat();
         let found = run_bench(options, &job, &words).and_then(|found| {
@@ -250,14 +250,14 @@ fn scenarios(options: &Options, results: &mut Results, absent: &[String]) -> Res
             Ok(scenario) => results.scenarios.push(scenario),
             Err(_) if options.is_interrupted() => {}
             Err(reason) => {
-                say(&format!("{} on {}: {reason}", job.name, job.system));
+                print_progress(&format!("{} on {}: {reason}", job.name, job.system));
                 results.failures.push(format!("{} on {}: {reason}", job.name, job.system));
             }
         }
         results.save(&options.partial())?;
     }
 
-    options.go_on()
+    options.check_interrupt()
 }
 
 /// Runs the workloads of a job.
@@ -274,7 +274,7 @@ fn load(options: &Options, job: &Job, more: &[&str]) -> Result<Vec<Sample>> {
 
 /// Runs a subcommand of the driver and returns its JSON output.
 fn run_bench(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
-    say(&format!("{} on {}", job.name, job.system));
+    print_progress(&format!("{} on {}", job.name, job.system));
     let failed = |error: std::io::Error| format!("{}: {error}", options.driver.display());
 
     // Use files: pipes could fill up, since they are not read until the child exits.
@@ -307,10 +307,10 @@ fn run_bench(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
 
     let status = wait_for_exit(&mut child, options).map_err(failed)?;
     if !status.success() {
-        let heard = read_output(&mut stderr).map_err(failed)?;
-        let complaint = heard.lines().rev().find_map(|line| line.strip_prefix("skerry-benches: "));
-        let last = heard.lines().last().unwrap_or("no output");
-        return Err(complaint.unwrap_or(last).to_string());
+        let log = read_output(&mut stderr).map_err(failed)?;
+        let error = log.lines().rev().find_map(|line| line.strip_prefix("skerry-benches: "));
+        let last = log.lines().last().unwrap_or("no output");
+        return Err(error.unwrap_or(last).to_string());
     }
 
     let found = read_output(&mut stdout).map_err(failed)?;
@@ -348,7 +348,7 @@ fn wait_for_exit(child: &mut Child, options: &Options) -> std::io::Result<ExitSt
 }
 
 /// Prints progress.
-fn say(line: &str) {
+fn print_progress(line: &str) {
     eprintln!("compare: {line}");
 }
 

@@ -47,7 +47,7 @@ pub fn write(root: &Path) -> Result<()> {
 }
 
 /// Summarises a run for the terminal.
-pub fn told(results: &Results) -> String {
+pub fn summary(results: &Results) -> String {
     [run(results), figures(results), events(results)].join("\n")
 }
 

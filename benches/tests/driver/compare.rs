@@ -17,12 +17,12 @@ const RUN_TIME_MAX: Duration = Duration::from_secs(180);
 /// A running comparison. Dropping it kills the process and its children.
 struct Run {
     child: Child,
-    home: PathBuf,
+    directory: PathBuf,
 }
 
 /// How a run ended.
 #[derive(Debug)]
-struct Ended {
+struct RunOutput {
     code: Option<i32>,
     stdout: String,
     stderr: String,
@@ -40,27 +40,27 @@ impl Run {
     }
 
     fn call(env: &TestEnv, with: impl Fn(&mut Command)) -> Run {
-        let home = env.path("");
-        let file = |name: &str| File::create(home.join(name)).expect("a file");
+        let directory = env.path("");
+        let file = |name: &str| File::create(directory.join(name)).expect("a file");
         let mut command = Command::new(super::DRIVER);
         with(command.args(["compare", "--regions", "8"]));
         // It is run in the root of a checkout.
         command.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the root"));
         command.stdin(Stdio::null()).stdout(file("stdout")).stderr(file("stderr"));
-        Run { child: command.spawn().expect("it can be executed"), home }
+        Run { child: command.spawn().expect("it can be executed"), directory }
     }
 
-    fn said(&self, stream: &str) -> String {
-        std::fs::read_to_string(self.home.join(stream)).expect("it was made above")
+    fn read_output(&self, stream: &str) -> String {
+        std::fs::read_to_string(self.directory.join(stream)).expect("it was made above")
     }
 
     /// Waits until its stderr contains `words`.
     fn until(mut self, words: &str) -> Run {
         wait::until("the driver logs the expected text", || {
-            let heard = self.said("stderr");
+            let stderr = self.read_output("stderr");
             let is_over = self.child.try_wait().expect("a child can be asked").is_some();
-            assert!(!is_over || heard.contains(words), "the driver exited; stderr: {heard}");
-            heard.contains(words).then_some(())
+            assert!(!is_over || stderr.contains(words), "the driver exited; stderr: {stderr}");
+            stderr.contains(words).then_some(())
         });
         self
     }
@@ -71,10 +71,15 @@ impl Run {
         kill_process(id.expect("a positive number"), Signal::INT).expect("it runs");
     }
 
-    fn end(mut self) -> Ended {
+    fn end(mut self) -> RunOutput {
         let status = wait::poll(RUN_TIME_MAX, || self.child.try_wait().expect("it can be asked"));
-        let status = status.unwrap_or_else(|| panic!("it does not end: {}", self.said("stderr")));
-        Ended { code: status.code(), stdout: self.said("stdout"), stderr: self.said("stderr") }
+        let status =
+            status.unwrap_or_else(|| panic!("it does not end: {}", self.read_output("stderr")));
+        RunOutput {
+            code: status.code(),
+            stdout: self.read_output("stdout"),
+            stderr: self.read_output("stderr"),
+        }
     }
 }
 

@@ -148,10 +148,11 @@ impl RegionLeader {
 
         let question = GetStoreRequest { header, store_id: leader.store_id };
         let found = scheduler.get_store(question).await?.into_inner();
-        let home = found.store.ok_or_else(|| refused("the scheduler knows no such store"))?;
+        let leader_store =
+            found.store.ok_or_else(|| refused("the scheduler knows no such store"))?;
 
         let context = request_context(&region, leader, api_version);
-        Ok(RegionLeader { store: store(home.address), context })
+        Ok(RegionLeader { store: store(leader_store.address), context })
     }
 
     pub fn store_id(&self) -> u64 {
@@ -477,9 +478,9 @@ pub fn http_with_body(address: SocketAddr, method: &str, path: &str, body: &str)
          Content-Length: {length}\r\n\r\n{body}"
     );
     stream.write_all(request.as_bytes()).expect("a serving port takes a request");
-    let heard = read_to_close(&mut stream).expect("an asked server answers and closes");
-    let heard = String::from_utf8_lossy(&heard).into_owned();
-    let (head, body) = heard.split_once("\r\n\r\n").unwrap_or((&heard, ""));
+    let received = read_to_close(&mut stream).expect("an asked server answers and closes");
+    let received = String::from_utf8_lossy(&received).into_owned();
+    let (head, body) = received.split_once("\r\n\r\n").unwrap_or((&received, ""));
     let code = head.split_whitespace().nth(1).and_then(|code| code.parse().ok());
     (code.unwrap_or_else(|| panic!("invalid HTTP response: {head:?}")), body.to_string())
 }
@@ -491,10 +492,10 @@ fn connect(address: SocketAddr) -> TcpStream {
 }
 
 fn read_to_close(stream: &mut TcpStream) -> Option<Vec<u8>> {
-    let mut heard = Vec::new();
-    match stream.read_to_end(&mut heard) {
+    let mut received = Vec::new();
+    match stream.read_to_end(&mut received) {
         Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => None,
         // A reset also counts as closed.
-        _ => Some(heard),
+        _ => Some(received),
     }
 }

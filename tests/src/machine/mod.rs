@@ -78,9 +78,9 @@ impl Machines {
             .spawn()
             .expect("nsenter is installed");
 
-        let said = BufReader::new(child.stdout.take().expect("it is piped")).lines().next();
+        let first_line = BufReader::new(child.stdout.take().expect("it is piped")).lines().next();
         self.running.insert(name, child);
-        assert_eq!(said.and_then(Result::ok).as_deref(), Some("up"), "{name} does not boot");
+        assert_eq!(first_line.and_then(Result::ok).as_deref(), Some("up"), "{name} does not boot");
     }
 
     /// Runs `lines` as root, up to the first that fails. Returns their stdout, or after a failure all their output.

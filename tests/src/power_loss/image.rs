@@ -3,7 +3,7 @@
 //! The disk has every synced byte. Of the pages written since, it may have none, the first so many, or any;
 //! the last of them may be torn in the middle; and where the file had grown, it may have its new length
 //! already, with zeros in the sectors that were not written. Bytes of other files never appear there: the
-//! file systems promise that unless they are told not to (ext4 with `data=writeback`).
+//! file systems promise that unless configured otherwise (ext4 with `data=writeback`).
 
 use skerry_base::random::Rng;
 

@@ -15,7 +15,7 @@
 
 #define EXPORT __attribute__((visibility("default")))
 
-static long told(void) {
+static long read_control_file(void) {
     const char *path = getenv("SKERRY_SLOW_DISK");
     char text[32] = {0};
     int word = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
@@ -30,20 +30,20 @@ static void pause_ms(long milliseconds) {
     nanosleep(&time, NULL);
 }
 
-static void wait_as_told(void) {
+static void delay_sync(void) {
     long milliseconds;
-    while ((milliseconds = told()) == -1) pause_ms(20);
+    while ((milliseconds = read_control_file()) == -1) pause_ms(20);
     if (milliseconds > 0) pause_ms(milliseconds);
 }
 
 EXPORT int fsync(int file) {
-    wait_as_told();
+    delay_sync();
     int (*real)(int) = (int (*)(int))dlsym(RTLD_NEXT, "fsync");
     return real(file);
 }
 
 EXPORT int fdatasync(int file) {
-    wait_as_told();
+    delay_sync();
     int (*real)(int) = (int (*)(int))dlsym(RTLD_NEXT, "fdatasync");
     return real(file);
 }
@@ -55,13 +55,13 @@ static int is_table(int file) {
 }
 
 EXPORT ssize_t pread(int file, void *buffer, size_t count, off_t offset) {
-    if (told() == -2 && is_table(file)) {
+    if (read_control_file() == -2 && is_table(file)) {
         char path[4096];
         snprintf(path, sizeof path, "%s.reads", getenv("SKERRY_SLOW_DISK"));
         int reads = open(path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
         if (write(reads, "r", 1) != 1) abort();
         close(reads);
-        while (told() == -2) pause_ms(20);
+        while (read_control_file() == -2) pause_ms(20);
     }
     return pread64(file, buffer, count, offset);
 }

@@ -191,7 +191,7 @@ impl Deployment {
     }
 
     /// Returns how often the log of a node's present process has these words.
-    pub(crate) fn has_said(&self, machine: &Instance, words: &str) -> usize {
+    pub(crate) fn count_in_log(&self, machine: &Instance, words: &str) -> usize {
         machine.log().matches(words).count()
     }
 
@@ -221,7 +221,7 @@ impl Deployment {
         }
     }
 
-    /// Saves the archive of `ctl diagnose`, with as much as the cluster can still tell.
+    /// Saves the archive of `ctl diagnose`, with whatever the cluster can still report.
     pub(crate) fn diagnose(&self, name: &str) {
         // A CPU profile would add to the nodes' memory.
         let launch = self.ctl("diagnose --profile-seconds 0").program(&SETTINGS.program);
@@ -338,7 +338,7 @@ impl Deployment {
                 stores.iter().map(|store| &store["state"]).filter(|state| *state != "Tombstone");
             states.eq(vec!["Up"; running.len()])
         };
-        running.iter().all(|node| self.has_said(self.nodes.store(*node), "store serves") > 0)
+        running.iter().all(|node| self.count_in_log(self.nodes.store(*node), "store serves") > 0)
             && has_stores(self.ask("store list"))
             && self.ask("scheduler members").len() == running.len()
             && self.ctl("ready --replicas 3").run_to_end().status.success()

@@ -358,14 +358,14 @@ fn flip_bits(scene: &mut Scene) {
         .map(|(finding, _)| finding.clone())
         .collect();
 
-    let before = cluster.has_said(machine, MET_CORRUPTION);
+    let before = cluster.count_in_log(machine, MET_CORRUPTION);
     let mut flipped = Vec::new();
     scrub(cluster, &[scene.victim], || {
         let is_met = (0..30).any(|_| {
             flipped.extend(flip_a_bit(machine, &mut scene.rng));
             poll(Duration::from_secs(8), || {
                 sleep(0.2);
-                (cluster.has_said(machine, MET_CORRUPTION) > before).then_some(())
+                (cluster.count_in_log(machine, MET_CORRUPTION) > before).then_some(())
             })
             .is_some()
         });
@@ -414,7 +414,7 @@ fn scrub(cluster: &Deployment, nodes: &[usize], meanwhile: impl FnOnce()) {
     }
     meanwhile();
 
-    let passes = |machine| cluster.has_said(machine, "has found no corruption");
+    let passes = |machine| cluster.count_in_log(machine, "has found no corruption");
     for (machine, before) in
         machines().map(|machine| (machine, passes(machine))).collect::<Vec<_>>()
     {
@@ -425,7 +425,7 @@ fn scrub(cluster: &Deployment, nodes: &[usize], meanwhile: impl FnOnce()) {
             begin(machine);
 
             // The check starts over after each flipped bit that it meets.
-            let count = cluster.has_said(machine, MET_CORRUPTION);
+            let count = cluster.count_in_log(machine, MET_CORRUPTION);
             began = if std::mem::replace(&mut met, count) < count { now() } else { began };
 
             if now() - began > SCRUB_SECONDS {

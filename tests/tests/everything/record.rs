@@ -56,7 +56,7 @@ pub(crate) struct Operations {
 pub(crate) struct Episode {
     pub(crate) title: String,
     pub(crate) span: Range<f64>,
-    /// What `health` has said, and when.
+    /// What `health` has reported, and when.
     pub(crate) named: Vec<String>,
 }
 

@@ -41,7 +41,7 @@ impl Friend {
     }
 
     /// Waits for a few more rounds, to show that the client still works.
-    async fn is_well(&self) {
+    async fn assert_progress(&self) {
         let goal = self.rounds.load(Ordering::SeqCst) + 3;
         wait::until_async("the friend has written and read again", async || {
             assert!(!self.work.is_finished(), "the friend has failed");
@@ -51,13 +51,13 @@ impl Friend {
     }
 
     async fn stop(self) {
-        self.is_well().await;
+        self.assert_progress().await;
         self.stop.store(true, Ordering::SeqCst);
         self.work.await.expect("none of the friend's requests failed");
     }
 }
 
-/// Writes and reads until told to stop; panics at the first failure.
+/// Writes and reads until it is stopped; panics at the first failure.
 async fn work(client: RawClient, stop: Arc<AtomicBool>, rounds: Arc<AtomicU64>) {
     while !stop.load(Ordering::SeqCst) {
         let round = rounds.load(Ordering::SeqCst);
@@ -111,11 +111,11 @@ async fn garbage_on_every_port_harms_only_its_sender() {
     for port in ports(process.addresses()) {
         let blobs = (0..BLOBS).map(noise).chain(almost_http());
         for (number, blob) in blobs.enumerate() {
-            let heard = tokio::task::spawn_blocking(move || client::send_raw(port, &blob)).await;
-            let heard = heard.expect("shouting does not panic");
-            assert!(heard.is_some(), "{port} holds on to the broken connection {number}");
+            let response = tokio::task::spawn_blocking(move || client::send_raw(port, &blob)).await;
+            let response = response.expect("sending does not panic");
+            assert!(response.is_some(), "{port} holds on to the broken connection {number}");
         }
-        friend.is_well().await;
+        friend.assert_progress().await;
     }
 
     friend.stop().await;
@@ -176,7 +176,7 @@ async fn truncated_requests_fail_only_for_their_sender() {
             let is_error = !matches!(code, Code::Ok | Code::Unavailable);
             assert!(is_error, "{method} with {scenario} was answered {code:?}");
         }
-        friend.is_well().await;
+        friend.assert_progress().await;
     }
 
     friend.stop().await;
@@ -230,8 +230,8 @@ async fn a_wrong_request_context_gets_a_region_error() {
 
     let mut old = truth.clone();
     old.region_epoch = Some(skerry_proto::metapb::RegionEpoch { conf_ver: 1, version: 0 });
-    let told = ask(Some(old)).await.epoch_not_match.expect("an old epoch is told the new one");
-    assert_eq!(told.current_regions[0].region_epoch, truth.region_epoch);
+    let mismatch = ask(Some(old)).await.epoch_not_match.expect("an old epoch is refused");
+    assert_eq!(mismatch.current_regions[0].region_epoch, truth.region_epoch);
 
     // A missing context is not malformed, but names no store and no region either.
     ask(None).await;

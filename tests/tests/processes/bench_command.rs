@@ -189,8 +189,9 @@ async fn the_bank_workload_detects_a_wrong_total() {
 
 /// Returns the address of the scheduler that the benchmark started.
 fn own_scheduler(process: &Process) -> String {
-    let heard = process.stderr();
-    let behind = heard.split("starting a playground, scheduler ").nth(1).expect("it has said so");
+    let log = process.stderr();
+    let behind =
+        log.split("starting a playground, scheduler ").nth(1).expect("the log names the scheduler");
     behind.lines().next().expect("a line").to_string()
 }
 

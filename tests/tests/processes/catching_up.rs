@@ -90,9 +90,9 @@ fn a_snapshot_with_a_flipped_bit_is_sent_again() {
     cluster.wait_until_replicated(3);
     until("the newcomer has everything", || ledger.verify_at_store(&cluster, 2));
 
-    let said = cluster.store(sender).log();
-    assert!(said.contains("a snapshot was not sent; raft will try again"), "{said}");
-    assert!(said.contains("[corruption=file "), "{said}");
+    let log = cluster.store(sender).log();
+    assert!(log.contains("a snapshot was not sent; raft will try again"), "{log}");
+    assert!(log.contains("[corruption=file "), "{log}");
 
     ledger.assert_no_lost_writes(cluster.address());
     cluster.stop();

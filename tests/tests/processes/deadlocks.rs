@@ -88,8 +88,8 @@ async fn lead_from(address: SocketAddr, key: &str, store_id: u64) {
 async fn edges(leader: &RegionLeader, address: SocketAddr) -> Option<Vec<WaitForEntry>> {
     let (_, body) = http(address, "GET", &format!("/pd/api/v1/store/{}", leader.store_id()));
     let store: serde_json::Value = serde_json::from_str(&body).expect("JSON");
-    let home = store["store"]["address"].as_str().expect("an address").to_string();
-    let mut detector = DeadlockClient::new(channel(home));
+    let store_address = store["store"]["address"].as_str().expect("an address").to_string();
+    let mut detector = DeadlockClient::new(channel(store_address));
     let answer = detector.get_wait_for_entries(WaitForEntriesRequest {}).await.ok()?;
     Some(answer.into_inner().entries)
 }
@@ -135,7 +135,7 @@ async fn a_cycle_of_three_transactions_on_three_stores_is_broken_and_reported() 
     report_measurement("time to break a deadlock", &watch.elapsed(), "goal: at most 1 s");
     let found = answer.errors[0].deadlock.as_ref().expect("a deadlock");
     assert_eq!((found.lock_ts, &found.lock_key[..]), (10, &b"a"[..]));
-    let told: Vec<(u64, u64, &[u8], &[u8])> = found
+    let chain: Vec<(u64, u64, &[u8], &[u8])> = found
         .wait_chain
         .iter()
         .map(|edge| (edge.txn, edge.wait_for_txn, &edge.key[..], &edge.resource_group_tag[..]))
@@ -145,7 +145,7 @@ async fn a_cycle_of_three_transactions_on_three_stores_is_broken_and_reported() 
         (11, 12, b"z", b"statement of 11"),
         (12, 10, b"a", b"statement of 12"),
     ];
-    assert_eq!(told, expected);
+    assert_eq!(chain, expected);
     assert_eq!(&found.deadlock_key[..], b"z");
     assert_eq!(found.deadlock_key_hash, found.wait_chain[1].key_hash);
     assert!(found.wait_chain[0].wait_time > 0, "the others have waited for a while");
@@ -160,7 +160,7 @@ async fn a_cycle_of_three_transactions_on_three_stores_is_broken_and_reported() 
     let answer = lock(detector.clone(), "a", 12).await;
     assert_eq!(answer.errors[0].deadlock.as_ref().expect("a deadlock").wait_chain.len(), 3);
 
-    // The victim releases its key, and the waiter is told to retry.
+    // The victim releases its key, and the waiter gets a retry error.
     unlock(leaders[2].clone(), "z", 12).await;
     let answer = second.await.expect("no panic");
     assert!(answer.errors[0].conflict.is_some(), "{answer:?}");

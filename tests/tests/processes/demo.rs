@@ -30,22 +30,22 @@ fn watch(demo: &str, stores: u16, seed: u64) -> Value {
             .then_some(())
     });
     assert!(over.is_some() && process.is_running(), "{}", process.stderr());
-    let told: Value = serde_json::from_str(&process.next_line()).expect("JSON");
-    assert_eq!((&told["demo"], &told["seed"]), (&json!(demo), &json!(seed)), "{told}");
+    let report: Value = serde_json::from_str(&process.next_line()).expect("JSON");
+    assert_eq!((&report["demo"], &report["seed"]), (&json!(demo), &json!(seed)), "{report}");
 
-    let scheduler = told["scheduler"].as_str().expect("it has an address");
+    let scheduler = report["scheduler"].as_str().expect("it has an address");
     let regions = get_pd_json(scheduler.parse().expect("an address"), "/regions");
-    assert_was_true(&told["view"]["regions"], &as_drawn(&regions));
+    assert_was_true(&report["view"]["regions"], &as_drawn(&regions));
     let listed = get_pd_json(scheduler.parse().expect("an address"), "/stores");
     let state = |store: &Value| json!([store["store"]["id"], store["store"]["state_name"]]);
     let states: Vec<Value> = listed["stores"].as_array().into_iter().flatten().map(state).collect();
-    let drawn = told["view"]["stores"].as_array().into_iter().flatten();
+    let drawn = report["view"]["stores"].as_array().into_iter().flatten();
     let drawn: Vec<Value> = drawn.map(|store| json!([store["id"], store["state"]])).collect();
     assert_eq!(drawn, states);
 
     process.stop().assert_success();
     assert_nothing_left(&temporary);
-    told["facts"].clone()
+    report["facts"].clone()
 }
 
 /// Compares the regions of the last frame with those that the scheduler lists a moment later. The cluster still runs,
@@ -183,6 +183,9 @@ fn the_leader_of_three_schedulers_is_killed_and_nothing_is_lost() {
         .arg("--json")
         .start_until_logged("");
     wait::poll(TIMEOUT, || (!process.is_running()).then_some(()));
-    let told: Value = serde_json::from_str(&process.next_line()).expect("JSON");
-    assert!(told["facts"]["lost"] == 0 && told["facts"]["gap_ms"].as_u64() > Some(0), "{told}");
+    let report: Value = serde_json::from_str(&process.next_line()).expect("JSON");
+    assert!(
+        report["facts"]["lost"] == 0 && report["facts"]["gap_ms"].as_u64() > Some(0),
+        "{report}"
+    );
 }

@@ -21,13 +21,13 @@ fn write_until_killed(directory: &Path, first: u64, more: u64) -> u64 {
         .stdout(Stdio::piped())
         .spawn()
         .expect("the writer can be executed");
-    let mut said = BufReader::new(writer.stdout.take().expect("it was piped"));
+    let mut stdout = BufReader::new(writer.stdout.take().expect("it was piped"));
 
     let mut next = first;
     let mut line = String::new();
     while next < first + more {
         line.clear();
-        let length = said.read_line(&mut line).expect("the writer speaks");
+        let length = stdout.read_line(&mut line).expect("the output of the writer is readable");
         assert!(length > 0, "the writer has ended by itself after {next}");
         next = 1 + line.trim().parse::<u64>().expect("it says numbers");
     }
@@ -37,7 +37,7 @@ fn write_until_killed(directory: &Path, first: u64, more: u64) -> u64 {
 
     // Read the acknowledgements printed before it died.
     let mut rest = String::new();
-    said.read_to_string(&mut rest).expect("the pipe ends with it");
+    stdout.read_to_string(&mut rest).expect("the pipe ends with it");
     let whole = rest.split_inclusive('\n').filter(|line| line.ends_with('\n'));
     whole.map(|line| 1 + line.trim().parse::<u64>().expect("a number")).next_back().unwrap_or(next)
 }

@@ -17,7 +17,7 @@ use skerry_tests::wait::until_async;
 use tonic::Status;
 
 /// The text of each error, by its name in the table.
-type Said = BTreeMap<&'static str, String>;
+type ErrorTexts = BTreeMap<&'static str, String>;
 
 const SAFE_POINT: u64 = 100;
 
@@ -28,17 +28,17 @@ async fn errors_have_the_words_that_clients_look_for() {
     let leader =
         RegionLeader::for_key(cluster.address(), b"k", ApiVersion::V1).await.expect("a leader");
 
-    let mut said = of_writes(leader.clone()).await;
-    said.extend(of_scheduler(cluster.address()).await);
-    said.extend(of_reads(leader, &cluster).await);
+    let mut errors = write_errors(leader.clone()).await;
+    errors.extend(scheduler_errors(cluster.address()).await);
+    errors.extend(read_errors(leader, &cluster).await);
 
     let rows = include_str!("../../../docs/reference/error_words.md")
         .lines()
         .filter(|line| line.starts_with("| a"));
-    let mut unlisted = said.clone();
+    let mut unlisted = errors.clone();
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
-        let text = &said[cells[1]];
+        let text = &errors[cells[1]];
         let has = cells[2];
         let words = cells[3];
         assert_eq!(text.contains(words), has == "always", "{row}\n{text}");
@@ -48,7 +48,7 @@ async fn errors_have_the_words_that_clients_look_for() {
     assert!(unlisted.is_empty(), "{unlisted:#?}");
 }
 
-async fn of_writes(RegionLeader { mut store, context }: RegionLeader) -> Said {
+async fn write_errors(RegionLeader { mut store, context }: RegionLeader) -> ErrorTexts {
     let prewrite = |start_version| PrewriteRequest {
         context: Some(context.clone()),
         mutations: vec![Mutation { key: "k".into(), value: "v".into(), ..Default::default() }],
@@ -85,7 +85,7 @@ async fn of_writes(RegionLeader { mut store, context }: RegionLeader) -> Said {
     };
     let over = store.kv_pessimistic_lock(after_commit).await.expect("an answer").into_inner();
 
-    Said::from([
+    ErrorTexts::from([
         ("a prewrite meets a newer commit", conflict.errors[0].retryable.clone()),
         ("a commit finds no lock", unlocked.error.expect("an error").retryable),
         ("a prewrite finds no pessimistic lock", lost.errors[0].abort.clone()),
@@ -93,7 +93,7 @@ async fn of_writes(RegionLeader { mut store, context }: RegionLeader) -> Said {
     ])
 }
 
-async fn of_scheduler(address: SocketAddr) -> Said {
+async fn scheduler_errors(address: SocketAddr) -> ErrorTexts {
     let mut scheduler = client::scheduler(address);
     let cluster_id = client::cluster_id(&mut scheduler).await.expect("an id");
     let header = || Some(pdpb::RequestHeader { cluster_id, ..Default::default() });
@@ -120,16 +120,16 @@ async fn of_scheduler(address: SocketAddr) -> Said {
     let below = scheduler.set_gc_barrier(below).await.map(|response| response.into_inner().header);
     let service = client::store(address).raw_get(RawGetRequest::default()).await;
 
-    Said::from([
-        ("an unknown store", scheduler_error(store)),
-        ("a gc safe point above the txn safe point", scheduler_error(above)),
-        ("a barrier below the txn safe point", scheduler_error(below)),
+    ErrorTexts::from([
+        ("an unknown store", header_or_status_text(store)),
+        ("a gc safe point above the txn safe point", header_or_status_text(above)),
+        ("a barrier below the txn safe point", header_or_status_text(below)),
         ("an unknown service", status_text(&service.expect_err("a scheduler has no keys"))),
     ])
 }
 
 /// Returns the text of an error that is either in a response's header or a gRPC status.
-fn scheduler_error(result: Result<Option<pdpb::ResponseHeader>, Status>) -> String {
+fn header_or_status_text(result: Result<Option<pdpb::ResponseHeader>, Status>) -> String {
     match result {
         Ok(header) => header.and_then(|header| header.error).expect("an error").message,
         Err(status) => status_text(&status),
@@ -141,7 +141,10 @@ fn status_text(status: &Status) -> String {
     format!("code = {:?} desc = {}", status.code(), status.message())
 }
 
-async fn of_reads(RegionLeader { mut store, context }: RegionLeader, cluster: &Cluster) -> Said {
+async fn read_errors(
+    RegionLeader { mut store, context }: RegionLeader,
+    cluster: &Cluster,
+) -> ErrorTexts {
     let get = |version, context| GetRequest {
         context: Some(context),
         key: "k".into(),
@@ -168,7 +171,7 @@ async fn of_reads(RegionLeader { mut store, context }: RegionLeader, cluster: &C
     };
     let busy = late.region_error.as_ref().and_then(|error| error.server_is_busy.as_ref());
 
-    Said::from([
+    ErrorTexts::from([
         ("a read below the safe point", too_old.abort),
         ("a request for another cluster", foreign.expect_err("a refusal").to_string()),
         (

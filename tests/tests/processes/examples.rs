@@ -25,7 +25,7 @@ fn stdout_of(output: Output) -> String {
 }
 
 #[track_caller]
-fn assert_tells(scenario: &str, lines: &[&str]) {
+fn assert_contains_all(scenario: &str, lines: &[&str]) {
     for line in lines {
         assert!(scenario.contains(line), "no {line:?} in:\n{scenario}");
     }
@@ -42,7 +42,7 @@ fn the_kvstore_example_runs_its_scenario() {
         "refuses a corrupted log and says so on its error channel",
         "kvstore: every step was checked",
     ];
-    assert_tells(&stdout_of(output), &lines);
+    assert_contains_all(&stdout_of(output), &lines);
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn the_node_example_runs_its_scenario() {
         "120 gets from each of nodes [1, 2, 3]",
         "node: every step was checked",
     ];
-    assert_tells(&stdout_of(output), &lines);
+    assert_contains_all(&stdout_of(output), &lines);
 }
 
 #[test]
@@ -68,14 +68,14 @@ fn the_embedded_example_runs_its_scenario() {
         "opened again: all keys are as they were",
         "embedded: every step was checked",
     ];
-    assert_tells(&stdout_of(output), &lines);
+    assert_contains_all(&stdout_of(output), &lines);
 
     // Run it twice from a configuration file: the second run finds the data of the first.
     let data = env.path("data");
     let text = format!("mode: config\nserversNum: 1\npersistPath: {}\n", data.display());
     let file = env.write_file("config.yaml", &text);
     let run = || Command::new(example("embedded")).arg(&file).output().expect("it can be executed");
-    assert_tells(&stdout_of(run()), &["opened: 0 keys", "embedded: every step was checked"]);
+    assert_contains_all(&stdout_of(run()), &["opened: 0 keys", "embedded: every step was checked"]);
     let again = stdout_of(run());
     assert!(!again.contains("opened: 0 keys"), "{again}");
 }
@@ -85,7 +85,7 @@ fn the_node_example_serves_commands_and_keeps_its_data() {
     let env = TestEnv::new();
     let address = format!("127.0.0.1:{}", free_port());
 
-    let say = |lines: &str| {
+    let run_with_input = |lines: &str| {
         let mut node = Command::new(example("node"))
             .args(["--id", "1", "--address", &address, "--data-dir"])
             .arg(env.path("node-1"))
@@ -102,7 +102,10 @@ fn the_node_example_serves_commands_and_keeps_its_data() {
         stdout_of(node.wait_with_output().expect("a child can be waited for"))
     };
 
-    let scenario = say("put apple red\nget apple\nget pear\nwhat\n");
-    assert_tells(&scenario, &["Done(None)", "Done(Some(\"red\"))", "put KEY VALUE, or get KEY"]);
-    assert_tells(&say("get apple\n"), &["Done(Some(\"red\"))"]);
+    let scenario = run_with_input("put apple red\nget apple\nget pear\nwhat\n");
+    assert_contains_all(
+        &scenario,
+        &["Done(None)", "Done(Some(\"red\"))", "put KEY VALUE, or get KEY"],
+    );
+    assert_contains_all(&run_with_input("get apple\n"), &["Done(Some(\"red\"))"]);
 }

@@ -39,12 +39,12 @@ impl Scenario {
         ledger.write(cluster.address(), 0..200, 1_000);
         cluster.add_store().start();
         let scenario = Scenario { cluster, ledger };
-        scenario.until_whole();
+        scenario.until_serves_all();
         scenario
     }
 
     /// Waits until the victim serves all data again. Panics if it gives a wrong answer, or exits.
-    fn until_whole(&self) {
+    fn until_serves_all(&self) {
         until("the store serves everything", || {
             self.cluster.assert_alive();
             self.ledger.verify_at_store(&self.cluster, VICTIM)
@@ -52,7 +52,7 @@ impl Scenario {
         self.cluster.wait_until_replicated(3);
     }
 
-    fn until_said(&self, words: &str) {
+    fn until_logged(&self, words: &str) {
         until(words, || {
             self.cluster.assert_alive();
             self.cluster.store(VICTIM).log().contains(words).then_some(())
@@ -109,8 +109,8 @@ fn the_background_check_finds_a_broken_table_and_only_its_replicas_are_replaced(
     let table = scenario.uncached_table();
     let watch = Stopwatch::start();
     flip(&table);
-    scenario.until_said("healing-dropped-replicas");
-    scenario.until_whole();
+    scenario.until_logged("healing-dropped-replicas");
+    scenario.until_serves_all();
     println!("healed after {:?}", watch.elapsed());
 
     assert_eq!(scenario.cluster.try_store_id(VICTIM), id);
@@ -133,7 +133,7 @@ fn a_bit_flipped_in_any_kind_of_file_gives_no_wrong_answer_and_needs_no_operator
     for (round, kind) in kinds(&directory).into_keys().enumerate() {
         let first = 200 + 20 * round;
         scenario.ledger.write(scenario.cluster.address(), first..first + 20, 1_000);
-        scenario.until_whole();
+        scenario.until_serves_all();
         let Some(path) = kinds(&directory).remove(&kind) else { continue };
 
         let watch = Stopwatch::start();
@@ -142,8 +142,8 @@ fn a_bit_flipped_in_any_kind_of_file_gives_no_wrong_answer_and_needs_no_operator
         scenario.cluster.store(VICTIM).kill();
         scenario.cluster.store(VICTIM).start();
 
-        scenario.until_said("has found no corruption");
-        scenario.until_whole();
+        scenario.until_logged("has found no corruption");
+        scenario.until_serves_all();
         let id = scenario.cluster.try_store_id(VICTIM);
         println!("{kind}: healed after {:?}, as store {id:?}", watch.elapsed());
     }
@@ -159,7 +159,7 @@ async fn a_store_with_a_broken_blob_file_is_replaced() {
         cluster: Cluster::builder().separate_processes(1, 3).config(&configuration).start(),
         ledger: Ledger::default(),
     };
-    scenario.until_whole();
+    scenario.until_serves_all();
     let client = skerry_client::Client::connect(&scenario.cluster.address().to_string())
         .await
         .expect("a client");
@@ -170,7 +170,7 @@ async fn a_store_with_a_broken_blob_file_is_replaced() {
     txn.commit().await.expect("a commit");
     // Once the victim serves a later write of that region, it has applied this one.
     scenario.ledger.write(scenario.cluster.address(), 0..20, 100);
-    scenario.until_whole();
+    scenario.until_serves_all();
 
     let id = scenario.cluster.try_store_id(VICTIM);
     scenario.cluster.store(VICTIM).stop();
@@ -179,8 +179,8 @@ async fn a_store_with_a_broken_blob_file_is_replaced() {
     until("the store is a new one", || {
         scenario.cluster.try_store_id(VICTIM).filter(|new| Some(*new) != id)
     });
-    scenario.until_whole();
-    scenario.until_said("has found no corruption");
+    scenario.until_serves_all();
+    scenario.until_logged("has found no corruption");
     let txn = client.begin().await.expect("a timestamp");
     assert!(txn.get("key 000000").await.expect("a read") == Some(value));
     scenario.cluster.stop();
@@ -193,8 +193,8 @@ fn a_replica_that_differs_from_both_others_is_replaced() {
     scenario.cluster.store(VICTIM).stop();
     falsify(&scenario.cluster.store(VICTIM).directory().join("data"));
     scenario.cluster.store(VICTIM).start();
-    scenario.until_said("healing-dropped-replicas");
-    scenario.until_whole();
+    scenario.until_logged("healing-dropped-replicas");
+    scenario.until_serves_all();
     assert!(scenario.cluster.store(VICTIM).log().contains("[corruption=outvoted "));
     scenario.cluster.stop();
 }
@@ -259,7 +259,7 @@ fn healing_resumes_after_a_kill_and_the_new_store_keeps_the_labels() {
     fs::remove_file(directory.join("data/CURRENT")).expect("it is there");
     fs::remove_dir_all(directory.join("raft")).expect("it is there");
     scenario.cluster.store(VICTIM).start();
-    scenario.until_whole();
+    scenario.until_serves_all();
     let new = scenario.cluster.store_id(VICTIM);
     assert_ne!(new, id);
     let labels = get_pd_json(scheduler, &format!("/store/{new}"))["store"]["labels"].to_string();
@@ -301,8 +301,8 @@ fn a_corrupted_replica_is_kept_while_its_region_needs_it() {
 
     scenario.cluster.store(0).start();
     scenario.cluster.store(VICTIM).start();
-    scenario.until_said("healing-dropped-replicas");
-    scenario.until_whole();
+    scenario.until_logged("healing-dropped-replicas");
+    scenario.until_serves_all();
     scenario.cluster.stop();
 }
 
@@ -337,7 +337,7 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
     line["store ".len()] ^= 1;
     fs::write(&owner, line).expect("it can be written");
     scenario.cluster.store(VICTIM).start();
-    scenario.until_whole();
+    scenario.until_serves_all();
 
     println!("a client destroys a range, and has reached only one store so far");
     let start_key = "key".into();

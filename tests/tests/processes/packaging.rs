@@ -216,10 +216,10 @@ fn the_ci_script_downloads_and_starts_a_cluster() {
     let started = start();
     assert!(started.status.success(), "{}", String::from_utf8_lossy(&started.stderr));
 
-    let said = fs::read_to_string(&outputs).expect("outputs are written");
+    let written = fs::read_to_string(&outputs).expect("outputs are written");
     let output = |key: &str| {
-        let line = said.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
-        line.unwrap_or_else(|| panic!("no {key} in {said:?}")).to_string()
+        let line = written.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+        line.unwrap_or_else(|| panic!("no {key} in {written:?}")).to_string()
     };
     assert_eq!(output("scheduler"), format!("127.0.0.1:{scheduler}"));
 

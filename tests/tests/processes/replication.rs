@@ -51,11 +51,11 @@ async fn a_playground_of_three_stores_has_three_replicas_and_keeps_its_data() {
     let kept = connect(&launch).await.get("kept").await.expect("a get");
     assert_eq!(kept, Some(Bytes::from("by three")));
 
-    let said = process.stderr();
+    let log = process.stderr();
     let ended = process.stop();
     ended.assert_success();
     // Its stores stop one after the other, and do not complain of each other.
-    assert_eq!(ended.stderr, said);
+    assert_eq!(ended.stderr, log);
 }
 
 #[test]

@@ -54,8 +54,8 @@ async fn a_lone_follower_serves_stale_reads_only_up_to_the_resolved_timestamp() 
 
     let resolved = until_resolved_beyond(&cluster, until_resolved_beyond(&cluster, written));
     until_async("the follower has heard", async || {
-        let told = store.get_store_safe_ts(StoreSafeTsRequest::default()).await.ok()?;
-        (told.into_inner().safe_ts >= resolved).then_some(())
+        let response = store.get_store_safe_ts(StoreSafeTsRequest::default()).await.ok()?;
+        (response.into_inner().safe_ts >= resolved).then_some(())
     })
     .await;
 
@@ -96,5 +96,5 @@ async fn a_lone_follower_serves_stale_reads_only_up_to_the_resolved_timestamp() 
     }
 
     assert_eq!(get(resolved).await, GetResponse { value: "old".into(), ..Default::default() });
-    assert!(get(newer).await.region_error.is_some(), "only a leader could tell");
+    assert!(get(newer).await.region_error.is_some(), "only a leader can serve a newer timestamp");
 }

@@ -20,7 +20,7 @@ const STARTS: u64 = 12;
 const SIDE_BY_SIDE: u64 = 4;
 
 /// Parses a ready file.
-fn told(file: &Path) -> BTreeMap<String, String> {
+fn read_ready_file(file: &Path) -> BTreeMap<String, String> {
     let text = std::fs::read_to_string(file).expect("a process that is ready has written it");
     let pair = |line: &str| line.split_once('=').map(|(name, value)| (name.into(), value.into()));
     text.lines().map(|line| pair(line).expect("name=value")).collect()
@@ -31,15 +31,15 @@ fn address(text: &str) -> SocketAddr {
 }
 
 /// Puts a pair through the cluster that a ready file describes, and reads it back.
-async fn use_once(told: &BTreeMap<String, String>, key: &str) {
-    let client = RawClient::connect(address(&told["scheduler"]), ApiVersion::V1).await;
+async fn use_once(ready: &BTreeMap<String, String>, key: &str) {
+    let client = RawClient::connect(address(&ready["scheduler"]), ApiVersion::V1).await;
     let client = client.expect("a ready cluster is found");
     client.put(key, "here").await.expect("a put");
     assert_eq!(client.get(key).await.expect("a get").as_deref(), Some(&b"here"[..]));
 }
 
 /// Starts and stops one playground. Returns the times until it was ready and until its first write succeeded.
-fn live_once(env: &TestEnv, name: &str) -> (Duration, Duration) {
+fn start_and_stop(env: &TestEnv, name: &str) -> (Duration, Duration) {
     let file = env.path(name);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
 
@@ -51,12 +51,12 @@ fn live_once(env: &TestEnv, name: &str) -> (Duration, Duration) {
         .environment([("TMPDIR", env.path("temporary"))])
         .start();
     let ready = watch.elapsed();
-    runtime.block_on(use_once(&told(&file), name));
+    runtime.block_on(use_once(&read_ready_file(&file), name));
     let written = watch.elapsed();
 
     let ended = process.stop();
     ended.assert_success();
-    assert_eq!(ended.stderr, "", "there is nothing to tell about a cluster that comes and goes");
+    assert_eq!(ended.stderr, "", "a clean start and stop must log nothing");
     assert!(!file.exists(), "a clean end removes {}", file.display());
 
     (ready, written)
@@ -75,7 +75,7 @@ fn concurrent_playgrounds_start_serve_and_clean_up() {
             let times = &times;
             scope.spawn(move || {
                 for number in (first..starts).step_by(SIDE_BY_SIDE as usize) {
-                    let lived = live_once(env, &format!("ready-{number}"));
+                    let lived = start_and_stop(env, &format!("ready-{number}"));
                     times.lock().push(lived);
                 }
             });
@@ -110,29 +110,32 @@ fn any_port(env: &TestEnv, verb: &str, name: &str) -> Launcher {
 async fn a_store_that_comes_back_on_another_port_is_found_there() {
     let env = TestEnv::new();
     let scheduler = any_port(&env, "scheduler", "scheduler").start();
-    let found = told(&env.path("scheduler.ready"))["scheduler"].clone();
+    let found = read_ready_file(&env.path("scheduler.ready"))["scheduler"].clone();
     assert_eq!(scheduler.ready_line(), format!("Ready: scheduler {found}"));
 
     let store = any_port(&env, "server", "store")
         .flag("--status-addr", "127.0.0.1:0")
         .flag("--scheduler-addr", &found);
-    let mut homes = Vec::new();
+    let mut store_addresses = Vec::new();
 
     for round in ["first", "second"] {
         let process: Process = store.start();
-        let told = told(&env.path("store.ready"));
-        assert!(process.ready_line().contains(&told["stores"]), "{}", process.ready_line());
-        assert_ne!(address(&told["status"]).port(), 0);
-        assert_eq!((&told["scheduler"], &told["pid"]), (&found, &process.id().to_string()));
+        let ready = read_ready_file(&env.path("store.ready"));
+        assert!(process.ready_line().contains(&ready["stores"]), "{}", process.ready_line());
+        assert_ne!(address(&ready["status"]).port(), 0);
+        assert_eq!((&ready["scheduler"], &ready["pid"]), (&found, &process.id().to_string()));
 
         // Through the scheduler, which must know where it is now.
         RawClient::connect_when_ready(address(&found)).await;
-        use_once(&told, round).await;
-        homes.push(told["stores"].clone());
+        use_once(&ready, round).await;
+        store_addresses.push(ready["stores"].clone());
         process.stop().assert_success();
     }
 
-    assert!(homes.iter().all(|home| address(home).port() != 0), "{homes:?}");
+    assert!(
+        store_addresses.iter().all(|store_address| address(store_address).port() != 0),
+        "{store_addresses:?}"
+    );
     scheduler.stop().assert_success();
 }
 
@@ -149,9 +152,9 @@ fn a_playground_restarts_with_all_its_stores_on_other_ports() {
 
     for again in [launch.clone().flag("--stores", "4"), launch.clone()] {
         let process = again.start();
-        let told = told(&file);
-        assert_eq!(told["stores"].split(',').count(), 4, "{told:?}");
-        runtime.block_on(use_once(&told, "stay"));
+        let ready = read_ready_file(&file);
+        assert_eq!(ready["stores"].split(',').count(), 4, "{ready:?}");
+        runtime.block_on(use_once(&ready, "stay"));
 
         let ended = process.stop();
         ended.assert_success();

@@ -79,9 +79,9 @@ fn missing_stores_are_named() {
     sick.assert_failed(&["not healthy"]);
     let first = "NOT healthy: 2 regions have no leader; ";
     assert!(sick.stdout.starts_with(first) && sick.stdout.contains(&silent), "{sick:?}");
-    let told = json(address, "health");
-    assert_eq!(told["healthy"], false, "{told}");
-    assert_eq!(told["regions"]["no-leader"], 2, "{told}");
+    let health = json(address, "health");
+    assert_eq!(health["healthy"], false, "{health}");
+    assert_eq!(health["regions"]["no-leader"], 2, "{health}");
     // A leader that is left serves reads until its lease ends.
     let refused = wait::until("no lease is left", || {
         let read = ctl(address, "raw get apple");

@@ -30,9 +30,9 @@ fn unpack(name: &str) -> TestEnv {
 }
 
 fn assert_has_the_pairs(process: &Process) {
-    let said = |words| ctl(process.addresses().scheduler, words).stdout;
-    assert_eq!(said("raw get in-a-table in-the-log"), "in-a-table\t1\nin-the-log\t2");
-    assert_eq!(said("txn get in-a-table in-the-log"), "in-a-table\t3\nin-the-log\t4");
+    let stdout_of = |words| ctl(process.addresses().scheduler, words).stdout;
+    assert_eq!(stdout_of("raw get in-a-table in-the-log"), "in-a-table\t1\nin-the-log\t2");
+    assert_eq!(stdout_of("txn get in-a-table in-the-log"), "in-a-table\t3\nin-the-log\t4");
     for key in ["in-a-table", "in-the-log"] {
         let value =
             EtcdTestClient::new(process.etcd_address()).get(key).expect("the tenant serves");

@@ -40,15 +40,15 @@ struct Counts {
     raw: AtomicU64,
     failures: AtomicU64,
     /// The last failure of each scenario.
-    complaints: Mutex<BTreeMap<&'static str, String>>,
+    last_errors: Mutex<BTreeMap<&'static str, String>>,
 }
 
 impl Counts {
     /// Notes that a call of this scenario failed.
-    fn complain(&self, scenario: &'static str, error: &tikv_client::Error) {
+    fn record_failure(&self, scenario: &'static str, error: &tikv_client::Error) {
         self.failures.fetch_add(1, Ordering::Relaxed);
-        let mut complaints = self.complaints.lock();
-        complaints.insert(scenario, error.to_string());
+        let mut last_errors = self.last_errors.lock();
+        last_errors.insert(scenario, error.to_string());
     }
 }
 
@@ -62,9 +62,9 @@ pub(super) struct Scenarios {
 }
 
 /// The final counts.
-pub(super) struct Told(Arc<Counts>);
+pub(super) struct FinalCounts(Arc<Counts>);
 
-impl fmt::Display for Told {
+impl fmt::Display for FinalCounts {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         let counts = &self.0;
@@ -150,9 +150,9 @@ impl Scenarios {
             }
 
             if watch.elapsed() > TIMEOUT {
-                let complaints = &counts.complaints;
+                let last_errors = &counts.last_errors;
                 let locks = self.locks().await;
-                panic!("{still:?} did not get on: {complaints:#?}; locks now: {locks:#?}");
+                panic!("{still:?} made no progress: {last_errors:#?}; locks now: {locks:#?}");
             }
 
             sleep_for_async(Duration::from_millis(50)).await;
@@ -164,7 +164,7 @@ impl Scenarios {
         let Ok(now) = self.client.current_timestamp().await else { return Vec::new() };
         let found = self.client.scan_locks(&now, account(0)..large(LARGE), 100_000).await;
 
-        let tell = |lock: ProtoLockInfo| {
+        let describe = |lock: ProtoLockInfo| {
             format!(
                 "{} of the transaction that began at {} ({} ms before), life {} ms, primary {}, type {}, async {}",
                 String::from_utf8_lossy(&lock.key),
@@ -177,17 +177,17 @@ impl Scenarios {
             )
         };
 
-        found.unwrap_or_default().into_iter().map(tell).take(20).collect()
+        found.unwrap_or_default().into_iter().map(describe).take(20).collect()
     }
 
     /// Ends all scenarios, and checks what remains.
-    pub(super) async fn end(self) -> Told {
+    pub(super) async fn end(self) -> FinalCounts {
         self.over.store(true, Ordering::SeqCst);
         for task in self.tasks {
-            task.await.expect("a scenario that fails has said why");
+            task.await.expect("no scenario panics");
         }
 
-        let (done, unknown) = self.counter.await.expect("a scenario that fails has said why");
+        let (done, unknown) = self.counter.await.expect("no scenario panics");
         let found = until_async("the counter is read", async || {
             let mut now = snapshot(&self.client).await?;
             now.get(Key::from("counter".to_string())).await.ok()
@@ -198,7 +198,7 @@ impl Scenarios {
         let may_be = done..=done + unknown;
         assert!(may_be.contains(&found), "the counter is {found}, which is not in {may_be:?}");
 
-        Told(self.counts)
+        FinalCounts(self.counts)
     }
 }
 
@@ -206,7 +206,7 @@ impl Scenarios {
 type Work<'a> = std::pin::Pin<Box<dyn Future<Output = tikv_client::Result<()>> + Send + 'a>>;
 
 impl Teller {
-    fn goes_on(&self) -> bool {
+    fn should_continue(&self) -> bool {
         !self.over.load(Ordering::SeqCst)
     }
 
@@ -242,7 +242,7 @@ impl Teller {
         }
 
         if let Err(error) = &done {
-            self.counts.complain(scenario, error);
+            self.counts.record_failure(scenario, error);
         }
         done
     }
@@ -258,7 +258,7 @@ impl Teller {
 
         let mut draw = splitmix64(banker);
         for way in ways.into_iter().cycle() {
-            if !self.goes_on() {
+            if !self.should_continue() {
                 return;
             }
 
@@ -273,14 +273,14 @@ impl Teller {
 
     /// Every snapshot has the same sum.
     async fn audit(self) {
-        while self.goes_on() {
+        while self.should_continue() {
             let Some(mut now) = snapshot(&self.client).await else { continue };
             let range = account(0)..account(ACCOUNTS);
 
             let found = match now.scan(range, 1_000).await {
                 Ok(found) => found,
                 Err(error) => {
-                    self.counts.complain("audit", &error);
+                    self.counts.record_failure("audit", &error);
                     continue;
                 }
             };
@@ -297,7 +297,7 @@ impl Teller {
     /// Writes one value to many keys.
     async fn write_large(self) {
         for round in 0_u64.. {
-            if !self.goes_on() {
+            if !self.should_continue() {
                 return;
             }
             let done = self.change("large writes", |txn| Box::pin(write_all(txn, round))).await;
@@ -307,7 +307,7 @@ impl Teller {
 
     /// Checks that all those keys have the same value, in forward and reverse scans.
     async fn read_large(self) {
-        while self.goes_on() {
+        while self.should_continue() {
             let Some(mut now) = snapshot(&self.client).await else { continue };
 
             let range = || large(0)..large(LARGE);
@@ -318,7 +318,7 @@ impl Teller {
             let (upwards, mut downwards) = match (upwards, downwards) {
                 (Ok(upwards), Ok(downwards)) => (upwards, downwards),
                 (Err(error), _) | (_, Err(error)) => {
-                    self.counts.complain("large reads", &error);
+                    self.counts.record_failure("large reads", &error);
                     continue;
                 }
             };
@@ -340,7 +340,7 @@ impl Teller {
     async fn count(self) -> (u64, u64) {
         let mut done = 0;
         let mut unknown = 0;
-        while self.goes_on() {
+        while self.should_continue() {
             match self.change("counter", |txn| Box::pin(add_one(txn))).await {
                 Ok(()) => done += 1,
                 Err(_) => unknown += 1,
@@ -358,14 +358,14 @@ impl Teller {
         let mut unknown = BTreeSet::new();
 
         for value in 1_u64.. {
-            if !self.goes_on() {
+            if !self.should_continue() {
                 return;
             }
 
             match client.put(key(), value.to_string()).await {
                 Ok(()) => last = Some(value),
                 Err(error) => {
-                    self.counts.complain("raw", &error);
+                    self.counts.record_failure("raw", &error);
                     unknown.insert(Some(value));
                 }
             }
@@ -373,7 +373,7 @@ impl Teller {
             let found = match client.get(key()).await {
                 Ok(found) => found,
                 Err(error) => {
-                    self.counts.complain("raw", &error);
+                    self.counts.record_failure("raw", &error);
                     continue;
                 }
             };

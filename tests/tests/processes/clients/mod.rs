@@ -480,8 +480,8 @@ fn the_go_client_passes_its_scenarios() {
     let ran = Command::new(program).arg(process.addresses().scheduler.to_string()).output();
     let ran = ran.expect("it was just built");
     let out = String::from_utf8_lossy(&ran.stdout);
-    let told: Vec<&str> = out.lines().filter(|line| !line.starts_with('[')).collect();
-    assert!(ran.status.success(), "{told:#?}");
+    let lines: Vec<&str> = out.lines().filter(|line| !line.starts_with('[')).collect();
+    assert!(ran.status.success(), "{lines:#?}");
     process.stop().assert_success();
 }
 

@@ -219,8 +219,8 @@ async fn old_versions_vanish_and_reads_below_the_safe_point_are_refused() {
     let answer = store.0.store.kv_prewrite(request).await.expect("an answer").into_inner();
     assert!(answer.errors.is_empty(), "{answer:?}");
 
-    let told = ctl(address, "status");
-    assert!(told.stdout.contains("idle") && told.stdout.contains("nothing"), "{told:?}");
+    let summary = ctl(address, "status");
+    assert!(summary.stdout.contains("idle") && summary.stdout.contains("nothing"), "{summary:?}");
     process.stop().assert_success();
 }
 

@@ -12,7 +12,7 @@ fn the_page_shows_the_recovery_point_that_health_reports() {
     let cluster = Cluster::builder().separate_processes(1, 1).start();
     let Some(browser) = browser(cluster.env()) else { return };
     let mut page = Page::open(browser, cluster.address());
-    page.until_says("#backups", "No backups are scheduled");
+    page.until_text_contains("#backups", "No backups are scheduled");
     page.offers_valid_commands();
 
     cluster.ctl_ok(&format!("backup every 3h {}", cluster.env().path("backups").display()));
@@ -23,8 +23,8 @@ fn the_page_shows_the_recovery_point_that_health_reports() {
     let time = page
         .browser
         .evaluate(&format!("new Date({}).toTimeString().slice(0, 8)", point["time_ms"]));
-    page.until_says("#backups", "Every3 h");
-    page.until_says("#backups", time.as_str().expect("a time of day"));
+    page.until_text_contains("#backups", "Every3 h");
+    page.until_text_contains("#backups", time.as_str().expect("a time of day"));
     assert!(cluster.ctl("health").stdout.contains(" old (checked "));
     let metrics = http_with_body(cluster.address(), "GET", "/metrics", "").1;
     assert!(metrics.contains("skerry_scheduler_recovery_point_age_seconds"));
@@ -37,8 +37,8 @@ fn the_page_shows_the_recovery_point_that_health_reports() {
     let hostile = format!("<img src=x>{}", "x".repeat(200));
     change(json!({ "save_restore": { "name": "a", "record": { "source": hostile } } }));
     change(json!({ "mark_replaced": { "url": point["url"], "by_cluster_id": u64::MAX } }));
-    page.until_says("#backups", &hostile);
-    page.until_says("#backups", &format!("Cluster {}, a standby of", u64::MAX));
+    page.until_text_contains("#backups", &hostile);
+    page.until_text_contains("#backups", &format!("Cluster {}, a standby of", u64::MAX));
 
     page.offers_valid_commands();
     page.is_accessible(320, "dark");

@@ -52,15 +52,15 @@ fn hostile_keys_and_values_stay_text_and_are_hidden_until_requested() {
     assert_eq!(page.browser.evaluate(&format!("{REQUESTS}.length")), 0);
 
     page.browser.click("#reveal");
-    page.until_says("#keys", r"<img src=secret>/../\xff\xe2\x80\xae&");
+    page.until_text_contains("#keys", r"<img src=secret>/../\xff\xe2\x80\xae&");
     page.browser.click("#keys button");
-    page.until_says("#detail .value", script);
+    page.until_text_contains("#detail .value", script);
     assert_eq!(
         page.browser.evaluate("document.querySelectorAll('main img, main script').length"),
         0
     );
     page.browser.click("[data-format=hex]");
-    page.until_says("#detail .value", "3c 73 63 72");
+    page.until_text_contains("#detail .value", "3c 73 63 72");
 
     page.browser.click("#show-keys");
     let remains = page.browser.evaluate("location.href + document.documentElement.outerHTML");
@@ -76,25 +76,25 @@ fn edits_and_deletions_never_overwrite_a_concurrent_change() {
     let cluster = env.playground().flag("--api-version", "2").start();
     let mut page = Page::open_data(browser, &cluster);
     page.browser.click("#reveal");
-    page.until_says("#keyspace", "DEFAULT");
+    page.until_text_contains("#keyspace", "DEFAULT");
 
     for kind in ["raw", "txn"] {
         let path = format!("{kind}/account");
         page.browser.click(&format!("[name=kind][value={kind}]"));
-        page.until_says("#live", "Live");
+        page.until_text_contains("#live", "Live");
         page.browser.click("#new-key");
         page.fill("#editor-key", "account");
         page.fill("#editor-value", r#"{"id":12345678901234567891}"#);
         page.browser.click("#editor-submit");
-        page.until_says("#detail .value", r#""id": 12345678901234567891"#);
+        page.until_text_contains("#detail .value", r#""id": 12345678901234567891"#);
 
         for (button, outcome) in [("#edit", "12345678901234567891"), ("#delete", "no such")] {
             page.browser.click(button);
             page.put(&path, "concurrent");
-            page.until_says("#keys", "concurrent");
-            page.until_says("#detail > div > .value", "concurrent");
+            page.until_text_contains("#keys", "concurrent");
+            page.until_text_contains("#detail > div > .value", "concurrent");
             page.browser.click("#editor-submit");
-            page.until_says("#editor-message", "concurrent");
+            page.until_text_contains("#editor-message", "concurrent");
             assert_eq!(page.stored_value(&path), "concurrent");
 
             page.browser.click("#editor-submit");
@@ -103,13 +103,13 @@ fn edits_and_deletions_never_overwrite_a_concurrent_change() {
             );
             assert!(page.stored_value(&path).contains(outcome));
         }
-        page.until_says("#detail", "Store ");
+        page.until_text_contains("#detail", "Store ");
     }
 
-    page.until_says("#versions", "delete");
-    page.until_says("#versions", "concurrent");
+    page.until_text_contains("#versions", "delete");
+    page.until_text_contains("#versions", "concurrent");
     page.put("txn/account", "[\"again\"]");
-    page.until_says("#versions", "again");
+    page.until_text_contains("#versions", "again");
     page.is_accessible(1_280, "light");
     page.is_accessible(360, "dark");
     page.browser.click("#new-key");
@@ -125,7 +125,7 @@ fn keys_and_values_are_stored_as_they_are_typed() {
     let client = Client::connect(&cluster.addresses().scheduler.to_string()).unwrap();
     let mut page = Page::open_data(browser, &cluster);
     page.browser.click("#reveal");
-    page.until_says("#live", "Live");
+    page.until_text_contains("#live", "Live");
     let save = |page: &mut Page| {
         page.browser.click("#editor-submit");
         page.browser.wait_until(
@@ -143,7 +143,7 @@ fn keys_and_values_are_stored_as_they_are_typed() {
         }
         save(&mut page);
         assert_eq!(client.raw().get(key).unwrap(), Some(typed.into()));
-        page.until_says("#detail .value", typed);
+        page.until_text_contains("#detail .value", typed);
     }
 
     // Opening any pair in the editor and saving it changes nothing.
@@ -189,11 +189,11 @@ fn many_keys_are_read_one_page_at_a_time() {
         [("#reveal", "k000049"), ("#next", "k000099"), ("#previous", "k000049")]
     {
         page.browser.click(button);
-        page.until_says("#keys li:last-child", last_key);
+        page.until_text_contains("#keys li:last-child", last_key);
     }
     page.fill("#prefix", "k019");
-    page.until_says("#keys li:last-child", "k019049");
-    page.until_says("#live", "Live");
+    page.until_text_contains("#keys li:last-child", "k019049");
+    page.until_text_contains("#live", "Live");
 
     // Each of the four pages has under 2 KB, and is read again when its watch starts.
     let sizes =
@@ -224,21 +224,21 @@ fn a_limited_certificate_sees_only_its_range() {
     let proxy = ctl_page(&env, &cluster, "tls").flag("--data", "write").start();
     let mut page = Page::load(browser, url(&proxy), scheduler);
     page.browser.click("#reveal");
-    page.until_says("#live", "Live");
+    page.until_text_contains("#live", "Live");
     put("berry");
-    page.until_says("#keys", "berry");
+    page.until_text_contains("#keys", "berry");
     assert_eq!(page.browser.evaluate("read.texts('#keys .name')"), json!(["banana", "berry"]));
 
     page.fill("#prefix", "a");
-    page.until_says("#list", "limited to other keys");
+    page.until_text_contains("#list", "limited to other keys");
     page.browser.click("#new-key");
     for (key, message) in [("apple", "limited to other keys"), ("banana", "Nothing was written")] {
         page.fill("#editor-key", key);
         page.browser.click("#editor-submit");
-        page.until_says("#editor-message", message);
+        page.until_text_contains("#editor-message", message);
     }
     page.browser.click("#editor-submit");
-    page.until_says("#detail", "The value is empty");
+    page.until_text_contains("#detail", "The value is empty");
     assert_eq!(page.browser.errors, [""; 0]);
 
     ctl_page(&env, &cluster, "metrics")

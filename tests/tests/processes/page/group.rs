@@ -22,7 +22,7 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     let follower = (leader + 1) % 3;
     let third = (leader + 2) % 3;
     let mut page = Page::open(browser, cluster.scheduler(follower).scheduler_address());
-    page.until_says("#verdict", "No store has joined yet");
+    page.until_text_contains("#verdict", "No store has joined yet");
 
     for _ in 0..2 {
         let store = cluster.add_store();
@@ -31,12 +31,12 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
         store.start();
     }
     let second = cluster.store(1);
-    page.until_says("#verdict", "All is well");
+    page.until_text_contains("#verdict", "All is well");
     page.agrees_with_ctl();
     copies_a_line_by_keyboard_that_works(&mut page);
     for (size, words) in [("0", "Over its quota"), ("5GiB", "stored of 5")] {
         ctl(page.scheduler, &format!("quota set keyspace/DEFAULT {size}")).assert_success();
-        page.until_says("#quotas", words);
+        page.until_text_contains("#quotas", words);
     }
 
     // A frozen store never takes its replica, so the operator stays.
@@ -47,7 +47,7 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     let region = page.ctl("region list")[0]["id"].clone();
     second.freeze();
     ctl(page.scheduler, &format!("operator add add-peer {region} {store}")).assert_success();
-    page.until_says("#operators .running", &format!("region {region}"));
+    page.until_text_contains("#operators .running", &format!("region {region}"));
     page.agrees("read.operators()", "operator list", |running| {
         each(running)
             .map(|operator| json!([operator["desc"], region, "it was requested manually"]))
@@ -59,20 +59,23 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     shows_an_etcd_tenant(&mut page, &EtcdTestClient::new(second.etcd_address()));
 
     let start = format!("Store {store} started");
-    page.until_says("#events", &start);
+    page.until_text_contains("#events", &start);
     page.browser.wait_until("read.texts('#machines .meter').length === 2 * 5");
     let before = page.ctl("events");
     cluster.scheduler(leader).kill();
-    page.until_says("#findings", "is not responding or lagging");
-    page.until_says("#events", "is not responding or lagging");
+    page.until_text_contains("#findings", "is not responding or lagging");
+    page.until_text_contains("#events", "is not responding or lagging");
     let after = until("the new leader lists the events", || page.ctl("events").as_array().cloned());
     assert!(each(&before).all(|event| after.contains(event)), "{before} {after:?}");
     assert_eq!(json!(after).to_string().matches(&start).count(), 1, "{after:?}");
     page.agrees_with_ctl();
 
     cluster.scheduler(third).kill();
-    page.until_says("#verdict", "No contact with the cluster");
-    page.until_says("#totals", "is a majority of the schedulers running? Below is the state at");
+    page.until_text_contains("#verdict", "No contact with the cluster");
+    page.until_text_contains(
+        "#totals",
+        "is a majority of the schedulers running? Below is the state at",
+    );
     page.browser.open(&format!("http://{}/", page.scheduler));
     page.browser.wait_until("document.title.startsWith('No contact')");
     cluster.scheduler(third).spawn();
@@ -87,14 +90,14 @@ fn copies_a_line_by_keyboard_that_works(page: &mut Page) {
     for key in ["Enter", "Tab", "Enter"] {
         page.browser.press(key);
     }
-    page.until_says("#announcer", "Copied");
+    page.until_text_contains("#announcer", "Copied");
 
     let line = page.browser.evaluate("navigator.clipboard.readText()");
     let start = format!("skerry ctl --scheduler-addr {} ", page.scheduler);
     let words = line.as_str().and_then(|line| line.strip_prefix(&start)).expect("a ctl line");
 
     ctl(page.scheduler, words).assert_success();
-    page.until_says("#balancers", "paused for");
+    page.until_text_contains("#balancers", "paused for");
 
     let kept = "document.activeElement.matches('#balancers details[open] button')";
     assert_eq!(page.browser.evaluate(kept), true, "an update keeps the focus and the open details");
@@ -159,10 +162,10 @@ fn top_follows_the_cluster_in_a_terminal_and_restores_it() {
 
 fn shows_an_etcd_tenant(page: &mut Page, etcd: &EtcdTestClient) {
     ctl(page.scheduler, "etcd create default --quota 1KiB").assert_success();
-    page.until_says("#quotas", "etcd/default");
+    page.until_text_contains("#quotas", "etcd/default");
     etcd.put("a", &"x".repeat(2_000)).expect_err("it does not fit");
-    page.until_says("#quotas", "Over its quota");
+    page.until_text_contains("#quotas", "Over its quota");
     etcd.raise_alarm(AlarmType::Corrupt).expect("the tenant responds");
-    page.until_says("#quotas", "Alarm CORRUPT");
+    page.until_text_contains("#quotas", "Alarm CORRUPT");
     ctl(page.scheduler, "etcd delete default").assert_success();
 }

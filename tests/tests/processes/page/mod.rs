@@ -62,7 +62,7 @@ impl Page {
 
     /// Waits until an element's text contains `words`.
     #[track_caller]
-    fn until_says(&mut self, selector: &str, words: &str) {
+    fn until_text_contains(&mut self, selector: &str, words: &str) {
         self.browser.wait_until(&format!("read.text({selector:?}).includes({words:?})"));
     }
 

@@ -151,8 +151,8 @@ fn the_web_ui_can_select_one_of_very_many_regions() {
     tokio::runtime::Runtime::new().expect("a runtime").block_on(populate(address, count));
     let mut page = Page::open(browser, address);
     page.browser.wait_until(&format!("document.querySelector('#strip').ariaValueMax == {count}"));
-    page.until_says("#verdict", "All is well");
-    page.until_says(".store h3", "Store 2 on 10.0.0.2");
+    page.until_text_contains("#verdict", "All is well");
+    page.until_text_contains(".store h3", "Store 2 on 10.0.0.2");
     page.browser.wait_until("document.querySelectorAll('.store:not(details *)').length <= 12");
     page.browser.evaluate("document.querySelector('#strip').focus()");
     if wanted.is_some() {
@@ -162,9 +162,12 @@ fn the_web_ui_can_select_one_of_very_many_regions() {
     for key in ["End", "ArrowLeft"].into_iter().chain(["+"; 20]) {
         page.browser.press(key);
     }
-    page.until_says("#region h3", &format!("Region {}", FIRST_ID + count - 2));
+    page.until_text_contains("#region h3", &format!("Region {}", FIRST_ID + count - 2));
     let position = page.browser.evaluate(&format!("({count} - 1).toLocaleString('en')"));
-    page.until_says("#strip-caption", &format!("{0} to {0} of", position.as_str().expect("text")));
+    page.until_text_contains(
+        "#strip-caption",
+        &format!("{0} to {0} of", position.as_str().expect("text")),
+    );
     page.browser.click("#zoom-all");
     page.browser.click("#strip");
     let middle =

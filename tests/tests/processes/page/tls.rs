@@ -47,15 +47,15 @@ fn a_browser_without_a_certificate_sees_the_page_through_ctl() {
     let mut page = Page::open_at(browser, url(&admin), cluster.addresses().scheduler);
     let line = page.browser.evaluate("read.texts('#balancers .command code')[0]");
     shell(&env, &line.as_str().expect("a line").replacen("skerry", &format!("{:?}", binary()), 1));
-    page.until_says("#balancers", "paused for");
+    page.until_text_contains("#balancers", "paused for");
     page.browser.evaluate("read.choose('span', 'day')");
-    page.until_says("#activity", "The first point takes 5 min");
+    page.until_text_contains("#activity", "The first point takes 5 min");
 
     let mut page = Page::open_at(page.browser, url(&metrics), page.scheduler);
     page.browser.click("#show-keys");
-    page.until_says("header", "Keys are for admins");
+    page.until_text_contains("header", "Keys are for admins");
     cluster.kill();
-    page.until_says("#totals", "No scheduler can be reached");
+    page.until_text_contains("#totals", "No scheduler can be reached");
     assert_eq!(page.browser.errors, [""; 0]);
 }
 

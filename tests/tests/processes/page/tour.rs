@@ -180,8 +180,8 @@ fn each_step_of_the_tour_shows_on_the_page() {
     let mut reader = Reader::new(&env);
     reader.types("playground");
     let mut page = Page::open(browser, reader.scheduler);
-    page.until_says("#verdict", "All is well");
-    page.until_says("#totals", "3 stores · 2 regions · 1 scheduler");
+    page.until_text_contains("#verdict", "All is well");
+    page.until_text_contains("#totals", "3 stores · 2 regions · 1 scheduler");
     page.agrees_with_ctl();
 
     split(&mut reader, &mut page);
@@ -192,7 +192,7 @@ fn each_step_of_the_tour_shows_on_the_page() {
     balance(&mut page);
 
     reader.types_in_shell(&mut shells);
-    page.until_says("#verdict", "All is well");
+    page.until_text_contains("#verdict", "All is well");
     isolate(&mut reader, &mut page);
     collect_garbage(&mut reader, &mut page);
     remove_store(&mut page);
@@ -200,21 +200,21 @@ fn each_step_of_the_tour_shows_on_the_page() {
 
     assert!(reader.types("ctl top").contains("store  address"));
     reader.types("kill");
-    page.until_says("#verdict", "No contact with the cluster");
+    page.until_text_contains("#verdict", "No contact with the cluster");
     assert_eq!(reader.blocks, [""; 0], "the tour has steps that this test does not take");
 }
 
 fn split(reader: &mut Reader<'_>, page: &mut Page) {
     reader.types("split-region");
-    page.until_says("#totals", "3 regions");
+    page.until_text_contains("#totals", "3 regions");
     page.browser.evaluate("document.querySelector('#strip').focus()");
     page.browser.press("Home");
-    page.until_says("#region", "Rangehidden");
+    page.until_text_contains("#region", "Rangehidden");
     page.browser.click("#show-keys");
-    page.until_says("#region", "Rangefirst key to m");
+    page.until_text_contains("#region", "Rangefirst key to m");
     page.picture("split", "#key-space", "#key-space");
     page.browser.click("#show-keys");
-    page.until_says("#region", "Rangehidden");
+    page.until_text_contains("#region", "Rangehidden");
     page.browser.click("#region [data-region]");
 }
 
@@ -251,7 +251,7 @@ fn browse(reader: &mut Reader<'_>, shells: &mut [Terminal; 2], page: Page) -> Pa
 
 fn load(page: &mut Page) {
     page.click_control("[data-action=load]");
-    page.until_says("#totals", "34 regions");
+    page.until_text_contains("#totals", "34 regions");
     page.browser.wait_until(r"/[1-9][\d,]* transactions committed/.test(read.text('#playground'))");
 }
 
@@ -259,12 +259,12 @@ fn browse_sample(Page { browser, scheduler }: Page) -> Page {
     let mut page = Page::load(browser, &format!("http://{scheduler}/data"), scheduler);
     page.browser.click("#show-keys");
     page.browser.click("label:has([name=kind][value=txn])");
-    page.until_says("#keys", "sample/");
-    page.until_says("#live", "Live");
+    page.until_text_contains("#keys", "sample/");
+    page.until_text_contains("#live", "Live");
 
     // The busiest account follows alice, bob and carol.
     page.browser.click("#keys li:nth-child(4)");
-    page.until_says("#detail", "balance");
+    page.until_text_contains("#detail", "balance");
     page.browser.wait_until("read.texts('#versions summary').length > 5");
     page.picture("data", "body", "#browser");
     Page::open(page.browser, scheduler)
@@ -273,10 +273,10 @@ fn browse_sample(Page { browser, scheduler }: Page) -> Page {
 fn balance(page: &mut Page) {
     page.click_control("[data-action=add]");
     page.browser.wait_until("read.stores()[3]?.[4] > 0");
-    page.until_says("#operators", "unevenly spread");
+    page.until_text_contains("#operators", "unevenly spread");
 
-    page.until_says("#hot-keys td", "hidden");
-    page.until_says("#slow-requests td", "hidden");
+    page.until_text_contains("#hot-keys td", "hidden");
+    page.until_text_contains("#slow-requests td", "hidden");
     page.browser.wait_until("/^[1-9]/.test(read.text('#activity b'))");
 
     if takes_pictures() {
@@ -310,7 +310,7 @@ fn balance(page: &mut Page) {
 fn one_store(page: &mut Page) {
     // The playground is one process.
     page.browser.wait_until("read.texts('#machines tbody tr').length === 1");
-    page.until_says("#machines", env!("CARGO_PKG_VERSION"));
+    page.until_text_contains("#machines", env!("CARGO_PKG_VERSION"));
     page.browser.wait_until(
         r"/\n(?!0\.00)[\d.]+ of \d+ cores?\n[\d.]+ [MG]iB of/.test(read.text('#machines td'))",
     );
@@ -323,12 +323,12 @@ fn one_store(page: &mut Page) {
 fn isolate(reader: &mut Reader<'_>, page: &mut Page) {
     let store = ISOLATED_STORE;
     page.click_control(&format!("[data-action=isolate][data-store='{store}']"));
-    page.until_says("#findings", &format!("Store {store} is not responding"));
+    page.until_text_contains("#findings", &format!("Store {store} is not responding"));
     page.browser.wait_until("/lacks? a replica/.test(read.text('#findings')) && !/no leader/.test(read.text('#findings'))");
     page.agrees_with_ctl();
 
-    page.until_says("#events", &format!("Store {store} is not responding"));
-    page.until_says("#playground", "Isolated");
+    page.until_text_contains("#events", &format!("Store {store} is not responding"));
+    page.until_text_contains("#playground", "Isolated");
     page.browser.wait_until("read.texts('#activity b').every((value) => value === '–')");
     page.browser.wait_until(&format!(
         "!read.text('#operators .running').includes('leader to store {store}.')"
@@ -336,7 +336,7 @@ fn isolate(reader: &mut Reader<'_>, page: &mut Page) {
 
     // The link leads to the region, whose explanation is that of `ctl`, apart from the seconds that pass.
     page.browser.evaluate("document.querySelector('.finding [data-region]').click()");
-    page.until_says("#region", "replaced after 10m");
+    page.until_text_contains("#region", "replaced after 10m");
     let region = page.browser.evaluate("Number(read.text('#region h3').split(' ')[1])");
     let script = r"read.texts('#region .explanation li').map((it) => it.replace(/\d/g, ''))";
     page.agrees(script, &format!("operator explain {region}"), |explained| {
@@ -352,19 +352,19 @@ fn isolate(reader: &mut Reader<'_>, page: &mut Page) {
         .evaluate("document.querySelectorAll('details').forEach((it) => (it.open = false))");
 
     reader.types("max-store-down-time");
-    page.until_says("#findings", "Its replicas were rebuilt on other stores");
-    page.until_says(".finding code", &format!("store offline {store}"));
+    page.until_text_contains("#findings", "Its replicas were rebuilt on other stores");
+    page.until_text_contains(".finding code", &format!("store offline {store}"));
     page.click_control("[data-action=reconnect]");
-    page.until_says("#verdict", "All is well");
+    page.until_text_contains("#verdict", "All is well");
 }
 
 /// Goes beyond the tour: removes the store whose charts are selected.
 fn remove_store(page: &mut Page) {
     let store = ISOLATED_STORE;
     page.ctl(&format!("store offline {store}"));
-    page.until_says("#verdict", "All is well");
-    page.until_says("#events", &format!("Store {store} was removed"));
-    page.until_says("#events", "Setting max-store-down-time was changed");
+    page.until_text_contains("#verdict", "All is well");
+    page.until_text_contains("#events", &format!("Store {store} was removed"));
+    page.until_text_contains("#events", "Setting max-store-down-time was changed");
     // The charts were those of the removed store.
     page.browser
         .wait_until("read.texts('.chart').length === 4 && !document.querySelector('select').value");
@@ -373,6 +373,6 @@ fn remove_store(page: &mut Page) {
 
 fn collect_garbage(reader: &mut Reader<'_>, page: &mut Page) {
     reader.types("gc run");
-    page.until_says("#collection", "Barrier tour keeps versions");
+    page.until_text_contains("#collection", "Barrier tour keeps versions");
     page.agrees_with_ctl();
 }

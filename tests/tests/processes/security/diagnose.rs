@@ -139,10 +139,10 @@ fn a_diagnostic_archive_covers_the_surviving_processes() {
 
     let folder = |kind, address: SocketAddr| format!("{kind}-127.0.0.1-{}", address.port());
     let [first, second] = ["1.tgz", "2.tgz"].map(|name| env.path(name).display().to_string());
-    let said = ctl(at, &format!("diagnose {first}")).stdout;
+    let stdout = ctl(at, &format!("diagnose {first}")).stdout;
 
     assert_has(
-        &said,
+        &stdout,
         &[
             &folder("store", dead_status),
             &folder("scheduler", cluster.scheduler(2).scheduler_address()),

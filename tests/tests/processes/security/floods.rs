@@ -65,7 +65,7 @@ async fn idle_connections_and_half_handshakes_are_bounded_and_harm_no_other_clie
     }
     assert!(halves[0].read_u8().await.is_err(), "the oldest is displaced");
     honest.write_all(b"GET / HTTP/1.0\r\n\r\n").await.expect("it is still open");
-    assert_eq!(honest.read_u8().await.expect("it is told to use TLS"), b'H');
+    assert_eq!(honest.read_u8().await.expect("the server responds that TLS is required"), b'H');
     let displaced = refusals(&node, status, "too-many").await;
     report("with unfinished handshakes");
 

@@ -224,7 +224,7 @@ async fn a_misled_client_releases_no_pessimistic_lock_of_a_live_transaction() {
         }
     );
 
-    // There are three ways to meet the lock. The Go client repeats what it was told.
+    // There are three ways to meet the lock. The Go client repeats what the store has sent it.
     let later = cluster.now().await;
     let mut prewritten = send!(
         unlimited,

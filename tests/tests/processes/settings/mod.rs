@@ -8,7 +8,7 @@ use skerry_tests::process::{Addresses, Launcher, Process, ProcessOutput, TestEnv
 
 /// Runs `skerry ctl`, which must succeed, and returns its output.
 #[track_caller]
-fn told(address: SocketAddr, words: &str) -> String {
+fn ctl_ok(address: SocketAddr, words: &str) -> String {
     let ended = ctl(address, words);
     ended.assert_success();
     ended.stdout
@@ -34,14 +34,14 @@ fn a_changed_setting_overrides_the_file_until_it_is_unset() {
     process.stop().assert_success();
 
     let process = launch.start();
-    let said = process.stderr();
-    let line = said.lines().find(|line| line.contains("wins over the configuration file"));
-    let line = line.unwrap_or_else(|| panic!("no word about the file in {said}"));
+    let log = process.stderr();
+    let line = log.lines().find(|line| line.contains("wins over the configuration file"));
+    let line = line.unwrap_or_else(|| panic!("no word about the file in {log}"));
     for word in ["max-store-down-time", "1m30s", "10m0s", "config unset"] {
         assert!(line.contains(word), "no {word} in {line}");
     }
-    assert!(!said.contains("high-space-ratio"), "the file says nothing about it: {said}");
-    let shown = told(address, "config show");
+    assert!(!log.contains("high-space-ratio"), "the file says nothing about it: {log}");
+    let shown = ctl_ok(address, "config show");
     assert!(shown.lines().any(|line| line.contains("1m30s") && line.ends_with("10m0s")), "{shown}");
     let back = told(address, "config unset max-store-down-time");
     assert_eq!(back, "max-store-down-time is 10m0s again, as the configuration says");
@@ -111,25 +111,25 @@ fn common_abbreviations_of_commands_work() {
     let process: Process = env.playground().start();
     let address = process.addresses().scheduler;
     for (key, value) in [("a", "0"), ("user:1", "one"), ("user:2", "two"), ("user;", "other")] {
-        told(address, &format!("raw set {key} {value}"));
+        ctl_ok(address, &format!("raw set {key} {value}"));
     }
     let expected = "user:1\tone\nuser:2\ttwo";
-    assert_eq!(told(address, "raw scan --prefix user:"), expected);
-    assert_eq!(told(address, "raw scan user: --prefix"), expected);
-    told(address, "raw del a");
+    assert_eq!(ctl_ok(address, "raw scan --prefix user:"), expected);
+    assert_eq!(ctl_ok(address, "raw scan user: --prefix"), expected);
+    ctl_ok(address, "raw del a");
     ctl(address, "raw get a").assert_refused(&["not found"]);
 
-    assert_eq!(told(address, "status"), told(address, "health"));
-    let all = told(address, "region list");
-    assert_eq!(told(address, "region"), all);
+    assert_eq!(ctl_ok(address, "status"), ctl_ok(address, "health"));
+    let all = ctl_ok(address, "region list");
+    assert_eq!(ctl_ok(address, "region"), all);
     let id = all.lines().nth(1).and_then(|line| line.split(' ').next()).expect("a first region");
-    let one = told(address, &format!("region {id}"));
+    let one = ctl_ok(address, &format!("region {id}"));
     assert_eq!(one.lines().count(), 2, "a heading and the region: {one}");
     ctl(address, "region 987654").assert_refused(&["987654", "region list"]);
 
     let store = process.addresses().store.to_string();
-    told(address, &format!("store label {store} zone=a"));
-    assert!(told(address, "store list").contains("zone=a"));
+    ctl_ok(address, &format!("store label {store} zone=a"));
+    assert!(ctl_ok(address, "store list").contains("zone=a"));
     ctl(address, "store label nowhere:1 zone=a").assert_refused(&["nowhere:1", &store]);
     process.stop().assert_success();
 }

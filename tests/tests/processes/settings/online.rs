@@ -18,7 +18,7 @@ fn configured(env: &TestEnv, launch: Launcher, more: &str) -> Launcher {
 
 #[track_caller]
 fn set(process: &Process, words: &str) -> String {
-    told(process.addresses().scheduler, &format!("config set {words}"))
+    ctl_ok(process.addresses().scheduler, &format!("config set {words}"))
 }
 
 fn metric(process: &Process, name: &str) -> u64 {
@@ -56,7 +56,7 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
     assert!(set(&first, "block-cache-size 1024MiB").contains("is 1GiB on all stores"));
     set(&first, &format!("block-cache-size 64MiB --store {}", second.addresses().store));
     assert_eq!(
-        told(at, "config get block-cache-size"),
+        ctl_ok(at, "config get block-cache-size"),
         format!("1GiB on store 1\n64MiB on store {id}")
     );
     let large = ctl(at, "config set block-cache-size 5GiB");
@@ -64,8 +64,8 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
         large.stdout.contains("as set with --store") && large.stderr.contains("4GiB"),
         "{large:?}"
     );
-    assert!(told(at, "config unset block-cache-size").contains("1416MiB on store 1"));
-    let shown = told(at, "config show");
+    assert!(ctl_ok(at, "config unset block-cache-size").contains("1416MiB on store 1"));
+    let shown = ctl_ok(at, "config show");
     assert!(
         shown.lines().any(|line| line.contains(" 64MiB") && line.ends_with("648MiB")),
         "{shown}"
@@ -96,7 +96,7 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
     ctl(at, "config unset region-size-max").assert_failed(&["nothing was changed", "split-size"]);
 
     until("it is an event", || {
-        told(at, "events").contains(&format!("of store {id} was changed to 64MiB")).then_some(())
+        ctl_ok(at, "events").contains(&format!("of store {id} was changed to 64MiB")).then_some(())
     });
     scheduler.kill();
     let _scheduler = launch.start();
@@ -122,7 +122,7 @@ fn a_store_refuses_overrides_that_ctl_has_not_checked() {
         "storage.lock-wait-ms": "7", "raftstore.log-gc-ticks": "5"}}"#;
     assert_eq!(post(body), 200);
     until("it has refused", || {
-        told(at, "config show").contains("store 1 refuses log.level").then_some(())
+        ctl_ok(at, "config show").contains("store 1 refuses log.level").then_some(())
     });
     let config: serde_json::Value =
         http(process.addresses().status, "GET", "/config").1.parse().expect("JSON");
@@ -168,8 +168,11 @@ async fn the_log_and_the_wait_for_locks_change() {
     }
     let mut leader = RegionLeader::for_key(at, b"k", ApiVersion::V1).await.expect("a leader");
     for _ in 0..2 {
-        let now =
-            told(at, "tso").lines().next().and_then(|line| line.parse().ok()).expect("a timestamp");
+        let now = ctl_ok(at, "tso")
+            .lines()
+            .next()
+            .and_then(|line| line.parse().ok())
+            .expect("a timestamp");
         let lock = PessimisticLockRequest {
             context: Some(leader.context.clone()),
             mutations: vec![Mutation {
@@ -186,7 +189,7 @@ async fn the_log_and_the_wait_for_locks_change() {
         leader.store.kv_pessimistic_lock(lock).await.expect("an answer");
     }
     until_logged(&process, "slow request");
-    told(at, "config unset log.level --store 1");
+    ctl_ok(at, "config unset log.level --store 1");
     assert!(!process.stop().stderr.contains("store has stopped"));
 }
 
@@ -207,14 +210,14 @@ async fn the_engine_and_the_regions_take_new_sizes() {
 
     let client = RawClient::connect_when_ready(process.addresses().scheduler).await;
     for key in 0..30 {
-        told(process.addresses().scheduler, &format!("txn put t{key} {}", "v".repeat(100_000)));
+        ctl_ok(process.addresses().scheduler, &format!("txn put t{key} {}", "v".repeat(100_000)));
     }
     for key in 0..60 {
         client.put(key.to_string(), vec![key; 100_000]).await.expect("a put");
     }
     until_async("tables are read", async || {
-        told(process.addresses().scheduler, "txn scan --limit 0");
-        told(process.addresses().scheduler, "raw scan --limit 0");
+        ctl_ok(process.addresses().scheduler, "txn scan --limit 0");
+        ctl_ok(process.addresses().scheduler, "raw scan --limit 0");
         (metric(&process, CACHE) > 2 << 20).then_some(())
     })
     .await;
@@ -237,7 +240,7 @@ fn background_work_starts_and_changes_its_pace() {
     let process = configured(&env, env.playground(), file).start();
     let at = process.addresses().scheduler;
     for _ in 0..2 {
-        told(at, &format!("txn put {} v", "k".repeat(4_000)));
+        ctl_ok(at, &format!("txn put {} v", "k".repeat(4_000)));
     }
     until_metric(&process, "skerry_raft_sleeping_replicas", |count| count == 2);
     set(&process, "hibernate-after 0s");

@@ -4,7 +4,7 @@
 
 /// How a command is handled.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Care {
+pub(super) enum Handling {
     /// Run after this setup, in the same shell.
     After(&'static str),
     /// Only parsed, for this reason.
@@ -13,7 +13,7 @@ pub(super) enum Care {
     Left(&'static str),
 }
 
-use Care::{After, Left, Understood};
+use Handling::{After, Left, Understood};
 
 const RELEASE: &str = "downloads a release; tests/tests/processes/packaging.rs has what it runs";
 const CONTAINER: &str = "needs Docker";
@@ -24,7 +24,7 @@ const TENANTS: &str = "needs tenants; tests/tests/processes/security/quotas.rs r
 const REBUILT: &str = "tests/tests/processes/faults/rebuilt_scheduler.rs runs it";
 const SILENT: &str = "the store must have not responded for 20 seconds";
 
-pub(super) const LISTED: &[(&str, Care)] = &[
+pub(super) const LISTED: &[(&str, Handling)] = &[
     (
         "target/debug/skerry demo ...",
         Understood("tests/tests/processes/demo.rs runs it, half a minute"),
@@ -104,15 +104,15 @@ pub(super) const LISTED: &[(&str, Care)] = &[
 ];
 
 /// Returns the entry that matches a command.
-pub(super) fn care(command: &str) -> Option<(&'static str, Care)> {
-    let speaks = |entry: &str| match entry.strip_suffix(" ...") {
+pub(super) fn find_entry(command: &str) -> Option<(&'static str, Handling)> {
+    let matches = |entry: &str| match entry.strip_suffix(" ...") {
         Some(beginning) => command.starts_with(beginning),
         None => command == entry,
     };
-    LISTED.iter().copied().find(|(entry, _)| speaks(entry))
+    LISTED.iter().copied().find(|(entry, _)| matches(entry))
 }
 
-/// Placeholder values that suit any cluster; [`super::Stage::values`] has the others.
+/// Placeholder values that suit any cluster; [`super::Runner::values`] has the others.
 pub(super) const VALUES: [(&str, &str); 9] = [
     ("KEY", "apple"),
     ("ADDRESSES", "10.0.0.1:20180"),

@@ -2,7 +2,7 @@
 //!
 //! 1. `typed/told.rs` collects it: from the documents, the program's own messages and `make help`.
 //! 2. A command of the program runs, in a shell, in an empty directory, against a cluster of this test: its address
-//!    takes the place of the usual one. Placeholders such as `ID` are variables of that shell ([`Stage::values`]).
+//!    takes the place of the usual one. Placeholders such as `ID` are variables of that shell ([`Runner::values`]).
 //! 3. A server runs until it is ready, and keeps running if the next command starts a server too.
 //! 4. `make VERB` gets a dry run: the verb is in `make help`, each `NAME=value` is read somewhere, and the program
 //!    accepts the resulting arguments.
@@ -19,13 +19,13 @@ use std::fs::Permissions;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::process::Command;
 
-use listed::{Care, care};
+use listed::{Handling, find_entry};
 use serde_json::Value;
 use skerry_tests::process::{Launcher, Process, TestEnv, binary, free_ports};
 use skerry_tests::snippets::DOCUMENTED_SCHEDULER_ADDRESS;
 use skerry_tests::wait::Stopwatch;
 use skerry_tests::{client, python, report_skipped};
-use told::{Grammar, Kind, Told};
+use told::{Grammar, Kind, Snippet};
 
 /// Seconds that a command may take: many times what the slowest needs.
 const TIMEOUT: &str = "60";
@@ -33,14 +33,14 @@ const TIMEOUT: &str = "60";
 const SHORT: &str = " --operations 100 --keys 1000";
 
 /// How a documented command was checked.
-enum Done {
+enum Checked {
     Ran,
-    Understood(&'static str),
-    Left(&'static str),
+    Parsed(&'static str),
+    Skipped(&'static str),
 }
 
 /// Where commands are run.
-struct Stage<'a> {
+struct Runner<'a> {
     env: &'a TestEnv,
     grammar: &'a Grammar,
     /// Of `make help`.
@@ -49,7 +49,7 @@ struct Stage<'a> {
     cluster: Process,
     /// Servers that earlier commands started and that are still needed.
     servers: Vec<Process>,
-    /// The scheduler among them, which stores find without being told.
+    /// The scheduler among them, which stores find without a flag.
     scheduler: Option<String>,
     /// How many servers were started: each has a directory of its own.
     started: usize,
@@ -62,9 +62,9 @@ impl<'a> Stage<'a> {
         let launch = env.replicated_playground().flag("--stores", "4");
         let cluster = launch.flag("--config", env.write_file("quick.toml", quick)).start();
 
-        let home = env.path("target/debug");
-        std::fs::create_dir_all(&home).expect("a directory can be made");
-        symlink(binary(), home.join("skerry")).expect("the program can be put there");
+        let directory = env.path("target/debug");
+        std::fs::create_dir_all(&directory).expect("a directory can be made");
+        symlink(binary(), directory.join("skerry")).expect("the program can be put there");
 
         // A stand-in for `your-tests` in the documents: a client that needs the cluster's address.
         let client = "#!/bin/sh\nskerry ctl --scheduler-addr $PD_ENDPOINTS raw put hello world\n";
@@ -72,7 +72,7 @@ impl<'a> Stage<'a> {
         std::fs::set_permissions(client, Permissions::from_mode(0o755)).expect("it is ours");
 
         let verbs = told::verbs();
-        Stage { env, grammar, verbs, cluster, servers: Vec::new(), scheduler: None, started: 0 }
+        Runner { env, grammar, verbs, cluster, servers: Vec::new(), scheduler: None, started: 0 }
     }
 
     /// Returns the values of placeholders, from the cluster's current state.
@@ -113,7 +113,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Rewrites a script to use this test's cluster.
-    fn aimed(&self, script: &str) -> String {
+    fn for_this_cluster(&self, script: &str) -> String {
         let here = self.cluster.addresses().scheduler.to_string();
         let script = script.replace("skerry ctl", &format!("skerry ctl --scheduler-addr {here}"));
         let script =
@@ -150,49 +150,51 @@ impl<'a> Stage<'a> {
         Ok(words.lines().map(String::from).collect())
     }
 
-    fn do_what_is_told(&mut self, told: &Told) -> Result<Done, String> {
-        let ran = match (told.kind, care(&told.text)) {
-            (_, Some((_, Care::Left(reason)))) => return Ok(Done::Left(reason)),
-            (_, Some((_, Care::Understood(reason)))) => {
-                self.understand(&with_variables(&told.text))?;
-                return Ok(Done::Understood(reason));
+    fn check(&mut self, snippet: &Snippet) -> Result<Checked, String> {
+        let ran = match (snippet.kind, find_entry(&snippet.text)) {
+            (_, Some((_, Handling::Left(reason)))) => return Ok(Checked::Skipped(reason)),
+            (_, Some((_, Handling::Understood(reason)))) => {
+                self.check_arguments(&with_variables(&snippet.text))?;
+                return Ok(Checked::Parsed(reason));
             }
-            (Kind::Name, _) => return Ok(Done::Understood("the name of a command")),
+            (Kind::Name, _) => return Ok(Checked::Parsed("the name of a command")),
             (Kind::Flag, _) => {
-                self.know_flag(&told.text)?;
-                return Ok(Done::Understood("a flag: some command has it"));
+                self.check_flags(&snippet.text)?;
+                return Ok(Checked::Parsed("a flag: some command has it"));
             }
-            (Kind::Python, _) => self.python(&told.text),
-            (Kind::Rust, _) => self.rust(&told.text),
-            (Kind::Shell, _) if told.text.contains('\n') => self.script(&told.text),
-            (Kind::Shell, care) => {
-                let mut words = told.text.split(' ').skip_while(|word| told::is_setting(word));
+            (Kind::Python, _) => self.python(&snippet.text),
+            (Kind::Rust, _) => self.rust(&snippet.text),
+            (Kind::Shell, _) if snippet.text.contains('\n') => self.script(&snippet.text),
+            (Kind::Shell, entry) => {
+                let mut words = snippet.text.split(' ').skip_while(|word| told::is_setting(word));
                 match (words.next(), words.next()) {
                     (Some("make"), _) => {
-                        self.make(&told.text)?;
-                        return Ok(Done::Understood("make: run dry"));
+                        self.make(&snippet.text)?;
+                        return Ok(Checked::Parsed("make: run dry"));
                     }
                     (Some("skerry" | "target/debug/skerry"), Some(verb)) => {
-                        let before = match care {
-                            Some((_, Care::After(before))) => before,
+                        let before = match entry {
+                            Some((_, Handling::After(before))) => before,
                             _ => "",
                         };
-                        self.skerry(verb, &with_variables(&told.text), before)
+                        self.skerry(verb, &with_variables(&snippet.text), before)
                     }
-                    (Some("curl"), _) => self.shell(&self.aimed(&told.text)).map(drop),
+                    (Some("curl"), _) => {
+                        self.shell(&self.for_this_cluster(&snippet.text)).map(drop)
+                    }
                     _ => Err("say in tests/tests/processes/typed/listed.rs why this cannot run"
                         .to_string()),
                 }
             }
         };
 
-        ran.map(|()| Done::Ran)
+        ran.map(|()| Checked::Ran)
     }
 
     /// Runs lines as one script, which must stop its own background jobs.
     fn script(&mut self, lines: &str) -> Result<(), String> {
         self.stop_servers();
-        self.shell(&format!("trap wait EXIT\n{}", self.aimed(lines))).map(drop)
+        self.shell(&format!("trap wait EXIT\n{}", self.for_this_cluster(lines))).map(drop)
     }
 
     fn skerry(&mut self, verb: &str, command: &str, before: &str) -> Result<(), String> {
@@ -212,7 +214,7 @@ impl<'a> Stage<'a> {
             }
         }
 
-        self.shell(&self.aimed(&script)).map(drop)
+        self.shell(&self.for_this_cluster(&script)).map(drop)
     }
 
     /// Starts a server in its own directory. Local and default ports are replaced with free ones.
@@ -271,7 +273,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Checks that the program accepts these arguments.
-    fn understand(&self, command: &str) -> Result<(), String> {
+    fn check_arguments(&self, command: &str) -> Result<(), String> {
         let mut words = self.words(command)?;
         words[0] = "skerry".to_string();
         if self.grammar.commands.contains(&words.join(" ")) {
@@ -281,7 +283,7 @@ impl<'a> Stage<'a> {
         matched.map(drop).map_err(|error| error.to_string())
     }
 
-    fn know_flag(&self, words: &str) -> Result<(), String> {
+    fn check_flags(&self, words: &str) -> Result<(), String> {
         let flags = words.split([' ', '=']).filter(|word| word.starts_with("--"));
         for flag in flags {
             if !self.grammar.flags.contains(flag) {
@@ -307,13 +309,13 @@ impl<'a> Stage<'a> {
         let dry = command.replacen("make", "make --no-print-directory -n", 1);
         let printed = self.shell(&format!("cd '{}'; {dry}", told::root().display()))?;
         let runs = printed.lines().filter_map(|line| line.trim().strip_prefix("exec "));
-        runs.filter(|run| run.contains("/skerry")).try_for_each(|run| self.understand(run))
+        runs.filter(|run| run.contains("/skerry")).try_for_each(|run| self.check_arguments(run))
     }
 
     fn python(&self, lines: &str) -> Result<(), String> {
         match python::install_client() {
             Ok(interpreter) => {
-                let file = self.env.write_file("lines.py", &self.aimed(lines));
+                let file = self.env.write_file("lines.py", &self.for_this_cluster(lines));
                 let run = format!("'{}' '{}'", interpreter.display(), file.display());
                 self.shell(&run).map(drop)
             }
@@ -326,7 +328,7 @@ impl<'a> Stage<'a> {
 
     fn rust(&self, lines: &str) -> Result<(), String> {
         let copies = rust_lines();
-        let copy = copies.iter().find(|(copy, _)| squeezed(copy) == squeezed(lines));
+        let copy = copies.iter().find(|(copy, _)| normalized(copy) == normalized(lines));
         let Some((_, run)) = copy else {
             return Err(
                 "copy it into rust_lines() of tests/tests/processes/typed/mod.rs".to_string()
@@ -377,7 +379,7 @@ fn is_read(name: &str) -> bool {
 }
 
 /// Code without white space and comments.
-fn squeezed(code: &str) -> String {
+fn normalized(code: &str) -> String {
     let lines = code.lines().map(|line| line.split("//").next().unwrap_or_default());
     lines.flat_map(str::split_whitespace).collect()
 }
@@ -433,27 +435,27 @@ fn rust_lines() -> [Lines; 3] {
 #[test]
 fn every_documented_command_works() {
     let grammar = Grammar::of_program();
-    let told = told::everywhere(&grammar);
+    let snippets = told::find_all(&grammar);
     let env = TestEnv::new();
-    let mut stage = Stage::new(&env, &grammar);
+    let mut runner = Runner::new(&env, &grammar);
 
     let mut seen = BTreeSet::new();
     let mut broken = Vec::new();
     let mut tally: BTreeMap<String, usize> = BTreeMap::new();
 
-    for command in &told {
+    for command in &snippets {
         if !seen.insert((command.kind, &command.text)) {
             continue;
         }
         let watch = Stopwatch::start();
-        let done = match stage.do_what_is_told(command) {
-            Ok(Done::Ran) => "ran".to_string(),
-            Ok(Done::Understood(reason)) => format!("parsed but not run: {reason}"),
-            Ok(Done::Left(reason)) => format!("skipped: {reason}"),
+        let done = match runner.check(command) {
+            Ok(Checked::Ran) => "ran".to_string(),
+            Ok(Checked::Parsed(reason)) => format!("parsed but not run: {reason}"),
+            Ok(Checked::Skipped(reason)) => format!("skipped: {reason}"),
             Err(reason) => {
                 broken.push(format!(
                     "{}: `{}`: {}",
-                    command.place,
+                    command.source,
                     command.text.trim(),
                     reason.trim()
                 ));
@@ -461,20 +463,22 @@ fn every_documented_command_works() {
             }
         };
 
-        println!("{:.1?} {}: {}: {done}", watch.elapsed(), command.place, command.text.trim());
+        println!("{:.1?} {}: {}: {done}", watch.elapsed(), command.source, command.text.trim());
         *tally.entry(done).or_default() += 1;
     }
 
-    stage.stop_servers();
-    stage.cluster.stop().assert_success();
+    runner.stop_servers();
+    runner.cluster.stop().assert_success();
 
-    println!("\n{} commands in {} places:", seen.len(), told.len());
+    println!("\n{} commands in {} places:", seen.len(), snippets.len());
     for (done, count) in tally.iter() {
         println!("{count:5} {done}");
     }
 
     for (entry, _) in listed::LISTED {
-        if !told.iter().any(|command| care(&command.text).is_some_and(|(found, _)| found == *entry))
+        if !snippets
+            .iter()
+            .any(|command| find_entry(&command.text).is_some_and(|(found, _)| found == *entry))
         {
             broken.push(format!(
                 "no text mentions `{entry}`: take it out of tests/tests/processes/typed/listed.rs"
@@ -483,7 +487,7 @@ fn every_documented_command_works() {
     }
 
     for (copy, _) in rust_lines() {
-        if !told.iter().any(|command| squeezed(&command.text) == squeezed(copy)) {
+        if !snippets.iter().any(|command| normalized(&command.text) == normalized(copy)) {
             broken.push(format!(
                 "no document has these lines; take them out of tests/tests/processes/typed/mod.rs: {copy}"
             ));

@@ -1,4 +1,4 @@
-//! Collects the commands that users are told to type, and where each appears.
+//! Collects the commands that users are instructed to type, and where each appears.
 //!
 //! 1. **Documents.** An indented block has one shell command per line. A fenced block counts if it is tagged `sh`,
 //!    `python` or `rust`. An `sh` block, or one with a line that ends in `&`, is a single script. In prose, text in
@@ -15,9 +15,9 @@ use std::process::Command;
 
 /// A documented command or snippet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Told {
+pub(super) struct Snippet {
     /// Where it appears.
-    pub(super) place: String,
+    pub(super) source: String,
     pub(super) kind: Kind,
     pub(super) text: String,
 }
@@ -83,7 +83,7 @@ impl Grammar {
     }
 
     /// Classifies text in backticks. Returns `None` if it is not meant to be typed.
-    fn told(&self, words: &str) -> Option<(Kind, String)> {
+    fn classify(&self, words: &str) -> Option<(Kind, String)> {
         if words.starts_with("--") && words.len() > 3 {
             return Some((Kind::Flag, words.to_string()));
         }
@@ -124,13 +124,13 @@ pub(super) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the root").to_path_buf()
 }
 
-/// Everything, in the order in which it is read.
-pub(super) fn everywhere(grammar: &Grammar) -> Vec<Told> {
-    let mut told = Vec::new();
+/// Returns all snippets, in reading order.
+pub(super) fn find_all(grammar: &Grammar) -> Vec<Snippet> {
+    let mut snippets = Vec::new();
 
     for (path, text) in files(&["README.md", "CONTRIBUTING.md"]).into_iter().chain(pages()) {
         if !path.starts_with("docs/results/") && path != TOUR {
-            told.extend(by_document(&path, &text, grammar));
+            snippets.extend(find_in_document(&path, &text, grammar));
         }
     }
 
@@ -143,16 +143,16 @@ pub(super) fn everywhere(grammar: &Grammar) -> Vec<Told> {
         "raftstore/src/*.rs",
     ]) {
         if !path.contains("/tests/") && !path.ends_with("tests.rs") {
-            told.extend(by_messages(&path, &text, grammar));
+            snippets.extend(find_in_messages(&path, &text, grammar));
         }
     }
 
     for (command, help) in &grammar.help {
-        told.extend(by_text(&format!("{command} --help"), help, grammar));
+        snippets.extend(find_in_text(&format!("{command} --help"), help, grammar));
     }
 
-    told.extend(by_make(&make_help()));
-    told
+    snippets.extend(find_in_make_help(&make_help()));
+    snippets
 }
 
 /// Returns the pages in all folders of `docs/`. Their commands share one cluster, so they are ordered by file name:
@@ -196,12 +196,12 @@ fn quoted(text: &str) -> Vec<(usize, String)> {
     found
 }
 
-fn by_text(place: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
-    let told = quoted(text).into_iter().filter_map(|(_, words)| grammar.told(&words));
-    told.map(|(kind, text)| Told { place: place.to_string(), kind, text }).collect()
+fn find_in_text(source: &str, text: &str, grammar: &Grammar) -> Vec<Snippet> {
+    let snippets = quoted(text).into_iter().filter_map(|(_, words)| grammar.classify(&words));
+    snippets.map(|(kind, text)| Snippet { source: source.to_string(), kind, text }).collect()
 }
 
-fn by_document(path: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
+fn find_in_document(path: &str, text: &str, grammar: &Grammar) -> Vec<Snippet> {
     // The text without its blocks, with line numbers preserved.
     let mut prose = String::new();
     let mut found: Vec<(usize, Kind, String)> = Vec::new();
@@ -212,7 +212,7 @@ fn by_document(path: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
     for (number, line) in (1..).zip(text.lines().chain([""])) {
         let is_indented = is_after_blank && fence.is_none() && line.starts_with("    ");
         if !is_indented && !indented.is_empty() {
-            found.extend(of_indented(number, &std::mem::take(&mut indented)));
+            found.extend(find_in_indented_block(number, &std::mem::take(&mut indented)));
         }
 
         if let Some(tag) = line.strip_prefix("```") {
@@ -241,11 +241,9 @@ fn by_document(path: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
     assert!(is_closed, "{path}: a block or a piece in backticks has no end");
 
     let quoted = quoted(&prose).into_iter();
-    found.extend(
-        quoted.filter_map(|(line, words)| {
-            grammar.told(&words).map(|(kind, text)| (line, kind, text))
-        }),
-    );
+    found.extend(quoted.filter_map(|(line, words)| {
+        grammar.classify(&words).map(|(kind, text)| (line, kind, text))
+    }));
 
     // Decisions are about other programs, too.
     found.retain(|(_, kind, _)| *kind != Kind::Flag || !path.starts_with("docs/decisions/"));
@@ -253,8 +251,10 @@ fn by_document(path: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
     found.retain(|(_, kind, _)| *kind != Kind::Python || path != "docs/use/python.md");
 
     found.sort_by_key(|(line, ..)| *line);
-    let told = found.into_iter();
-    told.map(|(line, kind, text)| Told { place: format!("{path}:{line}"), kind, text }).collect()
+    let snippets = found.into_iter();
+    snippets
+        .map(|(line, kind, text)| Snippet { source: format!("{path}:{line}"), kind, text })
+        .collect()
 }
 
 /// Returns the kind of a block with this tag, if it is meant to be typed.
@@ -268,7 +268,7 @@ fn kind_of(tag: &str) -> Option<Kind> {
 }
 
 /// The commands of an indented block that ends before line `end`, or the one script that it is.
-fn of_indented(end: usize, block: &str) -> Vec<(usize, Kind, String)> {
+fn find_in_indented_block(end: usize, block: &str) -> Vec<(usize, Kind, String)> {
     let first = end - block.lines().count();
     if block.lines().any(|line| line.ends_with('&')) {
         return vec![(first, Kind::Shell, block.to_string())];
@@ -278,24 +278,28 @@ fn of_indented(end: usize, block: &str) -> Vec<(usize, Kind, String)> {
     commands.map(|(number, command)| (number, Kind::Shell, command.to_string())).collect()
 }
 
-fn by_messages(path: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
+fn find_in_messages(path: &str, text: &str, grammar: &Grammar) -> Vec<Snippet> {
     let code = text.split("\n#[cfg(test)]\nmod ").next().unwrap_or_default();
     let code: Vec<&str> =
         code.lines().map(str::trim).filter(|line| !line.starts_with("//")).collect();
     // Join string literals that continue on the next line.
     let code = code.join("\n").replace("\\\n", "").replace("\\\"", "\"");
 
-    let mut told = Vec::new();
+    let mut snippets = Vec::new();
     for line in code.lines() {
-        told.extend(by_text(path, &with_placeholders(line), grammar));
+        snippets.extend(find_in_text(path, &with_placeholders(line), grammar));
         for follows in ["run: ", "try: "].iter().flat_map(|mark| line.split(mark).skip(1)) {
             let words = follows.split(['"', ';']).next().unwrap_or_default();
-            let found = grammar.told(&with_placeholders(words)).into_iter();
-            told.extend(found.map(|(kind, text)| Told { place: path.to_string(), kind, text }));
+            let found = grammar.classify(&with_placeholders(words)).into_iter();
+            snippets.extend(found.map(|(kind, text)| Snippet {
+                source: path.to_string(),
+                kind,
+                text,
+            }));
         }
     }
 
-    told
+    snippets
 }
 
 /// `offline {id}` as a document would say it: `offline ID`.
@@ -311,13 +315,13 @@ fn with_placeholders(text: &str) -> String {
 }
 
 fn make_help() -> String {
-    let said = Command::new("make")
+    let output = Command::new("make")
         .args(["--no-print-directory", "help"])
         .env_remove("MAKEFLAGS")
         .current_dir(root())
         .output()
         .expect("make can be run");
-    String::from_utf8(said.stdout).expect("its help is text")
+    String::from_utf8(output.stdout).expect("its help is text")
 }
 
 /// The verbs that `make help` lists.
@@ -326,10 +330,10 @@ pub(super) fn verbs() -> BTreeSet<String> {
     help.lines().filter_map(|line| line.split_whitespace().nth(1)).map(String::from).collect()
 }
 
-fn by_make(help: &str) -> Vec<Told> {
-    let mut told = Vec::new();
+fn find_in_make_help(help: &str) -> Vec<Snippet> {
+    let mut snippets = Vec::new();
     let mut add = |text| {
-        told.push(Told { place: "make help".to_string(), kind: Kind::Shell, text });
+        snippets.push(Snippet { source: "make help".to_string(), kind: Kind::Shell, text });
     };
     for line in help.lines().filter_map(|line| line.trim().strip_prefix("make ")) {
         let (verb, about) = line.split_once(' ').unwrap_or((line, ""));
@@ -338,11 +342,11 @@ fn by_make(help: &str) -> Vec<Told> {
             add(format!("make {verb} {word}"));
         }
     }
-    told
+    snippets
 }
 
-fn texts(told: Vec<Told>) -> Vec<(String, Kind, String)> {
-    told.into_iter().map(|told| (told.place, told.kind, told.text)).collect()
+fn texts(snippets: Vec<Snippet>) -> Vec<(String, Kind, String)> {
+    snippets.into_iter().map(|snippet| (snippet.source, snippet.kind, snippet.text)).collect()
 }
 
 #[test]
@@ -352,7 +356,7 @@ fn commands_are_found_in_the_blocks_and_backticks_of_documents() {
                     ```text\nnothing\n```\nAnd `ctl health` with\n`--json`, or `raw get`.\n\n    \
                     sleep 9 &\n    kill $!\n";
 
-    let told = by_document("a.md", document, &Grammar::of_program());
+    let snippets = find_in_document("a.md", document, &Grammar::of_program());
 
     let wanted = [
         ("a.md:3", Kind::Shell, "SEED=7 make sim"),
@@ -365,7 +369,10 @@ fn commands_are_found_in_the_blocks_and_backticks_of_documents() {
         ("a.md:18", Kind::Name, "skerry ctl raw get"),
         ("a.md:20", Kind::Shell, "sleep 9 &\nkill $!\n"),
     ];
-    assert_eq!(texts(told), wanted.map(|(place, kind, text)| (place.into(), kind, text.into())));
+    assert_eq!(
+        texts(snippets),
+        wanted.map(|(source, kind, text)| (source.into(), kind, text.into()))
+    );
 }
 
 #[test]
@@ -373,14 +380,15 @@ fn commands_are_found_in_the_backticks_and_hints_of_messages() {
     let source = "// `make nothing`\nlet a = \"say so with `skerry ctl store offline \\\n    \
                   {id}`\";\nlet b = \"try: make run; or not\";\n#[cfg(test)]\nmod tests {\n\
                   // `make less`\n}";
-    let told = by_messages("a.rs", source, &Grammar::of_program());
-    let texts: Vec<_> = told.iter().map(|told| &told.text[..]).collect();
+    let snippets = find_in_messages("a.rs", source, &Grammar::of_program());
+    let texts: Vec<_> = snippets.iter().map(|snippet| &snippet.text[..]).collect();
     assert_eq!(texts, ["skerry ctl store offline ID", "make run"]);
 }
 
 #[test]
 fn targets_and_variables_are_found_in_make_help() {
-    let told = by_make("  make sim     Run seeds (SEEDS=500), or one (SEED=7)\n  make fmt  F\n");
-    let texts: Vec<_> = told.iter().map(|told| &told.text[..]).collect();
+    let snippets =
+        find_in_make_help("  make sim     Run seeds (SEEDS=500), or one (SEED=7)\n  make fmt  F\n");
+    let texts: Vec<_> = snippets.iter().map(|snippet| &snippet.text[..]).collect();
     assert_eq!(texts, ["make sim", "make sim SEEDS=500", "make sim SEED=7", "make fmt"]);
 }

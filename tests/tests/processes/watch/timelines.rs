@@ -43,7 +43,7 @@ fn tokens_and_open_watches_reload_after_a_rollback() {
     let older = closed_mirrors(&client);
     let mut open = Mirror::both(&client, Start::Snapshot);
 
-    // The node goes on with the same timeline, so only timestamps tell the two histories apart.
+    // The node keeps its timeline, so only timestamps distinguish the two histories.
     let snapshot = cluster.env().path("snapshot");
     node.freeze();
     copy_directory(&node.directory(), &snapshot);

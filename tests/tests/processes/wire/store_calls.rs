@@ -107,7 +107,7 @@ async fn a_region_is_split_at_the_keys_that_a_client_requests() {
     // The client's epoch is stale now, and the error carries the new regions.
     let again = cluster.client.store().split_region(split).await.expect("an answer").into_inner();
     let error = again.region_error.expect("the region has changed");
-    assert!(error.epoch_not_match.is_some_and(|told| !told.current_regions.is_empty()));
+    assert!(error.epoch_not_match.is_some_and(|mismatch| !mismatch.current_regions.is_empty()));
 
     // A split at an existing boundary does nothing; one in another region is refused.
     let part = answer.regions[1].clone();
@@ -252,7 +252,8 @@ async fn a_follower_serves_transactions_that_allow_it_and_shows_their_locks() {
     let below = cluster.read_at(&mut store, allowed.clone(), "k", 100).await;
     assert_eq!((&below.value[..], &below.error), (&b"v"[..], &None));
     let above = cluster.read_at(&mut store, allowed, "k", min_commit_ts).await;
-    let locked = above.error.expect("a lock is in the way").locked.expect("it is told");
+    let locked =
+        above.error.expect("a lock is in the way").locked.expect("the error names the lock");
     assert_eq!((locked.lock_version, locked.use_async_commit), (50, true));
     cluster.stop();
 }
@@ -286,7 +287,8 @@ async fn a_store_serves_health_checks_and_read_indexes_only_for_its_cluster() {
     let health = probe.check(HealthCheckRequest::default()).await.expect("an answer");
     assert_eq!(health.into_inner().status(), ServingStatus::Serving);
     let health = store.get_health_feedback(GetHealthFeedbackRequest::default()).await;
-    let health = health.expect("an answer").into_inner().health_feedback.expect("it is told");
+    let health =
+        health.expect("an answer").into_inner().health_feedback.expect("the response has feedback");
     assert_eq!(health.slow_score, 1);
     let cluster_id = cluster.header().await.expect("always").cluster_id;
     let store_id =

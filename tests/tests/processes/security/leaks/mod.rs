@@ -19,7 +19,7 @@ fn found_in(text: &str) -> Vec<&str> {
 }
 
 /// Runs a cluster through writes, splits, snapshots, errors and a crash. Returns its logs, error texts and pages.
-async fn everything_said(env: &TestEnv, redact: &str) -> String {
+async fn collect_all_output(env: &TestEnv, redact: &str) -> String {
     let certs = Certs::create(env, "certs");
     let config = format!(
         "[log]\nlevel = 'debug'\nredact = {redact}\n[scheduler]\nleader-schedule-limit = 0\n\
@@ -34,7 +34,7 @@ async fn everything_said(env: &TestEnv, redact: &str) -> String {
 
     let launch = launch.flag("--data-dir", env.path(redact));
     let first = launch.clone().flag("--stores", "1").start();
-    let mut said = Vec::new();
+    let mut texts = Vec::new();
     let skerry_tests::process::Addresses { scheduler, status, .. } = first.addresses();
     for words in ["raw put canary-key canary-value", "txn put canary-key canary-value"] {
         ctl(scheduler, words).assert_success();
@@ -43,22 +43,23 @@ async fn everything_said(env: &TestEnv, redact: &str) -> String {
     assert_eq!(client::http_with_body(scheduler, "POST", "/pd/api/v1/regions/split", hex).0, 200);
     let mut provoker = Provoker::at(scheduler, b"canary-x", ApiVersion::V1).await;
     provoker.everything(scheduler, &of_v2).await;
-    said.extend(provoker.texts.into_iter().chain(of_v2.texts));
-    said.push(first.stderr());
+    texts.extend(provoker.texts.into_iter().chain(of_v2.texts));
+    texts.push(first.stderr());
     first.kill();
 
     // Two more stores get their replicas by snapshots.
     let second = launch.flag("--stores", "3").start();
     ctl(scheduler, "raw put canary-key canary-again").assert_success();
-    said.extend(["/status", "/config", "/metrics"].map(|path| client::http(status, "GET", path).1));
-    said.push(second.stop().stderr);
-    said.join("\n")
+    texts
+        .extend(["/status", "/config", "/metrics"].map(|path| client::http(status, "GET", path).1));
+    texts.push(second.stop().stderr);
+    texts.join("\n")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn user_data_is_redacted_or_marked_as_configured() {
     let env = TestEnv::new();
-    let hidden = everything_said(&env, "true").await;
+    let hidden = collect_all_output(&env, "true").await;
     println!("{} lines were searched", hidden.lines().count());
     assert!(
         hidden.contains("DEBG")
@@ -67,7 +68,7 @@ async fn user_data_is_redacted_or_marked_as_configured() {
     );
     assert_eq!(found_in(&hidden), [""; 0]);
 
-    let marked = everything_said(&env, "'marker'").await;
+    let marked = collect_all_output(&env, "'marker'").await;
     assert!(found_in(&marked).len() > 5, "the search can find something");
     let outside = marked.split('‹').map(|part| part.split_once('›').map_or(part, |(_, rest)| rest));
     assert_eq!(found_in(&outside.collect::<String>()), [""; 0]);
