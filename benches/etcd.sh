@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Builds the etcd that `make bench WHAT=compare` measures, as FOLDER/etcd. Distributions ship versions that are years old
+# Builds the etcd that `make bench WHAT=compare` measures, as DIRECTORY/etcd. Distributions ship versions that are years old
 # and much slower. Needs Go.
 set -euo pipefail
 
 version=3.7.4
-mkdir -p "${1:?usage: benches/etcd.sh FOLDER}"
+mkdir -p "${1:?usage: benches/etcd.sh DIRECTORY}"
 cd "$1"
 if [ -x etcd ] && ./etcd --version | grep -x "etcd Version: $version" >/dev/null; then
   exit

@@ -236,8 +236,8 @@ fn start(arguments: &Arguments, env: &TestEnv) -> (Process, Vec<Process>) {
 
 /// Prints the comparison, and draws the figures.
 fn report(samples: &[[f64; 6]], minutes: u64) {
-    let folder = process::target_directory().join("age");
-    std::fs::create_dir_all(&folder).expect("a folder for the pictures");
+    let directory = process::target_directory().join("age");
+    std::fs::create_dir_all(&directory).expect("a directory for the pictures");
 
     println!("\n| mean | second sixth | last sixth | ratio |\n| --- | --- | --- | --- |");
 
@@ -257,13 +257,13 @@ fn report(samples: &[[f64; 6]], minutes: u64) {
         let points =
             (1..).map(|number| (number * minutes) as f64 / SAMPLES as f64).zip(values).collect();
         std::fs::write(
-            folder.join(format!("{name}.svg")),
+            directory.join(format!("{name}.svg")),
             over_time(figure, points).expect("a picture"),
         )
         .expect("a file");
     }
 
-    println!("\nThe charts are in {}.", folder.display());
+    println!("\nThe charts are in {}.", directory.display());
 }
 
 #[tokio::main(flavor = "current_thread")]

@@ -50,10 +50,10 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn start(home: &Path, regions: u64, is_real: bool) -> Cluster {
+    fn start(directory: &Path, regions: u64, is_real: bool) -> Cluster {
         let regions = even_regions(STORES, regions);
         let clock = ManualClock::default();
-        let open = |store_id| (store_id, open(home, store_id, &regions, is_real, &clock));
+        let open = |store_id| (store_id, open(directory, store_id, &regions, is_real, &clock));
         let mut cluster = Cluster {
             stores: (1..=STORES).map(open).collect(),
             regions: regions.clone(),
@@ -133,21 +133,21 @@ impl Cluster {
 }
 
 fn open(
-    home: &Path,
+    directory: &Path,
     store_id: u64,
     regions: &[Region],
     is_real: bool,
     clock: &ManualClock,
 ) -> Store {
-    let home = home.join(store_id.to_string());
+    let directory = directory.join(store_id.to_string());
     let (engine, log): (Arc<dyn Engine>, Arc<dyn LogEngine>) = if is_real {
         (
             Arc::new(
-                RocksEngine::open(&home.join("data"), &RocksConfig::default(), None)
+                RocksEngine::open(&directory.join("data"), &RocksConfig::default(), None)
                     .expect("an engine"),
             ),
             Arc::new(
-                RaftEngineLog::open(&home.join("log"), &RaftEngineConfig::default())
+                RaftEngineLog::open(&directory.join("log"), &RaftEngineConfig::default())
                     .expect("a log"),
             ),
         )
@@ -163,7 +163,7 @@ fn open(
         store_id: StoreId::new(store_id),
         engine,
         log,
-        snapshots: home.join("snapshots"),
+        snapshots: directory.join("snapshots"),
         clock: Arc::new(clock.clone()),
         config: RaftConfig { workers: 1, apply_workers: 1, ..RaftConfig::default() },
         policies: RegionPolicies::default(),
@@ -195,8 +195,8 @@ fn main() {
     for engines in choice("engines", "real,memory") {
         let mut first = None;
         for regions in choice("regions", "1,64,1000") {
-            let home = tempfile::tempdir().expect("a directory");
-            let mut cluster = Cluster::start(home.path(), number(&regions), engines == "real");
+            let directory = tempfile::tempdir().expect("a directory");
+            let mut cluster = Cluster::start(directory.path(), number(&regions), engines == "real");
             cluster.measure(rounds / 4 + 1, clients);
             let cost = cluster.measure(rounds, clients);
             let first = *first.get_or_insert(cost);

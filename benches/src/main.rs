@@ -90,7 +90,7 @@ fn main() -> ExitCode {
 }
 
 fn run(command: Command) -> std::result::Result<(), Error> {
-    // Servers run from `skerry`, which cargo builds into the same folder.
+    // Servers run from `skerry`, which cargo builds into the same directory.
     let skerry = std::env::current_exe()?.with_file_name("skerry");
 
     match command {

@@ -202,7 +202,8 @@ impl Browser {
             self.evaluate(&format!("Array.from(atob({picture}), (it) => it.charCodeAt(0))"));
         let bytes: Vec<u8> = serde_json::from_value(bytes).expect("bytes");
 
-        std::fs::create_dir_all(file.parent().expect("a file has a folder")).expect("a folder");
+        std::fs::create_dir_all(file.parent().expect("a file has a directory"))
+            .expect("a directory");
         std::fs::write(file, bytes).expect("the picture can be written");
     }
 
@@ -241,13 +242,13 @@ impl Drop for Browser {
 /// Returns the source of axe-core, which npm installs below the target directory at first use.
 fn axe_source() -> Result<String, String> {
     let _alone = install_lock(AXE);
-    let home = target_directory().join(AXE);
-    let source = home.join("node_modules/axe-core/axe.min.js");
+    let directory = target_directory().join(AXE);
+    let source = directory.join("node_modules/axe-core/axe.min.js");
 
     if !source.exists() {
         let mut install = Command::new("npm");
         install.args(["install", "--no-save", "--ignore-scripts", "--no-audit", AXE, "--prefix"]);
-        let ran = install.arg(&home).output().map_err(|error| format!("npm: {error}"))?;
+        let ran = install.arg(&directory).output().map_err(|error| format!("npm: {error}"))?;
         if !ran.status.success() {
             return Err(format!(
                 "{AXE} cannot be installed: {}",

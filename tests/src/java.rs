@@ -35,9 +35,9 @@ pub fn install_client() -> Result<Java, String> {
 }
 
 fn fetch(library: &str) -> Result<PathBuf, String> {
-    let home = target_directory().join("java-client");
+    let directory = target_directory().join("java-client");
     let (_group, name) = library.split_once(':').expect("it has three parts");
-    let jar = home.join(name.replace(':', "-") + ".jar");
+    let jar = directory.join(name.replace(':', "-") + ".jar");
     // Written last, so that an interrupted copy is redone.
     let complete = jar.with_extension("complete");
 
@@ -45,7 +45,7 @@ fn fetch(library: &str) -> Result<PathBuf, String> {
         let mut maven = Command::new("mvn");
         maven.args(["-q", "-B", "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy"]);
         maven.arg(format!("-Dartifact={library}")).arg("-Dmdep.overWriteReleases");
-        maven.arg(format!("-DoutputDirectory={}", home.display()));
+        maven.arg(format!("-DoutputDirectory={}", directory.display()));
         let ran = maven.output().map_err(|error| format!("Maven cannot run: {error}"))?;
         if !ran.status.success() {
             return Err(String::from_utf8_lossy(&ran.stdout).into_owned());

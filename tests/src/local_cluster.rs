@@ -79,9 +79,13 @@ impl LocalCluster {
         });
 
         let open = |store_id| {
-            let home = directory.join(format!("store-{store_id}"));
-            std::fs::create_dir_all(home.join("snapshots")).expect("a directory");
-            (store_id, open_store(store_id, &home, layout, &regions), home.join("snapshots"))
+            let store_directory = directory.join(format!("store-{store_id}"));
+            std::fs::create_dir_all(store_directory.join("snapshots")).expect("a directory");
+            (
+                store_id,
+                open_store(store_id, &store_directory, layout, &regions),
+                store_directory.join("snapshots"),
+            )
         };
         let stores: Vec<(u64, Store, PathBuf)> = (1..=layout.stores).map(open).collect();
 
@@ -164,18 +168,20 @@ pub fn even_regions(stores: u64, regions: u64) -> Vec<metapb::Region> {
 
 fn open_store(
     store_id: u64,
-    home: &Path,
+    store_directory: &Path,
     layout: &LocalClusterOptions,
     regions: &[metapb::Region],
 ) -> Store {
     let rocks = RocksConfig::default();
-    let engine = RocksEngine::open(&home.join("data"), &rocks, None).expect("an engine");
+    let engine = RocksEngine::open(&store_directory.join("data"), &rocks, None).expect("an engine");
 
     let log: Arc<dyn LogEngine> = if layout.raft_engine {
         let config = RaftEngineConfig::default();
-        Arc::new(RaftEngineLog::open(&home.join("log"), &config).expect("a log"))
+        Arc::new(RaftEngineLog::open(&store_directory.join("log"), &config).expect("a log"))
     } else {
-        Arc::new(RocksLog::open(&home.join("log"), &RocksConfig::default()).expect("a log"))
+        Arc::new(
+            RocksLog::open(&store_directory.join("log"), &RocksConfig::default()).expect("a log"),
+        )
     };
 
     // A reused directory is already bootstrapped.
@@ -194,7 +200,7 @@ fn open_store(
         store_id: StoreId::new(store_id),
         engine,
         log,
-        snapshots: home.join("snapshots"),
+        snapshots: store_directory.join("snapshots"),
         clock: Arc::new(SystemClock),
         config: layout.config.clone(),
         policies: REGION_POLICIES,

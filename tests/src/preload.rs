@@ -13,13 +13,13 @@ pub fn compile(name: &str, text: &str) -> Result<PathBuf, String> {
 
     let version = text.bytes().fold(0, |mixed, byte| splitmix64(mixed ^ u64::from(byte)));
     let executable = std::env::current_exe().map_err(|error| error.to_string())?;
-    let folder = executable.parent().ok_or("the test binary has no parent directory")?;
-    let library = folder.join(format!("{name}-{version:016x}.so"));
+    let directory = executable.parent().ok_or("the test binary has no parent directory")?;
+    let library = directory.join(format!("{name}-{version:016x}.so"));
     if library.exists() {
         return Ok(library);
     }
 
-    let unfinished = folder.join(format!("{name}-{version:016x}-{}.tmp", std::process::id()));
+    let unfinished = directory.join(format!("{name}-{version:016x}-{}.tmp", std::process::id()));
     let source = unfinished.with_extension("c");
     std::fs::write(&source, text).map_err(|error| error.to_string())?;
 

@@ -60,16 +60,16 @@ pub fn binary() -> PathBuf {
 /// Returns the path of another binary of the project.
 pub fn binary_named(program: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a running test knows its own path");
-    let folder = test.parent().and_then(Path::parent).expect("tests lie in the folder deps/");
-    let binary = folder.join(program);
+    let directory = test.parent().and_then(Path::parent).expect("tests lie in the directory deps/");
+    let binary = directory.join(program);
     assert!(binary.exists(), "{} is missing: `cargo build` builds it", binary.display());
     binary
 }
 
 /// Returns cargo's target directory, where tests cache files between runs.
 pub fn target_directory() -> PathBuf {
-    let folder = binary().parent().and_then(Path::parent).map(Path::to_path_buf);
-    folder.expect("the binary lies two folders below")
+    let directory = binary().parent().and_then(Path::parent).map(Path::to_path_buf);
+    directory.expect("the binary lies two directories below")
 }
 
 /// Returns a free port on 127.0.0.1 that no other test gets, in this process or another.
@@ -110,7 +110,7 @@ pub fn free_ports(count: u16) -> u16 {
 /// Takes the named lock across processes. It guards the tools that tests install below the target directory.
 pub fn install_lock(name: &str) -> File {
     let file = File::create(target_directory().join(format!("{name}.lock")));
-    file.and_then(|file| file.lock().map(|()| file)).expect("the target directory is ours")
+    file.and_then(|file| file.lock().map(|()| file)).expect("the target directory is writable")
 }
 
 /// A temporary directory for the processes of a test.

@@ -62,10 +62,12 @@ impl Prometheus {
         }
 
         // Not a `TestEnv`: only a few exist at a time, and the caller holds one.
-        let home = tempfile::tempdir().expect("a folder can be made");
+        let directory = tempfile::tempdir().expect("a directory can be made");
         let port = free_port();
 
-        let file = |name, text| std::fs::write(home.path().join(name), text).expect("it is ours");
+        let file = |name, text| {
+            std::fs::write(directory.path().join(name), text).expect("the path is writable")
+        };
         let list = schedulers.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
         file(
             "prometheus.yml",
@@ -74,13 +76,13 @@ impl Prometheus {
         file("skerry-alerts.yml", timing.adapt(&monitoring_output("alerts")));
 
         let process = Command::new("prometheus")
-            .current_dir(&home)
+            .current_dir(&directory)
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
             .args([&format!("--web.listen-address=127.0.0.1:{port}"), "--log.level=error"])
             .stdout(Stdio::null())
             .spawn()
             .expect("Prometheus starts");
-        let prometheus = Prometheus { process, port, timing, _directory: home };
+        let prometheus = Prometheus { process, port, timing, _directory: directory };
 
         prometheus
             .wait_for_query(&format!("count(up == 1) == {}", schedulers.len() + stores), true);

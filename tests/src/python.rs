@@ -36,11 +36,11 @@ pub fn install_schemathesis() -> Result<PathBuf, String> {
 /// Creates the named virtual environment if necessary, and returns its interpreter. `packages` has one per line.
 fn ensure_virtualenv(name: &str, packages: &str) -> Result<PathBuf, String> {
     let _alone = install_lock(name);
-    let home = target_directory().join(name);
-    let interpreter = home.join("bin").join("python");
+    let directory = target_directory().join(name);
+    let interpreter = directory.join("bin").join("python");
 
     // Written last, so that an interrupted setup is redone.
-    let complete = home.join("complete");
+    let complete = directory.join("complete");
     if std::fs::read_to_string(&complete).is_ok_and(|installed| installed == packages) {
         return Ok(interpreter);
     }
@@ -53,7 +53,7 @@ fn ensure_virtualenv(name: &str, packages: &str) -> Result<PathBuf, String> {
         output.status.success().then_some(()).ok_or_else(stderr)
     };
 
-    run(Command::new(system).args(["-m", "venv", "--clear"]).arg(&home))
+    run(Command::new(system).args(["-m", "venv", "--clear"]).arg(&directory))
         .map_err(|error| format!("cannot create a virtual environment: {error}"))?;
     run(Command::new(&interpreter)
         .args(["-m", "pip", "install", "--quiet"])

@@ -179,16 +179,17 @@ impl State {
 
         let mut list = String::from("<ListBucketResult>");
         let prefix = prefix.replace("%2F", "/");
-        let mut folders = BTreeSet::new();
+        let mut directories = BTreeSet::new();
 
         for (key, (content, age)) in &self.objects {
             let Some(rest) = key.strip_prefix(&prefix).filter(|_| age.elapsed() >= LIST_LAG) else {
                 continue;
             };
-            if let Some((folder, _)) = rest.split_once('/').filter(|_| query.contains("delimiter="))
+            if let Some((directory, _)) =
+                rest.split_once('/').filter(|_| query.contains("delimiter="))
             {
-                folders.insert(format!(
-                    "<CommonPrefixes><Prefix>{prefix}{folder}/</Prefix></CommonPrefixes>"
+                directories.insert(format!(
+                    "<CommonPrefixes><Prefix>{prefix}{directory}/</Prefix></CommonPrefixes>"
                 ));
             } else {
                 let modified = "<LastModified>2026-12-25T00:00:00.000Z</LastModified>";
@@ -199,7 +200,7 @@ impl State {
             }
         }
 
-        list.extend(folders);
+        list.extend(directories);
         list + "</ListBucketResult>"
     }
 

@@ -39,8 +39,8 @@ impl Terminal {
     /// Runs the binary with these arguments in a terminal of this size, with this directory for temporary files.
     pub fn run(words: &[&str], columns: u16, rows: u16, temporary: &std::path::Path) -> Terminal {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a pseudo-terminal");
-        grantpt(&master).expect("it is ours");
-        unlockpt(&master).expect("it is ours");
+        grantpt(&master).expect("this process owns the terminal");
+        unlockpt(&master).expect("this process owns the terminal");
 
         let name = ptsname(&master, Vec::new()).expect("it has a name");
         let name = name.into_string().expect("a name is text");

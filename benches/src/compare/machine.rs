@@ -41,7 +41,7 @@ pub fn describe(skerry: &Path) -> Result<Machine> {
         format!("{} cannot be run: `cargo build --workspace` makes it", skerry.display())
     })?;
 
-    // Cargo names the folder after the profile. A development build checks for overflows and is not optimised whole.
+    // Cargo names the directory after the profile. A development build checks for overflows and is not optimised whole.
     let profile = skerry.parent().and_then(Path::file_name).and_then(|name| name.to_str());
     let skerry_version = match profile {
         Some("release") => format!("{skerry_version}, a release build"),

@@ -122,7 +122,7 @@ fn a_complete_run_measures_both_builds_and_saves_the_results() {
     let script =
         format!("#!/bin/sh\necho $1 >>'{}'\nexec '{}' \"$@\"\n", note.display(), skerry.display());
     let before = env.write_file("before", &script);
-    std::fs::set_permissions(&before, Permissions::from_mode(0o755)).expect("it is ours");
+    std::fs::set_permissions(&before, Permissions::from_mode(0o755)).expect("the path is writable");
 
     let run = Run::call(&env, |command| {
         command.args([

@@ -139,7 +139,7 @@ impl DataRecords {
             DataDirectory::open(path, DirectoryPurpose::SCHEDULER).expect("the directory opens");
         let engine = RocksEngine::open(&directory.data_path(), &config, None);
         let engine = engine.expect("the data engine opens");
-        directory.ensure_identity(identity()).expect("the directory is ours");
+        directory.ensure_identity(identity()).expect("the directory is writable");
         DataRecords { engine, has_blobs: config.enable_blob_files, _directory: directory }
     }
 
@@ -288,7 +288,8 @@ fn change_files(root: &Path) {
     use std::fs::{self, File};
     use std::io::Write;
 
-    let sync = |path: &Path| File::open(path).and_then(|folder| folder.sync_all()).expect("sync");
+    let sync =
+        |path: &Path| File::open(path).and_then(|directory| directory.sync_all()).expect("sync");
     let make = |name: &str, synced: &[u8], unsynced: &[u8]| {
         let mut file = File::create(root.join(name)).expect("create");
         file.write_all(synced).expect("write");
@@ -308,11 +309,11 @@ fn change_files(root: &Path) {
     grown.set_len(6).expect("truncate");
     grown.sync_all().expect("sync");
 
-    fs::create_dir(root.join("folder")).expect("create");
-    make("folder/inside", b"inside", b"");
+    fs::create_dir(root.join("directory")).expect("create");
+    make("directory/inside", b"inside", b"");
     sync(root);
 
-    make("folder/unnamed", b"synced, but its name is not", b"");
+    make("directory/unnamed", b"synced, but its name is not", b"");
     fs::rename(root.join("renamed"), root.join("renamed-too-late")).expect("rename");
     fs::remove_file(root.join("shrunk")).expect("remove");
     make("new", b"new", b"");

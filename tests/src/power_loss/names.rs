@@ -30,12 +30,12 @@ impl DirectoryTree {
     pub(super) fn scan(root: &Path) -> (DirectoryTree, Vec<File>) {
         let mut names = DirectoryTree::default();
         let mut open = Vec::new();
-        let mut folders = vec![root.to_path_buf()];
+        let mut directories = vec![root.to_path_buf()];
 
-        while let Some(folder) = folders.pop() {
-            let parent = fs::metadata(&folder).expect("a directory").ino();
-            open.push(File::open(&folder).expect("a directory opens"));
-            for entry in fs::read_dir(&folder).expect("a directory is listed") {
+        while let Some(directory) = directories.pop() {
+            let parent = fs::metadata(&directory).expect("a directory").ino();
+            open.push(File::open(&directory).expect("a directory opens"));
+            for entry in fs::read_dir(&directory).expect("a directory is listed") {
                 let entry = entry.expect("an entry");
                 let status = entry.metadata().expect("its status");
                 let node = if status.is_dir() {
@@ -44,7 +44,7 @@ impl DirectoryTree {
                     Node::File(status.ino())
                 };
                 if status.is_dir() {
-                    folders.push(entry.path());
+                    directories.push(entry.path());
                 }
                 let name = entry.file_name().into_string().expect("names are UTF-8");
                 names.nodes.insert((parent, name), node);
@@ -57,14 +57,14 @@ impl DirectoryTree {
     /// Everything that can be reached from `root`, parents before children.
     pub(super) fn paths(&self, root: Inode) -> BTreeMap<PathBuf, Node> {
         let mut paths = BTreeMap::new();
-        let mut folders = vec![(root, PathBuf::new())];
+        let mut directories = vec![(root, PathBuf::new())];
 
-        while let Some((folder, path)) = folders.pop() {
-            let inside = self.nodes.range((folder, String::new())..);
-            for ((_, name), node) in inside.take_while(|((parent, _), _)| *parent == folder) {
+        while let Some((directory, path)) = directories.pop() {
+            let inside = self.nodes.range((directory, String::new())..);
+            for ((_, name), node) in inside.take_while(|((parent, _), _)| *parent == directory) {
                 let path = path.join(name);
                 if let Node::Directory(inode) = node {
-                    folders.push((*inode, path.clone()));
+                    directories.push((*inode, path.clone()));
                 }
                 paths.insert(path, *node);
             }
@@ -147,16 +147,16 @@ impl Journal {
         let inode = |word: &str| word.parse::<Inode>().ok();
 
         let change = match words[..] {
-            ["create" | "link", folder, node, name] => {
+            ["create" | "link", directory, node, name] => {
                 let node = Node::File(inode(node)?);
-                Change::Add { parent: inode(folder)?, name: name.to_string(), node }
+                Change::Add { parent: inode(directory)?, name: name.to_string(), node }
             }
-            ["mkdir", folder, node, name] => {
+            ["mkdir", directory, node, name] => {
                 let node = Node::Directory(inode(node)?);
-                Change::Add { parent: inode(folder)?, name: name.to_string(), node }
+                Change::Add { parent: inode(directory)?, name: name.to_string(), node }
             }
-            ["remove", folder, name] => {
-                Change::Remove { parent: inode(folder)?, name: name.to_string() }
+            ["remove", directory, name] => {
+                Change::Remove { parent: inode(directory)?, name: name.to_string() }
             }
             ["rename", from, to, old, new] => Change::Rename {
                 from: (inode(from)?, old.to_string()),
@@ -215,7 +215,7 @@ mod tests {
     /// Directory 1 is the root; it holds directory 2 and the file `old`.
     fn before() -> DirectoryTree {
         let mut names = DirectoryTree::default();
-        names.nodes.insert((1, "folder".into()), Node::Directory(2));
+        names.nodes.insert((1, "directory".into()), Node::Directory(2));
         names.nodes.insert((1, "old".into()), Node::File(10));
         names
     }
@@ -233,45 +233,48 @@ mod tests {
     #[test]
     fn a_new_name_survives_if_its_directory_is_synced_afterwards() {
         let created = "create 2 11 new\n";
-        assert_eq!(after(created, 0), ["folder", "old=10"]);
-        assert_eq!(after(created, 1), ["folder", "folder/new=11", "old=10"]);
-        assert_eq!(after(&format!("{created}sync 1\n"), 0), ["folder", "old=10"]);
-        assert_eq!(after(&format!("sync 2\n{created}"), 0), ["folder", "old=10"]);
-        assert_eq!(after(&format!("{created}sync 2\n"), 0), ["folder", "folder/new=11", "old=10"]);
+        assert_eq!(after(created, 0), ["directory", "old=10"]);
+        assert_eq!(after(created, 1), ["directory", "directory/new=11", "old=10"]);
+        assert_eq!(after(&format!("{created}sync 1\n"), 0), ["directory", "old=10"]);
+        assert_eq!(after(&format!("sync 2\n{created}"), 0), ["directory", "old=10"]);
+        assert_eq!(
+            after(&format!("{created}sync 2\n"), 0),
+            ["directory", "directory/new=11", "old=10"]
+        );
     }
 
     #[test]
     fn a_replaced_file_is_the_old_or_the_new_one() {
         let replaced = "create 1 11 old.tmp\nrename 1 1 old.tmp old\n";
-        assert_eq!(after(replaced, 0), ["folder", "old=10"]);
-        assert_eq!(after(replaced, 1), ["folder", "old=10", "old.tmp=11"]);
-        assert_eq!(after(replaced, 2), ["folder", "old=11"]);
-        assert_eq!(after(&format!("{replaced}sync 1\n"), 0), ["folder", "old=11"]);
+        assert_eq!(after(replaced, 0), ["directory", "old=10"]);
+        assert_eq!(after(replaced, 1), ["directory", "old=10", "old.tmp=11"]);
+        assert_eq!(after(replaced, 2), ["directory", "old=11"]);
+        assert_eq!(after(&format!("{replaced}sync 1\n"), 0), ["directory", "old=11"]);
     }
 
     #[test]
     fn files_follow_their_directory() {
         let moved = "mkdir 1 3 made\ncreate 3 11 a\nsync 3\nrename 1 1 made kept\n";
-        assert_eq!(after(moved, 0), ["folder", "old=10"]);
-        assert_eq!(after(moved, 1), ["folder", "made", "made/a=11", "old=10"]);
-        assert_eq!(after(moved, 2), ["folder", "kept", "kept/a=11", "old=10"]);
+        assert_eq!(after(moved, 0), ["directory", "old=10"]);
+        assert_eq!(after(moved, 1), ["directory", "made", "made/a=11", "old=10"]);
+        assert_eq!(after(moved, 2), ["directory", "kept", "kept/a=11", "old=10"]);
     }
 
     #[test]
     fn a_removed_name_comes_back_unless_the_removal_was_synced() {
-        assert_eq!(after("remove 1 old\n", 0), ["folder", "old=10"]);
-        assert_eq!(after("remove 1 old\nsync 1\n", 0), ["folder"]);
+        assert_eq!(after("remove 1 old\n", 0), ["directory", "old=10"]);
+        assert_eq!(after("remove 1 old\nsync 1\n", 0), ["directory"]);
     }
 
     #[test]
     fn a_rename_keeps_its_file_even_if_the_source_name_was_lost() {
         // The new name's directory was synced, the old one's never.
         let moved = "create 1 11 a\nrename 1 2 a b\nsync 2\n";
-        assert_eq!(after(moved, 0), ["folder", "folder/b=11", "old=10"]);
+        assert_eq!(after(moved, 0), ["directory", "directory/b=11", "old=10"]);
     }
 
     #[test]
     fn an_incomplete_last_journal_line_is_ignored() {
-        assert_eq!(after("remove 1 old\nsync 1\ncreate 2 11", 9), ["folder"]);
+        assert_eq!(after("remove 1 old\nsync 1\ncreate 2 11", 9), ["directory"]);
     }
 }

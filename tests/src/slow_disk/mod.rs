@@ -67,7 +67,7 @@ impl SlowDisk {
     fn write_control_file(&self, word: &str) {
         // Replaced as a whole: the process may read at any moment.
         let new = self.control_file.with_extension("new");
-        std::fs::write(&new, word).expect("the test's folder is writable");
-        std::fs::rename(new, &self.control_file).expect("both are in one folder");
+        std::fs::write(&new, word).expect("the test's directory is writable");
+        std::fs::rename(new, &self.control_file).expect("both are in one directory");
     }
 }

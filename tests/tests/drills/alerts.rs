@@ -214,21 +214,21 @@ fn a_log_and_a_standby_that_fall_behind_raise_their_alert() {
     let [from, to] = clusters.each_ref().map(|cluster| cluster.addresses().scheduler);
     let (Some(source), Some(standby)) = (watch(&[from], 1), watch(&[to], 1)) else { return };
 
-    let folder = env.path("backups");
+    let location = env.path("backups");
     let away = env.path("away");
-    ctl(from, &format!("backup every 1h {} --log", folder.display())).assert_success();
+    ctl(from, &format!("backup every 1h {} --log", location.display())).assert_success();
     until("a backup is made", || ctl(from, "backup status").stdout.contains("taken").then_some(()));
 
-    let words = format!("--scheduler-addr {to} backup restore {} --follow", folder.display());
+    let words = format!("--scheduler-addr {to} backup restore {} --follow", location.display());
     let _follower =
         words.split(' ').fold(Launcher::new("ctl"), Launcher::arg).start_until_logged("standby");
     until("it follows", || ctl(to, "backup status").stdout.contains("behind").then_some(()));
 
-    // A file in place of the folder, in one step: the scheduler would create a missing one.
+    // A file in place of the directory, in one step: the scheduler would create a missing one.
     std::fs::write(&away, "").unwrap();
     let swap = || {
         use rustix::fs::{CWD, RenameFlags, renameat_with};
-        renameat_with(CWD, &folder, CWD, &away, RenameFlags::EXCHANGE).unwrap();
+        renameat_with(CWD, &location, CWD, &away, RenameFlags::EXCHANGE).unwrap();
     };
 
     let alert = "SkerryBackupBehind";

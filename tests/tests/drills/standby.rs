@@ -72,11 +72,12 @@ fn juicefs_continues_on_the_standby_of_a_killed_cluster() {
     let start = |name| env.replicated_playground().flag("--data-dir", env.path(name)).start();
     let [source, standby] = ["source", "standby"].map(start);
     let [from, to] = [&source, &standby].map(|cluster| cluster.addresses().scheduler);
-    let [folder, objects] = ["backups", "objects"].map(|name| env.path(name).display().to_string());
+    let [directory, objects] =
+        ["backups", "objects"].map(|name| env.path(name).display().to_string());
     succeed(juicefs(&env, from, &format!("format --bucket {objects} URL drill")));
-    ctl(from, &format!("backup every 1m {folder} --log")).assert_success();
+    ctl(from, &format!("backup every 1m {directory} --log")).assert_success();
     until("a backup is made", || ctl(from, "backup status").stdout.contains("taken").then_some(()));
-    let words = format!("--scheduler-addr {to} backup restore {folder} --follow");
+    let words = format!("--scheduler-addr {to} backup restore {directory} --follow");
     let follower =
         words.split(' ').fold(Launcher::new("ctl"), Launcher::arg).start_until_logged("standby");
 

@@ -214,10 +214,11 @@ impl Deployment {
 
     /// Copies the logs of the running processes, so that a run that hangs or is killed can be examined too.
     pub(crate) fn copy_current_logs(&self) {
-        let directory = SETTINGS.folder.join("running");
-        fs::create_dir_all(&directory).expect("the folder is ours");
+        let directory = SETTINGS.directory.join("running");
+        fs::create_dir_all(&directory).expect("the directory is writable");
         for (name, text) in self.current_logs() {
-            fs::write(directory.join(format!("{name}.log")), text).expect("the folder is ours");
+            fs::write(directory.join(format!("{name}.log")), text)
+                .expect("the directory is writable");
         }
     }
 
@@ -225,7 +226,7 @@ impl Deployment {
     pub(crate) fn diagnose(&self, name: &str) {
         // A CPU profile would add to the nodes' memory.
         let launch = self.ctl("diagnose --profile-seconds 0").program(&SETTINGS.program);
-        let mut process = launch.arg(SETTINGS.folder.join(format!("{name}.tar.gz"))).spawn();
+        let mut process = launch.arg(SETTINGS.directory.join(format!("{name}.tar.gz"))).spawn();
         within(REPAIR_SECONDS, || !process.is_running());
         append_to_log("diagnose", &process.stderr());
     }

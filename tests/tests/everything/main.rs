@@ -58,7 +58,7 @@ struct Settings {
     /// The release that the cluster begins with. Without it, there is no upgrade.
     previous_program: Option<PathBuf>,
     /// For the report and the logs.
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 static SETTINGS: LazyLock<Settings> = LazyLock::new(|| {
@@ -71,7 +71,7 @@ static SETTINGS: LazyLock<Settings> = LazyLock::new(|| {
         idle_regions: number_from_environment("DRILL_REGIONS").unwrap_or(1_000),
         program: text_from_environment("SKERRY_PROGRAM").map_or_else(binary, PathBuf::from),
         previous_program: text_from_environment("SKERRY_BEFORE").map(PathBuf::from),
-        folder: target_directory().join(format!("everything/{seed}")),
+        directory: target_directory().join(format!("everything/{seed}")),
     }
 });
 
@@ -81,7 +81,7 @@ fn one_cluster_bears_all_loads_under_all_faults() {
     if !root::is_in_namespaces() {
         return run_in_namespaces();
     }
-    let Settings { seed, minutes, folder, .. } = &*SETTINGS;
+    let Settings { seed, minutes, directory, .. } = &*SETTINGS;
     println!("drill: DRILL_SEED={seed} DRILL_MINUTES={minutes}");
     // Never dropped: its threads and processes end with the namespaces.
     let cluster = Box::leak(Box::new(Deployment::new()));
@@ -94,11 +94,11 @@ fn one_cluster_bears_all_loads_under_all_faults() {
 
     let mut record = record();
     verdicts::add(&mut record);
-    fs::write(folder.join("report.html"), report::page(&record)).unwrap();
+    fs::write(directory.join("report.html"), report::page(&record)).unwrap();
     for (name, verdict) in &record.verdicts {
         progress(format!("{}: {name}: {}", verdict.word(), verdict.reasons.join("; ")));
     }
-    println!("drill: the report is {}/report.html", folder.display());
+    println!("drill: the report is {}/report.html", directory.display());
     assert!(record.is_good(), "a verdict is bad");
 }
 
@@ -148,9 +148,9 @@ fn drill(cluster: &'static Deployment) {
     }
 }
 
-fn renew(folder: &Path) {
-    let _if_any = fs::remove_dir_all(folder);
-    fs::create_dir_all(folder).expect("the target directory is ours");
+fn renew(directory: &Path) {
+    let _if_any = fs::remove_dir_all(directory);
+    fs::create_dir_all(directory).expect("the target directory is writable");
 }
 
 fn run_in_namespaces() {
@@ -179,7 +179,7 @@ fn run_in_namespaces() {
     // Always the same place, so that the gigabytes of a failed run go with the next.
     let data = target_directory().join("everything/data");
     renew(&data);
-    renew(&SETTINGS.folder);
+    renew(&SETTINGS.directory);
 
     let status = root::unshare(&["--pid", "--kill-child", "--mount-proc"])
         .arg(std::env::current_exe().expect("a running test knows its own path"))
@@ -195,5 +195,5 @@ fn run_in_namespaces() {
 
     renew(&data);
     // A test binary also succeeds if it has run no test.
-    assert!(SETTINGS.folder.join("report.html").exists(), "the drill has not run");
+    assert!(SETTINGS.directory.join("report.html").exists(), "the drill has not run");
 }

@@ -147,9 +147,9 @@ pub(crate) fn progress(text: impl Display) {
 }
 
 pub(crate) fn append_to_log(name: &str, text: &str) {
-    let path = SETTINGS.folder.join(format!("{name}.log"));
+    let path = SETTINGS.directory.join(format!("{name}.log"));
     let file = File::options().create(true).append(true).open(path);
-    file.and_then(|mut file| file.write_all(text.as_bytes())).expect("the folder is ours");
+    file.and_then(|mut file| file.write_all(text.as_bytes())).expect("the directory is writable");
 }
 
 pub(crate) fn now() -> f64 {

@@ -35,9 +35,9 @@ pub(crate) fn run(cluster: &Deployment) {
         })
         .collect();
 
-    let file = SETTINGS.folder.join("registers.json");
+    let file = SETTINGS.directory.join("registers.json");
     let history = block_on(join_all(clients)).concat();
-    std::fs::write(&file, format!("[{}]", history.join(",\n"))).expect("the folder is ours");
+    std::fs::write(&file, format!("[{}]", history.join(",\n"))).expect("the directory is writable");
 
     let judge = loads::tool(loads::program(), &format!("registers {}", file.display()));
     for line in finish(&judge).stdout.lines() {

@@ -26,9 +26,9 @@ impl Standby {
     /// Returns once it has caught up, or is too late.
     pub(crate) fn start(cluster: &'static Deployment) -> Standby {
         progress("the first backup is made, and restored at the standby");
-        let folder = cluster.path("backups");
+        let location = cluster.path("backups");
         // Each new scheduler leader visits all regions again. The interval must allow for several such faults in a row.
-        finish(&cluster.ctl(&format!("backup every 4m {folder} --keep 8m --log")));
+        finish(&cluster.ctl(&format!("backup every 4m {location} --keep 8m --log")));
 
         let launch = cluster
             .nodes

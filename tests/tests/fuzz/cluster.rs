@@ -65,11 +65,13 @@ impl Cluster {
     /// The fuzzer will have the certificate of `holder`.
     pub(crate) async fn start(holder: &str, keys: Keys, collects: bool) -> Cluster {
         let env = TestEnv::new();
-        let folder = CertDirectory::new(&env.path("certs"));
-        let authority = Authority::open_or_create(&folder).expect("the directory is ours");
-        authority.issue_roles(&[], 100).expect("the directory is ours");
+        let certs = CertDirectory::new(&env.path("certs"));
+        let authority = Authority::open_or_create(&certs).expect("the directory is writable");
+        authority.issue_roles(&[], 100).expect("the directory is writable");
         for name in [LIMITED, TENANT] {
-            authority.issue(name, &CertSubject::client(name, 100)).expect("the directory is ours");
+            authority
+                .issue(name, &CertSubject::client(name, 100))
+                .expect("the directory is writable");
         }
 
         let config = format!(
@@ -80,7 +82,7 @@ impl Cluster {
         let mut launch = env
             .replicated_playground()
             .flag("--api-version", if keys.api_version() == ApiVersion::V2 { "2" } else { "1" })
-            .flag("--certs", folder.path())
+            .flag("--certs", certs.path())
             .flag("--config", env.write_file("fuzz.toml", &config));
         if let Some(program) = text_from_environment("SKERRY_PROGRAM") {
             launch = launch.program(program.as_ref());
@@ -88,7 +90,7 @@ impl Cluster {
         let process = launch.start();
 
         let [owner, fuzzer] = ["client", holder].map(|name| {
-            Dialer::with_files(folder.ca(), folder.cert(name), folder.key(name)).expect("its files")
+            Dialer::with_files(certs.ca(), certs.cert(name), certs.key(name)).expect("its files")
         });
         let dial = |dialer: &Dialer, address: &str| {
             dialer.connect_lazy(&endpoint(address).expect("an address"))
@@ -106,7 +108,7 @@ impl Cluster {
         }
 
         // HTTP knows keyspaces by their names.
-        let admin = Dialer::with_folder(folder.path()).expect("its files");
+        let admin = Dialer::with_folder(certs.path()).expect("its files");
         let mut admin =
             HttpConnection::open(&admin, process.addresses().scheduler).await.expect("it is ready");
         for id in (1..=KEYSPACE + 1).filter(|_| matches!(keys, Keys::Keyspace)) {

@@ -233,7 +233,7 @@ fn a_database_of_one_server_can_grow_to_three() {
 #[test]
 fn an_embedded_cluster_runs_its_backup_schedule_also_after_it_is_opened_again() {
     let env = TestEnv::new();
-    let folder = env.path("backups").display().to_string();
+    let location = env.path("backups").display().to_string();
     let (file, port) = config(&env, 3);
     let settings = Settings::read(&file).expect("the file is valid");
     let scheduler = ([127, 0, 0, 1], port).into();
@@ -244,9 +244,12 @@ fn an_embedded_cluster_runs_its_backup_schedule_also_after_it_is_opened_again() 
     let db = Db::with_backups(&settings, BACKUPS).expect("it opens again");
     db.raw().put("apple", "red").expect("a put");
     skerry_tests::wait::until("a backup has the key", || {
-        ctl(scheduler, &format!("backup describe {folder}")).stdout.contains("1 raw").then_some(())
+        ctl(scheduler, &format!("backup describe {location}"))
+            .stdout
+            .contains("1 raw")
+            .then_some(())
     });
-    ctl(scheduler, &format!("backup restore {folder} --into-prefix copy/")).assert_success();
+    ctl(scheduler, &format!("backup restore {location} --into-prefix copy/")).assert_success();
     assert_eq!(db.raw().get("copy/apple"), Ok(Some(b"red".to_vec())));
     db.close().expect("it closes");
 }

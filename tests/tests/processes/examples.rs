@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 
 use skerry_tests::process::{TestEnv, binary, free_port};
 
-/// Examples lie beside the binary, in a folder of their own.
+/// Examples lie beside the binary, in a directory of their own.
 fn example(name: &str) -> PathBuf {
     let path = binary().with_file_name("examples").join(name);
     let hint = "`cargo build --examples` builds it";

@@ -175,17 +175,17 @@ fn ctl_ready_succeeds_only_for_a_serving_cluster() {
 }
 
 /// A release as the action downloads it, whose program is the one under test.
-fn release(folder: &Path) -> String {
+fn release(directory: &Path) -> String {
     let system = std::env::consts::OS;
     let name = format!("skerry-{}-{}-{system}", version(), std::env::consts::ARCH);
-    let program = folder.join(&name).join("skerry");
-    fs::create_dir_all(program.parent().expect("it has a folder")).expect("a folder is made");
+    let program = directory.join(&name).join("skerry");
+    fs::create_dir_all(program.parent().expect("it has a directory")).expect("a directory is made");
     let script = format!("#!/bin/sh\nexec '{}' \"$@\"\n", binary().display());
     fs::write(&program, script).expect("a file is written");
     let make = format!(
         "chmod +x {name}/skerry && tar czf {name}.tar.gz {name} && sha256sum {name}.tar.gz >SHA256SUMS"
     );
-    let made = Command::new("sh").args(["-c", &make]).current_dir(folder).status();
+    let made = Command::new("sh").args(["-c", &make]).current_dir(directory).status();
     assert!(made.expect("a shell runs").success());
     format!("{name}.tar.gz")
 }
@@ -193,8 +193,8 @@ fn release(folder: &Path) -> String {
 #[test]
 fn the_ci_script_downloads_and_starts_a_cluster() {
     let env = TestEnv::new();
-    let folder = env.path("release");
-    let archive = release(&folder);
+    let directory = env.path("release");
+    let archive = release(&directory);
 
     let stores = free_ports(2);
     let outputs = env.path("outputs");
@@ -207,9 +207,9 @@ fn the_ci_script_downloads_and_starts_a_cluster() {
 
     let start = || -> Output {
         let mut command = Command::new(root().join("packaging/ci/start"));
-        let command = command.env("SKERRY_VERSION", version()).env("SKERRY_DOWNLOAD", &folder);
+        let command = command.env("SKERRY_VERSION", version()).env("SKERRY_DOWNLOAD", &directory);
         let command = command.env("SKERRY_ARGUMENTS", &arguments).env("GITHUB_OUTPUT", &outputs);
-        let command = command.env("RUNNER_TEMP", &folder).env_remove("GITHUB_PATH");
+        let command = command.env("RUNNER_TEMP", &directory).env_remove("GITHUB_PATH");
         command.output().expect("the script runs")
     };
 
@@ -232,7 +232,7 @@ fn the_ci_script_downloads_and_starts_a_cluster() {
     let address = format!("127.0.0.1:{scheduler}");
     wait::until("the playground ends", || TcpStream::connect(&address).is_err().then_some(()));
 
-    fs::write(folder.join(archive), "something else").expect("the archive is corrupted");
+    fs::write(directory.join(archive), "something else").expect("the archive is corrupted");
     let refused = start();
     let reason = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && reason.contains("checksum"), "{reason}");

@@ -239,8 +239,11 @@ fn a_power_cut_leaves_exactly_what_was_synced() {
     assert_eq!(read("new"), "(gone)");
 
     // The directory's own name was synced, and nothing in it.
-    assert!(directory.join("folder").is_dir());
-    assert_eq!((read("folder/inside"), read("folder/unnamed")), ("(gone)".into(), "(gone)".into()));
+    assert!(directory.join("directory").is_dir());
+    assert_eq!(
+        (read("directory/inside"), read("directory/unnamed")),
+        ("(gone)".into(), "(gone)".into())
+    );
 
     assert_eq!(loss.names, 5, "{loss}");
 }

@@ -111,7 +111,7 @@ impl Machine {
     fn add_program(&self, name: &str, script: &str) {
         let path = self.create_path(name);
         fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("a file");
-        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("it is ours");
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("the path is writable");
     }
 
     fn add_library(&self, name: &str, source: &str, errors: u32) {

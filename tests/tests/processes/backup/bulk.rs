@@ -30,16 +30,16 @@ fn interrupt(at: SocketAddr, words: &str) {
 async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
     let env = TestEnv::new();
     let (_source, from) = start_cluster(&env, "source");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let client = connect(from).await;
 
     fill_raw(&client, 20_000).await;
     fill_txn(&client, 3_000).await;
-    ctl_ok(from, &format!("backup create {folder} --rate 0"));
+    ctl_ok(from, &format!("backup create {location} --rate 0"));
     let expected = (raw_pairs(&client).await, txn_pairs(&client).await);
 
     for (name, words) in [
-        ("restored", format!("backup restore {folder}")),
+        ("restored", format!("backup restore {location}")),
         ("imported", format!("import tikv://{from} --raw --txn --no-ttl")),
     ] {
         let (target, to) = start_cluster(&env, name);
@@ -86,18 +86,18 @@ async fn an_interrupted_restore_or_import_resumes_from_the_same_source() {
     let env = TestEnv::new();
     let (_source, from) = start_cluster(&env, "source");
     let (_target, to) = start_cluster(&env, "target");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let keys: Vec<_> = (1..20).map(|number| format!("key-{:05}", 200 * number)).collect();
     client::split_at_keys(from, &keys.iter().map(String::as_str).collect::<Vec<_>>())
         .await
         .expect("the splits");
     fill_raw(&connect(from).await, 4_000).await;
-    ctl_ok(from, &format!("backup create {folder} --rate 0"));
+    ctl_ok(from, &format!("backup create {location} --rate 0"));
     let mut expected = raw_pairs(&connect(from).await).await;
-    let restore = format!("backup restore {folder}");
+    let restore = format!("backup restore {location}");
     interrupt(to, &restore);
     ctl_ok(from, "raw put key-03999 newer");
-    ctl_ok(from, &format!("backup create {folder} --rate 0"));
+    ctl_ok(from, &format!("backup create {location} --rate 0"));
     ctl_ok(to, "raw put key-00000 not-written-again");
     expected.insert("key-00000".into(), "not-written-again".into());
 
@@ -160,7 +160,7 @@ async fn stores_transfer_backup_files_and_do_not_retain_the_credentials() {
         "old/a=1 | old/r=2"
     );
 
-    assert_eq!(with_s3(at, &format!("create {}", path_text(&env, "folder")))["store_jobs"], 0);
+    assert_eq!(with_s3(at, &format!("create {}", path_text(&env, "directory")))["store_jobs"], 0);
 
     // The secret is neither in the log nor in the data directory.
     assert!(!process.stop().stderr.contains(SECRET));
@@ -189,13 +189,13 @@ async fn stores_transfer_backup_files_and_do_not_retain_the_credentials() {
 async fn a_backup_file_has_a_limited_number_of_pairs() {
     let env = TestEnv::new();
     let (_source, at) = start_cluster(&env, "source");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     connect(at)
         .await
         .raw()
         .put_many((0..200_000).map(|number| (format!("k{number:08}"), "v")))
         .await
         .expect("a write");
-    ctl_ok(at, &format!("backup create {folder} --rate 0"));
-    assert!(ctl_json(at, &format!("backup verify {folder}"))["files"].as_u64() >= Some(2));
+    ctl_ok(at, &format!("backup create {location} --rate 0"));
+    assert!(ctl_json(at, &format!("backup verify {location}"))["files"].as_u64() >= Some(2));
 }

@@ -10,8 +10,8 @@ use skerry_tests::wait::{until, until_within};
 use super::log::{follow, now, reach};
 use super::*;
 
-fn remove_segment(folder: &str, number: u64) {
-    std::fs::remove_file(format!("{folder}/log/000000/{number:03}")).expect("it was written");
+fn remove_segment(location: &str, number: u64) {
+    std::fs::remove_file(format!("{location}/log/000000/{number:03}")).expect("it was written");
 }
 
 fn segment_with_all_writes(at: SocketAddr) -> u64 {
@@ -21,14 +21,14 @@ fn segment_with_all_writes(at: SocketAddr) -> u64 {
 #[test]
 fn a_lost_segment_is_reported_and_a_new_backup_closes_the_gap() {
     let env = TestEnv::new();
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let (_source, from) = start_cluster(&env, "source");
-    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
     let lost = segment_with_all_writes(from);
     ctl_ok(from, "txn put later 1");
     let written_ts = now(from);
     until("the log goes on", || (segment_with_all_writes(from) > lost + 1).then_some(()));
-    remove_segment(&folder, lost);
+    remove_segment(&location, lost);
 
     until_health_reports(from, "are corrupted");
     let point = until("the new backup is inspected", || {
@@ -38,26 +38,26 @@ fn a_lost_segment_is_reported_and_a_new_backup_closes_the_gap() {
     assert!(point["ts"].as_u64() > Some(written_ts), "{point}");
 
     let (_target, to) = start_cluster(&env, "target");
-    ctl_ok(to, &format!("backup restore {folder} --at {}", point["ts"]));
+    ctl_ok(to, &format!("backup restore {location} --at {}", point["ts"]));
     assert_eq!(ctl_ok(to, "txn get later"), "1");
 }
 
 #[test]
 fn restarting_a_standby_needs_a_verified_backup_that_is_at_least_as_new() {
     let env = TestEnv::new();
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let (source, from) = start_cluster(&env, "source");
     let (_standby, to) = start_cluster(&env, "standby");
     ctl_ok(from, "txn put a 1");
-    ctl_ok(from, &format!("backup every 1h {folder} --log"));
-    let follower = follow(ctl_launcher(to, &format!("backup restore {folder}")));
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
+    let follower = follow(ctl_launcher(to, &format!("backup restore {location}")));
     let first = segment_with_all_writes(from);
     ctl_ok(from, "txn put b 2");
     reach(to, "standby", now(from));
     source.kill();
     follower.kill();
 
-    let restart = |flags| ctl(to, &format!("backup restore {folder} --follow {flags}"));
+    let restart = |flags| ctl(to, &format!("backup restore {location} --follow {flags}"));
     std::fs::rename(env.path("backups/data"), env.path("away")).unwrap();
     restart("--restart --force").assert_failed(&["[corruption=backup-file]", "promote --as-is"]);
 
@@ -65,11 +65,11 @@ fn restarting_a_standby_needs_a_verified_backup_that_is_at_least_as_new() {
     let last = std::fs::read_dir(env.path("backups/log/000000")).unwrap().count() as u64;
     for number in first + 1..=last {
         // The last file may be one that the kill has left half written, under another name.
-        let _ = std::fs::remove_file(format!("{folder}/log/000000/{number:03}"));
+        let _ = std::fs::remove_file(format!("{location}/log/000000/{number:03}"));
     }
     restart("--restart").assert_failed(&["has later changes", "Nothing was erased"]);
 
-    std::fs::remove_dir_all(&folder).unwrap();
+    std::fs::remove_dir_all(&location).unwrap();
     assert!(ctl_ok(to, "backup promote --as-is").contains("Make sure that it stays stopped"));
     assert_eq!(ctl_ok(to, "txn get a b"), "a\t1\nb\t2");
 }
@@ -77,11 +77,11 @@ fn restarting_a_standby_needs_a_verified_backup_that_is_at_least_as_new() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_is_killed_within_a_step_is_promoted_without_its_location() {
     let env = TestEnv::new();
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let (source, from) = start_cluster(&env, "source");
     let (_standby, to) = start_cluster(&env, "standby");
-    ctl_ok(from, &format!("backup every 1h {folder} --log"));
-    let slowly = ctl_launcher(to, &format!("backup restore {folder} --rate 1"));
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
+    let slowly = ctl_launcher(to, &format!("backup restore {location} --rate 1"));
     let follower = follow(slowly.clone());
     reach(to, "standby", now(from));
     follower.kill();
@@ -99,7 +99,7 @@ async fn a_standby_that_is_killed_within_a_step_is_promoted_without_its_location
         state["standby"]["progress"]["pending"]["log"]["ts"].as_u64().filter(|ts| *ts >= written_ts)
     });
     follower.kill();
-    std::fs::remove_dir_all(&folder).unwrap();
+    std::fs::remove_dir_all(&location).unwrap();
 
     ctl_ok(to, "backup promote --as-is");
     assert!(raw_pairs(&connect(to).await).await == expected);
@@ -108,31 +108,31 @@ async fn a_standby_that_is_killed_within_a_step_is_promoted_without_its_location
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_restore_is_an_alarm_until_it_is_resumed() {
     let env = TestEnv::new();
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let (_source, from) = start_cluster(&env, "source");
     let (_target, to) = start_cluster(&env, "target");
     fill_raw(&connect(from).await, 4_000).await;
-    ctl_ok(from, &format!("backup create {folder}"));
+    ctl_ok(from, &format!("backup create {location}"));
 
-    let slow = ctl_launcher(to, &format!("backup restore {folder} --rate 1")).spawn();
+    let slow = ctl_launcher(to, &format!("backup restore {location} --rate 1")).spawn();
     until("it writes", || ctl(to, "raw get key-00000").stdout.starts_with('0').then_some(()));
     slow.kill();
     until_within(Duration::from_secs(90), "it is unhealthy", || {
         (!ctl(to, "health").status.success()).then_some(())
     });
     // A restart that is refused must not make the cluster forget.
-    ctl(to, &format!("backup restore {folder} --restart"))
+    ctl(to, &format!("backup restore {location} --restart"))
         .assert_failed(&["target range already contains"]);
     assert!(ctl(to, "health").stdout.contains("was interrupted"));
 
-    ctl_ok(to, &format!("backup restore {folder} --resume"));
+    ctl_ok(to, &format!("backup restore {location} --resume"));
     ctl_ok(to, "health");
 }
 
 #[test]
 fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probed() {
     let env = TestEnv::new();
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let start = |name| {
         start_with_address(
             env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)),
@@ -146,8 +146,8 @@ fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probe
     }
 
     assert_eq!(http_with_body(from, "POST", "/pd/api/v2/keyspaces", r#"{"name":"old"}"#).0, 200);
-    ctl_ok(from, &format!("backup every 1h {folder} --log"));
-    let _follower = follow(ctl_launcher(beside, &format!("backup restore {folder}")));
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
+    let _follower = follow(ctl_launcher(beside, &format!("backup restore {location}")));
 
     // Only the log has these.
     EtcdTestClient::new(source.etcd_address()).put("k", "v").unwrap();
@@ -158,7 +158,7 @@ fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probe
     reach(beside, "standby", now(from));
     source.kill();
 
-    assert_eq!(ctl_json(to, &format!("backup restore {folder} --with-settings"))["pairs"], 1);
+    assert_eq!(ctl_json(to, &format!("backup restore {location} --with-settings"))["pairs"], 1);
     until("the store has the setting", || ctl_ok(to, "config show").contains("777").then_some(()));
     assert!(
         ctl_ok(beside, "backup promote --force")
@@ -204,7 +204,7 @@ fn a_tenant_is_backed_up_across_a_broken_link() {
     let source =
         skerry_tests::cluster::Cluster::builder().separate_processes(1, 3).proxies().start();
     let env = TestEnv::new();
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     source.wait_until_replicated(3);
     source.ctl_ok("etcd create shop");
     until("it serves", || {
@@ -214,24 +214,24 @@ fn a_tenant_is_backed_up_across_a_broken_link() {
     source.transfer_all_leaders(1);
     source.block_external_traffic(1);
 
-    source.ctl_ok(&format!("backup every 1h {folder}"));
+    source.ctl_ok(&format!("backup every 1h {location}"));
     let status = until_within(Duration::from_secs(120), "a backup ends", || {
         Some(source.ctl_json("backup status")["status"].take()).filter(|status| !status.is_null())
     });
     assert_eq!(status["error"], Value::Null);
-    assert_eq!(source.ctl_json(&format!("backup describe {folder}"))["etcd_keys"], 1);
+    assert_eq!(source.ctl_json(&format!("backup describe {location}"))["etcd_keys"], 1);
 }
 
 #[test]
 fn a_standby_whose_store_is_rolled_back_copies_everything_again() {
     let env = TestEnv::new();
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let (source, from) = start_cluster(&env, "source");
     let standby = skerry_tests::cluster::Cluster::builder().separate_processes(1, 1).start();
     let store = standby.store(0);
     let to = standby.address();
-    ctl_ok(from, &format!("backup every 1h {folder} --log"));
-    let follower = follow(ctl_launcher(to, &format!("backup restore {folder}")));
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
+    let follower = follow(ctl_launcher(to, &format!("backup restore {location}")));
     reach(to, "standby", 1);
     store.stop();
     copy_directory(&store.directory(), &env.path("snapshot"));
@@ -256,7 +256,7 @@ fn a_standby_whose_store_is_rolled_back_copies_everything_again() {
 #[test]
 fn a_standby_follows_keyspaces_that_swap_their_names() {
     let env = TestEnv::new();
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let start = |name| {
         start_with_address(
             env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)),
@@ -280,8 +280,8 @@ fn a_standby_follows_keyspaces_that_swap_their_names() {
         assert_eq!(http_with_body(from, "PUT", &key_in(name), name).0, 204);
     }
 
-    ctl_ok(from, &format!("backup every 1h {folder} --log"));
-    let follower = follow(ctl_launcher(to, &format!("backup restore {folder}")));
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
+    let follower = follow(ctl_launcher(to, &format!("backup restore {location}")));
     reach(to, "standby", 1);
     follower.kill();
 
@@ -297,7 +297,7 @@ fn a_standby_follows_keyspaces_that_swap_their_names() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_copies_keys_outside_keyspaces_or_reports_its_failure() {
     let env = TestEnv::new();
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let start = |name| {
         start_with_address(
             env.playground().flag("--api-version", "2").flag("--data-dir", env.path(name)),
@@ -314,8 +314,8 @@ async fn a_standby_copies_keys_outside_keyspaces_or_reports_its_failure() {
     for id in [1, 70] {
         inside(from, id).await.raw().put("key", "in the backup").await.expect("a put");
     }
-    ctl_ok(from, &format!("backup every 1h {folder} --log"));
-    let _follower = follow(ctl_launcher(to, &format!("backup restore {folder}")));
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
+    let _follower = follow(ctl_launcher(to, &format!("backup restore {location}")));
     reach(to, "standby", 1);
     inside(from, 80).await.raw().put("key", "in the log").await.expect("a put");
     reach(to, "standby", now(from));
@@ -334,7 +334,7 @@ fn a_tenant_without_a_leader_keeps_no_other_key_from_being_backed_up() {
         .separate_processes(1, 1)
         .config("[scheduler]\nreplicas-max = 1\n")
         .start();
-    let folder = path_text(source.env(), "backups");
+    let location = path_text(source.env(), "backups");
     let at = source.address();
     source.ctl_ok("config set region-schedule-limit 0");
     source.ctl_ok("etcd create shop");
@@ -350,18 +350,18 @@ fn a_tenant_without_a_leader_keeps_no_other_key_from_being_backed_up() {
     until("it has moved", || {
         (source.ctl_json("etcd show shop")["leader_store_id"] == far).then_some(())
     });
-    source.ctl_ok(&format!("backup create {folder}"));
+    source.ctl_ok(&format!("backup create {location}"));
 
     source.store(1).kill();
     source.ctl_ok("txn put a 1");
     // This fails if the backup ends within ten seconds.
-    source.ctl(&format!("backup every 1h {folder} --keep 1s"));
+    source.ctl(&format!("backup every 1h {location} --keep 1s"));
     until_within(Duration::from_secs(180), "the backup ends", || {
         source.ctl_ok("backup status").contains("these etcd tenants: shop").then_some(())
     });
 
-    let newest = source.ctl_json(&format!("backup describe {folder}"));
+    let newest = source.ctl_json(&format!("backup describe {location}"));
     assert_eq!(newest["transactional_pairs"], 1);
     assert_eq!(newest["etcd_tenants"][0]["name"], "shop", "it keeps the earlier copy");
-    source.ctl_ok(&format!("backup verify {folder} 1"));
+    source.ctl_ok(&format!("backup verify {location} 1"));
 }

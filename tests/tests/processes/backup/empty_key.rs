@@ -13,17 +13,17 @@ async fn the_empty_key_is_backed_up_restored_exported_and_imported() {
         let launch = |name| env.playground().flag("--data-dir", env.path(name));
         let [(_one, from), (_two, to), (_three, last)] = ["one", "two", "three"]
             .map(|name| start_with_address(launch(name).flag("--api-version", version)));
-        let folder = path_text(&env, "backups");
+        let location = path_text(&env, "backups");
         let file = path_text(&env, "pairs.jsonl");
 
         for value in ["old", "new"] {
             for put in ["raw put", "txn put"] {
                 ctl_launcher(from, put).arg("").arg(value).run_to_end().assert_success();
             }
-            ctl_ok(from, &format!("backup create {folder}"));
+            ctl_ok(from, &format!("backup create {location}"));
         }
 
-        ctl_ok(to, &format!("backup restore {folder}"));
+        ctl_ok(to, &format!("backup restore {location}"));
 
         ctl_ok(to, &format!("export {file}"));
         ctl_ok(last, &format!("import {file}"));

@@ -11,17 +11,20 @@ async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
     let env = TestEnv::new();
     let (_source, from) = start_cluster(&env, "source");
     let (_target, to) = start_cluster(&env, "target");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     client::split_at_keys(from, &["m"]).await.expect("a split");
     fill_txn(&connect(from).await, 200).await;
     ctl_ok(from, "raw put key value");
-    ctl_ok(from, &format!("backup create {folder}"));
+    ctl_ok(from, &format!("backup create {location}"));
     ctl_ok(from, "txn put a-new 1");
-    ctl_ok(from, &format!("backup create {folder}"));
-    assert_eq!(ctl_json(from, &format!("backup expire {folder} --keep 0s"))["deleted_backups"], 1);
+    ctl_ok(from, &format!("backup create {location}"));
+    assert_eq!(
+        ctl_json(from, &format!("backup expire {location} --keep 0s"))["deleted_backups"],
+        1
+    );
 
     let files = ["backups", "data"]
-        .map(|name| std::fs::read_dir(format!("{folder}/{name}")).expect("it is there"));
+        .map(|name| std::fs::read_dir(format!("{location}/{name}")).expect("it is there"));
     let files: Vec<_> =
         files.into_iter().flatten().map(|entry| entry.expect("a file").path()).collect();
     assert_eq!(files.len(), 5, "a manifest, two pieces, a layer and the raw key: {files:?}");
@@ -29,42 +32,42 @@ async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
         let whole = std::fs::read(&file).expect("it can be read");
         let mut flipped = whole.clone();
         flipped[whole.len() / 2] ^= 1;
-        std::fs::write(&file, flipped).expect("it is ours");
+        std::fs::write(&file, flipped).expect("the path is writable");
         for verb in ["verify", "restore"] {
             let named = file.display().to_string();
-            ctl(to, &format!("backup {verb} {folder}"))
+            ctl(to, &format!("backup {verb} {location}"))
                 .assert_failed(&[&named, "[corruption=backup-file]"]);
         }
-        std::fs::write(&file, whole).expect("it is ours");
+        std::fs::write(&file, whole).expect("the path is writable");
     }
     assert_eq!(contents(&connect(to).await).await, " | ");
-    assert_eq!(ctl_json(to, &format!("backup restore {folder}"))["pairs"], 202);
+    assert_eq!(ctl_json(to, &format!("backup restore {location}"))["pairs"], 202);
 
-    std::fs::write(format!("{folder}/backups/000002"), "garbage").expect("it is ours");
-    assert!(ctl_ok(from, &format!("backup create {folder}")).contains("read in full"));
-    assert!(ctl_ok(from, &format!("backup list {folder}")).contains("CORRUPTED"));
-    ctl_ok(from, &format!("backup verify {folder} 3"));
+    std::fs::write(format!("{location}/backups/000002"), "garbage").expect("the path is writable");
+    assert!(ctl_ok(from, &format!("backup create {location}")).contains("read in full"));
+    assert!(ctl_ok(from, &format!("backup list {location}")).contains("CORRUPTED"));
+    ctl_ok(from, &format!("backup verify {location} 3"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_backup_is_resumed_and_survives_a_killed_store() {
     let source = Cluster::builder().separate_processes(1, 3).start();
     let from = source.address();
-    let folder = path_text(source.env(), "backups");
+    let location = path_text(source.env(), "backups");
     let letters: Vec<_> = ('b'..='z').map(String::from).collect();
     client::split_at_keys(from, &letters.iter().map(String::as_str).collect::<Vec<_>>())
         .await
         .expect("the splits");
     let client = connect(from).await;
     fill_txn(&client, 8_000).await;
-    let create = ctl_launcher(from, &format!("--json backup create {folder} --rate 1"));
+    let create = ctl_launcher(from, &format!("--json backup create {location} --rate 1"));
     let first = create.start_until_logged("");
     let unfinished = source.env().path("backups/unfinished");
     let has_files =
         || std::fs::read_to_string(&unfinished).ok().filter(|text| text.contains("stored_bytes"));
     until("it has saved its progress", has_files);
     first.kill();
-    ctl(from, &format!("backup verify {folder}")).assert_failed(&["has no backup"]);
+    ctl(from, &format!("backup verify {location}")).assert_failed(&["has no backup"]);
 
     ctl_ok(from, "txn put a-fill-0 changed z-new 1");
     let second = create.start_until_logged("");
@@ -73,7 +76,7 @@ async fn a_killed_backup_is_resumed_and_survives_a_killed_store() {
     assert_eq!(json_output(second.wait_for_exit())["resumed"], true);
     assert!(!unfinished.exists());
     let (_target, to) = start_cluster(source.env(), "target");
-    ctl_ok(to, &format!("backup restore {folder}"));
+    ctl_ok(to, &format!("backup restore {location}"));
     assert!(txn_pairs(&connect(to).await).await == txn_pairs(&client).await, "the pairs differ");
 }
 
@@ -99,8 +102,8 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
     let env = source.env();
     source.ctl("ready --wait 60 --replicas 1").assert_success();
     source.ctl("txn put a 1").assert_success();
-    let folder = path_text(env, "backups");
-    source.ctl(&format!("backup every 1s {folder} --keep 2s")).assert_success();
+    let location = path_text(env, "backups");
+    source.ctl(&format!("backup every 1s {location} --keep 2s")).assert_success();
     let last = || {
         let status: Value =
             serde_json::from_str(&source.ctl("--json backup status").stdout).ok()?;
@@ -111,15 +114,15 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
     old_leader.kill();
     until("the next leader goes on", || last().filter(|number| *number >= before + 4));
     source.ctl("backup stop").assert_success();
-    let listed = json_output(source.ctl(&format!("--json backup list {folder}")));
+    let listed = json_output(source.ctl(&format!("--json backup list {location}")));
     assert!(listed[0]["number"].as_u64() > Some(1), "none has expired: {listed}");
     assert!(listed[0]["earliest_ts"].as_u64() < listed[0]["ts"].as_u64(), "none is incremental");
     assert!(source.ctl("backup status").stdout.contains("makes no backups"));
 
     old_leader.start();
-    let not_a_folder = env.write_file("no-folder", "");
+    let not_a_directory = env.write_file("no-directory", "");
     source
-        .ctl(&format!("backup every 1h {}", not_a_folder.display()))
+        .ctl(&format!("backup every 1h {}", not_a_directory.display()))
         .assert_failed(&["cannot create", "was not set"]);
 
     // This passes the probe, and fails only the backup.
@@ -134,6 +137,6 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
     let health = source.ctl("health").stdout;
     assert!(health.contains("the backup to") && health.contains("blocked/data"), "{health}");
     // The old failure does not count against the same command after a repair.
-    std::fs::remove_file(&blocked).expect("it is ours");
+    std::fs::remove_file(&blocked).expect("the path is writable");
     every().assert_success();
 }

@@ -11,12 +11,12 @@ async fn an_incremental_backup_copies_only_changes() {
     let env = TestEnv::new();
     let (source, from) = start_cluster(&env, "source");
     let (_target, to) = start_cluster(&env, "target");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let client = connect(from).await;
     fill_raw(&client, 5_000).await;
     fill_txn(&client, 1_000).await;
     let create = |address| {
-        let made = ctl_json(address, &format!("backup create {folder} --rate 0"));
+        let made = ctl_json(address, &format!("backup create {location} --rate 0"));
         ["read_bytes", "new_bytes"].map(|name| made[name].as_u64().expect("a size"))
     };
     create(from);
@@ -35,7 +35,7 @@ async fn an_incremental_backup_copies_only_changes() {
     source.kill();
     let (_source, from) = start_cluster(&env, "source");
     assert!(create(from)[0] > 20_000_000);
-    ctl_ok(to, &format!("backup restore {folder}"));
+    ctl_ok(to, &format!("backup restore {location}"));
     let client = connect(from).await;
     let restored = connect(to).await;
     assert!(raw_pairs(&restored).await == raw_pairs(&client).await, "the raw keys differ");
@@ -46,9 +46,9 @@ async fn an_incremental_backup_copies_only_changes() {
 async fn expired_and_destroyed_pairs_leave_the_next_backup() {
     let env = TestEnv::new();
     let (process, at) = start_cluster(&env, "data");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let pairs = || {
-        let made = ctl_json(at, &format!("backup create {folder}"));
+        let made = ctl_json(at, &format!("backup create {location}"));
         ["raw_pairs", "transactional_pairs"].map(|field| made[field].clone())
     };
     ctl_ok(at, "txn put b 1");

@@ -1,4 +1,4 @@
-//! Backups while clients work: to a folder and to S3, and restored into clusters of any size.
+//! Backups while clients work: to a directory and to S3, and restored into clusters of any size.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -133,7 +133,7 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
         (created["raw_pairs"].as_u64() > Some(1_100)).then_some(())
     });
 
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let bucket = format!("s3://{BUCKET}/some/path");
     let with_s3 = |address, words: &str| {
         json_output(
@@ -144,7 +144,7 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
     };
     let create = |url: &str| with_s3(from, &format!("backup create {url}"));
 
-    let made = [create(&folder), create(&bucket), create(&bucket)];
+    let made = [create(&location), create(&bucket), create(&bucket)];
     println!("backups under load: {made:?}");
     assert_eq!(made[2]["number"], 2, "the first is found, although it is not listed yet");
     assert!(made[2]["new_bytes"].as_u64() < made[1]["new_bytes"].as_u64(), "it is incremental");
@@ -155,7 +155,7 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
     let last = create(&bucket);
 
     for (stores, url, backup) in
-        [(1, &folder, &made[0]), (3, &bucket, &made[2]), (5, &bucket, &last)]
+        [(1, &location, &made[0]), (3, &bucket, &made[2]), (5, &bucket, &last)]
     {
         let (_processes, to) = cluster_of(&env, stores);
         with_s3(to, &format!("backup restore {url} --backup {}", backup["number"]));
@@ -180,14 +180,15 @@ async fn a_backup_has_the_raw_pairs_of_all_regions_as_of_one_moment() {
     let (_source, address) = spread(&env).await;
     let writing = chain(&connect(address).await, &stop);
 
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let mut pauses = Vec::new();
     let mut lengths = Vec::new();
 
     for _ in 0..30 {
-        pauses
-            .extend(ctl_json(address, &format!("backup create {folder}"))["raw_pause_ms"].as_f64());
-        let repository = Repository::open(&folder).expect("it is there");
+        pauses.extend(
+            ctl_json(address, &format!("backup create {location}"))["raw_pause_ms"].as_f64(),
+        );
+        let repository = Repository::open(&location).expect("it is there");
         let manifest = repository.require_manifest(None).await.expect("a backup");
         let moment = Moment::new(&repository, &manifest, manifest.ts).expect("whole");
 

@@ -79,9 +79,9 @@ fn locked_keys(cluster: &Cluster, flags: &str) -> Vec<String> {
 }
 
 fn back_up_and_restore(source: &Cluster, target: &Cluster) {
-    let folder = path_text(source.env(), "backups");
-    source.ctl_ok(&format!("backup create {folder}"));
-    target.ctl_ok(&format!("backup restore {folder}"));
+    let location = path_text(source.env(), "backups");
+    source.ctl_ok(&format!("backup create {location}"));
+    target.ctl_ok(&format!("backup restore {location}"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

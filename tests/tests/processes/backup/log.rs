@@ -63,13 +63,13 @@ async fn a_watch_of_the_old_cluster_drops_lost_writes_after_a_restore_or_a_promo
     let env = TestEnv::new();
     let [(_source, from), (_restored, restored), (_standby, standby)] =
         ["source", "restored", "standby"].map(|name| start_cluster(&env, name));
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
 
     ctl_ok(from, "txn put kept 1");
-    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
     reach(from, "log", 0);
 
-    let _follower = follow(ctl_launcher(standby, &format!("backup restore {folder}")));
+    let _follower = follow(ctl_launcher(standby, &format!("backup restore {location}")));
     reach(standby, "standby", 1);
 
     // This write comes after the log has stopped, so neither copy has it.
@@ -78,7 +78,7 @@ async fn a_watch_of_the_old_cluster_drops_lost_writes_after_a_restore_or_a_promo
     ctl_ok(from, "txn put lost 1");
     let token = now(from);
 
-    ctl_ok(restored, &format!("backup restore {folder}"));
+    ctl_ok(restored, &format!("backup restore {location}"));
     ctl_ok(standby, "backup promote");
 
     for at in [restored, standby] {
@@ -98,12 +98,12 @@ async fn backups_go_on_while_the_scheduler_cannot_reach_a_store() {
     ctl_ok(from, "raw put b 2");
 
     source.block_external_traffic(1);
-    let folder = path_text(&env, "backups");
-    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    let location = path_text(&env, "backups");
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
     reach(from, "log", 0);
     reach(from, "log", now(from));
 
-    ctl_ok(to, &format!("backup restore {folder}"));
+    ctl_ok(to, &format!("backup restore {location}"));
     assert_eq!([ctl_ok(to, "txn get a").trim(), ctl_ok(to, "raw get b").trim()], ["1", "2"]);
 }
 
@@ -113,28 +113,28 @@ fn the_backup_log_waits_for_its_directory_and_restarts_only_on_request() {
     let env = TestEnv::new();
     let (_source, from) = start_cluster(&env, "source");
     let (_target, to) = start_cluster(&env, "target");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let away = env.path("away");
-    let every = format!("backup every 1h {folder} --log");
-    let lose_folder = || {
-        std::fs::rename(&folder, &away).unwrap();
+    let every = format!("backup every 1h {location} --log");
+    let lose_directory = || {
+        std::fs::rename(&location, &away).unwrap();
         until("it is missed", || {
             ctl_ok(from, "backup status").contains("check that it is mounted").then_some(())
         });
     };
     ctl_ok(from, &every);
     let since = reach(from, "log", 0)["since"].clone();
-    lose_folder();
+    lose_directory();
     ctl_ok(from, "txn put a 1");
     // As a mount would, this hides what a write that was under way has left there.
-    let _if_any = std::fs::remove_dir_all(&folder);
-    std::fs::rename(&away, &folder).unwrap();
+    let _if_any = std::fs::remove_dir_all(&location);
+    std::fs::rename(&away, &location).unwrap();
     assert_eq!(reach(from, "log", now(from))["since"], since);
-    ctl_ok(to, &format!("backup verify {folder}"));
-    ctl_ok(to, &format!("backup restore {folder}"));
+    ctl_ok(to, &format!("backup verify {location}"));
+    ctl_ok(to, &format!("backup restore {location}"));
     assert_eq!(ctl_ok(to, "txn get a").trim(), "1");
 
-    lose_folder();
+    lose_directory();
     ctl_ok(from, &every);
     assert_ne!(reach(from, "log", now(from))["since"], since);
 }
@@ -144,9 +144,9 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
     let env = TestEnv::new();
     let (source, from) = start_cluster(&env, "source");
     let (_target, to) = start_cluster(&env, "target");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let key = path_text(&env, "key");
-    let backup = |at, words: &str| ctl(at, &format!("backup {words} {folder} --key-file {key}"));
+    let backup = |at, words: &str| ctl(at, &format!("backup {words} {location} --key-file {key}"));
 
     ctl_ok(from, &format!("backup keygen {key}"));
     ctl_ok(from, "txn put a/1 1 b/1 1");
@@ -188,7 +188,7 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
     assert!(backup(to, "list").stdout.contains("The log restores any moment"));
     assert!(backup(to, "verify").stdout.contains("segments of the log"));
 
-    let path = |number: u64| format!("{folder}/log/000000/{number:03}");
+    let path = |number: u64| format!("{location}/log/000000/{number:03}");
     for content in (1..=last).map(|number| std::fs::read(path(number)).unwrap()) {
         assert!(!String::from_utf8_lossy(&content).contains("secret"));
     }
@@ -267,15 +267,15 @@ async fn a_killed_replay_resumes_to_its_original_timestamp() {
     let env = TestEnv::new();
     let (_source, from) = start_cluster(&env, "source");
     let (_target, to) = start_cluster(&env, "target");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let client = connect(from).await;
 
-    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
     reach(from, "log", 0);
     fill_raw(&client, 4_000).await;
     reach(from, "log", now(from));
 
-    let restore = format!("backup restore {folder}");
+    let restore = format!("backup restore {location}");
     let expected = raw_pairs(&client).await;
 
     let slow = ctl_launcher(to, &format!("{restore} --rate 1")).start_until_logged("");
@@ -296,7 +296,7 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
     let env = TestEnv::new();
     let Some(clock) = skerry_tests::skewed_clock::SkewedClock::new(&env) else { return };
     clock.set_offset_hours(1);
-    let [certs, folder] = ["certs", "backups"].map(|name| path_text(&env, name));
+    let [certs, location] = ["certs", "backups"].map(|name| path_text(&env, name));
     Launcher::new("cert").flag("--dir", &certs).arg("create").run_to_end().assert_success();
     let launch = |name| env.playground().flag("--certs", &certs).flag("--data-dir", env.path(name));
     let [(source, from), (_standby, to)] =
@@ -305,7 +305,7 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
     let now = |at| ctl_json(at, &admin("tso"))["ts"].as_u64();
     ctl_ok(from, &admin("txn put a 1"));
     let written_ts = now(from);
-    ctl_ok(from, &admin(&format!("backup every 1h {folder} --log")));
+    ctl_ok(from, &admin(&format!("backup every 1h {location} --log")));
     until("a backup is made", || {
         ctl_ok(from, &admin("backup status")).contains("taken").then_some(())
     });
@@ -321,7 +321,7 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
     // The follower waits for the backup's files.
     let rename = |old, new| std::fs::rename(env.path(old), env.path(new)).unwrap();
     rename("backups/data", "away");
-    let _follower = ctl_launcher(to, &admin(&format!("backup restore {folder} --follow")))
+    let _follower = ctl_launcher(to, &admin(&format!("backup restore {location} --follow")))
         .start_until_logged("[corruption=backup-file]");
     ctl(to, &admin("backup promote --as-is")).assert_failed(&["half a transaction"]);
     rename("away", "backups/data");
@@ -341,14 +341,14 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
     let env = source.env();
     source.ctl("ready --wait 60 --replicas 1").assert_success();
     let (_standby, to) = start_cluster(env, "standby");
-    let folder = path_text(env, "backups");
-    let every = format!("backup every 1h {folder} --log");
+    let location = path_text(env, "backups");
+    let every = format!("backup every 1h {location} --log");
     let leader = source.scheduler_leader();
     let from = source.scheduler(leader).scheduler_address();
 
     ctl_ok(from, &every);
     let since = reach(from, "log", 0)["since"].clone();
-    let restore = ctl_launcher(to, &format!("backup restore {folder}"));
+    let restore = ctl_launcher(to, &format!("backup restore {location}"));
     let follower = follow(restore.clone());
     ctl_ok(from, "txn put a 1 b 1");
 
@@ -379,17 +379,17 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
 
     ctl_ok(from, "backup stop");
     until("the barrier goes", || (!ctl_ok(from, "gc status").contains("backup-log")).then_some(()));
-    let runs = ctl_json(to, &format!("backup list {folder}"));
+    let runs = ctl_json(to, &format!("backup list {location}"));
     let runs: Vec<_> = runs.as_array().unwrap().iter().filter(|run| run["log"] == true).collect();
     assert_eq!(runs.len(), 2);
 
-    let segments = std::fs::read_dir(format!("{folder}/log/000000")).unwrap();
+    let segments = std::fs::read_dir(format!("{location}/log/000000")).unwrap();
     let last =
         segments.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u64>().ok()).max();
     until("it has all", || (reach(to, "standby", 0)["segment"].as_u64() == last).then_some(()));
 
     follower.kill();
-    std::fs::rename(&folder, env.path("gone")).unwrap();
+    std::fs::rename(&location, env.path("gone")).unwrap();
 
     ctl(to, "backup promote").assert_failed(&["--as-is"]);
     ctl_ok(to, "backup promote --as-is");
@@ -400,7 +400,7 @@ fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
 fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     let env = TestEnv::new();
     let launch = env.playground();
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let (source, from) = start_with_address(launch);
     let (standby, to) = start_cluster(&env, "standby");
     let [shop, late] =
@@ -413,9 +413,9 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     ctl_ok(from, "etcd create shop");
     shop.put("a", "1").unwrap();
 
-    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
     reach(from, "log", 0);
-    let _follower = follow(ctl_launcher(to, &format!("backup restore {folder}")));
+    let _follower = follow(ctl_launcher(to, &format!("backup restore {location}")));
 
     for words in ["delete gone", "create late", "quota shop 1GiB"] {
         ctl_ok(from, &format!("etcd {words}"));
@@ -448,7 +448,8 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
 
     let copy = |name| EtcdTestClient::new(standby.etcd_address()).tenant(name);
     assert!(copy("shop").get("a").is_err());
-    let restore = |words: &str| ctl(to, &format!("backup restore {folder} --etcd-tenant {words}"));
+    let restore =
+        |words: &str| ctl(to, &format!("backup restore {location} --etcd-tenant {words}"));
     ctl(to, "etcd delete shop").assert_failed(&["is a standby"]);
     restore("shop").assert_failed(&["is a standby"]);
 

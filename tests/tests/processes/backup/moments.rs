@@ -12,18 +12,19 @@ use super::*;
 async fn a_wrong_delete_is_undone_from_the_moment_before_it() {
     let env = TestEnv::new();
     let (_process, at) = start_cluster(&env, "data");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let client = connect(at).await;
     ctl_ok(at, "txn put user/alice 70 user/bob 30 other 1");
     ctl_ok(at, "raw put user/session old");
-    let first = ctl_json(at, &format!("backup create {folder}"));
+    let first = ctl_json(at, &format!("backup create {location}"));
     ctl_ok(at, "txn put user/alice 60 user/bob 40");
     ctl_ok(at, "raw put user/session new");
     let before = ctl_json(at, "tso")["ts"].clone();
     ctl_ok(at, "txn delete user/alice user/bob");
-    assert_eq!(ctl_json(at, &format!("backup create {folder}"))["earliest_ts"], first["ts"]);
+    assert_eq!(ctl_json(at, &format!("backup create {location}"))["earliest_ts"], first["ts"]);
 
-    let restore = |words: &str| ctl(at, &format!("backup restore {folder} --prefix user/ {words}"));
+    let restore =
+        |words: &str| ctl(at, &format!("backup restore {location} --prefix user/ {words}"));
     restore(&format!("--at {before}")).assert_failed(&["already contains raw keys", "--overwrite"]);
     let restored = restore(&format!("--at {before} --into-prefix then/"));
     assert!(restored.stdout.contains("Raw keys have no history"), "{restored:?}");
@@ -38,7 +39,8 @@ async fn a_wrong_delete_is_undone_from_the_moment_before_it() {
     restore("--at 2999-01-01T00:00:00Z").assert_failed(&["is after the newest backup"]);
     restore("--backup 9").assert_failed(&["has no backup 9"]);
     assert!(
-        ctl_ok(at, &format!("backup list {folder}")).contains(&format!("any moment since {shown}"))
+        ctl_ok(at, &format!("backup list {location}"))
+            .contains(&format!("any moment since {shown}"))
     );
 }
 
@@ -49,8 +51,8 @@ async fn a_deleted_range_does_not_return_and_collected_versions_cost_only_their_
         "[scheduler]\ngc-life-time = '1s'\ngc-interval = '200ms'\n[gc]\npoll-interval = '100ms'\n";
     let (_process, at) =
         start_with_address(env.playground().flag("--config", env.write_file("quick.toml", quick)));
-    let folder = path_text(&env, "backups");
-    let create = |words: &str| ctl_json(at, &format!("backup create {folder}{words}"));
+    let location = path_text(&env, "backups");
+    let create = |words: &str| ctl_json(at, &format!("backup create {location}{words}"));
     ctl_ok(at, "txn put a 1 b 2 c 3");
     let first = create(" --next-within 1h");
     let mut leader = RegionLeader::for_key(at, b"b", ApiVersion::V1).await.expect("a leader");
@@ -69,21 +71,21 @@ async fn a_deleted_range_does_not_return_and_collected_versions_cost_only_their_
     ctl_ok(at, "txn put a 4");
     let later = ctl_json(at, "tso")["ts"].clone();
     until("collection has passed the second backup", || reached(&later));
-    let third = ctl_ok(at, &format!("backup create {folder}"));
+    let third = ctl_ok(at, &format!("backup create {location}"));
     assert!(third.contains("that moment only") && third.contains("--next-within"), "{third}");
     let (_other, to) = start_cluster(&env, "other");
     for number in 1..=3 {
-        ctl_ok(to, &format!("backup restore {folder} --backup {number} --into-prefix {number}/"));
+        ctl_ok(to, &format!("backup restore {location} --backup {number} --into-prefix {number}/"));
     }
     assert_eq!(contents(&connect(to).await).await, "1/a=1 1/b=2 1/c=3 2/a=1 2/c=3 3/a=4 3/c=3 | ");
-    ctl(to, &format!("backup create {folder}")).assert_failed(&["holds backups of cluster"]);
+    ctl(to, &format!("backup create {location}")).assert_failed(&["holds backups of cluster"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_cluster_keeps_ttls_and_column_families_and_issues_later_timestamps() {
     let env = TestEnv::new();
     let (_old, from) = start_cluster(&env, "old");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     let old = connect(from).await;
     old.raw().put_with_ttl("session", "s", 100_000).await.expect("a put");
     old.put_many_with_ttls("lock", [("named".into(), "n".into(), 0)]).await.expect("a put");
@@ -93,13 +95,13 @@ async fn a_restored_cluster_keeps_ttls_and_column_families_and_issues_later_time
         client::http_with_body(from, "POST", "/pd/api/v1/admin/reset-ts", &body).0
     };
     assert_eq!([raise(25), raise(1), raise(0)], [400, 200, 200]);
-    ctl_ok(from, &format!("backup create {folder}"));
+    ctl_ok(from, &format!("backup create {location}"));
     let seen = old.timestamp().await.expect("a timestamp");
     assert!(seen.physical_ms() > now_ms + 3_600_000, "its clock is an hour ahead");
 
     let launch = env.playground().flag("--data-dir", env.path("new"));
     let (process, to) = start_with_address(launch.clone());
-    assert_eq!(ctl_json(to, &format!("backup restore {folder}"))["pairs"], 2);
+    assert_eq!(ctl_json(to, &format!("backup restore {location}"))["pairs"], 2);
     process.kill();
     let _process = launch.start();
     let new = connect(to).await;
@@ -128,25 +130,25 @@ async fn keyspaces_are_restored_by_name_or_one_under_another() {
     let inside = async |address, id: u32| connect(address).await.in_keyspace(id.try_into().ok());
     let (_old, from) = v2("old");
     let (_new, to) = v2("new");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     add(from, "shop");
     ctl_ok(from, "txn put a default");
     let shop = inside(from, 1).await;
     shop.raw().put("r", "shop").await.expect("a put");
     shop.transaction(async |txn| txn.put("a", "shop")).await.expect("a commit");
-    assert_eq!(ctl_json(from, &format!("backup create {folder}"))["keyspaces"][1], "shop");
+    assert_eq!(ctl_json(from, &format!("backup create {location}"))["keyspaces"][1], "shop");
 
     // The id of `shop` is taken here.
     add(to, "another");
-    ctl_ok(to, &format!("backup restore {folder}"));
-    ctl_ok(to, &format!("backup restore {folder} --keyspace shop --into-keyspace copy"));
+    ctl_ok(to, &format!("backup restore {location}"));
+    ctl_ok(to, &format!("backup restore {location} --keyspace shop --into-keyspace copy"));
     for (id, expected) in (0..).zip(["a=default | ", " | ", "a=shop | r=shop", "a=shop | r=shop"]) {
         assert_eq!(contents(&inside(to, id).await).await, expected, "keyspace {id}");
     }
     let (_plain, v1) = start_cluster(&env, "v1");
-    ctl(v1, &format!("backup restore {folder}"))
+    ctl(v1, &format!("backup restore {location}"))
         .assert_failed(&["several keyspaces", "--keyspace"]);
-    ctl_ok(v1, &format!("backup restore {folder} --keyspace shop"));
+    ctl_ok(v1, &format!("backup restore {location} --keyspace shop"));
     ctl_ok(v1, &format!("import tikv://{from} --txn --keyspace DEFAULT --into-prefix d/"));
     assert_eq!(contents(&connect(v1).await).await, "a=shop d/a=default | r=shop");
 }

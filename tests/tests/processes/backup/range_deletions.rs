@@ -45,10 +45,10 @@ async fn a_range_deletion_blocks_only_restores_of_its_keys_and_times() {
     for (is_unsafe, old_keys) in [(false, "a/1 100 b 100"), (true, "b 100")] {
         let env = TestEnv::new();
         let launch = env.playground();
-        let folder = path_text(&env, "backups");
+        let location = path_text(&env, "backups");
         let (process, at) = start_with_address(launch.clone());
         ctl_ok(at, &format!("txn put {old_keys}"));
-        let first = ctl_json(at, &format!("backup create {folder}"))["ts"].to_string();
+        let first = ctl_json(at, &format!("backup create {location}"))["ts"].to_string();
         ctl_ok(at, "txn put a/1 30 b 170");
         let before = ctl_json(at, "tso")["ts"].to_string();
         delete(at, "a/", "a0", is_unsafe).await;
@@ -58,11 +58,11 @@ async fn a_range_deletion_blocks_only_restores_of_its_keys_and_times() {
         process.kill();
         let _process = launch.start();
         let range = r#"the transactional keys from "a/" before "a0""#;
-        assert!(ctl_ok(at, &format!("backup create {folder}")).contains(range));
+        assert!(ctl_ok(at, &format!("backup create {location}")).contains(range));
 
         let (_other, to) = start_cluster(&env, "other");
         let restore = |ts: &str, words: &str| {
-            ctl(to, &format!("backup restore {folder} --at {ts} --into-prefix {words}"))
+            ctl(to, &format!("backup restore {location} --at {ts} --into-prefix {words}"))
         };
         let refused = restore(&before, "0:");
         refused.assert_failed(&[range, &first]);

@@ -32,13 +32,13 @@ fn rebuild_scheduler(cluster: &Cluster) {
 fn a_standby_stays_closed_when_its_scheduler_is_rebuilt() {
     let standby = Cluster::builder().separate_processes(1, 1).start();
     let (_source, from) = super::start_cluster(standby.env(), "source");
-    let folder = path_text(standby.env(), "backups");
+    let location = path_text(standby.env(), "backups");
     let follow_once = |flags: &str| {
         let _follower =
-            follow(ctl_launcher(standby.address(), &format!("backup restore {folder}{flags}")));
+            follow(ctl_launcher(standby.address(), &format!("backup restore {location}{flags}")));
         reach(standby.address(), "standby", now(from));
     };
-    ctl_ok(from, &format!("backup every 1h {folder} --log"));
+    ctl_ok(from, &format!("backup every 1h {location} --log"));
     reach(from, "log", 0);
     follow_once("");
 

@@ -11,10 +11,11 @@ use skerry_tests::wait::until;
 
 use super::{connect, contents, ctl_json, ctl_ok, path_text, start_cluster, start_with_address};
 
-/// Returns the files in a folder that have this text.
-fn files_with(folder: &str, text: &str) -> Vec<PathBuf> {
-    let all =
-        fs::read_dir(folder).expect("it is there").map(|entry| entry.expect("it is listed").path());
+/// Returns the files in a directory that have this text.
+fn files_with(location: &str, text: &str) -> Vec<PathBuf> {
+    let all = fs::read_dir(location)
+        .expect("it is there")
+        .map(|entry| entry.expect("it is listed").path());
     all.filter(|path| String::from_utf8_lossy(&fs::read(path).expect("a file")).contains(text))
         .collect()
 }
@@ -24,23 +25,23 @@ async fn a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup() {
     let env = TestEnv::new();
     let (_old, at) = start_cluster(&env, "old");
     let (_new, to) = start_cluster(&env, "new");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
     client::split_at_keys(at, &["m"]).await.expect("it splits");
     ctl_ok(at, "txn put a first n second");
-    ctl_ok(at, &format!("backup create {folder}"));
-    fs::remove_file(&files_with(&format!("{folder}/data"), "first")[0]).expect("it is there");
-    assert!(ctl_ok(at, &format!("backup list {folder}")).contains("CORRUPTED"));
+    ctl_ok(at, &format!("backup create {location}"));
+    fs::remove_file(&files_with(&format!("{location}/data"), "first")[0]).expect("it is there");
+    assert!(ctl_ok(at, &format!("backup list {location}")).contains("CORRUPTED"));
     let range = r#"the transactional keys before "m""#;
-    ctl(to, &format!("backup restore {folder}"))
+    ctl(to, &format!("backup restore {location}"))
         .assert_failed(&[range, "[corruption=backup-file]"]);
-    assert!(ctl_ok(to, &format!("backup restore {folder} --skip-corrupted")).contains(range));
+    assert!(ctl_ok(to, &format!("backup restore {location} --skip-corrupted")).contains(range));
     assert_eq!(contents(&connect(to).await).await, "n=second | ");
 
-    ctl_ok(at, &format!("backup every 1h {folder}"));
+    ctl_ok(at, &format!("backup every 1h {location}"));
     until("it is repaired", || {
         ctl(at, "health").stdout.contains("earlier backups in").then_some(())
     });
-    ctl_ok(to, &format!("backup restore {folder} --overwrite"));
+    ctl_ok(to, &format!("backup restore {location} --overwrite"));
     assert_eq!(contents(&connect(to).await).await, "a=first n=second | ");
 }
 
@@ -48,7 +49,7 @@ async fn a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup() {
 async fn encrypted_backups_need_their_key() {
     let env = TestEnv::new();
     let (_process, at) = start_cluster(&env, "data");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
 
     let [(right, right_name), (wrong, wrong_name)] = ["right", "wrong"].map(|name| {
         let file = path_text(&env, name);
@@ -64,21 +65,21 @@ async fn encrypted_backups_need_their_key() {
     ctl(at, &format!("backup keygen {right}")).assert_failed(&["exists"]);
 
     ctl_ok(at, "txn put key secret");
-    ctl_ok(at, &format!("backup every 1h {folder} --key-file {right}"));
+    ctl_ok(at, &format!("backup every 1h {location} --key-file {right}"));
     until("there is a backup", || {
         ctl_json(at, "backup status")["status"]["last_backup"][0].as_u64()
     });
 
-    assert!(files_with(&format!("{folder}/data"), "secret").is_empty());
-    assert!(files_with(&format!("{folder}/backups"), "pieces").is_empty());
+    assert!(files_with(&format!("{location}/data"), "secret").is_empty());
+    assert!(files_with(&format!("{location}/backups"), "pieces").is_empty());
 
     for verb in ["create", "create --full", "restore", "list", "verify", "expire --keep 0s"] {
-        ctl(at, &format!("backup {verb} {folder}")).assert_failed(&[&right_name, "--key-file"]);
-        ctl(at, &format!("backup {verb} {folder} --key-file {wrong}"))
+        ctl(at, &format!("backup {verb} {location}")).assert_failed(&[&right_name, "--key-file"]);
+        ctl(at, &format!("backup {verb} {location} --key-file {wrong}"))
             .assert_failed(&[&right_name, &wrong_name]);
     }
 
-    ctl_ok(at, &format!("backup restore {folder} --key-file {right} --into-prefix old/"));
+    ctl_ok(at, &format!("backup restore {location} --key-file {right} --into-prefix old/"));
     assert_eq!(contents(&connect(at).await).await, "key=secret old/key=secret | ");
 }
 
@@ -92,7 +93,7 @@ async fn keyspaces_are_restored_with_their_state_and_a_refused_restore_changes_n
     };
     let (_old, from) = v2("old");
     let (_new, to) = v2("new");
-    let folder = path_text(&env, "backups");
+    let location = path_text(&env, "backups");
 
     let send = |method, path: &str, body: Value| {
         assert_eq!(
@@ -128,11 +129,11 @@ async fn keyspaces_are_restored_with_their_state_and_a_refused_restore_changes_n
             .map(String::from)
             .collect::<Vec<_>>()
     };
-    ctl_ok(from, &format!("backup create {folder}"));
+    ctl_ok(from, &format!("backup create {location}"));
 
     let empty = listed(to);
     let too_long = "p".repeat(8 << 10);
-    ctl(to, &format!("backup restore {folder} --into-prefix {too_long}"))
+    ctl(to, &format!("backup restore {location} --into-prefix {too_long}"))
         .assert_failed(&["key-size-max"]);
 
     let (_plain, v1) = start_cluster(&env, "v1");
@@ -149,7 +150,7 @@ async fn keyspaces_are_restored_with_their_state_and_a_refused_restore_changes_n
     assert_eq!(listed(to), empty);
 
     assert_eq!(
-        ctl_json(to, &format!("backup restore {folder}"))["pairs"],
+        ctl_json(to, &format!("backup restore {location}"))["pairs"],
         2,
         "none of the tombstone"
     );

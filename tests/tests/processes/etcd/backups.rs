@@ -88,9 +88,9 @@ fn tenants_are_backed_up_by_their_changes_and_restored_with_their_cluster() {
     let old = env.playground().start();
     let at = old.addresses().scheduler;
     let shop = EtcdTestClient::new(old.etcd_address()).tenant("shop");
-    let [folder, key] = ["backups", "key"].map(|name| env.path(name).display().to_string());
+    let [location, key] = ["backups", "key"].map(|name| env.path(name).display().to_string());
     let backup = |at: SocketAddr, words: &str| {
-        json(at, &format!("backup {words} {folder} --key-file {key}"))
+        json(at, &format!("backup {words} {location} --key-file {key}"))
     };
     let files = || std::fs::read_dir(env.path("backups/data")).unwrap().count();
     json(at, &format!("backup keygen {key}"));
@@ -132,12 +132,13 @@ fn a_restore_overwrites_no_tenant_and_serves_no_partial_one() {
     let at = cluster.addresses().scheduler;
     let etcd = EtcdTestClient::new(cluster.etcd_address());
     let original = fill(&etcd, 60);
-    let folder = env.path("backups").display().to_string();
-    json(at, &format!("backup every 1h {folder}"));
+    let location = env.path("backups").display().to_string();
+    json(at, &format!("backup every 1h {location}"));
     until_shown(at, "backup status", "backup 1, taken");
-    ctl(at, &format!("backup restore {folder}")).assert_failed(&["default exists already"]);
+    ctl(at, &format!("backup restore {location}")).assert_failed(&["default exists already"]);
 
-    let restore = format!("backup restore {folder} --etcd-tenant default --into-etcd-tenant copy");
+    let restore =
+        format!("backup restore {location} --etcd-tenant default --into-etcd-tenant copy");
     let slow = format!("ctl --scheduler-addr {at} {restore} --rate 1");
     let running = Running::start(&mut Command::new(binary()), &slow).unwrap();
     until_shown(at, "etcd list", "loading");
@@ -149,10 +150,10 @@ fn a_restore_overwrites_no_tenant_and_serves_no_partial_one() {
     std::fs::remove_file(file.path()).unwrap();
     ctl(at, &format!("{restore} --restart"))
         .assert_failed(&["[corruption=backup-file]", "Nothing was written"]);
-    ctl(at, &format!("backup restore {folder} --etcd-tenant default --replace"))
+    ctl(at, &format!("backup restore {location} --etcd-tenant default --replace"))
         .assert_failed(&["[corruption=backup-file]", "Nothing was written"]);
     assert_eq!(etcd.range(all_keys_request()).unwrap().count, original.count);
-    let repaired = json(at, &format!("backup create {folder}"));
+    let repaired = json(at, &format!("backup create {location}"));
     assert_eq!(repaired["etcd_tenants"].as_array().unwrap().len(), 1);
     json(at, &format!("{restore} --restart"));
     assert_copy(&etcd.tenant("copy"), &original);
@@ -174,16 +175,16 @@ fn a_resumed_restore_keeps_complete_tenants_and_restarts_the_others() {
     json(at, "etcd create first");
     json(at, "etcd create second");
     let original = fill(&etcd.tenant("second"), 60);
-    let folder = env.path("backups").display().to_string();
-    json(at, &format!("backup create {folder}"));
+    let location = env.path("backups").display().to_string();
+    json(at, &format!("backup create {location}"));
     json(at, "etcd delete first");
     json(at, "etcd delete second");
 
-    let slow = format!("ctl --scheduler-addr {at} backup restore {folder} --rate 1");
+    let slow = format!("ctl --scheduler-addr {at} backup restore {location} --rate 1");
     let running = Running::start(&mut Command::new(binary()), &slow).unwrap();
     until("the second has begun", || (listed(at) == ["first:3", "second:4"]).then_some(()));
     drop(running);
-    json(at, &format!("backup restore {folder} --resume"));
+    json(at, &format!("backup restore {location} --resume"));
     assert_eq!(listed(at), ["first:3", "second:5"]);
     assert_copy(&etcd.tenant("second"), &original);
 }

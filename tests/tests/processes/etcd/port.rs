@@ -31,16 +31,15 @@ fn with_header<T>(message: T, name: &'static str, value: &[u8]) -> Request<T> {
 #[test]
 fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
     let env = TestEnv::new();
-    let folder = CertDirectory::new(&env.path("certs"));
-    let authority = Authority::open_or_create(&folder).unwrap();
+    let certs = CertDirectory::new(&env.path("certs"));
+    let authority = Authority::open_or_create(&certs).unwrap();
     authority.issue_roles(&[], 1).unwrap();
     for (file, name) in
         [("shop", "etcd:shop:1"), ("stranger", "etcd:bank:1"), ("limited", "limited")]
     {
         authority.issue(file, &CertSubject::client(name, 1)).unwrap();
     }
-    let dialer =
-        |name| Dialer::with_files(folder.ca(), folder.cert(name), folder.key(name)).unwrap();
+    let dialer = |name| Dialer::with_files(certs.ca(), certs.cert(name), certs.key(name)).unwrap();
 
     // So one of the two stores forwards.
     let config = "scheduler.max-replicas = 1\nscheduler.region-schedule-limit = 0\n\
@@ -49,7 +48,7 @@ fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
     let ports = [ports, ports + 1].map(|port| format!("127.0.0.1:{port}"));
     let launch = env.replicated_playground().flag("--stores", "2").flag("--etcd-addr", &ports[0]);
     let process = launch
-        .flag("--certs", folder.path())
+        .flag("--certs", certs.path())
         .flag("--config", env.write_file("tls.toml", config))
         .start();
 

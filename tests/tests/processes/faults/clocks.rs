@@ -105,10 +105,10 @@ fn a_backup_schedule_survives_wrong_clocks_and_their_times_are_refused() {
         }
     };
 
-    let folder = cluster.env().path("backups").display().to_string();
+    let location = cluster.env().path("backups").display().to_string();
     let two_more = |cluster: &Cluster| {
         let list = || {
-            cluster.ctl_json(&format!("backup list {folder}")).as_array().expect("a list").clone()
+            cluster.ctl_json(&format!("backup list {location}")).as_array().expect("a list").clone()
         };
         let before = list().len();
         let after = until("there are more backups", || {
@@ -120,8 +120,8 @@ fn a_backup_schedule_survives_wrong_clocks_and_their_times_are_refused() {
 
     cluster.ctl_ok("txn put key 1");
     cluster.ctl_ok("raw put session open --ttl 3600");
-    cluster.ctl_ok(&format!("backup create {folder}"));
-    cluster.ctl_ok(&format!("backup every 1s {folder} --keep 7d"));
+    cluster.ctl_ok(&format!("backup create {location}"));
+    cluster.ctl_ok(&format!("backup every 1s {location} --keep 7d"));
 
     set_clocks(8 * 24);
     two_more(&cluster);
@@ -136,7 +136,7 @@ fn a_backup_schedule_survives_wrong_clocks_and_their_times_are_refused() {
         cluster
             .store(0)
             .clock()
-            .apply_to(words.split(' ').fold(launch, Launcher::arg).arg(&folder))
+            .apply_to(words.split(' ').fold(launch, Launcher::arg).arg(&location))
             .run_to_end()
             .assert_success();
     }
@@ -160,7 +160,7 @@ fn a_backup_schedule_survives_wrong_clocks_and_their_times_are_refused() {
     });
     until_health(cluster.address(), true, "timestamps are ahead of the clock");
 
-    let restore = |time| cluster.ctl(&format!("backup restore {folder} --at {time} --overwrite"));
+    let restore = |time| cluster.ctl(&format!("backup restore {location} --at {time} --overwrite"));
     restore(wrong_time).assert_failed(&["ahead of its clock"]);
     restore(good_time).assert_success();
 }

@@ -42,10 +42,10 @@ struct Project {
 }
 
 impl Project {
-    /// Makes a project with the page's first `toml` block. This checkout's `folder` takes the place of the repository.
-    fn of(page: &str, folder: &str) -> Project {
-        let name = format!("uses-{}", folder.replace('/', "-"));
-        let path = format!("path = '{}/../{folder}'", env!("CARGO_MANIFEST_DIR"));
+    /// Makes a project with the page's first `toml` block. This checkout's `crate_path` takes the place of the repository.
+    fn of(page: &str, crate_path: &str) -> Project {
+        let name = format!("uses-{}", crate_path.replace('/', "-"));
+        let path = format!("path = '{}/../{crate_path}'", env!("CARGO_MANIFEST_DIR"));
         let lines = blocks(page, "toml")[0].replace(REPOSITORY, &path);
         let manifest = format!("[package]\nname = '{name}'\nedition = '2024'\n{lines}");
         let project = Project { directory: tempfile::tempdir().expect("a directory"), name };
@@ -76,8 +76,9 @@ impl Project {
 
     fn write(&self, file: &str, text: &str) {
         let path = self.directory.path().join(file);
-        std::fs::create_dir_all(path.parent().expect("a folder")).expect("the directory is ours");
-        std::fs::write(path, text).expect("the directory is ours");
+        std::fs::create_dir_all(path.parent().expect("a directory"))
+            .expect("the directory is writable");
+        std::fs::write(path, text).expect("the directory is writable");
     }
 
     fn cargo(&self, words: &str) -> Command {

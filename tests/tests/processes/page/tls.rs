@@ -17,13 +17,13 @@ fn cluster(env: &TestEnv) -> Process {
 
 /// `ctl page` with only this role's certificate. The first scheduler in its list is dead.
 pub(super) fn ctl_page(env: &TestEnv, cluster: &Process, role: &str) -> Launcher {
-    let folder = env.path(&format!("{role}'s clés"));
-    std::fs::create_dir(&folder).expect("the directory is ours");
+    let directory = env.path(&format!("{role}'s clés"));
+    std::fs::create_dir(&directory).expect("the directory is writable");
     for name in ["ca.crt".to_string(), format!("{role}.crt"), format!("{role}.key")] {
-        std::fs::copy(env.path("certs").join(&name), folder.join(name)).expect("it was made");
+        std::fs::copy(env.path("certs").join(&name), directory.join(name)).expect("it was made");
     }
     let schedulers = format!("127.0.0.1:1,{}", cluster.addresses().scheduler);
-    Launcher::new("ctl").arg("page").flag("--scheduler-addr", schedulers).flag("--certs", folder)
+    Launcher::new("ctl").arg("page").flag("--scheduler-addr", schedulers).flag("--certs", directory)
 }
 
 pub(super) fn url(proxy: &Process) -> &str {

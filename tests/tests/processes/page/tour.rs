@@ -56,7 +56,8 @@ impl<'a> Reader<'a> {
         );
         std::fs::create_dir_all(env.path("target/debug")).expect("a directory can be made");
         let stand_in = env.write_file("target/debug/skerry", &stand_in);
-        std::fs::set_permissions(stand_in, PermissionsExt::from_mode(0o755)).expect("it is ours");
+        std::fs::set_permissions(stand_in, PermissionsExt::from_mode(0o755))
+            .expect("the path is writable");
 
         let shell = Command::new("bash")
             .current_dir(env.path(""))

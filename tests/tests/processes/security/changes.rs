@@ -84,7 +84,7 @@ fn install(path: std::path::PathBuf, sources: &[std::path::PathBuf]) {
     let unfinished = path.with_extension("new");
     std::fs::write(&unfinished, text)
         .and_then(|()| std::fs::rename(unfinished, path))
-        .expect("it is ours");
+        .expect("the path is writable");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -117,9 +117,9 @@ async fn rotations_and_a_new_authority_fail_no_call() {
     }
 
     // The cluster changes to a new authority, in three steps.
-    let here = &certs.folder;
-    let there = &next.folder;
-    let old = certs.folder.authority();
+    let here = &certs.directory;
+    let there = &next.directory;
+    let old = certs.directory.authority();
     let reloads = async || {
         let mut all = Vec::new();
         let watcher = certs.dialer("metrics");
@@ -179,7 +179,7 @@ fn earlier_hosts_stay_in_the_certificate_and_a_node_refuses_one_without_its_own(
     let certs = Certs::create(&env, "certs");
 
     let create = |words: &str| {
-        let launch = Launcher::new("cert").arg("create").flag("--dir", certs.folder.path());
+        let launch = Launcher::new("cert").arg("create").flag("--dir", certs.directory.path());
         words.split(' ').fold(launch, Launcher::arg).run_to_end().stdout
     };
 
@@ -194,7 +194,7 @@ fn earlier_hosts_stay_in_the_certificate_and_a_node_refuses_one_without_its_own(
     create("--remove 127.0.0.2");
     let health = Launcher::new("ctl")
         .flag("--scheduler-addr", address)
-        .flag("--certs", certs.folder.path())
+        .flag("--certs", certs.directory.path())
         .arg("health");
     let reason = "does not name this node's host 127.0.0.2";
     skerry_tests::wait::until("it says why it keeps the old files", || {
@@ -208,18 +208,18 @@ fn earlier_hosts_stay_in_the_certificate_and_a_node_refuses_one_without_its_own(
 #[test]
 fn a_machine_is_revoked_alone_and_with_its_earlier_keys() {
     let env = TestEnv::new();
-    let folder = CertDirectory::new(&env.path("certs"));
-    let cert = || Launcher::new("cert").flag("--dir", folder.path());
+    let directory = CertDirectory::new(&env.path("certs"));
+    let cert = || Launcher::new("cert").flag("--dir", directory.path());
     let create =
         |hosts: &str| hosts.split(' ').fold(cert().arg("create"), Launcher::arg).run_to_end();
     create("db1+10.0.0.1 db2 *.pods.example").assert_success();
-    let db1 = folder.machine("db1");
-    let db2 = folder.machine("db2");
+    let db1 = directory.machine("db1");
+    let db2 = directory.machine("db2");
     let stolen = [db2.cert("node"), db2.key("node")]
         .map(|path| (std::fs::read(&path).expect("a file"), path));
     create("db3").assert_success();
     assert_eq!(db1.hosts().expect("a file"), ["db1", "10.0.0.1", "localhost", "127.0.0.1", "::1"]);
-    assert_eq!(folder.machines().len(), 3);
+    assert_eq!(directory.machines().len(), 3);
     assert!(!create("--remove db2").stdout.contains("db2"));
     cert().arg("revoke").arg(db2.cert("node")).run_to_end().assert_success();
 
@@ -229,12 +229,12 @@ fn a_machine_is_revoked_alone_and_with_its_earlier_keys() {
     };
     server(&db2, "db2").run_to_end().assert_refused(&["revoked"]);
     for (bytes, path) in stolen {
-        std::fs::write(path, bytes).expect("it is ours");
+        std::fs::write(path, bytes).expect("the path is writable");
     }
     server(&db2, "db2").run_to_end().assert_refused(&["revoked"]);
     server(&db1, "db3").run_to_end().assert_refused(&["does not name"]);
     server(&db1, "10.0.0.1").start().kill();
-    server(&folder, "a.pods.example").start().kill();
+    server(&directory, "a.pods.example").start().kill();
     create("db2").assert_success();
     server(&db2, "db2").start().kill();
     for host in ["..", "a/b", "db1+"] {
@@ -246,10 +246,10 @@ fn a_machine_is_revoked_alone_and_with_its_earlier_keys() {
 fn a_revoked_machine_logs_why_it_is_cut_off_and_is_not_renewed() {
     let env = TestEnv::new();
     let certs = Certs::create(&env, "certs");
-    let create = || Launcher::new("cert").arg("create").flag("--dir", certs.folder.path());
+    let create = || Launcher::new("cert").arg("create").flag("--dir", certs.directory.path());
     create().arg("db4").run_to_end().assert_success();
     let scheduler = certs.secure(env.scheduler(), QUICK).start();
-    let own = certs.folder.machine("db4");
+    let own = certs.directory.machine("db4");
     let store = env.server(scheduler.addresses().scheduler).flag("--certs", own.path()).start();
     certs.authority.revoke(&own.cert("node")).expect("a new list");
     let says_why =

@@ -26,7 +26,7 @@ fn output(command: &mut Command) -> String {
 #[test]
 fn the_commands_that_a_tls_playground_prints_work_and_a_missing_flag_is_explained() {
     let env = TestEnv::new();
-    let (mut process, folder) = playground(&env);
+    let (mut process, directory) = playground(&env);
     let shell = |line: &str| output(Command::new("sh").args(["-c", line]));
 
     assert!(process.ready_line().contains("status https://"));
@@ -45,7 +45,7 @@ fn the_commands_that_a_tls_playground_prints_work_and_a_missing_flag_is_explaine
 
     let scheduler = process.addresses().scheduler;
     let skerry = binary();
-    let certs = folder.path().display();
+    let certs = directory.path().display();
     let program =
         format!("SKERRY_CERTS={certs} SKERRY_SCHEDULER_ADDR={scheduler} {}", skerry.display());
     let health = shell(&format!("{program} ctl health"));
@@ -60,7 +60,7 @@ fn the_commands_that_a_tls_playground_prints_work_and_a_missing_flag_is_explaine
     // Three days are little only at the end of a long lifetime.
     let mut aged = CertSubject::client(ADMIN.common_name, 3);
     aged.valid_s.start -= 362 * DAY_S;
-    Authority::open(&folder).unwrap().issue(ADMIN.file_stem, &aged).unwrap();
+    Authority::open(&directory).unwrap().issue(ADMIN.file_stem, &aged).unwrap();
     assert!(shell(&format!("{program} ctl health")).starts_with("healthy; the certificate of"));
 
     for words in ["store list", "health", "tso", "raw get k"] {
@@ -71,7 +71,7 @@ fn the_commands_that_a_tls_playground_prints_work_and_a_missing_flag_is_explaine
 
     let db = Db::connect_with(
         &scheduler.to_string(),
-        Dialer::with_folder(folder.path()).expect("a folder"),
+        Dialer::with_folder(directory.path()).expect("a directory"),
     );
     assert_eq!(db.expect("a cluster").raw().get("hello"), Ok(Some(b"world".to_vec())));
 
@@ -88,10 +88,11 @@ fn a_benchmark_starts_its_own_servers_with_tls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_rust_client_needs_only_the_role_client() {
     let env = TestEnv::new();
-    let (process, folder) = playground(&env);
+    let (process, directory) = playground(&env);
 
     let config = Config::default().with_timeout(WAIT_TIMEOUT);
-    let config = config.with_security(folder.ca(), folder.cert("client"), folder.key("client"));
+    let config =
+        config.with_security(directory.ca(), directory.cert("client"), directory.key("client"));
     let endpoints = vec![process.addresses().scheduler.to_string()];
 
     let raw =
@@ -113,12 +114,12 @@ fn the_go_client_needs_an_admin_only_to_collect_garbage() {
     };
 
     let env = TestEnv::new();
-    let (process, folder) = playground(&env);
+    let (process, directory) = playground(&env);
 
     let files = [
-        ("CA_PATH", folder.ca()),
-        ("CERT_PATH", folder.cert("client")),
-        ("KEY_PATH", folder.key("client")),
+        ("CA_PATH", directory.ca()),
+        ("CERT_PATH", directory.cert("client")),
+        ("KEY_PATH", directory.key("client")),
     ];
     let ran =
         Command::new(program).arg(process.addresses().scheduler.to_string()).envs(files).output();
@@ -156,7 +157,7 @@ fn python_reads_pages_through_tls_and_its_client_works_while_plain_is_allowed() 
          os._exit(0)\n"
     );
     let out =
-        output(Command::new(interpreter).args(["-c", &script]).current_dir(certs.folder.path()));
+        output(Command::new(interpreter).args(["-c", &script]).current_dir(certs.directory.path()));
 
     let urls = ["http", "https"].map(|scheme| format!("\"{scheme}://{scheduler}\""));
     assert!(urls.iter().all(|url| out.contains(url)) && out.ends_with("b'plain'\n"), "{out}");

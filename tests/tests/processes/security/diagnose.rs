@@ -99,7 +99,7 @@ async fn a_diagnostic_archive_contains_no_user_data() {
 
         let all = unpacked(&file);
         assert_eq!(canaries(&all), [""; 0], "with {redact}");
-        let key = std::fs::read_to_string(certs.folder.key("admin")).expect("a key");
+        let key = std::fs::read_to_string(certs.directory.key("admin")).expect("a key");
         assert!(key.lines().all(|line| !all.contains(line)));
 
         assert_has(
@@ -137,15 +137,15 @@ fn a_diagnostic_archive_covers_the_surviving_processes() {
         process.kill();
     }
 
-    let folder = |kind, address: SocketAddr| format!("{kind}-127.0.0.1-{}", address.port());
+    let directory = |kind, address: SocketAddr| format!("{kind}-127.0.0.1-{}", address.port());
     let [first, second] = ["1.tgz", "2.tgz"].map(|name| env.path(name).display().to_string());
     let stdout = ctl(at, &format!("diagnose {first}")).stdout;
 
     assert_has(
         &stdout,
         &[
-            &folder("store", dead_status),
-            &folder("scheduler", cluster.scheduler(2).scheduler_address()),
+            &directory("store", dead_status),
+            &directory("scheduler", cluster.scheduler(2).scheduler_address()),
         ],
     );
     assert_has(&unpacked(&first), &["store serves", "scheduler serves", "Connection refused"]);

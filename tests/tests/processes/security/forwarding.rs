@@ -161,7 +161,7 @@ async fn a_forwarded_call_has_the_rights_of_its_client_until_that_is_revoked() {
     let error = response.region_error.as_ref().expect("the put is refused");
     assert!(error.message.contains("limited to other keys"), "{error:?}");
 
-    cluster.certs.authority.revoke(&cluster.certs.folder.cert("shop")).expect("a new list");
+    cluster.certs.authority.revoke(&cluster.certs.directory.cert("shop")).expect("a new list");
     let ended = tokio::time::timeout(WAIT_TIMEOUT, open.message()).await.expect("the stream ends");
     assert!(ended.is_err() && shop.raw_put(put("s")).await.is_err());
 }

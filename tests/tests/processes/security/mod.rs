@@ -36,42 +36,43 @@ use tonic::codegen::{Service, http};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// A folder that `skerry cert create` has made.
+/// A directory that `skerry cert create` has made.
 struct Certs {
-    folder: CertDirectory,
+    directory: CertDirectory,
     authority: Authority,
 }
 
 impl Certs {
     fn create(env: &TestEnv, name: &str) -> Certs {
-        let folder = CertDirectory::new(&env.path(name));
+        let directory = CertDirectory::new(&env.path(name));
         Launcher::new("cert")
             .arg("create")
-            .flag("--dir", folder.path())
+            .flag("--dir", directory.path())
             .run_to_end()
             .assert_success();
         Certs::open(env, name)
     }
 
     fn open(env: &TestEnv, name: &str) -> Certs {
-        let folder = CertDirectory::new(&env.path(name));
-        Certs { authority: Authority::open(&folder).expect("it was just made"), folder }
+        let directory = CertDirectory::new(&env.path(name));
+        Certs { authority: Authority::open(&directory).expect("it was just made"), directory }
     }
 
     fn dialer(&self, holder: &str) -> Dialer {
-        let Certs { folder, .. } = self;
-        Dialer::with_files(folder.ca(), folder.cert(holder), folder.key(holder)).expect("its files")
+        let Certs { directory, .. } = self;
+        Dialer::with_files(directory.ca(), directory.cert(holder), directory.key(holder))
+            .expect("its files")
     }
 
     /// Gives a server these certificates and a configuration file.
     fn secure(&self, launch: Launcher, config: &str) -> Launcher {
-        let file = self.folder.path().with_extension("toml");
-        std::fs::write(&file, config).expect("the directory is ours");
-        launch.flag("--certs", self.folder.path()).flag("--config", file)
+        let file = self.directory.path().with_extension("toml");
+        std::fs::write(&file, config).expect("the directory is writable");
+        launch.flag("--certs", self.directory.path()).flag("--config", file)
     }
 
     fn ctl(&self, scheduler: SocketAddr, words: &str) -> ProcessOutput {
-        let certs = self.folder.path().display();
+        let certs = self.directory.path().display();
         skerry_tests::process::ctl(scheduler, &format!("--certs {certs} {words}"))
     }
 }

@@ -53,7 +53,7 @@ impl Port {
             Peer::WithoutCertificate => {
                 let path = self.request.find('/').map_or("/", |start| &self.request[start..]);
                 let mut curl = Command::new("curl");
-                curl.args(["--noproxy", "*", "--cacert"]).arg(certs.folder.ca());
+                curl.args(["--noproxy", "*", "--cacert"]).arg(certs.directory.ca());
                 curl.arg(format!("https://{}{path}", self.address));
                 curl.output().expect("curl is installed").status.success()
             }
@@ -83,11 +83,11 @@ fn bad_peers(env: &TestEnv, certs: &Certs) -> Vec<(&'static str, Peer)> {
     };
 
     let revoked = with("revoked", node.clone());
-    let revoke = Launcher::new("cert").arg("revoke").arg(certs.folder.cert("revoked"));
-    revoke.flag("--dir", certs.folder.path()).run_to_end().assert_success();
+    let revoke = Launcher::new("cert").arg("revoke").arg(certs.directory.cert("revoked"));
+    revoke.flag("--dir", certs.directory.path()).run_to_end().assert_success();
 
-    let other = Certs::create(env, "other").folder;
-    let foreign = Dialer::with_files(certs.folder.ca(), other.cert("node"), other.key("node"));
+    let other = Certs::create(env, "other").directory;
+    let foreign = Dialer::with_files(certs.directory.ca(), other.cert("node"), other.key("node"));
 
     let start = node.valid_s.start;
     let end = node.valid_s.end;

@@ -86,7 +86,7 @@ const LIMITS: &str = "[security]\nlimited-clients = [\
     { name = 'neighbour', keyspace = 1 }]\n";
 
 pub(super) fn issue(certs: &Certs, name: &str) -> Dialer {
-    let issue = Launcher::new("cert").arg("issue").arg(name).flag("--dir", certs.folder.path());
+    let issue = Launcher::new("cert").arg("issue").arg(name).flag("--dir", certs.directory.path());
     issue.run_to_end().assert_success();
     certs.dialer(name)
 }

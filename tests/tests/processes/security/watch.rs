@@ -56,7 +56,7 @@ async fn a_limited_client_watches_only_its_keys_without_a_name_until_it_is_revok
             serde_json::json!([{"key": "a/k", "value": "own"}])
         );
     }
-    certs.authority.revoke(&certs.folder.cert("a")).unwrap();
+    certs.authority.revoke(&certs.directory.cert("a")).unwrap();
     for http in &mut streams {
         assert_eq!(http.receive_event().await, None);
     }

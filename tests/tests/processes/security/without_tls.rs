@@ -47,14 +47,14 @@ fn a_new_directory_needs_tls_or_insecure_and_an_old_one_only_warns() {
 fn key_files_are_private_and_the_authority_has_its_own_directory() {
     use std::os::unix::fs::PermissionsExt;
     let env = TestEnv::new();
-    let Certs { folder, .. } = Certs::create(&env, "certs");
-    assert!(!folder.key("ca").exists());
-    for key in [folder.key("node"), folder.key("admin"), folder.authority().key("ca")] {
+    let Certs { directory, .. } = Certs::create(&env, "certs");
+    assert!(!directory.key("ca").exists());
+    for key in [directory.key("node"), directory.key("admin"), directory.authority().key("ca")] {
         assert_eq!(key.metadata().expect("it is there").permissions().mode() & 0o777, 0o600);
     }
     // A new authority would lock out all holders of the old certificates.
-    std::fs::remove_dir_all(folder.authority().path()).expect("it is ours");
-    let again = Launcher::new("cert").arg("create").flag("--dir", folder.path());
+    std::fs::remove_dir_all(directory.authority().path()).expect("the path is writable");
+    let again = Launcher::new("cert").arg("create").flag("--dir", directory.path());
     again.run_to_end().assert_failed(&["certs-authority/ca.key"]);
 }
 
@@ -77,7 +77,7 @@ fn a_foreign_site_is_refused_at_both_http_ports_even_with_a_certificate() {
             cases.iter().flat_map(|case| [(case, "--http1.1"), (case, "--http2")])
         {
             let mut curl = std::process::Command::new("curl");
-            curl.current_dir(certs.folder.path()).args([
+            curl.current_dir(certs.directory.path()).args([
                 "-A",
                 "Mozilla/5.0",
                 "-H",

@@ -69,7 +69,8 @@ impl<'a> Stage<'a> {
         // A stand-in for `your-tests` in the documents: a client that needs the cluster's address.
         let client = "#!/bin/sh\nskerry ctl --scheduler-addr $PD_ENDPOINTS raw put hello world\n";
         let client = env.write_file("your-tests", client);
-        std::fs::set_permissions(client, Permissions::from_mode(0o755)).expect("it is ours");
+        std::fs::set_permissions(client, Permissions::from_mode(0o755))
+            .expect("the path is writable");
 
         let verbs = told::verbs();
         Runner { env, grammar, verbs, cluster, servers: Vec::new(), scheduler: None, started: 0 }

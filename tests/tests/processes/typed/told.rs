@@ -155,11 +155,11 @@ pub(super) fn find_all(grammar: &Grammar) -> Vec<Snippet> {
     snippets
 }
 
-/// Returns the pages in all folders of `docs/`. Their commands share one cluster, so they are ordered by file name:
+/// Returns the pages in all directories of `docs/`. Their commands share one cluster, so they are ordered by file name:
 /// moving a page does not change the state that it finds.
 fn pages() -> Vec<(String, String)> {
     let mut pages = files(&["docs/*.md"]);
-    assert!(pages.iter().any(|(path, _)| path == TOUR), "the folders of docs/ were not read");
+    assert!(pages.iter().any(|(path, _)| path == TOUR), "the directories of docs/ were not read");
     pages.sort_by_key(|(path, _)| path.rsplit('/').next().map(String::from));
     pages
 }

@@ -474,8 +474,9 @@ fn worst_requests(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "nightly"]
 async fn the_worst_requests_of_every_call_take_bounded_memory() {
-    let files =
-        FileDescriptorSet::decode(skerry_proto::FILE_DESCRIPTOR_SET).expect("it is ours").file;
+    let files = FileDescriptorSet::decode(skerry_proto::FILE_DESCRIPTOR_SET)
+        .expect("the descriptors are valid")
+        .file;
     let messages = files.iter().flat_map(|file| {
         file.message_type
             .iter()
