@@ -95,11 +95,11 @@ impl Servers {
         // A new region is led where its parent was, so the leaders of the first few are spread.
         for count in [regions.min(10), regions] {
             split_evenly(at, count as usize);
-            let is_whole = || {
+            let is_replicated = || {
                 sleep_for(SECOND / 2);
                 Placement::fetch(at).is_fully_replicated(3).then_some(())
             };
-            poll(5 * WAIT_TIMEOUT, is_whole).expect("all regions have their replicas");
+            poll(5 * WAIT_TIMEOUT, is_replicated).expect("all regions have their replicas");
             for region in (0..count as usize).filter(|_| count <= 10) {
                 move_leader(at, region, region);
             }

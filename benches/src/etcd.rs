@@ -272,6 +272,6 @@ async fn agreed_leader(members: &[String]) -> Result<usize> {
     }
 
     let is_agreed = named.iter().all(|leader| *leader == named[0]);
-    let place = ids.iter().position(|id| *id == named[0]);
-    place.filter(|_| is_agreed).ok_or_else(|| Error("etcd has no leader".to_string()))
+    let index = ids.iter().position(|id| *id == named[0]);
+    index.filter(|_| is_agreed).ok_or_else(|| Error("etcd has no leader".to_string()))
 }

@@ -129,9 +129,13 @@ impl Browser {
     #[track_caller]
     pub fn evaluate(&mut self, script: &str) -> Value {
         let call = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
-        let mut ran = self.call("Runtime.evaluate", call);
-        assert!(ran["exceptionDetails"].is_null(), "{script:.200}: {}", ran["exceptionDetails"]);
-        ran["result"]["value"].take()
+        let mut result = self.call("Runtime.evaluate", call);
+        assert!(
+            result["exceptionDetails"].is_null(),
+            "{script:.200}: {}",
+            result["exceptionDetails"]
+        );
+        result["result"]["value"].take()
     }
 
     /// Waits until an expression is truthy.
@@ -248,11 +252,11 @@ fn axe_source() -> Result<String, String> {
     if !source.exists() {
         let mut install = Command::new("npm");
         install.args(["install", "--no-save", "--ignore-scripts", "--no-audit", AXE, "--prefix"]);
-        let ran = install.arg(&directory).output().map_err(|error| format!("npm: {error}"))?;
-        if !ran.status.success() {
+        let output = install.arg(&directory).output().map_err(|error| format!("npm: {error}"))?;
+        if !output.status.success() {
             return Err(format!(
                 "{AXE} cannot be installed: {}",
-                String::from_utf8_lossy(&ran.stderr)
+                String::from_utf8_lossy(&output.stderr)
             ));
         }
     }

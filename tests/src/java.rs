@@ -46,9 +46,9 @@ fn fetch(library: &str) -> Result<PathBuf, String> {
         maven.args(["-q", "-B", "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy"]);
         maven.arg(format!("-Dartifact={library}")).arg("-Dmdep.overWriteReleases");
         maven.arg(format!("-DoutputDirectory={}", directory.display()));
-        let ran = maven.output().map_err(|error| format!("Maven cannot run: {error}"))?;
-        if !ran.status.success() {
-            return Err(String::from_utf8_lossy(&ran.stdout).into_owned());
+        let output = maven.output().map_err(|error| format!("Maven cannot run: {error}"))?;
+        if !output.status.success() {
+            return Err(String::from_utf8_lossy(&output.stdout).into_owned());
         }
         std::fs::write(complete, "").map_err(|error| error.to_string())?;
     }

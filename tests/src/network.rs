@@ -133,11 +133,11 @@ fn namespace(member: u8) -> String {
 
 /// Runs `ip` with these space-separated arguments.
 fn ip(words: &str) -> Result<(), String> {
-    let ran = Command::new("ip").args(words.split(' ')).output();
-    let ran = ran.map_err(|error| format!("the program ip cannot be run: {error}"))?;
-    if ran.status.success() {
+    let output = Command::new("ip").args(words.split(' ')).output();
+    let output = output.map_err(|error| format!("the program ip cannot be run: {error}"))?;
+    if output.status.success() {
         Ok(())
     } else {
-        Err(format!("ip {words}: {}", String::from_utf8_lossy(&ran.stderr).trim()))
+        Err(format!("ip {words}: {}", String::from_utf8_lossy(&output.stderr).trim()))
     }
 }

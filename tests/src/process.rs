@@ -269,8 +269,8 @@ impl Launcher {
 
     /// Sets a flag: its former value is replaced, so a test says only what differs.
     pub fn flag(mut self, flag: &str, value: impl Into<OsString>) -> Launcher {
-        if let Some(place) = self.arguments.iter().position(|word| word == flag) {
-            self.arguments[place + 1] = value.into();
+        if let Some(index) = self.arguments.iter().position(|word| word == flag) {
+            self.arguments[index + 1] = value.into();
             return self;
         }
         self.arg(flag).arg(value)
@@ -323,7 +323,7 @@ impl Launcher {
     #[track_caller]
     pub fn start(&self) -> Process {
         self.try_start()
-            .unwrap_or_else(|ended| panic!("the process exited before it was ready: {ended:#?}"))
+            .unwrap_or_else(|output| panic!("the process exited before it was ready: {output:#?}"))
     }
 
     /// Like [`Launcher::start`], for a process that may die before it is ready.
@@ -536,9 +536,9 @@ impl Drop for Process {
         }
         // It may have ended by itself in between; then there is nothing to kill.
         let _ = self.child.kill();
-        let ended = self.reap();
+        let output = self.reap();
         if std::thread::panicking() {
-            eprintln!("the process exited with {}; stderr:\n{}", ended.status, ended.stderr);
+            eprintln!("the process exited with {}; stderr:\n{}", output.status, output.stderr);
         }
     }
 }

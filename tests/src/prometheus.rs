@@ -137,7 +137,7 @@ impl Drop for Prometheus {
 
 /// Returns the output of `skerry monitoring WORDS`.
 pub fn monitoring_output(words: &str) -> String {
-    let ended = words.split(' ').fold(Launcher::new("monitoring"), Launcher::arg).run_to_end();
-    ended.assert_success();
-    ended.stdout
+    let output = words.split(' ').fold(Launcher::new("monitoring"), Launcher::arg).run_to_end();
+    output.assert_success();
+    output.stdout
 }

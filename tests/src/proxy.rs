@@ -151,8 +151,8 @@ async fn relay(
     let (from_incoming, to_incoming) = incoming.into_split();
     let (from_store, to_store) = outgoing.into_split();
     tokio::select! {
-        ended = copy_one_way(from_incoming, to_store, (from, to), cuts.clone(), shapes) => ended,
-        ended = copy_one_way(from_store, to_incoming, (to, from), cuts.clone(), shapes) => ended,
+        output = copy_one_way(from_incoming, to_store, (from, to), cuts.clone(), shapes) => output,
+        output = copy_one_way(from_store, to_incoming, (to, from), cuts.clone(), shapes) => output,
     }
 }
 

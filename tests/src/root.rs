@@ -39,16 +39,16 @@ pub fn enter_root_namespaces() -> bool {
     let thread = std::thread::current();
     let test = thread.name().expect("libtest names a test's thread after it");
     let arguments = ["--exact", test, "--include-ignored", "--nocapture"];
-    let ran = unshare(&[]).arg(program).args(arguments).output().expect("it has just run");
+    let result = unshare(&[]).arg(program).args(arguments).output().expect("it has just run");
 
-    let stdout = String::from_utf8_lossy(&ran.stdout);
-    let stderr = String::from_utf8_lossy(&ran.stderr);
+    let stdout = String::from_utf8_lossy(&result.stdout);
+    let stderr = String::from_utf8_lossy(&result.stderr);
     println!("{stdout}");
     // Past libtest's capture, which would hide what the test has skipped.
     std::io::Write::write_all(&mut std::io::stderr(), stderr.as_bytes()).expect("stderr is open");
 
     assert!(
-        ran.status.success() && stdout.contains("1 passed"),
+        result.status.success() && stdout.contains("1 passed"),
         "the test failed in its namespaces"
     );
     false

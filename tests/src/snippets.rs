@@ -66,9 +66,9 @@ pub fn run(page: &str, tag: &str, file_name: &str, command: impl Fn(&Path) -> Co
 /// Runs a command that must succeed, and returns its standard output.
 #[track_caller]
 pub fn checked_output(command: &mut Command) -> String {
-    let ran = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     let [out, err] =
-        [ran.stdout, ran.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    assert!(ran.status.success(), "{command:?}: {}\n{out}\n{err}", ran.status);
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    assert!(output.status.success(), "{command:?}: {}\n{out}\n{err}", output.status);
     out
 }

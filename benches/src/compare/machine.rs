@@ -135,9 +135,9 @@ pub fn wait_until_quiet(scratch: &Path, samples_max: u32) -> Result<()> {
 fn filesystem<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
     let mounts = mounts.lines().filter_map(|line| {
         let mut words = line.split(' ').skip(1);
-        let place = words.next()?;
+        let mount_point = words.next()?;
         let kind = words.next()?;
-        path.starts_with(place).then_some((place.len(), kind))
+        path.starts_with(mount_point).then_some((mount_point.len(), kind))
     });
     mounts.max_by_key(|(length, _)| *length).map(|(_, kind)| kind)
 }

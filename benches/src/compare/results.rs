@@ -157,21 +157,21 @@ impl Spread {
 
 impl Round {
     /// The largest relative change among the disk and CPU references, which are the most sensitive to other load.
-    fn apart(&self) -> f64 {
-        let apart = |one: f64, other: f64| one.max(other) / one.min(other) - 1.0;
-        apart(self.before.fdatasync_us, self.after.fdatasync_us)
-            .max(apart(self.before.rocks_puts, self.after.rocks_puts))
-            .max(apart(self.before.rocks_gets, self.after.rocks_gets))
+    fn relative_change(&self) -> f64 {
+        let relative_change = |one: f64, other: f64| one.max(other) / one.min(other) - 1.0;
+        relative_change(self.before.fdatasync_us, self.after.fdatasync_us)
+            .max(relative_change(self.before.rocks_puts, self.after.rocks_puts))
+            .max(relative_change(self.before.rocks_gets, self.after.rocks_gets))
     }
 
     /// Whether the round's measurements are reliable.
     pub fn is_steady(&self) -> bool {
-        self.apart() <= STEADY_MAX
+        self.relative_change() <= STEADY_MAX
     }
 
     /// Describes the change in the references.
     pub fn difference(&self) -> String {
-        format!("its references before and after are {:.0}% apart", 100.0 * self.apart())
+        format!("its references before and after are {:.0}% apart", 100.0 * self.relative_change())
     }
 }
 

@@ -25,7 +25,7 @@ const CLIENT_FROM: f64 = 1.0 / 3.0;
 const NOTHING: &str = "No run is recorded yet: `make bench WHAT=compare` makes one.\n";
 
 /// Returns each generated file as (path from the root, contents).
-pub fn made(root: &Path) -> Result<Vec<(String, String)>> {
+pub fn generate(root: &Path) -> Result<Vec<(String, String)>> {
     let page = std::fs::read_to_string(root.join(PAGE));
     let page = page.map_err(|error| format!("{PAGE}: {error}"))?;
     let results = newest(&root.join(RESULTS))?;
@@ -40,7 +40,7 @@ pub fn made(root: &Path) -> Result<Vec<(String, String)>> {
 
 /// Writes the generated files.
 pub fn write(root: &Path) -> Result<()> {
-    for (path, text) in made(root)? {
+    for (path, text) in generate(root)? {
         std::fs::write(root.join(&path), text).map_err(|error| format!("{path}: {error}"))?;
     }
     Ok(())
@@ -54,15 +54,15 @@ pub fn summary(results: &Results) -> String {
 type Sections = Vec<(&'static str, String)>;
 
 fn sections(results: Option<&Results>, pictures: &[Picture]) -> Sections {
-    let made = |make: fn(&Results) -> String| results.map_or_else(|| NOTHING.to_string(), make);
+    let section = |make: fn(&Results) -> String| results.map_or_else(|| NOTHING.to_string(), make);
     let shown =
         pictures.iter().map(|picture| format!("![{}]({}.svg)\n", picture.title, picture.name));
     let shown = shown.collect::<Vec<_>>().join("\n");
     vec![
-        ("run", made(run)),
-        ("figures", made(figures)),
-        ("events", made(events)),
-        ("references", made(references)),
+        ("run", section(run)),
+        ("figures", section(figures)),
+        ("events", section(events)),
+        ("references", section(references)),
         ("pictures", if shown.is_empty() { NOTHING.to_string() } else { shown }),
     ]
 }

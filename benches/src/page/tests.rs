@@ -24,7 +24,7 @@ fn invented() -> Results {
 #[test]
 fn the_benchmark_page_matches_the_saved_results() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("it lies in the root");
-    for (path, text) in made(root).expect("it can be made") {
+    for (path, text) in generate(root).expect("it can be made") {
         let there = std::fs::read_to_string(root.join(&path)).unwrap_or_default();
         assert!(there == text, "{path} is not what `make bench WHAT=page` makes");
     }

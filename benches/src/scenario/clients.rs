@@ -101,8 +101,8 @@ impl History {
 
         let mut times: Vec<Duration> = longest.into_values().collect();
         times.sort();
-        let place = (times.len() * 99).div_ceil(100).saturating_sub(1);
-        times.get(place).map_or(0.0, |time| time.as_secs_f64() * 1e3)
+        let index = (times.len() * 99).div_ceil(100).saturating_sub(1);
+        times.get(index).map_or(0.0, |time| time.as_secs_f64() * 1e3)
     }
 
     /// Operations that failed.
@@ -119,12 +119,12 @@ impl History {
                 .map(|sample| sample.began + sample.took)
         };
         let (Some(first), Some(last)) = (ends().min(), ends().max()) else { return Vec::new() };
-        let place = |at: Duration| ((at - first).as_nanos() / BUCKET.as_nanos()) as usize;
+        let index = |at: Duration| ((at - first).as_nanos() / BUCKET.as_nanos()) as usize;
 
         // Drop the last, partial bucket.
-        let mut counts = vec![0_u64; place(last)];
+        let mut counts = vec![0_u64; index(last)];
         for end in ends() {
-            if let Some(count) = counts.get_mut(place(end)) {
+            if let Some(count) = counts.get_mut(index(end)) {
                 *count += 1;
             }
         }

@@ -37,7 +37,7 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
         scene.servers.kill(&leader)?;
         let mut times = put_everywhere(&target, scene.arguments.regions).await?;
         times.sort();
-        let took = |place: usize| times[place].as_secs_f64();
+        let took = |index: usize| times[index].as_secs_f64();
         all_back.push(took(times.len() - 1));
         half_back.push(took(times.len() / 2));
 
@@ -63,8 +63,8 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
 pub(super) async fn leading(scene: &Scene<'_>) -> Result<String> {
     let addresses = scene.servers.addresses();
     if let System::Other(other) = scene.arguments.system() {
-        let place = other.leader(&addresses).await?;
-        return Ok(scene.servers.stores().swap_remove(place));
+        let index = other.leader(&addresses).await?;
+        return Ok(scene.servers.stores().swap_remove(index));
     }
     let address = leading_store(&addresses, scene.target.as_skerry()?).await?.1;
     let here =

@@ -136,15 +136,15 @@ fn a_complete_run_measures_both_builds_and_saves_the_results() {
         ]);
         command.arg("--results").arg(env.path("compare-test.json")).arg("--before").arg(&before);
     });
-    let ended = run.end();
+    let output = run.end();
 
-    assert_eq!(ended.code, Some(0), "{ended:#?}");
-    assert!(ended.stdout.contains("streams of batches | skerry | 8 | put |"), "{ended:#?}");
+    assert_eq!(output.code, Some(0), "{output:#?}");
+    assert!(output.stdout.contains("streams of batches | skerry | 8 | put |"), "{output:#?}");
     assert!(!env.path("compare-test.json.partial").exists());
 
     let found = read(&env.path("compare-test.json"));
     assert_eq!(found["is_complete"], true);
-    assert_eq!(measured(&found), [("skerry", "put"), ("before", "put")], "{ended:#?}");
+    assert_eq!(measured(&found), [("skerry", "put"), ("before", "put")], "{output:#?}");
     let started = std::fs::read_to_string(note).expect("it was started");
     assert_eq!(started.lines().count(), 4, "a scheduler and three stores: {started}");
 }
@@ -158,12 +158,15 @@ fn an_interrupt_saves_partial_results_and_stops_all_processes() {
     // The first job is done, the second has begun.
     let run = run.until("gets in batches, 256 in flight on skerry");
     run.interrupt();
-    let ended = run.end();
+    let output = run.end();
 
-    assert_eq!(ended.code, Some(1), "{ended:#?}");
-    let last = ended.stderr.lines().last().expect("it says something");
+    assert_eq!(output.code, Some(1), "{output:#?}");
+    let last = output.stderr.lines().last().expect("it says something");
     let partial = env.path("compare-test.json.partial");
-    assert!(last.starts_with("skerry-benches: interrupted; partial results are in "), "{ended:#?}");
+    assert!(
+        last.starts_with("skerry-benches: interrupted; partial results are in "),
+        "{output:#?}"
+    );
     assert!(last.ends_with(partial.to_str().expect("text")), "{last}");
 
     let found = read(&partial);
@@ -188,13 +191,13 @@ fn a_scratch_directory_on_tmpfs_is_refused() {
 
     let env = TestEnv::new();
 
-    let ended = Run::call(&env, |command| {
+    let output = Run::call(&env, |command| {
         command.args(["--only", "one client"]).arg("--scratch").arg(memory);
         command.arg("--results").arg(env.path("compare-test.json"));
     })
     .end();
 
-    assert_eq!(ended.code, Some(1), "{ended:#?}");
-    assert!(ended.stderr.contains("is in memory, not on a disk; --force"), "{ended:#?}");
+    assert_eq!(output.code, Some(1), "{output:#?}");
+    assert!(output.stderr.contains("is in memory, not on a disk; --force"), "{output:#?}");
     assert!(!env.path("compare-test.json").exists(), "nothing was measured");
 }

@@ -14,15 +14,15 @@ const DRIVER: &str = env!("CARGO_BIN_EXE_skerry-benches");
 /// Runs a subcommand to its end and returns its JSON output.
 fn run(subcommand: &str, arguments: &str) -> Value {
     let env = TestEnv::new();
-    let ended = Launcher::new(subcommand)
+    let result = Launcher::new(subcommand)
         .program(Path::new(DRIVER))
         .args(arguments)
         .flag("--scratch", env.path(""))
         .arg("--json")
         .run_to_end();
-    ended.assert_success();
+    result.assert_success();
 
-    let output: Value = serde_json::from_str(&ended.stdout).expect("JSON");
+    let output: Value = serde_json::from_str(&result.stdout).expect("JSON");
     assert_eq!(output["complete"], true, "{output}");
     output
 }

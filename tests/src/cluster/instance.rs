@@ -101,8 +101,8 @@ impl Instance {
     /// Starts the process, and waits until it is ready.
     #[track_caller]
     pub fn start(&self) {
-        if let Err(ended) = self.try_start() {
-            panic!("{} failed to start: {ended:#?}", self.name);
+        if let Err(output) = self.try_start() {
+            panic!("{} failed to start: {output:#?}", self.name);
         }
     }
 

@@ -176,8 +176,8 @@ impl Cluster {
     /// Panics if a process has exited by itself.
     pub fn assert_alive(&self) {
         for instance in &self.instances {
-            if let Some(ended) = instance.take_exit() {
-                panic!("{} has died with {}: {}", instance.name(), ended.status, ended.stderr);
+            if let Some(output) = instance.take_exit() {
+                panic!("{} has died with {}: {}", instance.name(), output.status, output.stderr);
             }
         }
     }
@@ -278,9 +278,9 @@ impl Cluster {
     /// Runs a `ctl` command that must succeed, and returns its output.
     #[track_caller]
     pub fn ctl_ok(&self, words: &str) -> String {
-        let ended = self.ctl(words);
-        ended.assert_success();
-        ended.stdout.trim().to_string()
+        let output = self.ctl(words);
+        output.assert_success();
+        output.stdout.trim().to_string()
     }
 
     /// Like [`Cluster::ctl_ok`], with `--json`.

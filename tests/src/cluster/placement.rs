@@ -71,10 +71,10 @@ impl Placement {
 
     /// Whether every region has a leader and exactly `replicas` replicas, all of them healthy voters.
     pub fn is_fully_replicated(&self, replicas: usize) -> bool {
-        let is_whole = |region: &RegionPlacement| {
+        let is_replicated = |region: &RegionPlacement| {
             region.is_settled && region.peers.len() == replicas && region.leader.is_some()
         };
-        !self.regions.is_empty() && self.regions.iter().all(is_whole)
+        !self.regions.is_empty() && self.regions.iter().all(is_replicated)
     }
 
     /// Returns the number of replicas by store, omitting stores that have none.

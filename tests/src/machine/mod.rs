@@ -132,8 +132,8 @@ impl Drop for Machines {
 }
 
 fn output(command: &mut Command) -> Result<String, String> {
-    let ran = command.output().map_err(|error| error.to_string())?;
+    let result = command.output().map_err(|error| error.to_string())?;
     let [out, err] =
-        [ran.stdout, ran.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    if ran.status.success() { Ok(out) } else { Err(format!("{out}{err}{}", ran.status)) }
+        [result.stdout, result.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    if result.status.success() { Ok(out) } else { Err(format!("{out}{err}{}", result.status)) }
 }

@@ -36,14 +36,14 @@ fn drill(name: &str, tools: &[&str]) {
     let mut command = unshare();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("kubernetes/drill.py");
     command.args(["python3", "-B"]).arg(script).arg(name).arg(env.path("work"));
-    let ran = command
+    let result = command
         .arg(binary())
         .arg(env!("CARGO_BIN_EXE_line_writer"))
         .output()
         .expect("it has just run");
 
-    println!("{}", String::from_utf8_lossy(&ran.stdout));
-    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+    println!("{}", String::from_utf8_lossy(&result.stdout));
+    assert!(result.status.success(), "{}", String::from_utf8_lossy(&result.stderr));
 }
 
 #[test]

@@ -45,9 +45,9 @@ fn a_store_whose_disk_hangs_loses_leadership_and_exits() {
         assert!(cluster.store(leader).take_exit().is_none(), "writes resumed only after the exit");
     }
 
-    let ended =
+    let output =
         until_within(EXIT_TIMEOUT, "the process exits", || cluster.store(leader).take_exit());
-    ended.assert_failed(&["hang-exit-timeout"]);
+    output.assert_failed(&["hang-exit-timeout"]);
     report_measurement(
         "time until a store with a hanging disk exits",
         &watch.elapsed(),

@@ -55,11 +55,11 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
     let has_moved = AtomicBool::new(false);
 
     std::thread::scope(|scope| {
-        let goes_on = || !has_moved.load(Ordering::Relaxed) && watch.elapsed() < timeout;
+        let should_continue = || !has_moved.load(Ordering::Relaxed) && watch.elapsed() < timeout;
         for (store, client) in clients.iter().enumerate() {
-            scope.spawn(move || write_and_read(client, store, goes_on));
+            scope.spawn(move || write_and_read(client, store, should_continue));
         }
-        while goes_on() {
+        while should_continue() {
             wait::sleep_for(Duration::from_millis(200));
             let peers = tenant_region(&cluster).region.unwrap_or_default().peers;
             has_moved.store(peers.iter().all(|peer| peer.store_id != from), Ordering::Relaxed);
@@ -110,12 +110,12 @@ fn tenant_region(cluster: &Cluster) -> Region {
         .expect("it has one")
 }
 
-fn write_and_read(client: &EtcdTestClient, store: usize, goes_on: impl Fn() -> bool) {
+fn write_and_read(client: &EtcdTestClient, store: usize, should_continue: impl Fn() -> bool) {
     let pause = Duration::from_millis(if is_full_size() { 2 } else { 50 });
     let mut count = 0;
     let mut longest = Duration::ZERO;
 
-    while goes_on() {
+    while should_continue() {
         let key = format!("client/{store}/{}", count % 1_000);
         let value = format!("{count:1024}");
         let watch = Stopwatch::start();

@@ -36,8 +36,8 @@ async fn a_lost_scheduler_is_rebuilt_from_the_stores() {
 
     // One store might know ids that the others do not.
     cluster.store(2).kill();
-    let ended = recover_scheduler(&cluster).expect_err("it refuses");
-    ended.assert_failed(&["regions refer to stores that were not queried", "lost"]);
+    let output = recover_scheduler(&cluster).expect_err("it refuses");
+    output.assert_failed(&["regions refer to stores that were not queried", "lost"]);
     cluster.store(2).start();
 
     recover_scheduler(&cluster).expect("all stores are there");
@@ -55,8 +55,8 @@ async fn a_lost_scheduler_is_rebuilt_from_the_stores() {
 
     // Now it has data of its own.
     cluster.scheduler(0).kill();
-    let ended = recover_scheduler(&cluster).expect_err("it refuses");
-    ended.assert_failed(&["data already"]);
+    let output = recover_scheduler(&cluster).expect_err("it refuses");
+    output.assert_failed(&["data already"]);
     cluster.scheduler(0).start();
     // A new store needs an unused id.
     cluster.add_store().start();

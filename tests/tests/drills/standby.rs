@@ -34,7 +34,7 @@ fn content(file: usize) -> String {
     file.to_string().repeat(1_000 * (file + 1))
 }
 
-fn is_whole(batch: &Path) -> bool {
+fn is_complete(batch: &Path) -> bool {
     let read = |file: usize| std::fs::read_to_string(batch.join(file.to_string()));
     (0..FILES).all(|file| read(file).is_ok_and(|found| found == content(file)))
 }
@@ -113,8 +113,8 @@ fn juicefs_continues_on_the_standby_of_a_killed_cluster() {
     succeed(juicefs(&env, to, "sync files/ jfs://VOLUME/later/"));
     succeed(juicefs(&env, to, "sync jfs://VOLUME/ found/"));
     let found = |batch: usize| env.path(&format!("found/{batch}"));
-    let kept = (0..ended.len()).take_while(|batch| is_whole(&found(*batch))).count();
-    assert!(kept > 0 && is_whole(&env.path("found/later")));
+    let kept = (0..ended.len()).take_while(|batch| is_complete(&found(*batch))).count();
+    assert!(kept > 0 && is_complete(&env.path("found/later")));
     assert!((kept + 1..=ended.len()).all(|batch| !found(batch).exists()), "batch {kept} is lost");
     println!("drill: the standby has {kept} of {} batches of {FILES} files", ended.len());
     report_measurement(

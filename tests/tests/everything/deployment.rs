@@ -184,9 +184,13 @@ impl Deployment {
     }
 
     pub(crate) fn stop(&self, name: &str) {
-        let Some(ended) = stop_or_kill(name, self.take(name)) else { return };
-        if !ended.status.success() {
-            record().judge("processes", false, format!("{name} has stopped with {}", ended.status));
+        let Some(output) = stop_or_kill(name, self.take(name)) else { return };
+        if !output.status.success() {
+            record().judge(
+                "processes",
+                false,
+                format!("{name} has stopped with {}", output.status),
+            );
         }
     }
 
@@ -362,9 +366,9 @@ pub(crate) fn configuration() -> String {
 pub(crate) fn finish(launch: &Launcher) -> ProcessOutput {
     let mut process = launch.spawn();
     within(REPAIR_SECONDS, || !process.is_running());
-    let ended = process.wait_for_exit();
-    assert!(ended.status.success(), "{ended:?} of {launch:?}");
-    ended
+    let output = process.wait_for_exit();
+    assert!(output.status.success(), "{output:?} of {launch:?}");
+    output
 }
 
 /// Like [`finish`], but a failure is only a bad verdict. Returns whether the command has succeeded.
@@ -382,9 +386,9 @@ pub(crate) fn stop_or_kill(name: &str, mut process: Process) -> Option<ProcessOu
         return None;
     }
 
-    let ended = process.wait_for_exit();
-    save_log(name, &ended.stderr);
-    Some(ended)
+    let output = process.wait_for_exit();
+    save_log(name, &output.stderr);
+    Some(output)
 }
 
 pub(crate) fn save_log(name: &str, text: &str) {

@@ -381,8 +381,8 @@ fn flip_bits(scene: &mut Scene) {
     });
 
     // No read meets a bit in deleted data, but a compaction would, amid a later fault.
-    for (file, place, byte) in flipped.into_iter().rev() {
-        file.write_all_at(&[byte], place).expect("it is open");
+    for (file, offset, byte) in flipped.into_iter().rev() {
+        file.write_all_at(&[byte], offset).expect("it is open");
     }
 }
 
@@ -394,12 +394,12 @@ fn flip_a_bit(machine: &Instance, rng: &mut Rng) -> Option<(File, u64, u8)> {
     });
     let (path, size) = rng.choose(&tables)?;
     let file = File::options().read(true).write(true).open(&path).ok()?;
-    let place = rng.below(size);
+    let offset = rng.below(size);
     let mut byte = [0];
     record().flipped.push((machine.name().to_string(), path.file_name()?.display().to_string()));
-    file.read_exact_at(&mut byte, place).ok()?;
-    file.write_all_at(&[byte[0] ^ (1 << rng.below(8))], place).ok()?;
-    Some((file, place, byte[0]))
+    file.read_exact_at(&mut byte, offset).ok()?;
+    file.write_all_at(&[byte[0] ^ (1 << rng.below(8))], offset).ok()?;
+    Some((file, offset, byte[0]))
 }
 
 /// Runs the background check of these nodes, until each has ended one without a finding after `meanwhile`.

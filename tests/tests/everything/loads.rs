@@ -118,9 +118,9 @@ fn start_go(cluster: &Deployment) -> JoinHandle<Option<()>> {
             }
         }
 
-        let ended = go.wait_for_exit();
-        save_log("loads", &ended.stderr[saved.0..]);
-        assert!(ended.status.success(), "the loads in Go have ended with {}", ended.status);
+        let output = go.wait_for_exit();
+        save_log("loads", &output.stderr[saved.0..]);
+        assert!(output.status.success(), "the loads in Go have ended with {}", output.status);
     })
 }
 

@@ -131,18 +131,18 @@ fn notice_exits(cluster: &Deployment) {
     }
 
     for node in cluster.nodes.stores() {
-        if let Some(ended) = node.take_exit() {
-            report_exit(node.name(), &ended);
+        if let Some(output) = node.take_exit() {
+            report_exit(node.name(), &output);
             // As a supervisor would, so that the rest of the run still shows something.
             node.spawn();
         }
     }
 }
 
-fn report_exit(name: &str, ended: &ProcessOutput) {
-    save_log(name, &ended.stderr);
-    let last = ended.stderr.lines().last().unwrap_or_default();
-    record().judge("processes", false, format!("{name} has ended with {}: {last}", ended.status));
+fn report_exit(name: &str, output: &ProcessOutput) {
+    save_log(name, &output.stderr);
+    let last = output.stderr.lines().last().unwrap_or_default();
+    record().judge("processes", false, format!("{name} has ended with {}: {last}", output.status));
 }
 
 fn measure_nodes(cluster: &Deployment) {

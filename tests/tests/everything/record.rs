@@ -199,6 +199,6 @@ pub(crate) fn quantile(curve: &Curve, span: &Range<f64>, part: f64) -> Option<f6
 }
 
 pub(crate) fn during<'a>(curve: &'a Curve, span: &Range<f64>) -> &'a [(f64, f64)] {
-    let place = |time| curve.partition_point(|&(point_time, _)| point_time < time);
-    &curve[place(span.start)..place(span.end)]
+    let index_of = |time| curve.partition_point(|&(point_time, _)| point_time < time);
+    &curve[index_of(span.start)..index_of(span.end)]
 }

@@ -244,7 +244,7 @@ impl Cluster {
         self.put(self.keys.of_wave(Raw, 0).into()).await;
         let Cluster { process, .. } = self;
         // Not on this thread, which has to close the connections when the servers ask for it.
-        let ended = tokio::task::spawn_blocking(move || process.stop());
-        ended.await.expect("it stops in time").assert_success();
+        let output = tokio::task::spawn_blocking(move || process.stop());
+        output.await.expect("it stops in time").assert_success();
     }
 }

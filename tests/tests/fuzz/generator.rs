@@ -123,8 +123,8 @@ impl<'a> Generator<'a> {
         let any = generator.pick(&wave.stores);
 
         if rng.percent(2) && !request.is_empty() {
-            let place = rng.index(request.len());
-            request[place] ^= 1 << rng.below(8);
+            let index = rng.index(request.len());
+            request[index] ^= 1 << rng.below(8);
         }
 
         (if rng.percent(5) { any } else { leader.store_id }, request)

@@ -14,8 +14,8 @@ fn bench(words: &[&str]) -> Launcher {
     words.iter().fold(launch, |launch, &word| launch.arg(word))
 }
 
-fn results(ended: &ProcessOutput) -> Value {
-    serde_json::from_str(&ended.stdout).unwrap_or_else(|error| panic!("{error}: {ended:#?}"))
+fn results(output: &ProcessOutput) -> Value {
+    serde_json::from_str(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:#?}"))
 }
 
 #[test]
@@ -41,16 +41,16 @@ fn every_workload_runs_against_a_cluster_and_its_figures_add_up() {
         "bank",
     ];
 
-    let ended = bench(&workloads)
+    let output = bench(&workloads)
         .flag("--scheduler-addr", scheduler)
         .flag("--operations", "200")
         .flag("--scan-length", "10")
         .flag("--regions", "3")
         .flag("--duration", "45")
         .run_to_end();
-    ended.assert_success();
+    output.assert_success();
 
-    let results = results(&ended);
+    let results = results(&output);
     assert_eq!(results["complete"], true);
     let results = results["results"].as_array().expect("a list").clone();
     let names: Vec<&str> =
@@ -110,9 +110,9 @@ async fn a_benchmark_removes_its_own_keys_and_no_others() {
     run(&["get", "--no-load"]).await.assert_success();
     assert_eq!(keys().await, 503);
 
-    let ended = run(&["put", "txn-two-regions", "bank"]).await;
-    ended.assert_success();
-    assert!(ended.stderr.contains("removed the"), "{ended:?}");
+    let output = run(&["put", "txn-two-regions", "bank"]).await;
+    output.assert_success();
+    assert!(output.stderr.contains("removed the"), "{output:?}");
     assert_eq!(keys().await, 3, "those of users are left");
 
     let client = tikv_client::TransactionClient::new(vec![scheduler.clone()]).await;
@@ -142,9 +142,9 @@ fn a_stall_counts_in_the_latency_of_all_operations_due_during_it() {
     wait::sleep_for(Duration::from_millis(1_500));
     cluster.signal(Signal::CONT);
 
-    let ended = process.wait_for_exit();
-    ended.assert_success();
-    let results = results(&ended);
+    let output = process.wait_for_exit();
+    output.assert_success();
+    let results = results(&output);
     // About 300 of 800 requests were late. Measured from when they were actually sent, only four would be.
     assert_eq!(number(&results, "operations"), 800.0, "{results}");
     assert!(number(&results, "p99_ms") > 700.0, "{results}");
@@ -179,10 +179,10 @@ async fn the_bank_workload_detects_a_wrong_total() {
     })
     .await;
 
-    let ended =
+    let output =
         tokio::task::spawn_blocking(move || process.wait_for_exit()).await.expect("it ends");
-    ended.assert_failed(&["bank: the 12 accounts hold", "and not 12000"]);
-    assert!(results(&ended)["results"][0]["bank"]["broken"].is_string(), "{ended:#?}");
+    output.assert_failed(&["bank: the 12 accounts hold", "and not 12000"]);
+    assert!(results(&output)["results"][0]["bank"]["broken"].is_string(), "{output:#?}");
 
     cluster.stop().assert_success();
 }
@@ -199,9 +199,9 @@ fn own_scheduler(process: &Process) -> String {
 fn an_interrupt_keeps_what_was_measured_and_leaves_nothing_running() {
     let process = bench(&["put"]).flag("--duration", "600").start_until_logged("ops/s");
     let scheduler = own_scheduler(&process);
-    let ended = process.stop();
-    ended.assert_failed(&["interrupted", "partial"]);
-    let results = results(&ended);
+    let output = process.stop();
+    output.assert_failed(&["interrupted", "partial"]);
+    let results = results(&output);
     assert_eq!(results["complete"], false);
     assert!(results["results"][0]["operations"].as_u64().expect("a number") > 0, "{results}");
     assert!(TcpStream::connect(&scheduler).is_err(), "the playground listens still");
@@ -234,9 +234,9 @@ fn batches_are_counted_and_the_started_servers_are_measured() {
     let ended = bench(&["put", "get", "--separate"])
         .args("--api batch --batch-size 16 --value-size 1000 --operations 300 --duration 45")
         .run_to_end();
-    ended.assert_success();
+    output.assert_success();
 
-    let results = results(&ended);
+    let results = results(&output);
     for result in results["results"].as_array().expect("a list") {
         assert_eq!(result["operations"], 300, "{result}");
         assert_eq!(result["failed"], 0, "{result}");
@@ -282,8 +282,8 @@ fn a_benchmark_without_a_leader_fails_instead_of_reporting_a_rate() {
         let (_, body) = skerry_tests::client::http(address, "GET", "/pd/api/v1/regions");
         let regions: Value = serde_json::from_str(&body).expect("JSON");
         let regions = regions["regions"].as_array().expect("a list").clone();
-        let is_whole = |region: &Value| region["peers"].as_array().map(Vec::len) == Some(3);
-        (!regions.is_empty() && regions.iter().all(is_whole)).then_some(())
+        let is_replicated = |region: &Value| region["peers"].as_array().map(Vec::len) == Some(3);
+        (!regions.is_empty() && regions.iter().all(is_replicated)).then_some(())
     });
     first.run_to_end().assert_success();
 
@@ -314,9 +314,9 @@ fn a_server_that_dies_ends_the_run_with_a_table_of_partial_results() {
     let playground = child.trim().parse().ok().and_then(Pid::from_raw).expect("one process id");
     kill_process(playground, Signal::KILL).expect("it runs");
 
-    let ended = process.wait_for_exit();
-    ended.assert_failed(&["playground ended with", "the results are partial"]);
-    let has_row = |workload: &str| ended.stdout.lines().any(|row| row.starts_with(workload));
-    assert!(has_row("put"), "{ended:#?}");
-    assert!(!has_row("get"), "the next workload must not start: {ended:#?}");
+    let output = process.wait_for_exit();
+    output.assert_failed(&["playground ended with", "the results are partial"]);
+    let has_row = |workload: &str| output.stdout.lines().any(|row| row.starts_with(workload));
+    assert!(has_row("put"), "{output:#?}");
+    assert!(!has_row("get"), "the next workload must not start: {output:#?}");
 }

@@ -99,14 +99,14 @@ fn a_snapshot_with_a_flipped_bit_is_sent_again() {
 }
 
 /// The contents of a stopped store's directory.
-struct Remains {
+struct StoreContents {
     regions: usize,
     pairs: usize,
     logs: Vec<u64>,
     files: usize,
 }
 
-fn remains(directory: &Path) -> Remains {
+fn read_store_contents(directory: &Path) -> StoreContents {
     let config = RaftEngineConfig::default();
     let opened = DataDirectory::open(directory, DirectoryPurpose::replicated_store(&config));
     let opened = opened.expect("a stopped store's directory");
@@ -133,7 +133,7 @@ fn remains(directory: &Path) -> Remains {
     let log = opened.open_log(&config, &rocks).expect("its log");
     let logs = log.regions().expect("it reads");
     let files = std::fs::read_dir(directory.join("snapshots")).map_or(0, Iterator::count);
-    Remains { regions, pairs, logs, files }
+    StoreContents { regions, pairs, logs, files }
 }
 
 /// By orders that the test gives: a fourth store gets a replica of everything, and another gives all of its own up.
@@ -189,7 +189,7 @@ fn replicas_move_to_a_new_store_and_leave_nothing_on_the_old_one() {
     });
 
     cluster.store(leaver).stop();
-    let left = remains(&cluster.store(leaver).directory());
+    let left = read_store_contents(&cluster.store(leaver).directory());
     assert_eq!((left.regions, left.pairs, left.files), (0, 0, 0), "something was left behind");
     assert_eq!(left.logs, Vec::<u64>::new(), "logs were left behind");
 

@@ -32,7 +32,7 @@ struct Scenario {
 }
 
 /// What became of a corrupted store.
-enum Fate {
+enum StartOutcome {
     /// It exited with an error.
     Refused(ProcessOutput),
     /// It has everything.
@@ -53,15 +53,15 @@ impl Scenario {
     }
 
     /// Starts the victim and waits until it has exited or has served all data correctly.
-    fn fate(&self) -> Fate {
-        if let Err(ended) = self.cluster.store(VICTIM).try_start() {
-            return Fate::Refused(ended);
+    fn start_victim(&self) -> StartOutcome {
+        if let Err(output) = self.cluster.store(VICTIM).try_start() {
+            return StartOutcome::Refused(output);
         }
         until("the corrupted store serves or gives up", || {
             if self.ledger.verify_at_store(&self.cluster, VICTIM).is_some() {
-                return Some(Fate::Serves);
+                return Some(StartOutcome::Serves);
             }
-            self.cluster.store(VICTIM).take_exit().map(Fate::Refused)
+            self.cluster.store(VICTIM).take_exit().map(StartOutcome::Refused)
         })
     }
 
@@ -113,12 +113,14 @@ fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
     ] {
         println!("{kind:?} of {}", path.display());
         let corrupted = corrupt(path, kind);
-        let Fate::Refused(ended) = scenario.fate() else { panic!("{kind:?} is served") };
+        let StartOutcome::Refused(output) = scenario.start_victim() else {
+            panic!("{kind:?} is served")
+        };
         if path == &log[0] {
             // The store cannot know the name of a missing file.
-            ended.assert_refused(&["[corruption=raft-log "])
+            output.assert_refused(&["[corruption=raft-log "])
         } else {
-            ended.assert_refused(&["[corruption=file ", &corrupted.name()])
+            output.assert_refused(&["[corruption=file ", &corrupted.name()])
         }
         corrupted.undo();
     }
@@ -138,13 +140,13 @@ fn tables_corrupted_at_rest_are_found_when_they_are_read() {
         for kind in [Corruption::BitInTheMiddle, Corruption::Truncated, Corruption::Removed] {
             println!("{kind:?} of {}", table.display());
             let corrupted = corrupt(&table, kind);
-            match scenario.fate() {
-                Fate::Refused(ended) => {
-                    ended.assert_failed(&["[corruption=table ", &corrupted.name()]);
+            match scenario.start_victim() {
+                StartOutcome::Refused(output) => {
+                    output.assert_failed(&["[corruption=table ", &corrupted.name()]);
                     scenario.assert_kept();
                 }
                 // Corruption in entries that are never read again is harmless.
-                Fate::Serves => {
+                StartOutcome::Serves => {
                     assert_eq!((part, kind), ("raft/rocksdb", Corruption::BitInTheMiddle))
                 }
             }
@@ -171,15 +173,15 @@ fn a_raft_log_corrupted_after_a_crash_is_refused_unless_only_its_tail_is_torn() 
             let path = newest(files_with_extension(&scenario.directory().join(log), ending));
             let corrupted = corrupt(&path, kind);
 
-            match scenario.fate() {
-                Fate::Refused(ended) => {
-                    println!("{kind:?} of {}: {:?}", corrupted.name(), ended.error_messages());
-                    assert!(ended.stderr.contains("[corruption="), "{ended:#?}");
-                    if ended.stderr.contains("[corruption=lost-entries") {
-                        assert!(scenario.directory().join("DAMAGED").exists(), "{ended:#?}");
+            match scenario.start_victim() {
+                StartOutcome::Refused(output) => {
+                    println!("{kind:?} of {}: {:?}", corrupted.name(), output.error_messages());
+                    assert!(output.stderr.contains("[corruption="), "{output:#?}");
+                    if output.stderr.contains("[corruption=lost-entries") {
+                        assert!(scenario.directory().join("DAMAGED").exists(), "{output:#?}");
                     }
                 }
-                Fate::Serves => println!("{kind:?} of {}: serves", corrupted.name()),
+                StartOutcome::Serves => println!("{kind:?} of {}: serves", corrupted.name()),
             }
 
             scenario.assert_kept();
@@ -202,24 +204,24 @@ fn the_directory_of_another_store_is_refused() {
     println!("two stores have each other's directories");
     swap_paths(&other, &scenario.directory());
     for number in [0, VICTIM] {
-        let ended = scenario
+        let output = scenario
             .cluster
             .store(number)
             .try_start()
             .expect_err("an exchanged directory is refused");
-        ended.assert_refused(&["has address", "exchanged", "put it back"]);
+        output.assert_refused(&["has address", "exchanged", "put it back"]);
     }
     swap_paths(&other, &scenario.directory());
     for part in ["data", "raft"] {
         println!("two stores have each other's {part}");
         swap_paths(&other.join(part), &scenario.directory().join(part));
         for number in [0, VICTIM] {
-            let ended = scenario
+            let output = scenario
                 .cluster
                 .store(number)
                 .try_start()
                 .expect_err("an exchanged part is refused");
-            ended.assert_refused(&["skerry-owner", "restore", part]);
+            output.assert_refused(&["skerry-owner", "restore", part]);
         }
         swap_paths(&other.join(part), &scenario.directory().join(part));
     }
@@ -227,8 +229,8 @@ fn the_directory_of_another_store_is_refused() {
     println!("a store has a copy of another's directory");
     scenario.cluster.store(0).start();
     scenario.put_back(&copy);
-    let ended = scenario.cluster.store(VICTIM).try_start().expect_err("a copy is refused");
-    ended.assert_refused(&["is running at", "is a copy", "--data-dir"]);
+    let output = scenario.cluster.store(VICTIM).try_start().expect_err("a copy is refused");
+    output.assert_refused(&["is running at", "is a copy", "--data-dir"]);
     println!("a new store starts with the copied directory");
     let scheduler = scenario.cluster.address();
     let newcomer = scenario.cluster.env().named_server(scheduler, "copy-of-another");
@@ -242,9 +244,9 @@ fn the_directory_of_another_store_is_refused() {
     member.start().stop().assert_success();
     strangers.stop().assert_success();
     scenario.put_back(&env.path("stranger"));
-    let ended =
+    let output =
         scenario.cluster.store(VICTIM).try_start().expect_err("another cluster's is refused");
-    ended.assert_refused(&["belongs to cluster", "--data-dir"]);
+    output.assert_refused(&["belongs to cluster", "--data-dir"]);
 
     scenario.put_back(&own);
     scenario.end();

@@ -182,7 +182,7 @@ fn cut_power(env: &TestEnv, launch: &Launcher, cuts: u64) {
                 ledger.assert_no_lost_writes(process.addresses().scheduler);
                 write_for_a_while(process, round, &ledger);
             }
-            Err(ended) => assert!(dies_itself && ended.was_killed(), "{ended:#?}"),
+            Err(output) => assert!(dies_itself && output.was_killed(), "{output:#?}"),
         }
 
         println!("{round}: {}", cut.cut(rng.below(u64::MAX)));

@@ -48,9 +48,9 @@ fn the_data_directory_can_be_given_by_flag_or_by_configuration_file() {
             env.playground().flag("--data-dir", env.path("disk")),
             env.scheduler().flag("--data-dir", env.path("")),
         ] {
-            let ended = wrong.run_to_end();
-            ended.assert_refused(&["existing cluster"]);
-            assert!(ended.stderr.replace("/./", "/").contains(&old), "{ended:?}");
+            let output = wrong.run_to_end();
+            output.assert_refused(&["existing cluster"]);
+            assert!(output.stderr.replace("/./", "/").contains(&old), "{output:?}");
         }
 
         let _process = second.start();
@@ -102,10 +102,10 @@ fn nodes_without_their_schedulers_rejoin_but_create_no_new_cluster() {
     let founder = (0..3).min_by_key(|number| join[*number].to_string()).unwrap();
     std::fs::remove_dir_all(disk(founder)).unwrap();
     nodes.extend(launches.iter().map(Launcher::spawn));
-    let ended = skerry_tests::wait::until("a node refuses", || {
+    let output = skerry_tests::wait::until("a node refuses", || {
         nodes.iter_mut().position(|node| !node.is_running())
     });
-    nodes.remove(ended).wait_for_exit().assert_failed(&["found an empty cluster", "--recover"]);
+    nodes.remove(output).wait_for_exit().assert_failed(&["found an empty cluster", "--recover"]);
     assert_eq!(
         skerry_raftstore::engine::directory::inspect(&disk(founder).join("scheduler")),
         None

@@ -295,8 +295,8 @@ fn a_corrupted_replica_is_kept_while_its_region_needs_it() {
     let table = scenario.uncached_table();
     scenario.cluster.store(0).kill();
     flip(&table);
-    let ended = until("the store gives up", || scenario.cluster.store(VICTIM).take_exit());
-    ended.assert_failed(&["[corruption=table "]);
+    let output = until("the store gives up", || scenario.cluster.store(VICTIM).take_exit());
+    output.assert_failed(&["[corruption=table "]);
     assert!(table.exists());
 
     scenario.cluster.store(0).start();

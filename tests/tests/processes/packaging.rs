@@ -139,9 +139,9 @@ fn every_command_has_a_man_page_and_shell_completion() {
 
     // These commands print more lines than a `Launcher` buffers.
     let printed = |words: &[&str]| {
-        let ended = Command::new(binary()).args(words).output().expect("the binary runs");
-        assert!(ended.status.success(), "{words:?}: {ended:?}");
-        String::from_utf8(ended.stdout).expect("text")
+        let output = Command::new(binary()).args(words).output().expect("the binary runs");
+        assert!(output.status.success(), "{words:?}: {output:?}");
+        String::from_utf8(output.stdout).expect("text")
     };
 
     assert!(printed(&["man"]).contains("skerry\\-playground(1)"));
@@ -164,9 +164,9 @@ fn ctl_ready_succeeds_only_for_a_serving_cluster() {
     ready("0").run_to_end().assert_refused(&["not ready"]);
 
     let cluster = playground.start();
-    let ended = ready("20").run_to_end();
-    ended.assert_success();
-    assert_eq!(ended.stdout, "ready: 2 regions have a leader and at least 3 replicas");
+    let output = ready("20").run_to_end();
+    output.assert_success();
+    assert_eq!(output.stdout, "ready: 2 regions have a leader and at least 3 replicas");
     ready("20").flag("--replicas", "3").run_to_end().assert_success();
     ready("0").flag("--replicas", "4").run_to_end().assert_refused(&["has 3 of 4 replicas"]);
 
@@ -224,10 +224,10 @@ fn the_ci_script_downloads_and_starts_a_cluster() {
     assert_eq!(output("scheduler"), format!("127.0.0.1:{scheduler}"));
 
     let ready = Launcher::new("ctl").arg("ready").flag("--scheduler-addr", output("scheduler"));
-    let ended = ready.run_to_end();
+    let result = ready.run_to_end();
     let process = output("pid").parse().ok().and_then(Pid::from_raw).expect("a process");
     kill_process(process, Signal::TERM).expect("it runs");
-    ended.assert_success();
+    result.assert_success();
 
     let address = format!("127.0.0.1:{scheduler}");
     wait::until("the playground ends", || TcpStream::connect(&address).is_err().then_some(()));

@@ -41,10 +41,10 @@ fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
         }
 
         // From an empty directory: a pasted command may not depend on where it is pasted.
-        let ran = Command::new("sh").args(["-c", command]).current_dir(env.path("")).output();
-        let ran = ran.expect("every system has sh");
-        assert!(ran.status.success(), "{command}: {ran:?}");
-        printed.push(String::from_utf8_lossy(&ran.stdout).into_owned());
+        let result = Command::new("sh").args(["-c", command]).current_dir(env.path("")).output();
+        let result = result.expect("every system has sh");
+        assert!(result.status.success(), "{command}: {result:?}");
+        printed.push(String::from_utf8_lossy(&result.stdout).into_owned());
     }
 
     assert!(
@@ -145,9 +145,9 @@ fn a_port_in_use_is_named_with_its_flag() {
 fn an_unknown_setting_is_refused_by_its_name_before_anything_is_made() {
     let env = TestEnv::new();
     let file = env.write_file("wrong.toml", "[raft-store]\nelection-tickz = 10\n");
-    let ended = env.playground().flag("--config", &file).run_to_end();
-    ended.assert_refused(&["wrong.toml"]);
-    let line = ended.error_messages().join("");
+    let output = env.playground().flag("--config", &file).run_to_end();
+    output.assert_refused(&["wrong.toml"]);
+    let line = output.error_messages().join("");
     assert!(line.contains("raft-store") || line.contains("election-tickz"), "{line}");
     assert!(!env.path("data").exists(), "a refused start made a directory");
 
@@ -201,13 +201,13 @@ fn the_api_version_is_fixed_when_the_cluster_is_bootstrapped() {
 fn a_directory_that_cannot_be_used_is_named() {
     let env = TestEnv::new();
     let file = env.write_file("not-a-directory", "in the way");
-    let ended = env.playground().flag("--data-dir", &file).run_to_end();
-    ended.assert_refused(&["not-a-directory"]);
+    let output = env.playground().flag("--data-dir", &file).run_to_end();
+    output.assert_refused(&["not-a-directory"]);
     assert_eq!(std::fs::read(&file).expect("the file is still there"), b"in the way");
 
     // Not even root can create directories here.
-    let ended = env.playground().flag("--data-dir", "/proc/skerry").run_to_end();
-    ended.assert_refused(&["/proc/skerry"]);
+    let output = env.playground().flag("--data-dir", "/proc/skerry").run_to_end();
+    output.assert_refused(&["/proc/skerry"]);
 }
 
 #[test]
@@ -233,9 +233,9 @@ fn a_directory_with_foreign_files_is_refused_and_unchanged() {
 fn wrong_usage_exits_with_code_2() {
     let _env = TestEnv::new();
     for launch in [Launcher::new("playgruond"), Launcher::new("server").arg("--port")] {
-        let ended = launch.run_to_end();
-        assert_eq!(ended.status.code(), Some(2), "{ended:?}");
-        assert!(ended.stderr.contains("Usage"), "{ended:?}");
+        let output = launch.run_to_end();
+        assert_eq!(output.status.code(), Some(2), "{output:?}");
+        assert!(output.stderr.contains("Usage"), "{output:?}");
     }
 }
 
@@ -383,8 +383,8 @@ fn ctl_at_a_store_port_reports_that_it_is_a_store() {
     let process = env.playground().start();
     let addresses = process.addresses();
     for words in ["region list", "raw scan"] {
-        let ended = ctl(addresses.store, words);
-        ended.assert_failed(&["the server there is a store, not a scheduler"]);
+        let output = ctl(addresses.store, words);
+        output.assert_failed(&["the server there is a store, not a scheduler"]);
     }
     ctl(addresses.store, "store list").assert_failed(&["no scheduler"]);
     ctl(addresses.status, "store list").assert_failed(&["try /metrics"]);
@@ -555,12 +555,12 @@ fn a_signal_while_a_playground_starts_stops_what_runs_already() {
     let env = TestEnv::new();
     let launch = env.replicated_playground().flag("--log-level", "info");
     let process = launch.start_until_logged("store serves");
-    let ended = process.stop();
-    ended.assert_success();
-    let count = |words: &str| ended.stderr.matches(words).count();
+    let output = process.stop();
+    output.assert_success();
+    let count = |words: &str| output.stderr.matches(words).count();
     let served = count("store serves");
     let stopped = count("store has stopped");
-    assert!(served >= 1 && stopped >= served, "{served} served, {stopped} stopped: {ended:#?}");
+    assert!(served >= 1 && stopped >= served, "{served} served, {stopped} stopped: {output:#?}");
 
     let process = launch.start();
     let scheduler = process.addresses().scheduler;
@@ -574,9 +574,9 @@ fn a_signal_while_a_store_waits_for_its_scheduler_stops_it_cleanly() {
     let scheduler = env.scheduler();
     let store = env.named_server(scheduler.addresses().scheduler, "store-1");
     let process = store.clone().flag("--log-level", "info").start_until_logged("open files");
-    let ended = process.stop();
-    ended.assert_success();
-    assert!(ended.stderr.contains("store has stopped before it was started"), "{ended:#?}");
+    let output = process.stop();
+    output.assert_success();
+    assert!(output.stderr.contains("store has stopped before it was started"), "{output:#?}");
 
     let scheduler = scheduler.start();
     store.start().stop().assert_success();

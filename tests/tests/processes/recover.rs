@@ -64,11 +64,11 @@ async fn keys_without_any_replica_stay_unavailable_until_they_are_recreated_empt
     cluster.add_store().start();
     cluster.store(0).kill();
     let recover = format!("recover --lost {lost} --yes");
-    let is_early = |ended: &ProcessOutput| ended.stderr.contains("counts as lost after");
-    let ended = until("the store counts as lost", || {
+    let is_early = |result: &ProcessOutput| result.stderr.contains("counts as lost after");
+    let result = until("the store counts as lost", || {
         Some(ctl(scheduler, &recover)).filter(|output| !is_early(output))
     });
-    assert!(ended.stderr.contains("have no replica and stay unavailable"), "{ended:#?}");
+    assert!(result.stderr.contains("have no replica and stay unavailable"), "{result:#?}");
 
     println!("the lost store returns corrupted, and must not delete the last copy");
     let directory = cluster.store(0).directory();

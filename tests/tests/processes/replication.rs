@@ -52,10 +52,10 @@ async fn a_playground_of_three_stores_has_three_replicas_and_keeps_its_data() {
     assert_eq!(kept, Some(Bytes::from("by three")));
 
     let log = process.stderr();
-    let ended = process.stop();
-    ended.assert_success();
+    let output = process.stop();
+    output.assert_success();
     // Its stores stop one after the other, and do not complain of each other.
-    assert_eq!(ended.stderr, log);
+    assert_eq!(output.stderr, log);
 }
 
 #[test]

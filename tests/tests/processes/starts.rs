@@ -54,9 +54,9 @@ fn start_and_stop(env: &TestEnv, name: &str) -> (Duration, Duration) {
     runtime.block_on(use_once(&read_ready_file(&file), name));
     let written = watch.elapsed();
 
-    let ended = process.stop();
-    ended.assert_success();
-    assert_eq!(ended.stderr, "", "a clean start and stop must log nothing");
+    let output = process.stop();
+    output.assert_success();
+    assert_eq!(output.stderr, "", "a clean start and stop must log nothing");
     assert!(!file.exists(), "a clean end removes {}", file.display());
 
     (ready, written)
@@ -156,9 +156,9 @@ fn a_playground_restarts_with_all_its_stores_on_other_ports() {
         assert_eq!(ready["stores"].split(',').count(), 4, "{ready:?}");
         runtime.block_on(use_once(&ready, "stay"));
 
-        let ended = process.stop();
-        ended.assert_success();
-        assert!(ended.stdout.contains("data of 4 stores is kept in"), "{ended:?}");
+        let output = process.stop();
+        output.assert_success();
+        assert!(output.stdout.contains("data of 4 stores is kept in"), "{output:?}");
     }
 
     launch.flag("--stores", "3").run_to_end().assert_refused(&["4 stores", "--stores 3"]);

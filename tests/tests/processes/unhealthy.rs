@@ -11,8 +11,8 @@ use skerry_tests::wait;
 const QUICK: &str = "[server]\nstore-heartbeat-interval = '200ms'\n";
 
 fn json(address: SocketAddr, words: &str) -> Value {
-    let ended = ctl(address, &format!("--json {words}"));
-    serde_json::from_str(&ended.stdout).unwrap_or_else(|error| panic!("{error}: {ended:#?}"))
+    let output = ctl(address, &format!("--json {words}"));
+    serde_json::from_str(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:#?}"))
 }
 
 /// The number of the store that a process serves.

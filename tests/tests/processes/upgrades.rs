@@ -162,9 +162,9 @@ fn the_data_of_the_oldest_format_is_read_and_upgraded() {
     let env = unpack("0.2.0");
     let launch = env.playground();
     let output = |words: &str| {
-        let ended = ctl(launch.addresses().scheduler, words);
-        ended.assert_success();
-        ended.stdout
+        let result = ctl(launch.addresses().scheduler, words);
+        result.assert_success();
+        result.stdout
     };
 
     for expected in [format::OLDEST, format::NEWEST] {

@@ -323,8 +323,8 @@ impl Teller {
                 }
             };
 
-            let is_whole = upwards.is_empty() || upwards.len() as u64 == LARGE;
-            assert!(is_whole, "{} of {LARGE} keys of a transaction are there", upwards.len());
+            let is_atomic = upwards.is_empty() || upwards.len() as u64 == LARGE;
+            assert!(is_atomic, "{} of {LARGE} keys of a transaction are there", upwards.len());
             let first = upwards.first().map(|KvPair(_, value)| value);
             let is_one = upwards.iter().all(|KvPair(_, value)| Some(value) == first);
             assert!(is_one, "values of two transactions are there at once");

@@ -69,7 +69,7 @@ fn whole_chain<'a>(keys: impl Iterator<Item = &'a [u8]>) -> usize {
     let number = |key: &[u8]| std::str::from_utf8(key).ok()?.split_once("-chain-")?.1.parse().ok();
     let mut numbers: Vec<usize> = keys.filter_map(number).collect();
     numbers.sort_unstable();
-    let gap = (0..).zip(&numbers).find(|(place, number)| place != *number);
+    let gap = (0..).zip(&numbers).find(|(index, number)| index != *number);
     assert_eq!(gap, None, "a write is missing, although a later one is there");
     numbers.len()
 }

@@ -13,9 +13,9 @@ pub(super) fn installed() -> Option<Java> {
 /// Runs `Session.java`, and returns the client's log.
 pub(super) fn session(java: &Java, arguments: &[&str]) -> String {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/java/Session.java");
-    let ran = java.command(&source).args(arguments).output().expect("it is installed");
+    let output = java.command(&source).args(arguments).output().expect("it is installed");
     let [out, log] =
-        [ran.stdout, ran.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     assert_eq!(out, "swapped 2\nexpires true\nscanned 1\ndeleted true\nnewest 2\n", "{log}");
     log
 }

@@ -177,20 +177,20 @@ async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_
     let env = TestEnv::new();
     let cluster = Cluster::start(&env, ApiVersion::V1).await;
     let client = client(&cluster).await;
-    let by_hand = cluster.by_hand().await;
+    let direct_client = cluster.direct_client().await;
 
     let start_version = client.current_timestamp().await.expect("a timestamp").version();
     let locked = wait::Stopwatch::start();
     let put = Mutation { key: "victim".into(), value: "lost".into(), ..Default::default() };
     let prewrite = PrewriteRequest {
-        context: by_hand.context(),
+        context: direct_client.context(),
         mutations: vec![put],
         primary_lock: "victim".into(),
         start_version,
         lock_ttl: TTL.as_millis() as u64,
         ..Default::default()
     };
-    let answer = by_hand.store().kv_prewrite(prewrite).await.expect("an answer").into_inner();
+    let answer = direct_client.store().kv_prewrite(prewrite).await.expect("an answer").into_inner();
     assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
 
     wait::until_async("the lock is over", async || {

@@ -62,7 +62,7 @@ impl Cluster {
     }
 
     /// The same cluster through the tests' own client.
-    async fn by_hand(&self) -> client::RawClient {
+    async fn direct_client(&self) -> client::RawClient {
         let scheduler = self.process.addresses().scheduler;
         let connected = client::RawClient::connect(scheduler, self.api_version).await;
         connected.expect("a ready cluster is found")
@@ -213,22 +213,22 @@ async fn a_scan_that_ends_outside_its_region_is_cut_at_the_region() {
     let cluster = Cluster::start(&env, ApiVersion::V2).await;
     put_letters(&cluster.client).await;
 
-    let by_hand = cluster.by_hand().await;
+    let direct_client = cluster.direct_client().await;
     let above = Bytes::from_static(b"r\0\0\x01");
     let scan = kvrpcpb::RawScanRequest {
-        context: by_hand.context(),
-        start_key: by_hand.key("d"),
+        context: direct_client.context(),
+        start_key: direct_client.key("d"),
         end_key: above.clone(),
         limit: 100,
         ..Default::default()
     };
-    let found = by_hand.scan_with(scan.clone()).await.expect("an end is cut, not refused");
+    let found = direct_client.scan_with(scan.clone()).await.expect("an end is cut, not refused");
     assert_eq!(found.len(), 2);
 
     let start_key = above;
-    let end_key = by_hand.key("b");
+    let end_key = direct_client.key("b");
     let reverse = kvrpcpb::RawScanRequest { start_key, end_key, reverse: true, ..scan };
-    let found = by_hand.scan_with(reverse).await.expect("an upper bound is cut, not refused");
+    let found = direct_client.scan_with(reverse).await.expect("an upper bound is cut, not refused");
     let keys: Vec<&[u8]> = found.iter().map(|(key, _)| &key[..]).collect();
     assert_eq!(keys, [b"e", b"d", b"c", b"b"]);
 
@@ -239,22 +239,22 @@ async fn a_scan_that_ends_outside_its_region_is_cut_at_the_region() {
 async fn scans_with_limit_zero_or_an_empty_range_return_nothing() {
     on_both_versions(async |cluster| {
         put_letters(&cluster.client).await;
-        let by_hand = cluster.by_hand().await;
+        let direct_client = cluster.direct_client().await;
 
-        assert!(by_hand.scan("a", "e", 0).await.expect("a scan of nothing").is_empty());
-        assert!(by_hand.scan("b", "b", 9).await.expect("an empty range").is_empty());
-        assert!(by_hand.scan("d", "b", 9).await.expect("an inverted range").is_empty());
-        assert_eq!(by_hand.scan("a", "e", 9).await.expect("a scan").len(), 4);
+        assert!(direct_client.scan("a", "e", 0).await.expect("a scan of nothing").is_empty());
+        assert!(direct_client.scan("b", "b", 9).await.expect("an empty range").is_empty());
+        assert!(direct_client.scan("d", "b", 9).await.expect("an inverted range").is_empty());
+        assert_eq!(direct_client.scan("a", "e", 9).await.expect("a scan").len(), 4);
 
         let scan = kvrpcpb::RawScanRequest {
-            context: by_hand.context(),
-            start_key: by_hand.key("a"),
-            end_key: by_hand.key("c"),
+            context: direct_client.context(),
+            start_key: direct_client.key("a"),
+            end_key: direct_client.key("c"),
             limit: 9,
             key_only: true,
             ..Default::default()
         };
-        let found = by_hand.scan_with(scan).await.expect("a scan of keys");
+        let found = direct_client.scan_with(scan).await.expect("a scan of keys");
         assert!(found.len() == 2 && found.iter().all(|(_, value)| value.is_empty()), "{found:?}");
     })
     .await;
@@ -366,7 +366,7 @@ async fn a_pair_with_a_ttl_reports_its_remaining_time_and_expires() {
         assert_eq!(ttl("soon").await, None);
         let found = client.batch_get(["later", "soon", "stays"].map(key)).await.expect("a get");
         assert_eq!(texts(found), ["later=v", "stays=v"]);
-        let found = cluster.by_hand().await.scan("a", "z", 9).await.expect("a scan");
+        let found = cluster.direct_client().await.scan("a", "z", 9).await.expect("a scan");
         assert_eq!(found.len(), 2, "{found:?}");
         let swap = client.with_atomic_for_cas().compare_and_swap(key("soon"), None, "again").await;
         assert_eq!(swap.expect("a swap"), (None, true), "expired is missing");
@@ -431,13 +431,13 @@ async fn a_client_of_the_wrong_api_version_is_refused_with_the_reason() {
             _ => (ApiVersion::V2, "V2"),
         };
 
-        let by_hand = cluster.by_hand().await;
-        let mut context = by_hand.context().expect("a region was found");
+        let direct_client = cluster.direct_client().await;
+        let mut context = direct_client.context().expect("a region was found");
         context.api_version = other as i32;
         let key = Bytes::from([DEFAULT_KEYSPACE, b"k"].concat());
         let get = kvrpcpb::RawGetRequest { context: Some(context), key, ..Default::default() };
 
-        let answer = by_hand.store().raw_get(get).await.expect("an answer").into_inner();
+        let answer = direct_client.store().raw_get(get).await.expect("an answer").into_inner();
         assert!(answer.error.contains(its_name), "{answer:?}");
 
         // A client with the right API version still works.
@@ -477,11 +477,11 @@ fn the_go_client_passes_its_scenarios() {
     };
     let env = TestEnv::new();
     let process = env.replicated_playground().start();
-    let ran = Command::new(program).arg(process.addresses().scheduler.to_string()).output();
-    let ran = ran.expect("it was just built");
-    let out = String::from_utf8_lossy(&ran.stdout);
+    let output = Command::new(program).arg(process.addresses().scheduler.to_string()).output();
+    let output = output.expect("it was just built");
+    let out = String::from_utf8_lossy(&output.stdout);
     let lines: Vec<&str> = out.lines().filter(|line| !line.starts_with('[')).collect();
-    assert!(ran.status.success(), "{lines:#?}");
+    assert!(output.status.success(), "{lines:#?}");
     process.stop().assert_success();
 }
 
@@ -497,15 +497,15 @@ fn the_python_client_reads_and_writes() {
 
     for name in ["raw.py", "txn.py"] {
         let script = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("python").join(name);
-        let ran = Command::new(&interpreter)
+        let output = Command::new(&interpreter)
             .arg(script)
             .arg(process.addresses().scheduler.to_string())
             .output()
             .expect("an interpreter can be executed");
 
-        let out = String::from_utf8_lossy(&ran.stdout);
-        let err = String::from_utf8_lossy(&ran.stderr);
-        assert!(ran.status.success(), "{name}: {out}\n{err}");
+        let out = String::from_utf8_lossy(&output.stdout);
+        let err = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{name}: {out}\n{err}");
         assert!(out.ends_with("all scenarios hold\n"), "{name}: {out}\n{err}");
     }
 

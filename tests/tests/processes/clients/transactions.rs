@@ -248,21 +248,21 @@ async fn a_client_that_dies_between_its_phases_blocks_others_no_longer_than_its_
         .await;
     }
     let start = client.current_timestamp().await.expect("a timestamp").version();
-    let by_hand = cluster.by_hand().await;
+    let direct_client = cluster.direct_client().await;
     let put = |name: &str| Mutation {
         key: Bytes::from(name.to_string()),
         value: "lost".into(),
         ..Default::default()
     };
     let prewrite = PrewriteRequest {
-        context: by_hand.context(),
+        context: direct_client.context(),
         mutations: vec![put("a"), put("b")],
         primary_lock: "a".into(),
         start_version: start,
         lock_ttl: 300,
         ..Default::default()
     };
-    let answer = by_hand.store().kv_prewrite(prewrite).await.expect("an answer").into_inner();
+    let answer = direct_client.store().kv_prewrite(prewrite).await.expect("an answer").into_inner();
     assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
 
     // Both hit the lock, check the primary key, and roll the dead transaction back once its TTL has expired.

@@ -18,9 +18,9 @@ use tonic::Code;
 /// Runs a command that must succeed.
 #[track_caller]
 pub(super) fn json(scheduler: SocketAddr, words: &str) -> Value {
-    let ended = ctl(scheduler, &format!("--json {words}"));
-    ended.assert_success();
-    serde_json::from_str(&ended.stdout).expect("it prints JSON")
+    let output = ctl(scheduler, &format!("--json {words}"));
+    output.assert_success();
+    serde_json::from_str(&output.stdout).expect("it prints JSON")
 }
 
 /// Returns each tenant as `name:id`.
@@ -154,12 +154,12 @@ fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
     until("it is revoked", || till.get("a").err());
     first.get("a").unwrap();
 
-    let place = env.path("backups").display().to_string();
-    admin(&format!("backup create {place}"));
+    let location = env.path("backups").display().to_string();
+    admin(&format!("backup create {location}"));
     admin("etcd delete shop");
-    admin(&format!("backup restore {place} --etcd-tenant shop"));
+    admin(&format!("backup restore {location} --etcd-tenant shop"));
     first.put("a", "a mistake").unwrap();
-    let replace = format!("backup restore {place} --etcd-tenant shop --replace");
+    let replace = format!("backup restore {location} --etcd-tenant shop --replace");
     assert!(!admin(&replace)["notes"].to_string().contains("new certificate"));
     assert_eq!(first.get("a").unwrap().unwrap(), "1");
     assert_eq!(admin("etcd show shop")["common_name"], "etcd:shop:1");

@@ -31,8 +31,8 @@ fn start_paused(cluster: Cluster) -> Cluster {
 #[track_caller]
 fn until_health(at: SocketAddr, is_healthy: bool, words: &str) -> String {
     until(words, || {
-        let ended = ctl(at, "health");
-        (ended.status.success() == is_healthy && ended.stdout.lines().next()?.contains(words))
-            .then_some(ended.stdout)
+        let output = ctl(at, "health");
+        (output.status.success() == is_healthy && output.stdout.lines().next()?.contains(words))
+            .then_some(output.stdout)
     })
 }

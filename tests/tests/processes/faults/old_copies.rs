@@ -122,8 +122,8 @@ fn the_only_copy_of_acknowledged_writes_is_kept_and_can_be_recovered() {
         cluster.store(number).start();
     }
     until("the others serve", || (cluster.ctl("raw get key").stdout.trim() == "old").then_some(()));
-    let ended = cluster.store(good).launch().run_to_end();
-    assert!(ended.stderr.contains("[corruption=diverged "), "{ended:?}");
+    let output = cluster.store(good).launch().run_to_end();
+    assert!(output.stderr.contains("[corruption=diverged "), "{output:?}");
     until_health(cluster.address(), false, "[corruption=diverged ");
 
     let lost = format!("{},{}", cluster.store_id(copied), cluster.store_id(lagging));

@@ -78,14 +78,14 @@ async fn get(client: &TransactionClient, key: &str, ts: u64) -> Option<String> {
 }
 
 /// Sends handmade requests to the leader of a key.
-struct ByHand(RegionLeader);
+struct LeaderClient(RegionLeader);
 
-async fn leader(address: SocketAddr, key: &str) -> ByHand {
+async fn leader(address: SocketAddr, key: &str) -> LeaderClient {
     let found = RegionLeader::for_key(address, key.as_bytes(), ApiVersion::V1).await;
-    ByHand(found.expect("the region has a leader"))
+    LeaderClient(found.expect("the region has a leader"))
 }
 
-impl ByHand {
+impl LeaderClient {
     fn context(&self) -> Option<Context> {
         Some(self.0.context.clone())
     }

@@ -8,7 +8,7 @@ use tikv_client::transaction::ResolveLocksOptions;
 
 use super::*;
 
-impl ByHand {
+impl LeaderClient {
     async fn cleanup(&mut self, key: &str, start_version: u64, current_ts: u64) -> CleanupResponse {
         let context = self.context();
         let key = key.to_string().into();
@@ -39,8 +39,8 @@ impl ByHand {
 /// Two regions, which meet at `m`.
 struct Cluster {
     client: TransactionClient,
-    left: ByHand,
-    right: ByHand,
+    left: LeaderClient,
+    right: LeaderClient,
     process: Process,
     _env: TestEnv,
 }

@@ -7,8 +7,8 @@ use skerry_tests::snippets::{self, DOCUMENTED_SCHEDULER_ADDRESS, checked_output}
 use skerry_tests::{is_full_size, python, report_skipped};
 
 fn is_installed(program: &str) -> bool {
-    let ran = Command::new(program).arg("--version").output();
-    ran.map_err(|error| report_skipped(program, &error.to_string())).is_ok()
+    let output = Command::new(program).arg("--version").output();
+    output.map_err(|error| report_skipped(program, &error.to_string())).is_ok()
 }
 
 #[test]

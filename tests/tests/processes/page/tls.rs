@@ -32,10 +32,10 @@ pub(super) fn url(proxy: &Process) -> &str {
 
 #[track_caller]
 fn shell(env: &TestEnv, script: &str) -> String {
-    let ran = Command::new("sh").args(["-ec", script]).current_dir(env.path("")).output();
-    let ran = ran.expect("every system has sh");
-    assert!(ran.status.success(), "{script}: {ran:?}");
-    String::from_utf8_lossy(&ran.stdout).into_owned()
+    let output = Command::new("sh").args(["-ec", script]).current_dir(env.path("")).output();
+    let output = output.expect("every system has sh");
+    assert!(output.status.success(), "{script}: {output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 #[test]

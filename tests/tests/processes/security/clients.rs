@@ -16,10 +16,10 @@ fn playground(env: &TestEnv) -> (Process, CertDirectory) {
 
 #[track_caller]
 fn output(command: &mut Command) -> String {
-    let ran = command.env("no_proxy", "*").output().expect("it can be executed");
+    let result = command.env("no_proxy", "*").output().expect("it can be executed");
     let [out, err] =
-        [ran.stdout, ran.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    assert!(ran.status.success(), "{command:?}: {out}\n{err}");
+        [result.stdout, result.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    assert!(result.status.success(), "{command:?}: {out}\n{err}");
     out
 }
 
@@ -121,10 +121,10 @@ fn the_go_client_needs_an_admin_only_to_collect_garbage() {
         ("CERT_PATH", directory.cert("client")),
         ("KEY_PATH", directory.key("client")),
     ];
-    let ran =
+    let output =
         Command::new(program).arg(process.addresses().scheduler.to_string()).envs(files).output();
 
-    let out = String::from_utf8_lossy(&ran.expect("it was just built").stdout).into_owned();
+    let out = String::from_utf8_lossy(&output.expect("it was just built").stdout).into_owned();
     let wrong: Vec<&str> = out.lines().filter(|line| line.contains("WRONG")).collect();
     assert!(
         matches!(wrong[..], [only] if only.starts_with("a safe point") && only.contains("role admin")),

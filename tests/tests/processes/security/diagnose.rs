@@ -94,8 +94,8 @@ async fn a_diagnostic_archive_contains_no_user_data() {
             until(path, || canaries(&http(at, "GET", path).1).pop());
         }
 
-        let ended = certs.ctl(at, &format!("diagnose {file} --profile-seconds 1"));
-        assert!(ended.status.success() && !ended.stdout.contains("missing"), "{ended:?}");
+        let output = certs.ctl(at, &format!("diagnose {file} --profile-seconds 1"));
+        assert!(output.status.success() && !output.stdout.contains("missing"), "{output:?}");
 
         let all = unpacked(&file);
         assert_eq!(canaries(&all), [""; 0], "with {redact}");

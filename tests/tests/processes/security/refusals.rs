@@ -27,7 +27,7 @@ enum Peer {
 
 impl Port {
     /// Whether a handler has answered.
-    async fn lets_in(&self, peer: &Peer, certs: &Certs) -> bool {
+    async fn admits(&self, peer: &Peer, certs: &Certs) -> bool {
         match peer {
             Peer::Dialing(dialer) if self.request == RAFT_CONNECTION => {
                 let mut answer = Vec::new();
@@ -135,7 +135,7 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
     let load = start_load(scheduler, connect(scheduler, certs.dialer("client")).await);
     let watcher = certs.dialer("metrics");
     for port in ports {
-        assert!(port.lets_in(&Peer::Dialing(certs.dialer("node")), &certs).await, "{port:?}");
+        assert!(port.admits(&Peer::Dialing(certs.dialer("node")), &certs).await, "{port:?}");
     }
 
     let mut cases = 0;
@@ -143,7 +143,7 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
         let count = async |page| refusals(&watcher, page, reason).await;
         let before = [count(status).await, count(scheduler).await];
         let tried = ports.iter().map(async |port| {
-            assert!(!port.lets_in(peer, &certs).await, "{reason} at {port:?}");
+            assert!(!port.admits(peer, &certs).await, "{reason} at {port:?}");
         });
         cases += futures_util::future::join_all(tried).await.len();
 
@@ -160,8 +160,8 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
     assert_eq!(cases, 96);
 
     for process in processes {
-        let ended = process.stop();
-        ended.assert_success();
-        assert!(ended.stderr.contains("the certificate \"stranger\" has no role"), "{ended:#?}");
+        let output = process.stop();
+        output.assert_success();
+        assert!(output.stderr.contains("the certificate \"stranger\" has no role"), "{output:#?}");
     }
 }

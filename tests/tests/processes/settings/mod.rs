@@ -9,9 +9,9 @@ use skerry_tests::process::{Addresses, Launcher, Process, ProcessOutput, TestEnv
 /// Runs `skerry ctl`, which must succeed, and returns its output.
 #[track_caller]
 fn ctl_ok(address: SocketAddr, words: &str) -> String {
-    let ended = ctl(address, words);
-    ended.assert_success();
-    ended.stdout
+    let output = ctl(address, words);
+    output.assert_success();
+    output.stdout
 }
 
 fn config(words: &[&str]) -> ProcessOutput {
@@ -93,9 +93,9 @@ fn the_scheduler_is_found_by_every_form_of_its_address_also_in_the_environment()
         let flag = ["ctl", "--scheduler-addr", &form, "raw", "get", "k"];
         assert_eq!(in_environment(unreachable, &flag).stdout, "v", "a flag wins: {form}");
         let bench = ["bench", "put", "--operations", "10", "--clients", "1"];
-        let ended = in_environment(&form, &bench);
-        ended.assert_success();
-        assert!(ended.stderr.contains("SKERRY_SCHEDULER_ADDR"), "{ended:?}");
+        let output = in_environment(&form, &bench);
+        output.assert_success();
+        assert!(output.stderr.contains("SKERRY_SCHEDULER_ADDR"), "{output:?}");
     }
 
     let wrong = in_environment("localhost:", &["ctl", "raw", "get", "k"]);

@@ -126,7 +126,7 @@ impl<'a> Stage<'a> {
     /// Runs `script` and returns its output if it succeeds.
     fn shell(&self, script: &str) -> Result<String, String> {
         let script = format!("PATH=\"$PWD/target/debug:$PATH\"\n{script}");
-        let ran = Command::new("timeout")
+        let output = Command::new("timeout")
             .args([TIMEOUT, "sh", "-euc", &script])
             .current_dir(self.env.path(""))
             .envs(self.values())
@@ -135,10 +135,10 @@ impl<'a> Stage<'a> {
             .expect("every system has timeout and sh");
 
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        if ran.status.success() {
-            Ok(text(&ran.stdout))
+        if output.status.success() {
+            Ok(text(&output.stdout))
         } else {
-            Err(format!("{}: {}{}", ran.status, text(&ran.stderr), text(&ran.stdout)))
+            Err(format!("{}: {}{}", output.status, text(&output.stderr), text(&output.stdout)))
         }
     }
 
@@ -152,7 +152,7 @@ impl<'a> Stage<'a> {
     }
 
     fn check(&mut self, snippet: &Snippet) -> Result<Checked, String> {
-        let ran = match (snippet.kind, find_entry(&snippet.text)) {
+        let result = match (snippet.kind, find_entry(&snippet.text)) {
             (_, Some((_, Handling::Left(reason)))) => return Ok(Checked::Skipped(reason)),
             (_, Some((_, Handling::Understood(reason)))) => {
                 self.check_arguments(&with_variables(&snippet.text))?;
@@ -189,7 +189,7 @@ impl<'a> Stage<'a> {
             }
         };
 
-        ran.map(|()| Checked::Ran)
+        result.map(|()| Checked::Ran)
     }
 
     /// Runs lines as one script, which must stop its own background jobs.
@@ -248,7 +248,7 @@ impl<'a> Stage<'a> {
             launch = launch.flag("--data-dir", self.directory());
         }
 
-        let started = launch.try_start().map_err(|ended| format!("{ended:#?}"))?;
+        let started = launch.try_start().map_err(|output| format!("{output:#?}"))?;
         self.servers.push(started);
         Ok(())
     }
@@ -337,9 +337,9 @@ impl<'a> Stage<'a> {
         };
         // The snippets use relative paths; everything else in this process uses absolute ones.
         std::env::set_current_dir(self.env.path("")).expect("it is there");
-        let ran = run();
+        let result = run();
         std::env::set_current_dir(told::root()).expect("it is there");
-        ran.map_err(|error| error.to_string())
+        result.map_err(|error| error.to_string())
     }
 }
 

@@ -30,9 +30,9 @@ fn start(env: &TestEnv, config: &str) -> (Process, SocketAddr, Client) {
 /// Returns the output of a `ctl` command that must succeed.
 #[track_caller]
 fn run(scheduler: SocketAddr, words: &str) -> String {
-    let ended = ctl(scheduler, words);
-    ended.assert_success();
-    ended.stdout
+    let output = ctl(scheduler, words);
+    output.assert_success();
+    output.stdout
 }
 
 fn parsed(text: &str) -> Value {

@@ -219,9 +219,9 @@ async fn a_huge_frame_is_served_like_small_ones() {
     assert!(answers.iter().all(|(_, answer)| *answer == Some(Answer::RawPut(Default::default()))));
     stream.send((0..16).map(|number| get(&context, format!("{number}")))).await;
     let answers = stream.take(16).await.expect("answers");
-    let is_whole =
+    let is_complete =
         |answer: &Option<Answer>| matches!(answer, Some(Answer::RawGet(got)) if got.value == value);
-    assert!(answers.iter().all(|(_, answer)| is_whole(answer)));
+    assert!(answers.iter().all(|(_, answer)| is_complete(answer)));
 
     let before = resident(&cluster);
     let count = 30_000;

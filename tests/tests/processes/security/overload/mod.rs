@@ -72,7 +72,7 @@ impl Site {
     }
 
     /// Connects to the store, and accepts no response.
-    fn deaf(&self) -> Channel {
+    fn non_reading_channel(&self) -> Channel {
         let endpoint = endpoint(&self.store.addresses().store.to_string()).expect("an address");
         endpoint.initial_stream_window_size(0).connect_lazy()
     }
@@ -179,12 +179,12 @@ async fn clients_that_accept_no_responses_take_only_their_shares_and_are_cut_off
     let site = Site::start("security.write-timeout = '5s'").await;
     let get = RawGetRequest { context: site.context(), key: "big".into(), ..Default::default() };
     let mut calls = JoinSet::new();
-    let channel = site.deaf();
+    let channel = site.non_reading_channel();
     for _ in 0..300 {
         calls.spawn(send(channel.clone(), at_store("RawGet"), framed(&get.encode_to_vec()), false));
     }
     let frame = commands(Cmd::RawGet(Box::new(get)), 300).encode_to_vec();
-    calls.spawn(send(site.deaf(), at_store("BatchCommands"), framed(&frame), true));
+    calls.spawn(send(site.non_reading_channel(), at_store("BatchCommands"), framed(&frame), true));
 
     until_async("both are cut off", async || {
         site.assert_friend_is_served().await;
@@ -298,7 +298,7 @@ async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
     friend.put(put).await.expect("a put");
 
     let range = etcdserverpb::RangeRequest { key: "/tidb/k".into(), ..Default::default() };
-    let deaf = endpoint(&cluster.scheduler(1).scheduler_address().to_string())
+    let non_reading_channel = endpoint(&cluster.scheduler(1).scheduler_address().to_string())
         .expect("an address")
         .initial_stream_window_size(0)
         .connect_lazy();
@@ -308,7 +308,7 @@ async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
         for _ in 0..200 {
             unread.push(
                 send(
-                    deaf.clone(),
+                    non_reading_channel.clone(),
                     "/etcdserverpb.KV/Range".into(),
                     framed(&range.encode_to_vec()),
                     false,
