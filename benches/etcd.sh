@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds the etcd that `make bench WHAT=compare` measures, as DIRECTORY/etcd. Distributions ship versions that are years old
-# and much slower. Needs Go.
+# Builds the etcd that `make bench WHAT=compare` measures, as DIRECTORY/etcd. Distributions ship versions that are
+# years old and much slower. Needs Go.
 set -euo pipefail
 
 version=3.7.4

@@ -46,7 +46,7 @@ enum Fault {
     SchedulerKilled,
     /// Nothing gets through between the leader and the other stores. Clients still reach it.
     LeaderCutOff,
-    /// The same in one direction only: the leader is heard and does not hear, or the other way round.
+    /// The same in one direction only: the leader can send but not receive, or the other way round.
     LeaderHalfCutOff,
     /// Two of the three stores cannot hear each other; the third hears both.
     PairParted,

@@ -278,9 +278,9 @@ fn moves_needed(placement: &Placement, stores: &[u64]) -> usize {
 
 /// Counts finished operators by purpose and outcome.
 fn count_finished_operators(cluster: &Cluster) -> BTreeMap<String, usize> {
-    let ended = get_pd_json(cluster.address(), "/operators/records?object=true");
+    let records = get_pd_json(cluster.address(), "/operators/records?object=true");
     let mut counts = BTreeMap::new();
-    for operator in ended.as_array().into_iter().flatten() {
+    for operator in records.as_array().into_iter().flatten() {
         let text = |name: &str| operator[name].as_str().unwrap_or_default().to_string();
         *counts.entry(format!("{}, {}", text("why"), text("ending"))).or_default() += 1;
     }

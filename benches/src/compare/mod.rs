@@ -103,13 +103,13 @@ pub fn run(options: &Options) -> Result<Results> {
         results.doubts.push(reason);
     }
 
-    let ended = steps(options, &mut results);
+    let result = steps(options, &mut results);
     results.minutes = ((clock.monotonic() - began).as_secs_f64() / 6.0).round() / 10.0;
-    results.is_complete = ended.is_ok();
+    results.is_complete = result.is_ok();
 
     let partial = options.partial();
     results.save(&partial)?;
-    ended.map_err(|reason| format!("{reason}; partial results are in {}", partial.display()))?;
+    result.map_err(|reason| format!("{reason}; partial results are in {}", partial.display()))?;
     std::fs::rename(&partial, &options.results)
         .map_err(|error| format!("{}: {error}", options.results.display()))?;
 

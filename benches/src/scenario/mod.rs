@@ -96,15 +96,15 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let servers = start(&spec, &mut signals).await?;
 
     let mut report = Report::default();
-    let ended = tokio::select! {
-        ended = play(&arguments, spec, servers, &mut report) => ended,
+    let result = tokio::select! {
+        result = play(&arguments, spec, servers, &mut report) => result,
         () = signals.next() => {
             Err(Error("interrupted; the results are partial".to_string()))
         }
     };
 
-    print_results(&arguments, stores, &report, ended.is_ok());
-    ended
+    print_results(&arguments, stores, &report, result.is_ok());
+    result
 }
 
 async fn play(

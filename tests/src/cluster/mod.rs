@@ -160,7 +160,7 @@ impl Cluster {
     }
 
     pub fn scheduler_proxy(&self) -> &SchedulerProxy {
-        self.scheduler_proxy.as_ref().expect("the cluster was built with a director")
+        self.scheduler_proxy.as_ref().expect("the cluster was built with a scheduler proxy")
     }
 
     /// Returns a dialer with the certificate of `holder`, such as `client` or `admin`, or a plain one without TLS.

@@ -16,8 +16,8 @@ use crate::process::{TestEnv, binary};
 
 const TOOLS: &str = "dpkg-shlibdeps strip adduser nsenter setpriv curl prometheus weed";
 
-/// Fills a directory as `packaging/dist` does, but with empty documents. Unlike a release, the program may need RocksDB as
-/// a library. `public` is an authority that all machines trust.
+/// Fills a directory as `packaging/dist` does, but with empty documents. Unlike a release, the program may need
+/// RocksDB as a library. `public` is an authority that all machines trust.
 const PREPARE_SCRIPT: &str = r#"
     chmod 755 .
     mkdir -p lib dist/completions dist/man

@@ -152,7 +152,7 @@ async fn read_errors(
         ..Default::default()
     };
 
-    let too_old = until_async("the store has heard of the safe point", async || {
+    let too_old = until_async("the store has learned the safe point", async || {
         store.kv_get(get(SAFE_POINT - 1, context.clone())).await.ok()?.into_inner().error
     })
     .await;

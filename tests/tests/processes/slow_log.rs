@@ -95,7 +95,7 @@ async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
         assert!(metrics.lines().any(|shown| shown == line), "{line} is not in {metrics}");
     }
 
-    until("the scheduler has heard of the lock wait", || {
+    until("the scheduler has learned of the lock wait", || {
         let slow = activity(&process, "?keys=show")["slow"].as_array()?.clone();
         slow.into_iter().find(|entry| entry["key"] == KEY && entry["lock_us"].as_u64() > Some(0))
     });

@@ -53,7 +53,7 @@ async fn a_lone_follower_serves_stale_reads_only_up_to_the_resolved_timestamp() 
     });
 
     let resolved = until_resolved_beyond(&cluster, until_resolved_beyond(&cluster, written));
-    until_async("the follower has heard", async || {
+    until_async("the follower reaches the resolved timestamp", async || {
         let response = store.get_store_safe_ts(StoreSafeTsRequest::default()).await.ok()?;
         (response.into_inner().safe_ts >= resolved).then_some(())
     })

@@ -42,7 +42,7 @@ struct Project {
 }
 
 impl Project {
-    /// Makes a project with the page's first `toml` block. This checkout's `crate_path` takes the place of the repository.
+    /// Makes a project with the page's first `toml` block. This checkout's `crate_path` replaces the repository.
     fn of(page: &str, crate_path: &str) -> Project {
         let name = format!("uses-{}", crate_path.replace('/', "-"));
         let path = format!("path = '{}/../{crate_path}'", env!("CARGO_MANIFEST_DIR"));

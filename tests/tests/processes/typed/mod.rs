@@ -153,8 +153,8 @@ impl<'a> Stage<'a> {
 
     fn check(&mut self, snippet: &Snippet) -> Result<Checked, String> {
         let result = match (snippet.kind, find_entry(&snippet.text)) {
-            (_, Some((_, Handling::Left(reason)))) => return Ok(Checked::Skipped(reason)),
-            (_, Some((_, Handling::Understood(reason)))) => {
+            (_, Some((_, Handling::Skip(reason)))) => return Ok(Checked::Skipped(reason)),
+            (_, Some((_, Handling::ParseOnly(reason)))) => {
                 self.check_arguments(&with_variables(&snippet.text))?;
                 return Ok(Checked::Parsed(reason));
             }
