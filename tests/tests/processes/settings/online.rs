@@ -53,17 +53,20 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
     let second_launch = configured(&env, env.named_server(at, "b"), file);
     let second = second_launch.start();
     let id = metric(&second, "skerry_store_id");
+
     assert!(set(&first, "block-cache-size 1024MiB").contains("is 1GiB on all stores"));
     set(&first, &format!("block-cache-size 64MiB --store {}", second.addresses().store));
     assert_eq!(
         ctl_ok(at, "config get block-cache-size"),
         format!("1GiB on store 1\n64MiB on store {id}")
     );
+
     let large = ctl(at, "config set block-cache-size 5GiB");
     assert!(
         large.stdout.contains("as set with --store") && large.stderr.contains("4GiB"),
         "{large:?}"
     );
+
     assert!(ctl_ok(at, "config unset block-cache-size").contains("1416MiB on store 1"));
     let shown = ctl_ok(at, "config show");
     assert!(
@@ -158,6 +161,7 @@ async fn the_log_and_the_wait_for_locks_change() {
     let file = "server.slow-request-threshold = '0s'\nstorage.lock-wait-timeout = '1ms'";
     let process = configured(&env, env.playground(), file).start();
     let at = process.addresses().scheduler;
+
     for words in [
         "log.level error",
         "log.level info --store 1",
@@ -166,6 +170,7 @@ async fn the_log_and_the_wait_for_locks_change() {
     ] {
         set(&process, words);
     }
+
     let mut leader = RegionLeader::for_key(at, b"k", ApiVersion::V1).await.expect("a leader");
     for _ in 0..2 {
         let now = ctl_ok(at, "tso")
@@ -188,6 +193,7 @@ async fn the_log_and_the_wait_for_locks_change() {
         };
         leader.store.kv_pessimistic_lock(lock).await.expect("an answer");
     }
+
     until_logged(&process, "slow request");
     ctl_ok(at, "config unset log.level --store 1");
     assert!(!process.stop().stderr.contains("store has stopped"));
@@ -274,14 +280,17 @@ async fn a_disk_counts_as_full_by_the_new_limit_and_http_says_507() {
     if !skerry_tests::root::enter_root_namespaces() {
         return;
     }
+
     let env = TestEnv::new();
     let Some(disk) = SmallDisk::mount(env.path("disk"), "128m") else {
         return skerry_tests::report_skipped("disk-free-min", "no tmpfs can be mounted");
     };
     let launch = env.playground().flag("--data-dir", disk.path().join("data"));
     let process = configured(&env, launch, "storage.disk-free-min = 0").start();
+
     let filler = metric(&process, "skerry_disk_free_bytes") - (15 << 20);
     std::fs::write(disk.path().join("filler"), vec![0; filler as usize]).expect("it fits");
+
     let mut http = HttpConnection::open_plaintext(process.addresses().scheduler).await;
     for (size, state, status) in [("20MiB", 2, 507), ("1MiB", 0, 204)] {
         set(&process, &format!("disk-free-min {size}"));
