@@ -113,6 +113,7 @@ mod tests {
         let (clock, limit) = limit(1_000_000);
         let mut waited_ms = 0;
         let mut taken = 0;
+
         for step in 1..200_u64 {
             let bytes = step * 7_919 % 50_000;
             let wait_ms =
@@ -121,8 +122,10 @@ mod tests {
             clock.advance_ms(wait_ms);
             waited_ms += wait_ms;
             taken += bytes;
+
             assert!(taken <= 1_000 * (waited_ms + 100), "{taken} bytes in {waited_ms} ms");
         }
+
         // And it does not hold back more than it must: one millisecond of rounding for each wait.
         assert!(taken + 1_000 * 200 >= 1_000 * waited_ms, "{taken} bytes in {waited_ms} ms");
     }

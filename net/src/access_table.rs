@@ -138,12 +138,15 @@ mod tests {
         assert_eq!(required_for_request("GET", "/page/activity"), Some(Metrics));
         assert_eq!(required_for_request("GET", "/page/activity?k%65ys=show"), Some(Admin));
         assert_eq!(required_for_request("POST", "/pdpb.PD/PutStore?/health"), Some(Node));
+
         for method in ["POST", "PUT", "PATCH", "DELETE", "OPTIONS", "get"] {
             assert_eq!(required_for_request(method, "/pd/api/v1/members/id/1"), Some(Admin));
         }
+
         assert_eq!(required_for_request("PUT", "/kv/raw/pd/ping"), Some(Client));
         assert_eq!(required_for_request("PUT", "/kvs"), None);
         assert_eq!(required_for_request("POST", REFLECTION_PATHS[0]), Some(Any));
+
         let unknown =
             ["/pd/api/v1/healthy", "/pd/api/v1", "//", "/tikvpb.Tikv/RawGet/", "/tikvpb.Tikv/New"];
         assert_eq!(unknown.map(|path| required_for_request("GET", path)), [None; 5]);

@@ -239,12 +239,14 @@ mod tests {
         let writes: Vec<Vec<u8>> =
             lengths.iter().zip(0..).map(|(length, byte)| vec![byte; *length]).collect();
         let expected = writes.concat();
+
         tokio::spawn(async move {
             for write in writes {
                 respond(&mut coalescer, &write).await?;
             }
             coalescer.shutdown().await
         });
+
         let mut arrived = Vec::new();
         peer.read_to_end(&mut arrived).await.unwrap();
         assert!(arrived == expected);

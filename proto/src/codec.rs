@@ -291,6 +291,7 @@ mod tests {
             let above = boundary_near(&raw);
             prop_assert!(below < raw && raw < above);
             prop_assert!(is_decodable(&below) && is_decodable(&above) && below != EMPTY_KEY);
+
             let key: Vec<u8> = first_key_from(&below).into_iter().take(kept).chain(tail).collect();
             if (&below..&above).contains(&&encode_bytes(&key)) {
                 prop_assert!(key.starts_with(&first_key_from(&below)));

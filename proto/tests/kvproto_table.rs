@@ -197,6 +197,7 @@ fn the_comparison_covers_every_file() {
         .iter()
         .filter_map(|row| Some(row.owner.split_once('.')?.0.to_string()))
         .collect();
+
     let expected = [
         "deadlock",
         "eraftpb",
@@ -229,10 +230,12 @@ fn each_kind_of_change_is_noticed() {
         ("pdpb.PD", "Tso", |row| row.detail = "pdpb.TsoRequest -> pdpb.TsoResponse".into()),
         ("errorpb.StaleCommand", "-", |row| row.owner = "errorpb.Stale".into()),
     ];
+
     for (owner, name, change) in changes {
         let mut ours = our_rows();
         let row = ours.iter_mut().find(|row| row.owner == owner && row.name == name);
         change(row.expect("the row exists"));
+
         let differences = compare(&ours, &public_rows(), &only_ours());
         assert_eq!(differences.len(), 1, "{owner} {name}: {differences:?}");
     }

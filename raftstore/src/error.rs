@@ -244,6 +244,7 @@ mod tests {
             ("IO error: /my data/000013.blob: No such file", file("/my data/000013.blob")),
             ("Corruption: in /elsewhere/000012.sst", file("/my data")),
         ];
+
         for (message, kind) in cases {
             let error = Error::engine("reading", Path::new("/my data"), message);
             assert_eq!(error.corruption_kind(), Some(&kind), "{message}");

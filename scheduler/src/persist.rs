@@ -777,11 +777,13 @@ mod tests {
             (b"cm", b"\xff"),
             (b"s\0\0\0\0\0\0\0\x02", b""),
         ];
+
         for (key, value) in rows {
             let engine = Arc::new(MemoryEngine::new());
             let mut batch = WriteBatch::new();
             batch.put(ColumnFamily::Raft, key.to_vec(), value.to_vec());
             engine.write(batch, Durability::Synced).expect("write");
+
             let refused =
                 Storage::new(engine).load().expect_err("this row is corrupted").to_string();
             assert!(refused.contains("[corruption=record]"), "{refused}");

@@ -171,9 +171,11 @@ mod tests {
             let _ = end_receiver.recv();
         });
         done_receiver.recv().expect("the thread works");
+
         let seconds = thread_cpu_seconds();
         assert!(seconds["apply"] >= 0.05, "{seconds:?}");
         assert!(seconds.contains_key("main"), "{seconds:?}");
+
         drop(end);
         thread.join().expect("the thread ends");
     }

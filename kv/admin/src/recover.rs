@@ -118,10 +118,13 @@ mod tests {
                 { "id": 60, "start_key": r"r\x00\\", "end_key": "", "peers": [peer(61, 4)] },
             ],
         });
+
         let info = parse_status(&status).expect("the status is complete");
+
         assert_eq!((info.id_max, info.referenced_stores), (88, [1, 4].into()));
         assert_eq!(info.boundaries, [vec![], b"r\0\\".to_vec()].into());
         assert_eq!((info.timestamp, info.wall_ms, info.safe_point), (0, 9, 5));
+
         assert_eq!(super::parse_status(&json!({ "cluster_id": 7 })), None);
     }
 }

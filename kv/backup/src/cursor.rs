@@ -269,10 +269,12 @@ mod tests {
             next_expiry,
         };
         let mut cursor = ExportCursor::default();
+
         cursor.add_page(page("a", at(1, 7, 10, 0)));
         cursor.add_page(page("b", at(1, 9, 0, 20)));
         cursor.add_page(ExportResponse { resume_ts: 5, ..page("c", at(2, 9, 0, 0)) });
         cursor.add_page(page("", at(3, 9, 0, 0)));
+
         let positions: Vec<_> = cursor.spans.iter().map(|span| span.position).collect();
         assert_eq!(positions, [Some(at(1, 7, 10, 20)), None]);
     }
@@ -288,8 +290,10 @@ mod tests {
                 hash,
                 ..Piece::default()
             });
+
             cursor.add_page(ExportResponse { has_all_changes, ..page("a", Position::default()) });
             assert_eq!(cursor.next_request().spans[0].sum, None, "its rest cannot be skipped");
+
             cursor.add_page(ExportResponse {
                 has_all_changes: true,
                 ..page("", Position::default())

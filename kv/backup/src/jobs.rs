@@ -333,8 +333,10 @@ mod tests {
             ..StoreWorkers::default()
         };
         let job = || Job::WriteFile { pages: vec![], keyspace: None, ts: 1, holders: vec![] };
+
         assert_eq!(block_on(workers.run::<()>(store, job, &ProgressMeter::silent())), None);
         assert!(clock.monotonic() < JOB_TIMEOUT);
+
         block_on(workers.wait_for_lost_jobs());
         assert!(clock.monotonic() > JOB_TIMEOUT);
     }

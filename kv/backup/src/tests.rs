@@ -153,22 +153,28 @@ fn any_flipped_byte_is_found_and_its_file_named() {
     let repository = example();
     let files =
         block_on(repository.data_files()).unwrap().into_keys().map(|name| format!("data/{name}"));
+
     for name in files.chain((1..=3).map(|number| format!("backups/00000{number}"))) {
         let store = &repository.store;
         let path = name.as_str().into();
         let whole = block_on(async { store.get(&path).await?.bytes().await }).unwrap();
+
         for offset in (0..whole.len()).step_by(whole.len().div_ceil(40)).chain([whole.len() - 1]) {
             let mut flipped = whole.to_vec();
             flipped[offset] ^= 1;
             block_on(store.put(&path, flipped.into())).unwrap();
+
             let corrupted =
                 block_on(verify(&repository, None, &ProgressMeter::silent())).unwrap().corrupted;
             assert_eq!(corrupted_files(&corrupted), [format!("memory/{name}")]);
         }
+
         block_on(store.put(&path, whole.into())).unwrap();
     }
+
     let verified = block_on(verify(&repository, None, &ProgressMeter::silent())).unwrap();
     assert_eq!((verified.backups, verified.files, verified.corrupted.len()), (3, 9, 0));
+
     assert!(block_on(verify(&Repository::in_memory(), None, &ProgressMeter::silent())).is_err());
 }
 
@@ -178,11 +184,13 @@ fn expiry_deletes_only_what_no_later_backup_needs() {
     let _interrupted = file(&repository, 25, "x@1=1");
     let under_way = file(&repository, 35, "y@1=1");
     let expired = |ts| block_on(expire(&repository, ts, 1)).unwrap();
+
     assert_eq!(
         expired(15),
         ExpireReport { backups: 1, files: 0, oldest: 2, has_kept_pinned: false }
     );
     assert_eq!(pairs_at(&repository, 15), "a=2 b=1 m=1 r=1");
+
     assert_eq!(
         expired(99),
         ExpireReport { backups: 1, files: 1, oldest: 3, has_kept_pinned: false },
@@ -331,10 +339,12 @@ fn plain_lines_are_as_their_header_shows_them() {
         },
     ];
     assert_eq!(shown.clone().count(), 2);
+
     for (line, pair) in shown.map(|rest| format!("{{{rest}")).zip(pairs) {
         assert_eq!(json_lines::decode_line(&line).unwrap(), pair);
         assert_eq!(json_lines::encode_line(&pair), line);
     }
+
     let refused = json_lines::decode_line(r#"{"kind":"raw","key":"k"}"#).unwrap_err();
     assert_eq!(refused.to_string(), "it must have either value or value_base64");
 }
@@ -353,10 +363,13 @@ fn a_missing_file_is_found_at_once_and_a_corrupt_one_in_its_turn() {
     let mut files =
         ["a@1=1", "b@1=1", "c@1=1", "d@1=1"].map(|versions| file(repository, 10, versions));
     files.sort();
+
+    // Corrupt the third file, and delete the fourth.
     let zeros = vec![0; files[2].stored_bytes as usize];
     block_on(repository.store.put(&format!("data/{}", files[2].name).into(), zeros.into()))
         .unwrap();
     block_on(repository.delete_data_file(&files[3].name)).unwrap();
+
     let mut verified_to = String::new();
     let found = [(); 7].map(|()| {
         block_on(verify_incrementally(
@@ -401,6 +414,7 @@ fn a_data_file_cannot_claim_more_than_it_could_hold() {
 fn progress_is_saved_in_increments_and_stale_ones_are_ignored() {
     let repository = &Repository::in_memory();
     let mut draft = Draft::empty(1, 7, false);
+
     let save = |draft: &mut Draft, run, until| {
         let piece = Piece { until, ..Piece::default() };
         draft.record(ExportOutput {
@@ -409,15 +423,18 @@ fn progress_is_saved_in_increments_and_stale_ones_are_ignored() {
             gaps: Vec::new(),
         });
         block_on(draft.save(repository, run, Default::default())).unwrap();
+
         let saved = block_on(repository.load_unfinished()).unwrap().unwrap();
         assert_eq!(Draft::from_unfinished(saved.clone()).to_manifest(), draft.to_manifest());
         saved.saves
     };
+
     assert_eq!(
         [10, 20, 30].map(|until| save(&mut draft, 1, until)),
         [1, 1, 3],
         "the second is an increment"
     );
+
     save(&mut Draft::empty(1, 7, false), 2, 40);
 }
 

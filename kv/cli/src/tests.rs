@@ -14,8 +14,10 @@ fn the_tls_flags_of_ctl_go_anywhere_and_leave_those_of_a_subcommand_alone() {
             Command::Ctl(line) => line.files,
             other => panic!("{other:?}"),
         };
+
     let expected = files("skerry ctl --cacert a --cert b --key c health");
     assert!(!expected.is_empty());
+
     for words in [
         "skerry ctl --cacert a raw --cert b get k --key c",
         "skerry ctl --cacert a --cert b --key c operator add split-region 1 --key m",
@@ -23,6 +25,7 @@ fn the_tls_flags_of_ctl_go_anywhere_and_leave_those_of_a_subcommand_alone() {
     ] {
         assert_eq!(files(words), expected, "{words}");
     }
+
     assert!(files("skerry ctl etcd import t e:1 --cacert x").is_empty());
 }
 

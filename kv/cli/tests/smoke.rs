@@ -51,6 +51,7 @@ fn three_nodes_with_tls_serve_on_when_one_is_killed() {
     Launcher::new("cert").arg("create").flag("--dir", &certs).run_to_end().assert_success();
     let all = [(); 3].map(|()| Addresses::free());
     let quick = env.write_file("quick.toml", "[server]\nstore-heartbeat-interval = '200ms'\n");
+
     let start = |ports: Addresses| {
         Launcher::new("node")
             .flag("--join", all.map(|node| node.scheduler.to_string()).join(","))
@@ -66,17 +67,21 @@ fn three_nodes_with_tls_serve_on_when_one_is_killed() {
     let secure = |node: usize, words: &str| {
         ctl(all[node].scheduler, &format!("--certs {} {words}", certs.display()))
     };
+
     secure(0, "ready --replicas 3 --wait 50").assert_success();
     until("all three schedulers vote", || {
         let members = secure(0, "scheduler members").stdout;
         (members.matches("voter").count() == 2).then_some(())
     });
+
     secure(0, "txn put before 1").assert_success();
     assert!(!ctl(all[0].scheduler, "raw get before").status.success(), "it needs a certificate");
+
     first.kill();
     until("the others take a write", || {
         secure(1, "txn put after 2").status.success().then_some(())
     });
+
     assert_eq!(secure(2, "txn scan").stdout, "after\t2\nbefore\t1");
 }
 
@@ -89,17 +94,21 @@ fn a_backup_is_restored_into_an_empty_cluster() {
     let location = env.path("backups");
     let from = old.addresses().scheduler;
     let to = new.addresses().scheduler;
+
     run_ctl(from, "raw put raw 1");
     run_ctl(from, "txn put alice 70 bob 30");
     run_ctl(from, &format!("backup create {}", location.display()));
+
     // A restore to a moment before this timestamp must not take the backup's etcd tenants.
     let manifest = std::fs::read_to_string(location.join("backups/000001")).unwrap();
     let manifest: Value = serde_json::from_str(manifest.lines().next().unwrap()).unwrap();
     let [ts, end_ts] =
         ["ts", "progress_ts"].map(|field| Ts::from(manifest[field].as_u64().unwrap()));
     assert!(end_ts.physical_ms() + 1_000 > ts.physical_ms(), "{manifest}");
+
     run_ctl(from, "txn put alice 0");
     run_ctl(to, &format!("backup restore {}", location.display()));
+
     assert_eq!(run_ctl(to, "raw get raw"), "1");
     assert_eq!(run_ctl(to, "txn scan"), "alice\t70\nbob\t30");
 }

@@ -263,12 +263,14 @@ mod tests {
             slog::Logger::root(std::sync::Arc::clone(&drain).fuse(), slog::o!("store" => 7u64));
         slog::warn!(logger, "two\nlines"; "key" => %Escaped(b"a\0"), "store" => 8u64);
         drop(logger);
+
         let text = String::from_utf8(drain.output.lock().clone()).unwrap();
         assert_eq!(
             text.matches('\n').count(),
             1,
             "a line break in a message stays inside the line"
         );
+
         let line: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(line["level"], "WARNING");
         assert_eq!(line["message"], "two\nlines");

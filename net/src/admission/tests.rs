@@ -86,6 +86,7 @@ async fn how_a_body_is_cut_into_chunks_changes_nothing() {
 async fn a_request_beyond_a_limit_is_refused() {
     let mut understated = gzip(&pairs(100));
     *understated.last_chunk_mut().unwrap() = 2_u32.to_le_bytes();
+
     for (bytes, code, why) in [
         (framed(0, &padding(MIB + 10)), Code::OutOfRange, "too long"),
         (gzip(&padding(MIB + 10)), Code::OutOfRange, "too long once it is unpacked"),
@@ -113,11 +114,14 @@ async fn a_message_waits_for_the_last_slice_of_earlier_ones_of_its_own_group() {
     ] {
         let admission = admission();
         let [first, second, other] = ["a", "a", "b"].map(|name| open(&admission, name));
+
         let slice = read(&first, &bytes).await.unwrap().slice(..1);
         let _whole = read(&first, &bytes).await.unwrap();
+
         let mut third = pin!(read(&second, &bytes));
         assert!(tokio::time::timeout(std::time::Duration::from_secs(1), &mut third).await.is_err());
         read(&other, &bytes).await.unwrap();
+
         drop(slice);
         third.await.unwrap();
     }
@@ -162,10 +166,13 @@ async fn a_response_is_reserved_until_it_is_sent_and_its_stream_has_ended() {
         let mut body = call.clone().track_response(response, call.response_memory()).into_body();
         (next_frame(&mut body).await.unwrap(), body)
     };
+
     let unsent = respond().await.0;
     let _open = respond().await.1;
+
     let refusal = Status::from_header_map(respond().await.0.trailers_ref().unwrap()).unwrap();
     assert!(refusal.code() == Code::ResourceExhausted && refusal.message().contains("the setting"));
+
     drop(unsent);
     assert!(respond().await.0.is_data());
 }
@@ -182,10 +189,13 @@ async fn the_layer_passes_large_messages_one_by_one_and_counts_the_buffers_of_st
             .unwrap();
         request.into_body()
     };
+
     assert!(admitted("GET", "/metrics").await.is_end_stream());
+
     let mut idle = admitted("POST", "/pdpb.PD/Tso").await;
     let ready = [(); 7].map(|()| next_frame(&mut idle).now_or_never().is_some());
     assert_eq!(ready, [true, true, false, true, true, false, false]);
+
     let second = next_frame(&mut admitted("POST", "/pdpb.PD/Tso").await).await;
     assert_eq!(second.unwrap_err().code(), Code::ResourceExhausted);
 }
@@ -237,6 +247,7 @@ async fn a_backlog_is_reserved_only_while_a_reader_leaves_it() {
     {
         let admission = admission();
         let mut connections = Vec::new();
+
         for _ in 0..50 {
             let client = open(&admission, "a").client.clone();
             let (frames, body) = tokio::sync::oneshot::channel::<Vec<u8>>();
@@ -244,19 +255,23 @@ async fn a_backlog_is_reserved_only_while_a_reader_leaves_it() {
             let body = Body::new(axum::body::Body::from_stream(stream::once(body)));
             let mut reader = body_reader::BodyReader::new(&client, body);
             let mut backlog = Backlog::new(client);
+
             assert!(reader.next().now_or_never().is_none());
             backlog.receive(&[vec![0; 24], http2_frame(0, 1, MIB)].concat()).unwrap();
             let task = &mut std::task::Context::from_waker(std::task::Waker::noop());
             backlog.check(task).unwrap();
+
             if let Some(frames) = frames.take_if(|_| is_delivered) {
                 frames.send(vec![0; MIB]).unwrap();
             }
             if is_taken {
                 reader.next().await.unwrap();
             }
+
             tokio::time::sleep(2 * backlog::CHECK_INTERVAL).await;
             connections.extend(backlog.check(task).map(|()| (backlog, reader, frames)));
         }
+
         assert_eq!(connections.len(), expected);
     }
 }
@@ -267,9 +282,11 @@ async fn unread_frames_are_charged_for_what_lies_between_them() {
     let other_kind = http2_frame(99, 0, 16_000);
     let other_stream = http2_frame(0, 3, 16_000);
     let task = &mut std::task::Context::from_waker(std::task::Waker::noop());
+
     // The last is a client that retries large requests while one waits.
     let large = http2_frame(0, 1, 16_000);
     let nothing = Vec::new();
+
     for (frame, filler, is_kept) in [
         (&small, &nothing, true),
         (&small, &other_kind, false),
@@ -278,12 +295,14 @@ async fn unread_frames_are_charged_for_what_lies_between_them() {
     ] {
         let client = open(&admission(), "a").client.clone();
         let mut backlog = Backlog::new(client.clone());
+
         // What came before the call does not count.
         backlog.receive(&[vec![0; 24], other_kind.repeat(2_200)].concat()).unwrap();
         backlog.check(task).unwrap();
         let _reader = body_reader::BodyReader::new(&client, body(b"", 1, true));
         backlog.receive(&[&frame[..], filler].concat().repeat(2_200)).unwrap();
         backlog.check(task).unwrap();
+
         tokio::time::sleep(2 * backlog::CHECK_INTERVAL).await;
         assert_eq!(backlog.check(task).is_ok(), is_kept);
     }

@@ -59,6 +59,7 @@ async fn a_certificate_with_one_flaw_is_refused_for_that_flaw() {
     let other = Site::new();
     let good = CertSubject::client(CLIENT.common_name, 1);
     let tomorrow = now_s() + DAY_S;
+
     let flawed = [
         ("expired", CertSubject { valid_s: 1..2, ..good.clone() }),
         ("not-yet-valid", CertSubject { valid_s: tomorrow..tomorrow + 1, ..good.clone() }),
@@ -70,15 +71,18 @@ async fn a_certificate_with_one_flaw_is_refused_for_that_flaw() {
         site.authority.issue(reason, subject).unwrap();
     }
     site.authority.revoke(&site.folder.cert("revoked")).unwrap();
+
     let mut dialers = Vec::from(flawed.map(|(reason, _)| (reason, site.dialer(reason))));
     let cert = other.folder.cert("client");
     let key = other.folder.key("client");
     dialers.push(("authority", Dialer::with_files(site.folder.ca(), cert, key).unwrap()));
+
     let mut port = site.port().await;
     for (reason, dialer) in dialers {
         port.assert_refuses(&dialer).await;
         assert_eq!(reading(&port.security, reason), 1, "{reason}");
     }
+
     port.pair(&site.dialer("client")).await;
 }
 
@@ -98,6 +102,7 @@ async fn a_client_needs_a_certificate_and_its_key_in_each_version_of_tls() {
     for version in ALL_VERSIONS {
         let mut port = site.port().await;
         let address = port.address.clone();
+
         for (holders, reason) in
             [(None, "no-certificate"), (Some(("admin", "client")), "authority")]
         {
@@ -130,10 +135,12 @@ async fn a_dialer_resumes_no_session() {
     let mut willing = (*trust.server_config).clone();
     willing.session_storage = rustls::server::ServerSessionMemoryCache::new(16);
     willing.send_tls13_tickets = 1;
+
     let server = TlsAcceptor::from(Arc::new(willing));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let client = TlsConnector::from(trust.client_config(Protocol::Http1));
+
     for _ in 0..2 {
         let serve = async { server.accept(listener.accept().await?.0).await?.write_u8(0).await };
         let (kind, ()) = tokio::try_join!(handshake(&client, &address), serve).unwrap();
@@ -145,12 +152,14 @@ async fn a_dialer_resumes_no_session() {
 async fn a_node_neither_starts_as_an_admin_nor_dials_one() {
     let mut site = Site::new();
     let node = site.open().unwrap().dialer();
+
     let admin = CertSubject {
         hosts: vec!["127.0.0.1".into()],
         ..CertSubject::client(ADMIN.common_name, 1)
     };
     site.authority.issue(NODE.file_stem, &admin).unwrap();
     assert!(site.open().err().unwrap().to_string().contains("security.node-names"));
+
     site.config.node_names.push(ADMIN.common_name.into());
     let Port { incoming, address, .. } = site.port().await;
     let refusal = tokio::select! {
@@ -191,8 +200,10 @@ fn a_revocation_during_the_handshake_is_not_missed() {
     let site = Site::new();
     let credentials = site.open().unwrap().0.credentials.clone().unwrap();
     let used = credentials.current();
+
     site.authority.revoke(&site.folder.cert("client")).unwrap();
     credentials.reload();
+
     let is_lost = |holder| {
         let shown = PresentedChain {
             chain: vec![site.certificate(holder)],
@@ -204,5 +215,6 @@ fn a_revocation_during_the_handshake_is_not_missed() {
             .is_revoked
             .load(Ordering::SeqCst)
     };
+
     assert_eq!(["client", "admin"].map(is_lost), [true, false]);
 }

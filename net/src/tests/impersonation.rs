@@ -76,8 +76,10 @@ async fn without_tls_each_connection_of_a_caller_keeps_its_own_share() {
     let first = port.pair(&plain).await;
     let second = port.pair(&plain).await;
     let share = |of: &Connection| group(&port.caller(&node, of.connect_info().identity()).unwrap());
+
     let before = share(&first.1);
     assert!(before != share(&second.1) && before != group(&node));
+
     for number in 0..1_000 {
         let _ = port.caller(&node, format!("10.0.0.7:{number}"));
     }

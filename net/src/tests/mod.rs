@@ -122,15 +122,18 @@ fn names_are_compared_whole_and_the_lists_of_tikv_only_narrow() {
             CertNames { common: vec![common.into()], alternative: vec![alternative.into()] };
         Roles::from_names(&names, config).is_some_and(|roles| roles.allows(access))
     };
+
     let mut config = SecurityConfig::default();
     assert!(may(&config, "skerry-admin", "x", Access::Admin));
     assert!(may(&config, "x", "skerry-admin", Access::Client));
     assert!(!may(&config, "skerry-admin", "x", Access::Node));
     assert!(!may(&config, "skerry-metrics", "x", Access::Client));
     assert!(!may(&config, "skerry-client", "x", Access::Metrics));
+
     for near in ["not-skerry-admin", "skerry-admin2", "skerry", "Skerry-Admin", ""] {
         assert!(!may(&config, near, near, Access::Any), "{near}");
     }
+
     config.cert_allowed_cn = vec!["skerry-client".into(), "roleless".into()];
     assert!(may(&config, "skerry-client", "x", Access::Client));
     assert!(!may(&config, "skerry-admin", "skerry-client", Access::Any));
@@ -160,11 +163,13 @@ fn a_node_does_not_start_with_a_certificate_that_other_nodes_would_refuse() {
         (CertSubject { valid_s: 1..2, ..good.clone() }, "has expired"),
         (CertSubject { name: "tikv".into(), ..good.clone() }, "\"tikv\" to security.node-names"),
     ];
+
     for (subject, words) in cases {
         site.authority.issue(NODE.file_stem, &subject).unwrap();
         let refusal = site.open().err().unwrap().to_string();
         assert!(refusal.contains(words) && refusal.contains("node.crt"), "{refusal}");
     }
+
     site.authority.issue(NODE.file_stem, &good).unwrap();
     assert!(site.open().is_ok());
 }
@@ -226,6 +231,7 @@ async fn a_dialer_wants_the_host_that_it_dialled_and_a_node_wants_a_node() {
     let node = site.open().unwrap();
     site.config.node_names = vec!["web".into()];
     site.config.client_names.push(NODE.common_name.into());
+
     let web =
         |host: &str| CertSubject { hosts: vec![host.into()], ..CertSubject::client("web", 1) };
     let cases = [
@@ -233,6 +239,7 @@ async fn a_dialer_wants_the_host_that_it_dialled_and_a_node_wants_a_node() {
         ("elsewhere", site.dialer("client"), "not valid for name"),
         ("127.0.0.1", other.dialer("client"), "no trusted authority"),
     ];
+
     for (host, dialer, words) in cases {
         site.authority.issue(NODE.file_stem, &web(host)).unwrap();
         let Port { incoming, address, .. } = site.port().await;
@@ -251,13 +258,16 @@ async fn a_full_port_still_takes_nodes_and_a_closed_connection_makes_space() {
         site.config.mode = TlsMode::Prefer;
         site.config.connections_max = in_all;
         site.config.connections_per_address_max = per_address;
+
         let mut port = site.port().await;
         let plain = Dialer::default();
+
         let held = (port.pair(&plain).await, port.pair(&site.dialer("client")).await);
         port.assert_refuses(&plain).await;
         port.assert_refuses(&site.dialer("admin")).await;
         assert_eq!(reading(&port.security, "too-many"), 2);
         port.pair(&site.dialer("node")).await;
+
         drop(held);
         port.pair(&plain).await;
     }
@@ -269,6 +279,7 @@ async fn a_peer_that_does_not_speak_or_does_not_read_is_cut_off() {
     site.config.mode = TlsMode::Accept;
     (site.config.handshake_timeout_ms, site.config.write_timeout_ms) = (2_000, 50);
     let mut port = site.port().await;
+
     let mut mute = Vec::new();
     for dialer in [Dialer::default(), site.dialer("client")] {
         let (_client, mut server) = port.pair(&dialer).await;
@@ -276,6 +287,7 @@ async fn a_peer_that_does_not_speak_or_does_not_read_is_cut_off() {
         assert_eq!(endless.unwrap_err().kind(), io::ErrorKind::TimedOut);
         mute.push(port.pair(&dialer).await);
     }
+
     for (_, server) in &mut mute {
         assert_eq!(server.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
@@ -289,18 +301,22 @@ async fn a_peer_is_cut_off_only_if_one_and_the_same_response_waits_for_long() {
     site.config.handshake_timeout_ms = u32::MAX;
     let mut port = site.port().await;
     let (_client, mut server) = port.pair(&site.dialer("client")).await;
+
     let admission = admission::Admission::new(1 << 10, 1 << 20, "a setting");
     let call = admission
         .admit(server.connect_info().admission_client(), &Default::default(), &Default::default())
         .unwrap();
+
     tokio::time::pause();
     let mut read = async |seconds| {
         tokio::time::timeout(std::time::Duration::from_secs(seconds), server.read_u8()).await
     };
+
     for _ in 0..5 {
         let _waiting = call.track_outgoing("response", ());
         assert!(read(50).await.is_err(), "the connection stays");
     }
+
     let _waiting = call.track_outgoing("response", ());
     assert_eq!(read(121).await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
 }

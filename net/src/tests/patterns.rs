@@ -34,12 +34,14 @@ fn a_pattern_matches_one_label_or_whole_path_segments() {
             ],
         ),
     ];
+
     for (entry, matching, others) in cases {
         let pattern = Pattern::parse(entry).unwrap();
         let mut names = [matching, others].concat();
         names.retain(|name| pattern.matches(name));
         assert_eq!(names, matching);
     }
+
     for entry in [
         "*",
         "*.",
@@ -57,6 +59,7 @@ fn a_pattern_matches_one_label_or_whole_path_segments() {
 #[test]
 fn a_pattern_that_covers_an_entry_with_fewer_rights_is_refused() {
     let site = Site::new();
+
     for (node, client, limited, is_refused) in [
         ("*.db.example", "*.apps.example", "shop", false),
         ("db-*.example", "*.example", "shop", false),
@@ -87,6 +90,7 @@ fn a_second_name_that_matches_a_pattern_adds_no_rights() {
         limited_clients: vec![limit("shop", None, "a", "b")],
         ..Default::default()
     };
+
     let most_access = |common: &str, alternative: &str| {
         let names =
             CertNames { common: vec![common.into()], alternative: vec![alternative.into()] };
@@ -95,6 +99,7 @@ fn a_second_name_that_matches_a_pattern_adds_no_rights() {
             .into_iter()
             .find(|access| roles.allows(*access))
     };
+
     assert_eq!(most_access("a", "a.db.example"), Some(Access::Node));
     assert_eq!(most_access("a", "spiffe://x/db/a"), Some(Access::Node));
     assert_eq!(most_access("shop", "a.db.example"), Some(Access::Client));

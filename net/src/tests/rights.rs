@@ -55,6 +55,7 @@ fn each_role_has_exactly_its_access() {
         ("shop2", &[]),
         ("wide", &[]),
     ];
+
     for (name, expected) in table {
         for roles in [roles(&config, name, "x"), roles(&config, "x", name)] {
             let has = |access: &Access| roles.as_ref().is_some_and(|roles| roles.allows(*access));
@@ -118,6 +119,7 @@ async fn the_guard_passes_on_only_what_the_table_allows() {
     let site = Site::new();
     let mut port = site.port().await;
     let peer = port.pair(&site.dialer("metrics")).await.1.connect_info();
+
     let cases = [
         ("GET", "/page/activity", 200),
         ("POST", "/page/activity", 403),
@@ -125,6 +127,7 @@ async fn the_guard_passes_on_only_what_the_table_allows() {
         ("GET", "/pdpb.PD/Tso", 403),
         ("GET", "/pages", 404),
     ];
+
     for (method, target, status) in cases {
         let handler = service_fn(|_| async { Ok::<_, Infallible>(Response::new(Body::empty())) });
         let request = Request::builder().method(method).uri(target).extension(peer.clone());

@@ -120,6 +120,7 @@ mod tests {
             ("a family", write(4).encode_to_vec()),
             ("a change of peers", change(3).encode_to_vec()),
         ];
+
         for (what, data) in newer {
             let refused = decoded(data).expect_err(what).to_string();
             assert!(refused.contains("entry 7 in the raft log of region 1"), "{what}: {refused}");

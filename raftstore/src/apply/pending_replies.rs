@@ -185,15 +185,18 @@ mod tests {
         let (later, reply_later) = proposal(8, 6);
         let mut pending = PendingReplies::default();
         pending.register(REGION, vec![lost, own, later]);
+
         let entry = Entry { index: 7, term: 6, ..Entry::default() };
         pending.settle(REGION, &entry, Ok(None), COMMITTED_AT);
         pending.send();
+
         assert!(matches!(reply_lost.try_recv(), Ok(Outcome::Refused(Refusal::StaleCommand))));
         let Ok(Outcome::Done(receipt)) = reply_own.try_recv() else { panic!("it is done") };
         assert_eq!((receipt.index, receipt.term), (7, Term::new(6)));
         let times = (receipt.proposed_at, receipt.committed_at);
         assert_eq!(times, (Duration::from_millis(706), COMMITTED_AT));
         assert!(reply_later.try_recv().is_err());
+
         pending.remove_region(REGION);
     }
 }

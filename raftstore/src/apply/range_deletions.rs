@@ -173,6 +173,7 @@ mod tests {
             let plain = MemoryEngine::new();
             let narrowed = MemoryEngine::new();
             let mut batch = WriteBatch::new();
+
             for (action, family, key, other) in steps {
                 let family = FAMILIES[family];
                 match action {
@@ -197,6 +198,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let family = FAMILIES[1];
         let engine = RocksEngine::open(home.path(), &RocksConfig::small(), None).unwrap();
+
         let mut deletes = WriteBatch::new();
         let mut deletion = WriteBatch::new();
         let mut costly = CostlyRanges::default();
@@ -204,8 +206,10 @@ mod tests {
             deletes.delete(family, format!("k{key}"));
         }
         engine.write(deletes, Durability::Buffered).unwrap();
+
         deletion.delete_range(family, KeyRange::new("a", "z"));
         assert_eq!(to_point_deletes(&engine, deletion.clone(), &mut costly), deletion);
+
         let empty = MemoryEngine::new();
         let searched = (0..2 * COSTLY_DELETIONS)
             .find(|_| to_point_deletes(&empty, deletion.clone(), &mut costly).is_empty());
@@ -221,10 +225,12 @@ mod tests {
             let engine = MemoryEngine::new();
             let mut puts = WriteBatch::new();
             let mut deletion = WriteBatch::new();
+
             for key in 0..keys {
                 puts.put(family, format!("k{key}"), vec![0; bytes]);
             }
             engine.write(puts, Durability::Buffered).unwrap();
+
             deletion.delete_range(family, KeyRange::new("a", "z"));
             let expected = if is_much {
                 Operation::DeleteRange(family, KeyRange::new("k0", "z"))

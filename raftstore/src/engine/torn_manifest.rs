@@ -161,18 +161,22 @@ mod tests {
             None,
             "nothing is taken from a manifest that is whole"
         );
+
         // The last record that crosses a sector boundary. Short records may follow it.
         let next_sector = |begin: usize| (begin / SECTOR + 1) * SECTOR;
         let is_long = |record: &(usize, usize)| next_sector(record.0) < record.1;
         let (last, end) = records(&whole).into_iter().rfind(is_long).expect("one is long");
         whole.truncate(end);
+
         let mut torn = whole.clone();
         torn[next_sector(last)..].fill(0);
         torn.resize(whole.len() + 5_000, 0);
         fs::write(&path, &torn).expect("writes");
         assert!(refused(&home), "RocksDB opens it by itself: this module can go");
+
         truncate_torn_tail(home.path()).expect("cuts");
         assert_eq!(fs::read(&path).expect("reads"), whole[..last]);
+
         truncate_torn_tail(home.path()).expect("again");
         assert_eq!(fs::metadata(&path).expect("there").len(), last as u64);
     }

@@ -145,14 +145,18 @@ mod tests {
         };
         let credits = Credits::new(&config);
         let entry = Entry { data: vec![0; 700].into(), ..Entry::default() };
+
         let small = credits.for_log(&[Entry::default()]);
         let large = credits.for_apply(std::slice::from_ref(&entry));
         assert!(!credits.has_capacity(), "an entry of 700 bytes and what it costs to handle it");
+
         drop(large);
         assert!(credits.has_capacity());
+
         let large = credits.for_log(&[entry]);
         drop(small);
         assert!(!credits.has_capacity());
+
         drop(large);
         assert!(credits.has_capacity());
     }

@@ -144,8 +144,10 @@ mod tests {
             OrphanedPeer { region_id: RegionId::new(region_id), peer: peer(id) }
                 .tombstone_if_removed(&region)
         };
+
         assert_eq!(verdict(1, 2), None, "it is a member");
         assert_eq!(verdict(9, 3), None, "of another region");
+
         let told = verdict(1, 3).expect("it is none");
         assert!(told.is_tombstone && told.region_id == 1);
         assert_eq!((told.to_peer, told.region_epoch), (Some(peer(3)), region_epoch));
@@ -163,8 +165,10 @@ mod tests {
         let orphan = OrphanedPeer { region_id: RegionId::new(1), peer: metapb::Peer::default() };
         let is_gone =
             |known: &[_]| orphan.tombstone_if_superseded(&region(1, "c", "m", 5), known).is_some();
+
         assert!(is_gone(&[region(2, "", "", 6)]));
         assert!(is_gone(&[region(2, "a", "f", 7), region(3, "f", "m", 7)]));
+
         assert!(!is_gone(&[region(2, "a", "f", 7)]), "its other part may not have reported yet");
         assert!(!is_gone(&[region(2, "a", "f", 7), region(3, "g", "z", 7)]), "there is a hole");
         assert!(!is_gone(&[region(2, "a", "f", 7), region(1, "f", "m", 7)]), "it was split");

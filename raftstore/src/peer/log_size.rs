@@ -132,12 +132,14 @@ mod tests {
     fn what_was_there_before_is_told_by_samples_and_counts_until_it_is_cut_or_replaced() {
         let mut size = LogSize::new(100);
         size.append(&entries(101..=104, 256 * KIB));
+
         assert_eq!(
             size.bytes_after(0, |index| index),
             1_024 * KIB + 100 * 38,
             "(1 + 26 + 51 + 76) / 4"
         );
         assert_eq!(size.bytes_after(90, no_lookup), 1_024 * KIB + 10 * 38);
+
         size.append(&entries(51..=51, 0));
         assert_eq!(
             size.bytes_after(0, no_lookup),

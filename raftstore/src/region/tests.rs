@@ -39,6 +39,7 @@ fn the_parts_tile_the_region_and_either_end_keeps_the_id() {
             "r1 c3v9 {p11@s1 p12@s2 p13@s3} [m, y)",
         ]
     );
+
     let left = split(&region(), &split_request(&["f", "m"], false));
     assert_eq!(left[0].id, 1);
     assert_eq!((left[1].id, left[2].id), (100, 101));
@@ -51,7 +52,9 @@ fn cuts_outside_or_out_of_order_are_refused() {
     for keys in [&["b"][..], &["y"], &["z"], &["a"], &["m", "f"], &["m", "m"], &[]] {
         assert!(check_split(&region(), &split_request(keys, true)).is_err(), "{keys:?}");
     }
+
     assert_eq!(check_split(&region(), &split_request(&["bb", "x"], true)), Ok(()));
+
     let corruptions: [fn(&mut SplitRequest); 3] = [
         |split| split.new_peer_ids.truncate(2),
         |split| split.new_peer_ids.push(9),
@@ -69,12 +72,14 @@ fn only_neighbours_on_the_same_stores_merge_and_either_may_keep_its_id() {
     let parts = split(&region(), &split_request(&["f", "m"], true));
     let [left, middle, right] = &parts[..] else { panic!("three parts") };
     let middle = &next_version(middle);
+
     assert_eq!(
         describe(&[merge(middle, left), merge(middle, right)]),
         ["r100 c3v11 {p200@s1 p201@s2 p202@s3} [b, m)", "r1 c3v11 {p11@s1 p12@s2 p13@s3} [f, y)"]
     );
     assert_eq!((check_merge(middle, left), check_merge(middle, right)), (Ok(()), Ok(())));
     assert!(check_merge(left, right).is_err() && check_merge(left, left).is_err());
+
     let corruptions: [fn(&mut metapb::Region); 3] = [
         |region| region.peers.truncate(2),
         |region| region.peers[0].store_id = 4,
@@ -133,6 +138,7 @@ fn changes_without_sense_are_refused() {
     ] {
         assert!(changed(&region(), changes).is_err(), "{changes:?}");
     }
+
     let mut alone = region();
     alone.peers.truncate(1);
     let demote = change(AddLearnerNode, 11, 1);

@@ -263,6 +263,7 @@ mod tests {
         let region = RegionId::new(1);
         log.register(region, 1, 5);
         put(&log, 1, 6, "a");
+
         log.enable();
         put(&log, 1, 7, "b");
         log.record(region, 8, &[Operation::Delete(ColumnFamily::Raw, "c".into())]);
@@ -270,12 +271,14 @@ mod tests {
             [5, 6, 7, 8].map(|index| count_since(&log, 1, index)),
             [None, Some(2), Some(1), Some(0)]
         );
+
         log.record(
             region,
             9,
             &[Operation::DeleteRange(ColumnFamily::Raw, KeyRange::new("x", "y"))],
         );
         assert_eq!([8, 9].map(|index| count_since(&log, 1, index)), [None, Some(0)]);
+
         log.register(region, 2, 20);
         assert_eq!([19, 20].map(|index| count_since(&log, 1, index)), [None, Some(0)]);
     }
@@ -287,11 +290,13 @@ mod tests {
         for region in 0..100 {
             log.register(RegionId::new(region), 1, 5);
         }
+
         put(&log, 0, 6, "quiet");
         for index in 6..11 {
             put(&log, 1, index, vec![index as u8; REGION_BYTES_MAX / 5]);
         }
         assert_eq!([7, 8].map(|index| count_since(&log, 1, index)), [None, Some(2)]);
+
         for region in 2..100 {
             put(&log, region, 6, vec![0; REGION_BYTES_MAX / 2]);
         }

@@ -135,16 +135,21 @@ mod tests {
             watch.tick(1, credits, &disk);
             disk.stalled_ticks()
         };
+
         assert_eq!([ticks(&credits), ticks(&credits)], [0, 0], "there is nothing to do");
+
         let entry = [raft::eraftpb::Entry::default()];
         let first = credits.for_log(&entry);
         let second = credits.for_log(&entry);
         assert_eq!([ticks(&credits), ticks(&credits)], [1, 2]);
+
         drop(first);
         assert_eq!([ticks(&credits), ticks(&credits)], [0, 1], "it moves, and stops again");
+
         let applying = credits.for_apply(&entry);
         drop(second);
         assert_eq!([ticks(&credits), ticks(&credits)], [1, 2], "the other disk hangs");
+
         drop(applying);
         assert_eq!(ticks(&credits), 0);
     }
@@ -154,6 +159,7 @@ mod tests {
         let credits = Credits::new(&RaftConfig::default());
         let disk = DiskHealth::new(1);
         let [fast, slow] = [2, 500].map(Duration::from_millis);
+
         for _ in 0..100 {
             disk.record_sync(fast);
         }
@@ -163,6 +169,7 @@ mod tests {
             "one is an accident: {:?}",
             disk.sync_latency()
         );
+
         for _ in 0..3 {
             disk.record_sync(slow);
         }
@@ -170,6 +177,7 @@ mod tests {
         assert!(!is_slow(disk.sync_latency(), slow), "the other disk is no faster");
         assert!(!is_slow(fast, Duration::ZERO), "it is fast enough, whatever others have");
         assert!(!is_slow(slow, slow / 2), "that is no reason to move");
+
         let mut watch = ProgressMonitor::default();
         // Half a minute at the default tick length.
         for _ in 0..300 {

@@ -414,6 +414,7 @@ mod tests {
             (&[Enough, Enough, Enough, Full, Exhausted], [true, true]),
             (&[Enough, Enough, Full, Full, Full], [false, true]),
         ];
+
         for (disks, expected) in cases {
             assert_eq!(admitted(disks, &vec![Voter; disks.len()]), expected, "{disks:?}");
         }

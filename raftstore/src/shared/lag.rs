@@ -94,12 +94,16 @@ mod tests {
             Lags::from([(PeerId::new(12), lag)])
         };
         let remaining = || behind.list()[0].2.catch_up_time();
+
         behind.record(region_id, lag(100 << 20), Duration::from_secs(10));
         assert_eq!(remaining(), None, "one sample gives no rate");
+
         behind.record(region_id, lag(70 << 20), Duration::from_secs(13));
         assert_eq!(remaining(), Some(Duration::from_secs(7)));
+
         behind.record(region_id, lag(90 << 20), Duration::from_secs(16));
         assert_eq!(remaining(), None, "it falls back");
+
         behind.record(region_id, Lags::new(), Duration::from_secs(19));
         assert_eq!(behind.list(), []);
     }
@@ -116,6 +120,7 @@ mod tests {
         for region in [1, 2] {
             behind.record(RegionId::new(region), [(PeerId::new(12), lag)].into(), Duration::ZERO);
         }
+
         behind.remove(RegionId::new(1));
         let regions: Vec<u64> = behind.list().iter().map(|(region, ..)| region.get()).collect();
         assert_eq!(regions, [2]);

@@ -363,16 +363,19 @@ mod tests {
         let now = Duration::from_secs(1);
         delegate.set_lease(2 * now);
         delegate.set_applied(7);
+
         // A follower is given read index 8, which is committed but not applied here.
         delegate.raise_read_floor(8);
         let applied = delegate.applied();
         // The view would be taken here; then 8 is applied, before the check.
         delegate.set_applied(8);
+
         assert!(
             !delegate.can_serve(now, applied),
             "the view lacks what the follower may have shown"
         );
         assert!(delegate.can_serve(now, delegate.applied()));
+
         delegate.invalidate();
         assert!(!delegate.can_serve(now, delegate.applied()));
     }
@@ -471,6 +474,7 @@ mod tests {
     fn a_thread_that_sleeps_after_it_has_read_serves_nothing_that_may_be_old() {
         assert_eq!(is_served(|_, _| {}), [true; 2]);
         assert_eq!(is_served(|_, clock| clock.advance_ms(999)), [true; 2]);
+
         let changes: [(&str, Meanwhile); 5] = [
             ("the lease ends", |_, clock| clock.advance_ms(1_000)),
             ("the replica leads no more", |registry, _| registry.remove(REGION)),
@@ -482,6 +486,7 @@ mod tests {
                 delegate.set_applied(8);
             }),
         ];
+
         for (what, change) in changes {
             assert_eq!(is_served(change), [false; 2], "{what}");
         }
@@ -497,21 +502,26 @@ mod tests {
             let read = reader.get(&context, FAMILY, &data_key(key)).expect("it has a lease");
             read.err()
         };
+
         assert_eq!(refusal(context(), b"k"), None);
         assert!(matches!(refusal(context(), b"m"), Some(Refusal::KeyNotInRegion { .. })));
+
         let epoch = |version| metapb::RegionEpoch { conf_ver: 1, version };
         for version in [2, 4] {
             let other = refusal(RequestContext { epoch: epoch(version), ..context() }, b"k");
             assert!(matches!(other, Some(Refusal::EpochNotMatch(_))), "{other:?}");
         }
+
         let in_term = |term| RequestContext { term: Some(Term::new(term)), ..context() };
         assert_eq!(
             [5, 6].map(|term| refusal(in_term(term), b"k")),
             [Some(Refusal::StaleCommand), None]
         );
+
         let of_peer = |peer| RequestContext { peer_id: PeerId::new(peer), ..context() };
         assert!(matches!(refusal(of_peer(12), b"k"), Some(Refusal::PeerMismatch { .. })));
         assert_eq!(refusal(of_peer(11), b"k"), None);
+
         assert!(
             reader
                 .read(&RequestContext { epoch: epoch(2), ..context() })

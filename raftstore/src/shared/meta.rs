@@ -364,12 +364,14 @@ mod tests {
                 };
                 all.iter().find(holds).map(|region| region.id)
             };
+
             for (start, end) in
                 (0..KEYS).flat_map(|start| (start + 1..=KEYS).map(move |end| (start, end)))
             {
                 let (start_key, end_key) = bounds(start, end);
                 let asked = KeyBounds::new(&start_key, &end_key);
                 let held: Vec<u64> = (start..end).filter_map(holder).collect();
+
                 for but in [0, 1, 2] {
                     let found = meta.conflict(&asked, RegionId::new(but)).map(|region| region.id);
                     let mut others = held.iter().filter(|id| **id != but);
@@ -377,6 +379,7 @@ mod tests {
                         .map_or(others.clone().count() == 0, |id| others.any(|other| *other == id));
                     assert!(is_right, "seed {seed}: {found:?} in {asked} but {but}");
                 }
+
                 let gaps = meta.gaps(&KeyRange { start: start_key.clone(), end: end_key.clone() });
                 let free: Vec<u8> =
                     gaps.iter().flat_map(|gap| numbers(&gap.start, &gap.end)).collect();
@@ -433,11 +436,13 @@ mod tests {
         for number in 0..10_000 {
             meta.park(message(number % 2 + 1, number));
         }
+
         let kept = meta.unpark(RegionId::new(1));
         assert!((10..200).contains(&kept.len()), "{} of five thousand", kept.len());
         let newest: Vec<RaftMessage> =
             (0..10_000).step_by(2).map(|number| message(1, number)).collect();
         assert_eq!(kept[..], newest[newest.len() - kept.len()..], "in their order");
+
         assert_eq!(meta.unpark(RegionId::new(1)), []);
         assert_eq!(meta.unpark(RegionId::new(2)).len(), kept.len());
     }

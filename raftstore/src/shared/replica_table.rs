@@ -441,8 +441,10 @@ mod tests {
             }]);
             [1, 2].map(|index| table.cached(1, index).is_some())
         };
+
         assert_eq!(apply(1, Some(CACHE_BYTES_MAX / 2)), [true, false]);
         assert_eq!(apply(2, Some(CACHE_BYTES_MAX / 2)), [false, true]);
+
         assert_eq!([table.take_entries(), table.take_entries()], [None, Some(Vec::new())]);
         assert_eq!(apply(3, None), [false, false]);
     }

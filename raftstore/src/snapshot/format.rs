@@ -453,11 +453,13 @@ mod tests {
             "gen_7_6_120.meta",
             "gen_7_6_120.meta.tmp",
         ];
+
         for name in ours {
             assert_eq!(parse_file_name(name), Some((ID, Side::Sender)), "{name}");
             let received = name.replacen("gen", "rev", 1);
             assert_eq!(parse_file_name(&received), Some((ID, Side::Receiver)), "{received}");
         }
+
         let strangers = [
             "",
             "gen",
@@ -483,6 +485,7 @@ mod tests {
     #[test]
     fn a_list_that_is_not_acceptable_is_refused_with_its_reason() {
         assert!(validate_meta(ID, &good()).is_ok());
+
         type Change = fn(&mut RaftSnapshotData);
         let changes: [(Change, InvalidSnapshot); 10] = [
             (|data| data.version = 1, InvalidSnapshot::Version { found: 1, supported: VERSION }),
@@ -502,11 +505,13 @@ mod tests {
             (|data| files(data)[4].size = 0, InvalidSnapshot::EmptyPart("raw_2".into())),
             (|data| files(data)[4].size = u64::MAX, InvalidSnapshot::SizeOverflow),
         ];
+
         for (change, reason) in changes {
             let mut data = good();
             change(&mut data);
             assert_eq!(validate_meta(ID, &data), Err(reason));
         }
+
         let mut data = good();
         data.file_size -= files(&mut data).remove(1).size;
         assert_eq!(validate_meta(ID, &data).expect("a part may hold nothing").len(), 4);

@@ -47,6 +47,7 @@ mod tests {
         let all = (0..=u8::MAX).filter_map(|number| {
             <MessageType as protobuf::ProtobufEnum>::from_i32(i32::from(number))
         });
+
         let mut seen = 0;
         for kind in all {
             let mut message = Message::default();
@@ -54,9 +55,11 @@ mod tests {
             message.to = 7;
             let message = message.write_to_bytes().expect("the message can be encoded").into();
             let message = RaftMessage { message, ..RaftMessage::default() };
+
             assert_eq!(is_snapshot(&message), kind == MessageType::MsgSnapshot, "{kind:?}");
             seen += 1;
         }
+
         assert!(seen > 15, "{seen} types");
         assert!(!is_snapshot(&RaftMessage::default()));
     }

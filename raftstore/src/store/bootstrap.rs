@@ -272,6 +272,7 @@ mod tests {
         loop {
             let mut machine = Machine::new();
             let died = machine.dies_after(boundaries, |machine| machine.prepare(&region(7)));
+
             let founded = match machine.prepared() {
                 Some(found) => found,
                 None => {
@@ -282,11 +283,13 @@ mod tests {
             confirm(&machine).expect("it writes");
             assert!(machine.has_region(founded.id));
             assert_eq!(machine.logs(), [founded.id], "after {boundaries} writes");
+
             if !died {
                 break;
             }
             boundaries += 1;
         }
+
         assert_eq!(boundaries, 2, "the data engine, then the log");
     }
 
@@ -298,16 +301,20 @@ mod tests {
             machine.prepare(&region(7)).expect("it writes");
             let died =
                 machine.dies_after(boundaries, |machine| clear_prepared(machine, machine, 7));
+
             if let Some(found) = machine.prepared() {
                 clear_prepared(&machine, &machine, found.id).expect("it writes");
             }
+
             assert_eq!((machine.prepared(), machine.has_region(7)), (None, false));
             assert_eq!(machine.logs(), [0; 0], "after {boundaries} writes");
+
             if !died {
                 break;
             }
             boundaries += 1;
         }
+
         assert_eq!(boundaries, 2, "the log, then the data engine");
     }
 }

@@ -446,13 +446,17 @@ mod tests {
         while inbox.state.lock().owner != OwnerState::Idle {
             std::thread::yield_now();
         }
+
         inbox.offer(1, 0, Urgency::Deferrable).expect("there is capacity");
         inbox.offer(2, 0, Urgency::Deferrable).expect("there is capacity");
         assert_eq!(inbox.state.lock().owner, OwnerState::Idle, "the owner was not woken");
+
         inbox.push_expected(3, 2);
         assert_eq!(batches.recv(), Ok(vec![1, 2, 3]));
+
         inbox.offer(4, 0, Urgency::Deferrable).expect("there is capacity");
         assert_eq!(batches.recv(), Ok(vec![4]), "nothing is expected any more");
+
         inbox.close();
         thread.join().expect("it ends");
     }
@@ -467,6 +471,7 @@ mod tests {
                 seen += owner.take(&mut None, 7).expect("it is not closed").len();
             }
         });
+
         let senders: Vec<_> = (0..4)
             .map(|_| {
                 let inbox = inbox.clone();
@@ -477,6 +482,7 @@ mod tests {
                 })
             })
             .collect();
+
         for sender in senders {
             sender.join().expect("it ends");
         }
@@ -487,13 +493,16 @@ mod tests {
     fn a_result_wakes_the_owner_only_if_it_wants_deferred_results() {
         let inbox = Inbox::new(Capacity::INTERNAL);
         inbox.park_if_idle();
+
         inbox.expect(1);
         inbox.push_expected(1, 1);
         inbox.push_with_urgency(2, Urgency::DeferredResult);
         assert!(!inbox.has_work());
+
         inbox.push([3]);
         assert!(inbox.has_work());
         assert_eq!(inbox.take_now(9), [1, 2, 3]);
+
         inbox.set_wants_deferred_results(true);
         inbox.park_if_idle();
         inbox.push_with_urgency(4, Urgency::DeferredResult);

@@ -447,18 +447,22 @@ mod tests {
             router.clear_worker_tick(index, &messages);
             messages
         };
+
         router.workers[0].push([WorkerMessage::Report { include_hibernating: false }]);
         tick();
         assert_eq!(take(0).len(), 1, "the report");
+
         tick();
         let tasks = router.background.drain();
         router.clear_background_tick(&tasks);
         assert_eq!(tasks.len(), 1);
+
         for number in 0..WORKERS {
             let taken = take(number);
             assert!(matches!(taken[..], [WorkerMessage::Tick]), "{taken:?}");
             assert_eq!(router.workers[number].drain().len(), 0, "there was one tick");
         }
+
         tick();
         let left: Vec<usize> = router.workers.iter().map(|queue| queue.drain().len()).collect();
         assert_eq!((left, router.background.drain().len()), (vec![1; WORKERS], 1));
@@ -471,6 +475,7 @@ mod tests {
         let regions = regions(&router);
         let peer = metapb::Peer::default();
         let serial = PeerSerial(1);
+
         let report = RegionReport {
             region: metapb::Region::default(),
             leader: peer,
@@ -486,6 +491,7 @@ mod tests {
         let rouse = |region_id: &RegionId| WorkerMessage::Wake { region_id: *region_id };
         let snapshot =
             |region_id: &RegionId| ApplyMessage::Snapshot { region_id: *region_id, serial };
+
         router.dispatch(Effects {
             send: vec![RaftMessage::default()],
             reports: vec![report],
@@ -498,9 +504,11 @@ mod tests {
             apply: regions.iter().map(snapshot).collect(),
             ..Effects::default()
         });
+
         let told = std::mem::take(&mut *outside.0.lock());
         assert_eq!(told, ["messages", "reports", "splits", "members"]);
         assert_eq!((router.store.drain().len(), router.background.drain().len()), (1, 1));
+
         for (queue, region) in router.workers.iter().zip(regions) {
             let waiting = queue.drain();
             let [WorkerMessage::Applied(applied), WorkerMessage::Wake { region_id }] = &waiting[..]
@@ -509,6 +517,7 @@ mod tests {
             };
             assert_eq!((applied.len(), applied[0].region_id, *region_id), (1, region, region));
         }
+
         let mut snapshots = 0;
         for (number, queue) in router.appliers.iter().enumerate() {
             for task in queue.drain() {
@@ -525,9 +534,11 @@ mod tests {
         let router = router(&Arc::default());
         let regions = regions(&router);
         let task = |region_id: &RegionId| LogTask::new(*region_id, PeerSerial(1), 1, Vec::new());
+
         let log = regions.iter().chain(&regions).map(task).collect();
         router.dispatch(Effects { log, ..Effects::default() });
         assert_eq!(router.log.drain().len(), 4);
+
         let report = |region_id: &RegionId| Persisted {
             region_id: *region_id,
             serial: PeerSerial(1),
@@ -539,6 +550,7 @@ mod tests {
         };
         router.dispatch(report(&regions));
         router.dispatch(report(&regions));
+
         for region in regions {
             let again = AssertUnwindSafe(|| router.dispatch(report(&[region])));
             catch_unwind(again).expect_err("nothing is expected any more");
@@ -590,11 +602,13 @@ mod tests {
         let handle = StoreHandle { router: router.clone() };
         let regions = regions(&router);
         let to = PeerId::new(7);
+
         for region_id in regions {
             handle.report_snapshot_sent(region_id, to, false);
             handle.report_unreachable(region_id, to);
         }
         handle.report_regions(true);
+
         let liveness = ExtraMessage {
             r#type: ExtraMessageType::MsgStoreAlive.into(),
             incarnation: 3,
@@ -607,6 +621,7 @@ mod tests {
             extra_msg: Some(liveness),
             ..RaftMessage::default()
         }]);
+
         for (queue, region) in router.workers.iter().zip(regions) {
             let told = queue.drain();
             let [
@@ -620,6 +635,7 @@ mod tests {
             assert_eq!((*sent, *lost, *to_peer), (region, region, to));
         }
         assert_eq!(router.store_context.liveness.status(StoreId::new(2)).incarnation, 3);
+
         handle.split_in_half(Arc::default());
         let asked = router.background.drain();
         assert!(

@@ -327,27 +327,34 @@ mod tests {
     fn ranges_are_bounded_sorted_and_counted_as_with_etcd() {
         let mut keys = EtcdKeys::default();
         assert_eq!((keys.revision(), read(&keys, from("a", "")).2), (1, 0));
+
         for (key, value) in [("a/1", "z"), ("a/2", "y"), ("b", "x")] {
             commit(&mut keys, vec![put(key, value)]);
         }
         assert_eq!(keys.revision(), 4);
+
         let all = ["a/1=z", "a/2=y", "b=x"].map(String::from).to_vec();
         assert_eq!(read(&keys, from("\0", "\0")), (all.clone(), false, 3));
         assert_eq!(read(&keys, from("a/", "a0")), (all[..2].to_vec(), false, 2));
         assert_eq!(read(&keys, from("a/2", "")), (all[1..2].to_vec(), false, 1));
+
         let two = RangeRequest { limit: 2, ..from("a", "\0") };
         assert_eq!(read(&keys, two), (all[..2].to_vec(), true, 3));
+
         let mut down = from("a", "\0");
         down.set_sort_order(SortOrder::Descend);
         assert_eq!(read(&keys, down.clone()).0, ["b=x", "a/2=y", "a/1=z"]);
         down.set_sort_target(SortTarget::Value);
         assert_eq!(read(&keys, down).0, all);
+
         let counted = RangeRequest { count_only: true, ..from("a", "\0") };
         assert_eq!(read(&keys, counted), (vec![], false, 3));
         let names = RangeRequest { keys_only: true, ..from("b", "") };
         assert_eq!(read(&keys, names).0, ["b="]);
+
         let newer = RangeRequest { min_mod_revision: 3, ..from("a", "\0") };
         assert_eq!(read(&keys, newer).0, all[1..]);
+
         assert!(keys.range(&RangeRequest { revision: 2, ..from("a", "") }).is_err());
     }
 
@@ -396,14 +403,17 @@ mod tests {
             lease,
             ..PutRequest::default()
         };
+
         assert!(refused(&keys, of(vec![0; PAIR_BYTES_MAX], 0)));
         assert!(refused(&keys, of(vec![], 7)), "the lease would never expire");
         assert!(refused(&keys, PutRequest::default()), "a key is not empty");
+
         let mut crowded = keys.clone();
         for number in 0..KEYS_MAX {
             crowded.overlay(number.to_string().into(), Bytes::new());
         }
         assert!(!refused(&crowded, of(vec![], 0)), "safe points take no space");
+
         for number in 0..KEYS_MAX {
             let pair = KeyValue { key: number.to_string().into(), ..KeyValue::default() };
             keys.install(pair);

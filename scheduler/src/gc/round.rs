@@ -287,14 +287,17 @@ mod tests {
     fn nothing_is_resolved_before_all_have_heard_and_nothing_collected_before_all_is_resolved() {
         let mut round = Round::new(at(0));
         round.begin(70, at(1));
+
         assert_eq!(round.record_report(STORES[0], enforced(70), at(2)), None);
         round.tick(&STORES, at(2));
         assert_eq!(round.instruction(70, 0).resolve_to, 0, "the other has not heard");
+
         // Ranges resolved before the other store acknowledged do not count.
         assert_eq!(round.record_report(STORES[0], free(70, "", ""), at(3)), None);
         round.record_report(STORES[1], enforced(70), at(3));
         round.tick(&STORES, at(3));
         assert_eq!(round.instruction(70, 0).resolve_to, 70);
+
         assert_eq!(round.record_report(STORES[0], free(70, "", "m"), at(4)), None);
         assert_eq!(
             round.record_report(STORES[1], free(60, "m", ""), at(4)),
@@ -302,6 +305,7 @@ mod tests {
             "of another round"
         );
         assert_eq!(round.instruction(70, 0).collect_to, 0);
+
         assert_eq!(round.record_report(STORES[1], free(70, "k", ""), at(5)), Some(70));
         assert_eq!(round.instruction(70, 0).collect_to, 0, "the gc safe point is not durable yet");
         assert_eq!(round.instruction(70, 70).collect_to, 70);
@@ -325,9 +329,11 @@ mod tests {
         round.record_report(STORES[0], enforced(70), at(1));
         round.tick(&STORES[..1], at(1));
         round.record_report(STORES[0], free(70, "", ""), at(2));
+
         let left = GcReport { collecting_to: 70, regions_left: 3, ..enforced(70) };
         round.record_report(STORES[0], left.clone(), at(3));
         assert_eq!(round.phase(), GcPhase::Collect);
+
         round.record_report(STORES[0], GcReport { regions_left: 0, ..left }, at(9));
         assert_eq!(round.phase(), GcPhase::Idle);
         let duration = Duration::from_secs(8);
@@ -335,11 +341,14 @@ mod tests {
             round.last_finished(),
             Some(FinishedRound { safe_point: 70, duration, wall_ms: 9_000 })
         );
+
         round.begin(70, at(10));
         assert_eq!(round.phase(), GcPhase::Idle, "that was done");
+
         round.begin(71, at(10));
         assert_eq!(round.phase(), GcPhase::Announce);
         assert_eq!(round.instruction(71, 70).collect_to, 70, "the last one goes on meanwhile");
+
         round.record_report(STORES[0], enforced(71), at(11));
         round.tick(&STORES[..1], at(11));
         let half = round.record_report(STORES[0], free(71, "", "m"), at(12));

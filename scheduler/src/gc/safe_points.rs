@@ -255,11 +255,13 @@ mod tests {
     fn the_lowest_barrier_that_stands_holds_the_safe_point() {
         let mut safe_points = SafePoints::default();
         assert_eq!(safe_points.clamp_to_barriers(90, 0), (90, None));
+
         safe_points.install_barrier(BarrierName::new("backup"), Barrier::with_ttl(50, 10, 1_000));
         safe_points
             .install_barrier(BarrierName::new("feed"), Barrier::with_ttl(70, i64::MAX, 1_000));
         let backup = BarrierName::new("backup");
         let feed = BarrierName::new("feed");
+
         assert_eq!(safe_points.clamp_to_barriers(90, 10_999), (50, Some(&backup)));
         assert_eq!(safe_points.clamp_to_barriers(40, 10_999), (40, None));
         assert_eq!(
@@ -268,12 +270,14 @@ mod tests {
             "the lower one has expired"
         );
         assert_eq!(safe_points.expired_barriers(11_000).collect::<Vec<_>>(), [backup]);
+
         safe_points.install_txn(80);
         assert_eq!(
             safe_points.clamp_to_barriers(90, 11_000),
             (80, Some(&feed)),
             "a safe point never decreases"
         );
+
         safe_points.remove_barrier(&feed);
         assert_eq!(safe_points.clamp_to_barriers(90, 11_000), (90, None));
     }
@@ -283,6 +287,7 @@ mod tests {
         let mut safe_points = SafePoints::default();
         let driver = BarrierName::new(GC_WORKER_SERVICE);
         safe_points.install_barrier(driver.clone(), Barrier::with_ttl(50, 10, 1_000));
+
         assert_eq!(
             (safe_points.barriers(1_000).count(), safe_points.clamp_to_barriers(90, 1_000)),
             (0, (90, None))
@@ -292,6 +297,7 @@ mod tests {
             (Some(50), None)
         );
         assert_eq!(safe_points.expired_barriers(11_000).next().as_ref(), Some(&driver));
+
         safe_points.remove_barrier(&driver);
         assert_eq!(safe_points.expired_barriers(11_000).count(), 0);
     }

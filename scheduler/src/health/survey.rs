@@ -137,6 +137,7 @@ mod tests {
         for (regions, expected) in [(100, 10), (12_000, 4), (60_000, 1)] {
             let cache = SurveyCache::default();
             let mut surveys = 0;
+
             for tenths in 0..10 {
                 let now = Moment { monotonic: Duration::from_millis(100 * tenths), wall_ms: 0 };
                 let take = || {
@@ -145,6 +146,7 @@ mod tests {
                 };
                 cache.get_or_take(now, take).unwrap();
             }
+
             assert_eq!(surveys, expected, "{regions} regions");
         }
     }

@@ -234,10 +234,12 @@ fn a_collection_or_a_safe_point_that_stands_still_is_a_warning() {
             .unwrap();
         after(cluster, seconds, leading())
     };
+
     assert_eq!(
         [unfinished_at(1), unfinished_at(4_000)],
         ["", "Warning: Garbage collection on store 1 does not finish"]
     );
+
     cluster.install(vec![Change::TxnSafePoint(9)], at(4_000));
     let _ = cluster.tick_gc(None, at(4_000)).unwrap();
     assert_eq!(after(cluster, 6_000, leading()), "Warning: The GC safe point stands still");
@@ -247,6 +249,7 @@ fn a_collection_or_a_safe_point_that_stands_still_is_a_warning() {
 fn a_certificate_is_judged_by_the_share_of_its_lifetime_that_is_left() {
     const HOUR: u64 = 3_600;
     const DAY: u64 = 24 * HOUR;
+
     for (lifetime_s, left_s, expected) in [
         (365 * DAY, 30 * DAY, ""),
         (365 * DAY, 29 * DAY, "Warning: The certificate of a has 29 days left"),
@@ -285,6 +288,7 @@ fn a_fresh_certificate_that_ends_sooner_does_not_hide_an_overdue_authority() {
 #[test]
 fn timestamps_stand_in_for_a_saved_time_unless_they_were_ahead() {
     let mut cluster = cluster("");
+
     for (row, saved_ms) in [
         (Change::TimestampLimit(970_000), 900_000),
         (Change::TimestampLead([500_000, 970_000]), 500_000),
@@ -293,6 +297,7 @@ fn timestamps_stand_in_for_a_saved_time_unless_they_were_ahead() {
         cluster.install(vec![row], at(0));
         assert_eq!(cluster.saved_time_ms(), saved_ms);
     }
+
     assert_eq!(
         [100, 610, 640].map(|seconds| cluster.save_time(at(seconds)).changes.len()),
         [1, 0, 1]
@@ -302,6 +307,7 @@ fn timestamps_stand_in_for_a_saved_time_unless_they_were_ahead() {
 #[test]
 fn each_kind_of_evidence_shows_an_old_scheduler() {
     let own = cluster("").watermark().incarnation;
+
     for (id_max, id_bound, incarnation, timestamp_limit_ms, is_old) in [
         (100, 100, 9, 1_000, false),
         (101, 0, 9, 0, true),
@@ -312,6 +318,7 @@ fn each_kind_of_evidence_shows_an_old_scheduler() {
     ] {
         let cluster = &mut cluster("");
         cluster.install(vec![Change::TimestampLimit(2_000)], at(1));
+
         let report = StoreReport {
             id_max,
             watermark: Some(Watermark { incarnation, timestamp_limit_ms, id_bound }),
@@ -320,6 +327,7 @@ fn each_kind_of_evidence_shows_an_old_scheduler() {
         let changes = cluster.recover_from_stale_copy(STORE, &report).unwrap().changes;
         assert_eq!(crate::persist::timestamp_limit(&changes) > timestamp_limit_ms, is_old);
         cluster.install(changes, at(1));
+
         let found = [
             !inputs(cluster, 1).evaluate().healthy,
             cluster.placement.allocate_ids(1).unwrap().response > 101,
@@ -364,8 +372,10 @@ fn range_deletions_that_are_dropped_stay_covered() {
         let list = |end| cluster.range_deletions(KeyBounds::new(b"", end), 0).unwrap();
         (ts >= 10_000).then(|| (list(b"").len(), list(b"b")[0].ts))
     };
+
     let listings: Vec<_> = (1..=10_001).filter_map(|ts| record(0, ts)).collect();
     assert_eq!(listings, [(10_000, 1), (10_000, 2)]);
+
     assert_eq!(record(10_000, 10_002), Some((3, 10_000)));
 }
 
@@ -403,6 +413,7 @@ fn a_quota_is_compared_with_the_sum_of_all_stores_and_estimates_for_silent_ones(
     let is_over = |cluster: &Cluster, seconds| {
         Some(cluster.quotas_for_stores(at(seconds))?.is_exceeded["client/a"])
     };
+
     assert!(cluster.set_quota("client/a", Some(100), at(0)).is_err(), "no store knows it");
     report(&mut cluster, 1, 1, Some(50));
     cluster.install(cluster.set_quota("client/a", Some(100), at(1)).unwrap().changes, at(1));
@@ -411,17 +422,20 @@ fn a_quota_is_compared_with_the_sum_of_all_stores_and_estimates_for_silent_ones(
         [None, Some(false)],
         "one has not reported"
     );
+
     for (bytes, state) in [(Some(39), ""), (Some(49), "near"), (Some(50), "over"), (None, "over")] {
         report(&mut cluster, 9, 2, bytes);
         assert_eq!(is_over(&cluster, 2), Some(state == "over"));
         let title = format!("Warning: The quota scope client/a is {state} its quota");
         assert_eq!(titles(&inputs(&cluster, 2)), if state.is_empty() { "" } else { &title });
     }
+
     for (writer, is_enforced) in [(7, false), (0, true)] {
         let standby = StandbyRecord { writer, ..StandbyRecord::default() };
         cluster.install(vec![Change::Record(Record::Standby(Some(standby)))], at(2));
         assert_eq!(is_over(&cluster, 2), Some(is_enforced));
     }
+
     for bytes in [30, 70] {
         for seconds in 5..60 {
             report(&mut cluster, 1, seconds, Some(bytes));

@@ -77,6 +77,7 @@ fn a_group_grows_to_an_odd_number_of_at_most_five_voters() {
         ("VVVLL", "AddNode 4;AddNode 5;"),
         ("VVVVVLL", ""),
     ];
+
     for (letters, expected) in cases {
         let (member_list, report) = group(letters);
         assert_eq!(shown(member_list.next_step(&report)), expected, "{letters}");
@@ -150,6 +151,7 @@ fn hello_with_clock(address: &str, wall_ms: u64) -> HelloMessage {
 fn one_wrong_clock_is_outvoted() {
     const RIGHT: u64 = 1_000_000;
     const AHEAD: u64 = 9_000_000;
+
     // The own clock, those that report, and the cluster's time: at once, and when the voting is over.
     for (own, others, expected) in [
         (RIGHT, &[][..], [None, None]),
@@ -164,9 +166,11 @@ fn one_wrong_clock_is_outvoted() {
     ] {
         let machine = ManualClock::at(own);
         let clock = MajorityClock::new(Arc::new(machine.clone()), "a:1", 1);
+
         for &(address, wall_ms) in others {
             clock.on_hello(&hello_with_clock(address, wall_ms));
         }
+
         let found = [0, 5_000].map(|passed| {
             machine.advance_ms(passed);
             clock.settle(&["a:1", "a:2", "b:1", "c:1"], RIGHT);
@@ -180,6 +184,7 @@ fn one_wrong_clock_is_outvoted() {
 fn a_tie_is_disputed_until_a_third_clock_breaks_it() {
     let machine = ManualClock::at(9_000_000);
     let clock = MajorityClock::new(Arc::new(machine.clone()), "a:1", 1);
+
     let found = [("b:1", 1_000_000), ("c:1", 9_000_000)].map(|(address, wall_ms)| {
         clock.on_hello(&hello_with_clock(address, wall_ms));
         clock.settle(&["b:1"], 0);
@@ -190,6 +195,7 @@ fn a_tie_is_disputed_until_a_third_clock_breaks_it() {
         )
     });
     assert_eq!(found, [(1_000_000, true, false), (9_000_000, false, true)]);
+
     machine.advance_ms(1_000);
     assert!(!clock.has_jumped_within(Duration::from_secs(1)));
 }
@@ -212,12 +218,14 @@ fn the_silence_of_a_store_adds_up_over_failovers() {
     let settings = metapb::Cluster { id: 7, max_peer_count: 3 };
     let store = metapb::Store { id: 1, ..Default::default() };
     save(&[Change::Cluster(settings), Change::Store(store), Change::MemberList(group("VVV").0)]);
+
     let mut cluster = take_over();
     for _ in 0..30 {
         clock.advance_ms(1_000);
         save(&cluster.tick(Moment::now(&clock)).unwrap().changes);
     }
     assert_eq!(silence(), Duration::from_secs(30));
+
     let mut cluster = take_over();
     cluster
         .store_heartbeat(StoreStats { store_id: 1, ..Default::default() }, Moment::now(&clock))
@@ -236,9 +244,11 @@ fn only_a_name_from_the_host_moves_with_the_address_and_names_stay_distinct() {
             ..HelloMessage::default()
         });
     }
+
     for (id, address) in [(1, "db4:1"), (2, "db4:2"), (3, "db5:1")] {
         member_list.set_address(id, address.into());
     }
+
     assert_eq!(
         member_list.members.values().map(|member| &member.name).collect::<Vec<_>>(),
         ["db4", "db2", "own"]

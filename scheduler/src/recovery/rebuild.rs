@@ -274,8 +274,10 @@ mod tests {
         reports[0].timestamp = Ts::compose(50 * MINUTE_MS, 3).get();
         reports[1].wall_ms = 40 * MINUTE_MS;
         reports[2].safe_point = 44;
+
         let rows =
             build_rows(&reports, &BTreeSet::new(), 3, 45 * MINUTE_MS).expect("all are there");
+
         assert!(rows.contains(&Change::IdBound(1_004 + ID_MARGIN)));
         assert!(rows.contains(&Change::TimestampLimit(51 * MINUTE_MS)));
         assert!(
@@ -307,8 +309,10 @@ mod tests {
     fn a_store_that_others_name_must_be_asked_or_be_lost() {
         let two = [report(1, 9), report(4, 9)];
         assert!(reason(&two, &[]).contains("that were not queried: 5."));
+
         let rows = build_rows(&two, &[5].into(), 3, 0).expect("it is known to be lost");
         assert!(rows.contains(&Change::IdBound(9 + ID_MARGIN)));
+
         let stores = rows.iter().filter_map(|row| match row {
             Change::Store(store) => {
                 Some((store.id, store.node_state(), store.physically_destroyed))
@@ -345,20 +349,25 @@ mod tests {
     fn the_ids_of_keyspaces_are_not_issued_again() {
         let mut reports = [report(1, 9), report(4, 9), report(5, 9)];
         let bounds = |mode, id: u32| keyspace_bounds(mode, id.try_into().expect("an id"));
+
         for (mode, id) in [(KeyMode::Raw, 0), (KeyMode::Raw, 1), (KeyMode::Transactional, 255)] {
             let (start, end) = bounds(mode, id);
             reports[0].boundaries.insert(start);
             reports[1].boundaries.insert(end);
         }
+
         // Other splits are not keyspaces.
         reports[2].boundaries = [vec![], b"rabbit".to_vec(), bounds(KeyMode::Raw, 900).0].into();
+
         let mut keyspaces = Keyspaces::default();
         for row in build_rows(&reports, &BTreeSet::new(), 3, 0).expect("all are there") {
             if let Change::Keyspace(keyspace) = row {
                 keyspaces.install(keyspace);
             }
         }
+
         assert_eq!(keyspaces.next_id().expect("some are left"), 256);
+
         let all = keyspaces.list(0, 0);
         let found: Vec<_> =
             all.iter().map(|keyspace| (&keyspace.name[..], keyspace.state())).collect();

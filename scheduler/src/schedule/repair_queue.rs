@@ -88,17 +88,20 @@ mod tests {
     fn the_region_with_the_fewest_replicas_is_first_and_its_place_is_kept() {
         let mut queue = RepairQueue::default();
         let [calm, worse, worst] = [7, 8, 9].map(RegionId::new);
+
         queue.put(calm, 3);
         queue.put(worst, 2);
         queue.put(worse, 2);
         queue.put(worst, 1);
         assert_eq!(queue.begin_round(), [worst, worse, calm]);
+
         let slot = Slot::Receiver(StoreId::new(4));
         queue.reserve(slot, 2);
         queue.reserve(slot, 1);
         queue.reserve(slot, 3);
         assert_eq!(queue.reserved_for(slot), Some(1));
         assert_eq!(queue.reserved_for(Slot::Sender(StoreId::new(4))), None);
+
         queue.remove(worst);
         assert_eq!(queue.begin_round(), [worse, calm]);
         assert_eq!(queue.reserved_for(slot), None, "only until the next round");

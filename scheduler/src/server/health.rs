@@ -117,6 +117,7 @@ mod tests {
     #[tokio::test]
     async fn a_watcher_gets_the_current_status_at_once_and_the_stop_later() {
         let (mut client, stop, serving) = start_server().await;
+
         let mut watches = Vec::new();
         for service in ["", "pdpb.PD"] {
             let response =
@@ -128,6 +129,7 @@ mod tests {
             assert_eq!(initial.status(), ServingStatus::Serving);
             watches.push(stream);
         }
+
         stop.send_replace(true);
         for mut stream in watches {
             let update = stream.message().await.expect("it is open").expect("a change");

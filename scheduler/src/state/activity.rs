@@ -389,11 +389,13 @@ mod tests {
     #[test]
     fn stores_with_different_intervals_add_up_to_one_rate_and_one_distribution() {
         let mut history = ActivityHistory::default();
+
         for second in [0, 3, 6, 9] {
             history.record(&store(1), writes(3, 1_000, 240), at(second));
         }
         history.record(&store(2), writes(8, 100_000, 40), at(9));
         assert_eq!(history.samples(Span::Hour, None), [], "the step is not over");
+
         history.advance(at(10));
         let expected = Sample {
             at_ms: 10_000,
@@ -403,6 +405,7 @@ mod tests {
             ..Sample::default()
         };
         assert_eq!(history.samples(Span::Hour, None), [expected]);
+
         let of = |store| history.latest(store).map(|sample| (sample.writes, sample.write_p50_us));
         assert_eq!(
             [1, 2, 3].map(of),
@@ -414,6 +417,7 @@ mod tests {
     fn throughput_begins_and_ends_with_the_requests_although_bytes_arrive_late() {
         let mut history = ActivityHistory::default();
         let steps = [(0, 0), (10, 0), (30, 1_000), (0, 3_000), (0, 0)];
+
         for (step, (count, bytes_written)) in (0..).zip(steps) {
             history.record(
                 &StoreStats { bytes_written, ..store(1) },
@@ -421,6 +425,7 @@ mod tests {
                 at(10 * step),
             );
         }
+
         for store in [None, Some(1)] {
             let rates =
                 history.samples(Span::Hour, store).into_iter().map(|sample| sample.written_bytes);
@@ -431,11 +436,13 @@ mod tests {
     #[test]
     fn each_span_keeps_its_length_and_silence_leaves_nothing() {
         let mut history = ActivityHistory::default();
+
         for second in (0..=86_400).step_by(10) {
             let slow = vec![SlowRequest { at_ms: second, ..SlowRequest::default() }];
             let hot_keys = vec![HotKey { reads: 50, ..HotKey::default() }];
             history.record(&store(1), Activity { slow, hot_keys, ..writes(10, 1, 1) }, at(second));
         }
+
         assert_eq!(history.samples(Span::Hour, None).len(), 360);
         assert_eq!(history.samples(Span::Day, Some(1)).len(), 288);
         assert_eq!(
@@ -443,11 +450,14 @@ mod tests {
             (LISTED_MAX, 86_400)
         );
         assert_eq!(history.hot_keys()[0].reads, 5.0);
+
         history.advance(at(86_420));
         assert!(history.hot_keys().is_empty() && !history.slow_requests().is_empty());
+
         history.advance(at(91_000));
         assert!(history.samples(Span::Hour, None).is_empty() && history.slow_requests().is_empty());
         assert_eq!(history.samples(Span::Day, None).len(), 274);
+
         history.advance(at(180_000));
         assert!(history.series.iter().all(|series| series.samples.is_empty()));
     }
@@ -463,12 +473,14 @@ mod tests {
             slow: vec![SlowRequest { key: key.clone(), ..SlowRequest::default() }],
             hot_keys: vec![HotKey { key, ..HotKey::default() }],
         };
+
         let mut history = ActivityHistory::default();
         history.record(&store(1), activity, at(0));
         assert_eq!(
             history.series[0].step.as_ref().map(|step| step.cluster.read_durations.counts.len()),
             Some(BUCKETS_MAX)
         );
+
         history.advance(at(10));
         let sample = &history.samples(Span::Hour, None)[0];
         assert!(sample.reads.is_finite() && sample.write_p50_us.is_none(), "{sample:?}");

@@ -633,17 +633,21 @@ mod tests {
         let mut stores = Stores::default();
         let store = metapb::Store { id: 1, ..metapb::Store::default() };
         stores.install(store.clone(), at(90));
+
         let liveness = |stores: &Stores, seconds| {
             stores.get(StoreId::new(1)).expect("installed").liveness(at(seconds), timeouts)
         };
+
         assert_eq!(liveness(&stores, 90), Liveness::Disconnected);
         assert_eq!(liveness(&stores, 1_890), Liveness::Disconnected);
         assert_eq!(liveness(&stores, 1_891), Liveness::Down);
+
         let stats = StoreStats { store_id: 1, ..StoreStats::default() };
         stores.record_heartbeat(stats, std::iter::empty(), at(100)).expect("known");
         assert_eq!(liveness(&stores, 120), Liveness::Up);
         assert_eq!(liveness(&stores, 121), Liveness::Disconnected);
         assert_eq!(liveness(&stores, 1_901), Liveness::Down);
+
         // Registering again, as after a store restart, keeps the last heartbeat.
         stores.install(store, at(2_000));
         assert_eq!(liveness(&stores, 120), Liveness::Up);

@@ -108,15 +108,18 @@ fn a_greedy_caller_neither_delays_a_modest_one_nor_hurries_time() {
         runner.oracle = Oracle::restore(1_000 + forced_ms, WINDOW_MS, runner.now());
         runner.oracle.on_limit_saved(u64::MAX);
         let mut taken = 0;
+
         for _ in 0..1_000 {
             while let Allocation::Granted(_) = runner.oracle.allocate(count, runner.now()) {
                 taken += u64::from(count);
             }
+
             let modest = runner.oracle.allocate(200, runner.now());
             let Allocation::Granted(ts) = modest else { panic!("beside {count}: {modest:?}") };
             assert!(ts.physical_ms() <= runner.now().wall_ms + forced_ms + 100, "{ts}");
             runner.clock.advance_ms(1);
         }
+
         assert!(taken > 100_000_000, "the greedy caller got only {taken} in a second");
     }
 }
@@ -158,6 +161,7 @@ proptest! {
         let mut newest = Ts::ZERO;
         // The lead that restarts and steps back may have caused by now.
         let mut forced_ms = 0;
+
         for happening in happenings {
             match happening {
                 Happening::Take(count) => {
@@ -206,7 +210,9 @@ proptest! {
         runner.keep();
         let first = runner.oracle.allocate(LOGICAL_MAX, runner.now());
         let Allocation::Granted(first) = first else { panic!("the window is open: {first:?}") };
+
         runner.clock.set_wall_ms(20_000_000 - back_ms);
+
         let mut served = None;
         for _ in 0..4 {
             match runner.oracle.allocate(count, runner.now()) {
@@ -215,6 +221,7 @@ proptest! {
                 Allocation::NeedsTime => runner.clock.advance_ms(1),
             }
         }
+
         prop_assert!(served.is_some_and(|ts| ts > first));
     }
 }

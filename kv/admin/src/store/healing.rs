@@ -361,6 +361,7 @@ mod tests {
             (Diverged { region_id }, Remedy::ReportDivergence { region_id }, false),
             (Unknown, Remedy::Stop, false),
         ];
+
         for (kind, remedy, may_run) in cases {
             assert_eq!(remedy_for(&kind), remedy, "{kind}");
             assert_eq!(may_run_unhealed(&kind), may_run, "{kind}");
@@ -378,6 +379,7 @@ mod tests {
             (DirectoryParts { has_raft: false, ..complete }, true, true),
             (DirectoryParts { has_raft: false, ..no_current }, true, false),
         ];
+
         for (parts, without_marker, with_marker) in cases {
             assert_eq!(parts.is_volume_missing(false), without_marker, "{parts:?}");
             assert_eq!(parts.is_volume_missing(true), with_marker, "{parts:?}");

@@ -118,6 +118,7 @@ fn every_moment_is_replayed_in_any_memory_and_twice() {
         (None, "d1 t1", 0),
     ];
     let repository = example();
+
     for (at, expected, gaps) in moments {
         for memory in [0, 700, REPLAY_MEMORY_BYTES] {
             let replay = find(&repository, 12, at).unwrap();
@@ -128,6 +129,7 @@ fn every_moment_is_replayed_in_any_memory_and_twice() {
             }
         }
     }
+
     assert_eq!([find(&repository, 9, None), find(&repository, 12, Some(49))], [None; 2]);
     assert_eq!(find(&repository, 19, Some(21)).unwrap().raw_last, 0, "it may undo a raw write");
 }
@@ -224,9 +226,11 @@ fn the_segments_of_a_year_are_found_and_expire() {
     for number in [7].into_iter().chain(year - 5..year + 5) {
         block_on(repository.append_segment(&header(number), vec![])).unwrap();
     }
+
     let replay = find(&repository, 10 * year - 15, None).unwrap();
     assert_eq!((replay.from.first, replay.last), (year - 2, year + 4));
     assert!(block_on(Replay::find(&repository, 5 * year, None)).is_err());
+
     let expired = [10 * year, 10 * year + retention_margin(), u64::MAX]
         .map(|ts| block_on(repository.expire_log(ts)));
     assert_eq!(expired.map(Result::unwrap), [0, 5, 5]);
@@ -253,6 +257,7 @@ fn only_tenants_that_report_a_change_are_read() {
 fn a_tenant_takes_only_the_revisions_that_continue_it() {
     let tenant = EtcdTenant { id: 2, revision: 5, ..EtcdTenant::default() };
     let mut filter = TenantFilter::new(&[tenant], Some(8));
+
     let mut admit = |id, previous, revision| {
         let kv = |mod_revision| KeyValue { mod_revision, ..KeyValue::default() };
         let load = Load { changes: (previous + 1..=revision).map(kv).collect(), ..Load::default() };
@@ -261,6 +266,7 @@ fn a_tenant_takes_only_the_revisions_that_continue_it() {
         let TenantChange::Revisions(load) = filter.admit(entry)?.change? else { return None };
         Some(load.changes.iter().map(|kv| kv.mod_revision).collect::<Vec<_>>())
     };
+
     let admitted = [admit(1, 5, 6), admit(2, 6, 7), admit(2, 3, 6), admit(2, 6, 9)];
     assert_eq!(admitted, [None, None, Some(vec![6]), Some(vec![7, 8])]);
     assert_eq!(admit(3, 0, 2), Some(vec![1, 2]), "a later tenant has taken the name");

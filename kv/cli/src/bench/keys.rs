@@ -189,6 +189,7 @@ mod tests {
         assert_eq!(key_bytes(1, 0).len(), 21);
         assert_ne!(key_bytes(1, 32), key_bytes(2, 32));
         assert!(key_bytes(1, 256).starts_with(&key_bytes(1, 21)));
+
         assert!(
             is_bench_key(&key_bytes(1, 21))
                 && is_bench_key(&key_bytes(7, 50))
@@ -199,6 +200,7 @@ mod tests {
                 && !is_bench_key(b"benched")
                 && !is_bench_key(b"benchmark-of-all-that-there-is")
         );
+
         assert_ne!(key_bytes(1, 256)[200..], key_bytes(2, 256)[200..]);
         assert_eq!(value_bytes(&mut Rng::new(1), 13).len(), 13);
     }

@@ -233,10 +233,12 @@ mod tests {
             }
             window.record_failure("no leader".to_string());
         }
+
         let all = drain_windows(&slots);
         assert_eq!((all.count(), all.failures()), (20, vec![("no leader", 2)]));
         assert!((all.quantile_ms(0.5) - 1.0).abs() < 0.01, "{}", all.quantile_ms(0.5));
         assert!((all.quantile_ms(0.99) - 3.0).abs() < 0.01, "{}", all.quantile_ms(0.99));
+
         assert_eq!(drain_windows(&slots).count(), 0);
     }
 

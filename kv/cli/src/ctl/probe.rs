@@ -109,12 +109,14 @@ mod tests {
         let missing = |peers: &[_], unreachable: &[u64]| {
             stores_blocking_quorum(&region(peers), &unreachable.iter().copied().collect())
         };
+
         let three = [(1, Voter), (8, Voter), (11, Voter)];
         assert_eq!(missing(&three, &[8]), NONE);
         assert_eq!(missing(&three, &[11, 8, 9]), [8, 11]);
         assert_eq!(missing(&[(1, Voter), (8, Voter)], &[8]), [8]);
         assert_eq!(missing(&[(1, Voter)], &[]), NONE);
         assert_eq!(missing(&[(1, Voter), (8, Learner)], &[8]), NONE, "a learner has no vote");
+
         // Store 11 replaces store 8: the old and the new voters each need a majority.
         let changing = [(1, Voter), (2, Voter), (8, DemotingVoter), (11, IncomingVoter)];
         assert_eq!(missing(&changing, &[2]), NONE);

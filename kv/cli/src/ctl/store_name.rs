@@ -80,13 +80,16 @@ mod tests {
             { "store": { "id": 11, "address": "a:1" } },
         ]))
         .unwrap();
+
         for (text, id) in [("http://b:2/", 8), ("a:1", 11)] {
             let Ok(StoreName::Address(address)) = text.parse() else {
                 panic!("{text} was parsed as an id")
             };
             assert_eq!(find_store_id(&address, &stores).expect(text), id);
         }
+
         assert_eq!("8".parse(), Ok(StoreName::Id(8)));
+
         let unknown = find_store_id("c:3", &stores).expect_err("no such store").to_string();
         assert!(unknown.contains("1 at a:1, 8 at b:2"), "{unknown}");
     }

@@ -282,6 +282,7 @@ mod tests {
     fn data_is_forwarded_only_as_far_as_the_flag_allows() {
         let read = Some(DataAccess::Read);
         let write = Some(DataAccess::Write);
+
         for (method, path, data, expected) in [
             (Method::GET, "/kv/raw", None, Err(Refusal::NoDataAccess)),
             (Method::GET, "/kv/watch/txn", read, Ok(())),

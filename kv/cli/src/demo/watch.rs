@@ -290,12 +290,14 @@ mod tests {
                 .map(|&revision| Write { revision, value: Bytes::new() })
                 .collect::<Vec<_>>()
         };
+
         let events = vec![writes(&[2, 3, 4]), writes(&[4]), writes(&[2, 2, 4, 3])];
         let history = WatchHistory {
             acknowledged: writes(&[2, 4]).into_iter().collect(),
             events,
             ..WatchHistory::default()
         };
+
         assert_eq!(history.count_missed_and_repeated(), (1, 2));
     }
 }

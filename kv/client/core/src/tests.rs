@@ -229,10 +229,13 @@ fn proxies_take_turns_and_one_that_works_stays_for_a_minute() {
             send(&client, CheckTxnStatusRequest::default());
         }
     };
+
     check(8);
+
     // The scheduler is down by then, so its last list serves.
     script.state().now += Duration::from_secs(60);
     check(2);
+
     assert_eq!(script.state().proxies, [0, 2, 3, 0, 0, 2, 2, 2, 0, 2]);
     assert_eq!(script.state().lists, 2);
 }
@@ -276,7 +279,9 @@ fn the_scheduler_is_asked_if_a_region_has_none_of_its_former_keys() {
 fn a_lost_raw_write_is_repeated_only_on_request_and_a_swap_never() {
     let repeating = Options { repeat_raw_writes: true, ..Options::default() };
     let (client, script) = scripted([lost(), lost(), put(None), lost(), lost(), lost()]);
+
     assert!(matches!(block_on(client.raw().put("k", "v")), Err(Error::Unknown(_))));
+
     let client = client.with_options(repeating);
     assert_eq!(block_on(client.raw().put("k", "v")), Ok(()));
     assert!(matches!(
@@ -284,8 +289,10 @@ fn a_lost_raw_write_is_repeated_only_on_request_and_a_swap_never() {
         Err(Error::Unknown(_))
     ));
     assert_eq!(script.state().sent.len(), 4);
+
     let refused_later = block_on(client.raw().put("k", "v"));
     assert!(matches!(refused_later, Err(Error::Unknown(_))), "the first attempt may have worked");
+
     assert!(matches!(block_on(scripted([lost()]).0.raw().get("k")), Err(Error::Busy(_))));
 }
 
@@ -325,11 +332,14 @@ fn a_transaction_is_rolled_back_only_if_it_cannot_have_committed() {
         (Async, &["a", "z"], vec![done()], false),
         (Async, &["a", "z"], vec![done(), lost()], true),
     ];
+
     for (case, (mode, keys, responses, is_unknown)) in cases.into_iter().enumerate() {
         let (client, script) = scripted(responses);
         let error = write(&client, mode, keys).unwrap_err();
+
         assert_eq!(matches!(error, Error::Unknown(_)), is_unknown, "case {case}: {error}");
         assert_eq!(script.steps().contains(&"kv_batch_rollback"), !is_unknown, "case {case}");
+
         // Stores trust the rollbacks of this client, so each must identify it.
         for (_, request) in &mut script.state().sent {
             if matches!(request, Request::Rollback(_)) {
@@ -358,7 +368,9 @@ fn a_split_turns_one_phase_into_two_and_a_pushed_commit_takes_a_new_timestamp() 
         committed(None),
         committed(None),
     ]);
+
     write(&client, CommitMode::OnePhase, &["a", "c"]).unwrap();
+
     let describe = |(_, request): &(u64, Request)| match request {
         Request::Prewrite(prewrite) => {
             format!("{} {}", prewrite.mutations.len(), prewrite.try_one_pc)
@@ -387,6 +399,7 @@ fn an_expired_async_commit_is_decided_by_its_secondary_keys() {
             CheckSecondaryLocksResponse { locks, commit_ts, ..Default::default() }.into(),
         ))
     };
+
     let primary = LockInfo { secondaries: vec!["z".into(), "b".into()], ..lock(14, true) };
     let cases = [
         (keys(vec![lock(15, true)], 0), Some(15)),
@@ -396,12 +409,14 @@ fn an_expired_async_commit_is_decided_by_its_secondary_keys() {
         // It fell back to two phases.
         (keys(vec![lock(15, false)], 0), None),
     ];
+
     for (last, commit_ts) in cases {
         let mut responses =
             vec![status(Some(primary.clone())), keys(vec![lock(12, true)], 0), last];
         responses.extend(commit_ts.map(|_| Ok(Response::Commit(Box::default()))));
         // The primary key has the last word. Here its owner has rolled it back meanwhile.
         let (client, script) = scripted(responses.into_iter().chain([status(None)]));
+
         let found = block_on(txn_status::<Error>(&client, &primary, Ts::ZERO, Ts::MAX));
         assert_eq!(found, Ok(TxnStatus::Ended(Ts::ZERO)));
         match &script.state().sent[3].1 {
@@ -432,6 +447,7 @@ fn a_refused_resolution_is_no_error_of_the_blocked_transaction() {
     let (client, script) = scripted([]);
     let locks = [LockInfo { key: "a".into(), primary_lock: "z".into(), ..Default::default() }];
     let mut backoff = Backoff::new(&client);
+
     let mut wait_at = |now| {
         let responses =
             [Response::Status(Box::default()), Response::Resolve(refusal.clone().into())];
@@ -440,7 +456,9 @@ fn a_refused_resolution_is_no_error_of_the_blocked_transaction() {
         assert_eq!(script.steps(), ["kv_check_txn_status", "kv_resolve_lock"]);
         result
     };
+
     assert_eq!(wait_at(Duration::from_secs(1)), Ok(Vec::new()), "the caller looks again");
+
     let Err(Error::Busy(reason)) = wait_at(Options::default().timeout) else {
         panic!("time is up")
     };

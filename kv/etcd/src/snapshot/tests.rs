@@ -169,11 +169,13 @@ fn users_roles_and_the_remaining_time_of_leases_are_saved() {
         roles: vec![role],
         key_revision: 0,
     };
+
     let loads = vec![
         Load { auth: Some(auth), ..Load::default() },
         Load { leases: vec![Lease { id: -7, ttl_s: 900, remaining_s: 300 }], ..Load::default() },
         Load { revision: 1, compacted: Some(0), ..Load::default() },
     ];
+
     assert_eq!(read(&save(&load(loads.clone()))).unwrap(), loads);
 }
 

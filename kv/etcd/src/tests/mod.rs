@@ -77,9 +77,11 @@ fn waiting_requests_share_a_batch_and_see_each_other() {
         Request::Put(put("b", "")),
         Request::DeleteRange(delete_everything()),
     ];
+
     let Ok(Response::DeleteRange(last)) = fixture.execute_all(requests).remove(2) else {
         unreachable!()
     };
+
     assert_eq!(
         (last.deleted, last.header.unwrap().revision, fixture.world().write_count),
         (2, 4, 1)
@@ -170,8 +172,10 @@ fn a_new_leader_adds_at_most_the_checkpoint_interval_to_a_long_lease() {
         let lease_checkpoint_interval = seconds.map(Duration::from_secs);
         let fixture = Fixture::with(|config| Config { lease_checkpoint_interval, ..config });
         fixture.execute(Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 1_000 })).unwrap();
+
         fixture.wait(Duration::from_secs(100));
         fixture.elect();
+
         let found = fixture
             .execute(Request::LeaseTimeToLive(LeaseTimeToLiveRequest { id: 1, keys: false }));
         assert!(
@@ -233,13 +237,16 @@ fn the_largest_keys_fit_into_raft_entries() {
     let config = fixture.etcd.host.config;
     let large = |byte| vec![byte; config.request_bytes_max - 40];
     let nearly_full = Request::Put(put("z", vec![0; config.batch_bytes - 200]));
+
     let puts = [(1, 1), (2, 1), (1, 2)]
         .map(|(byte, lease)| Request::Put(PutRequest { lease, ..put(large(byte), "") }));
     let last =
         txn([Op::RequestDeleteRange(delete_everything()), Op::RequestPut(put("y", large(0)))]);
+
     for request in puts.into_iter().chain([last]) {
         assert!(fixture.execute_all([nearly_full.clone(), request]).iter().all(Result::is_ok));
     }
+
     assert_eq!(
         fixture.execute(Request::Put(put(large(1), vec![0; 40]))),
         Err(Error::REQUEST_TOO_LARGE)
@@ -253,10 +260,12 @@ fn the_quirks_of_etcds_reads_are_kept() {
         fixture.range(RangeRequest { keys_only: true, sort_target, ..everything() }).kvs[0].lease
     };
     assert_eq!([lease(0), lease(range_request::SortTarget::Value.into())], [0, 1]);
+
     let in_txn = |revision| {
         fixture.execute(txn([Op::RequestRange(RangeRequest { revision, ..everything() })])).err()
     };
     assert_eq!([in_txn(-1), in_txn(-2)], [None, Some(Error::COMPACTED)]);
+
     for revision in [2, 3] {
         let hash = || fixture.execute(Request::HashKv(HashKvRequest { revision })).unwrap();
         let before = hash();
@@ -316,7 +325,9 @@ fn only_the_first_page_of_a_listing_counts_all_keys() {
             .count;
         (count, fixture.world().blocking_reads)
     };
+
     assert_eq!(page("0", 0), (700, 1));
+
     fixture.execute(Request::Put(put("z", ""))).unwrap();
     assert_eq!(
         [page("0009\0", 0), page("0009\0", 701), page("0019\0", 701)],
@@ -329,6 +340,7 @@ fn an_old_version_of_a_hot_key_takes_few_reads() {
     let fixture = Fixture::new();
     fixture.execute_all((2..1_500).map(|revision| Request::Put(put("a", revision.to_string()))));
     fixture.execute(Request::Compact(CompactionRequest { revision: 100, physical: true })).unwrap();
+
     for revision in [100, 257, 258, 259, 1_000] {
         let reader = fixture.reader();
         let mut values = Vec::new();
@@ -336,6 +348,7 @@ fn an_old_version_of_a_hot_key_takes_few_reads() {
             values.push(kv.value);
             CONTINUE
         };
+
         reader.scan_keys(&KeyRange::default(), revision, visit).unwrap();
         assert!(values == [revision.to_string()] && reader.rows.read_count.get() < 270);
     }
@@ -347,11 +360,13 @@ fn the_chunks_of_a_stream_are_small_and_add_up_to_the_range() {
     fixture.execute_all(
         (0..30).map(|index| Request::Put(put(format!("large{index}"), vec![0; 5_000]))),
     );
+
     for limit in [0, 1, 16, 110, 130, 500] {
         let request = RangeRequest { limit, ..everything() };
         let whole = fixture.range(request.clone());
         let mut chunks = fixture.etcd.clone().range_stream(TENANT, &TRUSTED, request, unlimited);
         let mut merged = RangeResponse::default();
+
         while let Some(chunk) = fixture.run(chunks.try_next()).unwrap() {
             assert!(
                 merged.header.is_none()
@@ -360,6 +375,7 @@ fn the_chunks_of_a_stream_are_small_and_add_up_to_the_range() {
             merged.merge(&*chunk.encode_to_vec()).unwrap();
             fixture.execute(Request::Put(put("0099", "changed"))).unwrap();
         }
+
         assert!(merged == whole, "limit {limit}");
     }
 }
@@ -396,12 +412,15 @@ fn replayed_changes_leave_no_history_and_a_repeated_load_undoes_nothing() {
         let leases = vec![Lease { id: 7, ttl_s: 90, remaining_s: 90 }];
         load(Load { leases, changes: vec![kv], ..Load::default() })
     };
+
     assert_eq!(change("x", 9, 1, 7), Ok(201));
     assert_eq!(load(Load { clear: true, ..Load::default() }), Ok(0));
+
     let changes = [("a", 2, 1, 7), ("b", 3, 1, 7), ("a", 4, 0, 0), ("a", 2, 1, 7), ("b", 5, 2, 0)];
     let sizes = changes
         .map(|(key, revision, version, lease)| change(key, revision, version, lease).unwrap());
     assert_eq!(sizes, [201, 302, 201, 201, 101]);
+
     assert_eq!(change("c", 6, 1, 8), Err(Error::LEASE_NOT_FOUND));
     assert_eq!(change("c", 6, 0, 7), Err(Error::INVALID_LOAD));
     assert_eq!(
@@ -409,6 +428,7 @@ fn replayed_changes_leave_no_history_and_a_repeated_load_undoes_nothing() {
         Err(Error::INVALID_LOAD)
     );
     load(Load { revision: 10, ..Load::default() }).unwrap();
+
     assert_eq!(load(Load { clear: true, ..Load::default() }), Err(Error::INVALID_LOAD));
     assert_eq!(fixture.range(everything()).count, 1);
 }
@@ -466,10 +486,12 @@ fn a_range_set_holds_the_keys_of_its_ranges() {
             Some(random.below(12) as u8).filter(|byte| *byte > 0).into_iter().collect::<Vec<_>>()
         };
         let ranges = [(); 5].map(|()| KeyRange::new(bound(), bound()));
+
         let mut set = RangeSet::default();
         for range in ranges.iter() {
             set.insert(range.clone());
         }
+
         assert!(
             (0..13).all(
                 |key| set.contains(&[key]) == ranges.iter().any(|range| range.contains(&[key]))

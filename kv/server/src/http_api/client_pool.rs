@@ -173,9 +173,11 @@ mod tests {
             let peer = Peer::from_name(name, &config).unwrap();
             clients.get(&peer, [10, 0, 0, host].into(), now, |identity| identity).clone()
         };
+
         for host in 0..100 {
             get("a", host, Duration::ZERO);
         }
+
         assert_eq!(get("a", 1, Duration::ZERO), "10.0.0.1:0 cn=61");
         assert_eq!(get("a", 99, Duration::ZERO), "0.0.0.0:0 cn=61");
         assert_eq!(get("b", 99, IDLE_TIMEOUT / 2), "0.0.0.0:0 cn=62");

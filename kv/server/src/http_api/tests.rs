@@ -17,12 +17,14 @@ async fn a_body_gets_408_if_it_does_not_arrive_and_429_if_there_is_no_memory_for
         &Security::default(),
         stopping,
     );
+
     let put = async |_| {
         let peer = Peer::from_name("skerry-client", &SecurityConfig::default()).unwrap();
         let body = Body::from_stream(stream::pending::<std::io::Result<Bytes>>());
         let request = hyper::Request::put("/kv/raw/k").extension(peer).body(body).unwrap();
         api.handle(request).await.status().as_u16()
     };
+
     // A resource group may use two thirds of the budget, which holds five bodies of the maximum size. The second round
     // shows that their memory was released.
     for _ in 0..2 {

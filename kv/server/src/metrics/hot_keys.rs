@@ -70,6 +70,7 @@ mod tests {
     #[test]
     fn a_key_with_a_twentieth_of_the_requests_is_found_among_thousands_that_came_before_it() {
         let mut keys = HotKeys::default();
+
         for number in 0..21_000_u32 {
             if number >= 1_000 && number % 20 == 0 {
                 keys.count(7, b"hot", Effect::Write)
@@ -78,6 +79,7 @@ mod tests {
             }
             assert!(keys.counters.len() <= COUNTERS_MAX);
         }
+
         let [hot] = &keys.hottest(2)[..] else { panic!("only one key is repeated") };
         assert_eq!((hot.region_id, &hot.key[..], hot.reads), (7, &b"hot"[..], 0));
         let least = 1_000 - 21_000 / COUNTERS_MAX as u64;

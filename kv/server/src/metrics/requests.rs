@@ -268,10 +268,12 @@ mod tests {
         {
             record(&log, effect, b"k", 0, duration_ms);
         }
+
         let activity = log.take_activity();
         let one = |from_us, to_us| Bucket { from_us, to_us, count: 1 };
         assert_eq!(activity.reads, [one(0, 10)]);
         assert_eq!(activity.writes, [one(3_500, 6_000), one(8_000_000, 8_000_000)]);
+
         assert_eq!(log.take_activity().writes, []);
     }
 

@@ -19,7 +19,9 @@ fn the_page_shows_counters_durations_and_foreign_numbers() {
             of_family("raw", 6),
         ]
     }));
+
     let page = metrics.render();
+
     for line in [
         "skerry_rpc_requests_total{code=\"0\",method=\"RawGet\"} 2",
         "skerry_rpc_seconds_bucket{method=\"RawGet\",le=\"0.0001\"} 1",

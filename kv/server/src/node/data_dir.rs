@@ -497,6 +497,7 @@ mod tests {
     #[test]
     fn a_new_store_does_not_take_the_place_of_a_stopped_one() {
         let join = ["a:2380".to_string(), "b:2380".to_string()];
+
         for (old, new, layout) in [
             (NODE, MOVED_NODE, Shared),
             (ProcessKind::Store, NODE, Shared),
@@ -505,6 +506,7 @@ mod tests {
         ] {
             let root = tempfile::tempdir().unwrap();
             run(root.path(), old, layout);
+
             assert!(
                 locate(root.path(), new, layout).check_start(&join, &join[0]).is_err(),
                 "{old:?} {new:?}"

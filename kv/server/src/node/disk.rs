@@ -457,6 +457,7 @@ mod tests {
         let limits = DiskLimits { free_min: 800, reserve: 160 };
         let mut state = DiskUsage::Enough;
         let mut seen = Vec::new();
+
         // The reserve is released at 79 and restored at the end.
         let checks = [
             (1_200, 160),
@@ -475,10 +476,12 @@ mod tests {
             (1_510, 0),
             (1_350, 160),
         ];
+
         for (free, reserve_size) in checks {
             state = limits.classify(free, reserve_size, state);
             seen.push(state);
         }
+
         use DiskUsage::{Enough, Exhausted, Full, Short};
         let expected = [
             Enough, Short, Short, Full, Full, Full, Full, Exhausted, Exhausted, Full, Full, Short,
@@ -518,14 +521,17 @@ mod tests {
         let limits = DiskLimits { free_min: 1 << 20, reserve: 1 << 20 };
         let logger = Logger::root(slog::Discard, slog::o!());
         let mut monitor = DiskMonitor::new(directory.path(), limits, logger);
+
         monitor.check().await;
         assert_eq!((monitor.reserve.size(), monitor.state), (1 << 20, DiskUsage::Enough));
+
         // A huge sparse reserve file makes the free space look small.
         let free = DiskStats::for_path(directory.path()).expect("a disk").free;
         let reserve = std::fs::File::create(directory.path().join("reserve")).expect("a file");
         reserve.set_len(3 * free).expect("a sparse file takes no space");
         monitor.check().await;
         assert_eq!(monitor.reserve.size(), 0);
+
         monitor.check().await;
         assert_eq!(monitor.reserve.size(), 1 << 20, "there is space again");
     }

@@ -88,6 +88,7 @@ mod tests {
     #[test]
     fn the_lowest_memory_limit_counts() {
         let root = tempfile::tempdir().unwrap();
+
         for (path, text, expected) in [
             ("proc/self/cgroup", "0::/a/b\n4:memory:/docker/1\n", None),
             ("proc/meminfo", "MemTotal:   8 kB\nMemFree: 1 kB\n", Some(8_192)),

@@ -197,6 +197,7 @@ mod tests {
             Offered,
             AnotherWon,
         }
+
         let own = first_region(2, 3, StoreId::new(1));
         let other = first_region(8, 9, StoreId::new(7));
         let identity = StoreIdentity {
@@ -204,6 +205,7 @@ mod tests {
             store_id: StoreId::new(1),
             api_version: ApiVersion::V1,
         };
+
         // The prior state, whether the next response is lost, and whether this store bootstraps the cluster.
         let cases = [
             (Before::Nothing, false, true),
@@ -211,12 +213,14 @@ mod tests {
             (Before::Offered, false, true),
             (Before::AnotherWon, false, false),
         ];
+
         for (number, (before, loses_response, has_founded)) in cases.into_iter().enumerate() {
             let engine = MemoryEngine::new();
             let log = MemoryLog::new();
             let scheduler = FakeScheduler::default();
             scheduler.state().last_id = 100;
             scheduler.state().drops_bootstrap_response = loses_response;
+
             let winner = match before {
                 Before::Nothing => None,
                 Before::Offered => Some((&own, store(1))),
@@ -229,10 +233,12 @@ mod tests {
                 state.regions.push((region.clone(), region.peers[0]));
                 state.stores.insert(store.id, store);
             }
+
             let client = scheduler.client().await;
             let logger = discard_logger();
             let founding = bootstrap_cluster(&identity, &engine, &log, &client, store(1), &logger);
             founding.await.expect("the scheduler answers");
+
             let is_here = has_regions(&engine).expect("memory does not fail");
             assert_eq!(is_here, has_founded, "case {number}");
             let offer = bootstrap::prepared(&engine, &log).expect("memory does not fail");

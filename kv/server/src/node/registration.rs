@@ -145,14 +145,17 @@ mod tests {
         let scheduler = FakeScheduler::default();
         scheduler.state().stores.insert(1, store(&before));
         let client = scheduler.client().await;
+
         let time = PausedTime::new();
         let engine = MemoryEngine::new();
+
         tokio::select! {
             result = register_store(CLUSTER_ID, store("here:1"), &engine, &client) => {
                 assert!(result.expect("the old address is not responding"));
             }
             () = time.advance(Duration::from_secs(8)) => panic!("registration took too long"),
         }
+
         assert_eq!(scheduler.state().stores[&1].address, "here:1");
     }
 }

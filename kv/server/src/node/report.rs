@@ -161,6 +161,7 @@ mod tests {
             oldest_lock: Arc::default(),
             dialer: Dialer::default(),
         };
+
         for (scheduler_ms, delay_s, expected_ms) in
             [(400_000, 100, 500_000), (600_000, 100, 600_000), (400_000, 0, 400_000)]
         {

@@ -395,14 +395,17 @@ mod tests {
             Box::new(move |id: RegionId| Some(meter_indexes.lock()[id.get() as usize - 1])),
         );
         let clock = ManualClock::at(0);
+
         for key in [b"a", b"b", b"c", b"d", b"e"] {
             for space in DataSpace::RAW {
                 put(meter, ColumnFamily::Raw, space.key(key), 1_000);
             }
             put(meter, ColumnFamily::Lock, keys::data_key(&encode_bytes(key)), 1_000);
         }
+
         // The keys `b`, `c` and `d` have four pairs of 1,000 bytes each, which two replicas share.
         assert_eq!(usage(meter, &clock), 6_000);
+
         for (bytes, applied, is_destroyed, seconds, expected, why) in [
             (100, [1, 0], false, 19, 6_000, "the idle time has not passed"),
             (200, [2, 0], false, 1, 6_100, "the idle time has passed"),
@@ -418,6 +421,7 @@ mod tests {
                 put(meter, ColumnFamily::Raft, keys::RANGE_DESTROYED_AT.into(), bytes);
             }
             clock.advance_ms(1_000 * seconds);
+
             assert_eq!(usage(meter, &clock), expected, "{why}");
         }
     }

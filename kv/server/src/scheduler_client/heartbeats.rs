@@ -334,6 +334,7 @@ mod tests {
             region: Some(region(id)),
             ..pdpb::RegionHeartbeatRequest::default()
         };
+
         heartbeats.forward(report(3));
         for _ in 0..9 {
             heartbeats.tick().await.expect("the scheduler is there");
@@ -344,6 +345,7 @@ mod tests {
             (scheduler.call_count("put_store"), scheduler.call_count("store_heartbeat")),
             (1, 9)
         );
+
         wait_until("the reports are there", || scheduler.state().heartbeats.len() == 1).await;
         let result = scheduler.state().heartbeats.clone();
         let regions: Vec<u64> =
@@ -408,11 +410,15 @@ mod tests {
             heartbeats.record_result(result);
             is_delivered
         };
+
         assert!(beat().await);
+
         scheduler.state().is_unavailable = true;
         assert!(!beat().await && !beat().await);
+
         scheduler.state().is_unavailable = false;
         assert!(beat().await && beat().await);
+
         let report_requests = store.report_requests.lock().clone();
         assert_eq!(
             report_requests.iter().map(|(_, is_new)| *is_new).collect::<Vec<_>>(),

@@ -15,13 +15,17 @@ async fn if_one_address_does_not_answer_the_next_is_asked_and_first_from_then_on
     let client = new_scheduler_client(&addresses);
     let ask = async || client.is_bootstrapped().await.expect("one of them answers");
     let asked = || [&first, &second].map(|scheduler| scheduler.call_count("is_bootstrapped"));
+
     ask().await;
     assert_eq!(asked(), [1, 0]);
+
     first.state().is_unavailable = true;
     ask().await;
     assert_eq!(asked(), [2, 1]);
+
     ask().await;
     assert_eq!(asked(), [2, 2]);
+
     first.state().is_unavailable = false;
     second.state().is_unavailable = true;
     ask().await;

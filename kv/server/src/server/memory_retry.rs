@@ -91,12 +91,15 @@ mod tests {
                 account::charge(bytes)
             })
         };
+
         let unsent = read(2 << 20).await;
         assert!(matches!(read(1 << 20).await.0, Err(Error::ServerIsBusy(_))));
+
         let mut waiting = pin!(read(1 << 20));
         assert!((&mut waiting).now_or_never().is_none());
         drop(unsent);
         assert!(waiting.await.0.is_ok());
+
         assert!(matches!(read(129 << 20).await.0, Err(Error::ResponseTooLarge { .. })));
     }
 

@@ -271,9 +271,11 @@ mod tests {
             safe_points.check_read(Ts::from(9)).expect("it is not below the safe point")
         };
         let response = |lease_ms| ReportResponse { safe_point: 9, lease_ms, ..Default::default() };
+
         scheduler.state().gc_response_delay = Duration::from_millis(25);
         scheduler.state().gc_response = response(20);
         assert!(!report().await, "it was over before it came");
+
         scheduler.state().gc_response = response(60_000);
         assert!(report().await);
         assert_eq!(safe_points.announced(), Ts::from(9));

@@ -232,13 +232,16 @@ mod tests {
         resolver.set_address(STORE, "a:1");
         wait_until("it is kept", || load_addresses(&*engine).expect("memory").contains_key(&STORE))
             .await;
+
         let node_state = NodeState::Removed.into();
         let left = Store { id: 8, address: "a:1".to_string(), node_state, ..Default::default() };
         scheduler.state().stores.insert(8, left);
         assert_eq!(resolver.address(STORE).await.expect("the address is not in doubt"), "a:1");
+
         resolver.invalidate(STORE);
         assert!(matches!(resolver.address(STORE).await, Err(SchedulerError::NotFound(_))));
         wait_until("it is not kept", || load_addresses(&*engine).expect("memory").is_empty()).await;
+
         scheduler.state().is_unavailable = true;
         assert!(matches!(resolver.address(STORE).await, Err(SchedulerError::Unreachable(_))));
     }

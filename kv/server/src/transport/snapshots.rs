@@ -458,12 +458,15 @@ mod tests {
         let (bytes, writing) = receiving(to.path(), &receiver, &data);
         let pieces = pieces(from.path());
         let (one_half, other_half) = pieces.split_at(pieces.len() / 2);
+
         send(&bytes, one_half);
         assert!(!is_complete(to.path()) && !writing.is_finished(), "half a snapshot is none");
+
         send(&bytes, other_half);
         drop(bytes);
         writing.join().expect("no panic").expect("nothing was lost by it");
         assert!(is_complete(to.path()));
+
         receiver.stop();
     }
 
@@ -474,19 +477,23 @@ mod tests {
         let data = build(from.path());
         let receiver = empty_store(to.path(), 0);
         let pieces = pieces(from.path());
+
         for gone_after in [0, 1, pieces.len() / 2, pieces.len() - 1] {
             let (bytes, writing) = receiving(to.path(), &receiver, &data);
             send(&bytes, &pieces[..gone_after]);
             drop(bytes);
+
             let refused = writing.join().expect("no panic").expect_err("it is not whole");
             assert!(refused.to_string().contains("the stream ended"), "{refused}");
             assert_eq!(names(to.path()), Vec::<String>::new(), "after {gone_after} pieces");
         }
+
         let (bytes, writing) = receiving(to.path(), &receiver, &data);
         send(&bytes, &pieces);
         drop(bytes);
         writing.join().expect("no panic").expect("it is whole");
         assert!(is_complete(to.path()));
+
         receiver.stop();
     }
 
@@ -524,10 +531,12 @@ mod tests {
         let outgoing = SnapshotReader::open(from.path(), ID).expect("built");
         let handle = sender.handle();
         let (chunks, mut stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
+
         let reading = spawn("sends", move || {
             read_chunks(outgoing, first(), &handle, &chunks, &AtomicU64::new(0))
         });
         assert!(stream.blocking_recv().expect("it has begun").message.is_some());
+
         sender.stop();
         assert!(matches!(reading.join().expect("no panic"), Err(SendError::Stopping)));
         assert!(stream.blocking_recv().is_none(), "nothing more comes");
@@ -539,6 +548,7 @@ mod tests {
         timeout(Duration::from_secs(150), wait_for_stall(&moved))
             .await
             .expect("the stall is detected in time");
+
         let moves = async {
             for _ in 0..100 {
                 tokio::time::sleep(Duration::from_secs(50)).await;

@@ -146,19 +146,24 @@ fn a_transaction_that_is_kept_outlives_old_versions_and_one_that_asks_too_late_i
     let clock = clock();
     let db = open_by(&home, &clock, 0);
     let day = std::time::Duration::from_secs(86_400);
+
     let late = db.begin().unwrap();
     for round in 0..=2 {
         put(&db, "k", &round.to_string());
     }
+
     let mut reader = db.begin().unwrap();
     assert!(matches!(db.keep(&reader, 8 * day), Err(Error::Invalid(_))));
     let barrier = db.keep(&reader, day).expect("it has just begun");
+
     put(&db, "k", "3");
     clock.advance_ms(3 * LIFE_MS);
     until("what is older than the reader's goes", || records(&db, "k") <= 3);
+
     assert!(matches!(db.keep(&late, day), Err(Error::TooOld(_))));
     assert_eq!(reader.get("k"), Ok(value("2")));
     reader.put("summary", "2").and_then(|()| reader.commit()).expect("it may still write");
+
     drop(barrier);
     clock.advance_ms(2 * MINUTE_MS);
     until("all but the newest goes", || records(&db, "k") == 1);
@@ -169,6 +174,7 @@ fn a_closure_that_takes_longer_than_versions_live_is_not_run_again() {
     let home = home();
     let clock = clock();
     let db = open_by(&home, &clock, 0);
+
     let mut runs = 0;
     let answer = db.transaction(|txn| {
         runs += 1;
@@ -177,6 +183,7 @@ fn a_closure_that_takes_longer_than_versions_live_is_not_run_again() {
         until("the safe point rises above it", || safe_point(&db) > txn.start_ts());
         Ok(())
     });
+
     assert!(matches!(answer, Err(Error::TooOld(_))), "{answer:?}");
     assert_eq!(runs, 1, "it would take as long again");
     assert_eq!(db.begin().unwrap().get("k"), Ok(None));

@@ -14,12 +14,14 @@ fn a_locked_key_has_its_latest_value_and_an_unlocked_one_still_conflicts() {
     let db = open(&home);
     let [mut locking, mut mixed] = [(); 2].map(|()| db.begin().unwrap());
     db.transaction(|txn| txn.put_many([("a", "new"), ("b", "new")])).unwrap();
+
     assert_eq!(locking.get("b"), Ok(None));
     assert_eq!(locking.get_for_update("a"), Ok(value("new")));
     assert_eq!(locking.get("a"), Ok(value("new")));
     assert_eq!(locking.get_for_update(HIGH), Ok(None));
     locking.put(HIGH, "mine").unwrap();
     locking.commit().expect("it has seen the newer version");
+
     assert_eq!(mixed.get_for_update("a"), Ok(value("new")), "a lock alone changes no value");
     mixed.put("b", "lost update").unwrap();
     assert!(matches!(mixed.commit(), Err(Error::Conflict(_))));
@@ -130,6 +132,7 @@ fn the_victim_of_a_deadlock_runs_again() {
     let home = home();
     let db = open(&home);
     let both_hold_one = Barrier::new(2);
+
     let lock_both = |first, second| {
         let mut runs = 0;
         let committed = db.transaction(|txn| {
@@ -142,10 +145,12 @@ fn the_victim_of_a_deadlock_runs_again() {
         });
         committed.map(|()| runs).unwrap()
     };
+
     let runs = thread::scope(|scope| {
         let other = scope.spawn(|| lock_both("a", "b"));
         lock_both("b", "a") + other.join().unwrap()
     });
+
     assert!(runs >= 3, "{runs}");
 }
 
@@ -165,6 +170,7 @@ fn a_writer_that_loses_to_a_lock_does_not_harm_its_holder() {
 async fn every_commit_mode_is_visible_at_once_to_the_async_and_the_blocking_client() {
     let home = home();
     let db = open(&home);
+
     for commit in [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async] {
         let client = db.as_async().with_options(Options::default().with_commit(commit));
         let written = tokio::spawn(async move {
@@ -172,10 +178,12 @@ async fn every_commit_mode_is_visible_at_once_to_the_async_and_the_blocking_clie
             client.transaction(async move |txn| txn.put_many(pairs())).await
         });
         written.await.unwrap().unwrap();
+
         let found = db.begin().unwrap().scan(.., 9).unwrap();
         let values: Vec<_> = found.into_iter().map(|(_, value)| value).collect();
         assert_eq!(values, [format!("{commit:?}").as_bytes(); 2]);
     }
+
     let client = db.as_async().clone();
     db.close().unwrap();
     assert_eq!(client.raw().get("k").await.unwrap_err().kind(), ErrorKind::Closed);

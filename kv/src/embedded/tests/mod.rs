@@ -54,15 +54,19 @@ fn an_update_keeps_the_expiry() {
 fn a_pair_is_put_updated_and_removed_and_what_is_missing_stays_missing() {
     let home = home();
     let db = open(&home);
+
     assert_eq!(db.raw().get("k"), Ok(None));
     assert_eq!(db.raw().update("k", "never"), Ok(false), "there is nothing to update");
     assert_eq!(db.raw().remove("k"), Ok(false), "there is nothing to remove");
     assert_eq!(db.raw().get("k"), Ok(None));
+
     db.raw().put("k", "one").expect("a put");
     assert_eq!(db.raw().update("k", "two"), Ok(true));
     assert_eq!(db.raw().get("k"), Ok(value("two")));
+
     db.raw().put("k", "").expect("an empty value is a value");
     assert_eq!(db.raw().get("k"), Ok(value("")));
+
     assert_eq!(db.raw().remove("k"), Ok(true));
     assert_eq!(db.raw().remove("k"), Ok(false));
     assert_eq!(db.raw().get("k"), Ok(None));
@@ -73,14 +77,17 @@ fn a_pair_is_put_updated_and_removed_and_what_is_missing_stays_missing() {
 fn a_scan_goes_over_all_regions_and_stops_at_its_limit() {
     let home = home();
     let db = open(&home);
+
     // The second region begins behind eight bytes of 0xFF.
     let high = [0xFF; 12];
     for key in [&b"a"[..], b"b", b"c", &high] {
         db.raw().put(key, key).expect("a put");
     }
+
     let keys = |found: Result<Vec<Pair>>| -> Vec<Vec<u8>> {
         found.expect("a scan").into_iter().map(|(key, _)| key).collect()
     };
+
     assert_eq!(keys(db.raw().scan(.., 100)), [&b"a"[..], b"b", b"c", &high]);
     assert_eq!(keys(db.raw().scan("a".."c", 100)), [b"a", b"b"]);
     assert_eq!(keys(db.raw().scan("b".., 2)), [b"b", b"c"]);
@@ -93,15 +100,18 @@ fn a_scan_goes_over_all_regions_and_stops_at_its_limit() {
 #[test]
 fn what_was_written_is_there_after_the_end_however_it_ends() {
     let home = home();
+
     let db = open(&home);
     db.raw().put("raw", "kept").expect("a put");
     db.transaction(|txn| txn.put("txn", "kept")).expect("there is no conflict");
     db.close().expect("it closes");
+
     let db = open(&home);
     assert_eq!(db.raw().get("raw"), Ok(value("kept")));
     assert_eq!(db.begin().unwrap().get("txn"), Ok(value("kept")));
     db.raw().put("raw", "again").expect("a put");
     drop(db);
+
     let db = open(&home);
     assert_eq!(db.raw().get("raw"), Ok(value("again")));
     assert_eq!(db.raw().get("txn"), Ok(None), "raw keys and those of transactions are apart");
@@ -158,10 +168,12 @@ fn a_transaction_sees_its_own_changes_and_no_other_does_before_it_commits() {
     let db = open(&home);
     db.transaction(|txn| txn.put_many([("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")]))
         .expect("there is no conflict");
+
     let mut txn = db.begin().unwrap();
     txn.put("b", "two").expect("kept");
     txn.put("bb", "new").expect("kept");
     txn.delete("c").expect("kept");
+
     assert_eq!(txn.get("b"), Ok(value("two")));
     assert_eq!(txn.get("c"), Ok(None));
     let mine = pairs(&[("a", "1"), ("b", "two"), ("bb", "new"), ("d", "4")]);
@@ -170,8 +182,10 @@ fn a_transaction_sees_its_own_changes_and_no_other_does_before_it_commits() {
     assert_eq!(txn.scan("bc".., 1), Ok(pairs(&[("d", "4")])), "behind what it has deleted");
     let many = txn.get_many(["a", "b", "c", "x"]).expect("a batch");
     assert_eq!(many, pairs(&[("a", "1"), ("b", "two")]).into_iter().collect());
+
     let before = db.begin().unwrap().scan(.., 10);
     assert_eq!(before, Ok(pairs(&[("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")])));
+
     let earlier = db.begin().unwrap();
     txn.commit().expect("there is no conflict");
     assert_eq!(earlier.get("b"), Ok(value("2")), "it reads as of its beginning");
@@ -222,15 +236,18 @@ fn a_transaction_that_was_overtaken_is_run_again_and_one_that_fails_leaves_nothi
 fn a_transaction_over_two_regions_is_one() {
     let home = home();
     let db = open(&home);
+
     let high = [0xFF; 12];
     db.transaction(|txn| {
         txn.put("low", "1")?;
         txn.put(high, "2")
     })
     .expect("there is no conflict");
+
     let txn = db.begin().unwrap();
     assert_eq!(txn.get_many([&b"low"[..], &high]).expect("a batch").len(), 2);
     assert_eq!(txn.scan(.., 9).expect("a scan").len(), 2);
+
     let mut late = db.begin().unwrap();
     late.put("low", "late").expect("kept");
     late.put(high, "late").expect("kept");
@@ -353,6 +370,7 @@ fn a_reader_passes_a_lock_that_can_only_commit_later_and_a_writer_waits_for_it()
 fn a_lock_of_a_statement_that_was_given_up_goes_while_its_transaction_lives() {
     let home = home();
     let db = open(&home);
+
     let start_ts = db.timestamp().unwrap();
     let lock = Mutation { op: Op::PessimisticLock.into(), key: "c".into(), ..Default::default() };
     let left = PessimisticLockRequest {
@@ -366,6 +384,7 @@ fn a_lock_of_a_statement_that_was_given_up_goes_while_its_transaction_lives() {
     assert!(
         matches!(send(&db, left.into()), Response::Lock(response) if response.errors.is_empty())
     );
+
     prewrite_as(&db, start_ts, "a", &["a", "b"], 3_600_000, Vec::new());
     db.transaction(|txn| txn.put("c", "new")).expect("the key is no longer locked");
     assert_eq!(db.begin().unwrap().get("c"), Ok(value("new")));
@@ -416,6 +435,7 @@ fn a_missing_store_is_refused_until_it_is_put_back() {
     let home = home();
     let db = open(&home);
     db.raw().put("raw", "old").and_then(|()| db.close()).unwrap();
+
     let store = home.path().join("db/store-1");
     let aside = home.path().join("aside");
     std::fs::rename(&store, &aside).unwrap();
@@ -424,6 +444,7 @@ fn a_missing_store_is_refused_until_it_is_put_back() {
         matches!(&refusal, Some(Error::Open(details)) if details.message().contains("put the original back")),
         "{refusal:?}"
     );
+
     std::fs::remove_dir_all(&store).and_then(|()| std::fs::rename(&aside, &store)).unwrap();
     assert_eq!(open(&home).raw().get("raw"), Ok(value("old")));
 }
@@ -495,6 +516,7 @@ fn a_full_disk_and_newer_data_are_not_reported_as_corruption() {
             ErrorKind::Other,
         ),
     ];
+
     for (cause, kind) in cases {
         let message = cause.to_string();
         let error = from_server_error(cause.into());

@@ -165,10 +165,12 @@ mod tests {
                 batch.put(ColumnFamily::Write, vec![*key, 0], "");
             }
             engine.write(batch, Durability::Buffered).unwrap();
+
             let view = engine.view();
             let range = KeyRange::new(&b"\x10"[..], &b"\xf0"[..]);
             let fresh = || view.cursor(ColumnFamily::Write, &range).unwrap();
             let mut cursor = SteppingCursor::new(fresh());
+
             for (target, kind) in moves {
                 let target = [target, 0];
                 let mut expected = fresh();
@@ -183,6 +185,7 @@ mod tests {
                         None => false,
                     }),
                 };
+
                 prop_assert_eq!(valid, expects);
                 prop_assert_eq!(cursor.key(), valid.then(|| expected.key()));
             }

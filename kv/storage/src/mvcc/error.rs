@@ -442,6 +442,7 @@ mod tests {
             ..Lock::new(LockKind::Delete, Bytes::from_static(b"p"), Ts::from(11), 3_000)
         };
         let wire = Error::locked(&Key::from_user_key(b"k"), &lock).to_wire().unwrap();
+
         let expected = kvrpcpb::LockInfo {
             primary_lock: Bytes::from_static(b"p"),
             lock_version: 11,
@@ -466,6 +467,7 @@ mod tests {
         let [start_ts, commit_ts, min_commit_ts] = [11, 12, 13].map(Ts::from);
         let primary = Bytes::from_static(b"p");
         let wire = |error: Error| error.to_wire().expect("about a key");
+
         let expired =
             Error::CommitTsExpired { key: key.clone(), start_ts, commit_ts, min_commit_ts };
         let expected = kvrpcpb::CommitTsExpired {
@@ -475,9 +477,11 @@ mod tests {
             min_commit_ts: 13,
         };
         assert_eq!(wire(expired).commit_ts_expired, Some(expected));
+
         let unknown = Error::TxnNotFound { start_ts, primary: primary.clone() };
         let expected = kvrpcpb::TxnNotFound { start_ts: 11, primary_key: primary.clone() };
         assert_eq!(wire(unknown).txn_not_found, Some(expected));
+
         let conflict = WriteConflict {
             key: key.clone(),
             start_ts,
@@ -495,6 +499,7 @@ mod tests {
             reason: Reason::PessimisticRetry.into(),
         };
         assert_eq!(wire(Error::WriteConflict(Box::new(conflict))).conflict, Some(expected));
+
         let exists = wire(Error::AlreadyExists { key: key.clone() });
         assert_eq!(exists.already_exist, Some(kvrpcpb::AlreadyExist { key }));
     }
@@ -519,9 +524,11 @@ mod tests {
             conflict_commit_ts: Ts::from(12),
             reason: Reason::Optimistic,
         };
+
         let gone = Error::PessimisticLockNotFound { key: key.clone(), start_ts, reason: "why" };
         let gone = gone.to_wire().expect("about a key").abort;
         assert!(gone.contains("PessimisticLockNotFound"), "{gone}");
+
         let retryable = |error: Error| error.to_wire().expect("about a key").retryable;
         let lost = retryable(Error::TxnLockNotFound { key, start_ts });
         assert!(lost.contains("TxnLockNotFound"), "{lost}");

@@ -185,6 +185,7 @@ mod tests {
         assert!(V2.encode_range(b"r\0\0\0", b"r\0\0\x01").is_ok());
         assert!(V2.encode_range(b"r\0\0\0b", b"r\0\0\0a").is_ok(), "inverted is empty, not wrong");
         assert!(V2.encode_range(b"r\xff\xff\xff", b"s\0\0\0").is_ok());
+
         for (start, end) in [
             (&b"r\0\0\0"[..], &b""[..]),
             (b"", b"r\0\0\0"),
@@ -198,6 +199,7 @@ mod tests {
                 "{start:?}"
             );
         }
+
         assert!(V1.encode_range(b"", b"").is_ok());
         assert!(V1.encode_range(&[7; 17], b"").is_ok(), "the key behind the longest one");
     }

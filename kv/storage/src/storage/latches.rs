@@ -271,12 +271,15 @@ mod tests {
         let mut a = want(&latches, &["k"]);
         let mut b = want(&latches, &["k"]);
         let mut c = want(&latches, &["k"]);
+
         let first = poll(&mut a).expect("the key is free");
         assert!(poll(&mut b).is_none() && poll(&mut c).is_none());
         assert!(poll(&mut want(&latches, &["other"])).is_some());
+
         drop(first);
         assert!(poll(&mut c).is_none(), "b came before c");
         let second = poll(&mut b).expect("its turn");
+
         drop(second);
         assert!(poll(&mut c).is_some());
         assert_eq!(latches.key_count(), 0);
@@ -334,21 +337,27 @@ mod tests {
         let mut other = want(&latches, &["x"]);
         let held = poll(&mut b).expect("free");
         let _other = poll(&mut other).expect("free");
+
         let mut range = want_range(&latches, "a", "d");
         assert!(poll(&mut range).is_none());
+
         let mut late = want(&latches, &["c"]);
         let mut outside = want(&latches, &["d"]);
         assert!(poll(&mut late).is_none(), "it came after the range");
         assert!(poll(&mut outside).is_some());
+
         let mut second = want_range(&latches, "c", "e");
         assert!(poll(&mut second).is_none());
+
         drop(held);
         let all = poll(&mut range).expect("no key in the range is held any more");
         assert!(poll(&mut late).is_none() && poll(&mut second).is_none());
+
         drop(all);
         assert!(poll(&mut second).is_none(), "the late one came before it");
         drop(poll(&mut late).expect("its turn"));
         assert!(poll(&mut second).is_some());
+
         drop(_other);
         assert_eq!(latches.key_count(), 0);
     }
@@ -376,12 +385,14 @@ mod tests {
             let mut waiting: Vec<(usize, Waiting)> = Vec::new();
             let mut held: Vec<(usize, Latch)> = Vec::new();
             let mut granted_by_key: BTreeMap<usize, usize> = BTreeMap::new();
+
             // One in five wants all keys from its first to its last.
             let wants = wants.into_iter().map(|(keys, kind)| match (kind, keys.first(), keys.last()) {
                 (0, Some(first), Some(last)) => ((*first..last + 1).collect::<BTreeSet<_>>(), true),
                 _ => (keys, false),
             });
             let wants: Vec<_> = wants.collect();
+
             for (number, (keys, is_range)) in wants.iter().enumerate() {
                 let keys: Vec<_> = keys.iter().map(|key| KEYS[*key]).collect();
                 let mut future = if *is_range {
@@ -394,6 +405,7 @@ mod tests {
                     None => waiting.push((number, future)),
                 }
             }
+
             let mut drops = drops.into_iter();
             loop {
                 for (number, _) in &held {
@@ -407,9 +419,11 @@ mod tests {
                         prop_assert!(last <= *number, "{number} overtook {last} on key {key}");
                     }
                 }
+
                 if held.is_empty() {
                     break;
                 }
+
                 let chosen = drops.next().unwrap_or(0) % held.len();
                 held.remove(chosen);
                 let mut still = Vec::new();
@@ -421,6 +435,7 @@ mod tests {
                 }
                 waiting = still;
             }
+
             prop_assert!(waiting.is_empty(), "{} requests were forgotten", waiting.len());
             prop_assert_eq!(latches.key_count(), 0);
         }

@@ -340,11 +340,14 @@ mod tests {
             )
         };
         let all_large = || std::iter::from_fn(|| large().now_or_never()).collect::<Vec<_>>();
+
         let held = all_large();
         assert_eq!(held.len(), 16);
+
         let mut waiting = Box::pin(large());
         assert!(poll(waiting.as_mut()).is_none() && permits.acquire(1).now_or_never().is_some());
         assert!(permits.has_waiters());
+
         drop((waiting, held));
         assert_eq!(all_large().len(), 2);
         assert!((0..100).any(|_| all_large().len() == 16), "the small write is forgotten");
@@ -401,8 +404,10 @@ mod tests {
             assert_eq!(permits.waiter_count(), 1);
         }
         assert_eq!(permits.waiter_count(), 0);
+
         let mut patient = pin!(permits.acquire(1));
         assert!(poll(patient.as_mut()).is_none());
+
         drop(held);
         // A permit that is granted but cancelled before it is received must still be released.
         assert!(poll(pin!(permits.acquire(1))).is_none());

@@ -357,17 +357,20 @@ mod tests {
         let log = Arc::new(Mutex::new(Vec::new()));
         let logged_job = |name, slices| LoggedJob { name, slices, log: log.clone() };
         let mut context = Context::from_waker(Waker::noop());
+
         let mut long = pin!(pool.run(logged_job("long", 3)));
         let mut short = pin!(pool.run(logged_job("short", 1)));
         let mut gone = Box::pin(pool.run(logged_job("gone", 1_000)));
         assert!(long.as_mut().poll(&mut context).is_pending());
         assert!(short.as_mut().poll(&mut context).is_pending());
         assert!(gone.as_mut().poll(&mut context).is_pending());
+
         for _ in 0..4 {
             assert!(pool.run_next_slice());
         }
         drop(gone);
         while pool.run_next_slice() {}
+
         assert_eq!(*log.lock(), ["long", "short", "long", "gone", "long"]);
         assert!(matches!(long.as_mut().poll(&mut context), Poll::Ready(Ok("long"))));
         assert!(matches!(short.as_mut().poll(&mut context), Poll::Ready(Ok("short"))));
@@ -384,8 +387,10 @@ mod tests {
                 assert!(account::with_keyspace_account(group, 0, poll).is_pending());
                 read
             };
+
             let _long: Vec<_> = (0..20).map(|_| begin(1, "long", 1_000)).collect();
             assert!((0..100).all(|_| pool.run_next_slice()));
+
             let _short = begin(group, "short", 1);
             assert!(pool.run_next_slice() && pool.run_next_slice());
             assert!(log.lock().contains(&"short"), "of group {group}");
@@ -398,14 +403,17 @@ mod tests {
         let log = Arc::new(Mutex::new(Vec::new()));
         let logged_job = |name| LoggedJob { name, slices: 1, log: log.clone() };
         let mut context = Context::from_waker(Waker::noop());
+
         let mut one = pin!(pool.run(logged_job("one")));
         let mut other = pin!(pool.run(logged_job("other")));
         assert!(one.as_mut().poll(&mut context).is_pending());
         assert!(other.as_mut().poll(&mut context).is_pending());
+
         assert!(
             pool.run_next_slice() && !pool.run_next_slice(),
             "each holds a view, and space that it keeps"
         );
+
         assert!(other.as_mut().poll(&mut context).is_pending());
         assert!(pool.run_next_slice(), "now there is capacity");
         assert!(matches!(other.as_mut().poll(&mut context), Poll::Ready(Ok("other"))));

@@ -399,6 +399,7 @@ mod tests {
             ("unknown", |reply| reply.unknown("its leader is gone")),
             ("unknown", drop),
         ];
+
         for (how, end) in ends {
             let answer = storage.async_write(&context(), WriteBatch::new(), permit(&*storage));
             end(worker.written());
@@ -433,12 +434,15 @@ mod tests {
             let found_capacity = AtomicBool::new(false);
             let looks = Arc::new(Looks { permits, found_capacity });
             let waker = Waker::from(looks.clone());
+
             let mut answer = storage.async_write(&context, WriteBatch::new(), permit(&*storage));
             assert!(Pin::new(&mut answer).poll(&mut Context::from_waker(&waker)).is_pending());
+
             write();
             assert!(matches!(poll(answer), Some(Ok(()))));
             looks.found_capacity.load(Ordering::Relaxed)
         };
+
         let (storage, worker) = setting();
         assert!(has_space(storage, context(), &mut || worker.written().done(WRITTEN)));
     }

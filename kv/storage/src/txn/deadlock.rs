@@ -245,12 +245,15 @@ mod tests {
     #[test]
     fn the_edge_that_closes_a_cycle_is_refused_with_the_way_back() {
         let mut detector = Detector::default();
+
         assert_eq!(detector.detect(edge(1, 2, "b"), at(0)), None);
         assert_eq!(detector.detect(edge(1, 9, "other"), at(0)), None);
         assert_eq!(detector.detect(edge(2, 3, "c"), at(0)), None);
+
         let found = detector.detect(edge(3, 1, "a"), at(10));
         assert_eq!(found.as_ref().map(|edges| edges[0].waited_ms), Some(15));
         assert_eq!(chain(found), [(1, 2), (2, 3)]);
+
         // The rejected edge was not added, because its request does not wait.
         assert_eq!(detector.entries(at(10)).len(), 3);
         assert_eq!(
@@ -258,8 +261,10 @@ mod tests {
             [(1, 2), (2, 3)],
             "asked again"
         );
+
         detector.clean_up_wait(Ts::from(2), &Bytes::from("c"));
         assert_eq!(detector.detect(edge(3, 1, "a"), at(10)), None);
+
         detector.clean_up(Ts::from(1));
         assert_eq!(detector.entries(at(10)).len(), 1);
     }
@@ -271,7 +276,9 @@ mod tests {
             let entry = Some(edge.to_wire());
             detector.handle_request(DeadlockRequest { tp: tp.into(), entry }, at(0))
         };
+
         assert_eq!(ask(DeadlockRequestType::Detect, edge(1, 2, "b")), None);
+
         let refused = edge(2, 1, "a");
         let answer = ask(DeadlockRequestType::Detect, refused.clone()).expect("a cycle of two");
         assert_eq!(answer.entry, Some(refused.to_wire()));
@@ -280,8 +287,10 @@ mod tests {
             (&answer.deadlock_key[..], answer.deadlock_key_hash),
             (&b"b"[..], key_hash(b"b"))
         );
+
         assert_eq!(ask(DeadlockRequestType::CleanUpWaitFor, edge(1, 0, "b")), None);
         assert_eq!(ask(DeadlockRequestType::Detect, refused), None, "1 does not wait any more");
+
         assert_eq!(ask(DeadlockRequestType::CleanUp, edge(2, 0, "")), None);
         assert_eq!(
             detector.handle_request(DeadlockRequest::default(), at(0)),

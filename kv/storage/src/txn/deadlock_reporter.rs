@@ -282,11 +282,14 @@ mod tests {
         let mut waiting = wait(&waits, &reporter);
         assert!(poll(&mut waiting).is_none());
         assert_eq!(memory.messages(), [(DETECT, 20, 10, 0)]);
+
         memory.pass(499);
         assert!(poll(&mut waiting).is_none() && memory.messages().is_empty());
+
         memory.pass(1);
         assert!(poll(&mut waiting).is_none());
         assert_eq!(memory.messages(), [(DETECT, 20, 10, 500)]);
+
         waits.wake(&Key::from_user_key(b"k"));
         assert!(matches!(poll(&mut waiting), Some(Ok(_))));
         drop(waiting);
@@ -312,6 +315,7 @@ mod tests {
         let (memory, reporter, waits) = setting();
         let mut waiting = wait(&waits, &reporter);
         assert!(poll(&mut waiting).is_none());
+
         let mut detector = Detector::default();
         let back = WaitForEntry { txn: 10, wait_for_txn: 20, ..WaitForEntry::default() };
         detector.handle_request(
@@ -321,6 +325,7 @@ mod tests {
         let message = memory.messages.lock().remove(0);
         let answer = detector.handle_request(message, Duration::ZERO).expect("a cycle");
         reporter.reported_waits().on_deadlock(&answer);
+
         let Some(Err(cycle)) = poll(&mut waiting) else { panic!("it would wait for ever") };
         let report: Vec<_> =
             cycle.iter().map(|edge| (edge.waiter.get(), edge.holder.get())).collect();

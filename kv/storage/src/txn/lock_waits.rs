@@ -460,16 +460,19 @@ mod tests {
         let waits = LockWaits::new();
         let _first = wait(&waits, "b", 2, 1);
         let second = wait(&waits, "c", 3, 2);
+
         let tag = Bytes::from("statement");
         let Err(cycle) = waits.enqueue(&key("a"), Ts::from(1), Ts::from(3), &tag) else {
             panic!("3 waits for 1 waits for 2 waits for 3");
         };
+
         let edges: Vec<_> = cycle
             .iter()
             .map(|edge| (edge.waiter.get(), edge.holder.get(), edge.key.clone()))
             .collect();
         assert_eq!(edges, [(3, 1, key("a")), (1, 2, key("b")), (2, 3, key("c"))]);
         assert_eq!(cycle[0].tag, tag);
+
         drop(second);
         assert!(
             waits.enqueue(&key("a"), Ts::from(1), Ts::from(3), &tag).is_ok(),
@@ -495,6 +498,7 @@ mod tests {
         let tag = Bytes::new();
         let joined = waits.enqueue(&key("k"), Ts::from(10), waiter, &tag);
         let Ok(wait) = joined else { panic!("there is no cycle here") };
+
         let edge = LockWaitEdge {
             waiter,
             holder: Ts::from(10),
@@ -505,6 +509,7 @@ mod tests {
         let watched =
             wait.with_deadlock_watcher(&Found(vec![edge.clone()]), waiter, &key("k"), &tag);
         let ended = pin!(watched.turn_or_deadlock()).poll(&mut Context::from_waker(Waker::noop()));
+
         let Poll::Ready(Err(cycle)) = ended else { panic!("it waits for itself") };
         assert_eq!(cycle, [edge]);
         assert_eq!(waits.waiter_count(), 0, "it has left its queue");

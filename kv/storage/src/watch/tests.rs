@@ -145,17 +145,21 @@ fn a_deleted_value_is_taken_from_the_log_and_only_a_leader_gives_a_position_up()
     let store = Store::new();
     let range = encode_range(b"a", b"c");
     store.commit("b", 20);
+
     let mut batch = WriteBatch::new();
     batch.delete_range(ColumnFamily::Default, range.clone());
     append_deletion_ts(&mut batch, &range, &Key::from_user_key(b"a"), 30.into());
     store.0.apply(9, batch);
+
     let prewritten = Position { index: 11, ..BEGINNING };
     assert_eq!(store.log(prewritten, u64::MAX).0, "bv20 bc30");
+
     store.0.log.lock().remove(&(9, 11));
     assert_eq!(
         [BEGINNING, prewritten].map(|position| store.log(position, u64::MAX).1),
         [None, None]
     );
+
     store.0.set_term(9, 7, false);
     assert_eq!(store.log(BEGINNING, u64::MAX).1, Some(BEGINNING));
 }

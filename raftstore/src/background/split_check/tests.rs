@@ -181,11 +181,13 @@ fn a_large_region_is_cut_into_equal_parts_and_not_read_for_it() {
         ("crammed", crammed),
         ("lopsided", lopsided),
     ];
+
     for (shape, name) in names {
         let filled = |engine: &dyn Engine| fill(engine, 0..52 << 10, name);
         for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
             let (keys, size) = case.run();
             let whole = case.parts(FAMILY, &[])[0];
+
             assert_eq!(keys.len(), 2, "52 MiB make three parts: {shape}");
             assert_equal_parts(&case, &keys, |part| part.bytes, shape);
             assert_within(size.region_size.bytes, whole.bytes, 5, shape);
@@ -202,9 +204,11 @@ fn a_region_a_little_below_the_limit_is_left_as_it_is_without_being_read() {
     let filled = |engine: &dyn Engine| fill(engine, 0..22 << 10, strewn);
     for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
         let (keys, size) = case.run();
+
         assert_eq!((keys.len(), case.scans()), (0, 0));
         // Nothing is sampled here, and the engine's range sizes are less accurate during compaction.
         assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 10, "its size");
+
         // A measured region that has not grown is not measured again, whatever size the engine reports.
         let other = Case {
             config: RaftConfig { region_size_max: ByteSize::mib(23), ..case.config },
@@ -250,9 +254,11 @@ fn versions_that_were_overwritten_and_not_merged_away_yet_do_not_make_a_region_l
             engine.flush(FAMILY);
         }
     };
+
     let case = rocks(&config, |engine| fill(engine, 0..20 << 10, strewn), again);
     let whole = case.check().family_ranges().next().expect("the first range").range;
     assert!(case.engine.table_size(FAMILY, &whole).expect("a size") > 55 * MIB);
+
     let (keys, size) = case.run();
     assert_eq!((keys.len(), case.scans()), (0, 0), "20 MiB of 24: {size:?}");
     assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 15, "its size");
@@ -267,6 +273,7 @@ fn what_was_removed_and_compressed_does_not_count_as_it_lies_in_the_files() {
         let pairs = (0..100 << 10).map(|number| (version(&ordered(number), 1), value(number)));
         write(engine, FAMILY, pairs);
     };
+
     let remove = |engine: &RocksEngine| {
         engine.compact_fully(FAMILY);
         let mut batch = WriteBatch::new();
@@ -274,7 +281,9 @@ fn what_was_removed_and_compressed_does_not_count_as_it_lies_in_the_files() {
         batch.delete_range(FAMILY, KeyRange::new(ends[0].clone(), ends[1].clone()));
         engine.write(batch, Durability::Buffered).expect("write");
     };
+
     let case = rocks(&config, filled, remove);
+
     let (keys, size) = case.run();
     assert_eq!((keys.len(), case.scans()), (2, 0));
     assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 10, "its size");
@@ -358,9 +367,11 @@ fn a_large_region_with_too_many_records_is_cut_by_their_number() {
         let pairs = (0..100_000).map(|number| (version(&ordered(number), 1), noise(number, 200)));
         write(engine, WRITE, pairs);
     };
+
     for mut case in Case::each(filled, |engine| engine.flush(WRITE)) {
         case.config.region_size_max = ByteSize::gib(1);
         (case.config.region_keys_max, case.config.split_keys) = (60_000, 25_000);
+
         let (keys, size) = case.run();
         assert_within(size.region_size.commit_records, 100_000, 5, "records");
         assert!((2..=3).contains(&keys.len()), "{} keys", keys.len());
@@ -426,10 +437,13 @@ fn blobs_among_small_values_count_where_they_are() {
         let large = |number| (version(&ordered(number), 2), noise(number, 64 << 10));
         write(engine, FAMILY, (3_000..3_600).map(large));
     };
+
     let case =
         rocks(&RocksConfig { enable_blob_files: true, ..RocksConfig::small() }, mixed, |_| ());
+
     let (keys, size) = case.run();
     assert!((50..61).contains(&(size.region_size.bytes / MIB)), "{size:?}");
+
     let parts = case.parts(FAMILY, &keys);
     assert!(
         parts.len() == 3 && parts.iter().all(|part| (15..22).contains(&(part.bytes / MIB))),

@@ -60,10 +60,12 @@ fn a_start_without_space_gets_the_reserve_and_any_other_leaves_it() {
     let open =
         || drop(DataDirectory::open(root.path(), DirectoryPurpose::SCHEDULER).expect("opens"));
     open();
+
     let reserve = ReserveFile::new(root.path());
     reserve.create(1 << 20).expect("there is space");
     open();
     assert_eq!(reserve.size(), 1 << 20);
+
     // Larger than the free space, which is possible because the file is sparse.
     let free = DiskStats::for_path(root.path()).expect("a disk").free;
     let file = File::create(root.path().join("reserve")).expect("a file");
@@ -92,9 +94,11 @@ fn a_directory_of_something_else_is_refused_by_what_it_is() {
     let root = tempfile::tempdir().expect("a directory");
     let replicated = DirectoryPurpose::replicated_store(&with_log(true));
     let directories = [("scheduler", DirectoryPurpose::SCHEDULER), ("replicated", replicated)];
+
     for (name, purpose) in directories {
         DataDirectory::open(&root.path().join(name), purpose).expect("opens");
     }
+
     let refused = |name: &str, purpose| refusal(&root.path().join(name), purpose);
     assert_eq!(
         refused("scheduler", STORE),
@@ -272,7 +276,9 @@ fn a_used_store_never_starts_without_its_log() {
         directory.ensure_identity(FULL).expect("identity");
         let kind = directory.manifest().log;
         drop((log, directory));
+
         fs::remove_dir_all(root.path().join("raft").join(kind.directory_name())).expect("remove");
+
         // Neither the engine that held it nor the other one may begin an empty log.
         for wanted in [true, false] {
             let refused = open_log(root.path(), wanted).err().expect("refused").to_string();
@@ -308,6 +314,7 @@ fn a_part_of_another_stores_directory_is_refused() {
     let purpose = DirectoryPurpose::replicated_store(&with_log(true));
     let own = root.path().join("own");
     let other = root.path().join("other");
+
     for (path, store_id) in [(&own, 4), (&other, 5)] {
         let directory = DataDirectory::open(path, purpose).expect("opens");
         fs::write(directory.data_path().join("CURRENT"), "MANIFEST-000001\n").expect("write");
@@ -315,15 +322,18 @@ fn a_part_of_another_stores_directory_is_refused() {
         let identity = DirectoryIdentity { store_id: Some(store_id), ..FULL };
         directory.ensure_identity(identity).expect("the first identity");
     }
+
     for part in ["data", "raft"] {
         fs::rename(own.join(part), root.path().join("aside")).expect("moves");
         fs::rename(other.join(part), own.join(part)).expect("moves");
         let refused = refusal(&own, purpose);
         assert!(refused.contains("store 5 of cluster 71"), "{refused}");
         assert!(refused.contains(&format!("DIR/{part}/")), "{refused}");
+
         fs::rename(own.join(part), other.join(part)).expect("moves back");
         fs::rename(root.path().join("aside"), own.join(part)).expect("moves back");
     }
+
     // Any flipped bit is repaired, also the one that turns store 4 into store 5.
     let line = b"store 4 of cluster 71\n";
     for file in ["data/skerry-owner", "raft/skerry-owner-copy"].map(|name| own.join(name)) {
@@ -336,6 +346,7 @@ fn a_part_of_another_stores_directory_is_refused() {
         }
     }
     assert_eq!(owner_of(&own), Some(super::DirectoryOwner { cluster_id: 71, store_id: 4 }));
+
     // A directory that predates owner files gets them.
     fs::remove_file(own.join("data/skerry-owner")).expect("removes");
     DataDirectory::open(&own, purpose).expect("its own");
@@ -351,9 +362,11 @@ fn files_that_cannot_be_looked_at_are_not_corrupted() {
         let root = tempfile::tempdir().expect("a directory");
         used(root.path(), purpose);
         fs::create_dir_all(root.path().join("raft")).expect("the log's place");
+
         let link = root.path().join(name);
         let _ = fs::remove_file(&link);
         std::os::unix::fs::symlink(&link, &link).expect("a link");
+
         let opened = DataDirectory::open(root.path(), purpose).and_then(|directory| {
             directory.open_log(&with_log(true), &RocksConfig::default()).map(drop)
         });

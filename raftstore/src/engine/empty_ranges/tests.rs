@@ -71,6 +71,7 @@ proptest! {
         let view = || Viewed(engine.view(), Some(cache.for_view()));
         let mut views = vec![view()];
         let mut writes = Vec::new();
+
         for (action, number, time, pick) in steps {
             match action {
                 0 | 1 => {
@@ -99,14 +100,17 @@ fn a_queue_costs_little_even_for_a_view_that_lags() {
     let engine = MemoryEngine::new();
     let all = KeyRange::default();
     let mut views = VecDeque::new();
+
     for number in 0..1_000 {
         engine.write(change(number + 1, Some(9)), Durability::Buffered).unwrap();
         engine.write(change(number, Some(1)), Durability::Buffered).unwrap();
         views.push_front(engine.view());
         views.truncate(10);
+
         assert!(scan(&*views[0], &all, 1, false).1 <= 2);
         assert!(scan(&*views[views.len() - 1], &all, 1, false).1 <= 90, "at {number}");
     }
+
     let entries = views[0].empty_ranges().unwrap().cache.state.lock().entries[RAW as usize].len();
     assert!(entries < 12, "{entries}");
 }
@@ -120,8 +124,10 @@ fn puts_into_an_emptied_queue_leave_few_entries_and_the_one_for_its_consumed_ite
     for number in 0..500 {
         write(number, 1);
     }
+
     let passed = || scan(&*engine.view(), &all, 1, false).1;
     assert!(passed() >= 500 && passed() >= 500);
+
     for number in (500..550).rev() {
         write(number, 9);
     }

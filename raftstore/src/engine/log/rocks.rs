@@ -365,19 +365,25 @@ mod tests {
         let home = root.path().join("log");
         let copy = root.path().join("copy");
         let log = RocksLog::open(&home, &RocksConfig::small()).expect("opens");
+
         for index in 1..=100 {
             let batch = vec![LogOperation::Append(7, vec![entry(index)])];
             log.write(batch, Durability::Buffered).expect("writes");
         }
+
         copy_as_killed(&home, &copy);
         let files = std::fs::read_dir(&copy).expect("lists").map(|file| file.expect("one").path());
         let own_log = files.filter(|path| path.extension().is_some_and(|ending| ending == "log"));
         let own_log = own_log.max().expect("a log");
+
         let mut bytes = std::fs::read(&own_log).expect("reads");
         let second_block = &bytes[32 << 10..][7 + 12 + 2..][..17];
         assert_eq!(second_block, entry_key(7, 65), "records fit");
+
+        // Zero one page, as a power loss can.
         bytes[4096..8192].fill(0);
         std::fs::write(&own_log, bytes).expect("writes");
+
         let log =
             RocksLog::open(&copy, &RocksConfig::small()).expect("power loss is no corruption");
         let bounds = log.bounds(7).expect("reads").expect("some");

@@ -338,11 +338,13 @@ fn all_three_logs_agree_under_random_operations_and_restarts() {
         let mut rng = Rng::new(seed);
         let reference = Subject::memory();
         let mut others = [("raft-engine", Subject::raft_engine()), ("rocks", Subject::rocks())];
+
         for step in 0..150 {
             let batch = random_batch(&mut rng, reference.log());
             let synced = rng.below(20) == 0;
             let durability = if synced { Durability::Synced } else { Durability::Buffered };
             reference.log().write(batch.clone(), durability).expect("memory writes");
+
             let purges = rng.below(8) == 0;
             let reopens = rng.below(40) == 0;
             for (name, other) in &mut others {
@@ -381,6 +383,7 @@ fn readers_see_whole_logs_while_one_writes_and_purges() {
             let batch = vec![LogOperation::Append(1, vec![entry(index, 1, vec![7; 300])])];
             log.write(batch, Durability::Buffered).expect("writes");
         };
+
         append(1);
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -393,6 +396,7 @@ fn readers_see_whole_logs_while_one_writes_and_purges() {
                     }
                 }
             });
+
             scope.spawn(|| {
                 loop {
                     let last = log.bounds(1).expect("bounds").expect("never empty").last;

@@ -214,6 +214,7 @@ mod tests {
             let mut map = OrderedMap::default();
             let mut model = BTreeMap::new();
             let mut copies = Vec::new();
+
             for (step, change) in changes.into_iter().enumerate() {
                 match change {
                     Change::Insert(key, value) => {
@@ -230,11 +231,13 @@ mod tests {
                         model.retain(|key, _| *key < bytes(start) || *key >= bytes(end));
                     }
                 }
+
                 if step % 100 == 0 {
                     copies.push((map.clone(), model.clone()));
                 }
             }
             copies.push((map, model));
+
             for (map, model) in copies {
                 let expected: Vec<_> = model.clone().into_iter().collect();
                 prop_assert_eq!(pairs(&map), expected);
@@ -254,9 +257,11 @@ mod tests {
         for key in 0..1000 {
             map.insert(bytes(key), Bytes::new());
         }
+
         let low = map.at_or_after(&bytes(1));
         let high = map.at_or_after(&bytes(999));
         map.remove_whole_chunks(low, high);
+
         let left: Vec<Bytes> = pairs(&map).into_iter().map(|pair| pair.0).collect();
         assert!(
             left.contains(&bytes(0)) && left.contains(&bytes(1)),

@@ -234,6 +234,7 @@ fn rocks_does_what_the_model_does_whatever_is_asked() {
         for seed in 1..=4 {
             // A failure names its thread, and so its seed.
             let thread = std::thread::Builder::new().name(format!("seed {seed}"));
+
             let run = move || {
                 let mut choices = Choices(Rng::new(seed));
                 let mut mirror = Mirror::new();
@@ -242,6 +243,7 @@ fn rocks_does_what_the_model_does_whatever_is_asked() {
                 }
                 mirror.compare_all();
             };
+
             thread.spawn_scoped(scope, run).expect("start a thread");
         }
     });

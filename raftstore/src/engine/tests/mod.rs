@@ -132,6 +132,7 @@ fn a_cursor_that_stands_nowhere_cannot_be_moved_or_read() {
     for machine in machines() {
         put(machine.engine(), "a", "1");
         let view = machine.engine().view();
+
         type Use = fn(&mut dyn Cursor);
         let uses: [Use; 4] = [
             |cursor| drop(cursor.next()),
@@ -139,11 +140,13 @@ fn a_cursor_that_stands_nowhere_cannot_be_moved_or_read() {
             |cursor| assert!(cursor.key().is_empty()),
             |cursor| assert!(cursor.value().is_empty()),
         ];
+
         for misuse in uses {
             let range = KeyRange::default();
             let mut cursor = view.cursor(ColumnFamily::Default, &range).expect("cursor");
             assert!(cursor.seek_to_first().expect("seek"));
             assert!(!cursor.next().expect("next"), "there is only one pair");
+
             let used = std::panic::AssertUnwindSafe(|| misuse(&mut *cursor));
             let panic = std::panic::catch_unwind(used).expect_err("it must panic");
             let message = panic.downcast_ref::<String>().map(String::as_str);
@@ -171,11 +174,13 @@ fn the_last_possible_key_lies_inside_a_range_without_end() {
             batch.put(family, last.clone(), "1");
             engine.write(batch, Durability::Buffered).expect("write");
         };
+
         put();
         let mut batch = WriteBatch::new();
         batch.delete_range(family, KeyRange::default());
         engine.write(batch, Durability::Buffered).expect("write");
         assert_eq!(engine.get(family, &last).expect("get"), None);
+
         put();
         machine.settle();
         engine.destroy_range(family, &KeyRange::default()).expect("destroy");
@@ -187,9 +192,11 @@ fn the_last_possible_key_lies_inside_a_range_without_end() {
 fn views_and_writers_on_many_threads_see_whole_batches_only() {
     const WRITERS: usize = 4;
     const BATCHES: u32 = 200;
+
     for machine in machines() {
         let engine = machine.engine();
         let (done, finished) = crossbeam_channel::bounded::<()>(0);
+
         std::thread::scope(|scope| {
             for writer in 0..WRITERS {
                 let done = done.clone();
@@ -200,6 +207,7 @@ fn views_and_writers_on_many_threads_see_whole_batches_only() {
                             batch.put(family, format!("w{writer}"), format!("{number}"));
                         }
                         engine.write(batch, Durability::Buffered).expect("write");
+
                         let newest = engine.get(ColumnFamily::Raw, format!("w{writer}").as_bytes());
                         assert_eq!(newest.expect("get"), Some(format!("{number}").into()));
                     }
@@ -207,6 +215,7 @@ fn views_and_writers_on_many_threads_see_whole_batches_only() {
                 });
             }
             drop(done);
+
             let mut rounds = 0;
             while rounds == 0 || finished.try_recv() == Err(crossbeam_channel::TryRecvError::Empty)
             {

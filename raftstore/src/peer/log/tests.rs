@@ -65,6 +65,7 @@ fn the_example_in_the_header_is_what_happens() {
     let rows = include_str!("mod.rs").lines().filter(|line| line.starts_with("//! | `"));
     let rows: Vec<Vec<&str>> = rows.map(|row| row.split('|').map(str::trim).collect()).collect();
     assert_eq!(rows.len(), 7);
+
     let mut fixture = Fixture::after(&RaftApplyState::default());
     let mut tasks = BTreeMap::new();
     for row in rows {
@@ -72,6 +73,7 @@ fn the_example_in_the_header_is_what_happens() {
         let numbers = arguments
             .split(|character: char| !character.is_ascii_digit())
             .flat_map(str::parse::<u64>);
+
         match (name, &numbers.collect::<Vec<u64>>()[..]) {
             ("append", &[task, first, term, .., last, _]) => {
                 tasks.insert(task, fixture.append(task, first..=last, term));
@@ -82,6 +84,7 @@ fn the_example_in_the_header_is_what_happens() {
             }
             other => panic!("{other:?} is not a call"),
         }
+
         let Fixture { log, engine } = &fixture;
         let seen = [
             show(fixture.entries(log.truncated().index + 1)),
@@ -102,6 +105,7 @@ fn a_change_that_would_break_an_invariant_panics() {
     fn adopt(log: &mut ReplicaLog, term: u64, vote: u64, commit: u64) {
         log.append(3, Vec::new(), Some(&HardState { term, vote, commit, ..HardState::default() }));
     }
+
     type Change = fn(&mut ReplicaLog);
     let changes: [(Change, u8); 17] = [
         (|log| append(log, &[(10, 7)]), 1),
@@ -128,14 +132,17 @@ fn a_change_that_would_break_an_invariant_panics() {
         (|log| adopt(log, 6, 11, 7), 4),
         (|log| adopt(log, 7, 12, 7), 4),
     ];
+
     for (number, (change, invariant)) in changes.into_iter().enumerate() {
         // Entries 6 to 8 of term 6, committed up to 7. The replica has voted for peer 11 in term 7.
         let mut fixture = Fixture::new();
         let operations = fixture.append(1, 6..=8, 6);
         fixture.write(1, operations);
         adopt(&mut fixture.log, 7, 11, 7);
+
         let panic = catch_unwind(AssertUnwindSafe(|| change(&mut fixture.log)));
         let panic = panic.expect_err(&format!("change {number} is accepted"));
+
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or(panic.downcast_ref::<&str>().copied()).expect("a panic has a message");
         assert!(text.contains(&format!("(invariant {invariant})")), "change {number}: {text}");

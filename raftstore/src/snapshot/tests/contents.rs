@@ -56,16 +56,19 @@ fn the_view_decides_and_not_what_was_written_since() {
     for kind in KINDS {
         let sender = Store::holding(kind, &neighbourhood("new"));
         let receiver = Store::new(kind);
+
         let view = sender.engine.view();
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Raw, "zh", "later");
         batch.delete(ColumnFamily::Default, "zd");
         sender.engine.write(batch, Durability::Buffered).expect("write");
+
         let region = region("d", "m");
         let directory = sender.snapshots();
         let data = build(&directory, ID, &*view, &region, sender.engine(), &mut |_| {});
         receiver.receive(&sender, &data.expect("build")).expect("receive");
         receiver.install(&region).expect("install");
+
         assert_eq!(receiver.contents(), expected(&region, &neighbourhood("new"), &Contents::new()));
     }
 }

@@ -19,14 +19,17 @@ fn the_tables_together_replace_the_rows_wherever_an_installation_was_stopped() {
     let new = neighbourhood("new");
     let mut old = neighbourhood("old");
     old.extend(["we", "wlzz"].map(|key| ((ColumnFamily::Raw, key.into()), "removed since".into())));
+
     for kind in KINDS {
         let sender = Store::holding(kind, &new);
         let receiver = Store::holding(kind, &old);
         receiver.receive(&sender, &build_in_steps(&sender)).unwrap();
+
         for step in [0, 1, 2, 0, 1, 2, 3] {
             let is_last = install_step(&receiver.snapshots(), ID, &region, receiver.engine(), step);
             assert_eq!(is_last.unwrap(), step == 3);
         }
+
         assert_eq!(receiver.contents(), expected(&region, &new, &old));
     }
 }

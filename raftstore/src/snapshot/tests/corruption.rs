@@ -45,9 +45,11 @@ fn a_bit_that_flipped_on_the_way_is_found_and_the_file_is_named() {
         let (sender, receiver, data) = pair(kind);
         let good = stream(&sender);
         let mut blamed = BTreeSet::new();
+
         for place in (0..good.len()).step_by(STRIDE).chain([good.len() - 1]) {
             let mut bad = good.clone();
             bad[place] ^= 1 << (place % 8);
+
             let refusal = receive(&receiver, &data, &bad).expect_err("a flipped bit");
             assert!(matches!(refusal, Error::SnapshotRefused { .. }), "{refusal}");
             let file = file_at(&data, place);
@@ -55,6 +57,7 @@ fn a_bit_that_flipped_on_the_way_is_found_and_the_file_is_named() {
             assert_eq!(receiver.names(), BTreeSet::new(), "nothing is left");
             blamed.insert(file);
         }
+
         assert_eq!(blamed.len(), 7, "every file was hit: {blamed:?}");
         receive(&receiver, &data, &good).expect("a good stream");
     }
@@ -65,6 +68,7 @@ fn a_bit_that_flipped_on_disk_is_found_before_anything_is_installed() {
     for kind in KINDS {
         let (sender, receiver, data) = pair(kind);
         receiver.receive(&sender, &data).expect("receive");
+
         for name in receiver.names() {
             let path = receiver.snapshots().join(&name);
             let length = std::fs::metadata(&path).expect("metadata").len() as usize;
@@ -76,6 +80,7 @@ fn a_bit_that_flipped_on_disk_is_found_before_anything_is_installed() {
                 std::fs::write(&path, good).expect("write");
             }
         }
+
         assert_eq!(receiver.contents(), neighbourhood("old"));
         receiver.install(&region("d", "m")).expect("all is well again");
     }
@@ -85,6 +90,7 @@ fn a_bit_that_flipped_on_disk_is_found_before_anything_is_installed() {
 fn a_bit_that_flipped_at_the_sender_stops_the_stream_and_is_built_again() {
     for kind in KINDS {
         let (sender, receiver, _) = pair(kind);
+
         for name in complete_names("gen") {
             let data = sender.build(&region("d", "m")).expect("build");
             flip(&sender.snapshots().join(&name), 20);
@@ -93,8 +99,10 @@ fn a_bit_that_flipped_at_the_sender_stops_the_stream_and_is_built_again() {
             assert!(error.to_string().contains(&name), "{error} should name {name}");
             assert_eq!(receiver.names(), BTreeSet::new(), "nothing is left");
         }
+
         let data = sender.build(&region("d", "m")).expect("build");
         receiver.receive(&sender, &data).expect("receive");
+
         // The receiver detects the corruption too, and receives the snapshot again.
         for name in complete_names("rev") {
             flip(&receiver.snapshots().join(&name), 20);
@@ -103,6 +111,7 @@ fn a_bit_that_flipped_at_the_sender_stops_the_stream_and_is_built_again() {
             drop(incoming);
             receiver.receive(&sender, &data).expect("receive");
         }
+
         receiver.install(&region("d", "m")).expect("install");
     }
 }
@@ -112,6 +121,7 @@ fn a_short_or_long_stream_is_refused_and_leaves_nothing() {
     for kind in KINDS {
         let (sender, receiver, data) = pair(kind);
         let good = stream(&sender);
+
         for length in (0..good.len()).step_by(STRIDE).chain([good.len() - 1]) {
             let refusal = receive(&receiver, &data, &good[..length]).expect_err("short");
             let file = file_at(&data, length);
@@ -119,6 +129,7 @@ fn a_short_or_long_stream_is_refused_and_leaves_nothing() {
             assert!(refusal.to_string().starts_with(&begin), "{refusal} should say {begin}");
             assert_eq!(receiver.names(), BTreeSet::new());
         }
+
         let refusal = receive(&receiver, &data, &[&good[..], b"x"].concat()).expect_err("long");
         assert_eq!(
             refusal.to_string(),
@@ -142,16 +153,19 @@ fn a_file_of_the_sender_that_lost_its_end_is_named() {
 #[test]
 fn a_snapshot_of_another_format_region_or_range_is_refused() {
     let (sender, receiver, data) = pair(Kind::Memory);
+
     let newer = RaftSnapshotData { version: VERSION + 1, ..data.clone() };
     let refusal = receiver.receive(&sender, &newer).expect_err("another version").to_string();
     assert_eq!(
         refusal,
         "snapshot 7_6_120 is refused: it has format version 3, but this build supports 2"
     );
+
     let other = SnapshotId { region_id: 8, ..ID };
     let refusal =
         SnapshotWriter::begin(&receiver.snapshots(), other, &data).expect_err("another region");
     assert!(refusal.to_string().contains("it is for region Some(7) instead of 8"), "{refusal}");
+
     receiver.receive(&sender, &data).expect("receive");
     let error = receiver.install(&region("d", "n")).expect_err("another range").to_string();
     assert!(error.ends_with("[corruption=file name=rev_7_6_120.meta]"), "{error}");

@@ -27,22 +27,27 @@ fn a_build_that_was_stopped_anywhere_is_repaired_by_the_next() {
         let mut met = BTreeSet::new();
         let mut steps = 0;
         let mut stopped = true;
+
         while stopped {
             stopped = stop_after(steps, || sender.build(&region).map(drop));
             met.extend(sender.names());
             if steps % 2 == 0 {
                 power::lose_unsynced();
             }
+
             let data = sender.build(&region).expect("the next build");
             assert_eq!(sender.names(), complete_names("gen"), "after {steps} steps");
+
             let receiver = Store::new(kind);
             receiver.receive(&sender, &data).expect("receive");
             receiver.install(&region).expect("install");
             let expected = expected(&region, &neighbourhood("new"), &Contents::new());
             assert_eq!(receiver.contents(), expected);
+
             format::remove(&sender.snapshots(), Side::Sender, ID).expect("begin from nothing");
             steps += 1;
         }
+
         let files = complete_names("gen").len();
         assert_eq!(met.len(), 2 * files, "each file was met finished and not: {met:?}");
         assert!(steps > 3 * files as u64, "each file takes three steps at least: {steps}");
@@ -55,14 +60,17 @@ fn a_removal_that_was_stopped_anywhere_leaves_nothing_that_is_taken_for_complete
     let sender = Store::holding(Kind::Memory, &neighbourhood("new"));
     let mut steps = 0;
     let mut stopped = true;
+
     while stopped {
         sender.build(&region).expect("build");
         assert_eq!(sender.names(), complete_names("gen"), "what was left is no hindrance");
+
         stopped = stop_after(steps, || format::remove(&sender.snapshots(), Side::Sender, ID));
         let found = StoredSnapshot::find(&sender.snapshots(), Side::Sender, ID).expect("find");
         assert_eq!(found.is_some(), steps == 0, "the list goes first");
         steps += 1;
     }
+
     assert_eq!(sender.names(), BTreeSet::new());
     assert!(steps > complete_names("gen").len() as u64, "a step for each file: {steps}");
 }
@@ -72,12 +80,14 @@ fn a_snapshot_whose_receiver_was_stopped_anywhere_is_received_by_the_next_attemp
     let region = region("d", "m");
     let new = neighbourhood("new");
     let old = neighbourhood("old");
+
     for kind in KINDS {
         let sender = Store::holding(kind, &new);
         let data = sender.build(&region).expect("build");
         let mut met = BTreeSet::new();
         let mut steps = 0;
         let mut stopped = true;
+
         while stopped {
             let receiver = Store::holding(kind, &old);
             stopped = stop_after(steps, || receiver.receive(&sender, &data));
@@ -85,6 +95,7 @@ fn a_snapshot_whose_receiver_was_stopped_anywhere_is_received_by_the_next_attemp
             if steps % 2 == 0 || !stopped {
                 power::lose_unsynced();
             }
+
             // A snapshot without a list cannot be installed, and nothing changes.
             let is_complete = receiver.names().contains("rev_7_6_120.meta");
             assert!(is_complete || stopped, "success is said only when the list is there");
@@ -96,12 +107,15 @@ fn a_snapshot_whose_receiver_was_stopped_anywhere_is_received_by_the_next_attemp
             if !stopped {
                 receiver.install(&region).expect("raft has heard of it, and a start relies on it");
             }
+
             receiver.receive(&sender, &data).expect("the next attempt");
             assert_eq!(receiver.names(), complete_names("rev"), "after {steps} steps");
             receiver.install(&region).expect("install");
             assert_eq!(receiver.contents(), expected(&region, &new, &old));
+
             steps += 1;
         }
+
         let files = complete_names("rev").len();
         assert_eq!(met.len(), 2 * files, "each file was met finished and not: {met:?}");
         assert!(steps > 4 * files as u64, "each file takes four steps at least: {steps}");
@@ -113,16 +127,20 @@ fn a_list_that_outlived_its_tables_is_not_believed() {
     type Harm = fn(&Path) -> std::io::Result<()>;
     let harms: [Harm; 2] = [|path| std::fs::remove_file(path), |path| std::fs::write(path, b"")];
     let region = region("d", "m");
+
     for kind in KINDS {
         let sender = Store::holding(kind, &neighbourhood("new"));
         let receiver = Store::new(kind);
+
         for name in complete_names("gen").iter().filter(|name| name.ends_with(".sst")) {
             let received = name.replacen("gen", "rev", 1);
             for harm in harms {
                 let data = sender.build(&region).expect("build");
                 receiver.receive(&sender, &data).expect("receive");
+
                 harm(&sender.snapshots().join(name)).expect("harm");
                 harm(&receiver.snapshots().join(&received)).expect("harm");
+
                 let error = receiver.install(&region).expect_err("harmed").to_string();
                 assert!(error.contains(&received), "{error} should name {received}");
                 let incoming =
@@ -130,6 +148,7 @@ fn a_list_that_outlived_its_tables_is_not_believed() {
                 assert!(!incoming.is_complete(), "{received}");
             }
         }
+
         let data = sender.build(&region).expect("build");
         receiver.receive(&sender, &data).expect("receive");
         receiver.install(&region).expect("install");
@@ -189,19 +208,24 @@ fn an_installation_that_was_stopped_between_two_families_is_done_again() {
     let region = region("d", "m");
     let new = neighbourhood("new");
     let old = neighbourhood("old");
+
     for kind in KINDS {
         let sender = Store::holding(kind, &new);
         let data = sender.build(&region).expect("build");
         let mut states = BTreeSet::new();
+
         for families in 0..ColumnFamily::DATA.len() {
             let receiver = Store::holding(kind, &old);
             receiver.receive(&sender, &data).expect("receive");
+
             let stopping = Stopping { engine: receiver.engine(), left: families.into() };
             install(&receiver.snapshots(), ID, &region, &stopping).expect_err("stopped");
             states.insert(format!("{:?}", receiver.contents()));
+
             receiver.install(&region).expect("install again");
             assert_eq!(receiver.contents(), expected(&region, &new, &old));
         }
+
         assert_eq!(states.len(), 4, "each stop left another half-way state");
     }
 }

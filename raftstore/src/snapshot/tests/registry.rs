@@ -37,12 +37,15 @@ fn as_many_as_may_be_are_at_it_and_the_next_one_waits_until_one_ends() {
         let mut active: Vec<ActivityGuard> = (0..limit)
             .map(|region| manager.register(id(region), activity).expect("space"))
             .collect();
+
         let refusal = manager.register(id(99), activity).expect_err("full");
         assert_eq!(refusal, Busy::Limit(limit as usize, activity));
+
         let ended = active.pop().expect("at least one");
         drop(ended);
         drop(manager.register(id(99), activity).expect("space again"));
     }
+
     assert_eq!(manager.counts(), ActivityCounts::default());
 }
 
@@ -55,8 +58,10 @@ fn counts_and_list_say_what_goes_on() {
         manager.register(id(7), Activity::Generating).expect("begin"),
         manager.register(id(7), Activity::Sending).expect("to another store"),
     ];
+
     let counts = ActivityCounts { generating: 1, sending: 2, receiving: 1, applying: 0 };
     assert_eq!(manager.counts(), counts);
+
     let list: Vec<String> =
         manager.list().iter().map(|(id, activity)| format!("{id} {activity}")).collect();
     let expected =
@@ -96,16 +101,20 @@ fn unneeded_files_are_collected_and_foreign_files_are_left_alone() {
         ],
     );
     assert_eq!(manager.total_bytes().expect("size"), 7 * 5);
+
     let sending = manager.register(id(2), Activity::Sending).expect("begin");
     let needed = |id: &SnapshotId, side: Side| id.region_id == 4 && side == Side::Receiver;
     let removed = manager.gc(&needed).expect("collect");
+
     let expected = [(id(1), Side::Sender), (id(2), Side::Receiver), (id(3), Side::Sender)];
     assert_eq!(removed, expected);
     let left = ["gen_2_6_120.meta", "gen_2_6_120_raw.sst", "notes.txt", "rev_4_6_120.meta"];
     assert_eq!(names(&manager), left);
+
     drop(sending);
     assert_eq!(manager.gc(&needed).expect("collect"), [(id(2), Side::Sender)]);
     assert_eq!(manager.gc(&needed).expect("collect"), []);
+
     // A new process knows of no activity of the former one.
     let again = SnapManager::open(manager.directory(), LIMITS).expect("open");
     again.gc(&|_, _| false).expect("collect");
@@ -118,6 +127,7 @@ fn nothing_begins_with_files_that_are_just_being_removed() {
     let (_home, manager) = manager();
     touch(&manager, &["gen_7_6_120.meta", "gen_8_6_120.meta", "rev_7_6_120.meta"]);
     let asked = std::cell::RefCell::new(Vec::new());
+
     // `needed` is called a second time once the snapshot is marked.
     let needed = |id: &SnapshotId, side: Side| {
         let question = (*id, side);
@@ -135,12 +145,15 @@ fn nothing_begins_with_files_that_are_just_being_removed() {
         // It became needed after the first call.
         is_marked && id.region_id == 8
     };
+
     let removed = manager.gc(&needed).expect("collect");
+
     assert_eq!(removed, [(ID, Side::Sender), (ID, Side::Receiver)]);
     assert_eq!(names(&manager), ["gen_8_6_120.meta"]);
     assert!(manager.contains(id(8), Side::Sender) && !manager.contains(ID, Side::Sender));
     assert_eq!(manager.stored().expect("list"), BTreeSet::from([(id(8), Side::Sender)]));
     assert_eq!(asked.borrow().len(), 6);
+
     drop(manager.register(ID, Activity::Sending).expect("the marks are gone"));
 }
 
@@ -156,8 +169,10 @@ fn a_snapshot_that_is_worked_on_survives_a_collection_in_every_activity() {
             at_sender.gc(&|_, _| false).expect("collect");
             at_receiver.gc(&|_, _| false).expect("collect");
         };
+
         let generating = at_sender.register(ID, Activity::Generating).expect("begin");
         let data = sender.build(&region("d", "m")).expect("build");
+
         let sending = at_sender.register(ID, Activity::Sending).expect("begin");
         drop(generating);
         let receiving = at_receiver.register(ID, Activity::Receiving).expect("begin");
@@ -168,16 +183,20 @@ fn a_snapshot_that_is_worked_on_survives_a_collection_in_every_activity() {
             incoming.write(&chunk).expect("write");
             collect();
         }
+
         incoming.finish().expect("finish");
         drop(sending);
         let applying = at_receiver.register(ID, Activity::Applying).expect("begin");
         drop(receiving);
+
         collect();
         assert_eq!(sender.names(), BTreeSet::new());
+
         receiver.install(&region("d", "m")).expect("install");
         drop(applying);
         collect();
         assert_eq!(receiver.names(), BTreeSet::new());
+
         assert_eq!(
             receiver.contents(),
             expected(&region("d", "m"), &neighbourhood("new"), &Contents::new())

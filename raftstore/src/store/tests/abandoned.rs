@@ -29,16 +29,20 @@ fn a_replica_that_knows_only_former_ones_hears_that_it_was_removed() {
     cluster.machine(3).is_cut_off = true;
     cluster.run(60);
     cluster.exchange(peer(13, 3), peer(14, 4));
+
     // Stores 1 and 2 get other replicas in the place of those that store 3 knows.
     cluster.lead_from(peer(14, 4));
     for store in [1, 2] {
         cluster.exchange(peer(10 + store, store), peer(30 + store, 5));
         cluster.exchange(peer(30 + store, 5), peer(20 + store, store));
     }
+
     cluster.machine(3).is_cut_off = false;
     assert_eq!(cluster.replicas(3).len(), 1);
+
     cluster.run(100);
     assert_eq!(cluster.replicas(3), Vec::<String>::new());
+
     let members: BTreeSet<u64> =
         cluster.leader(1).1.region.peers.iter().map(|peer| peer.id).collect();
     assert_eq!(members, BTreeSet::from([14, 21, 22]));
@@ -50,23 +54,28 @@ fn a_replica_that_knows_only_stores_that_are_gone_hears_it_from_the_scheduler() 
     let mut cluster = Cluster::led(6, 3);
     cluster.machine(3).is_cut_off = true;
     cluster.run(60);
+
     cluster.exchange(peer(13, 3), peer(14, 4));
     cluster.lead_from(peer(14, 4));
     cluster.exchange(peer(11, 1), peer(15, 5));
     cluster.exchange(peer(12, 2), peer(16, 6));
+
     cluster.machine(1).is_cut_off = true;
     cluster.machine(2).is_cut_off = true;
     cluster.machine(3).store.take_orphaned();
+
     cluster.machine(3).is_cut_off = false;
     // Three times the interval at which it queries its peers.
     cluster.run(120);
     assert_eq!(cluster.replicas(3).len(), 1, "no peer has replied");
+
     let region = cluster.leader(1).1.region;
     let orphaned = cluster.machine(3).store.take_orphaned();
     let [replica] = orphaned[..] else { panic!("{orphaned:?}") };
     let former = metapb::Region { peers: vec![peer(13, 3)], ..metapb::Region::clone(&region) };
     assert_eq!(replica.tombstone_if_removed(&former), None, "it is a member");
     let verdict = replica.tombstone_if_removed(&region).expect("it is none");
+
     cluster.machine(3).store.receive(verdict);
     cluster.run(10);
     assert_eq!(cluster.replicas(3), Vec::<String>::new());
@@ -96,13 +105,16 @@ fn the_schedulers_verdict_by_range_ends_one_replica_and_not_its_region() {
     let mut cluster = Cluster::led(3, 3);
     let (leader, status) = cluster.leader(1);
     let stale = leader % 3 + 1;
+
     let region_epoch = Some(metapb::RegionEpoch { conf_ver: 1, version: 9 });
     let successor = metapb::Region { id: 7, region_epoch, ..metapb::Region::default() };
     let orphan = OrphanedPeer { region_id: RegionId::new(1), peer: peer(10 + stale, stale) };
     let verdict =
         orphan.tombstone_if_superseded(&status.region, &[successor]).expect("all keys are taken");
+
     cluster.machine(stale).store.receive(verdict);
     cluster.run(60);
+
     let counts = [1, 2, 3].map(|store| cluster.replicas(store).len());
     assert_eq!(counts, [1, 2, 3].map(|store| usize::from(store != stale)));
     done(cluster.put(1, "a", "1"));

@@ -10,6 +10,7 @@ fn a_new_replica_is_caught_up_and_reported_before_the_next_tick() {
     cluster.run(3);
     done(cluster.put(1, "a", "1"));
     cluster.machine(1).store.take_reports();
+
     let context = cluster.context(1);
     let (reply, _answers) = cluster.reply();
     let kind = ConfChangeType::AddLearnerNode.into();
@@ -18,8 +19,10 @@ fn a_new_replica_is_caught_up_and_reported_before_the_next_tick() {
     let request =
         admin_request::Command::ChangePeerV2(ChangePeerV2Request { changes: vec![change] });
     cluster.send(1, context, CommandKind::Admin { request, reply });
+
     cluster.settle();
     assert_eq!(cluster.value_on(2, "a").as_deref(), Some("1"));
+
     let reports = cluster.machine(1).store.take_reports();
     let pending: Vec<_> = reports.into_iter().map(|told| told.pending).collect();
     assert_eq!(pending, [vec![PeerId::new(12)], vec![]]);

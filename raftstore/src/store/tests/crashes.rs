@@ -8,42 +8,51 @@ const TURNS: usize = 32;
 #[test]
 fn a_replica_that_comes_has_everything_whenever_its_store_loses_power() {
     let mut installed = 0;
+
     for turns in 0..TURNS {
         let mut cluster = Cluster::led(2, 1);
         for number in 0..9 {
             done(cluster.put(1, &format!("k{number}"), "v"));
         }
+
         cluster.turns_left = Some((2, turns));
         cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(12, 2))]);
         installed += usize::from(cluster.value_on(2, "k7").is_some());
+
         cluster.turns_left = None;
         cluster.restart(2);
         cluster.run(60);
         assert_eq!(cluster.value_on(2, "k7").as_deref(), Some("v"), "after {turns} turns");
     }
+
     assert!((1..TURNS).contains(&installed), "{installed}: before and after are tried");
 }
 
 #[test]
 fn nothing_is_left_of_a_replica_that_goes_whenever_its_store_loses_power() {
     let mut gone = 0;
+
     for turns in 0..TURNS {
         let mut cluster = Cluster::led(3, 3);
         done(cluster.put(1, "k", "v"));
         cluster.run(3);
         let leaver = cluster.leader(1).0 % 3 + 1;
+
         cluster.turns_left = Some((leaver, turns));
         cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + leaver, leaver))]);
         cluster.run(4);
         gone += usize::from(cluster.value_on(leaver, "k").is_none());
+
         cluster.turns_left = None;
         cluster.restart(leaver);
         cluster.run(100);
+
         assert_eq!(cluster.replicas(leaver), Vec::<String>::new(), "after {turns} turns");
         assert_eq!(cluster.value_on(leaver, "k"), None, "after {turns} turns");
         let logs = cluster.machines[&leaver].log.regions().expect("it reads");
         assert_eq!(logs, [0; 0], "after {turns} turns");
     }
+
     assert!((1..TURNS).contains(&gone), "{gone}: before and after are tried");
 }
 
@@ -51,29 +60,37 @@ fn nothing_is_left_of_a_replica_that_goes_whenever_its_store_loses_power() {
 #[test]
 fn a_log_that_a_snapshot_replaces_goes_whenever_its_store_loses_power() {
     let mut installed = 0;
+
     for turns in 0..TURNS {
         let mut cluster = Cluster::led(3, 3);
         let old = cluster.leader(1).0;
         cluster.machine(old).is_cut_off = true;
+
+        // Entries that no other replica receives, and that the snapshot will replace.
         for number in 0..30 {
             drop(cluster.begin_put(1, &format!("lost{number}"), "v"));
             cluster.settle();
         }
+
         cluster.run(60);
         for key in ["a", "b", "c", "d", "e", "f"] {
             done(cluster.put(1, key, "v"));
         }
         cluster.cut_log(1);
+
         cluster.machine(old).is_cut_off = false;
         cluster.turns_left = Some((old, turns));
         cluster.run(8);
         installed += usize::from(cluster.value_on(old, "a").is_some());
+
         cluster.turns_left = None;
         cluster.restart(old);
         cluster.run(60);
+
         assert_eq!(cluster.value_on(old, "a").as_deref(), Some("v"), "after {turns} turns");
         assert_eq!(cluster.value_on(old, "lost7"), None, "after {turns} turns");
     }
+
     assert!((1..TURNS).contains(&installed), "{installed}: before and after are tried");
 }
 

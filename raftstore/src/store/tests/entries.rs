@@ -60,10 +60,13 @@ fn a_malformed_entry_stops_the_store() {
         let requests = vec![Request { command: Some(request::Command::Put(put)) }];
         normal(RaftCmdRequest { requests, ..empty })
     };
+
     assert_stops(apply(|_| put(b"zk", RaftCmdRequest::default())), "no header");
     assert_stops(apply(|empty| put(KEYS_END, empty)), "reserved key");
+
     let change = Entry { entry_type: EntryType::EntryConfChangeV2, ..Entry::default() };
     assert_stops(apply(|_| change), "without a request");
+
     let contradictory = |empty| {
         let mut request = skerry_proto::raft_cmdpb::ChangePeerV2Request::default();
         request.changes.push(Default::default());
@@ -73,6 +76,7 @@ fn a_malformed_entry_stops_the_store() {
         Entry { entry_type: EntryType::EntryConfChangeV2, context, ..Entry::default() }
     };
     assert_stops(apply(contradictory), "contradicts");
+
     let transfer = admin_request::Command::TransferLeader(Default::default());
     assert_stops(apply_admin(transfer), "not valid in a normal entry");
 }

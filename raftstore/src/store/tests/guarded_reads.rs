@@ -58,11 +58,14 @@ impl Cluster {
 fn a_read_at_a_follower_waits_until_its_leader_is_prepared() {
     let (mut cluster, guards, follower) = guarded();
     let leader = cluster.leader(1).0;
+
     let answers = cluster.ask_at(follower, 70);
     let lower = cluster.ask_at(follower, 60);
     cluster.settle();
+
     assert_eq!(guards[&leader].asked(), [70], "the highest of a round");
     assert!(answers.try_recv().is_err() && lower.try_recv().is_err(), "it is held back");
+
     // The blocking write is applied now, so the follower's read includes it.
     guards[&leader].lets_pass.store(true, Ordering::SeqCst);
     done(cluster.put(1, "a", "2"));
@@ -71,6 +74,7 @@ fn a_read_at_a_follower_waits_until_its_leader_is_prepared() {
         let value = view.data.get(RAW, &data_key(b"a")).expect("get");
         assert_eq!(value.as_deref(), Some(&b"2"[..]));
     }
+
     assert!(guards[&follower].asked().is_empty(), "only the leader knows");
 }
 
@@ -78,18 +82,22 @@ fn a_read_at_a_follower_waits_until_its_leader_is_prepared() {
 fn a_read_that_was_held_back_by_a_former_leader_is_prepared_by_the_next() {
     let (mut cluster, guards, follower) = guarded();
     let former = cluster.leader(1).0;
+
     let answers = cluster.ask_at(follower, 70);
     cluster.settle();
     assert_eq!(guards[&former].asked(), [70]);
+
     for guard in guards.values() {
         guard.lets_pass.store(true, Ordering::SeqCst);
     }
     guards[&former].lets_pass.store(false, Ordering::SeqCst);
+
     let heir = (1..=3).find(|store| ![former, follower].contains(store)).expect("a third");
     let (_, status) = cluster.leader(1);
     let peer = status.region.peer_on_store(StoreId::new(heir)).copied();
     let request = TransferLeaderRequest { peer, peers: Vec::new() };
     done(cluster.admin(1, admin_request::Command::TransferLeader(request)));
+
     done(cluster.wait(&answers));
     assert_eq!(cluster.leader(1).0, heir);
     assert_eq!(guards[&heir].asked().last(), Some(&70));
@@ -102,11 +110,13 @@ fn a_read_that_comes_to_a_new_leader_at_once_is_answered_with_its_first_entry() 
     let old = cluster.leader(1).0;
     let heir = old % 3 + 1;
     let third = (old + 1) % 3 + 1;
+
     let request = TransferLeaderRequest { peer: Some(peer(10 + heir, heir)), ..Default::default() };
     let request = admin_request::Command::TransferLeader(request);
     let context = cluster.context(1);
     let (reply, _) = cluster.reply();
     cluster.send(old, context, CommandKind::Admin { request, reply });
+
     // Run until the transfer target leads, but before the others know.
     for store in [old, heir, third].into_iter().cycle() {
         let machine = cluster.machine(store);
@@ -118,11 +128,13 @@ fn a_read_that_comes_to_a_new_leader_at_once_is_answered_with_its_first_entry() 
             cluster.deliver(message);
         }
     }
+
     let context = cluster.context(1);
     let (reply, answers) = cluster.reply::<RegionView>();
     cluster.send(heir, context, CommandKind::Read { consistency: Consistency::Leader, reply });
     turn_all(&mut cluster.machine(heir).store).expect("nothing fails");
     assert!(answers.try_recv().is_err(), "no follower has confirmed that it leads");
+
     cluster.settle();
     assert!(matches!(answers.try_recv(), Ok(Outcome::Done(_))), "without a tick");
 }

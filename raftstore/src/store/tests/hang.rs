@@ -99,17 +99,21 @@ fn a_leader_whose_disk_hangs_hands_over_and_writes_go_on() {
     let mut cluster = Cluster::led(3, 3);
     cluster.split(1, "m", 2);
     let (store, _) = cluster.leader(1);
+
     cluster.hang(store, is_log_writer);
     let unanswered = cluster.begin_put(1, "x", "1");
     cluster.run(config().hang_ticks as usize + 10);
+
     for (region_id, key) in [(1, "y"), (2, "b")] {
         assert_ne!(cluster.leader(region_id).0, store, "region {region_id}");
         done(cluster.put(region_id, key, "2"));
     }
     assert_eq!(cluster.value_on(cluster.leader(1).0, "x").as_deref(), Some("1"), "others had it");
+
     cluster.run(60);
     assert_ne!(cluster.leader(1).0, store, "and it does not seek to lead again");
     assert!(unanswered.try_recv().is_ok(), "in the end its client is told something");
+
     cluster.hanging = None;
     cluster.run(60);
     assert_eq!(cluster.value_on(store, "y").as_deref(), Some("2"), "it follows when it can");
@@ -162,17 +166,21 @@ fn a_leader_whose_transfer_came_to_nothing_gets_into_a_term_in_which_it_may_read
     let mut cluster = Cluster::led(3, 3);
     let (leader, before) = cluster.leader(1);
     let heir = leader % 3 + 1;
+
     cluster.muted_to = Some((1, heir));
     let peer = Some(peer(10 + heir, heir));
     let request = TransferLeaderRequest { peer, ..TransferLeaderRequest::default() };
     done(cluster.admin(1, admin_request::Command::TransferLeader(request)));
     cluster.run(15);
+
     let (_, status) = cluster.leader(1);
     assert_eq!((status.term, status.lease), (before.term, None));
+
     cluster.muted_to = None;
     for _ in 0..60 {
         done(cluster.put(1, "a", "1"));
     }
+
     let (_, status) = cluster.leader(1);
     assert!(status.term > before.term && status.lease.is_some(), "{status:?}");
 }
@@ -184,6 +192,7 @@ fn a_read_at_a_follower_is_forgotten_after_a_while() {
     let (leader, _) = cluster.leader(1);
     done(cluster.put(1, "a", "1"));
     cluster.get(leader % 3 + 1, 1, "a", Consistency::Replica);
+
     let waits = |cluster: &mut Cluster| {
         cluster.hang(leader, is_applier);
         drop(cluster.begin_put(1, "b", "2"));
@@ -198,7 +207,9 @@ fn a_read_at_a_follower_is_forgotten_after_a_while() {
         cluster.run(1);
         waits
     };
+
     assert!(waits(&mut cluster), "the follower may have served what the leader has not applied");
+
     for _ in 0..config().read_wait_ticks * 6 / 5 {
         done(cluster.put(1, "c", "3"));
     }

@@ -62,6 +62,7 @@ fn old_entries_go_to_followers_in_portions_and_no_region_is_forgotten() {
     let catch_up_size_max = ByteSize(2 * MESSAGE.0);
     cluster.reopen_all(&RaftConfig { catch_up_size_max, ..with_short_messages() });
     cluster.split(1, "m", 2);
+
     let leader = cluster.leader(1).0;
     if cluster.leader(2).0 != leader {
         let peer = cluster.leader(2).1.region.peer_on_store(StoreId::new(leader)).copied();
@@ -69,10 +70,12 @@ fn old_entries_go_to_followers_in_portions_and_no_region_is_forgotten() {
         done(cluster.admin(2, admin_request::Command::TransferLeader(request)));
         cluster.run(10);
     }
+
     let away = cluster.leave_behind(&[(1, "x"), (2, "a")]);
     cluster.longest_burst = 0;
     // Driven by heartbeats alone, this would take fifty ticks.
     cluster.run(15);
+
     for last in ["x99", "a99"] {
         assert!(cluster.value_on(away, last).is_some(), "{last}");
     }

@@ -89,10 +89,13 @@ fn a_batch_is_synced_if_any_of_its_tasks_must_be() {
             .expect("memory does not fail");
         assert!(!effects.persisted.is_empty());
     };
+
     write(vec![task(1, false)]);
     assert_eq!(store_context.disk_health.sync_latency(), Duration::ZERO, "nothing was synced");
+
     write(vec![task(2, false), task(3, true), task(4, false)]);
     assert!(store_context.disk_health.sync_latency() > Duration::ZERO);
+
     write(vec![task(5, false)]);
     log.log.crash(0);
     assert_eq!(log.regions().expect("it reads"), [1, 2, 3, 4]);
@@ -115,12 +118,14 @@ fn files_of_the_log_are_freed_again_and_again_and_regions_that_hold_them_are_ask
     let mut background = BackgroundWorker::new(&store_context);
     let config = Arc::new(RaftConfig { log_purge_ticks: 200, ..config() });
     let rounds = 10 * config.log_purge_ticks / background::TICK_INTERVAL;
+
     let mut effects = Effects::default();
     background.handle_batch(vec![BackgroundTask::Reconfigure(config)], &mut effects).unwrap();
     for _ in 0..rounds {
         let tick = vec![BackgroundTask::Tick];
         background.handle_batch(tick, &mut effects).expect("memory does not fail");
     }
+
     assert_eq!(log.purges.load(Ordering::Relaxed), 10);
     let asked = effects.workers.iter().filter_map(|message| match message {
         WorkerMessage::ForceCompactLog { region_id } => Some(region_id.get()),
@@ -153,6 +158,7 @@ fn a_watched_store_keeps_recent_entries_within_the_limits() {
     );
     cluster.run(30);
     let stored = cluster.machine(1).store.handle().stored_replicas();
+
     let mut kept_after = |ms, twenties, is_watched: bool| {
         cluster.clock.advance_ms(ms);
         is_watched.then(|| stored.mark_watched());
@@ -164,6 +170,7 @@ fn a_watched_store_keeps_recent_entries_within_the_limits() {
         let (_, leader) = cluster.leader(1);
         leader.applied - leader.truncated
     };
+
     assert!(kept_after(0, 1, true) > 20);
     assert!((20..=50).contains(&kept_after(0, 6, true)));
     assert!(kept_after(30_000, 0, true) < 5);

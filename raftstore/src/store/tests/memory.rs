@@ -18,14 +18,17 @@ fn no_entry_stays_in_memory_for_a_store_that_is_away() {
     let mut cluster = Cluster::led(3, 3);
     let away = cluster.leader(1).0 % 3 + 1;
     cluster.machine(away).is_cut_off = true;
+
     let value = "v".repeat(1 << 20);
     for number in 0..3 {
         done(cluster.put(1, &format!("k{number}"), &value));
     }
+
     let (leader, _) = cluster.leader(1);
     let kept =
         cluster.machines[&leader].store.handle().counters().cached_bytes.load(Ordering::Relaxed);
     assert!(kept > 3 << 20, "a follower may want them in a moment: {kept}");
+
     cluster.run(100);
     assert_eq!(cached(&cluster), [0, 0, 0]);
 }
@@ -48,14 +51,17 @@ fn a_log_of_few_long_entries_is_cut_although_a_store_is_away_which_then_gets_a_s
     let mut cluster = Cluster::led(3, 3);
     let log_gc_size_max = ByteSize::mib(1);
     cluster.reopen_all(&RaftConfig { log_gc_size_max, ..config() });
+
     let away = cluster.leader(1).0 % 3 + 1;
     cluster.machine(away).is_cut_off = true;
     for number in 0..100 {
         done(cluster.put(1, &format!("k{number}"), &"v".repeat(64 << 10)));
     }
     cluster.run(config().log_gc_ticks as usize + 1);
+
     let (_, status) = cluster.leader(1);
     assert!(status.applied - status.truncated < 25, "{status:?}");
+
     cluster.machine(away).is_cut_off = false;
     cluster.run(60);
     assert!(cluster.value_on(away, "k0").is_some(), "it has caught up");
@@ -68,6 +74,7 @@ fn a_region_that_holds_old_files_of_the_log_gives_them_up_for_a_store_that_is_aw
     let (leader, before) = cluster.leader(1);
     cluster.machine(leader % 3 + 1).is_cut_off = true;
     done(cluster.put(1, "a", "1"));
+
     let region_id = RegionId::new(1);
     for _ in 0..2 {
         // First, truncate the entries that all replicas have.
@@ -75,6 +82,7 @@ fn a_region_that_holds_old_files_of_the_log_gives_them_up_for_a_store_that_is_aw
         store.handle.router.workers[0].push([WorkerMessage::ForceCompactLog { region_id }]);
         cluster.run(2);
     }
+
     let (_, status) = cluster.leader(1);
     assert!(status.truncated > before.applied, "{status:?}");
 }
@@ -88,13 +96,16 @@ fn followers_that_keep_up_get_no_snapshot_however_fast_the_log_grows() {
     for number in 0..60 {
         done(cluster.put(1, &format!("k{number}"), &"v".repeat(64 << 10)));
     }
+
     let follower = store % 3 + 1;
     cluster.hang(follower, |actor| matches!(actor, Actor::LogWriter));
     let answers = cluster.begin_put(1, "last", "v");
     cluster.run(config().log_gc_ticks as usize + 1);
+
     let (_, status) = cluster.leader(1);
     assert!(status.truncated > 30, "what all have goes: {status:?}");
     let matched = cluster.machines[&follower].store.peer_statuses()[0].applied;
     assert!(status.truncated <= matched, "what one lacks stays: {status:?}, {matched}");
+
     drop(answers);
 }

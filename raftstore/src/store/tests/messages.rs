@@ -39,10 +39,12 @@ fn a_store_whose_leader_knows_of_more_than_it_has_ends_and_says_what_was_lost() 
         if has_restarted {
             cluster.reopen(follower, config());
         }
+
         beat.commit = 1_000;
         let message = beat.write_to_bytes().expect("no required fields").into();
         let store = &mut cluster.machine(follower).store;
         store.receive(RaftMessage { message, ..envelope });
+
         let error = turn_all(store).expect_err("it has lost what it had acknowledged");
         assert_eq!(error.corruption_kind(), Some(&CorruptionKind::LostEntries { region_id: 1 }));
     }
@@ -58,12 +60,14 @@ fn a_store_ends_if_a_new_leader_contradicts_a_committed_entry() {
         let (envelope, mut append) = heartbeat_to(&cluster, follower);
         let store = &mut cluster.machine(follower).store;
         let own = store.peer_statuses().remove(0);
+
         append.set_msg_type(MessageType::MsgAppend);
         [append.term, append.log_term] =
             [sender, entry].map(|offset| own.term.wrapping_add_signed(offset));
         append.index = own.commit;
         let message = append.write_to_bytes().expect("no required fields").into();
         store.receive(RaftMessage { message, ..envelope });
+
         let diverged = CorruptionKind::Diverged { region_id: 1 };
         let has_ended =
             turn_all(store).is_err_and(|error| error.corruption_kind() == Some(&diverged));
@@ -103,6 +107,7 @@ fn an_invitation_to_lead_waits_until_what_is_under_way_has_ended() {
     let (envelope, mut invitation) = heartbeat_to(&cluster, follower);
     invitation.set_msg_type(MessageType::MsgTimeoutNow);
     let message = invitation.write_to_bytes().expect("no required fields").into();
+
     // The follower is still persisting an entry when leadership is transferred to it.
     let (reply, _answers) = cluster.reply();
     let mut batch = WriteBatch::new();
@@ -112,15 +117,18 @@ fn an_invitation_to_lead_waits_until_what_is_under_way_has_ended() {
     let sent = cluster.machine(leader).store.take_sent();
     let to_follower =
         |message: &RaftMessage| message.to_peer.is_some_and(|to| to.store_id == follower);
+
     let store = &mut cluster.machine(follower).store;
     for entry in sent.into_iter().filter(to_follower) {
         store.receive(entry);
     }
     turn_workers(store);
+
     store.receive(RaftMessage { message, ..envelope });
     turn_workers(store);
     let now = &store.peer_statuses()[0];
     assert_eq!((now.is_leader, now.term), (false, status.term), "its log is not durable");
+
     cluster.settle();
     let (leads, now) = cluster.leader(1);
     assert_eq!((leads, now.term), (follower, status.term + 1), "one request is enough");
@@ -134,13 +142,16 @@ fn a_refusal_that_comes_late_does_not_make_a_follower_forget_its_leader() {
     let (leader, status) = cluster.leader(1);
     let follower = leader % 3 + 1;
     let other = (leader + 1) % 3 + 1;
+
     let (envelope, mut refusal) = heartbeat_to(&cluster, follower);
     refusal.set_msg_type(MessageType::MsgRequestPreVoteResponse);
     (refusal.from, refusal.term, refusal.reject) = (10 + other, status.term + 1, true);
     let message = refusal.write_to_bytes().expect("no required fields").into();
+
     let store = &mut cluster.machine(follower).store;
     store.receive(RaftMessage { message, from_peer: Some(peer(10 + other, other)), ..envelope });
     turn_workers(store);
+
     let now = &store.peer_statuses()[0];
     assert_eq!((now.term, now.leader), (status.term, status.peer.id));
 }

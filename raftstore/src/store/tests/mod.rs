@@ -575,19 +575,24 @@ fn a_region_is_cut_and_both_parts_serve() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
     done(cluster.put(1, "x", "2"));
+
     cluster.split(1, "m", 2);
     let parts = ["r1 c1v2 {p11@s1 p12@s2 p13@s3} [m, ∞)", "r2 c1v2 {p21@s1 p22@s2 p23@s3} [, m)"];
     for store in 1..=3 {
         assert_eq!(cluster.replicas(store), parts);
     }
+
     done(cluster.put(2, "b", "3"));
     done(cluster.put(1, "y", "4"));
+
     let outside = cluster.put(2, "y", "5");
     assert!(matches!(outside, Outcome::Refused(Refusal::KeyNotInRegion { .. })), "{outside:?}");
+
     for store in 1..=3 {
         cluster.restart(store);
     }
     cluster.run(60);
+
     for store in 1..=3 {
         assert_eq!(cluster.replicas(store), parts);
     }
@@ -599,16 +604,20 @@ fn a_region_is_cut_and_both_parts_serve() {
 fn a_new_member_catches_up_by_snapshot_and_an_old_one_leaves_nothing_behind() {
     let mut cluster = Cluster::led(4, 3);
     cluster.put_twenty("k");
+
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     cluster.run(30);
     assert_eq!(cluster.value_on(4, "k7").as_deref(), Some("v"));
+
     cluster.change(1, &[(ConfChangeType::AddNode, peer(14, 4))]);
     let leader = cluster.leader(1).0;
     let leaver = leader % 3 + 1;
     cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + leaver, leaver))]);
     cluster.run(60);
+
     assert_eq!(cluster.replicas(leaver), Vec::<String>::new());
     assert_eq!(cluster.value_on(leaver, "k7"), None);
+
     done(cluster.put(1, "after", "v"));
     // Followers learn of the commit with the next heartbeat.
     cluster.run(3);
@@ -633,16 +642,20 @@ fn two_members_are_swapped_through_the_joint_configuration() {
     let mut cluster = Cluster::led(4, 3);
     done(cluster.put(1, "a", "1"));
     let leaver = cluster.leader(1).0 % 3 + 1;
+
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     cluster.run(30);
+
     let swap = [
         (ConfChangeType::AddNode, peer(14, 4)),
         (ConfChangeType::AddLearnerNode, peer(10 + leaver, leaver)),
     ];
     cluster.change(1, &swap);
     cluster.change(1, &[]);
+
     cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + leaver, leaver))]);
     cluster.run(60);
+
     let (_, leader) = cluster.leader(1);
     assert!(leader.region.peers.iter().all(|peer| peer.role() == PeerRole::Voter));
     assert_eq!(cluster.replicas(leaver), Vec::<String>::new());
@@ -673,6 +686,7 @@ fn logs_are_cut_and_a_follower_that_was_away_gets_a_snapshot_after_two_splits() 
     let mut cluster = Cluster::led(3, 3);
     let away = cluster.leader(1).0 % 3 + 1;
     cluster.machine(away).is_cut_off = true;
+
     for number in 0..20 {
         done(cluster.put(1, &format!("k{number:02}"), "v"));
     }
@@ -680,8 +694,10 @@ fn logs_are_cut_and_a_follower_that_was_away_gets_a_snapshot_after_two_splits() 
     cluster.split(1, "k10", 3);
     done(cluster.put(1, "last", "v"));
     cluster.cut_log(1);
+
     cluster.machine(away).is_cut_off = false;
     cluster.run(80);
+
     let leader = cluster.leader(1).0;
     assert_eq!(cluster.replicas(away), cluster.replicas(leader));
     for key in ["k00", "k07", "k19", "last"] {

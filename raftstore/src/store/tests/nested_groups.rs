@@ -52,6 +52,7 @@ fn a_store_drops_a_message_with_nested_groups() {
     let store = &mut cluster.machine(follower).store;
     let refused =
         |store: &Store| store.handle().counters().messages_refused.load(Ordering::Relaxed);
+
     for path in PARTS {
         let before = refused(store);
         let message = [&envelope.message[..], &groups(path, DEEP)].concat().into();
@@ -59,5 +60,6 @@ fn a_store_drops_a_message_with_nested_groups() {
         turn_all(store).expect("it goes on");
         assert_eq!(refused(store), before + 1, "{path:?}");
     }
+
     done(cluster.put(1, "a", "1"));
 }

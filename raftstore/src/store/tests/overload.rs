@@ -52,6 +52,7 @@ fn a_write_that_its_leader_still_works_on_is_waited_for() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
     let answers = cluster.begin_put(1, "a", "1");
+
     // Its followers answer heartbeats, but persist nothing.
     for _ in 0..2 * config().unknown_after_ticks {
         cluster.clock.advance_ms(100);
@@ -60,6 +61,7 @@ fn a_write_that_its_leader_still_works_on_is_waited_for() {
         for actor in 0..machine.store.actor_count() {
             machine.store.run_actor(actor).expect("it works");
         }
+
         // Otherwise check-quorum would end its leadership.
         let beats = machine.store.take_sent();
         let answers = beats.iter().filter_map(answer_to_beat).collect::<Vec<_>>();
@@ -67,6 +69,7 @@ fn a_write_that_its_leader_still_works_on_is_waited_for() {
             cluster.machine(leader).store.receive(answer);
         }
     }
+
     assert!(cluster.machine(leader).store.peer_statuses()[0].is_leader);
     assert!(answers.try_recv().is_err(), "its leader can still decide");
 }

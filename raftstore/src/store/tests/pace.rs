@@ -34,27 +34,32 @@ fn regions_that_wait_for_credit_get_it_in_turn_however_busy_each_is() {
         ..config
     });
     cluster.split_at(1, vec!["b".into(), "c".into(), "d".into()], 2);
+
     let mut appended = Vec::new();
     for round in 0..ROUNDS {
         for (region_id, key) in REGIONS.into_iter().zip(["a", "b", "c", "d"]) {
             drop(cluster.begin_put(region_id, &format!("{key}{round}"), &"v".repeat(1_024)));
         }
+
         let store = &mut cluster.machine(1).store;
         // Every region has work before the worker runs. Then the slow log writer drains its queue, and so on.
         let worker = (0..store.actor_count())
             .find(|actor| matches!(store.actor_at(*actor), Actor::Worker(_)));
         store.run_actor(worker.expect("there is one")).expect("it works");
+
         let entries = about_to_append(store).into_iter();
         let mut taken: Vec<u64> = entries.map(|(region_id, _)| region_id).collect();
         taken.dedup();
         assert_eq!(taken.len(), 1, "there is credit for one: {taken:?}");
         appended.extend(taken);
+
         let others: Vec<usize> =
             (0..store.actor_count()).filter(|actor| Some(*actor) != worker).collect();
         while let Some(actor) = others.iter().find(|actor| store.has_work(**actor)) {
             store.run_actor(*actor).expect("it works");
         }
     }
+
     let mut in_turn = REGIONS;
     in_turn.sort_unstable();
     for turn in appended.chunks_exact(REGIONS.len()) {
@@ -62,6 +67,7 @@ fn regions_that_wait_for_credit_get_it_in_turn_however_busy_each_is() {
         turn.sort_unstable();
         assert_eq!(turn, in_turn, "{appended:?}");
     }
+
     cluster.settle();
 }
 
@@ -89,6 +95,7 @@ fn a_split_check_does_not_wait_for_a_snapshot_that_is_built() {
         kind: crate::message::SplitCheckKind::Halve,
         size: Default::default(),
     };
+
     cluster.hang(1, |actor| matches!(actor, Actor::Builder));
     let router = cluster.machine(1).store.handle.router.clone();
     router.dispatch(Effects {
@@ -97,6 +104,7 @@ fn a_split_check_does_not_wait_for_a_snapshot_that_is_built() {
         ..Effects::default()
     });
     cluster.settle();
+
     assert_eq!((router.snapshot_builds.drain().len(), router.background.drain().len()), (1, 0));
 }
 
@@ -126,13 +134,16 @@ fn a_snapshot_is_built_at_the_pace_of_building_whatever_is_sent_and_received_mea
     for number in 0..20 {
         done(cluster.put(1, &format!("k{number}"), &"v".repeat(1_000)));
     }
+
     let rates = cluster.machine(1).store.store_context().snapshot_rates.clone();
     // Overdraw the sending and receiving limits by months.
     let owed = rates.take(&rates.sending, 1 << 34);
     assert_eq!(rates.take(&rates.receiving, 1 << 34), owed);
+
     let began = cluster.clock.monotonic();
     let paused = build(&mut cluster);
     assert!((19..30).contains(&paused.as_secs()), "20 KB at 1 KB/s took {paused:?}");
+
     let passed = cluster.clock.monotonic() - began;
     let sending = rates.take(&rates.sending, 0);
     let receiving = rates.take(&rates.receiving, 0);
@@ -153,11 +164,13 @@ fn as_many_snapshots_are_under_way_in_each_part_of_their_way_as_the_settings_say
         ..config
     });
     let snapshots = cluster.machine(1).store.handle().snapshots();
+
     let begun = Activity::ALL.map(|activity| {
         let begin = |region_id| {
             snapshots.register(SnapshotId { region_id, term: 6, index: 6 }, activity).ok()
         };
         (1..100).map_while(begin).collect::<Vec<ActivityGuard>>().len()
     });
+
     assert_eq!(begun, [1, 2, 3, 4]);
 }

@@ -360,11 +360,13 @@ fn a_replica_that_was_removed_in_its_sleep_does_not_stay() {
     let removed = 1 + leader % 3;
     cluster.split(1, "m", 50);
     cluster.run(30);
+
     // It gets no messages for region 1, while region 50 keeps liveness heartbeats flowing between the stores.
     cluster.muted_to = Some((1, removed));
     cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + removed, removed))]);
     cluster.run(100);
     assert_eq!(cluster.sleepers(), [1, 2, 3], "it cannot know");
+
     cluster.muted_to = None;
     // The sweep visits it every minute, and lets it ask after ten.
     cluster.run(12 * 600);
@@ -462,6 +464,7 @@ fn a_store_is_silent_while_one_of_its_workers_hangs() {
         cluster.reopen(store, two_workers());
     }
     cluster.run(40);
+
     // The other worker shares this region with the same stores, and could keep sending them liveness heartbeats.
     let former = cluster.leader(1).0;
     let worker_of = |cluster: &Cluster, region_id: u64| {
@@ -473,17 +476,20 @@ fn a_store_is_silent_while_one_of_its_workers_hangs() {
     cluster.run(30);
     assert_eq!(cluster.counted_asleep(), [2, 2, 2]);
     assert_eq!(cluster.leader(1).0, former);
+
     cluster.hanging = Some((former, worker));
     let led_by = |cluster: &Cluster| {
         let others = cluster.machines.iter().filter(|(store, _)| **store != former);
         let mut statuses = others.flat_map(|(_, machine)| machine.store.peer_statuses());
         statuses.any(|status| status.region.id == 1 && status.is_leader)
     };
+
     let ticks = (0..100).find(|_| {
         cluster.run(1);
         led_by(&cluster)
     });
     assert!(ticks.is_some_and(|ticks| (10..=2 * 10 + 10).contains(&ticks)), "{ticks:?}");
+
     cluster.hanging = None;
     cluster.run(40);
     assert_eq!(cluster.counted_asleep(), [2, 2, 2]);
@@ -494,10 +500,12 @@ fn stores_that_share_no_region_any_more_say_nothing_to_each_other() {
     let mut cluster = Cluster::asleep();
     let leader = cluster.leader(1).0;
     let emptied = 1 + leader % 3;
+
     cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + emptied, emptied))]);
     // The sweep refreshes the set of neighbouring stores within a minute.
     cluster.run(2 * 600);
     cluster.sent_in(40);
+
     let concerns = |store: u64| {
         let peers =
             cluster.overheard.iter().flat_map(|message| [message.from_peer, message.to_peer]);

@@ -11,14 +11,17 @@ fn a_snapshot_that_cannot_be_built_now_is_asked_for_again_and_one_that_cannot_be
     let leader = cluster.leader(1).0;
     let generating = cluster.occupy(leader, Activity::Generating);
     let applying = cluster.occupy(4, Activity::Applying);
+
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     cluster.run(30);
     assert_eq!(cluster.snapshots(leader), Vec::<String>::new(), "too many are being built");
+
     drop(generating);
     cluster.run(100);
     let [waiting] = &cluster.machines[&4].store.peer_statuses()[..] else { panic!("one replica") };
     assert!(waiting.is_installing, "too many are being installed");
     assert_eq!(cluster.snapshots(4).len(), 1, "what is accepted is kept, for however long");
+
     drop(applying);
     cluster.run(20);
     assert_eq!(cluster.value_on(4, "k7").as_deref(), Some("v"));
@@ -31,19 +34,23 @@ fn a_built_snapshot_is_kept_while_a_follower_waits_for_it_and_no_longer() {
     for is_deposed in [false, true] {
         let mut cluster = Cluster::led(4, 3);
         let leader = cluster.leader(1).0;
+
         cluster.muted_to = Some((1, 4));
         cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
         (cluster.refusals, cluster.muted_to) = (usize::MAX, None);
+
         for _ in 0..4 {
             cluster.run(4);
             assert_eq!(cluster.snapshots(leader).len(), 1);
         }
+
         if is_deposed {
             cluster.hand_over(1, leader % 3 + 1);
         } else {
             cluster.refusals = 0;
         }
         cluster.run(10);
+
         assert_eq!(cluster.snapshots(leader), Vec::<String>::new(), "deposed: {is_deposed}");
     }
 }
@@ -84,6 +91,7 @@ fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_rebuilt()
         cluster.put_twenty("k");
         cluster.refusals = refusals;
         cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
+
         let mut files = BTreeSet::new();
         while cluster.value_on(4, "k7").is_none() {
             // Advance the index, so that a rebuilt snapshot can be recognised.
@@ -92,6 +100,7 @@ fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_rebuilt()
             let sent = cluster.overheard.iter().filter_map(crate::snapshot::from_message);
             files.extend(sent.map(|(id, _)| id));
         }
+
         assert_eq!((cluster.refusals, files.len()), (0, built), "{files:?}");
     }
 }

@@ -61,8 +61,10 @@ fn encode(key: &str) -> Bytes {
 fn a_region_that_grows_is_read_when_it_may_be_too_large_and_not_at_every_look() {
     let mut cluster = Cluster::new(1, 1);
     cluster.reopen_with_limits(ByteSize::kib(8), ByteSize::mib(1), 1_000_000);
+
     cluster.fill(0..100, ByteSize::kib(1));
     assert_eq!(cluster.scans(), 0, "twelve looks at less than an eighth of the limit");
+
     cluster.fill(100..1_000, ByteSize::kib(1));
     assert_eq!(
         cluster.scans(),
@@ -70,6 +72,7 @@ fn a_region_that_grows_is_read_when_it_may_be_too_large_and_not_at_every_look() 
         "it was counted when it might have been too large, and then added to"
     );
     assert_eq!(cluster.split_asks(), 0);
+
     cluster.fill(1_000..1_040, ByteSize::kib(1));
     assert!(cluster.split_asks() > 0, "it is too large");
     assert!(cluster.scans() <= 1 + 40 / 8 + 1, "{}", cluster.scans());
@@ -132,6 +135,7 @@ fn parts_that_are_still_too_large_are_cut_without_another_write() {
     let mut cluster = Cluster::new(1, 1);
     cluster.reopen_with_limits(ByteSize(512), ByteSize::mib(64), 10);
     cluster.commit(0..250);
+
     let mut wanted = BTreeMap::new();
     for round in 1.. {
         for ask in cluster.machine(1).store.take_split_requests() {
@@ -142,6 +146,7 @@ fn parts_that_are_still_too_large_are_cut_without_another_write() {
         cluster.split_at(region, keys, 100 * round);
         cluster.settle();
     }
+
     let records: Vec<Bytes> = (0..250).map(record_key).map(|key| encode(&key)).collect();
     for replica in cluster.machine(1).store.peer_statuses() {
         let held = records.iter().filter(|key| replica.region.contains_key(key)).count();

@@ -262,11 +262,13 @@ fn run(seed: u64) -> (u64, u64) {
 fn whatever_a_store_hears_it_goes_on() {
     let mut refused = 0;
     let mut stops = 0;
+
     for seed in 0..SEEDS {
         let counts = run(seed);
         assert!(counts.0 > 0, "seed {seed}: nothing was refused");
         (refused, stops) = (refused + counts.0, stops + counts.1);
     }
+
     println!("{} messages: {refused} refused, {stops} would stop a store", SEEDS * MESSAGES);
     let all = SEEDS * MESSAGES;
     assert!(

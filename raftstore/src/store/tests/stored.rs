@@ -11,6 +11,7 @@ use crate::store::stored::StoredReplicas as _;
 fn a_stored_replica_agrees_with_its_view() {
     let mut cluster = Cluster::led(1, 1);
     let store_context = cluster.machine(1).store.store_context().clone();
+
     let check = || {
         let replica = store_context.replica(RegionId::new(1)).unwrap().unwrap();
         let get = |key: &[u8]| replica.view.data.get(ColumnFamily::Raft, key).unwrap().unwrap();
@@ -19,6 +20,7 @@ fn a_stored_replica_agrees_with_its_view() {
         assert_eq!(applied.applied_index, replica.applied_index);
         assert_eq!(state.region.as_ref(), Some(&*replica.view.region));
     };
+
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for _ in 0..20_000 {
@@ -37,6 +39,7 @@ fn a_stored_replica_agrees_with_its_view() {
 #[test]
 fn the_newest_commit_survives_a_split_a_snapshot_and_a_restart() {
     let mut cluster = Cluster::led(2, 1);
+
     let mut batch = WriteBatch::new();
     for ts in [70u64, 60] {
         batch.put(ColumnFamily::Write, [&b"za"[..], &(!ts).to_be_bytes()].concat(), "");
@@ -44,12 +47,14 @@ fn the_newest_commit_survives_a_split_a_snapshot_and_a_restart() {
     let (reply, answers) = cluster.reply();
     cluster.send(1, cluster.context(1), CommandKind::Write { batch, reply });
     done(cluster.wait(&answers));
+
     cluster.split(1, "m", 2);
     cluster.run(30);
     cluster.change(2, &[(ConfChangeType::AddLearnerNode, peer(99, 2))]);
     cluster.run(30);
     cluster.restart(2);
     cluster.run(1);
+
     let replica = cluster.machine(2).store.store_context().replicas.get(RegionId::new(2));
     assert_eq!(replica.unwrap().0.newest_commit, Some(70));
 }

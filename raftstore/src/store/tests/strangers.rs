@@ -32,6 +32,7 @@ fn only_a_candidate_and_the_first_words_of_a_leader_begin_a_replica() {
     let mut cluster = Cluster::new(1, 0);
     let store = &mut cluster.machine(1).store;
     let mut region_id = 100;
+
     let mut is_begun = |kind, term, change: fn(&mut RaftMessage)| {
         region_id += 1;
         let mut heard = message(region_id, peer(98, 1), kind, term);
@@ -39,6 +40,7 @@ fn only_a_candidate_and_the_first_words_of_a_leader_begin_a_replica() {
         begins(store, heard)
     };
     let as_it_is = |_: &mut RaftMessage| {};
+
     for kind in [MsgRequestVote, MsgRequestPreVote, MsgHeartbeat] {
         assert!(is_begun(kind, 6, as_it_is), "{kind:?}");
     }
@@ -46,6 +48,7 @@ fn only_a_candidate_and_the_first_words_of_a_leader_begin_a_replica() {
     for kind in [MsgAppend, MsgSnapshot] {
         assert!(!is_begun(kind, 6, as_it_is), "{kind:?}");
     }
+
     let others: [fn(&mut RaftMessage); 4] = [
         |later| {
             let mut message = Message::parse_from_bytes(&later.message).expect("made above");
@@ -59,6 +62,7 @@ fn only_a_candidate_and_the_first_words_of_a_leader_begin_a_replica() {
             beside_raft.extra_msg = Some(ExtraMessage { r#type, ..ExtraMessage::default() });
         },
     ];
+
     for (number, change) in others.into_iter().enumerate() {
         assert!(!is_begun(MsgHeartbeat, 6, change), "number {number}");
     }
@@ -84,6 +88,7 @@ fn a_replica_that_begins_right_after_its_store_gives_no_vote_for_a_while() {
     let mut cluster = Cluster::new(1, 0);
     cluster.clock.advance_ms(60_000);
     cluster.restart(1);
+
     let vote_in = |cluster: &mut Cluster, region_id: u64| {
         let store = &mut cluster.machine(1).store;
         let asked = message(region_id, peer(98, 1), MessageType::MsgRequestVote, 6);
@@ -91,6 +96,7 @@ fn a_replica_that_begins_right_after_its_store_gives_no_vote_for_a_while() {
         let replicas = store.peer_statuses();
         replicas.iter().find(|replica| replica.region.id == region_id).expect("it began").vote
     };
+
     assert_eq!(vote_in(&mut cluster, 101), 0);
     cluster.run(config().election_ticks);
     assert_eq!(vote_in(&mut cluster, 102), 99);
@@ -101,6 +107,7 @@ fn no_configuration_is_named_to_a_replica_that_it_does_not_have() {
     let mut cluster = Cluster::led(3, 3);
     let (leader, status) = cluster.leader(1);
     let stranger = peer(19, leader % 3 + 1);
+
     let mut vote = Message { from: 19, to: status.peer.id, ..Default::default() };
     vote.set_msg_type(MessageType::MsgRequestPreVote);
     (vote.term, vote.index, vote.log_term) = (status.term + 1, 0, 0);
@@ -112,15 +119,18 @@ fn no_configuration_is_named_to_a_replica_that_it_does_not_have() {
         region_epoch: Some(metapb::RegionEpoch { conf_ver: 9, version: 1 }),
         ..RaftMessage::default()
     };
+
     // Long enough for the leader to forget its followers. It must still reply.
     let machine = cluster.machine(leader);
     machine.is_cut_off = true;
     cluster.run(40);
+
     let machine = cluster.machine(leader);
     machine.store.receive(message);
     for actor in 0..machine.store.actor_count() {
         machine.store.run_actor(actor).expect("it works");
     }
+
     let sent = machine.store.take_sent();
     let answer = sent.iter().find(|message| message.to_peer == Some(stranger)).expect("an answer");
     assert_eq!(answer.region_epoch.map(|epoch| epoch.conf_ver), Some(0));

@@ -57,6 +57,7 @@ fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_inline_turn() {
     let store = cluster.machines.remove(&1).expect("it is there").store;
     let running = store.run(Arc::new(Alone), Arc::new(Alone));
     let timeout = Duration::from_secs(10);
+
     // Whether a round is an inline turn depends on whether the apply worker is idle yet.
     let release = (0..1_000).find_map(|_| {
         let (began, begun) = sync_channel(1);
@@ -66,21 +67,25 @@ fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_inline_turn() {
             began.send(name.unwrap_or_default()).expect("the test waits");
             let _ = released.recv();
         });
+
         let mut batch = WriteBatch::new();
         batch.put(RAW, data_key(b"a"), "1");
         running
             .handle()
             .send_command(Command { context, kind: CommandKind::Write { batch, reply } });
+
         let thread: String = begun.recv_timeout(timeout).expect("it is applied");
         thread.starts_with("raft-").then_some(release)
     });
     let release = release.expect("an idle store runs inline turns");
+
     let (reply, answers) = cluster.reply::<RegionView>();
     let context = RequestContext { peer_id: PeerId::new(99), ..context };
     let kind = CommandKind::Read { consistency: Consistency::Leader, reply };
     running.handle().send_command(Command { context, kind });
     let answer = answers.recv_timeout(timeout);
     assert!(matches!(answer, Ok(Outcome::Refused(Refusal::PeerMismatch { .. }))), "{answer:?}");
+
     drop(release);
     running.stop();
 }

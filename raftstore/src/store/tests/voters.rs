@@ -73,12 +73,14 @@ fn a_replica_that_is_new_begins_without_a_vote() {
     let leaver = cluster.leader(1).0 % 3 + 1;
     let add = (ConfChangeType::AddNode, peer(14, 4));
     let demote = (ConfChangeType::AddLearnerNode, peer(10 + leaver, leaver));
+
     for changes in [&[add][..], &[add, demote]] {
         let change = |(kind, peer): &(ConfChangeType, metapb::Peer)| ChangePeerRequest {
             change_type: (*kind).into(),
             peer: Some(*peer),
         };
         let request = ChangePeerV2Request { changes: changes.iter().map(change).collect() };
+
         let outcome = cluster.admin(1, admin_request::Command::ChangePeerV2(request));
         let Outcome::Refused(Refusal::Admin(reason)) = outcome else { panic!("{outcome:?}") };
         assert!(reason.contains("as a learner first"), "{reason}");

@@ -340,21 +340,25 @@ mod tests {
         let mut patrol = Patrol::default();
         patrol.update_inputs(inputs(Liveness::Up));
         assert_eq!(patrol.batch_size(10_000), REGIONS_PER_TICK_MAX);
+
         patrol.has_found_work = true;
         patrol.end_pass();
         assert_eq!(patrol.batch_size(10_000), REGIONS_PER_TICK_MAX, "it has found something");
+
         patrol.end_pass();
         patrol.update_inputs(inputs(Liveness::Up));
         assert_eq!(
             [5, 10_000, 1_000_000].map(|regions| patrol.batch_size(regions)),
             [1, 100, IDLE_REGIONS_PER_TICK_MAX]
         );
+
         patrol.cursor = RegionId::new(7);
         patrol.update_inputs(inputs(Liveness::Down));
         assert_eq!(
             (patrol.batch_size(10_000), patrol.cursor),
             (REGIONS_PER_TICK_MAX, RegionId::new(7))
         );
+
         patrol.end_pass();
         assert_eq!(patrol.batch_size(10_000), REGIONS_PER_TICK_MAX, "it has not seen all since");
         patrol.end_pass();

@@ -120,23 +120,28 @@ fn a_round_goes_to_ten_minutes_ago_and_survives_a_loss_of_power() {
     let mut world = World::new();
     world.pass(599);
     assert_eq!(world.marks(), (0, 0), "it is not time yet");
+
     world.pass(1);
     let safe_point = world.ten_minutes_ago();
     assert_eq!(world.marks(), (safe_point, 0));
     let order = world.order();
     assert_eq!((order.safe_point, order.resolve_to, order.collect_to), (safe_point, 0, 0));
+
     world.0.engine = Arc::new(world.0.engine.crash(0));
     world.0.cluster = restore(&world.0.engine, world.0.now());
     assert_eq!(world.marks(), (safe_point, 0));
+
     world.tick();
     world.collect();
     assert_eq!(world.marks(), (safe_point, safe_point));
     assert_eq!(world.order().collect_to, safe_point);
+
     let look = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
     assert_eq!(
         (look.phase, look.last_round.expect("it ended").safe_point),
         (GcPhase::Idle, safe_point)
     );
+
     world.pass(599);
     assert_eq!(world.marks().0, safe_point);
     world.pass(1);
@@ -149,24 +154,29 @@ fn a_barrier_holds_it_back_until_it_falls() {
     let needed = world.ten_minutes_ago() + 5;
     let backup = BarrierName::new("backup");
     world.decide(|cluster, now| cluster.set_barrier(backup.clone(), needed, 1_000, now));
+
     world.pass(700);
     world.collect();
     assert_eq!(world.marks(), (needed, needed));
+
     let obstacle = |world: &World| {
         let look = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
         look.blocked_by
     };
     assert!(obstacle(&world).expect("it is held back").contains("backup"));
+
     let raised = world.decide(|cluster, now| cluster.raise_safe_point(None, needed + 7, now));
     assert_eq!(raised, needed, "no further than the barrier");
     world.tick();
     world.collect();
     assert_eq!(world.order().collect_to, needed, "what a client raises passes no barrier either");
+
     // The barrier and the client's target have both expired.
     world.pass(DAY_SECONDS + 1);
     world.collect();
     assert_eq!(world.marks().1, world.ten_minutes_ago());
     assert_eq!(obstacle(&world), None);
+
     let marks = world.0.cluster.safe_points().expect("there is a cluster");
     assert_eq!(marks.expired_barriers(u64::MAX).count(), 0, "its row is gone");
 }
@@ -222,13 +232,16 @@ fn a_client_that_drives_keeps_what_it_has_not_asked_to_collect() {
 fn what_may_be_gone_cannot_be_kept_any_more() {
     let mut world = World::new();
     world.decide(|cluster, now| cluster.raise_safe_point(None, 50, now));
+
     let late = BarrierName::new("late");
     assert!(
         world.refused(|cluster, now| cluster.set_barrier(late.clone(), 49, 10, now)).contains("50")
     );
+
     let barrier = world.decide(|cluster, now| cluster.set_barrier(late.clone(), 50, 10, now));
     let now = world.0.now().wall_ms;
     assert_eq!(barrier, Barrier { ts: 50, expires_ms: Some(now + 10_000) });
+
     assert_eq!(
         world.decide(|cluster, now| cluster.delete_barrier(late.clone(), now)),
         Some(barrier)
@@ -245,6 +258,7 @@ fn the_older_calls_answer_the_lowest_of_all_services() {
         (lowest.name, lowest.ts)
     };
     let lowest = |name: &str, ts| (name.to_string(), ts);
+
     assert_eq!(update("backup", 100, 30), lowest("gc_worker", 0), "nothing was collected yet");
     assert_eq!(update("gc_worker", i64::MAX, 20), lowest("gc_worker", 20));
     assert_eq!(update("feed", 100, 10), lowest("gc_worker", 20), "too late: it sees that");
@@ -252,6 +266,7 @@ fn the_older_calls_answer_the_lowest_of_all_services() {
     assert_eq!(update("backup", 100, 60), lowest("gc_worker", 30));
     assert_eq!(update("backup", 0, 0), lowest("gc_worker", 30));
     assert_eq!(update("gc_worker", i64::MAX, 90), lowest("gc_worker", 90));
+
     assert_eq!(world.marks(), (90, 0));
 }
 
@@ -314,6 +329,7 @@ fn a_clock_that_was_set_back_refuses_no_safe_point_that_has_come() {
 fn the_newer_calls_keep_the_gc_safe_point_below_the_other() {
     let mut world = World::new();
     world.decide(|cluster, now| cluster.set_barrier(BarrierName::new("b"), 60, i64::MAX, now));
+
     for far in [u64::MAX, Ts::compose(world.0.now().wall_ms + 61_000, 0).get()] {
         let refusals = [
             world.refused(|cluster, now| cluster.advance_txn_safe_point(None, far, now)),
@@ -324,12 +340,15 @@ fn the_newer_calls_keep_the_gc_safe_point_below_the_other() {
         ];
         assert!(refusals.iter().all(|words| words.contains("is in the future")), "{refusals:?}");
     }
+
     let advance = world.decide(|cluster, now| cluster.advance_txn_safe_point(None, 90, now));
     assert_eq!((advance.old, advance.new), (0, 60));
     assert_eq!(advance.blocker, Some((BarrierName::new("b"), 60)));
+
     let present = world.decide(|cluster, now| cluster.advance_txn_safe_point(None, 59, now));
     assert_eq!((present.old, present.new), (60, 60), "clients would not understand a refusal");
     assert!(world.refused(|cluster, _| cluster.advance_gc_safe_point(None, 61)).contains("60"));
+
     let advance = world.decide(|cluster, _| cluster.advance_gc_safe_point(None, 55));
     assert_eq!((advance.old, advance.new), (0, 55));
     assert_eq!(world.decide(|cluster, _| cluster.advance_gc_safe_point(None, 54)).new, 55);

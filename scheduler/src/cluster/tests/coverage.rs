@@ -97,6 +97,7 @@ fn every_reason_why_a_store_is_not_chosen_is_in_a_script() {
         FilterReason::NotVoter,
         FilterReason::Unhealthy,
     ];
+
     for reason in all {
         assert!(reason.to_string().contains(words(&reason)), "{reason}");
         assert!(scripts.contains(words(&reason)), "no script shows that a store {reason}");

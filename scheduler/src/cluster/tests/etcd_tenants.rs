@@ -80,10 +80,12 @@ impl World {
 #[test]
 fn each_limit_on_a_new_tenant_decides_alone() {
     let (mut world, _) = world_with(&["taken", &"a".repeat(48)]);
+
     for name in ["", "A", "a.b", "a:1", "-a", "a-", &"a".repeat(49)] {
         assert!(world.create(name, "").unwrap_err().contains("lowercase"), "{name}");
     }
     assert!(world.create("taken", "").unwrap_err().contains("exists already"));
+
     for (fields, words) in [
         (r#","quota_bytes":0"#, "32 GiB"),
         (r#","quota_bytes":34359738369"#, "32 GiB"),
@@ -95,10 +97,12 @@ fn each_limit_on_a_new_tenant_decides_alone() {
     ] {
         assert!(world.create("a", fields).unwrap_err().contains(words), "{fields}");
     }
+
     assert_eq!(world.create("a", r#","quota_bytes":34359738368,"preferred_id":1"#).unwrap().id, 3);
     let cursor = world.cluster.etcd_tenants_since(None).cursor;
     assert_eq!(world.create("b", r#","preferred_id":7"#).unwrap().id, 7);
     assert_eq!(world.cluster.etcd_tenants_since(cursor).tenants.len(), 1);
+
     for number in 4..TENANTS_MAX {
         world.create(&format!("t{number}"), "").unwrap();
     }

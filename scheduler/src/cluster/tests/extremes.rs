@@ -40,6 +40,7 @@ fn the_largest_statistics_overflow_no_sum() {
     let stats =
         StoreStats { store_id: 4, receiving_snap_count, applying_snap_count, ..Default::default() };
     cluster.store_heartbeat(stats, now).unwrap();
+
     for _ in 0..3 {
         now.monotonic += Duration::from_secs(1);
         for record in cluster.placement.scan(KeyBounds::ALL, usize::MAX).unwrap() {

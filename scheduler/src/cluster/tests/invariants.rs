@@ -60,14 +60,17 @@ fn no_merge_crosses_a_boundary_of_the_api_version_or_a_keyspace() {
         ("2", b"x\0\0\x07", true),
         ("2", b"x\0\0\x07a", false),
     ];
+
     for (version, key, is_fixed) in cases {
         let mut world = three_stores();
         let labels = vec![StoreLabel { key: VERSION_LABEL.into(), value: version.into() }];
         world.register(Store { labels, ..new_store(1, None, None) }).unwrap();
+
         let [mut left, mut right] = ["r1 c1v1 [,) p3@s1", "r2 c1v1 [,) p4@s1"]
             .map(|text| RegionRecord::without_leader(parse_region(text)));
         left.region.end_key = encode_bytes(key).into();
         right.region.start_key = left.region.end_key.clone();
+
         // Neither has a leader, but the boundary is checked first.
         let obstacle = merge::build_task(&world.cluster.placement.view(world.now()), &left, &right)
             .unwrap_err();

@@ -183,9 +183,11 @@ proptest! {
         ),
     ) {
         let mut world = seven_stores(5);
+
         for (first, others) in books {
             set_rules(&mut world, &[vec![first], others].concat());
             world.run_for(10);
+
             assert_eq!(world.run_for(3), "", "the cluster comes to rest");
             for record in world.cluster.placement.region_tree().scan(KeyBounds::ALL, usize::MAX) {
                 let explained = || world.cluster.placement.explain(record.id(), world.now());

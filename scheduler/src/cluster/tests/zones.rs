@@ -120,10 +120,12 @@ fn drains_and_repairs_wait_for_a_rate_limited_store() {
             world.drain(3);
         },
     ];
+
     for rule in RULES {
         for fault in faults {
             let mut world = cluster("1 2 3", rule);
             world.set("store-limit", json!(6));
+
             fault(&mut world);
             world.run_spread(180);
             assert_eq!(world.replicas_on(4), REGIONS, "{rule:?}");

@@ -64,6 +64,7 @@ proptest! {
         let mut peers = sorted_peers(&record.region.peers);
         let mut leader = record.leader.expect("the region has a leader");
         let mut is_joint = false;
+
         for step in &steps {
             if let Some(leaving) = step.outgoing_voter() {
                 prop_assert_ne!(leaving.id, leader.id, "{:?}", steps);
@@ -73,13 +74,16 @@ proptest! {
                 prop_assert_eq!(transferee.role(), PeerRole::Voter);
                 leader = *transferee;
             }
+
             // A joint configuration is left before anything else.
             prop_assert!(!is_joint || *step == Step::LeaveJoint);
             is_joint = matches!(step, Step::EnterJoint { .. });
+
             let after = step.apply_to(&peers);
             prop_assert!(voters(&after) >= voters_min, "{:?}", steps);
             peers = after;
         }
+
         let mut reached: Vec<StoreId> = peers.iter().map(Peer::store).collect();
         reached.sort_unstable();
         prop_assert_eq!(reached, goal.voters);
@@ -103,21 +107,26 @@ proptest! {
         let now = Moment::default();
         let mut operators = OperatorController::default();
         operators.start(plan, 100.., &record, now).expect("there are steps");
+
         let mut record = record;
         for (index, step) in steps.iter().enumerate() {
             let running = operators.get(record.id()).expect("the operator is running");
             prop_assert_eq!((running.steps_done, running.current_step()), (index, Some(step)));
+
             // Nothing has changed, so the same step is sent again.
             operators.on_heartbeat(&record, now);
             prop_assert_eq!(operators.get(record.id()).expect("the operator is running").steps_done, index);
+
             record.region.peers = step.apply_to(&record.region.peers);
             if let Step::TransferLeader(transferee) = step {
                 record.leader = Some(*transferee);
             }
             operators.on_heartbeat(&record, now);
         }
+
         let ended = operators.history().next().expect("the operator has finished");
         prop_assert_eq!(&ended.status, &EndStatus::Done);
+
         // Nothing is counted any more.
         for store in (1..=6).map(StoreId::new) {
             prop_assert_eq!(operators.influence_on(store), StoreInfluence::default());

@@ -45,6 +45,7 @@ async fn is_halted(served: &Served) -> bool {
 #[tokio::test]
 async fn a_foreign_site_can_change_nothing() {
     let served = start().await;
+
     for headers in [
         "Host: 127.0.0.1:2379; Origin: https://evil.example",
         "Host: 127.0.0.1:2379; Origin: null",
@@ -56,6 +57,7 @@ async fn a_foreign_site_can_change_nothing() {
         assert_eq!(status(served.address, headers, HALT).await, 403, "{headers}");
     }
     assert!(!is_halted(&served).await);
+
     assert_eq!(status(served.address, "Host: evil.example:2379", HALT).await, 200, "a program");
     assert!(is_halted(&served).await);
 }
@@ -63,6 +65,7 @@ async fn a_foreign_site_can_change_nothing() {
 #[tokio::test]
 async fn a_browser_reads_only_under_names_that_cannot_be_rebound() {
     let served = start().await;
+
     for (expected, headers) in [
         (403, "Host: evil.example:2379; User-Agent: Mozilla/5.0"),
         (403, "Host: evil.example:2379; User-Agent: curl/8; Accept-Language:"),

@@ -227,9 +227,11 @@ async fn old_versions_go_by_themselves_when_they_have_had_their_time() {
     let served = Served::with(config, Arc::new(MemoryEngine::new()), clock).await;
     served.bootstrap().await;
     served.store_beat(1).await;
+
     served.run_for_seconds(10);
     let order =
         report_until(&served, ReportRequest::default(), |response| response.safe_point > 0).await;
+
     let a_minute_ago = served.clock.wall_ms() - 60_000;
     assert_eq!(Ts::from(order.safe_point).physical_ms(), a_minute_ago);
 }

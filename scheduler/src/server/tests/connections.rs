@@ -40,6 +40,7 @@ async fn requests_may_be_as_large_as_the_configuration_says_and_no_larger() {
     let mut client = served.client().await;
     let mut keyspaces = served.keyspace_client().await;
     let mut gc = GcClient::connect(served.url()).await.expect("connect");
+
     for (bytes, is_read) in
         [(3 << 20, [true; 3]), (9 << 19, [false, false, true]), (5 << 20, [false; 3])]
     {
@@ -48,6 +49,7 @@ async fn requests_may_be_as_large_as_the_configuration_says_and_no_larger() {
         let ask = GetGcSafePointRequest { header: header.clone() };
         let list = GetAllKeyspacesRequest { header: header.clone(), ..Default::default() };
         let report = ReportRequest { header, store_id: 1, ..ReportRequest::default() };
+
         let answers = [
             client.get_gc_safe_point(ask).await.map(drop),
             keyspaces.get_all_keyspaces(list).await.map(drop),
@@ -101,6 +103,7 @@ async fn nothing_is_left_of_the_streams_of_a_client_that_goes() {
     let served = Served::start().await;
     let mut client = served.client().await;
     client.get_members(GetMembersRequest::default()).await.expect("it serves");
+
     // Every stream task subscribes to the stop signal.
     let listening =
         || served.leader_state.stop.receiver_count() + served.gateway.tracker.stop.receiver_count();
@@ -111,6 +114,7 @@ async fn nothing_is_left_of_the_streams_of_a_client_that_goes() {
             }
         })
     };
+
     let before = listening();
     let timestamps = served.timestamps().await;
     let heartbeats = served.heartbeats().await;
@@ -120,7 +124,9 @@ async fn nothing_is_left_of_the_streams_of_a_client_that_goes() {
     let health = health.watch(HealthCheckRequest::default()).await.expect("a stream");
     let mut storage = MetaStorageClient::connect(served.url()).await.expect("connect");
     let storage = storage.watch(WatchRequest::default()).await.expect("a stream");
+
     becomes(before + 5).await;
+
     drop((timestamps, heartbeats, queries, lookups, health, storage));
     becomes(before).await;
 }

@@ -107,6 +107,7 @@ async fn all_kinds_of_operators_are_understood() {
         json!({ "name": "split-region", "region_id": 2, "policy": "approximate" }),
         json!({ "name": "split-region", "region_id": 2, "policy": "usekey", "keys": ["6D"] }),
     ];
+
     for wish in wishes {
         let wanted = format!("admin-{} of region 2", wish["name"].as_str().expect("text"));
         assert_done(&served, "POST", "/operators", wish).await;
@@ -119,6 +120,7 @@ async fn all_kinds_of_operators_are_understood() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_that_makes_no_sense_is_refused_by_name() {
     let served = cluster_of_four().await;
+
     // Stores 3 and 4 share a zone, and a region may have only one replica per zone.
     for (id, zone) in [(1, "a"), (2, "b"), (3, "c"), (4, "c")] {
         let path = format!("/store/{id}/label");
@@ -126,6 +128,7 @@ async fn an_operator_that_makes_no_sense_is_refused_by_name() {
     }
     let strict = json!({ "location-labels": "zone", "isolation-level": "zone" });
     assert_done(&served, "POST", "/config/replicate", strict).await;
+
     let refusals = [
         (r#"{"name": "add-peer", "region_id": 2, "store_id": 4}"#, 400, "zone"),
         (
@@ -166,6 +169,7 @@ async fn an_operator_that_makes_no_sense_is_refused_by_name() {
     let refusals =
         refusals.map(|(body, status, words)| ("POST", "/operators", body, status, words));
     assert_refused(&served, &refusals).await;
+
     assert_eq!(get(&served, "/operators").await, json!([]));
     assert_eq!(get(&served, "/region/id/2").await["peers"].as_array().map(Vec::len), Some(3));
 }
@@ -208,6 +212,7 @@ async fn a_store_is_emptied_taken_back_and_tuned() {
 async fn what_no_store_can_be_is_refused() {
     let served = cluster_of_four().await;
     let before = get(&served, "/stores").await;
+
     let refusals = [
         ("DELETE", "/store/9", "", 404, "invalid store ID 9"),
         ("DELETE", "/store/one", "", 400, "not an id"),
@@ -233,6 +238,7 @@ async fn what_no_store_can_be_is_refused() {
         ("GET", "/stores/check?state=asleep", "", 400, "unknown state"),
     ];
     assert_refused(&served, &refusals).await;
+
     assert_eq!(get(&served, "/stores").await, before);
 }
 
@@ -363,6 +369,7 @@ async fn what_is_set_wins_over_the_file_until_it_is_taken_back() {
 async fn a_file_that_contradicts_what_was_set_holds_alone() {
     let served = cluster_of_four().await;
     assert_done(&served, "POST", "/config", json!({ "high-space-ratio": 0.8 })).await;
+
     let file = SchedulerConfig {
         high_space_ratio: 0.5,
         low_space_ratio: 0.6,
@@ -370,8 +377,10 @@ async fn a_file_that_contradicts_what_was_set_holds_alone() {
     };
     let served = served.restart_with(file).await;
     assert_eq!(get(&served, "/config/schedule").await["high-space-ratio"], 0.5);
+
     let refused = [("POST", "/config", r#"{"store-limit": 7}"#, 400, "high-space-ratio is 0.8")];
     assert_refused(&served, &refused).await;
+
     assert_done(&served, "POST", "/config", json!({ "high-space-ratio": null })).await;
     assert_done(&served, "POST", "/config", json!({ "store-limit": 7 })).await;
 }
@@ -384,6 +393,7 @@ async fn settings_are_known_by_their_names_in_the_file_too() {
         "low-space-ratio": 0.8, "hot-region-delay": "2m",
     });
     assert_done(&served, "POST", "/config", change).await;
+
     let whole = get(&served, "/config").await;
     assert_eq!(whole["replication"]["max-replicas"], 5);
     let schedule = &whole["schedule"];
@@ -393,6 +403,7 @@ async fn settings_are_known_by_their_names_in_the_file_too() {
         (&schedule["high-space-ratio"], &schedule["low-space-ratio"]),
         (&json!(0.7), &json!(0.8))
     );
+
     let refusals = [
         (r#"{"store-down-ms": 5}"#, "did you mean max-store-down-time?"),
         (r#"{"hot-region-delay": 5}"#, "hot-region-delay: 5 has no unit"),
@@ -409,8 +420,10 @@ async fn settings_are_known_by_their_names_in_the_file_too() {
 async fn settings_are_changed_for_a_while() {
     let served = cluster_of_four().await;
     let before = get(&served, "/config").await;
+
     let change = json!({ "schedule.leader-schedule-limit": 1, "halt-scheduling": true });
     assert_done(&served, "POST", "/config?ttlSecond=300", change).await;
+
     let temporary = json!({
         "leader-schedule-limit": { "value": 1, "seconds_left": 300 },
         "halt-scheduling": { "value": true, "seconds_left": 300 },
@@ -418,10 +431,12 @@ async fn settings_are_changed_for_a_while() {
     let whole = get(&served, "/config").await;
     assert_eq!(whole["temporary"], temporary);
     assert_eq!(whole["schedule"], before["schedule"], "what stays is what it was");
+
     let change = json!({ "leader-schedule-limit": 1 });
     assert_done(&served, "POST", "/config?ttlSecond=0", change).await;
     let temporary = get(&served, "/config").await["temporary"].clone();
     assert_eq!(temporary, json!({ "halt-scheduling": { "value": true, "seconds_left": 300 } }));
+
     let refusals = [
         ("/config?ttlSecond=300", r#"{"max-replicas": 5}"#, "temporarily"),
         ("/config?ttlSecond=300", r#"{"moon-phase": 1}"#, "unknown setting"),
@@ -431,6 +446,7 @@ async fn settings_are_changed_for_a_while() {
     ];
     let refusals = refusals.map(|(path, body, words)| ("POST", path, body, 400, words));
     assert_refused(&served, &refusals).await;
+
     let served = served.lose_power().await;
     assert_eq!(get(&served, "/config").await, before, "a restart ends it");
 }
@@ -438,6 +454,7 @@ async fn settings_are_changed_for_a_while() {
 #[tokio::test(flavor = "multi_thread")]
 async fn it_is_counted_how_much_lies_in_a_range_and_where() {
     let served = cluster_of_four().await;
+
     let statistics = get(&served, "/stats/region?start_key=&end_key=").await;
     let everywhere = |each: u64| json!({ "1": each, "2": each, "3": each });
     let expected = json!({
@@ -447,6 +464,7 @@ async fn it_is_counted_how_much_lies_in_a_range_and_where() {
         "store_peer_size": everywhere(1), "store_peer_keys": everywhere(0),
     });
     assert_eq!(statistics, expected);
+
     let count = get(&served, "/stats/region?count").await;
     assert_eq!((&count["count"], &count["storage_size"]), (&json!(1), &json!(0)));
     assert_eq!(get(&served, "/stats/region?start_key=z&end_key=z").await["count"], 0);
@@ -539,6 +557,7 @@ async fn the_cluster_tells_its_safe_point_and_whether_it_is_whole() {
 async fn reserved_labels_cannot_be_changed() {
     let served = Served::start().await;
     served.bootstrap().await;
+
     let label = StoreLabel { key: "skerry.own".to_string(), value: "x".to_string() };
     let labelled = Store { labels: vec![label], ..store(1) };
     served
@@ -546,13 +565,16 @@ async fn reserved_labels_cannot_be_changed() {
         .decide(|cluster, now| cluster.put_store(Some(labelled), now))
         .await
         .expect("registered");
+
     let refusals = [
         ("POST", "/store/1/label", r#"{"skerry.api-version": "2"}"#, 400, "reserved"),
         ("DELETE", "/store/1/label", r#""skerry.own""#, 400, "reserved"),
     ];
     assert_refused(&served, &refusals).await;
+
     assert_done(&served, "POST", "/store/1/label?force=true", json!({ "zone": "a" })).await;
     assert_eq!(get(&served, "/labels/stores?name=skerry.own").await["count"], 1);
+
     // Tools may send back the labels that they have read.
     assert_done(&served, "POST", "/store/1/label", json!({ "skerry.own": "x" })).await;
 }

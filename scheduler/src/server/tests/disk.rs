@@ -164,15 +164,18 @@ async fn rest() {
 async fn nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it() {
     let inside = Inside::with(SchedulerConfig::default());
     let disk = inside.engine.hold();
+
     let leader_state = Arc::clone(&inside.leader_state);
     let raised = tokio::spawn(async move {
         leader_state.decide(|cluster, now| cluster.raise_safe_point(None, 50, now)).await
     });
     inside.engine.is_written_to().await;
     rest().await;
+
     assert!(!raised.is_finished());
     let seen = || inside.leader_state.cluster().gc_safe_point().expect("there is a cluster");
     assert_eq!(seen(), 0, "a client that asked now would be told what may be lost");
+
     drop(disk);
     assert_eq!(with_timeout(raised).await.expect("no panic").expect("it may rise"), 50);
     assert_eq!(seen(), 50);
@@ -210,17 +213,21 @@ async fn no_write_lands_after_a_leader_state_is_closed() {
 async fn of_two_stores_that_want_one_address_at_once_the_first_gets_it() {
     for hangs_up in [false, true] {
         let inside = Inside::with(SchedulerConfig::default());
+
         let disk = inside.engine.hold();
         let first = inside.register(store(4));
         inside.engine.is_written_to().await;
         if hangs_up {
             first.abort();
         }
+
         let second = inside.register(Store { address: store(4).address, ..store(5) });
         rest().await;
+
         drop(disk);
         let refused = with_timeout(second).await.expect("no panic").expect_err("it is taken");
         assert!(refused.to_string().contains("store 4 has address"), "{refused}");
+
         let known = |change: &Change| matches!(change, Change::Store(store) if store.id == 4);
         assert!(inside.on_disk().iter().any(known));
     }
@@ -229,12 +236,15 @@ async fn of_two_stores_that_want_one_address_at_once_the_first_gets_it() {
 #[tokio::test]
 async fn no_timestamp_is_given_that_a_scheduler_after_a_loss_of_power_could_give_again() {
     let inside = Inside::with(SchedulerConfig::default());
+
     let disk = inside.engine.hold();
     inside.keep_window();
     inside.engine.is_written_to().await;
+
     let drawn = inside.draw();
     rest().await;
     assert!(!drawn.is_finished(), "nothing is on disk yet");
+
     drop(disk);
     let drawn = with_timeout(drawn).await.expect("no panic")[0];
     let limit_ms = inside.on_disk().iter().find_map(|change| match change {
@@ -279,8 +289,10 @@ async fn what_heartbeats_tell_of_regions_reaches_the_disk_while_it_serves() {
     let clock = ManualClock::at(1_700_000_000_000);
     let served = Served::with(config, Arc::new(MemoryEngine::new()), clock).await;
     served.bootstrap().await;
+
     let (beats, _answers) = served.heartbeats().await;
     beats.send(served.report(region(2, 3, "", "m"))).await.expect("open");
+
     let is_written = || {
         let rows = Storage::new(Arc::new(served.engine.reopen())).load().expect("they are good");
         rows.contains(&Change::Region(region(2, 3, "", "m")))

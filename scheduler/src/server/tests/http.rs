@@ -87,6 +87,7 @@ async fn metrics_are_text_with_a_line_for_each_store() {
     let served = Served::start().await;
     let (status, page) = ask(&served, "GET", "/metrics").await;
     assert_eq!((status, page.contains("skerry_scheduler_bootstrapped 0")), (200, true), "{page}");
+
     served.bootstrap().await;
     let (_, page) = ask(&served, "GET", "/metrics").await;
     for line in [
@@ -104,12 +105,14 @@ async fn metrics_are_text_with_a_line_for_each_store() {
 async fn head_is_405_where_get_is_200() {
     let served = Served::start().await;
     served.bootstrap().await;
+
     for path in ["/regions", "/stores", "/members", "/health", "/version", "/cluster", "/store/1"] {
         let path = format!("/pd/api/v1{path}");
         assert_eq!(ask(&served, "GET", &path).await.0, 200, "{path}");
         assert_eq!(ask(&served, "HEAD", &path).await, (405, String::new()), "{path}");
         assert_eq!(ask(&served, "POST", &path).await.0, 405, "{path}");
     }
+
     for path in ["/operators", "/schedulers", "/config", "/config/schedule", "/config/replicate"] {
         let path = format!("/pd/api/v1{path}");
         assert_eq!(ask(&served, "GET", &path).await.0, 200, "{path}");
@@ -136,22 +139,26 @@ async fn the_scheduler_describes_itself() {
     let served = Served::start().await;
     let (status, body) = ask(&served, "GET", "/pd/api/v1/regions").await;
     assert_eq!(status, 500, "there is no cluster yet: {body}");
+
     served.bootstrap().await;
     assert_eq!(
         get(&served, "/cluster").await,
         json!({ "id": served.cluster_id, "max_peer_count": 3 })
     );
     assert_eq!(get(&served, "/version").await["version"], "v8.5.5");
+
     let status = get(&served, "/status").await;
     assert_eq!(status["version"], "v8.5.5");
     assert_eq!(status["start_timestamp"], 1_700_000_000, "the harness begins then");
     assert_eq!(get(&served, "/config/cluster-version").await, "8.5.5");
+
     let url = json!([served.url()]);
     let members = get(&served, "/members").await;
     assert_eq!(members["header"]["cluster_id"], served.cluster_id);
     assert_eq!(members["leader"]["client_urls"], url);
     assert_eq!(members["members"], json!([members["leader"]]));
     assert_eq!(get(&served, "/leader").await, members["leader"]);
+
     let health = get(&served, "/health").await;
     assert_eq!((&health[0]["health"], &health[0]["client_urls"]), (&json!(true), &url));
     let probe = ask(&served, "GET", "/health").await;
@@ -202,6 +209,7 @@ async fn regions_are_ordered_by_what_is_asked_for_and_a_hole_is_named() {
     let served = Served::start().await;
     served.bootstrap().await;
     let (beats, _answers) = served.heartbeats().await;
+
     // Written, read, both epochs, size, keys: every measure has an order of its own.
     let regions = [
         (region(2, 5, "", "g"), [3, 3, 2, 1, 2, 1]),
@@ -215,9 +223,11 @@ async fn regions_are_ordered_by_what_is_asked_for_and_a_hole_is_named() {
         (beat.approximate_size, beat.approximate_keys) = (size << 20, keys);
         beats.send(beat).await.expect("open");
     }
+
     while served.region("z").await.leader.is_none() {
         tokio::task::yield_now().await;
     }
+
     for (measure, wanted) in [
         ("writeflow", [2, 4, 6]),
         ("readflow", [2, 6, 4]),
@@ -229,6 +239,7 @@ async fn regions_are_ordered_by_what_is_asked_for_and_a_hole_is_named() {
         let all = get(&served, &format!("/regions/{measure}")).await;
         assert_eq!([0, 1, 2].map(|place| all["regions"][place]["id"].clone()), wanted, "{measure}");
     }
+
     assert_eq!(get(&served, "/regions/range-holes").await, json!([["6B", "70"]]));
 }
 
@@ -271,14 +282,17 @@ async fn replicas_that_lag_or_are_silent_are_shown_everywhere() {
 async fn stores_have_the_shape_that_tools_read() {
     let served = Served::start().await;
     served.bootstrap().await;
+
     let silent = get(&served, "/store/1").await;
     assert_eq!(silent["store"]["state_name"], "Disconnected");
     assert_eq!(silent["status"].get("last_heartbeat_ts"), None);
+
     let stats =
         StoreStats { store_id: 1, capacity: 3 << 30, available: 1 << 30, ..StoreStats::default() };
     let beat = StoreHeartbeatRequest { header: served.header(), stats: Some(stats) };
     served.client().await.store_heartbeat(beat).await.expect("beat");
     let spoken = get(&served, "/store/1").await;
+
     assert_eq!(
         spoken["store"],
         json!({
@@ -293,6 +307,7 @@ async fn stores_have_the_shape_that_tools_read() {
     assert_eq!(status["start_ts"], "2023-11-14T21:56:40.000Z");
     assert_eq!(status["last_heartbeat_ts"], "2023-11-14T22:13:20.000Z");
     assert_eq!(status["uptime"], "16m40s");
+
     served.run_for_seconds(21);
     assert_eq!(get(&served, "/store/1").await["store"]["state_name"], "Disconnected");
     assert_eq!(get(&served, "/stores").await["stores"][0]["store"]["state_name"], "Disconnected");
@@ -304,6 +319,7 @@ async fn garbage_does_not_affect_other_clients() {
     let served = Served::start().await;
     served.bootstrap().await;
     let (requests, mut answers) = served.timestamps().await;
+
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let grpc = |body: &[u8]| {
         let head = format!(
@@ -330,6 +346,7 @@ async fn garbage_does_not_affect_other_clients() {
         grpc(b"\0\0\0\0\x09\x0a"),
         grpc(b"\0\0\0\0\x04\xff\xff\xff\xff"),
     ];
+
     for bytes in garbage {
         let shown = bytes.escape_ascii().to_string();
         let hang_up = !bytes.starts_with(b"POST");
@@ -337,6 +354,7 @@ async fn garbage_does_not_affect_other_clients() {
         let fine = answer.starts_with(b"HTTP/1.1 200")
             && !answer.windows(11).any(|at| at == b"grpc-status");
         assert!(!fine, "{shown} was answered as if it were good: {}", answer.escape_ascii());
+
         assert_eq!(served.region("any").await.region, Some(region(2, 1, "", "")), "after {shown}");
         requests.send(TsoRequest { header: served.header(), count: 1 }).await.expect("open");
         let answer = with_timeout(answers.message()).await.expect("good").expect("open");

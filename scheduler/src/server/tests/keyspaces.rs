@@ -121,9 +121,12 @@ async fn what_a_keyspace_keeps_holds_the_cluster_until_it_is_archived() {
     let served = three_keyspaces().await;
     assert!(hold(&served, 1, 20).await);
     advance(&served, 2, 50).await;
+
     let held = advance(&served, CLUSTER, 100).await;
     assert_eq!(held.blocker_description, r#"barrier "keyspace-1:backup" at 20"#);
+
     assert_eq!(tell(&served, "DELETE", "/gc/barrier/keyspace-1:backup", "").await.0, 200);
+
     for (state, reached) in [(KeyspaceState::Disabled, 50), (KeyspaceState::Archived, 100)] {
         let request = UpdateKeyspaceStateRequest {
             header: served.header(),
@@ -137,6 +140,7 @@ async fn what_a_keyspace_keeps_holds_the_cluster_until_it_is_archived() {
         );
         assert_eq!(advance(&served, CLUSTER, 100).await.new_txn_safe_point, reached);
     }
+
     assert!(!hold(&served, 2, 200).await, "an archived keyspace holds nothing back");
 }
 
@@ -165,14 +169,17 @@ async fn each_keyspace_has_its_safe_point_among_the_etcd_keys() {
         value: ts.into(),
         ..Default::default()
     };
+
     advance(&served, 1, 2).await;
     assert!(hold(&served, 2, 40).await);
     etcd.put(put(2, "77")).await.expect("it is raised up to the barrier");
     etcd.put(put(3, "77")).await.expect_err("there is no such keyspace");
+
     let both = [put(1, "9"), put(1, "8")].map(request_op::Request::RequestPut);
     let success = both.map(|operation| RequestOp { request: Some(operation) }).into();
     etcd.txn(TxnRequest { success, ..Default::default() }).await.expect_err("it would go back");
     assert_eq!(txn_safe_points(&served).await, [0, 0, 2, 40]);
+
     for (end, expected) in [(String::new(), &["2"][..]), (key(9), &["2", "40"])] {
         let range =
             RangeRequest { key: key(1).into(), range_end: end.into(), ..Default::default() };

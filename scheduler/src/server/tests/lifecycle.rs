@@ -222,19 +222,25 @@ async fn the_default_keyspace_is_there_from_bootstrap_on() {
     let served = Served::start().await;
     let mut client = served.keyspace_client().await;
     let load = |name: &str| LoadKeyspaceRequest { header: served.header(), name: name.to_string() };
+
     let early = client.load_keyspace(load("DEFAULT")).await.expect("ask").into_inner();
     assert_eq!(refusal(early.header), Some(ErrorType::NotBootstrapped));
+
     served.bootstrap().await;
     let found = client.load_keyspace(load("DEFAULT")).await.expect("ask").into_inner();
     assert_eq!(found.keyspace.as_ref().expect("there").id, Some(0));
+
     let missing = client.load_keyspace(load("tenant")).await.expect("ask").into_inner();
     assert_eq!(refusal(missing.header), Some(ErrorType::EntryNotFound));
+
     let by_id = LoadKeyspaceByIdRequest { header: served.header(), id: Some(0) };
     let by_id = client.load_keyspace_by_id(by_id).await.expect("ask").into_inner();
     assert_eq!(by_id.keyspace, found.keyspace);
+
     let all = GetAllKeyspacesRequest { header: served.header(), start_id: Some(0), limit: 0 };
     let all = client.get_all_keyspaces(all).await.expect("ask").into_inner().keyspaces;
     assert_eq!(all.first(), found.keyspace.as_ref());
+
     let wrong = LoadKeyspaceRequest { header: None, name: "DEFAULT".to_string() };
     let refused = client.load_keyspace(wrong).await.expect_err("no header");
     assert_eq!(refused.code(), Code::FailedPrecondition);

@@ -147,9 +147,11 @@ async fn a_request_for_another_cluster_or_for_none_is_refused() {
             assert_eq!($result.expect_err($name).code(), Code::FailedPrecondition, $name);
         };
     }
+
     let other = RequestHeader { cluster_id: served.cluster_id + 1, ..RequestHeader::default() };
     every_call!(served, Some(other.clone()), check);
     every_call!(served, None, check);
+
     let heartbeat = StoreHeartbeatRequest { header: Some(other), stats: None };
     let refused =
         served.client().await.store_heartbeat(heartbeat).await.expect_err("other cluster");

@@ -105,27 +105,32 @@ async fn stores_that_are_unknown_or_gone_are_not_listened_to() {
         tokio::task::yield_now().await;
     }
     let before = whole_state(&served).await;
+
     for (id, words) in [(9, "store 9 not found"), (0, "store 0 not found"), (4, "is a tombstone")] {
         let stats = Some(StoreStats { store_id: id, ..StoreStats::default() });
         let request = StoreHeartbeatRequest { header: served.header(), stats };
         let answer = served.client().await.store_heartbeat(request).await.expect("StoreHeartbeat");
         let heard = reason(answer.into_inner().header);
         assert!(heard.contains(words), "{heard}");
+
         // Accepting its lock report could drop versions that are still needed.
         let report = ReportRequest { header: served.header(), store_id: id, ..Default::default() };
         let mut gc = GcClient::connect(served.url()).await.expect("connect");
         let heard = reason(gc.report(report).await.expect("Report").into_inner().header);
         assert!(heard.contains(words), "{heard}");
     }
+
     for (exclude_tombstone_stores, listed) in [(true, vec![1, 2, 3]), (false, vec![1, 2, 3, 4])] {
         let request = GetAllStoresRequest { header: served.header(), exclude_tombstone_stores };
         let all = served.client().await.get_all_stores(request).await.expect("GetAllStores");
         let ids: Vec<u64> = all.into_inner().stores.iter().map(|store| store.id).collect();
         assert_eq!(ids, listed);
     }
+
     let buried = Region { peers: vec![Peer { id: 5, store_id: 4, role: 0 }], ..with_peers(&[]) };
     let reason = reason_against(&served, served.report(buried)).await;
     assert!(reason.contains("store 4 is a tombstone"), "{reason}");
+
     assert_eq!(whole_state(&served).await, before);
 }
 
@@ -133,6 +138,7 @@ async fn stores_that_are_unknown_or_gone_are_not_listened_to() {
 async fn stores_that_cannot_be_do_not_join() {
     let served = cluster_of_four().await;
     let before = whole_state(&served).await;
+
     let address_of_3 = store(3).address;
     let wrong = [
         (None, "no store"),
@@ -146,12 +152,14 @@ async fn stores_that_cannot_be_do_not_join() {
             "is incompatible with the cluster",
         ),
     ];
+
     for (store, words) in wrong {
         let request = PutStoreRequest { header: served.header(), store };
         let answer = served.client().await.put_store(request).await.expect("PutStore").into_inner();
         let reason = reason(answer.header);
         assert!(reason.contains(words), "{reason}, and not {words}");
     }
+
     assert_eq!(whole_state(&served).await, before);
 }
 
@@ -159,6 +167,7 @@ async fn stores_that_cannot_be_do_not_join() {
 async fn splits_and_settings_that_cannot_be_are_refused() {
     let served = cluster_of_four().await;
     let before = whole_state(&served).await;
+
     let ask = |region: Option<Region>, split_count| AskBatchSplitRequest {
         header: served.header(),
         region,
@@ -180,6 +189,7 @@ async fn splits_and_settings_that_cannot_be_are_refused() {
         assert!(reason.contains(words), "{reason}, and not {words}");
         assert_eq!(answer.ids, []);
     }
+
     let reports = [
         (vec![region(2, 2, "", "g"), region(4, 2, "p", "")], "not next to each other"),
         (vec![region(2, 2, "", "g"), region(4, 2, "g", "a")], "has no keys"),
@@ -197,6 +207,7 @@ async fn splits_and_settings_that_cannot_be_are_refused() {
         let reason = reason(answer.into_inner().header);
         assert!(reason.contains(words) && reason.is_empty() == words.is_empty(), "{reason}");
     }
+
     let settings = |id, max_peer_count| Some(metapb::Cluster { id, max_peer_count });
     let changes = [
         (None, "no cluster settings"),
@@ -209,6 +220,7 @@ async fn splits_and_settings_that_cannot_be_are_refused() {
         let reason = reason(answer.into_inner().header);
         assert!(reason.contains(words), "{reason}, and not {words}");
     }
+
     assert_eq!(whole_state(&served).await, before);
 }
 
@@ -227,6 +239,7 @@ async fn what_is_meant_for_another_cluster_changes_nothing() {
             refused.push((stringify!($method), status));
         };
     }
+
     ask!(put_store, PutStoreRequest { header: header.clone(), store: Some(store(7)) });
     let stats = Some(StoreStats { store_id: 1, capacity: 5, ..StoreStats::default() });
     ask!(store_heartbeat, StoreHeartbeatRequest { header: header.clone(), stats });
@@ -245,6 +258,7 @@ async fn what_is_meant_for_another_cluster_changes_nothing() {
             ..ScatterRegionRequest::default()
         }
     );
+
     let (beats, mut answers) = served.heartbeats().await;
     let moved = RegionHeartbeatRequest { header, ..served.report(with_peers(&[(3, 1), (12, 2)])) };
     beats.send(moved).await.expect("open");
@@ -255,10 +269,12 @@ async fn what_is_meant_for_another_cluster_changes_nothing() {
         }
     };
     refused.push(("region_heartbeat", ended));
+
     for (method, status) in refused {
         assert_eq!(status.code(), Code::FailedPrecondition, "{method}: {status}");
         let names_it = status.message().contains(&served.cluster_id.to_string());
         assert!(names_it, "{method}: {status}");
     }
+
     assert_eq!(whole_state(&served).await, before);
 }

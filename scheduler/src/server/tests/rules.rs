@@ -85,6 +85,7 @@ async fn the_default_rule_and_the_settings_are_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_wrong_rule_refuses_the_whole_request() {
     let served = cluster_of_four().await;
+
     let nowhere = json!([{ "key": "zone", "op": "exists" }]);
     for (field, value, words) in [
         ("id", json!(""), "needs a group_id and an id"),
@@ -102,6 +103,7 @@ async fn one_wrong_rule_refuses_the_whole_request() {
             json!([rule("a", "good", "leader"), with(rule("a", "b", "voter"), field, value)]);
         assert_refused(&served, &[("POST", "/config/rules", &body.to_string(), 400, words)]).await;
     }
+
     let refusals = [
         ("DELETE", "/config/placement-rule/pd", "", 400, "no rule for a leader or a voter"),
         ("POST", "/config/placement-rule/a", r#"{"group_id": "b"}"#, 400, "for group b, not a"),
@@ -115,14 +117,17 @@ async fn one_wrong_rule_refuses_the_whole_request() {
 async fn a_range_with_a_hole_is_not_replicated() {
     let served = cluster_of_four().await;
     assert_done(&served, "POST", "/config", json!({ "max-replicas": 1 })).await;
+
     for part in [region(2, 2, "b", "d"), region(20, 2, "d", "f"), region(22, 2, "g", "i")] {
         let report = served.report(part);
         let now = served.leader_state.now();
         served.leader_state.cluster().placement.region_heartbeat(report, now).expect("accepted");
     }
+
     let state = async |(start, end): (&str, &str)| {
         get(&served, &format!("/regions/replicated?startKey={start}&endKey={end}")).await
     };
+
     for covered in [("62", "66"), ("63", "65")] {
         assert_eq!(state(covered).await, "REPLICATED", "{covered:?}");
     }

@@ -37,10 +37,12 @@ async fn timestamps_come_one_answer_a_request_in_order() {
     // Opening the stream waits for response headers, and no request has been sent yet.
     let (requests, mut answers) = served.timestamps().await;
     let counts: Vec<u32> = (1..=500).map(|number| number % 64 + 1).collect();
+
     for count in &counts {
         let request = TsoRequest { header: served.header(), count: *count };
         requests.send(request).await.expect("the stream is open");
     }
+
     let mut newest = 0;
     for count in counts {
         let answer = with_timeout(answers.message()).await.expect("good").expect("open");
@@ -55,6 +57,7 @@ async fn timestamps_come_one_answer_a_request_in_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn many_streams_and_calls_never_get_the_same_timestamp() {
     let served = std::sync::Arc::new(Served::start().await);
+
     let mut tasks = Vec::new();
     for _ in 0..4 {
         let served = std::sync::Arc::clone(&served);
@@ -70,14 +73,17 @@ async fn many_streams_and_calls_never_get_the_same_timestamp() {
             runs
         }));
     }
+
     let mut client = served.client().await;
     let lowest = client.get_min_ts(GetMinTsRequest { header: served.header() }).await;
     let lowest = lowest.expect("GetMinTS").into_inner().timestamp.expect("always");
     let lowest = (lowest.physical << 18) | lowest.logical;
+
     let mut runs = vec![(lowest, lowest)];
     for task in tasks {
         runs.extend(task.await.expect("no panic"));
     }
+
     runs.sort_unstable();
     assert!(runs.windows(2).all(|pair| pair[0].1 < pair[1].0), "two runs overlap");
 }
@@ -93,6 +99,7 @@ async fn a_bad_request_for_timestamps_ends_the_stream_behind_the_good_ones() {
         (TsoRequest { header: Some(other), count: 1 }, Code::FailedPrecondition),
         (TsoRequest { header: None, count: 1 }, Code::FailedPrecondition),
     ];
+
     for (bad, code) in cases {
         let (requests, mut answers) = served.timestamps().await;
         // Reserved first, because the bad request may end the stream before the last one is sent.
@@ -100,8 +107,10 @@ async fn a_bad_request_for_timestamps_ends_the_stream_behind_the_good_ones() {
         for (place, request) in places.zip([good.clone(), bad, good.clone()]) {
             place.send(request);
         }
+
         let first = with_timeout(answers.message()).await.expect("good").expect("open");
         assert_eq!(first.count, 1);
+
         let refused = with_timeout(answers.message()).await.expect_err("bad");
         assert_eq!(refused.code(), code);
         assert!(with_timeout(answers.message()).await.expect("the end").is_none());
@@ -279,11 +288,14 @@ async fn a_leader_is_sent_the_transfer_target_and_the_replicas_to_exchange() {
 async fn a_disk_of_the_scheduler_that_hangs_holds_up_no_report() {
     let served = Served::start().await;
     served.bootstrap().await;
+
     let join = PutStoreRequest { header: served.header(), store: Some(store(4)) };
     served.client().await.put_store(join).await.expect("PutStore");
     served.store_beat(1).await;
+
     let disk = served.leader_state.block_decisions().await;
     served.store_beat(4).await;
+
     let (beats, mut answers) = served.heartbeats().await;
     for version in 3..6 {
         beats.send(served.report(region(2, version, "", ""))).await.expect("open");
@@ -294,6 +306,7 @@ async fn a_disk_of_the_scheduler_that_hangs_holds_up_no_report() {
         };
         with_timeout(is_known).await;
     }
+
     drop(disk);
     assert_eq!(told(&mut answers).await.region_epoch, region(2, 5, "", "").region_epoch);
 }
@@ -344,16 +357,19 @@ async fn a_region_is_cut_on_request_and_its_operator_is_shown() {
 async fn heartbeats_reach_the_disk_and_a_clean_stop_writes_the_last_ones() {
     let served = Served::start().await;
     served.bootstrap().await;
+
     let (beats, answers) = served.heartbeats().await;
     beats.send(served.report(region(2, 3, "", "m"))).await.expect("open");
     while served.region("any").await.leader.is_none() {
         tokio::task::yield_now().await;
     }
     drop((beats, answers));
+
     let engine = std::sync::Arc::clone(&served.engine);
     let clock = served.clock.clone();
     served.stop().await;
     let served = Served::open(std::sync::Arc::new(engine.reopen()), clock).await;
+
     let known = served.region("any").await;
     assert_eq!((known.region, known.leader), (Some(region(2, 3, "", "m")), None));
 }
@@ -363,9 +379,11 @@ async fn open_streams_end_as_unavailable_when_the_server_stops() {
     let served = Served::start().await;
     let (_requests, mut timestamps) = served.timestamps().await;
     let (_beats, mut heartbeats) = served.heartbeats().await;
+
     let stopped = tokio::spawn(served.stop());
     let ended = with_timeout(timestamps.message()).await.expect_err("stopped");
     assert_eq!(ended.code(), Code::Unavailable);
+
     let ended = loop {
         match with_timeout(heartbeats.message()).await {
             Ok(answer) => assert!(answer.is_some(), "the stream ends with an error"),
@@ -373,6 +391,7 @@ async fn open_streams_end_as_unavailable_when_the_server_stops() {
         }
     };
     assert_eq!(ended.code(), Code::Unavailable);
+
     with_timeout(stopped).await.expect("no panic");
 }
 
@@ -412,6 +431,7 @@ fn a_follower_outlives_heartbeat_streams_that_break() {
     let (done, ended) = std::sync::mpsc::sync_channel(1);
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+
     runtime.spawn(async move {
         let served = Served::start().await;
         served.bootstrap().await;
@@ -419,6 +439,7 @@ fn a_follower_outlives_heartbeat_streams_that_break() {
         let mut client = pd_client::PdClient::connect(format!("http://{address}")).await.unwrap();
         let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", proxy.local_addr().unwrap());
+
         for term in 2..20 {
             follower.follow(
                 term,
@@ -429,6 +450,7 @@ fn a_follower_outlives_heartbeat_streams_that_break() {
                 let mut leader = TcpStream::connect(served.url().replace("http://", "")).await?;
                 tokio::io::copy_bidirectional(&mut proxy.accept().await?.0, &mut leader).await
             };
+
             // The link is lost once the stream is open.
             let mut answers = tokio::select! {
                 opened = client.region_heartbeat(tokio_stream::pending()) => opened.unwrap(),
@@ -440,6 +462,7 @@ fn a_follower_outlives_heartbeat_streams_that_break() {
         }
         done.send(())
     });
+
     let ended = ended.recv_timeout(Duration::from_secs(20));
     runtime.shutdown_background();
     ended.expect("the runtime's only thread goes on");

@@ -19,13 +19,16 @@ async fn leaders_are_kept_away_from_a_second_store_too() {
     let served = cluster_of_four().await;
     let name = "evict-leader-scheduler";
     done(&served, "POST", "/schedulers", json!({ "name": name, "store_id": 1 })).await;
+
     let path = format!("/scheduler-config/{name}");
     let second = json!({ "name": name, "store_id": 2 });
     done(&served, "POST", &format!("{path}/config"), second).await;
+
     let all = json!([{ "start-key": "", "end-key": "" }]);
     let both = json!({ "store-id-ranges": { "1": all, "2": all } });
     assert_eq!(get(&served, &format!("{path}/list")).await, both);
     assert_eq!(get(&served, "/scheduler-config").await[name], both);
+
     done(&served, "DELETE", &format!("{path}/delete/1"), json!({})).await;
     done(&served, "DELETE", &format!("{path}/delete/2"), json!({})).await;
     let off = ask(&served, "GET", &format!("/pd/api/v1{path}/list")).await;
@@ -59,13 +62,16 @@ async fn the_busiest_regions_are_shown_by_read_and_by_write() {
         .placement
         .region_heartbeat(report, served.leader_state.now())
         .expect("accepted");
+
     let read = get(&served, "/hotspot/regions/read").await;
     assert_eq!(read["as_leader"]["1"]["statistics"][0]["flow_keys"], 4_000.0, "{read}");
     let written = get(&served, "/hotspot/regions/write?store_id=2").await;
     assert_eq!(written["as_peer"]["2"]["total_flow_bytes"], 100.0, "{written}");
+
     let stores = get(&served, "/hotspot/stores").await;
     assert_eq!(stores["keys-read-rate"], json!({ "1": 4_000.0 }));
     assert_eq!(stores["bytes-write-rate"], json!({ "1": 100.0, "2": 100.0, "3": 100.0 }));
+
     assert_eq!(ask(&served, "GET", "/pd/api/v1/hotspot/regions/color").await.0, 404);
 }
 
@@ -105,6 +111,7 @@ async fn replicas_are_listed_and_moved_by_their_roles() {
     for (kind, count) in [("all", 1), ("leader", 0), ("follower", 1), ("learner", 0)] {
         assert_eq!(get(&served, &format!("/regions/store/2?type={kind}")).await["count"], count);
     }
+
     let wish = json!({
         "name": "transfer-region", "region_id": 2,
         "to_store_ids": [1, 2, 3], "peer_roles": ["follower", "voter", "leader"],
@@ -112,6 +119,7 @@ async fn replicas_are_listed_and_moved_by_their_roles() {
     done(&served, "POST", "/operators", wish).await;
     let running = get(&served, "/operators?object=true").await;
     assert_eq!(running[0]["steps"], json!(["transfer leader to store 3"]));
+
     done(&served, "DELETE", "/operators", json!({})).await;
     assert_eq!(get(&served, "/operators").await, json!([]));
 }
@@ -119,11 +127,14 @@ async fn replicas_are_listed_and_moved_by_their_roles() {
 #[tokio::test(flavor = "multi_thread")]
 async fn switches_and_balancers_are_taken_as_the_tool_writes_them() {
     let served = cluster_of_four().await;
+
     let change = json!({ "halt-scheduling": "false", "enable-make-up-replica": "true" });
     done(&served, "POST", "/config", change).await;
     assert_eq!(get(&served, "/config/schedule").await["halt-scheduling"], false);
+
     let slow = "evict-slow-store-scheduler";
     done(&served, "DELETE", &format!("/schedulers/{slow}"), json!({})).await;
+
     let settings = format!("/scheduler-config/{slow}/config");
     let shuffle = r#"{"name": "shuffle-hot-region-scheduler", "limit": 1}"#;
     let refusals = [
@@ -132,6 +143,7 @@ async fn switches_and_balancers_are_taken_as_the_tool_writes_them() {
         ("POST", "/schedulers", shuffle, 412, "like others"),
     ];
     assert_refused(&served, &refusals).await;
+
     done(&served, "POST", "/schedulers", json!({ "name": slow })).await;
     assert_eq!(get(&served, "/schedulers").await[3], slow);
 }

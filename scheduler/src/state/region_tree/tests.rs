@@ -72,14 +72,17 @@ proptest! {
         let probes: [&[u8]; 6] = [b"", b"a", b"b", b"c", b"d", b"z"];
         let mut tree = RegionTree::default();
         let mut newest = probes.map(|_| 0);
+
         for report in reports {
             let id = report.id();
             let bounds = report.region.clone();
             let accepted = tree.accept(report).is_ok();
+
             for (key, newest) in probes.iter().zip(&mut newest) {
                 let owners = owners(&tree, key);
                 prop_assert!(owners.len() <= 1, "{:?} at {:?}", owners, key);
                 prop_assert_eq!(tree.by_key(key).map(|record| record.id()), owners.first().copied());
+
                 // A key may fall into a hole, but never back to an older region.
                 let version = tree.by_key(key).map_or(*newest, |record| record.region.epoch().version);
                 prop_assert!(version >= *newest, "{:?}: {} to {}", key, newest, version);
@@ -89,6 +92,7 @@ proptest! {
                     prop_assert_eq!(owners, vec![id]);
                 }
             }
+
             assert_totals_match(&tree);
         }
     }
@@ -103,11 +107,13 @@ proptest! {
         for report in reports {
             let _ = tree.accept(report);
         }
+
         let range = KeyBounds::new(&start, &end);
         let mut expected: Vec<_> =
             tree.by_id.values().filter(|record| record.region.bounds().overlaps(&range)).collect();
         expected.sort_by(|a, b| a.region.start_key.cmp(&b.region.start_key));
         let expected: Vec<_> = expected.into_iter().map(|record| record.id()).collect();
+
         let ids = |records: Vec<Arc<RegionRecord>>| -> Vec<RegionId> {
             records.iter().map(|record| record.id()).collect()
         };
@@ -141,9 +147,11 @@ fn a_rate_goes_by_the_interval_that_the_leader_tells_whenever_its_heartbeats_com
         interval: Some(TimeInterval { start_timestamp, end_timestamp }),
         ..RegionHeartbeatRequest::default()
     };
+
     // A thousand bytes a second, and the first heartbeat counts like the others.
     let mut record = RegionRecord::from_heartbeat(report(10_000, 100, 110), None, at(0));
     assert_eq!(record.rate(), 500);
+
     let heartbeats = [
         // The one from 110 to 170 is lost.
         (report(60_000, 170, 230), 120_000),
@@ -154,12 +162,14 @@ fn a_rate_goes_by_the_interval_that_the_leader_tells_whenever_its_heartbeats_com
         (report(60_000, 290, 350), 900_000),
         (report(60_000, 350, 410), 900_000),
     ];
+
     let mut rates = Vec::new();
     for (report, ms) in heartbeats {
         record = RegionRecord::from_heartbeat(report, Some(&record), at(ms));
         rates.push(record.rate());
     }
     assert_eq!(rates, [750, 750, 875, 937, 968]);
+
     // An invalid interval falls back to arrival times.
     for (start, end) in [(0, 500), (500, 400)] {
         let late =
@@ -176,8 +186,10 @@ fn what_a_region_did_before_it_fell_asleep_counts_as_little_later_however_seldom
         interval: Some(TimeInterval { start_timestamp, end_timestamp }),
         ..RegionHeartbeatRequest::default()
     };
+
     let busy = RegionRecord::from_heartbeat(report(960_000, 1, 61), None, at(60));
     assert_eq!(busy.rate(), 8_000);
+
     let calm = |reports: u64| {
         let each = 300 / reports;
         let mut record = busy.clone();
@@ -188,6 +200,7 @@ fn what_a_region_did_before_it_fell_asleep_counts_as_little_later_however_seldom
         }
         record.rate()
     };
+
     assert_eq!((calm(5), calm(1)), (8_000 / 32, 8_000 / 32));
 }
 
@@ -199,12 +212,16 @@ fn sizes_are_kept_until_they_are_known_and_never_round_to_nothing() {
         ..RegionHeartbeatRequest::default()
     };
     let sizes = |record: &RegionRecord| (record.size_mib, record.keys);
+
     let empty = RegionRecord::from_heartbeat(report(1, 0), None, NOW);
     assert_eq!(sizes(&empty), (1, 0));
+
     let grown = RegionRecord::from_heartbeat(report(7 << 20, 30), Some(&empty), NOW);
     assert_eq!(sizes(&grown), (7, 30));
+
     let unknown = RegionRecord::from_heartbeat(report(0, 0), Some(&grown), NOW);
     assert_eq!(sizes(&unknown), (7, 30));
+
     assert_eq!(sizes(&RegionRecord::from_heartbeat(report(0, 0), None, NOW)), (0, 0));
 }
 

@@ -204,11 +204,13 @@ mod tests {
             parse_restore_point("471396804077813761"),
             Ok(RestorePoint::Timestamp(471_396_804_077_813_761))
         );
+
         let ts = Ts::compose(1_798_237_800_123, 0).get();
         assert_eq!(format_ts(ts), "2026-12-25T22:30:00.123Z");
         for text in ["2026-12-25T22:30:00.123Z", "2026-12-25 22:30:00.123"] {
             assert_eq!(parse_restore_point(text), Ok(RestorePoint::Time(ts)));
         }
+
         assert!(
             parse_restore_point("2026-12-25T22:30:00+01:00").is_err(),
             "a time with an offset must not be read as UTC"

@@ -119,6 +119,7 @@ mod tests {
             (json!({ "at_ms": 1, "origin": "cluster" }), true),
             (json!({ "at_ms": 1 }), false),
         ];
+
         for (mut object, is_kept) in cases {
             for text in ["s3://secret failed", "the host backup-1 is down"] {
                 object["text"] = text.into();

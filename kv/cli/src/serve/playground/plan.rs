@@ -354,16 +354,20 @@ mod tests {
     fn a_playground_on_every_interface_tells_others_a_host_that_they_reach() {
         let nowhere = Path::new("/nowhere");
         let every = ["--store-addr", "0.0.0.0:20160", "--scheduler-addr", "0.0.0.0:2379"];
+
         let refused = plan(&every, nowhere).err().expect("no client can reach 0.0.0.0").to_string();
         assert!(refused.contains("--advertise-host"), "{refused}");
+
         let words = [&every[..], &["--advertise-host", "tikv"]].concat();
         let plan = plan(&words, nowhere).expect("a plan");
         assert_eq!(plan.first_store().scheduler.advertise_addr, "tikv:2379");
         let advertised: Vec<&str> =
             plan.stores.iter().map(|store| store.server.advertised()).collect();
         assert_eq!(advertised, ["tikv:20160", "tikv:20161", "tikv:20162"]);
+
         let open = addresses(&["--advertise-host", "tikv", "--stores", "1"]);
         assert_eq!(open, ["0.0.0.0:2379", "0.0.0.0:20160"]);
+
         for host in ["localhost", "127.0.0.1", "::1", "[::1]"] {
             let closed = addresses(&["--advertise-host", host, "--stores", "1"]);
             assert_eq!(closed, ["127.0.0.1:2379", "127.0.0.1:20160"], "{host}");

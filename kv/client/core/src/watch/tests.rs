@@ -146,6 +146,7 @@ fn events(sorter: &mut EventSorter, frontier: u64) -> String {
 fn commits_come_once_whole_and_before_a_deletion_with_their_timestamp() {
     let mut sorter = sorter();
     let Cursor { start: key, end: value, .. } = range();
+
     sorter.add(watchpb::Change {
         kind: Kind::DeleteRange.into(),
         key,
@@ -156,6 +157,7 @@ fn commits_come_once_whole_and_before_a_deletion_with_their_timestamp() {
     for (keys, ts) in [("c", 30), ("c", 20), ("bc", 20), ("a", 10)] {
         commit(&mut sorter, keys, ts);
     }
+
     assert_eq!([25, 40].map(|ts| events(&mut sorter, ts)), ["bc@20 @25", "c@30? delete@30? @40"]);
 }
 

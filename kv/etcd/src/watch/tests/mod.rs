@@ -205,10 +205,12 @@ fn new_revisions_come_singly_and_old_ones_together_with_what_each_watcher_asked_
 fn ids_cancels_and_refusals_are_those_of_etcd() {
     let (fixture, watches) = Fixture::watched();
     let mut client = fixture.client(&watches);
+
     for watch_id in [1, 0, 0, 1, -1] {
         client.create(Create { watch_id, ..all_from(0) });
     }
     client.create(keys("a", "a")).create(all_from(-1)).cancel(0).cancel(0).cancel(2);
+
     let expected = [
         "1@1 created",
         "0@1 created",
@@ -221,6 +223,7 @@ fn ids_cancels_and_refusals_are_those_of_etcd() {
         "2@1 canceled",
     ];
     assert_eq!(client.read(), expected);
+
     fixture.set("a", "");
     assert_eq!(client.read(), ["-1@2 a=", "1@2 a="]);
 }
@@ -231,6 +234,7 @@ fn progress_is_sent_only_to_watchers_that_have_started_and_periodically_only_to_
     fixture.world().record.progress_notify_interval_ms = 900;
     let mut client = fixture.client(&watches);
     assert_eq!(client.progress().read(), NOTHING);
+
     let notified = |request| Create { progress_notify: true, ..request };
     client
         .create(notified(keys("q", "")))
@@ -239,18 +243,23 @@ fn progress_is_sent_only_to_watchers_that_have_started_and_periodically_only_to_
         .read();
     fixture.set("a", "");
     assert_eq!(client.progress().read(), NOTHING);
+
     fixture.wait(SECOND);
     assert_eq!(client.read(), ["0@2"]);
+
     fixture.set("b", "");
     assert_eq!(client.progress().read(), ["1@3 b=", "-1@3"]);
+
     for expected in [&["0@3"][..], &["0@3", "1@3"]] {
         fixture.wait(SECOND);
         assert_eq!(client.read(), expected);
     }
+
     // The write is acknowledged, but not yet dispatched.
     fixture.world().on_apply = None;
     fixture.set("c", "");
     assert_eq!(client.progress().read(), NOTHING);
+
     assert_eq!(fixture.client(&watches).create(all_from(0)).read(), ["0@4 created"]);
     assert_eq!(client.read(), ["1@4 c=", "-1@4"]);
 }
@@ -399,6 +408,7 @@ fn streams_end_when_the_replica_cannot_continue_them() {
         batch.delete_range(ColumnFamily::Raw, KeyRange::default());
         fixture.engine().write(batch, Durability::Synced).unwrap();
     };
+
     for (change, error) in [
         (erase, REVISION_REGRESSED),
         (|fixture| fixture.world().has_no_replica = true, NO_REPLICA),
@@ -408,8 +418,10 @@ fn streams_end_when_the_replica_cannot_continue_them() {
         fixture.set("a", "");
         let mut client = fixture.client(&watches);
         client.create(all_from(0)).read();
+
         change(&fixture);
         watches.notify(TENANT);
+
         assert_eq!(fixture.run(client.responses.collect::<Vec<_>>()), [Err(error)]);
     }
 }
@@ -510,14 +522,17 @@ fn the_index_finds_what_a_scan_finds() {
     let mut random = Rng::new(1);
     let mut index = IntervalTree::EMPTY;
     let mut all = Vec::new();
+
     for id in 0..1_000 {
         let Create { key, range_end, .. } = random_keys(&mut random);
         index.insert(key_range(&key, &range_end), id, random.next_u64());
         all.push((key_range(&key, &range_end), id));
+
         if all.len() > 30 {
             let (range, id) = all.remove(random.index(30));
             index.remove(&range, id);
         }
+
         let key = random_keys(&mut random).key;
         let mut found = Vec::new();
         index.find(&key, &mut |id| found.push(id));

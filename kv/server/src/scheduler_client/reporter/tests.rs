@@ -260,6 +260,7 @@ async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent(
         last_heartbeat: seconds * 1_000_000_000,
         ..Default::default()
     };
+
     // It has been merged into another region, or removed from its own.
     for id in [89, 7] {
         scheduler.state().regions = vec![(metapb::Region { id, ..region.clone() }, successor)];
@@ -269,6 +270,7 @@ async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent(
             assert_eq!(verdict.ok().flatten().is_some(), goes, "region {id}");
         }
     }
+
     store.stop();
 }
 
@@ -293,8 +295,10 @@ async fn a_replica_that_the_scheduler_does_not_count_any_more_goes() {
         ..Default::default()
     };
     scheduler.state().stores.insert(5, heard(5, 100));
+
     ReporterSink(reporter)
         .validate_peers(vec![OrphanedPeer { region_id: RegionId::new(7), peer: LEADER }]);
     wait_until("it has gone", || store.handle().regions().is_empty()).await;
+
     store.stop();
 }

@@ -118,6 +118,7 @@ mod tests {
         for host in ["shop.localhost", "Shop.LOCALHOST.:1", "shop.etcd.a", "shop.etcd.a.b:20200"] {
             assert_eq!(parse_tenant_name(host).as_deref(), Some("shop"), "{host}");
         }
+
         for host in [
             "",
             "localhost:1",

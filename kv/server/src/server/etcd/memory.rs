@@ -71,13 +71,17 @@ mod tests {
                 if allowance(bytes) { Ok(()) } else { Err(Error::RESPONSE_TOO_LARGE) }
             })
         };
+
         let unsent = read(1, 2 << 20).await.unwrap();
         assert_eq!(read(1, 1 << 20).await.err(), Some(Error::TOO_MANY_REQUESTS));
         assert!(read(2, 1 << 20).await.is_ok());
+
+        // A read that waits for memory continues once the unsent response is dropped.
         let mut waiting = pin!(read(1, 1 << 20));
         assert!((&mut waiting).now_or_never().is_none());
         drop(unsent);
         assert!(waiting.await.is_ok());
+
         assert_eq!(read(1, 4 << 20).await.err(), Some(Error::RESPONSE_TOO_LARGE));
     }
 }

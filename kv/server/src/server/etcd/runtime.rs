@@ -148,6 +148,8 @@ mod tests {
         let runtime = EtcdRuntime::new(ReadPool::start(1, 1));
         let (release, stuck) = crossbeam_channel::bounded::<()>(0);
         let (done, finished) = crossbeam_channel::bounded(200);
+
+        // Block every scan thread of tenant 1, and queue more scans behind them.
         for _ in 0..100 {
             let stuck = stuck.clone();
             let done = done.clone();
@@ -157,6 +159,7 @@ mod tests {
                 Box::new(move || done.send(stuck.recv()).unwrap()),
             );
         }
+
         for (tenant, lane) in [(2, Lane::Scans), (1, Lane::Urgent)] {
             let done = done.clone();
             runtime.spawn_blocking(
@@ -167,6 +170,7 @@ mod tests {
             assert_eq!(finished.recv_timeout(Duration::from_secs(60)), Ok(Ok(())));
         }
         assert_eq!(runtime.lanes.lock()[&(TenantId(1), Lane::Scans)].threads, THREADS_PER_LANE);
+
         drop(release);
         runtime.read_pool.stop();
         assert_eq!((finished.len(), runtime.lanes.lock().len()), (100, 0));

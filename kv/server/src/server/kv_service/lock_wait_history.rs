@@ -86,6 +86,7 @@ mod tests {
         let history = Arc::<LockWaitHistory>::default();
         let lock = Lock::new(LockKind::Put, Bytes::from("k"), Ts::from(7), 1_000);
         let locked = Error::locked(&Key::from_user_key(b"k"), &lock);
+
         for waiter in 0..ENTRIES_MAX as u64 + 3 {
             let waiting = history.begin(Ts::from(waiter), &locked, &Bytes::from(vec![1; 2_000]));
             assert!(waiting.is_some());
@@ -93,6 +94,7 @@ mod tests {
         assert!(
             history.begin(Ts::from(1), &Error::Invalid(String::new()), &Bytes::new()).is_none()
         );
+
         let list = history.list();
         assert_eq!(list.len(), ENTRIES_MAX);
         let newest = list.last().expect("there are some");

@@ -275,6 +275,7 @@ mod tests {
             };
             prewrite(KEYS, request).expect("it is served").mutations.remove(0).op
         };
+
         assert_eq!(change(true, 0), MutationOp::LockIfAbsent);
         assert_eq!(change(true, 5), MutationOp::CheckNotExists);
         assert_eq!(change(false, 0), MutationOp::CheckNotExists);
@@ -379,6 +380,7 @@ mod tests {
             ..Default::default()
         };
         assert!(matches!(flush(KEYS, request(0)), Err(Error::Invalid(_))));
+
         let command = flush(KEYS, request(3)).expect("it is served");
         assert_eq!(
             (command.commit_mode, command.assertion_level),
@@ -400,6 +402,7 @@ mod tests {
             ..Default::default()
         };
         let command = read_rules(&Some(context), 50).expect("it is served");
+
         let expected = ReadRules {
             ts: Ts::from(50),
             isolation: Isolation::ReadCommitted,
@@ -408,6 +411,7 @@ mod tests {
             bypassed_locks: None,
         };
         assert_eq!(command, expected);
+
         assert_eq!(read_rules(&None, 50).expect("it is served"), ReadRules::at(Ts::from(50)));
     }
 }

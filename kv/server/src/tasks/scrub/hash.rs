@@ -180,22 +180,26 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let tenant = TenantId(1);
         let parts = crate::fixtures::store_parts(home.path());
+
         let [start_key, end_key] =
             [tenant.start_key(), tenant.end_key()].map(|key| key.to_vec().into());
         let peers = vec![Peer { id: 3, store_id: parts.store_id.get(), ..Peer::default() }];
         let region = Arc::new(Region { id: 2, start_key, end_key, peers, ..Region::default() });
         bootstrap(&*parts.engine, &*parts.log, &region).unwrap();
+
         let mut batch = WriteBatch::new();
         let expired = StoredValue::new("v".into(), 1, 1).encode();
         for space in DataSpace::ALL {
             batch.put(ColumnFamily::Raw, space.key(&region.start_key), expired.clone());
         }
         parts.engine.write(batch, Durability::Buffered).unwrap();
+
         let stored = Store::open(parts).unwrap().handle().stored_replicas();
         let mut counted = digest_requests(&region, 100);
         counted.retain(|request| {
             hash_chunk(&*stored, request, u64::MAX).unwrap().unwrap().digest.hash != 0
         });
+
         assert!(matches!(&counted[..], [only] if DataSpace::Reserved.contains(&only.start)));
     }
 

@@ -173,8 +173,10 @@ async fn a_bad_connection_is_told_why_and_delivers_nothing() {
     let mut large = batch(DiskUsage::Full);
     misdirected.msgs[0].to_peer = misdirected.msgs[0].from_peer;
     large.msgs[0].message = vec![0; 4_000].into();
+
     let mut flipped = connection_with(CLUSTER_ID, &good);
     *flipped.iter_mut().nth_back(3).expect("it has bytes") ^= 1;
+
     for (bytes, reason) in [
         (connection_with(CLUSTER_ID + 1, &good), "belongs to cluster 7, not 8"),
         (connection_with(CLUSTER_ID, &misdirected), "this is store 1"),

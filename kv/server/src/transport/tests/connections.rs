@@ -127,10 +127,12 @@ async fn a_refusal_loses_the_messages_and_the_connection_is_opened_again() {
     let (transport, losses) = transport();
     let (listener, address) = bind_free_port().await;
     transport.shared.resolver.set_address(OTHER, &address);
+
     transport.send(messages(3, 1, 2, 0));
     Receiver::accept(&listener, Ack::Refused("another cluster".to_string())).await;
     wait_until("they are dropped", || transport.dropped_messages() == 3).await;
     assert_eq!(taken(&losses), [(1, 20)]);
+
     let sending = async {
         loop {
             transport.send(messages(1, 1, 2, 0));

@@ -66,17 +66,21 @@ fn taken(losses: &Losses) -> Vec<(u64, u64)> {
 #[tokio::test]
 async fn a_full_connection_drops_exactly_what_does_not_fit_and_tells_raft_of_each_replica_once() {
     let (transport, losses) = transport();
+
     transport.send(messages(QUEUE_MESSAGES_MAX - 1, 1, 2, 0));
     assert_eq!(
         (transport.dropped_messages(), taken(&losses)),
         (0, vec![]),
         "there is space for one more"
     );
+
     // Of these five the first fits.
     transport.send([messages(3, 1, 2, 0), messages(2, 4, 2, 0)].concat());
     assert_eq!((transport.dropped_messages(), taken(&losses)), (4, vec![(1, 20), (4, 20)]));
+
     transport.send(messages(9, 1, 2, 0));
     assert_eq!((transport.dropped_messages(), taken(&losses)), (13, vec![(1, 20)]));
+
     // Each store has its own queue.
     transport.send(messages(5, 1, 3, 0));
     assert_eq!((transport.dropped_messages(), taken(&losses)), (13, vec![]));
@@ -152,10 +156,12 @@ async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_sp
     let mut received = listen(listener);
     transport.shared.resolver.set_address(OTHER, &address);
     transport.shared.disk_space.set_local_usage(DiskUsage::Full);
+
     let sent: Vec<u64> = (1_000..3_000).collect();
     for region in sent.iter() {
         transport.send(messages(1, *region, 2, 0));
     }
+
     let mut arrived = Vec::new();
     while arrived.len() < sent.len() {
         let batch = received.recv().await.expect("the handshake is right");
@@ -226,6 +232,7 @@ async fn a_store_that_vanishes_without_a_word_is_looked_for_again_within_seconds
 #[tokio::test]
 async fn messages_wait_for_no_machine_that_is_gone() {
     let (transport, losses) = transport();
+
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
     // The backlog holds one connection, which is never accepted. Further attempts hang.
@@ -233,10 +240,12 @@ async fn messages_wait_for_no_machine_that_is_gone() {
     let address = listener.local_addr().expect("it is bound");
     let _only = TcpStream::connect(address).await.expect("there is space for one");
     transport.shared.resolver.set_address(OTHER, &address.to_string());
+
     let time = PausedTime::new();
     transport.send(messages(3, 1, 2, 0));
     time.advance(Duration::from_millis(500)).await;
     assert_eq!(transport.dropped_messages(), 0, "it may come");
+
     time.advance(Duration::from_secs(4)).await;
     assert_eq!((transport.dropped_messages(), taken(&losses)), (3, vec![(1, 20)]));
 }
@@ -254,11 +263,13 @@ async fn a_connection_that_leads_to_the_wrong_store_is_led_to_the_right_one() {
             stranger.socket.write_all(b"refused: this is store 3\n").await.expect("it is open");
         }
     });
+
     transport.shared.resolver.set_address(OTHER, &before);
     let (listener, address) = bind_free_port().await;
     let mut received = listen(listener);
     let store = metapb::Store { id: OTHER.get(), address, ..Default::default() };
     scheduler.state().stores.insert(store.id, store);
+
     wait_until("the right one hears it", || {
         transport.send(messages(1, 1, 2, 0));
         received.try_recv().is_ok()

@@ -138,6 +138,7 @@ fn history() -> MemoryEngine {
 fn reads_see_what_the_header_says() {
     let view = history().view();
     let rows = table("read at");
+
     for row in &rows[1..] {
         for (name, cell) in rows[0].iter().zip(row).filter(|(name, _)| name.len() == 1) {
             let key = Key::from_user_key(name.as_bytes());
@@ -171,9 +172,11 @@ fn locking_ends_as_the_header_says() {
 #[test]
 fn commits_and_rollbacks_end_as_the_header_says() {
     let rows = table("ending");
+
     for row in &rows[1..] {
         let (start_ts, key) = txn_and_key(row[0]);
         assert_eq!(state(&history(), &key, start_ts), row[1], "{}", row[0]);
+
         let after = |engine: &MemoryEngine, result: &str| match result {
             "rejected" => result.to_string(),
             _ => state(engine, &key, start_ts),
@@ -191,6 +194,7 @@ fn rollbacks_are_recorded_as_the_header_says() {
         (MemoryEngine::default(), Key::from_user_key(b"k"), table("step on one key"));
     let lock = Lock::new(LockKind::Put, "primary".into(), Ts::from(55), 0);
     force_lock(&engine, &key, Lock { use_async_commit: true, ..lock }, Some("v".into()));
+
     for row in &rows[1..] {
         let result = match row[0].split(' ').collect::<Vec<_>>()[..] {
             ["commit", txn, "at", at] => commit(&engine, &key, ts(txn), ts(at)),
@@ -242,13 +246,16 @@ fn shared_locks_are_written_once_however_many_holders_leave() {
     for ts in 1..=100 {
         force_lock(&engine, &key, holder(ts), None);
     }
+
     let view = engine.view();
     let mut mvcc = Mvcc::new(MvccReader::new(&*view));
     for ts in 2..=100 {
         mvcc.commit(&key, Ts::from(ts), Ts::from(ts + 100)).unwrap();
     }
+
     let (batch, released) = mvcc.finish().unwrap();
     assert_eq!((batch.operations().len(), released.len()), (99 + 1, 99));
+
     engine.write(batch, Durability::Buffered).unwrap();
     assert_eq!(MvccReader::new(&*engine.view()).locks(&key).unwrap(), [holder(1)]);
 }

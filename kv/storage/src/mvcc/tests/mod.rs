@@ -345,8 +345,10 @@ fn a_reader_of_several_keys_sees_the_versions_of_all() {
     for key in ["a", "b", "c"] {
         runner.record(key, 10, RecordKind::Put, 5, Some(Bytes::from_static(b"v")));
     }
+
     let view = Filtered(runner.engine.view());
     let keys = ["c", "a", "b"].map(|key| Key::from_user_key(key.as_bytes()));
+
     for read_together in [&keys[..], &keys[1..2]] {
         let mut mvcc = Mvcc::new(MvccReader::new(&view));
         for key in read_together {
@@ -361,12 +363,14 @@ fn a_reader_that_knows_of_a_commit_sees_a_long_value_through_its_lock() {
     let runner = Runner::default();
     let key = Key::from_user_key(b"k");
     let start_ts = Ts::from(5);
+
     let mut changes = Changes::new();
     let value = Bytes::from(vec![7; SHORT_VALUE_BYTES_MAX + 1]);
     let short_value = changes.inline_or_put_value(&key, start_ts, value.clone());
     let lock = Lock::new(LockKind::Put, Bytes::from_static(b"elsewhere"), start_ts, 0);
     changes.put_lock(&key, &Lock { short_value, ..lock });
     runner.write(changes);
+
     let rules = ReadRules { committed_locks: [start_ts].into(), ..ReadRules::at(Ts::from(20)) };
     let view = runner.engine.view();
     let version = Version { value, commit_ts: Ts::ZERO };
@@ -374,6 +378,7 @@ fn a_reader_that_knows_of_a_commit_sees_a_long_value_through_its_lock() {
         .get_with_rules(&key, &rules)
         .expect("memory can be read");
     assert_eq!(read, Some(version.clone()));
+
     for reverse in [false, true] {
         let (found, _) = scan(&*view, &range_of("", ""), rules.clone(), reverse, false, 9)
             .expect("memory can be read");

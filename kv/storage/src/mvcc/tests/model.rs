@@ -174,6 +174,7 @@ proptest! {
         let view = engine.view();
         let mut mvcc = Mvcc::new(MvccReader::new(&*view));
         let entries = &histories[0].entries;
+
         for start in entries.iter().map(|(ts, entry)| entry.start(*ts)).chain([wanted]) {
             let own = entries.iter().find(|(ts, entry)| entry.start(**ts) == start);
             let expected = match own {
@@ -181,6 +182,7 @@ proptest! {
                 Some((ts, _)) => TxnKeyState::Committed(Ts::from(*ts)),
                 None => TxnKeyState::Absent,
             };
+
             prop_assert_eq!(mvcc.recorded_state(&key, Ts::from(start)).unwrap(), expected);
         }
     }

@@ -13,11 +13,14 @@ fn check_lock(rules: &ReadRules, lock: Lock) -> LockCheck {
 #[test]
 fn a_lock_blocks_reads_that_its_owner_could_still_commit_below() {
     let at = |ts| ReadRules::at(Ts::from(ts));
+
     assert_eq!(check_lock(&at(9), lock()), LockCheck::Ignore, "it began later");
     assert_eq!(check_lock(&at(10), lock()), LockCheck::Blocked);
+
     let pushed = Lock { min_commit_ts: Ts::from(20), ..lock() };
     assert_eq!(check_lock(&at(19), pushed.clone()), LockCheck::Ignore, "it will commit later");
     assert_eq!(check_lock(&at(20), pushed), LockCheck::Blocked);
+
     for kind in [LockKind::Lock, LockKind::Pessimistic] {
         assert_eq!(
             check_lock(&at(20), Lock { kind, ..lock() }),
@@ -27,6 +30,7 @@ fn a_lock_blocks_reads_that_its_owner_could_still_commit_below() {
     }
     let delete = Lock { kind: LockKind::Delete, ..lock() };
     assert_eq!(check_lock(&at(20), delete.clone()), LockCheck::Blocked);
+
     let unlocked = ReadRules { isolation: Isolation::ReadCommitted, ..at(20) };
     assert_eq!(check_lock(&unlocked, delete), LockCheck::Ignore);
 }

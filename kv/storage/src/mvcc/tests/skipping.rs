@@ -57,6 +57,7 @@ proptest! {
     ) {
         let runner = Runner::default();
         let mut model = BTreeMap::new();
+
         for (now, (action, key, pick)) in (100..).step_by(20).zip(steps) {
             match action {
                 0..=3 => {
@@ -75,6 +76,7 @@ proptest! {
                     let ts = now.saturating_sub(30 * pick.saturating_sub(25));
                     let reverse = action % 2 == 0;
                     let limit = usize::from(key);
+
                     let visible = (0..6).filter_map(|key| model.range((key, 0)..=(key, ts)).next_back());
                     let puts = visible.filter(|(_, kind)| **kind == RecordKind::Put);
                     let mut expected: Vec<_> = puts.map(|((_, commit_ts), _)| *commit_ts).collect();
@@ -82,6 +84,7 @@ proptest! {
                         expected.reverse();
                     }
                     expected.truncate(limit);
+
                     prop_assert_eq!(read(&*runner.engine.view(), ts, reverse, limit).0, expected);
                 }
             }

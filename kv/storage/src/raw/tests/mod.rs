@@ -442,6 +442,7 @@ fn scripts_with_both_versions() -> std::io::Result<()> {
             goldenscript::run(&mut Runner::new(version), format!("src/raw/scripts/{script}"))?;
         }
     }
+
     Ok(())
 }
 
@@ -457,6 +458,7 @@ fn a_batch_of_a_hundred_thousand_keys_is_answered_in_the_order_of_the_request() 
     const KEYS: usize = 100_000;
     let world = World::new(ApiVersion::V2, RawLimits::default());
     let name = |number: usize| format!("{:06}", (number * 7_919) % KEYS);
+
     // Every second key is there.
     let mut batch = WriteBatch::new();
     for number in (0..KEYS).step_by(2) {
@@ -465,8 +467,10 @@ fn a_batch_of_a_hundred_thousand_keys_is_answered_in_the_order_of_the_request() 
         batch.put(ColumnFamily::Raw, key, value);
     }
     world.engine.write(batch, Durability::Synced).expect("written");
+
     let keys = (0..KEYS).map(|number| world.key(&name(number))).collect();
     let pairs = block_on(world.raw.batch_get(&world.context(1), "", keys)).expect("100,000 keys");
+
     let wanted: Vec<Bytes> = (0..KEYS)
         .map(name)
         .filter(|name| name.parse::<usize>().expect("a number") % 2 == 0)
@@ -524,12 +528,14 @@ fn values_of_a_megabyte_and_empty_ones_come_back() {
     let world = World::new(ApiVersion::V1, RawLimits::default());
     let context = world.context(2);
     let megabyte = Bytes::from(vec![7; 1 << 20]);
+
     for value in [megabyte, Bytes::new()] {
         let put = Put { key: "k".into(), value: value.clone(), ttl_seconds: 0 };
         block_on(world.raw.put(&context, "", vec![put], WriteOrdering::Plain, world.permit()))
             .expect("written");
         assert_eq!(block_on(world.raw.get(&context, "", b"k")).expect("read"), Some(value));
     }
+
     let put = Put { key: "k".into(), value: vec![7; 9 << 20].into(), ttl_seconds: 0 };
     let refused =
         block_on(world.raw.put(&context, "", vec![put], WriteOrdering::Plain, world.permit()));
@@ -546,14 +552,17 @@ fn whatever_is_read_through_a_view_is_counted() {
         .expect("written");
     let reads = block_on(world.storage.async_snapshot(&context)).expect("the region is here").reads;
     reads.take();
+
     let keys = vec!["a".into(), "c".into(), "d".into()];
     block_on(world.raw.batch_get(&context, "", keys)).expect("read");
     assert_eq!(reads.take().keys, 3, "also what is not there was looked for");
+
     let scan = Scan { ranges: vec![world.range("", "")], limit: 2, ..Scan::default() };
     block_on(world.raw.scan(&context, "", scan)).expect("read");
     let read = reads.take();
     assert_eq!(read.keys, 2);
     assert!(read.bytes >= 2 * "a".len() as u64 + 2 * "value".len() as u64, "{read:?}");
+
     block_on(world.raw.checksum(&context, 0, vec![world.range("", "")])).expect("read");
     assert_eq!(reads.take().keys, 3);
 }
@@ -585,8 +594,11 @@ fn on_a_full_disk_pairs_are_refused_and_deletes_and_reads_are_not() {
         let swap = CompareAndSwap { key: "a".into(), expected, swap };
         block_on(world.raw.compare_and_swap(&context, "", swap, world.permit()))
     };
+
     put("a").expect("there is space");
     put("b").expect("there is space");
+
+    // A full disk refuses only the writes that would take space.
     let space = &world.storage.disk_space;
     space.set_local_usage(metapb::DiskUsage::Full);
     let refused = put("c").expect_err("there is none");
@@ -594,6 +606,7 @@ fn on_a_full_disk_pairs_are_refused_and_deletes_and_reads_are_not() {
         panic!("clients repeat region errors")
     };
     assert_eq!(wire.disk_full.expect("by that name").store_id, [STORE]);
+
     let value = || Swap::Put { value: "other".into(), ttl_seconds: 0 };
     assert!(!swap("old", value()).expect("nothing would be written").succeeded);
     assert!(matches!(swap("new", value()), Err(crate::Error::DiskFull { .. })));
@@ -604,8 +617,11 @@ fn on_a_full_disk_pairs_are_refused_and_deletes_and_reads_are_not() {
     };
     delete("b").expect("that frees space");
     assert_eq!(block_on(world.raw.get(&context, "", b"b")).expect("a read"), None);
+
+    // An exhausted disk refuses deletes too.
     space.set_local_usage(metapb::DiskUsage::Exhausted);
     assert!(matches!(delete("b"), Err(crate::Error::DiskFull { .. })));
+
     space.set_local_usage(metapb::DiskUsage::Short);
     put("c").expect("there is space again");
 }

@@ -60,9 +60,11 @@ fn a_client_that_hangs_up_does_not_let_the_next_swap_read_past_its_write() {
             pin!(world.raw.compare_and_swap(&context, "", cas(None, "gone"), world.permit()));
         assert!(poll(gone.as_mut()).is_none(), "its write waits for the disk");
     }
+
     let mut next =
         pin!(world.raw.compare_and_swap(&context, "", cas(None, "next"), world.permit()));
     assert!(poll(next.as_mut()).is_none(), "the abandoned write keeps its latch");
+
     assert!(writer.flush());
     let next = poll(next.as_mut()).expect("the latch is free").expect("no error");
     assert_eq!(next, SwapResult { succeeded: false, previous: Some("gone".into()) });
@@ -72,6 +74,7 @@ fn a_client_that_hangs_up_does_not_let_the_next_swap_read_past_its_write() {
 fn a_for_cas_write_waits_for_a_swap_and_a_plain_one_does_not() {
     let (world, mut writer) = world_by_hand();
     let context = world.context(2);
+
     let mut swap =
         pin!(world.raw.compare_and_swap(&context, "", cas(None, "swap"), world.permit()));
     assert!(poll(swap.as_mut()).is_none());
@@ -81,11 +84,13 @@ fn a_for_cas_write_waits_for_a_swap_and_a_plain_one_does_not() {
     let permit = world.permit();
     let mut plain = pin!(world.raw.put(&context, "", put("plain"), WriteOrdering::Plain, permit));
     assert!(poll(for_cas.as_mut()).is_none() && poll(plain.as_mut()).is_none());
+
     assert!(writer.flush());
     assert_eq!(world.storage.write_count(), 2, "the swap and the plain one");
     assert!(poll(swap.as_mut()).expect("answered").expect("no error").succeeded);
     poll(plain.as_mut()).expect("answered").expect("no error");
     assert!(poll(for_cas.as_mut()).is_none(), "it has only now the latch");
+
     assert!(writer.flush());
     poll(for_cas.as_mut()).expect("answered").expect("no error");
     assert_eq!(
@@ -127,6 +132,7 @@ fn swaps_of_many_threads_count_without_a_gap() {
     const SWAPS: usize = 100;
     let world = World::new(ApiVersion::V2, RawLimits::default());
     let context = world.context_for("k");
+
     std::thread::scope(|scope| {
         for _ in 0..THREADS {
             scope.spawn(|| {
@@ -135,6 +141,7 @@ fn swaps_of_many_threads_count_without_a_gap() {
                 while done < SWAPS {
                     let text = believed.as_deref().map_or("0".into(), String::from_utf8_lossy);
                     let next = text.parse::<usize>().expect("a number") + 1;
+
                     let request = CompareAndSwap {
                         key: world.key("k"),
                         expected: believed,
@@ -142,6 +149,7 @@ fn swaps_of_many_threads_count_without_a_gap() {
                     };
                     let swap = world.raw.compare_and_swap(&context, "", request, world.permit());
                     let swapped = block_on(swap).expect("no error");
+
                     done += usize::from(swapped.succeeded);
                     believed = if swapped.succeeded {
                         Some(next.to_string().into())
@@ -152,6 +160,7 @@ fn swaps_of_many_threads_count_without_a_gap() {
             });
         }
     });
+
     let value = block_on(world.raw.get(&context, "", &world.key("k"))).expect("read");
     assert_eq!(value, Some((THREADS * SWAPS).to_string().into()));
 }

@@ -264,6 +264,7 @@ fn a_watch_is_woken_and_held_back_only_by_its_own_keys() {
     let RegionsResponse { session, sequence, .. } = ask(RegionsRequest::default()).0;
     let request = RegionsRequest { session, sequence, ..Default::default() };
     let mut wait = ask(request.clone()).1.expect("nothing has changed");
+
     for (key, now, lock_ts) in [("a", 40, None), ("b", 50, Some(45))] {
         cluster.put_lock(key, &lock(LockKind::Put, now - 5));
         assert!(futures_util::FutureExt::now_or_never(cluster.at(1).wait_for_demand()).is_some());

@@ -589,6 +589,7 @@ fn the_bank_is_busy() {
     let mut committed = BTreeMap::new();
     let mut rolled_back = 0;
     let mut views = 0;
+
     for seed in seeds().take(40) {
         let bank = scenario(seed, None);
         views += bank.views.len();
@@ -600,6 +601,7 @@ fn the_bank_is_busy() {
             }
         }
     }
+
     assert!(committed.len() == 5 && committed.values().all(|count| *count > 20), "{committed:?}");
     assert!(rolled_back > 20 && views > 100, "{rolled_back} rolled back, {views} views");
 }

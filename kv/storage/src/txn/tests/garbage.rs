@@ -105,6 +105,7 @@ proptest! {
     ) {
         let world = world(&histories);
         check_reads(&world, &histories, safe_point);
+
         let mut steps = GcRegion::new(Ts::from(safe_point));
         while let Some(found) = steps.next_command(&world.view()).expect("memory") {
             let mut command = GcKeys { records_max, ..found };
@@ -120,10 +121,12 @@ proptest! {
                 prop_assert!(collected.records > 0, "it goes on");
             }
         }
+
         let mut left: BTreeMap<String, BTreeSet<u64>> = BTreeMap::new();
         for (user, ts, _) in records(&world.engine) {
             left.entry(user).or_default().insert(ts.get());
         }
+
         let mut long = 0;
         for (user, history) in KEYS.iter().zip(&histories) {
             let expected = survivors(history, safe_point);
@@ -132,6 +135,7 @@ proptest! {
             prop_assert_eq!(left.remove(*user).unwrap_or_default(), expected);
         }
         prop_assert_eq!(long_values(&world), long, "values go with their records");
+
         let remaining = GcRegion::new(Ts::from(safe_point)).next_command(&world.view()).unwrap();
         prop_assert_eq!(remaining.map(|command| command.keys), None);
     }

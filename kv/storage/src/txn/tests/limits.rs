@@ -63,6 +63,7 @@ fn locks_are_charged_be_they_many_or_large() {
         let world = World::new();
         let keys = numbered(count);
         world.write(&change(&keys, &MutationOp::Delete, 5, way)).unwrap();
+
         assert_takes_30_kib(|| world.read(batch_get(&keys)));
         assert_takes_30_kib(|| world.read(scan_all()));
         assert_takes_30_kib(|| {
@@ -134,10 +135,12 @@ fn locks_with_long_lists_are_resolved_a_few_at_a_time() {
 fn a_long_primary_key_is_charged_for_each_lock_and_leaves_room_for_fewer_holders() {
     let world = World::new();
     let primary = Bytes::from(vec![7; Lock::BYTES_MAX / 8]);
+
     let locks = change(&numbered(10), &MutationOp::Delete, 5, CommitMode::TwoPhase);
     assert_takes_30_kib(|| {
         world.decide(&Prewrite { primary: primary.slice(..4_000), ..locks.clone() })
     });
+
     let joins = |ts: &u64| {
         let shared = PessimisticLock {
             primary: primary.clone(),
@@ -166,7 +169,9 @@ fn long_reads_go_on_where_their_last_slice_has_ended_even_among_deleted_keys() {
     world.write(&change(&keys, &MutationOp::Put("v".into()), 5, CommitMode::OnePhase)).unwrap();
     let deleted = keys.split_off(2 * SLICE_PAIRS - 10);
     world.write(&change(&deleted, &MutationOp::Delete, 10, CommitMode::OnePhase)).unwrap();
+
     assert_eq!(sliced(&world, batch_get(&keys)), (2 * SLICE_PAIRS / SLICE_KEYS, keys.clone()));
+
     for (reverse, step) in [(false, 1), (false, 7), (true, 1), (true, 7)] {
         let mut scan = scan_all();
         (scan.reverse, scan.sample_step) = (reverse, step);
@@ -174,6 +179,7 @@ fn long_reads_go_on_where_their_last_slice_has_ended_even_among_deleted_keys() {
         if reverse {
             expected.reverse();
         }
+
         // Later scans jump over the deleted keys.
         let slices = if (reverse, step) == (false, 1) { 4 } else { 3 };
         assert_eq!(sliced(&world, scan), (slices, expected.into_iter().step_by(step).collect()));

@@ -26,17 +26,20 @@ fn a_commit_timestamp_lies_above_every_read_before_it() {
         Ts::from(50),
         "the newest is no timestamp, and none goes back"
     );
+
     let publish = |lock: Lock, at_least: u64, max: u64| {
         concurrency.publish(vec![(key("a"), lock)], Ts::from(at_least), Ts::from(max))
     };
     let at =
         |published: Option<MemoryLockGuard>| published.map(|published| published.min_commit_ts());
+
     assert_eq!(at(publish(lock(10), 11, 0)), Some(Ts::from(51)));
     assert_eq!(at(publish(lock(60), 61, 0)), Some(Ts::from(61)), "and above its start");
     let promised = Lock { min_commit_ts: Ts::from(70), ..lock(10) };
     assert_eq!(at(publish(promised, 11, 0)), Some(Ts::from(70)), "and not below its promise");
     assert_eq!(at(publish(lock(10), 11, 51)), Some(Ts::from(51)));
     assert_eq!(at(publish(lock(10), 11, 50)), None, "the client allows no such timestamp");
+
     let rules = ReadRules::at(Ts::from(90));
     assert!(concurrency.check_key(&key("a"), &rules).is_ok(), "all of them were dropped");
 }
@@ -46,6 +49,7 @@ fn a_published_lock_is_met_by_keys_and_ranges_until_it_is_dropped() {
     let concurrency = ConcurrencyManager::new();
     let locks = vec![(key("b"), lock(10)), (key("d"), lock(10))];
     let published = concurrency.publish(locks, Ts::from(11), Ts::ZERO).expect("no bound");
+
     let before = ReadRules::at(Ts::from(10));
     let after = ReadRules::at(Ts::from(11));
     assert!(concurrency.check_key(&key("b"), &before).is_ok(), "it commits later");
@@ -53,12 +57,14 @@ fn a_published_lock_is_met_by_keys_and_ranges_until_it_is_dropped() {
     assert!(concurrency.check_key(&key("c"), &after).is_ok());
     let newest = ReadRules::at(Ts::MAX);
     assert!(concurrency.check_key(&key("b"), &newest).is_err(), "it may be committed already");
+
     let range = |from, to| encode_range(from, to);
     assert!(concurrency.check_range(&range(b"a", b"b"), &after).is_ok(), "the end is outside");
     assert!(concurrency.check_range(&range(b"a", b"c"), &after).is_err());
     assert!(concurrency.check_range(&range(b"c", b""), &after).is_err());
     assert!(concurrency.check_range(&range(b"e", b""), &after).is_ok());
     assert_eq!(concurrency.locks_in(&range(b"", b"")).len(), 2);
+
     drop(published);
     assert!(concurrency.check_range(&range(b"", b""), &after).is_ok());
 }
@@ -75,11 +81,13 @@ fn a_read_at_another_replica_waits_for_what_may_commit_below_it_and_lifts_all_th
         end_key: encode_bytes(end).into(),
         ..metapb::Region::default()
     };
+
     concurrency.raise_max_ts(Ts::from(14));
     let published = publish("c", 10);
     assert!(!concurrency.prepare(&region(b"b", b"d"), 15), "it commits at 15 and is in no log");
     assert!(concurrency.prepare(&region(b"b", b"d"), 14), "it commits later");
     assert!(concurrency.prepare(&region(b"d", b"e"), 15), "it is in another region");
+
     drop(published);
     assert!(concurrency.prepare(&region(b"b", b"d"), 30));
     assert_eq!(publish("d", 20).min_commit_ts(), Ts::from(31));
@@ -95,8 +103,10 @@ fn every_kind_of_read_that_comes_by_a_commit_under_way_is_told_of_it() {
         let start_ts = Ts::from(start);
         requests::prewrite(mutations, start_ts, CommitMode::OnePhase)
     };
+
     world.write(&put(&["a", "m", "w"], 5)).expect("there is no conflict");
     let under_way = world.decide(&put(&["m"], 10)).expect("there is no conflict");
+
     let rules = || ReadRules::at(Ts::from(20));
     let scan = |limit: usize, reverse: bool| {
         let mut scan = Scan::new(Bytes::new(), Bytes::new(), limit, rules());
@@ -110,6 +120,7 @@ fn every_kind_of_read_that_comes_by_a_commit_under_way_is_told_of_it() {
     let index = |start: &'static str, end: &'static str| {
         world.read(ReadIndex { rules: rules(), ranges: vec![(start.into(), end.into())] }).map(drop)
     };
+
     for (read, answer) in [
         ("get", world.read(Get { key: key("m"), rules: rules() }).map(drop)),
         ("batch", batch(&["a", "m"])),
@@ -122,6 +133,7 @@ fn every_kind_of_read_that_comes_by_a_commit_under_way_is_told_of_it() {
     }
     assert!(batch(&["a", "w"]).is_ok() && index("a", "m").is_ok());
     assert!(matches!((scan(1, false), scan(1, true)), (Ok(1), Ok(1))), "they do not come by");
+
     drop(under_way);
 }
 
@@ -141,6 +153,7 @@ fn readers_and_writers_on_threads_never_miss_each_other() {
     let start = Barrier::new(2);
     let end = Barrier::new(2);
     let met = AtomicBool::new(false);
+
     thread::scope(|scope| {
         scope.spawn(|| {
             for round in 1..=ROUNDS {
@@ -152,12 +165,14 @@ fn readers_and_writers_on_threads_never_miss_each_other() {
                 end.wait();
             }
         });
+
         for round in 1..=ROUNDS {
             start.wait();
             let locks = vec![(key("a"), lock(round * 10 - 5))];
             let published =
                 concurrency.publish(locks, Ts::from(round * 10 - 4), Ts::ZERO).expect("no bound");
             end.wait();
+
             let is_above = published.min_commit_ts() > Ts::from(round * 10);
             let met = met.load(Ordering::SeqCst);
             assert!(met || is_above, "round {round}: the reader missed a commit below it");

@@ -53,6 +53,7 @@ fn a_lock_says_all_that_its_client_has_said() {
     let world = World::new();
     let start_ts = Ts::from(10);
     let only_lock = |world: &World| locks(&world.engine).remove(0).1;
+
     world.write(&reserve(start_ts)).expect("the key is free");
     let reserved = Lock {
         for_update_ts: Ts::from(12),
@@ -60,6 +61,7 @@ fn a_lock_says_all_that_its_client_has_said() {
         ..Lock::new(LockKind::Pessimistic, Bytes::from_static(b"p"), start_ts, 4_000)
     };
     assert_eq!(only_lock(&world), reserved);
+
     let request = Prewrite {
         primary: Bytes::from_static(b"p"),
         ttl_ms: 5_000,
@@ -199,6 +201,7 @@ fn an_answer_that_is_too_large_is_refused_and_fewer_keys_are_answered() {
         let command = prewrite(put(user, &"v".repeat(400)), Ts::from(5), CommitMode::OnePhase);
         world.write(&command).expect("the key is free");
     }
+
     let rules = || ReadRules::at(Ts::from(20));
     let batch = |users: &[&str]| -> Result<usize> {
         let keys = users.iter().map(|user| key(user)).collect();
@@ -211,6 +214,7 @@ fn an_answer_that_is_too_large_is_refused_and_fewer_keys_are_answered() {
         scan.response_bytes_max = 1_000;
         Ok(world.read(scan)?.entries.len())
     };
+
     for (fewer, all) in [(batch(&["a", "c"]), batch(&["a", "b", "c"])), (scan(2), scan(3))] {
         assert!(matches!(fewer, Ok(2)));
         let Err(Error::Other(error)) = all else { panic!("more than there is space for") };

@@ -281,8 +281,10 @@ mod tests {
         let source = Arc::new(Slow::default());
         let horizon = TsHorizon::new(source.clone());
         let mut task = Context::from_waker(Waker::noop());
+
         let mut asks: Vec<_> = (0..5).map(|_| Box::pin(horizon.fetch_ts())).collect();
         assert!(asks.iter_mut().all(|ask| ask.as_mut().poll(&mut task).is_pending()));
+
         // The fetching caller gives up, so its fetch serves none of the others.
         drop(asks.remove(0));
         assert!(!source.answer(7));
@@ -291,6 +293,7 @@ mod tests {
         for mut ask in asks {
             assert_eq!(ask.as_mut().poll(&mut task), Poll::Ready(at(8)), "of one question");
         }
+
         // The last fetch started before this caller arrived, and cannot be reused.
         let mut late = Box::pin(horizon.fetch_ts());
         assert!(late.as_mut().poll(&mut task).is_pending());

@@ -233,12 +233,14 @@ mod tests {
         let points = SafePoints::new(Arc::new(clock.clone()));
         let waits =
             || [9, 10, 29, 30].map(|read_ts| points.propagation_time_left(ts(read_ts)).as_secs());
+
         let mut seen = Vec::new();
         for safe_point in [10, 20, 30, 30, 40, 50] {
             points.update(ts(safe_point), clock.monotonic(), LEASE);
             seen.push(waits());
             clock.advance_ms(5_000);
         }
+
         let expected = [
             [12, 0, 0, 0],
             [7, 12, 0, 0],
@@ -254,9 +256,11 @@ mod tests {
     #[test]
     fn a_safe_point_is_kept_when_all_requests_admitted_before_it_have_ended() {
         let points = SafePoints::disabled();
+
         let early = points.admit_lock(ts(10)).unwrap();
         points.update(ts(50), Duration::ZERO, LEASE);
         assert_eq!(points.enforced(), Ts::ZERO);
+
         let late = points.admit_lock(ts(60)).unwrap();
         points.update(ts(70), Duration::ZERO, LEASE);
         drop(early);
@@ -265,8 +269,10 @@ mod tests {
             Ts::ZERO,
             "another one is under way that is below the newest"
         );
+
         drop(late);
         assert_eq!(points.enforced(), ts(70));
+
         let _young = points.admit_lock(ts(71)).unwrap();
         assert_eq!(points.enforced(), ts(70));
     }
@@ -276,22 +282,28 @@ mod tests {
         let clock = ManualClock::default();
         let points = SafePoints::new(Arc::new(clock.clone()));
         let mut task = Context::from_waker(Waker::noop());
+
         let mut waiting = pin!(points.wait_for_lease());
         assert!(waiting.as_mut().poll(&mut task).is_pending());
+
         points.update(ts(50), clock.monotonic(), LEASE);
         assert_eq!(waiting.as_mut().poll(&mut task), Poll::Ready(()));
         assert!(points.check_read(ts(60)).unwrap());
+
         clock.advance_ms(60_000);
         assert!(!points.check_read(ts(60)).unwrap());
         assert!(points.admit_lock(ts(60)).unwrap().is_none());
         assert!(points.check_read(ts(40)).is_err(), "that is certain");
+
         points.update(ts(50), clock.monotonic(), LEASE);
         assert!(points.check_read(ts(60)).unwrap());
+
         // The next response is slow, and the lease counts from the request.
         let asked_at = clock.monotonic();
         clock.advance_ms(59_000);
         points.update(ts(50), asked_at, LEASE);
         assert!(points.check_read(ts(60)).unwrap());
+
         clock.advance_ms(1_000);
         assert!(!points.check_read(ts(60)).unwrap(), "the others go on without this store");
     }

@@ -59,6 +59,7 @@ fn a_missing_file_is_found_wherever_it_was() {
     drop(filled(&original, 60));
     let files = entry_files(&original);
     assert!(files.len() >= 4, "{files:?}");
+
     for number in [1, files.len() - 1] {
         let copy = root.path().join(format!("without-{number}"));
         copy_as_killed(&original, &copy);
@@ -66,6 +67,7 @@ fn a_missing_file_is_found_wherever_it_was() {
         fs::remove_file(&victim).expect("remove");
         assert_refused(&copy, &victim);
     }
+
     let copy = root.path().join("without-any");
     copy_as_killed(&original, &copy);
     for file in entry_files(&copy) {
@@ -104,12 +106,15 @@ fn after_a_crash_a_torn_end_is_forgiven_and_nothing_before_it_is_lost() {
     let root = tempfile::tempdir().expect("a directory");
     let log = filled(&root.path().join("log"), 5);
     let file = entry_files(&root.path().join("log")).pop().expect("a file");
+
     // Four complete entries, part of the fifth, then garbage. An entry's header precedes its data.
     let bytes = fs::read(&file).expect("read");
     let data = bytes.windows(300).rposition(|window| window == [b'a'; 300]).expect("the fifth");
+
     for tear in [data - 20, data, data + 100, data + 299] {
         let copy = root.path().join(format!("torn-{tear}"));
         copy_as_killed(&root.path().join("log"), &copy);
+
         let mut bytes = bytes.clone();
         let mut garbage = 1;
         for byte in &mut bytes[tear..] {
@@ -117,9 +122,11 @@ fn after_a_crash_a_torn_end_is_forgiven_and_nothing_before_it_is_lost() {
             *byte = garbage as u8;
         }
         fs::write(copy.join(file.file_name().expect("a name")), bytes).expect("write");
+
         let bounds = reopened(&copy).expect("a crash is no corruption").bounds(1).expect("read");
         assert_eq!(bounds, Some(LogBounds { first: 1, last: 4 }));
     }
+
     drop(log);
 }
 
@@ -130,11 +137,13 @@ fn corruption_before_the_newest_file_names_the_file_also_after_a_crash() {
     let copy = root.path().join("copy");
     copy_as_killed(&root.path().join("log"), &copy);
     drop(log);
+
     let victim = entry_files(&copy).remove(1);
     let mut bytes = fs::read(&victim).expect("read");
     // The end of a record holds its checksum.
     *bytes.last_mut().expect("bytes") ^= 1;
     fs::write(&victim, bytes).expect("write");
+
     let refused = reopened(&copy).err().expect("refused").to_string();
     let name = victim.file_name().expect("a name").to_string_lossy();
     assert!(refused.contains(&*name), "{refused}");
@@ -193,6 +202,7 @@ fn what_was_compacted_does_not_come_back_when_its_record_was_purged() {
     let root = tempfile::tempdir().expect("a directory");
     let directory = root.path().join("log");
     let log = filled(&directory, 20);
+
     // A purge rewrites region 1's few entries. Then the compaction is recorded, and that record's file is purged while
     // the rewritten entries stay.
     let fill = |from: u64, to: u64| {
@@ -205,14 +215,17 @@ fn what_was_compacted_does_not_come_back_when_its_record_was_purged() {
     };
     let oldest = |directory: &Path| entry_files(directory).remove(0);
     let first_file = oldest(&directory);
+
     fill(1, 100);
     assert_ne!(oldest(&directory), first_file, "nothing was purged");
+
     let batch = vec![LogOperation::CompactTo(1, 15)];
     log.write(batch, Durability::Synced).expect("writes");
     let compaction_file = entry_files(&directory).pop().expect("a file");
     fill(100, 200);
     fill(200, 300);
     assert!(!compaction_file.exists(), "the record was not purged");
+
     drop(log);
     let bounds = reopened(&directory).expect("opens").bounds(1).expect("read");
     assert_eq!(bounds, Some(LogBounds { first: 15, last: 20 }));

@@ -63,15 +63,18 @@ fn the_space_of_deleted_pairs_returns_without_further_writes_if_it_is_worth_it()
             batch.delete(RAW, key(number));
         }
     }
+
     let cases: [(fn(&mut WriteBatch), _); 4] = [
         (|batch| every(batch, 10), 100..110),
         (|batch| every(batch, 2), 50..56),
         (|batch| every(batch, 1), 0..1),
         (|batch| batch.delete_range(RAW, KeyRange::new(key(300), key(PAIRS - 300))), 10..14),
     ];
+
     for (delete, expected) in cases {
         let (_home, engine) = filled(&ManualClock::at(1_000));
         assert!(left_after_checks(&engine) >= 100);
+
         write(&engine, delete);
         let left = left_after_checks(&engine);
         assert!(expected.contains(&left), "{left} is not in {expected:?}");
@@ -82,15 +85,18 @@ fn the_space_of_deleted_pairs_returns_without_further_writes_if_it_is_worth_it()
 fn the_space_of_a_few_large_values_among_many_small_ones_returns() {
     let (home, engine) = filled(&ManualClock::at(1_000));
     let large = || (100..PAIRS).step_by(500).map(|number| key(number) + "/large");
+
     write(&engine, |batch| {
         for key in large() {
             batch.put(RAW, key, vec![1; 1 << 20]);
         }
     });
     engine.compact_fully(RAW);
+
     let tables = files(home.path(), ".sst");
     assert!(left_after_checks(&engine) > 300);
     assert!(files(home.path(), ".sst").is_subset(&tables), "live values were taken for garbage");
+
     write(&engine, |batch| {
         for key in large() {
             batch.delete(RAW, key);
@@ -139,18 +145,22 @@ fn tombstones_are_passed_twice_and_again_only_after_an_ingestion() {
             batch.delete(RAW, key(number));
         }
     });
+
     let has_pairs = || {
         SkippingCursor::new(&*engine.view(), ScanTarget::Keys(RAW), &KeyRange::default(), 0, false)
             .seek_to_start()
     };
+
     for _ in 0..2 {
         assert!(cache_only::run(has_pairs).is_none() && !has_pairs().unwrap());
     }
     assert!(cache_only::run(has_pairs).is_some());
+
     let path = home.path().join("table");
     let mut table = engine.table_writer(RAW, &path).unwrap();
     table.put(b"b", b"").unwrap();
     table.finish().unwrap();
     engine.ingest_within(RAW, &[path], &[KeyRange::new("b", "c")]).unwrap();
+
     assert!(has_pairs().unwrap());
 }

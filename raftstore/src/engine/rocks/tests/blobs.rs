@@ -94,16 +94,19 @@ fn the_space_of_blobs_returns_however_they_are_deleted_and_after_a_restart() {
     fn most() -> KeyRange {
         KeyRange::new(key(0), key(90))
     }
+
     let cases: [fn(&RocksEngine); 4] = [
         |engine| delete(engine, 0..90),
         |engine| age::write(engine, |batch| batch.delete_range(VALUES, most())),
         |engine| engine.destroy_range(VALUES, &most()).unwrap(),
         |engine| ingest(engine, most(), 0..0),
     ];
+
     for delete in cases {
         let (home, engine) = filled(true);
         delete(&engine);
         drop(engine);
+
         let engine = start(&home, true);
         assert!(collected(&engine, false) <= 13);
         assert_size(&engine, 0, 90, 0);
@@ -122,6 +125,7 @@ fn a_range_has_the_size_of_its_own_blobs_wherever_they_came_from() {
         let (home, engine) = filled(before);
         drop(engine);
         let engine = start(&home, after);
+
         ingest(&engine, KeyRange::new(key(200), key(300)), 200..210);
         age::write(&engine, |batch| {
             batch.put(VALUES, key(300), value(0));
@@ -130,6 +134,7 @@ fn a_range_has_the_size_of_its_own_blobs_wherever_they_came_from() {
             }
         });
         engine.compact_fully(VALUES);
+
         assert_size(&engine, 20, 50, 30);
         // Without blob files for them, these count twice.
         assert_size(&engine, 200, 300, if after { 10 } else { 20 });
@@ -161,11 +166,14 @@ fn a_blob_file_that_is_changed_short_or_missing_is_corruption() {
         |path, bytes| fs::write(path, &bytes[..1_000]),
         |path, _| fs::remove_file(path),
     ];
+
     for harm in harms {
         let (home, engine) = filled(true);
         drop(engine);
+
         let path = home.path().join(files(home.path(), ".blob").pop_first().unwrap());
         harm(&path, fs::read(&path).unwrap()).unwrap();
+
         let read = RocksEngine::open(home.path(), &RocksConfig::small(), None).and_then(|engine| {
             (0..COUNT).try_for_each(|number| engine.get(VALUES, key(number).as_bytes()).map(drop))
         });
@@ -192,9 +200,11 @@ fn many_small_files_do_not_make_a_step_move_more() {
 #[test]
 fn a_destroyed_range_of_whole_tables_frees_their_blobs() {
     let (_home, engine) = filled(true);
+
     // RocksDB drops no table that it is compacting.
     let values = engine.database.cf_handle(VALUES.name()).unwrap();
     engine.database.set_options_cf(values, &[("disable_auto_compactions", "true")]).unwrap();
+
     // Values that stay in the tables, so that there are many. The blobs of the one that crosses the range's end must be
     // too few to start a collection by themselves, wherever compactions have cut it.
     for number in 0..90 * 6 {
@@ -202,6 +212,7 @@ fn a_destroyed_range_of_whole_tables_frees_their_blobs() {
         age::write(&engine, |batch| batch.put(VALUES, key, vec![0; 30 << 10]));
     }
     engine.compact_fully(VALUES);
+
     engine.destroy_range(VALUES, &KeyRange::new(key(0), key(90))).unwrap();
     assert!(collected(&engine, false) <= 20);
 }
@@ -244,6 +255,7 @@ fn wrong_sizes_change_no_read() {
 fn collects_what_is_corrupted() {
     let (home, engine) = filled(true);
     drop(engine);
+
     for name in files(home.path(), ".blob") {
         let path = home.path().join(name);
         let mut bytes = fs::read(&path).unwrap();
@@ -252,6 +264,7 @@ fn collects_what_is_corrupted() {
         }
         fs::write(path, bytes).unwrap();
     }
+
     let engine = start(&home, true).with_exit_on_corruption();
     delete(&engine, 0..50);
     collected(&engine, false);

@@ -23,6 +23,7 @@ fn telling_of_syncs(home: &Path, engine: RocksEngine) -> (RocksEngine, Options) 
 fn the_log_is_synced_whenever_a_caller_relies_on_a_write() {
     let (home, engine) = holding(&[]);
     let (engine, options) = telling_of_syncs(home.path(), engine);
+
     let mut before = options.get_ticker_count(Ticker::WalFileSynced);
     let mut is_synced = || {
         let now = options.get_ticker_count(Ticker::WalFileSynced);
@@ -34,13 +35,17 @@ fn the_log_is_synced_whenever_a_caller_relies_on_a_write() {
         batch
     };
     let write = |batch, durability| engine.write(batch, durability).expect("write");
+
     write(batch(), Durability::Buffered);
     assert!(!is_synced(), "otherwise this test sees nothing");
+
     write(batch(), Durability::Synced);
     assert!(is_synced());
+
     write(batch(), Durability::Buffered);
     write(WriteBatch::new(), Durability::Synced);
     assert!(is_synced(), "a log of raft is cut in the belief that this holds");
+
     write(batch(), Durability::Buffered);
     let path = home.path().join("table");
     let mut table = engine.table_writer(ColumnFamily::Raw, &path).expect("a table");
@@ -70,16 +75,21 @@ fn a_log_that_was_synced_and_is_gone_is_missed() {
 #[test]
 fn a_page_that_a_log_lacks_takes_all_that_was_written_later() {
     let (home, engine) = holding(&[]);
+
     // 512-byte records (27 bytes of overhead) fill a WAL block exactly.
     for number in 0..100 {
         put(&engine, FAMILY, &format!("{number:04}"), &"v".repeat(512 - 27));
     }
+
     let copy = copy(home.path());
     let log = files(copy.path(), ".log").into_iter().next_back().expect("a log");
     let mut bytes = fs::read(&log).expect("read");
     assert!(bytes[32 << 10..][..40].windows(4).any(|key| key == b"0064"), "records fit");
+
+    // Zero one page, as a power loss can.
     bytes[4096..8192].fill(0);
     fs::write(&log, bytes).expect("write");
+
     let engine = open(copy.path()).expect("power loss is no corruption");
     let left: Vec<usize> =
         (0..100).filter(|number| has(&engine, &format!("{number:04}"))).collect();
@@ -90,19 +100,23 @@ fn a_page_that_a_log_lacks_takes_all_that_was_written_later() {
 #[test]
 fn a_manifest_whose_last_record_was_torn_is_no_corruption() {
     let (home, engine) = holding(&[]);
+
     // Use another family, so that the shared WAL is kept when one is flushed.
     put(&engine, ColumnFamily::Lock, "a", "1");
     // The bounds of a table are in its record, which makes this one longer than two sectors.
     let long = "k".repeat(600);
     put(&engine, FAMILY, &long, "1");
     engine.flush(FAMILY);
+
     let copy = copy(home.path());
     let current = fs::read_to_string(copy.path().join("CURRENT")).expect("read");
     let manifest = copy.path().join(current.trim_end());
     let mut bytes = fs::read(&manifest).expect("read");
     let bound = bytes.windows(600).position(|bytes| bytes == long.as_bytes()).expect("a bound");
+
     bytes[(bound / 512 + 1) * 512..].fill(0);
     fs::write(&manifest, bytes).expect("write");
+
     let engine = open(copy.path()).expect("power loss is no corruption");
     assert!(has(&engine, &long));
     assert!(engine.get(ColumnFamily::Lock, b"a").expect("get").is_some());

@@ -183,15 +183,18 @@ fn every_corrupted_or_missing_part_is_one_clear_error_and_nothing_is_made_again(
         (".sst", |path| fs::remove_file(path).expect("remove")),
         (".sst", |path| fs::write(path, [7; 100]).expect("write")),
     ];
+
     let (home, engine) = holding(&["a", "b"]);
     engine.close(Duration::from_secs(5)).expect("close");
     drop(engine);
+
     for (number, (part, harm)) in harms.into_iter().enumerate() {
         let copy = copy(home.path());
         let victim = files(copy.path(), "").into_iter().find(|path| {
             path.file_name().expect("a file has a name").to_string_lossy().contains(part)
         });
         harm(&victim.expect("the part is there"));
+
         let tables = files(copy.path(), ".sst");
         let error = refused(copy.path());
         assert!(matches!(error, Error::Corrupted { .. }), "harm {number}: {error:?}");
@@ -286,12 +289,14 @@ fn a_log_cut_anywhere_loses_a_suffix_of_batches() {
     const BATCHES: usize = 60;
     let home = tempfile::tempdir().expect("temporary directory");
     let engine = open(home.path()).expect("open");
+
     for number in 0..BATCHES {
         if number == BATCHES / 2 {
             // From here on one family has a file and the others have only a log that is no longer
             // written.
             engine.flush(ColumnFamily::Lock);
         }
+
         let mut batch = WriteBatch::new();
         for family in [ColumnFamily::Default, ColumnFamily::Lock] {
             // Over several blocks of the log, so that something could follow a torn one.
@@ -299,9 +304,11 @@ fn a_log_cut_anywhere_loses_a_suffix_of_batches() {
         }
         engine.write(batch, Durability::Buffered).expect("write");
     }
+
     let log = files(home.path(), ".log").into_iter().next_back().expect("a log");
     let name = log.file_name().expect("a file has a name");
     let whole = fs::read(&log).expect("read");
+
     let mut last = 0;
     for cut in (0..12).map(|part| whole.len() * part / 11) {
         let copy = copy(home.path());
@@ -311,6 +318,8 @@ fn a_log_cut_anywhere_loses_a_suffix_of_batches() {
         last = left;
     }
     assert_eq!(last, BATCHES, "the whole log holds everything");
+
+    // A flipped bit in the middle of the log also loses only a suffix.
     let copy = copy(home.path());
     let mut torn = whole.clone();
     let middle = whole.len() / 2;
@@ -341,19 +350,23 @@ fn raw(engine: &RocksEngine, key: &str) -> Option<Bytes> {
 fn expired_raw_pairs_leave_when_files_are_merged_and_no_others() {
     let clock = ManualClock::at(100_500);
     let (_home, engine) = expiring(&clock);
+
     for (key, value) in [("past", "99"), ("now", "100"), ("later", "101"), ("never", "-")] {
         put(&engine, ColumnFamily::Raw, key, value);
     }
     put(&engine, FAMILY, "past", "99");
     put(&engine, ColumnFamily::Raw, "w", "99");
+
     engine.compact_fully(ColumnFamily::Raw);
     engine.compact_fully(FAMILY);
+
     assert_eq!(raw(&engine, "past"), None);
     assert_eq!(raw(&engine, "now"), Some("100".into()), "a reader may still show this second");
     assert_eq!(raw(&engine, "later"), Some("101".into()));
     assert_eq!(raw(&engine, "never"), Some("-".into()));
     assert!(has(&engine, "past"), "other families do not expire");
     assert!(raw(&engine, "w").is_some(), "nor do the rows of a reserved range");
+
     clock.advance_ms(1_000);
     engine.compact_fully(ColumnFamily::Raw);
     assert_eq!(raw(&engine, "now"), None);
@@ -395,8 +408,10 @@ fn closing_waits_for_views_and_names_their_holders() {
         let view = reader.spawn_scoped(scope, || engine.view()).expect("start a thread");
         view.join().expect("join")
     });
+
     let error = engine.close(Duration::from_millis(1)).expect_err("a view is held");
     assert!(error.to_string().contains("1 by thread slow-reader"), "{error}");
+
     std::thread::scope(|scope| {
         let closing = scope.spawn(|| engine.close(Duration::from_secs(60)));
         drop(view);
@@ -436,15 +451,18 @@ fn statistics_count_what_is_there() {
     let (_home, engine) = holding(&["a", "b"]);
     put(&engine, ColumnFamily::Raw, "c", "1");
     let view = engine.view();
+
     let statistics = engine.statistics().expect("statistics");
     let of = |family| {
         statistics.families.iter().find(|numbers| numbers.family == family).expect("every family")
     };
+
     assert!(of(FAMILY).table_bytes > 0 && of(FAMILY).estimated_keys == 2, "{statistics:?}");
     assert!(of(ColumnFamily::Raw).table_bytes == 0 && of(ColumnFamily::Raw).estimated_keys == 1);
     assert!(of(ColumnFamily::Raw).memtable_bytes > 0 && statistics.write_buffers_bytes > 0);
     assert_eq!((statistics.views, statistics.background_errors), (1, 0));
     assert!(!statistics.write_stopped);
+
     drop(view);
     assert_eq!(engine.statistics().expect("statistics").views, 0);
 }
@@ -492,6 +510,7 @@ fn holding_versions() -> (TempDir, RocksEngine) {
 fn filters_hide_no_version_and_no_other_key() {
     let (_home, engine) = holding_versions();
     let view = engine.view();
+
     let mut seen = 0;
     for key in ["apple", "banana", "cherry", "pea", "peach", "pear", "p", "zucchini"] {
         let range = versions(key);
@@ -500,13 +519,16 @@ fn filters_hide_no_version_and_no_other_key() {
         assert_eq!(filtered, searched, "{key}");
         seen += filtered.len();
     }
+
     let all = KeyRange::new("", "");
     let everything = walk(view.cursor(ColumnFamily::Write, &all).expect("cursor"));
     assert_eq!((everything.len(), seen), (7, 7));
+
     let last = KeyRange::new(version("peach", 8), version("zucchini", 0));
     let keys = walk(view.cursor(ColumnFamily::Write, &last).expect("cursor"));
     assert_eq!(keys, [version("peach", 9), version("pear", 1)], "it begins where no key is");
     assert!(engine.approximate_size(ColumnFamily::Write, &last).expect("size") > 0);
+
     assert_eq!(engine.get(ColumnFamily::Write, &version("pear", 2)).expect("get"), None);
     assert!(engine.get(ColumnFamily::Write, &version("pear", 1)).expect("get").is_some());
 }
@@ -564,12 +586,15 @@ fn what_lies_in_buffers_and_what_lies_in_files_is_told_apart() {
         assert_eq!(engine.approximate_size(FAMILY, range).expect("size"), tables + buffers);
         (tables, buffers)
     };
+
     assert_eq!(sizes(&all), (0, 20_000 * 107));
     assert_eq!(sizes(&half), (0, 10_000 * 107));
+
     engine.compact_fully(FAMILY);
     let [(whole, _), (part, _)] = [&all, &half].map(sizes);
     assert!(part.abs_diff(whole / 2) < whole / 10, "half of {whole} is {part}");
     assert_eq!(sizes(&all).1 + sizes(&half).1, 0);
+
     let nothing = KeyRange::new("k01", "k01");
     assert_eq!(sizes(&nothing), (0, 0));
 }
@@ -597,13 +622,16 @@ fn what_deletions_have_left_is_given_back_step_by_step() {
         let size = |path: &PathBuf| fs::metadata(path).map_or(0, |found| found.len());
         files(home.path(), ".sst").iter().map(size).sum::<u64>()
     };
+
     let all = bytes();
     assert!(!engine.reclaim().expect("a step"), "nothing is deleted");
+
     let mut batch = WriteBatch::new();
     for number in (0..20_000).filter(|number| number % 4 != 0) {
         batch.delete(FAMILY, format!("k{number:06}"));
     }
     engine.write(batch, Durability::Buffered).expect("write");
+
     let steps = (0..100).take_while(|_| engine.reclaim().expect("a step")).count();
     assert!((2..100).contains(&steps), "{steps}");
     assert!(bytes() < all / 2, "{} of {all} bytes are left", bytes());

@@ -68,10 +68,12 @@ fn a_build_first_removes_the_earlier_snapshots_of_its_region_and_no_others() {
         let path = cluster.machines[&leader].directory.path().join(format!("{name}.meta"));
         std::fs::write(path, "x").unwrap();
     }
+
     cluster.hang(leader, |actor| matches!(actor, Actor::Builder));
     cluster.change(REGION, &[(ConfChangeType::AddLearnerNode, peer(34, 4))]);
     cluster.run(5);
     cluster.step(2);
+
     let mut earlier = cluster.snapshots(leader);
     earlier.retain(|name| name.ends_with("_1_1"));
     assert_eq!(earlier, ["Sender 2_1_1".to_string(), format!("Receiver {REGION}_1_1")]);
@@ -95,17 +97,20 @@ fn other_work_goes_on_while_a_large_snapshot_is_installed() {
     cluster.hang(4, |actor| matches!(actor, Actor::Background));
     cluster.overtake();
     assert!(cluster.is_pending(leader), "it must not be promoted yet");
+
     cluster.reopen(4, small());
     cluster.run(5);
     let installing =
         cluster.machines[&4].store.peer_statuses().into_iter().map(|status| status.is_installing);
     assert_eq!(installing.collect::<Vec<_>>(), [false, true], "nor does a start wait for it");
+
     // A step that has to wait is taken up again.
     cluster.step(5);
     let applying = cluster.occupy(4, Activity::Applying);
     cluster.step(2);
     drop(applying);
     cluster.run(10);
+
     cluster.promote();
 }
 
@@ -115,6 +120,7 @@ fn a_snapshot_waits_for_the_disk_of_its_sender_and_the_compactions_of_its_receiv
     cluster.put_rows(0..40);
     cluster.machines[&leader].engine.simulate(Some(SimulatedCondition::LargerThanAnyDisk));
     cluster.machines[&4].engine.simulate(Some(SimulatedCondition::BehindWithCompaction));
+
     cluster.change(REGION, &[(ConfChangeType::AddLearnerNode, peer(34, 4))]);
     for (store, installed) in [(leader, 0), (4, 1)] {
         cluster.run(40);
@@ -123,6 +129,7 @@ fn a_snapshot_waits_for_the_disk_of_its_sender_and_the_compactions_of_its_receiv
         assert_eq!((0..40).filter(has).count(), installed);
         cluster.machines[&store].engine.simulate(None);
     }
+
     cluster.promote();
 }
 
@@ -147,6 +154,7 @@ fn the_limits_of_the_log_follow_the_size() {
         cluster.put_rows(0..100);
         cluster.run(10);
         cluster.reopen_all(&RaftConfig { report_ticks: 9_999, ..config });
+
         let (leader, before) = cluster.leader(REGION);
         let reports = cluster.machine(leader).store.take_reports();
         assert!(
@@ -156,11 +164,13 @@ fn the_limits_of_the_log_follow_the_size() {
                 .any(|size| size.region_size.bytes > 100_000),
             "a new leader measures it"
         );
+
         cluster.cut_off_only(&[leader % 3 + 1]);
         let mut is_cut_after = |entries| {
             for _ in 0..entries {
                 cluster.put_rows(0..1);
             }
+
             // Overwrites have raised the estimate.
             cluster.handle(leader).reconfigure(&RaftConfig { report_ticks: 1, ..config });
             for _ in 0..2 {
@@ -171,6 +181,7 @@ fn the_limits_of_the_log_follow_the_size() {
             }
             (cluster.leader(REGION).1.truncated > before.last_index, cluster.is_pending(leader))
         };
+
         assert_eq!(is_cut_after(within), (false, within > 256));
         assert_eq!(is_cut_after(beyond), (true, true));
     }
@@ -183,14 +194,18 @@ fn the_log_waits_for_an_installation_twice_as_long_as_the_snapshot_took() {
     cluster.hang(leader, |actor| matches!(actor, Actor::Builder));
     cluster.leave_without_log(leader % 3 + 1);
     cluster.run(40);
+
     cluster.hanging = None;
     cluster.run(2);
     let index = cluster.leader(REGION).1.applied;
+
     for _ in 0..3 {
         cluster.put_rows(0..40);
     }
+
     cluster.run(60);
     assert!(cluster.leader(REGION).1.truncated <= index);
+
     cluster.run(30);
     assert!(cluster.leader(REGION).1.truncated > index);
 }

@@ -139,6 +139,7 @@ fn an_idle_range_sleeps_and_has_no_leader_on_a_store_that_is_cut_off() {
     for store in 1..=3 {
         let (mut cluster, leader) = Cluster::with_reserved_range();
         let notices = cluster.observe(store);
+
         cluster.run(40);
         assert_eq!(rows(cluster.handle(store)), Some(0));
         cluster.settle();
@@ -149,9 +150,11 @@ fn an_idle_range_sleeps_and_has_no_leader_on_a_store_that_is_cut_off() {
                 .iter()
                 .all(|status| status.is_hibernating)
         );
+
         // Long enough for sleepers to check their membership.
         cluster.run(260);
         assert_eq!(notices.take(), [format!("leader {leader}")]);
+
         cluster.cut_off_only(&[store]);
         cluster.run(35);
         assert_eq!(notices.take(), ["leader 0"]);
@@ -165,15 +168,18 @@ fn both_followers_note_a_lost_leader_however_soon_it_is_replaced() {
     // The timeouts differ from term to term, and the replicas sleep in some rounds.
     for round in 0..30 {
         let leader = cluster.leader(REGION).0;
+
         let counts = |cluster: &Cluster| {
             [leader % 3 + 1, (leader + 1) % 3 + 1]
                 .map(|store| cluster.published(store).unwrap().leaders_lost)
         };
         let before = counts(&cluster);
+
         cluster.cut_off_only(&[leader]);
         cluster.run(60);
         let after = counts(&cluster);
         assert!(after[0] > before[0] && after[1] > before[1], "round {round}");
+
         cluster.cut_off_only(&[]);
         cluster.run(25);
         cluster.put_rows(0..round % 2);
@@ -185,16 +191,20 @@ fn a_range_has_no_view_while_its_data_is_replaced_or_removed() {
     let (mut cluster, leader) = Cluster::with_reserved_range();
     let follower = leader % 3 + 1;
     let notices = cluster.observe(follower);
+
     let applying = cluster.occupy(follower, Activity::Applying);
     cluster.leave_without_log(follower);
     cluster.run(10);
     assert!(cluster.published(follower).is_some() && rows(cluster.handle(follower)).is_none());
+
     drop((applying, notices.take()));
     cluster.run(20);
     assert_eq!(notices.take(), ["apply Some(40)"]);
+
     let own = peer(30 + follower, follower);
     cluster.change(REGION, &[(ConfChangeType::AddLearnerNode, own)]);
     assert_eq!(notices.take(), ["remove None"], "a learner serves nothing");
+
     cluster.change(REGION, &[(ConfChangeType::AddNode, own)]);
     cluster.change(REGION, &[(ConfChangeType::RemoveNode, own)]);
     cluster.run(60);
@@ -253,13 +263,16 @@ fn a_range_reports_its_size_and_is_neither_scanned_nor_split() {
     for _ in 0..2 {
         cluster.put_rows(0..40);
     }
+
     cluster.handle(leader).split_in_half(cluster.leader(REGION).1.region);
     cluster.run(40);
+
     let store = &mut cluster.machine(leader).store;
     let report =
         store.take_reports().into_iter().rfind(|report| report.region.id == REGION).unwrap();
     assert_eq!(report.size.unwrap().region_size.bytes as usize, 40 * (row(0).len() + ROW_BYTES));
     assert_eq!(store.handle().counters().region_scans.load(Relaxed), 0);
+
     for (region_id, range) in [(REGION, RANGE), (1, RangeId(9))] {
         let split_key = [&range_start(range)[..], b"k"].concat().into();
         let requests =
@@ -278,13 +291,16 @@ fn only_a_deleted_range_is_merged_and_its_last_row_stays() {
             .handle(leader)
             .published()
             .allow_merges(|view, _| view.get(RAW, &row(0)).unwrap().is_some());
+
         let freeze = Step::new(step::Kind::Freeze, (*cluster.leader(target).1.region).clone());
         let merge = admin_request::Command::Merge(freeze);
         assert!(format!("{:?}", cluster.admin(source, merge.clone())).contains("of its own"));
+
         cluster.put_rows(0..1);
         done(cluster.admin(source, merge));
         cluster.run(10);
         assert_eq!((cluster.replicas(leader).len(), cluster.published(leader)), (2, None));
+
         cluster.change(target, &[(ConfChangeType::AddLearnerNode, peer(44, 4))]);
         cluster.run(10);
         assert!(cluster.machines[&4].engine.get(RAW, &row(0)).unwrap().is_some());

@@ -22,16 +22,19 @@ fn a_replica_believes_in_its_removal_only_if_a_newer_configuration_says_so() {
     let (leader, status) = cluster.leader(1);
     let member = peer(10 + leader % 3 + 1, leader % 3 + 1);
     let known = status.region.epoch().conf_ver;
+
     // It receives the next configuration, which includes it, but does not apply it.
     cluster.stop_applying(member.store_id, 1);
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     cluster.run(4);
+
     for conf_ver in [0, known, known + 1] {
         cluster.machine(member.store_id).store.receive(tombstone(member, conf_ver));
         cluster.settle();
         let status = cluster.machines[&member.store_id].store.peer_statuses().remove(0);
         assert!(!status.is_destroying, "told by configuration {conf_ver}: {status:?}");
     }
+
     cluster.hanging = None;
     cluster.machine(member.store_id).store.receive(tombstone(member, known + 2));
     cluster.settle();
@@ -47,9 +50,11 @@ fn of_a_removed_replica_nothing_is_left_but_the_memory_that_it_was_there() {
     let removed = peer(10 + store, store);
     let to_it = |sent: &&RaftMessage| sent.to_peer == Some(removed);
     let late: Vec<RaftMessage> = cluster.overheard.iter().filter(to_it).cloned().collect();
+
     let change = cluster.begin_admin(1, change_one(ConfChangeType::RemoveNode, removed));
     cluster.settle();
     done(change.try_recv().expect("it is applied"));
+
     let left = |cluster: &Cluster| {
         let machine = &cluster.machines[&store];
         let start = crate::engine::keys::region_state(1);
@@ -70,13 +75,16 @@ fn of_a_removed_replica_nothing_is_left_but_the_memory_that_it_was_there() {
         let logs = machine.log.regions().expect("in memory");
         (states, logs, machine.store.peer_statuses().len())
     };
+
     assert_eq!(left(&cluster), (1, Vec::new(), 0), "it has its end behind it");
+
     // Neither late messages nor a power loss revive it.
     for message in late {
         cluster.machine(store).store.receive(message);
     }
     cluster.settle();
     assert_eq!(left(&cluster), (1, Vec::new(), 0));
+
     cluster.restart(store);
     cluster.run(30);
     assert_eq!(left(&cluster), (1, Vec::new(), 0));

@@ -13,8 +13,10 @@ fn a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off() {
     let parent = cluster.leader(1).0;
     let context = cluster.context(1);
     assert_eq!(cluster.read_by_lease(parent, &context, "a").as_deref(), Some("old"));
+
     cluster.stop_applying(parent, 1);
     let _split = cluster.begin_admin(1, cut("m", 2));
+
     let leads = |cluster: &Cluster| {
         let statuses = cluster.machines.values().flat_map(|machine| machine.store.peer_statuses());
         statuses.into_iter().any(|status| status.region.id == 2 && status.is_leader)
@@ -25,6 +27,7 @@ fn a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off() {
         cluster.run(1);
     }
     done(cluster.put(2, "a", "new"));
+
     let mut reads = Vec::new();
     for _ in 0..5 {
         reads.push(cluster.begin_get(parent, Consistency::Leader));
@@ -32,8 +35,10 @@ fn a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off() {
         assert_eq!(cluster.read_by_lease(parent, &context, "a"), None);
     }
     assert_eq!(cluster.leader(1).0, parent, "it leads what is left");
+
     cluster.hanging = None;
     cluster.run(5);
+
     for read in reads {
         let told = read.try_recv();
         assert!(matches!(told, Ok(Outcome::Refused(_))), "{told:?}");
@@ -47,6 +52,7 @@ fn a_leader_that_hears_of_a_later_term_reads_nothing_by_the_lease_that_it_had() 
     let (leader, status) = cluster.leader(1);
     let context = cluster.context(1);
     assert_eq!(cluster.read_by_lease(leader, &context, "a").as_deref(), Some("1"));
+
     let follower = peer(10 + leader % 3 + 1, leader % 3 + 1);
     let mut answer = Message { from: follower.id, to: status.peer.id, ..Default::default() };
     answer.set_msg_type(MessageType::MsgAppendResponse);
@@ -61,6 +67,7 @@ fn a_leader_that_hears_of_a_later_term_reads_nothing_by_the_lease_that_it_had() 
         ..RaftMessage::default()
     });
     turn_all(store).expect("it works");
+
     let now = store.peer_statuses().remove(0);
     assert_eq!((now.is_leader, now.lease), (false, None));
     assert_eq!(cluster.read_by_lease(leader, &context, "a"), None);

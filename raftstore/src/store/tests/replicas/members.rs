@@ -41,11 +41,13 @@ fn a_learner_that_needs_a_snapshot_gets_no_vote() {
     cluster.change(1, &[(LEARN, peer(14, 4))]);
     cluster.put_twenty("k");
     cluster.cut_log(1);
+
     let refusal = cluster.refuses(ADD, peer(14, 4));
     assert!(
         matches!(&refusal, Refusal::Admin(reason) if reason.contains("snapshot")),
         "{refusal:?}"
     );
+
     cluster.cut_off_only(&[]);
     cluster.run(30);
     cluster.change(1, &[(ADD, peer(14, 4))]);
@@ -76,8 +78,10 @@ fn the_heir_is_the_voter_that_has_most_of_the_log() {
     let leader = cluster.leader(1).0;
     let [behind, close] =
         [leader % 3 + 1, (leader + 1) % 3 + 1].map(|store| peer(10 + store, store));
+
     let refused = cluster.transfer_to(vec![peer(14, 4)]);
     assert!(matches!(refused, Outcome::Refused(Refusal::Admin(_))), "a learner: {refused:?}");
+
     cluster.cut_off_only(&[behind.store_id]);
     for number in 0..200 {
         drop(cluster.begin_put(1, &format!("k{number}"), "v"));
@@ -85,8 +89,10 @@ fn the_heir_is_the_voter_that_has_most_of_the_log() {
     }
     let refused = cluster.transfer_to(vec![behind]);
     assert!(matches!(refused, Outcome::Refused(Refusal::Admin(_))), "far behind: {refused:?}");
+
     cluster.cut_off_only(&[]);
     cluster.run(10);
+
     cluster.cut_off_only(&[behind.store_id]);
     done(cluster.put(1, "a", "1"));
     done(cluster.transfer_to(vec![behind, close, behind]));
@@ -117,9 +123,11 @@ fn a_leader_that_loses_its_vote_in_a_swap_gives_way() {
     cluster.change(1, &[(LEARN, peer(14, 4))]);
     cluster.run(30);
     let (former, status) = cluster.leader(1);
+
     cluster.change(1, &[(ADD, peer(14, 4)), (LEARN, status.peer)]);
     cluster.change(1, &[]);
     cluster.run(30);
+
     let (now, status) = cluster.leader(1);
     assert_ne!(now, former);
     assert_eq!(

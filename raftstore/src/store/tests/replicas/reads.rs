@@ -15,14 +15,17 @@ fn a_follower_that_can_serve_a_read_only_much_later_asks_again() {
         let follower = cluster.leader(1).0 % 3 + 1;
         cluster.stop_applying(follower, 1);
         done(cluster.put(1, "a", "1"));
+
         let read = cluster.begin_get(follower, Consistency::Replica);
         cluster.settle();
         assert!(read.try_recv().is_err(), "it has not applied what the leader has named");
+
         // The machine was suspended: time passed without ticks.
         cluster.clock.advance_ms(waits_ms);
         cluster.hanging = None;
         turn_all(&mut cluster.machine(follower).store).expect("it works");
         assert_eq!(read.try_recv().is_ok(), is_served, "after {waits_ms} ms");
+
         cluster.settle();
         assert!(is_served || matches!(read.try_recv(), Ok(Outcome::Done(_))));
     }
@@ -36,11 +39,13 @@ fn no_two_rounds_of_reads_have_the_same_context_not_even_in_two_lives_of_a_store
     let follower = cluster.leader(1).0 % 3 + 1;
     let mut contexts = BTreeSet::new();
     let mut rounds = 0;
+
     for _ in 0..2 {
         cluster.overheard.clear();
         for _ in 0..3 {
             assert!(cluster.get(follower, 1, "a", Consistency::Replica).is_some());
         }
+
         for sent in &cluster.overheard {
             let message = Message::parse_from_bytes(&sent.message).expect("raft has made it");
             if message.get_msg_type() == MessageType::MsgReadIndex {
@@ -48,9 +53,11 @@ fn no_two_rounds_of_reads_have_the_same_context_not_even_in_two_lives_of_a_store
                 rounds += 1;
             }
         }
+
         cluster.restart(follower);
         cluster.run(20);
     }
+
     assert!(rounds >= 6 && contexts.len() == rounds, "{} of {rounds}", contexts.len());
 }
 

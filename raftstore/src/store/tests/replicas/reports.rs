@@ -82,16 +82,20 @@ fn a_late_measurement_is_spoilt_neither_by_the_overwrites_nor_by_the_split_check
     let heir = cluster.leader(1).0 % 3 + 1;
     cluster.reopen(heir, RaftConfig { split_check_size: ByteSize::kib(8), ..config() });
     cluster.run(60);
+
     cluster.hang(heir, |actor| matches!(actor, Actor::Background));
     cluster.hand_over(1, heir);
     for _ in 0..3 {
         cluster.put_32_kib();
     }
+
     cluster.hanging = None;
     cluster.settle();
+
     let order = WorkerMessage::Report { include_hibernating: true };
     cluster.machine(heir).store.handle.router.workers[0].push([order]);
     cluster.settle();
+
     assert_eq!(cluster.reported_kib(heir), [(1, None), (1, Some(32))]);
 }
 
@@ -107,9 +111,11 @@ fn a_region_whose_members_change_is_reported_every_second() {
         }
         cluster.machine(leader).store.take_reports().len()
     };
+
     let settled = reports(&mut cluster);
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     let unsettled = reports(&mut cluster);
+
     assert!(settled <= 1 && (4..=8).contains(&unsettled), "{settled}, then {unsettled}");
 }
 

@@ -75,15 +75,19 @@ fn a_vote_that_overtakes_entries_is_on_the_disk_before_it_leaves() {
     let mut cluster = Cluster::with_little_credit();
     let (store, before) = cluster.leader(1);
     let slow = store % 3 + 1;
+
     cluster.hang(slow, |actor| matches!(actor, Actor::Applier(_)));
     let _answers = cluster.overload();
     cluster.cut_off_only(&[store]);
     cluster.run(60);
+
     let voted = cluster.machines[&slow].store.peer_statuses().remove(0);
     assert!(voted.term > before.term && voted.vote != 0, "{voted:?}");
+
     cluster.cut_off_only(&[1, 2, 3]);
     cluster.restart(slow);
     cluster.settle();
+
     let found = cluster.machines[&slow].store.peer_statuses().remove(0);
     assert_eq!((found.term, found.vote), (voted.term, voted.vote));
 }
@@ -102,9 +106,11 @@ fn a_change_of_the_region_is_durable_as_soon_as_it_is_applied() {
     let mut cluster = Cluster::led(3, 3);
     let (leader, status) = cluster.leader(1);
     let removed = leader % 3 + 1;
+
     let split = cluster.begin_admin(1, cut("m", 2));
     cluster.settle();
     done(split.try_recv().expect("it is applied"));
+
     for machine in cluster.machines.values() {
         for (region_id, bounds) in [(1, "[m, ∞)"), (2, "[, m)")] {
             let state = region_after_power_loss(machine, region_id).expect("it was born");
@@ -112,6 +118,7 @@ fn a_change_of_the_region_is_durable_as_soon_as_it_is_applied() {
             assert_eq!(region.bounds().to_string(), bounds);
         }
     }
+
     // A write is applied in the same batch as the change, which must still be synced.
     let leaver = peer(10 + removed, removed);
     cluster.stop_applying(leader, 1);
@@ -122,6 +129,7 @@ fn a_change_of_the_region_is_durable_as_soon_as_it_is_applied() {
     cluster.hanging = None;
     cluster.settle();
     done(change.try_recv().expect("it is applied"));
+
     for (store, machine) in &cluster.machines {
         let state = region_after_power_loss(machine, 1).expect("it was there");
         assert_eq!(state.state() == PeerState::Tombstone, *store == removed, "store {store}");

@@ -32,12 +32,14 @@ fn a_follower_that_acknowledges_nothing_is_not_sent_more_and_more() {
     let leader = cluster.leader(1).0;
     let slow = peer(10 + leader % 3 + 1, leader % 3 + 1);
     done(cluster.put(1, "a", "1"));
+
     cluster.hang(slow.store_id, is_log_writer);
     cluster.overheard.clear();
     for number in 0..20 {
         drop(cluster.begin_put(1, &format!("k{number}"), "v"));
         cluster.settle();
     }
+
     let brings_entries = |sent: &&RaftMessage| {
         let message = Message::parse_from_bytes(&sent.message).expect("raft has made it");
         message.get_msg_type() == MessageType::MsgAppend && !message.entries.is_empty()
@@ -68,6 +70,7 @@ fn much_that_waits_to_be_applied_is_not_written_in_one_go() {
     let mut cluster = Cluster::new(1, 1);
     cluster.run(2);
     cluster.stop_applying(1, 1);
+
     // Each entry is too small to be ingested, which would end a batch too.
     let value = "v".repeat(1 << 20);
     let mut written = Vec::new();
@@ -75,11 +78,13 @@ fn much_that_waits_to_be_applied_is_not_written_in_one_go() {
         written.push(cluster.begin_put(1, &format!("k{number}"), &value));
         cluster.settle();
     }
+
     let batches = |cluster: &Cluster| cluster.machines[&1].engine.unsynced_batches();
     let before = batches(&cluster);
     let (_, applier) = cluster.hanging.take().expect("set above");
     cluster.machine(1).store.run_actor(applier).expect("it works");
     assert_eq!(batches(&cluster) - before, 2);
+
     cluster.settle();
     assert!(written.iter().all(|answer| matches!(answer.try_recv(), Ok(Outcome::Done(_)))));
 }
@@ -100,15 +105,19 @@ fn a_follower_that_answers_nothing_does_not_starve_another_one() {
     });
     let leader = cluster.leader(1).0;
     let [deaf, hungry] = [leader % 5 + 1, (leader + 1) % 5 + 1];
+
     cluster.cut_off_only(&[deaf, hungry]);
     for number in 0..40 {
         done(cluster.put(1, &format!("k{number}"), &"v".repeat(4 << 10)));
     }
+
     cluster.hang(deaf, |actor| matches!(actor, Actor::LogWriter));
     cluster.cut_off_only(&[hungry]);
     cluster.run(20);
+
     cluster.cut_off_only(&[]);
     cluster.run(40);
+
     assert!(cluster.value_on(hungry, "k39").is_some(), "it has caught up");
     assert!(cluster.value_on(deaf, "k39").is_none());
 }

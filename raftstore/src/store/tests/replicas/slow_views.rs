@@ -117,11 +117,13 @@ fn a_follower_that_was_told_to_read_before_its_view_took_too_long_asks_again() {
         let (mut cluster, follower, slow) = Cluster::with_slow_views(false);
         cluster.run(3);
         cluster.overheard.clear();
+
         let read = cluster.begin_get(follower, Consistency::Replica);
         // The first view is taken when the command comes, the second when the leader has answered.
         turn_all(&mut cluster.machine(follower).store).expect("it works");
         slow.next_takes_ms.store(takes_ms, Ordering::SeqCst);
         done(cluster.wait(&read));
+
         let asks = |sent: &&RaftMessage| {
             let message = Message::parse_from_bytes(&sent.message).expect("raft has made it");
             message.get_msg_type() == MessageType::MsgReadIndex

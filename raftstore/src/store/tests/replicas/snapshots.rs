@@ -73,14 +73,17 @@ fn a_snapshot_has_all_that_was_handed_to_apply_before_it_was_ordered() {
     cluster.cut_off_only(&[away]);
     cluster.put_twenty("k");
     cluster.cut_log(1);
+
     // The snapshot request and the last writes are handled in one batch.
     cluster.stop_applying(leader, 1);
     let last = cluster.begin_put(1, "last", "v");
     cluster.settle();
+
     cluster.cut_off_only(&[]);
     cluster.run(5);
     cluster.hanging = None;
     cluster.run(10);
+
     done(last.try_recv().expect("it is applied"));
     assert!(cluster.machines[&away].store.peer_statuses()[0].truncated > 5, "it got a snapshot");
     assert_eq!(cluster.value_on(away, "last").as_deref(), Some("v"));
@@ -94,6 +97,7 @@ fn a_snapshot_whose_files_did_not_arrive_is_made_again() {
     cluster.cut_off_only(&[away]);
     cluster.put_twenty("k");
     cluster.cut_log(1);
+
     cluster.hang(leader, |actor| matches!(actor, Actor::Builder));
     cluster.cut_off_only(&[]);
     cluster.run(5);
@@ -101,10 +105,12 @@ fn a_snapshot_whose_files_did_not_arrive_is_made_again() {
     cluster.hanging = None;
     cluster.settle();
     assert_eq!(cluster.snapshots(leader).len(), 1, "it waits to be sent");
+
     for file in std::fs::read_dir(cluster.machines[&leader].directory.path()).expect("it is there")
     {
         std::fs::remove_file(file.expect("an entry").path()).expect("it is there");
     }
+
     cluster.cut_off_only(&[]);
     cluster.run(20);
     assert_eq!(cluster.value_on(away, "k7").as_deref(), Some("v"));
@@ -118,10 +124,12 @@ fn an_installed_snapshot_holds_nothing_any_more() {
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     cluster.run(30);
     assert_eq!(cluster.snapshots(4), Vec::<String>::new());
+
     cluster.split(1, "m", 2);
     cluster.change(2, &[(ConfChangeType::RemoveNode, peer(24, 4))]);
     cluster.run(10);
     assert_eq!(cluster.replicas(4).len(), 1, "{:?}", cluster.replicas(4));
+
     cluster.change(2, &[(ConfChangeType::AddLearnerNode, peer(29, 4))]);
     cluster.run(30);
     assert_eq!(cluster.replicas(4).len(), 2, "{:?}", cluster.replicas(4));
@@ -136,8 +144,10 @@ fn a_snapshot_has_low_priority_only_if_three_voters_or_more_are_all_well() {
         cluster.cut_off_only(is_one_away.then_some(follower).as_slice());
         keep_busy(&mut cluster);
         cluster.put_twenty("k");
+
         cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(99, 4))]);
         cluster.run(20);
+
         let snapshot = cluster
             .overheard
             .iter()

@@ -95,6 +95,7 @@ async fn a_late_step_holds_no_write_and_brings_none_into_the_cut() {
     for late in [Step::Prepare, Step::Hold, Step::Pin, Step::Keep, Step::Release] {
         let mut world = World::new();
         world.put("a", "before").await;
+
         for timely in [Step::Prepare, Step::Hold, Step::Pin] {
             step(&world, timely).await;
         }
@@ -180,11 +181,14 @@ async fn the_history_of_one_key_may_span_pages() {
         &[("a", 5, "1"), ("a", 12, &long), ("a", 14, &long), ("a", 16, &long), ("b", 13, "1")],
     );
     let request = ExportRequest { ts: 20, since_ts: 10, ..Default::default() };
+
     let first = export(&world, request.clone()).await;
     assert_eq!(shown(&first), ["a@16=600000 bytes", "a@14=600000 bytes"]);
+
     let rest = ExportRequest { start: first.next.clone(), resume_ts: first.resume_ts, ..request };
     let second = export(&world, rest).await;
     assert_eq!(shown(&second), ["a@12=600000 bytes", "b@13=1"]);
+
     let pairs =
         |page: &ExportResponse| [page.sum, page.sum_since].map(|sum| sum.expect("it is set").pairs);
     assert_eq!((pairs(&first), pairs(&second)), ([1, 0], [1, 1]), "each key counts once");

@@ -110,8 +110,10 @@ async fn what_is_ready_leaves_together_and_waits_for_nothing_else() {
     let mut world = World::new();
     world.put("k", "v").await;
     let mut stream = TestStream::open(&world.service);
+
     // The writer is not driven, so the put waits.
     stream.send([(7, raw_put("slow", "w")), (8, raw_get("k")), (9, nothing(5)), (10, None)]).await;
+
     let mut answers = stream.next().await;
     answers.sort_by_key(|(id, _)| *id);
     let [(8, Some(Answer::RawGet(got))), (9, Some(empty)), (10, None)] = &answers[..] else {
@@ -119,9 +121,11 @@ async fn what_is_ready_leaves_together_and_waits_for_nothing_else() {
     };
     assert_eq!(got.value, "v");
     assert_eq!(*empty, Answer::Empty(Box::new(BatchCommandsEmptyResponse { test_id: 5 })));
+
     assert!(world.writer.flush());
     let answers = stream.next().await;
     assert_eq!(answers, [(7, Some(Answer::RawPut(Box::default())))]);
+
     drop(stream.frames);
     assert!(stream.answers.next().await.is_none(), "all is answered, and no more will be sent");
 }
@@ -180,6 +184,7 @@ async fn a_client_that_does_not_read_blocks_no_other_client() {
     let mut silent = TestStream::open(&world.service);
     silent.send((0..1_000).map(|id| (id, raw_put("k", "v")))).await;
     settle().await;
+
     let service = world.service.clone();
     let mut friend = std::pin::pin!(service.raw_put(put("other", "w")));
     let reply = loop {
@@ -189,13 +194,16 @@ async fn a_client_that_does_not_read_blocks_no_other_client() {
             () = settle() => assert!(world.writer.flush()),
         }
     };
+
     assert_eq!(reply.expect("a reply").into_inner(), RawPutResponse::default());
     assert!(world.storage.permits().waiter_count() > 900, "it has not waited for the backlog");
+
     settle().await;
     while world.writer.flush() {
         settle().await;
     }
     assert_eq!(world.storage.permits().waiter_count(), 0);
+
     let mut ids = Vec::new();
     while ids.len() < 1_000 {
         ids.extend(silent.next().await.into_iter().map(|(id, _)| id));
@@ -208,10 +216,12 @@ async fn a_client_that_does_not_read_blocks_no_other_client() {
 async fn a_client_that_goes_away_waits_no_longer() {
     let mut world = World::new();
     let mut stream = TestStream::open(&world.service);
+
     stream.send([(1, lock(10))]).await;
     settle().await;
     assert!(world.writer.flush());
     assert!(matches!(&stream.next().await[..], [(1, Some(Answer::PessimisticLock(_)))]));
+
     stream.send([(2, lock(11)), (3, lock(12))]).await;
     settle().await;
     let waits = async || {
@@ -241,14 +251,18 @@ async fn frames_wait_for_the_capacity_of_their_own_group_and_for_no_more_than_th
     let admission = Admission::new(1 << 20, 1 << 20, "a setting");
     let [first, mut second, mut other] =
         ["a", "a", "b"].map(|group| TestStream::of(group, &world.service, &admission));
+
     first.send((0..99).map(|id| (id, raw_put("k", "v")))).await;
     settle().await;
+
     second.send((0..80).map(|id| (id, nothing(id)))).await;
     other.send((0..80).map(|id| (id, nothing(id)))).await;
     assert_eq!(other.next().await.len(), 80);
+
     settle().await;
     let soon = tokio::time::timeout(Default::default(), second.next()).await;
     assert!(soon.is_err(), "there is no capacity for both");
+
     drop(first);
     assert_eq!(second.next().await.len(), 80);
     assert_eq!(world.storage.permits().waiter_count(), 0);
@@ -261,11 +275,13 @@ async fn a_stream_that_has_all_its_answers_holds_no_capacity() {
     let admission = Admission::new(1 << 20, 1 << 20, "a setting");
     let [mut idle, mut second] =
         ["a"; 2].map(|group| TestStream::of(group, &world.service, &admission));
+
     idle.send((0..99).map(|id| (id, nothing(id)))).await;
     let mut answered = 0;
     while answered < 99 {
         answered += idle.next().await.len();
     }
+
     second.send((0..99).map(|id| (id, nothing(id)))).await;
     settle().await;
     let soon = tokio::time::timeout(Default::default(), second.next()).await;
@@ -280,14 +296,17 @@ async fn the_health_of_the_store_is_told_when_it_changes_or_is_asked_for() {
         stream.send([(id, nothing(id))]).await;
         stream.answers.next().await.expect("a frame").expect("answers").health_feedback
     };
+
     let first = feedback(&mut stream, 1).await.expect("nothing was told before");
     assert_eq!((first.store_id, first.slow_score), (1, 1));
     assert!(feedback(&mut stream, 2).await.is_none(), "nothing has changed");
+
     // One has the only permit, another waits.
     stream.send([(3, raw_put("a", "v")), (4, raw_put("b", "v"))]).await;
     settle().await;
     let slow = feedback(&mut stream, 5).await.expect("it has become slow");
     assert!(slow.slow_score == 100 && slow.feedback_seq_no > first.feedback_seq_no, "{slow:?}");
+
     stream.send([(6, Some(Command::GetHealthFeedback(Box::default())))]).await;
     let asked = stream.answers.next().await.expect("a frame").expect("answers").health_feedback;
     assert_eq!(asked.expect("it was asked for").slow_score, 100);
@@ -353,11 +372,14 @@ async fn a_client_with_very_many_commands_under_way_is_not_read_from() {
     let mut world = World::new();
     let mut stream = TestStream::open(&world.service);
     let many = batch::COMMANDS_MAX as u64;
+
     stream.send((1..=many).map(|id| (id, raw_put("k", "v")))).await;
     stream.send([(0, nothing(1))]).await;
+
     settle().await;
     let soon = tokio::time::timeout(Duration::ZERO, stream.next()).await;
     assert!(soon.is_err(), "all wait, and nothing else has begun");
+
     assert!(world.writer.flush());
     let mut ids = Vec::new();
     while ids.len() < 2 {

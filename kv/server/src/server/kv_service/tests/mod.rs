@@ -195,6 +195,7 @@ fn too_long() -> &'static str {
 #[tokio::test]
 async fn a_region_error_comes_before_that_of_a_malformed_key() {
     let world = World::new();
+
     macro_rules! assert_redirected {
         ($method:ident, $request:expr) => {
             let mut request = $request;
@@ -203,6 +204,7 @@ async fn a_region_error_comes_before_that_of_a_malformed_key() {
             assert!(reply.region_error.is_some(), "{reply:?}");
         };
     }
+
     let keys = vec![too_long().into()];
     let mutations = vec![Mutation {
         op: Op::PessimisticLock.into(),
@@ -210,6 +212,7 @@ async fn a_region_error_comes_before_that_of_a_malformed_key() {
         ..Default::default()
     }];
     let lock = PessimisticLockRequest { mutations, ..Default::default() };
+
     assert_redirected!(raw_get, get(too_long()));
     assert_redirected!(raw_put, put(too_long(), "v"));
     assert_redirected!(kv_get, get_at(too_long(), 9));
@@ -316,19 +319,23 @@ async fn an_answer_of_pairs_that_is_too_large_is_an_error_that_clients_see() {
             RawPutResponse::default()
         );
     }
+
     let service = &world.service;
     let seen = |error: Option<skerry_proto::errorpb::Error>, pairs: Vec<KvPair>| {
         let error = error.expect("it is too large");
         assert!(error.raft_entry_too_large.is_some() && pairs.is_empty(), "{error:?}");
         assert!(error.message.contains("ask for fewer keys"), "{error:?}");
     };
+
     let scan = RawScanRequest { context: context(), limit: 9, ..Default::default() };
     let reply = service.raw_scan(Request::new(scan)).await.expect("a reply").into_inner();
     seen(reply.region_error, reply.kvs);
+
     let keys = vec!["a".into(), "b".into()];
     let get = RawBatchGetRequest { context: context(), keys, ..Default::default() };
     let reply = service.raw_batch_get(Request::new(get)).await.expect("a reply").into_inner();
     seen(reply.region_error, reply.pairs);
+
     let ranges = vec![KeyRange::default()];
     let each_limit = 9;
     let scan = RawBatchScanRequest { context: context(), ranges, each_limit, ..Default::default() };
@@ -345,13 +352,16 @@ async fn a_write_that_found_no_capacity_is_busy_and_one_that_did_is_unknown() {
     by_header.metadata_mut().insert("grpc-timeout", "2m".parse().expect("a header"));
     let mut by_context = put("k", "v");
     by_context.get_mut().context.get_or_insert_default().max_execution_duration_ms = 1;
+
     // The writer is not driven: the first write takes the only permit and times out holding it.
     let (accepted, waiting) = tokio::join!(service.raw_put(by_header), service.raw_put(by_context));
+
     let status = accepted.expect_err("its outcome is unknown");
     assert_eq!(status.code(), Code::DeadlineExceeded);
     assert!(status.message().contains("outcome is unknown"), "{status}");
     let error = waiting.expect("a reply").into_inner().region_error.expect("certainly not done");
     assert!(error.server_is_busy.is_some());
+
     // The first write is applied later, the second never.
     assert!(world.writer.flush());
     assert!(!world.writer.flush());
@@ -367,13 +377,16 @@ async fn a_write_whose_time_ends_before_it_began_is_busy_and_has_kept_no_capacit
     waiting.get_mut().try_one_pc = true;
     // Real time counts towards the deadline too. Only the paused clock may reach it.
     waiting.get_mut().context.get_or_insert_default().max_execution_duration_ms = 30_000;
+
     let mut waiting = std::pin::pin!(service.kv_prewrite(waiting));
     tokio::select! {
         biased;
         reply = &mut waiting => panic!("there is no scheduler: {reply:?}"),
         () = async {} => {}
     }
+
     world.put("other", "v").await;
+
     let error = waiting.await.expect("a reply").into_inner().region_error;
     let busy = error.and_then(|error| error.server_is_busy).expect("certainly not done");
     assert!(busy.reason.contains("before the write began"), "{busy:?}");
@@ -516,14 +529,17 @@ async fn a_reader_that_needs_the_commit_timestamp_gets_the_lock() {
     let service = world.service.clone();
     let reply = world.write(service.kv_prewrite(prewrite("k", "v", 10))).await;
     assert_eq!(reply, PrewriteResponse::default());
+
     let knowing = |need_commit_ts| {
         let mut get = get_at("k", 30);
         get.get_mut().context.get_or_insert_default().committed_locks = vec![10];
         get.get_mut().need_commit_ts = need_commit_ts;
         get
     };
+
     let reply = service.kv_get(knowing(false)).await.expect("a reply").into_inner();
     assert_eq!((&reply.value[..], reply.error), (&b"v"[..], None));
+
     let reply = service.kv_get(knowing(true)).await.expect("a reply").into_inner();
     assert!(reply.error.expect("it is told").locked.is_some());
 }
@@ -532,10 +548,13 @@ async fn a_reader_that_needs_the_commit_timestamp_gets_the_lock() {
 async fn a_lock_request_that_does_not_wait_is_answered_with_the_lock() {
     let mut world = World::new();
     let service = world.service.clone();
+
     let reply = world.write(service.kv_pessimistic_lock(lock(10, 0))).await;
     assert_eq!((reply.values.len(), reply.not_founds, reply.results.len()), (1, vec![true], 0));
+
     let reply = service.kv_pessimistic_lock(lock(11, -1)).await.expect("a reply").into_inner();
     assert_eq!(reply.errors[0].locked.as_ref().map(|lock| lock.lock_version), Some(10));
+
     // Force-lock clients expect a result for each key, even on failure.
     let mut force = lock(11, -1);
     force.get_mut().wake_up_mode = PessimisticLockWakeUpMode::WakeUpModeForceLock.into();
@@ -543,12 +562,15 @@ async fn a_lock_request_that_does_not_wait_is_answered_with_the_lock() {
     assert!(reply.errors.len() == 1 && reply.errors[0].locked.is_some(), "{reply:?}");
     let kinds: Vec<_> = reply.results.iter().map(PessimisticLockKeyResult::r#type).collect();
     assert_eq!(kinds, [PessimisticLockKeyResultType::LockResultFailed]);
+
+    // A request that does wait is woken when the lock is released.
     let mut waiting = Box::pin(service.kv_pessimistic_lock(lock(12, 60_000)));
     tokio::select! {
         biased;
         reply = &mut waiting => panic!("{reply:?}"),
         () = async {} => {}
     }
+
     let release = PessimisticRollbackRequest {
         context: context(),
         start_version: 10,
@@ -606,11 +628,13 @@ async fn a_large_write_that_is_stuck_leaves_its_share_to_others() {
     world.put("small", "v").await;
     let mut large = put("large", "");
     large.get_mut().value = vec![1; 1 << 20].into();
+
     let other = async {
         let share = || world.raw.permits().acquire_large_write_share(1 << 20);
         assert!(futures_util::FutureExt::now_or_never(share()).is_none(), "it has taken no share");
         share().await
     };
+
     tokio::select! {
         biased;
         reply = world.service.raw_put(large) => panic!("it has kept its share until {reply:?}"),

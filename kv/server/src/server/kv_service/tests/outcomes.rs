@@ -104,11 +104,14 @@ async fn no_write_is_answered_that_may_have_happened_or_not() {
         served(&mut world, service.kv_prewrite(prewrite("k", "v", 10))).await;
         served(&mut world, service.kv_pessimistic_lock(early_lock("p"))).await;
         let name = format!("{write:?}");
+
         // The writer is not driven.
         let mut running = std::pin::pin!(commands::run(&service, write));
         assert_eq!(running.as_mut().now_or_never(), None, "{name}");
+
         world.raw.read_pool().run_next_slice();
         assert_eq!(running.await, Err(UnknownOutcome), "{name}");
+
         assert!(world.writer.flush(), "in the end it has happened: {name}");
     }
 }
@@ -132,16 +135,19 @@ async fn a_request_for_another_cluster_changes_nothing_here() {
         context.get_or_insert_default().cluster_id = cluster_id;
         context
     };
+
     for (cluster_id, is_served) in [(8, false), (7, true), (0, true)] {
         let mut raw = put("k", "v");
         raw.get_mut().context = asks_for(cluster_id);
         let mut txn = prewrite("t", "v", 10);
         txn.get_mut().context = asks_for(cluster_id);
+
         if is_served {
             served(&mut world, service.raw_put(raw)).await;
             served(&mut world, service.kv_prewrite(txn)).await;
             continue;
         }
+
         let raw = service.raw_put(raw).await.expect_err("it is for others");
         let txn = service.kv_prewrite(txn).await.expect_err("it is for others");
         assert_eq!([raw.code(), txn.code()], [Code::InvalidArgument; 2]);
@@ -161,9 +167,11 @@ async fn a_standby_takes_a_commit_from_anybody_but_a_former_writer() {
         let request = CommitRequest { context, keys, start_version: 10, ..Default::default() };
         standby.kv_commit(Request::new(CommitRequest { commit_version: 20, ..request }))
     };
+
     let stranger = standby.kv_prewrite(prewrite("new", "v", 10)).await.expect_err("refused");
     let former = commit(6).now_or_never().expect("it is not written").expect_err("refused");
     assert_eq!([stranger.code(), former.code()], [Code::PermissionDenied; 2]);
+
     served(&mut world, commit(0)).await;
     assert_eq!(served(&mut world, service.kv_get(get_at("k", 30))).await.value, "v");
 }
@@ -197,6 +205,7 @@ async fn transactions_that_are_in_the_way_are_found_and_each_ends_in_its_own_way
     for (key, start_version) in [("a", 10), ("b", 11), ("c", 12)] {
         served(&mut world, service.kv_prewrite(prewrite(key, "v", start_version))).await;
     }
+
     let beat = TxnHeartBeatRequest {
         context: context(),
         primary_lock: "a".into(),
@@ -208,6 +217,7 @@ async fn transactions_that_are_in_the_way_are_found_and_each_ends_in_its_own_way
         served(&mut world, service.kv_txn_heart_beat(Request::new(beat))).await.lock_ttl,
         5_000
     );
+
     let mut scan = async |max_version, limit| {
         let scan = ScanLockRequest { context: context(), max_version, limit, ..Default::default() };
         let found = served(&mut world, service.kv_scan_lock(Request::new(scan))).await.locks;
@@ -215,15 +225,18 @@ async fn transactions_that_are_in_the_way_are_found_and_each_ends_in_its_own_way
     };
     assert_eq!(scan(11, 0).await, [(10, 5_000), (11, 1_000)]);
     assert_eq!(scan(20, 1).await, [(10, 5_000)]);
+
     let cleanup =
         CleanupRequest { context: context(), key: "a".into(), start_version: 10, current_ts: 50 };
     let alive = served(&mut world, service.kv_cleanup(Request::new(cleanup))).await;
     assert!(alive.error.expect("it lives").locked.is_some());
+
     let infos = [(10, 30), (11, 0)].map(|(txn, status)| TxnInfo { txn, status });
     let resolve =
         ResolveLockRequest { context: context(), txn_infos: infos.to_vec(), ..Default::default() };
     let reply = served(&mut world, service.kv_resolve_lock(Request::new(resolve))).await;
     assert_eq!(reply, ResolveLockResponse::default());
+
     let mut read = async |key| served(&mut world, service.kv_get(get_at(key, 30))).await;
     assert_eq!(read("a").await.value, "v", "it has committed elsewhere");
     assert!(read("b").await.not_found, "it was rolled back");
@@ -367,13 +380,16 @@ async fn writes_that_ask_for_it_take_turns_with_swaps() {
             ..Default::default()
         })),
     ];
+
     for write in writes {
         let mut world = World::with(Duration::ZERO, 9);
         world.put("k", "v").await;
         let service = world.service.clone();
         let name = format!("{write:?}");
+
         let mut written = std::pin::pin!(commands::run(&service, write));
         assert!(written.as_mut().now_or_never().is_none(), "the writer has not run yet");
+
         let swap = RawCasRequest {
             context: context(),
             key: key(),
@@ -382,6 +398,7 @@ async fn writes_that_ask_for_it_take_turns_with_swaps() {
             ..Default::default()
         };
         let swapped = served(&mut world, service.raw_compare_and_swap(Request::new(swap)));
+
         let (written, swapped) = tokio::join!(written, swapped);
         assert!(written.is_ok() && !swapped.succeed, "{name}");
     }

@@ -150,6 +150,7 @@ async fn a_client_whose_machine_is_gone_keeps_its_connection_for_a_minute_or_two
     let served = serve(world.service.clone(), ServerConfig::default()).await;
     let mut gone = TcpStream::connect(&served.address).await.expect("it listens");
     gone.write_all(PREFACE).await.expect("it is read");
+
     let is_closed = || {
         let mut buffer = [0; 1_000];
         loop {
@@ -160,9 +161,11 @@ async fn a_client_whose_machine_is_gone_keeps_its_connection_for_a_minute_or_two
             }
         }
     };
+
     let time = PausedTime::new();
     time.advance(Duration::from_secs(30)).await;
     assert!(!is_closed(), "it has nothing to say");
+
     time.advance(Duration::from_secs(90)).await;
     wait_until("it is given up", is_closed).await;
 }
@@ -185,6 +188,7 @@ async fn responses_are_compressed_if_both_ends_want_it() {
     let plain = serve(world.service.clone(), ServerConfig::default()).await;
     let accepting =
         |served: &Served| served.client.clone().accept_compressed(CompressionEncoding::Gzip);
+
     for (mut client, is_packed) in
         [(accepting(&packing), true), (packing.client.clone(), false), (accepting(&plain), false)]
     {

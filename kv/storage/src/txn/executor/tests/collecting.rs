@@ -316,6 +316,7 @@ fn every_region_gets_its_turn_although_each_round_is_cut_short() {
         client: Arc::new(AllButOne(0)),
         on_progress: Box::new(|| {}),
     }));
+
     let mut first_of_round = std::collections::BTreeSet::new();
     for _ in 0..10 {
         // The next round has already begun.
@@ -324,6 +325,7 @@ fn every_region_gets_its_turn_although_each_round_is_cut_short() {
         worker.on_response(order, Duration::ZERO, None);
         let same = worker.clone();
         world.finish(begin(async move { same.run_pass(|_| async {}).await }));
+
         first_of_round.insert(worker.build_report().obstacle);
     }
     assert_eq!(first_of_round.len(), 10, "{first_of_round:?}");
@@ -338,10 +340,12 @@ fn the_region_of_an_etcd_tenant_is_done_without_a_visit() {
         [tenant.start_key(), tenant.end_key()].map(|key| key.to_vec().into());
     let region = Region { id: 100, start_key, end_key, ..Region::default() };
     let round = Round::of(Arc::new(region), &world, AllButOne(0));
+
     let order =
         ReportResponse { safe_point: 50, resolve_to: 50, collect_to: 50, ..Default::default() };
     round.part.on_response(order, Duration::ZERO, None);
     round.pass(&mut world);
+
     let report = round.part.build_report();
     assert_eq!((report.free_of_locks.len(), report.regions_left, &*report.obstacle), (1, 0, ""));
 }
@@ -374,6 +378,7 @@ fn run_round(world: &mut World, round: &Round, ts: u64) {
 #[test]
 fn a_round_reads_only_regions_with_transactional_writes() {
     let (mut world, replicas, round) = with_replica_table();
+
     // Returns the number of searches for locks, and whether versions were scanned.
     let mut work_at = |ts| {
         advance_resolved_ts(&world, ts);
@@ -381,10 +386,13 @@ fn a_round_reads_only_regions_with_transactional_writes() {
         run_round(&mut world, &round, ts);
         (replicas.views.load(Ordering::Relaxed), round.paced.swap(0, Ordering::Relaxed) > 0)
     };
+
     assert_eq!(work_at(50), (1, true));
     assert_eq!(work_at(60), (0, false));
+
     replicas.apply_raw_write(round.region.id);
     assert_eq!(work_at(70), (0, false));
+
     replicas.apply(round.region.id, Changes::new().into_batch());
     assert_eq!(work_at(80), (1, true));
 }
@@ -448,6 +456,7 @@ fn locks_of_unknown_status_keep_no_others_from_being_resolved() {
     for (user, start_ts) in [("a", 10), ("b", 11), ("c", 10), ("d", 12)] {
         world.write(put(user, start_ts, CommitMode::TwoPhase)).unwrap();
     }
+
     let store = world.store.clone();
     store.safe_points().update(Ts::from(20), Duration::ZERO, None);
     let mut freeing =
@@ -460,6 +469,7 @@ fn locks_of_unknown_status_keep_no_others_from_being_resolved() {
             break done.expect_err("two locks are left");
         }
     };
+
     assert!(failure.to_string().contains("no leader"), "{failure}");
     for (user, is_locked) in [("a", true), ("b", false), ("c", true), ("d", false)] {
         let met = matches!(world.get(user, 30), Err(Error::Locked { .. }));

@@ -301,20 +301,24 @@ fn of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first() {
     let mut first = world.begin(put("k", 10, CommitMode::TwoPhase));
     let mut second = world.begin(put("k", 11, CommitMode::TwoPhase));
     let mut other = world.begin(put("other", 12, CommitMode::TwoPhase));
+
     assert!(world.writer.flush(), "the first and the other are written");
     assert!(matches!(poll(&mut first), Some(Ok(PrewriteResult::Done { .. }))));
     assert!(matches!(poll(&mut other), Some(Ok(PrewriteResult::Done { .. }))));
+
     let Some(Ok(PrewriteResult::Locked(in_the_way))) = poll(&mut second) else {
         panic!("it had to wait for the latch, and then to find the lock");
     };
     assert!(
         matches!(&in_the_way[..], [Error::Locked { lock, .. }] if lock.start_ts == Ts::from(10))
     );
+
     world.write(commit("k", 10, 20)).unwrap();
     assert!(matches!(
         world.write(put("k", 11, CommitMode::TwoPhase)),
         Err(Error::WriteConflict(_))
     ));
+
     assert_eq!(world.get("k", 20).unwrap(), Some(Bytes::from_static(b"v")));
     assert_eq!(world.get("k", 19).unwrap(), None, "it was not committed then");
 }
@@ -323,6 +327,7 @@ fn of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first() {
 fn beyond_a_quota_a_new_value_is_refused_but_not_the_retry_of_a_written_one() {
     let mut world = World::new();
     world.write(put("old", 10, CommitMode::TwoPhase)).unwrap();
+
     for (user, is_refused) in [("old", false), ("new", true)] {
         let store = world.store.clone();
         let written = world.finish(begin(async move {
@@ -477,6 +482,7 @@ fn a_read_at_a_timestamp_that_was_never_issued_is_refused_and_lifts_no_commit() 
 fn a_commit_may_be_seconds_ahead_but_not_in_the_far_future() {
     let mut world = World::new();
     world.write(put("k", 10, CommitMode::TwoPhase)).unwrap();
+
     let keys = || vec![key("k")];
     let start_ts = Ts::from(10);
     let commit_ts = Ts::compose(5_001, 0);
@@ -486,6 +492,7 @@ fn a_commit_may_be_seconds_ahead_but_not_in_the_far_future() {
         without_output(world.begin(ResolveLockLite { keys: keys(), start_ts, commit_ts })),
         without_output(world.begin(ResolveLocks { keys: keys(), outcomes })),
     ];
+
     for mut attempt in attempts {
         let refused = (0..2).find_map(|_| {
             world.scheduler.answer(100);
@@ -494,6 +501,7 @@ fn a_commit_may_be_seconds_ahead_but_not_in_the_far_future() {
         let refused = refused.expect("it writes nothing").unwrap_err();
         assert!(matches!(refused, Error::TsNotIssued { ts, .. } if ts == commit_ts), "{refused}");
     }
+
     world.write(Commit { keys: keys(), start_ts, commit_ts: Ts::compose(5_000, 0) }).unwrap();
 }
 
@@ -517,12 +525,15 @@ fn a_request_that_waits_for_the_scheduler_releases_its_permit() {
 fn a_lock_request_waits_without_a_permit_and_is_to_ask_again_when_the_lock_is_gone() {
     let mut world = World::new();
     assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
+
     let mut waiting = world.wait(lock("k", 11, 11));
     assert!(poll(&mut waiting).is_none());
     assert_eq!(world.store.lock_waiter_count(), 1);
+
     // All permits are free for the commands that could end the wait.
     let permits: Vec<_> = (0..4).map(|_| begin(acquire(world.storage.permits().clone()))).collect();
     assert!(permits.into_iter().all(|mut permit| poll(&mut permit).is_some()));
+
     world.write(unlock("k", 10)).unwrap();
     let turn = poll(&mut waiting).expect("the lock is gone");
     let Err(Error::WriteConflict(conflict)) = world.lock(lock("k", 11, 11), Some(turn)) else {
@@ -530,6 +541,7 @@ fn a_lock_request_waits_without_a_permit_and_is_to_ask_again_when_the_lock_is_go
     };
     assert_eq!((conflict.conflict_start_ts, conflict.conflict_commit_ts), (Ts::from(10), Ts::ZERO));
     assert_eq!(world.store.lock_waiter_count(), 0);
+
     assert!(matches!(world.lock(lock("k", 11, 12), None), Ok(LockOutcome::Done(_))));
 }
 
@@ -557,12 +569,15 @@ fn a_waiter_woken_by_a_commit_meets_a_conflict_and_leaves_its_turn_to_the_next()
     assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
     let mut young = world.wait(lock("k", 13, 13));
     let mut old = world.wait(lock("k", 12, 12));
+
     let prewrite = Prewrite { for_update_ts: Ts::from(10), ..put("k", 10, CommitMode::TwoPhase) };
     world.write(prewrite).unwrap();
     assert!(poll(&mut old).is_none(), "it is locked still");
+
     world.write(commit("k", 10, 20)).unwrap();
     assert!(poll(&mut young).is_none(), "the other transaction is older");
     let turn = poll(&mut old).expect("its turn");
+
     let conflict = world.lock(lock("k", 12, 12), Some(turn));
     assert!(matches!(conflict, Err(Error::WriteConflict(_))));
     assert!(poll(&mut young).is_some());
@@ -590,9 +605,11 @@ fn two_that_want_what_the_other_has_are_told_of_the_deadlock() {
     assert!(matches!(world.lock(lock("a", 10, 10), None), Ok(LockOutcome::Done(_))));
     assert!(matches!(world.lock(lock("b", 11, 11), None), Ok(LockOutcome::Done(_))));
     let _waiting = world.wait(lock("b", 10, 12));
+
     // A request that does not wait closes no cycle.
     let refused = world.lock(PessimisticLock { no_wait: true, ..lock("a", 11, 13) }, None);
     assert!(matches!(refused, Err(Error::Locked { .. })));
+
     let Err(error) = world.lock(lock("a", 11, 13), None) else { panic!("they wait in a cycle") };
     let wire = error.to_wire().unwrap().deadlock.expect("a deadlock");
     assert_eq!(
@@ -609,12 +626,14 @@ fn a_walk_over_a_region_ends_what_the_dead_have_left() {
     for (user, start_ts) in [("a", 10), ("b", 10), ("c", 11)] {
         world.write(put(user, start_ts, CommitMode::TwoPhase)).unwrap();
     }
+
     let store = world.store.clone();
     let ends = [(Ts::from(10), Ts::from(20))].into();
     let mut walk =
         begin(async move { store.run_region_command(&context(), ResolveRegion::new(ends)).await });
     assert!(world.writer.flush());
     assert!(matches!(poll(&mut walk), Some(Ok(()))));
+
     for user in ["a", "b"] {
         assert_eq!(world.get(user, 30).unwrap(), Some(Bytes::from_static(b"v")));
     }

@@ -32,12 +32,15 @@ fn a_writer_waits_for_all_holders_and_no_new_one_overtakes_it() {
     let writer = PessimisticLock { force: true, ..lock("k", 12, 12) };
     let mut waiting = world.wait(writer.clone());
     let mut latecomer = world.wait(share(13));
+
     assert!(matches!(world.lock(share(11), None), Ok(LockOutcome::Done(_))), "a holder asks again");
     assert_eq!(holders(&mut world), [10, 11]);
+
     world.write(unlock("k", 10)).unwrap();
     let Ok(LockOutcome::Wait { wait, .. }) = world.lock(writer.clone(), poll(&mut waiting)) else {
         panic!("one holder is left");
     };
+
     world.write(unlock("k", 11)).unwrap();
     let turn = poll(&mut begin(wait.turn())).expect("the key is free");
     assert!(matches!(world.lock(writer, Some(turn)), Ok(LockOutcome::Done(_))));

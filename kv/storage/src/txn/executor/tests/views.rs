@@ -85,12 +85,14 @@ fn what_was_decided_in_a_former_term_is_written_in_none() {
     let world = World::new();
     let storage = Arc::new(Deposed(world.storage.clone()));
     let mut world = world.over(storage);
+
     let all = DeleteRange { start: Bytes::from_static(b"a"), end: Bytes::new() };
     let store = world.store.clone();
     let delete = begin(async move {
         let permit = store.permits().acquire(1).await;
         store.delete_range(&context(), &all, permit).await
     });
+
     for write in [
         delete,
         without_output(world.begin(put("k", 10, CommitMode::TwoPhase))),
@@ -103,6 +105,7 @@ fn what_was_decided_in_a_former_term_is_written_in_none() {
             "{refused}"
         );
     }
+
     assert!(!world.writer.flush());
 }
 
@@ -114,6 +117,7 @@ fn no_range_is_removed_between_the_decision_of_a_commit_and_its_record() {
     let mut prewrite = put("k", 10, CommitMode::TwoPhase);
     prewrite.mutations[0].op = MutationOp::Put(long);
     world.write(prewrite).unwrap();
+
     let committing = world.begin(commit("k", 10, 20));
     let store = world.store.clone();
     let all = DeleteRange { start: "a".into(), end: Bytes::new() };
@@ -121,12 +125,16 @@ fn no_range_is_removed_between_the_decision_of_a_commit_and_its_record() {
         let permit = store.permits().acquire(1).await;
         store.delete_range(&context(), &all, permit).await
     });
+
     // Nor does the next transaction decide before the range is gone.
     let late = world.begin(put("k", 30, CommitMode::TwoPhase));
+
+    // Let the three finish in the order in which they began.
     world.finish(committing).unwrap();
     world.finish(deleting).unwrap();
     world.finish(late).unwrap();
     world.write(commit("k", 30, 40)).unwrap();
+
     assert_eq!(world.get("k", 25).unwrap(), None);
     assert!(world.get("k", 50).unwrap().is_some());
 }
@@ -142,10 +150,12 @@ fn an_export_waits_for_a_range_deletion_in_flight() {
     });
     world.reads.run_next_slice();
     assert!(poll(&mut deleting).is_none());
+
     let store = world.store.clone();
     let export = crate::txn::commands::export::Export::default();
     let mut exporting = begin(async move { store.read(&context(), export).await });
     assert!(poll(&mut exporting).is_none());
+
     world.finish(deleting).unwrap();
     poll(&mut exporting).expect("it has gone on").unwrap();
 }
