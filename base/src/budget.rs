@@ -13,7 +13,7 @@
 //!    served at once, whatever one other group holds.
 //!
 //! **Invariant.** All reservations together are within the capacity, except for [`GROUP_BYTES_MIN`] for each group.
-//! Checked by `each_group_leaves_something_for_the_next_and_all_comes_back`.
+//! Checked by `each_group_leaves_budget_for_the_next_and_all_of_it_is_released`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn each_group_leaves_something_for_the_next_and_all_comes_back() {
+    fn each_group_leaves_budget_for_the_next_and_all_of_it_is_released() {
         let budget = Budget::new(90 * MIB);
         let large = [1, 2, 3].map(|group| fill(&budget, group, MIB));
         assert_eq!(large.each_ref().map(Vec::len), [60, 20, 6]);

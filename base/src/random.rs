@@ -1,7 +1,7 @@
 //! The seeded random number generator of the scheduler, the load generators, the simulator and the tests.
 //!
 //! **Invariant.** The sequence of a seed never changes, because recorded seeds and golden scripts depend on it.
-//! Checked by `sequences_stay_the_same`.
+//! Checked by `a_seed_always_gives_the_same_sequence`.
 
 use crate::time::splitmix64;
 
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sequences_stay_the_same() {
+    fn a_seed_always_gives_the_same_sequence() {
         let first = |mut rng: Rng| [(); 2].map(|()| rng.below(1_000_000));
         assert_eq!(first(Rng::new(7)), [693_257, 108_587]);
         assert_eq!(first(Rng::for_purpose(7, "a")), [573_917, 642_871]);

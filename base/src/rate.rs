@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_pays_and_rest_earns_no_more_than_the_burst() {
+    fn idle_time_earns_no_more_than_the_burst() {
         let (clock, limit) = limit(1_000);
         assert_eq!(limit.take(clock.monotonic(), 1_100), SECOND);
         clock.advance_ms(500);
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn over_any_time_no_more_goes_than_rate_and_burst_allow() {
+    fn throughput_never_exceeds_the_rate_plus_the_burst() {
         let (clock, limit) = limit(1_000_000);
         let mut waited_ms = 0;
         let mut taken = 0;
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn only_another_rate_forgets_the_reservations() {
+    fn only_a_change_of_rate_resets_the_reservations() {
         let limit = RateLimiter::new(1);
         limit.take(SECOND, 1_000);
         limit.set_rate(1);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn no_limit_never_waits() {
+    fn an_unlimited_rate_never_waits() {
         let (clock, limit) = limit(0);
         assert_eq!(limit.take(clock.monotonic(), u64::MAX), Duration::ZERO);
     }

@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_short() {
+    fn sizes_are_formatted_with_binary_units() {
         let sizes = [0, 1_000, 1_536, 3 << 19, 20 << 30, 1 << 52].map(format_size);
         assert_eq!(sizes, ["0 B", "1000 B", "2 KiB", "1.5 MiB", "20.0 GiB", "4096.0 TiB"]);
     }

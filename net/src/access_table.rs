@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_cannot_choose_its_row() {
+    fn a_request_cannot_influence_which_access_rule_applies() {
         assert_eq!(required_for_request("GET", "/pdpb.PD/PutStore"), Some(Node));
         assert_eq!(required_for_request("GET", "/pd/api/v1/members"), Some(Any));
         assert_eq!(required_for_request("GET", "/pd/api/v1/stores"), Some(Metrics));

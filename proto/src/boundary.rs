@@ -175,7 +175,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_request_makes_a_first_unreadable_boundary(
+        fn no_request_creates_the_first_undecodable_boundary(
             key in vec(select(&[0, 0, b'a', 0xf7, 0xfe, 0xff][..]), 0..22),
         ) {
             for policy in [RawBoundaries::Unreported, RawBoundaries::Keep, RawBoundaries::Remove] {

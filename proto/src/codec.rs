@@ -237,7 +237,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn order_is_kept(a in any_key(), b in any_key()) {
+        fn encoding_preserves_the_order_of_keys(a in any_key(), b in any_key()) {
             prop_assert_eq!(encode_bytes(&a).cmp(&encode_bytes(&b)), a.cmp(&b));
         }
 
@@ -264,7 +264,7 @@ mod tests {
         }
 
         #[test]
-        fn what_can_be_decoded_is_what_would_be_encoded(garbage in any_key()) {
+        fn every_decodable_key_is_encoded_to_the_same_bytes(garbage in any_key()) {
             if let Ok((key, rest)) = decode_bytes(&garbage) {
                 let mut again = encode_bytes(&key);
                 again.extend_from_slice(rest);
@@ -302,14 +302,14 @@ mod tests {
         }
 
         #[test]
-        fn numbers_come_back(value in any::<u64>(), suffix in any_key()) {
+        fn numbers_survive_a_round_trip(value in any::<u64>(), suffix in any_key()) {
             let mut encoded = encode_u64_descending(value).to_vec();
             encoded.extend_from_slice(&suffix);
             prop_assert_eq!(decode_u64_descending(&encoded), Ok((value, suffix.as_slice())));
         }
 
         #[test]
-        fn a_prefix_and_its_next_enclose_what_begins_with_it(
+        fn a_prefix_and_its_successor_enclose_all_keys_with_that_prefix(
             prefix in vec(0xfd..=0xff_u8, 0..4), key in vec(0xfd..=0xff_u8, 0..6),
         ) {
             let next = next_prefix(&prefix);
@@ -336,7 +336,7 @@ mod tests {
 
     // Golden script: src/scripts/codec.
     #[test]
-    fn golden_encodings() {
+    fn encodings_match_the_golden_scripts() {
         let recorded = goldenscript::run(&mut CodecRunner, "src/scripts/codec");
         recorded.expect("the script is as recorded");
     }

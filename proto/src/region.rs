@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_has_its_start_but_not_its_end() {
+    fn a_region_contains_its_start_key_but_not_its_end_key() {
         let region = region(&[]);
         assert!(!region.contains_key(b""));
         assert!(region.contains_key(b"a"));
@@ -392,7 +392,7 @@ mod tests {
         }
 
         #[test]
-        fn ends_are_ordered_alike_as_bytes_and_as_map_keys(a in small_key(), b in small_key()) {
+        fn end_keys_sort_alike_as_bytes_and_as_map_keys(a in small_key(), b in small_key()) {
             let x = Bytes::from(a);
             let y = Bytes::from(b);
             let expected = match (x.is_empty(), y.is_empty()) {

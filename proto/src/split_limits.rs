@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_limit_decides_alone() {
+    fn each_split_limit_applies_independently() {
         let keys = |count, bytes| vec![Bytes::from(vec![0; bytes]); count];
         let sizes = [(4_096, 256), (4_097, 1), (4_096, 257)];
         assert_eq!(

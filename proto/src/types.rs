@@ -218,13 +218,13 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "counter does not fit")]
-    fn a_counter_that_ran_over_is_refused() {
+    fn an_overflowing_logical_counter_is_refused() {
         Ts::compose(1, Ts::LOGICAL_COUNT);
     }
 
     #[test]
     #[should_panic(expected = "milliseconds do not fit")]
-    fn a_time_that_does_not_fit_is_refused() {
+    fn an_overflowing_physical_time_is_refused() {
         Ts::compose(Ts::PHYSICAL_MS_MAX + 1, 0);
     }
 

@@ -192,7 +192,7 @@ fn our_messages_agree_with_the_public_definition() {
 }
 
 #[test]
-fn the_comparison_covers_every_file() {
+fn the_comparison_with_kvproto_covers_every_file() {
     let packages: BTreeSet<_> = our_rows()
         .iter()
         .filter_map(|row| Some(row.owner.split_once('.')?.0.to_string()))
@@ -220,7 +220,7 @@ fn the_comparison_covers_every_file() {
 
 /// The comparison itself is tested by changing one thing of ours at a time.
 #[test]
-fn each_kind_of_change_is_noticed() {
+fn the_comparison_with_kvproto_detects_each_kind_of_change() {
     type Change = fn(&mut Row);
     let changes: [(&str, &str, Change); 6] = [
         ("metapb.Region", "start_key", |row| row.number = "3".into()),
@@ -242,7 +242,7 @@ fn each_kind_of_change_is_noticed() {
 }
 
 #[test]
-fn a_stale_exception_is_noticed() {
+fn the_comparison_with_kvproto_detects_a_stale_exception() {
     let mut exceptions = only_ours();
     exceptions.insert("field metapb.Region 9 gone bytes".to_string());
     assert_eq!(compare(&our_rows(), &public_rows(), &exceptions).len(), 1);

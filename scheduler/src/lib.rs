@@ -19,7 +19,7 @@
 //! | `server` | gRPC and HTTP on one port |
 //!
 //! **Invariant.** A response is sent only once its changes are on disk. Heartbeat data is the exception, because later
-//! heartbeats repeat it. Checked by `nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it`.
+//! heartbeats repeat it. Checked by `no_decision_is_visible_before_it_is_durable`.
 
 pub mod api;
 pub mod cluster;

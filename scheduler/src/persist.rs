@@ -54,7 +54,7 @@
 //!
 //! **Invariant.** Every row but `q` and `r` is synced before the response is sent. Losing their last second is
 //! harmless: the next heartbeat has a newer epoch and replaces the old row.
-//! Checked by `nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it`.
+//! Checked by `no_decision_is_visible_before_it_is_durable`.
 
 use std::sync::Arc;
 

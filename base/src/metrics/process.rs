@@ -161,7 +161,7 @@ mod tests {
     use crate::time::spawn;
 
     #[test]
-    fn threads_count_for_what_they_do_while_they_live() {
+    fn cpu_time_is_counted_by_the_name_of_a_running_thread() {
         let (done, done_receiver) = std::sync::mpsc::sync_channel(1);
         let (end, end_receiver) = std::sync::mpsc::sync_channel::<()>(1);
         let thread = spawn("apply-7", move || {

@@ -110,7 +110,7 @@ mod tests {
     use crate::time::ManualClock;
 
     #[test]
-    fn steps_are_ignored_and_small_corrections_followed() {
+    fn clock_steps_are_ignored_and_small_corrections_are_followed() {
         let machine = ManualClock::at(100_000);
         let clock = ClusterClock::new(Arc::new(machine.clone()));
         for (wall_ms, expected) in

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_system_clock_moves_forward_and_knows_the_century() {
+fn the_system_clock_advances_and_shows_a_plausible_date() {
     let clock = SystemClock;
     let earlier = clock.monotonic();
     assert!(clock.monotonic() >= earlier);
@@ -21,7 +21,7 @@ fn a_manual_clock_moves_only_by_hand_and_its_clones_move_with_it() {
 }
 
 #[test]
-fn two_things_are_done_side_by_side() {
+fn run_in_parallel_runs_both_closures_at_the_same_time() {
     let (to_here, from_aside) = crossbeam_channel::bounded(0);
     let (to_aside, from_here) = crossbeam_channel::bounded(0);
     let results = run_in_parallel(

@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_json_or_a_reason() {
+    fn a_response_is_json_or_an_error_with_its_reason() {
         let parse = |status: u16, body: &'static str| {
             parse_response(&Response::builder().status(status).body(Bytes::from(body)).unwrap())
         };

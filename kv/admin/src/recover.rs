@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_page_tells_the_highest_id_and_all_stores() {
+    fn a_status_page_yields_the_highest_id_and_all_referenced_stores() {
         let peer = |id: u64, store: u64| json!({ "id": id, "store_id": store, "role": "Voter" });
         let status = json!({
             "cluster_id": 7, "store_id": 4, "address": "a:1", "now_ms": 9, "gc_safe_point": 5,

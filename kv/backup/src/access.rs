@@ -3,7 +3,7 @@
 //!
 //! **Invariant.** A job cannot make a store use its own directories, its credential files or its machine's cloud role.
 //! Otherwise a caller could send those to an endpoint of its choice. Checked by
-//! `a_store_lends_neither_its_files_nor_its_role`.
+//! `a_backup_job_cannot_use_the_files_or_the_cloud_role_of_its_store`.
 
 use bytes::Bytes;
 use object_store::aws::AmazonS3ConfigKey;
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_lends_neither_its_files_nor_its_role() {
+    fn a_backup_job_cannot_use_the_files_or_the_cloud_role_of_its_store() {
         let refusal = |location: &str, names: &[&str]| {
             let variables = names.iter().map(|name| (name.to_string(), "x".to_string())).collect();
             let access = RepositoryAccess { location: location.to_string(), variables, key: None };

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_holds_only_while_all_its_pages_do() {
+    fn a_span_keeps_a_position_only_if_all_its_pages_agree() {
         let at = |source, applied_index, last_expiry, next_expiry| Position {
             source,
             applied_index,
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_raw_span_needs_comparison_whole_unless_all_its_changes_are_known() {
+    fn a_raw_span_needs_a_full_comparison_unless_all_its_changes_are_known() {
         for (hash, has_all_changes, is_unknown) in
             [(2, false, false), (3, true, false), (3, false, true)]
         {

@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn settling_outlasts_a_job_whose_response_was_lost() {
+    fn waiting_for_lost_jobs_outlasts_the_job_timeout() {
         let clock = ManualClock::at(0);
         let store = StoreId::new(1);
         let client = Client::new(Arc::new(Lossy(clock.clone())), None);

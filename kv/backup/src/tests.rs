@@ -307,7 +307,7 @@ fn empty_pieces_are_read_in_parallel_and_merged_again() {
 }
 
 #[test]
-fn gaps_and_overlaps_are_flaws() {
+fn gaps_and_overlaps_between_ranges_are_found() {
     let flaw = |ranges: &[(&'static str, &'static str)]| {
         first_gap_or_overlap(
             ranges.iter().map(|(start, end)| KeyBounds::new(start.as_bytes(), end.as_bytes())),
@@ -322,7 +322,7 @@ fn gaps_and_overlaps_are_flaws() {
 }
 
 #[test]
-fn plain_lines_are_as_their_header_shows_them() {
+fn json_lines_match_the_examples_in_the_module_header() {
     let shown = include_str!("json_lines.rs").lines().filter_map(|line| line.strip_prefix("//! {"));
     let pairs = [
         Pair {
@@ -440,7 +440,7 @@ fn progress_is_saved_in_increments_and_stale_ones_are_ignored() {
 
 /// Regression test: a backup that took over a day counted as a stall, so no later backup could be incremental.
 #[test]
-fn the_time_that_a_backup_takes_is_no_stall() {
+fn the_duration_of_a_backup_does_not_count_as_a_stall() {
     let hour = |hours: u64| Ts::compose(hours * 3_600_000, 0);
     let pieces = vec![Piece { until: hour(1).get(), ..Piece::default() }];
     let slow =

@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scheduler_without_a_port_has_the_usual_one() {
+    fn a_scheduler_address_without_a_port_gets_the_default_port() {
         let addresses = parse_schedulers("localhost, http://a:1/").expect("both are addresses");
         assert_eq!(addresses, ["localhost:2379", "a:1"]);
         assert!(parse_schedulers("localhost:").is_err() && parse_schedulers("").is_err());

@@ -30,7 +30,7 @@ fn the_tls_flags_of_ctl_go_anywhere_and_leave_those_of_a_subcommand_alone() {
 }
 
 #[test]
-fn a_pair_is_put_where_people_look_for_it_or_they_are_sent_there() {
+fn a_misplaced_put_or_get_suggests_the_right_command() {
     for words in ["skerry put a b", "skerry ctl put a b", "skerry ctl get a"] {
         let error = CommandLine::try_parse_from(words.split(' ')).expect_err("no such command");
         let message = with_suggestion(error).to_string();

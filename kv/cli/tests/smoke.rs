@@ -45,7 +45,7 @@ fn acknowledged_writes_survive_a_kill() {
 }
 
 #[test]
-fn three_nodes_with_tls_serve_on_when_one_is_killed() {
+fn three_nodes_with_tls_keep_serving_when_one_is_killed() {
     let env = TestEnv::new();
     let certs = env.path("certs");
     Launcher::new("cert").arg("create").flag("--dir", &certs).run_to_end().assert_success();

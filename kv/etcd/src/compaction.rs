@@ -6,7 +6,7 @@
 //!    delete removes itself. So the work is proportional to the changes, and nothing is left to defragment.
 //!
 //! **Invariant.** No read at `removing` or later needs a removed row, nor does a watch from there on. Checked by
-//! `scripts_give_what_they_gave`, and by the simulator's model.
+//! `requests_match_the_golden_scripts`, and by the simulator's model.
 
 use skerry_proto::etcdpb::Tenant;
 

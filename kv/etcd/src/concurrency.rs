@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_campaign_returns_the_revision_before_its_wait_and_a_lock_the_one_after() {
+    fn a_campaign_returns_the_revision_before_its_wait_and_a_lock_the_revision_after_it() {
         let (fixture, call) = start();
         let lock = |lease| call.clone().lock(LockRequest { name: "l".into(), lease }).boxed();
         let revoke = |id| fixture.execute(Request::LeaseRevoke(LeaseRevokeRequest { id })).unwrap();

@@ -7,7 +7,7 @@
 //!
 //! **Invariant.** No lease ends early. A leader sees all keep-alives of its term. Keep-alives of earlier terms were
 //! acknowledged after leadership was confirmed, and so were sent before the new leader began to count. Checked by
-//! `scripts_give_what_they_gave`, and by the simulator's model.
+//! `requests_match_the_golden_scripts`, and by the simulator's model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -13,7 +13,7 @@
 //!
 //! The versions of a key form a chain, from its head back through the log. An empty region is a tenant at revision 1.
 //!
-//! **Invariant.** A row on disk never changes its meaning. Checked by `scripts_give_what_they_gave`.
+//! **Invariant.** A row on disk never changes its meaning. Checked by `requests_match_the_golden_scripts`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -7,7 +7,7 @@
 //! same view.
 //!
 //! **Invariant.** Evaluation changes nothing, so a request that fails halfway has no effect. Checked by
-//! `scripts_give_what_they_gave`.
+//! `requests_match_the_golden_scripts`.
 
 use std::cell::Cell;
 use std::sync::Arc;

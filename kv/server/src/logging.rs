@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn escaping_leaves_nothing_that_a_terminal_would_obey() {
+    fn escaping_leaves_no_terminal_control_sequence() {
         let every_byte: Vec<u8> = (0..=255).collect();
         let escaped = Escaped(&every_byte).to_string();
         assert!(escaped.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{escaped}");

@@ -10,7 +10,7 @@
 //! * **The operator acts**: the message is a full sentence for a terminal.
 //!
 //! **Invariant.** Every other variant means *certainly not done*. All conversions to the wire are in this file.
-//! Checked by `no_write_is_answered_that_may_have_happened_or_not`.
+//! Checked by `no_write_with_an_unknown_outcome_gets_a_response`.
 
 use std::sync::Arc;
 

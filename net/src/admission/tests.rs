@@ -69,7 +69,7 @@ async fn next_frame(body: &mut Body) -> Result<Frame<Bytes>, Status> {
 }
 
 #[tokio::test]
-async fn how_a_body_is_cut_into_chunks_changes_nothing() {
+async fn admission_does_not_depend_on_how_a_body_is_split_into_chunks() {
     let sent = [padding(3), Vec::new(), padding(2 * UNACCOUNTED_BYTES_MAX), pairs(100)];
     let bytes =
         sent.each_ref().map(|message| [framed(0, message), gzip(message)].concat()).concat();

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_below_the_rates_lives_for_ever() {
+    fn a_connection_below_the_rate_limits_is_never_closed() {
         let mut meter = AbuseMeter::new(Some(Arc::default()));
         let mut now = Instant::now();
         for _ in 0..5_000 {

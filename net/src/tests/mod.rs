@@ -141,7 +141,7 @@ fn names_are_compared_whole_and_the_lists_of_tikv_only_narrow() {
 }
 
 #[test]
-fn half_a_configuration_is_refused() {
+fn an_incomplete_tls_configuration_is_refused() {
     assert_eq!(SecurityConfig::default().problems(), [""; 0]);
     let halves = [
         SecurityConfig { ca_path: "ca".into(), ..Default::default() },
@@ -225,7 +225,7 @@ async fn revoking_cuts_open_connections_in_both_directions_and_no_others() {
 }
 
 #[tokio::test]
-async fn a_dialer_wants_the_host_that_it_dialled_and_a_node_wants_a_node() {
+async fn a_dialer_verifies_the_host_and_a_node_requires_the_node_role() {
     let mut site = Site::new();
     let other = Site::new();
     let node = site.open().unwrap();
@@ -274,7 +274,7 @@ async fn a_full_port_still_takes_nodes_and_a_closed_connection_makes_space() {
 }
 
 #[tokio::test]
-async fn a_peer_that_does_not_speak_or_does_not_read_is_cut_off() {
+async fn a_peer_that_does_not_send_or_does_not_read_is_disconnected() {
     let mut site = Site::new();
     site.config.mode = TlsMode::Accept;
     (site.config.handshake_timeout_ms, site.config.write_timeout_ms) = (2_000, 50);

@@ -151,7 +151,7 @@ fn a_restriction_that_would_not_hold_without_tls_is_refused() {
 }
 
 #[test]
-fn a_limit_that_is_not_what_it_seems_is_refused() {
+fn a_misleading_client_limit_is_refused() {
     let site = Site::new();
     let problems = |limit| {
         SecurityConfig { limited_clients: vec![limit], ..site.config.clone() }.problems().concat()

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_this_version_writes_it_knows() {
+    fn every_command_that_this_version_writes_is_decoded() {
         for command in [write(0), write(3), change(0), change(2), RaftCmdRequest::default()] {
             assert_eq!(decoded(command.encode_to_vec()).expect("it is known"), command);
         }
@@ -111,7 +111,7 @@ mod tests {
 
     /// Regression: an unknown admin command was applied as an empty write, and an unknown family as the first one.
     #[test]
-    fn what_only_a_newer_version_knows_is_refused_by_name() {
+    fn a_command_of_a_newer_version_is_refused_with_its_entry_and_region() {
         let with = |field: &[u8]| [&write(0).encode_to_vec()[..], field].concat();
         let newer = [
             ("an administrator's command", with(&[3 << 3 | 2, 2, 12 << 3 | 2, 0])),

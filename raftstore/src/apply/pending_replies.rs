@@ -3,7 +3,7 @@
 //! **Invariant.** A proposal succeeded if the entry at its index has its term. It certainly failed if that entry has
 //! another term, or if an entry of a later term is applied first, since a log's terms never decrease. Nothing else
 //! settles it. Checked by `a_proposal_is_done_only_by_the_entry_of_its_index_and_term` and
-//! `one_entry_answers_all_that_it_decides_and_each_as_it_was`.
+//! `one_entry_settles_every_proposal_up_to_its_index_with_the_right_outcome`.
 
 use std::collections::VecDeque;
 
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_that_no_entry_settles_is_answered_when_its_region_ends() {
+    fn a_pending_proposal_gets_its_outcome_when_its_region_is_removed() {
         let (proposal, receiver) = proposal(7, 6);
         let mut pending = PendingReplies::default();
         pending.register(REGION, vec![proposal]);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn one_entry_answers_all_that_it_decides_and_each_as_it_was() {
+    fn one_entry_settles_every_proposal_up_to_its_index_with_the_right_outcome() {
         let (lost, reply_lost) = proposal(7, 5);
         let (own, reply_own) = proposal(7, 6);
         let (later, reply_later) = proposal(8, 6);

@@ -7,7 +7,7 @@
 //! * The range is filled and emptied repeatedly, so that a scan would have to skip all previously deleted keys.
 //!
 //! **Invariant.** Nothing else puts keys into these ranges before the batch is written: they lie in regions of the
-//! calling apply worker. Checked by `a_range_that_reaches_beyond_its_region_is_not_removed`.
+//! calling apply worker. Checked by `a_range_deletion_that_reaches_beyond_its_region_is_refused`.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -169,7 +169,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_effect_is_the_same(steps in prop::collection::vec((0..9_u8, 0..2_usize, 0..9_u8, 0..9_u8), 60)) {
+        fn rewriting_range_deletions_as_point_deletes_has_the_same_effect(
+            steps in prop::collection::vec((0..9_u8, 0..2_usize, 0..9_u8, 0..9_u8), 60),
+        ) {
             let plain = MemoryEngine::new();
             let narrowed = MemoryEngine::new();
             let mut batch = WriteBatch::new();

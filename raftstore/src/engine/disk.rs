@@ -5,7 +5,8 @@
 //!    disk is nearly full: deletions need space before they free any.
 //!
 //! **Invariant.** The reserve is never sparse. If the file system cannot preallocate, the file is written in full.
-//! Checked by `a_reserve_takes_real_blocks_and_gives_them_back` and `where_blocks_cannot_be_promised_they_are_written`.
+//! Checked by `a_reserve_takes_real_blocks_and_gives_them_back` and
+//! `without_preallocation_the_reserve_is_filled_with_random_data`.
 //!
 //! This module has no policy. The running process decides when to create and release the reserve.
 
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn where_blocks_cannot_be_promised_they_are_written() {
+    fn without_preallocation_the_reserve_is_filled_with_random_data() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("noise");
         let bytes = (1 << 20) + 5;

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_are_created_with_all_above_them_and_twice_is_once() {
+    fn directories_are_created_with_their_parents_and_creation_is_idempotent() {
         let directory = tempfile::tempdir().expect("a directory");
         let deep = directory.path().join("a/b/c");
         create_directory(&deep).expect("create");

@@ -25,7 +25,7 @@
 //!
 //! **Invariant.** The first byte distinguishes local keys (`01`) from data (`w` to `z`), and local keys sort first. No
 //! other module builds these keys, and a key on disk never changes its meaning. Checked by
-//! `keys_on_disk_are_what_they_were` and `a_data_range_holds_exactly_the_keys_of_its_range`.
+//! `the_stored_format_of_keys_never_changes` and `a_data_range_holds_exactly_the_keys_of_its_range`.
 
 use bytes::Bytes;
 
@@ -279,12 +279,12 @@ mod tests {
     }
 
     #[test]
-    fn keys_on_disk_are_what_they_were() -> std::io::Result<()> {
+    fn the_stored_format_of_keys_never_changes() -> std::io::Result<()> {
         goldenscript::run(&mut Runner, "src/engine/scripts/keys")
     }
 
     #[test]
-    fn keys_of_another_kind_are_not_mistaken() {
+    fn keys_of_another_kind_are_not_parsed() {
         assert_eq!(region_key(&region_state(1)), None);
         assert_eq!(region_key(b""), None);
         assert_eq!(decode_region_state_key(&data_key(b"12345678")), None);
@@ -295,7 +295,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_comes_back_from_its_data_key_and_keeps_its_place(a: Vec<u8>, b: Vec<u8>) {
+        fn data_keys_survive_a_round_trip_and_preserve_order(a: Vec<u8>, b: Vec<u8>) {
             let data = data_key(&a);
             prop_assert_eq!(region_key(&data), Some(&a[..]));
             prop_assert_eq!(data.cmp(&data_key(&b)), a.cmp(&b));

@@ -10,7 +10,7 @@
 //! 3. in that case, truncate the file before the record, and sync.
 //!
 //! **Invariant.** Only a zeroed sector counts as a torn write. Any other invalid record was synced and corrupted later.
-//! It stays, and RocksDB refuses the directory. Checked by `a_record_that_rotted_stays_and_is_refused` and
+//! It stays, and RocksDB refuses the directory. Checked by `a_record_with_bit_rot_is_kept_and_refused` and
 //! `a_zero_byte_in_a_written_sector_is_not_a_torn_write`.
 //!
 //! The repair cannot distinguish a synced sector that was zeroed later from an unwritten one. Valid records after it
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_rotted_stays_and_is_refused() {
+    fn a_record_with_bit_rot_is_kept_and_refused() {
         let (home, path) = database();
         let whole = fs::read(&path).expect("reads");
         for position in [last_record(&whole) + HEADER + 3, last_record(&whole) + 1, 40] {

@@ -12,7 +12,7 @@
 //! 3. only then truncates the file at that record, so that an interrupted repair finds the hole again.
 //!
 //! **Invariant.** No synced data is removed. Syncing any log makes all earlier writes durable, so nothing after a hole
-//! was synced. Checked by `space_allocated_ahead_and_whole_logs_are_left_alone` and
+//! was synced. Checked by `preallocated_space_and_intact_logs_are_left_alone` and
 //! `the_data_engine_keeps_what_it_acknowledged`.
 //!
 //! Other invalid records are left to RocksDB, which stops at them. An older log that ends early at
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn rocksdb_alone_loses_what_is_in_the_middle() {
+    fn without_the_repair_rocksdb_loses_writes_in_the_middle_of_a_wal() {
         for begin in [4096, 4096 + 3] {
             let (home, log) = killed();
             lose_a_page(&log, begin);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn behind_a_hole_nothing_is_left() {
+    fn a_wal_is_truncated_at_its_first_hole() {
         for begin in [4096, 4096 + 3] {
             let (home, log) = killed();
             lose_a_page(&log, begin);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn space_allocated_ahead_and_whole_logs_are_left_alone() {
+    fn preallocated_space_and_intact_logs_are_left_alone() {
         let (home, log) = killed();
         let whole = fs::read(&log).expect("reads");
         let mut longer = whole.clone();

@@ -135,7 +135,7 @@ mod tests {
 
     /// A replica that receives a tombstone deletes its data.
     #[test]
-    fn only_a_replica_that_its_own_region_does_not_name_is_told_that_it_was_removed() {
+    fn only_a_replica_that_its_own_region_does_not_list_gets_a_tombstone() {
         let peer = |id| metapb::Peer { id, store_id: id, ..metapb::Peer::default() };
         let region_epoch = Some(metapb::RegionEpoch { conf_ver: 7, version: 3 });
         let region =

@@ -4,7 +4,7 @@
 //! **Invariant.** No call blocks, because actors make them between messages. A message that cannot be sent is dropped
 //! and reported to the store, so that raft backs off. Checked by
 //! `a_receiver_that_does_not_read_blocks_no_sender_and_later_gets_what_was_kept_in_order` and
-//! `a_full_connection_drops_exactly_what_does_not_fit_and_tells_raft_of_each_replica_once`.
+//! `a_full_queue_drops_exactly_what_does_not_fit_and_reports_each_replica_to_raft_once`.
 
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftMessage;

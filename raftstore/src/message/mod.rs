@@ -13,7 +13,7 @@
 //!
 //! **Invariant.** Asynchronous work carries the unique [`PeerSerial`] of the replica that requested it, so that a
 //! result meant for an earlier replica of the region is recognised. Checked by
-//! `an_answer_for_a_former_replica_is_not_taken_for_the_present_ones`.
+//! `results_for_a_former_replica_are_ignored_by_the_current_one`.
 
 use std::sync::Arc;
 

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_reply_says_unknown_and_is_counted() {
+    fn a_dropped_reply_reports_an_unknown_outcome_and_is_counted() {
         let replies = ReplyTracker::new();
         let (reply, answers) = pair(&replies);
         drop(reply);

@@ -3,7 +3,7 @@
 //!
 //! **Invariants.** The entries are a contiguous suffix of the log. Only durable entries are evicted. The store's
 //! `cached_bytes` counter is the total size of all its caches. Asserted in `EntryCache::append` and
-//! `ReplicaLog::evict`. Checked by `what_all_caches_hold_is_counted_until_they_are_gone`.
+//! `ReplicaLog::evict`. Checked by `the_bytes_of_all_entry_caches_are_counted_until_they_are_dropped`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leaders_entries_replace_those_behind_them() {
+    fn entries_of_a_new_leader_replace_the_conflicting_suffix() {
         let mut cache = EntryCache::default();
         cache.append(&entries(6..10, 1));
         cache.append(&entries(8..9, 2));
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_go_from_the_front_up_to_the_one_that_may_and_until_the_rest_fits() {
+    fn the_entry_cache_shrinks_from_the_front_up_to_an_index_until_the_rest_fits() {
         let mut cache = EntryCache::default();
         cache.append(&entries(6..10, 1));
         cache.shrink(7, 0);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_all_caches_hold_is_counted_until_they_are_gone() {
+    fn the_bytes_of_all_entry_caches_are_counted_until_they_are_dropped() {
         let counters = Arc::<StoreCounters>::default();
         let held = || counters.cached_bytes.load(Ordering::Relaxed) as usize;
         let mut one = EntryCache::new(&counters);
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "a gap in the log")]
-    fn a_gap_is_a_bug() {
+    fn a_gap_in_the_entry_cache_panics() {
         let mut cache = EntryCache::default();
         cache.append(&entries(6..7, 1));
         cache.append(&entries(8..9, 1));

@@ -7,8 +7,8 @@
 //!
 //! **Invariants.** Once the tombstone is written, no late message can recreate the replica: the tombstone holds its id
 //! and the newest epoch it knew. A crash between writing the tombstone and deleting the log is repaired at startup.
-//! Checked by `in_the_place_of_a_replica_that_was_removed_only_a_newer_one_begins` and
-//! `nothing_is_left_of_a_replica_that_goes_whenever_its_store_loses_power`.
+//! Checked by `only_a_newer_replica_is_created_in_place_of_a_removed_one` and
+//! `a_removed_replica_leaves_nothing_whenever_its_store_loses_power`.
 //!
 //! A replica may also have missed its own removal. If it has had no leader for `stale_peer_ticks`, it asks its peers
 //! whether it is still a member. Eventually it asks the scheduler, because all the stores it knows may be gone.

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_takes_away_what_lies_in_front_of_it() {
+    fn truncation_subtracts_the_size_of_earlier_entries() {
         let mut size = LogSize::new(5);
         size.append(&entries(6..=105, 64 * KIB));
         assert_eq!(size.bytes_after(5, no_lookup), 100 * 64 * KIB);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_there_before_is_told_by_samples_and_counts_until_it_is_cut_or_replaced() {
+    fn the_size_of_earlier_entries_is_sampled_and_counts_until_they_are_truncated_or_replaced() {
         let mut size = LogSize::new(100);
         size.append(&entries(101..=104, 256 * KIB));
 

@@ -7,7 +7,7 @@
 //! **Invariants.** At most one change is in progress, and a joint configuration can only be left. After each change,
 //! raft's configuration equals the region's. A leader that removes itself first broadcasts its commit index.
 //! Asserted in `assert_same_configuration`. Checked by
-//! `a_region_is_changed_when_its_last_change_is_applied_and_not_before` and
+//! `an_admin_command_is_refused_until_the_previous_one_is_applied` and
 //! `one_change_is_made_at_once_and_several_go_through_the_joint_configuration`.
 
 use std::sync::Arc;

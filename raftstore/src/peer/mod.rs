@@ -27,7 +27,7 @@
 //!    destroyed or lost leadership long ago.
 //! 3. After a replica has applied its own removal, its raft state machine is not touched again.
 //!
-//! Checked by `raft_seeds_hold` and `what_was_proposed_by_a_replica_or_store_that_ends_is_unknown`.
+//! Checked by `raft_seeds_hold` and `a_proposal_has_an_unknown_outcome_if_its_replica_is_removed_or_its_store_stops`.
 //!
 //! A replica knows nothing of workers, queues, threads or files.
 

@@ -8,8 +8,8 @@
 //! commit even after leadership is lost. The reply is *unknown* if the replica is destroyed, or if it has lost
 //! leadership and the proposal stays undecided for `unknown_after_ticks`. Otherwise a region without a quorum would
 //! tie up the write capacity that all regions share. Checked by
-//! `a_write_that_no_leader_decides_about_is_unknown_after_a_while_and_answered_once` and
-//! `what_was_proposed_by_a_replica_or_store_that_ends_is_unknown`.
+//! `a_write_that_no_leader_decides_is_reported_once_as_unknown_after_a_timeout` and
+//! `a_proposal_has_an_unknown_outcome_if_its_replica_is_removed_or_its_store_stops`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

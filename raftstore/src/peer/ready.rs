@@ -20,7 +20,7 @@
 //!    could elect it while the new members have another leader.
 //!
 //! Checked by `a_voter_that_crashed_before_it_had_applied_a_swap_does_not_lead_without_the_new_one` and
-//! `what_is_committed_is_written_with_the_next_entries_and_not_alone`.
+//! `the_commit_index_is_written_with_the_next_entries_and_not_alone`.
 
 use std::collections::VecDeque;
 

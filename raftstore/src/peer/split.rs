@@ -10,7 +10,7 @@
 //!
 //! **Invariant.** From the commit of a split until it has applied it, a leader serves no lease reads, because a child
 //! may have elected a leader on another store.
-//! Checked by `a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off` and `raft_seeds_hold`.
+//! Checked by `a_leader_that_lags_behind_a_split_serves_no_key_of_the_new_region` and `raft_seeds_hold`.
 //!
 //! **Invariant.** Unless `raw-boundaries` allows it, no split makes keys unreadable for TiKV's transactional clients.
 //! Checked by `a_leader_refuses_boundaries_that_clients_cannot_decode`.

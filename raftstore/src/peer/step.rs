@@ -6,7 +6,7 @@
 //!
 //! **Invariant.** If the current leader's heartbeat has a commit index past the end of this replica's log, the replica
 //! has lost acknowledged entries. The store then stops with an error that names the region. Checked by
-//! `a_store_whose_leader_knows_of_more_than_it_has_ends_and_says_what_was_lost`.
+//! `a_store_that_has_lost_acknowledged_entries_stops_and_reports_them`.
 //!
 //! **Invariant.** A leader that contradicts a committed entry was elected by replicas that have lost it. The store
 //! stops then too, before that leader overwrites what may be the last copy. Checked by

@@ -48,7 +48,7 @@ fn the_parts_tile_the_region_and_either_end_keeps_the_id() {
 }
 
 #[test]
-fn cuts_outside_or_out_of_order_are_refused() {
+fn split_keys_outside_the_region_or_out_of_order_are_refused() {
     for keys in [&["b"][..], &["y"], &["z"], &["a"], &["m", "f"], &["m", "m"], &[]] {
         assert!(check_split(&region(), &split_request(keys, true)).is_err(), "{keys:?}");
     }
@@ -125,7 +125,7 @@ fn one_change_is_made_at_once_and_several_go_through_the_joint_configuration() {
 }
 
 #[test]
-fn changes_without_sense_are_refused() {
+fn invalid_membership_changes_are_refused() {
     use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
     for changes in [
         &[change(AddNode, 11, 1)][..],

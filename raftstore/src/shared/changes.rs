@@ -5,7 +5,8 @@
 //! 3. The next backup calls [`ChangeLog::keys_since`] with that index.
 //!
 //! **Invariant.** A list of keys is complete for every view that was taken before it. If keys were dropped for lack of
-//! memory, a range was deleted or a snapshot installed, there is no list. Checked by `a_list_is_complete_or_missing`.
+//! memory, a range was deleted or a snapshot installed, there is no list. Checked by
+//! `a_list_of_changed_keys_is_complete_or_missing`.
 //!
 //! The change log persists nothing, and keeps no keys before a store's first backup. It sees neither expiry
 //! nor `UnsafeDestroyRange`, which bypass raft.
@@ -258,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_complete_or_missing() {
+    fn a_list_of_changed_keys_is_complete_or_missing() {
         let log = ChangeLog::default();
         let region = RegionId::new(1);
         log.register(region, 1, 5);

@@ -127,7 +127,7 @@ mod tests {
     use crate::config::RaftConfig;
 
     #[test]
-    fn only_ticks_count_in_which_there_was_work_and_none_of_it_was_finished() {
+    fn a_disk_is_stalled_only_during_ticks_with_pending_work_and_no_progress() {
         let credits = Credits::new(&RaftConfig::default());
         let disk = DiskHealth::new(2);
         let mut watch = ProgressMonitor::default();

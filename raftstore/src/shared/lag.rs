@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_looks_tell_how_long_it_will_take() {
+    fn catch_up_time_is_estimated_from_two_samples() {
         let behind = LagTracker::default();
         let region_id = RegionId::new(1);
         let lag = |bytes| {
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn only_regions_that_are_led_from_here_are_told_of() {
+    fn lag_is_listed_only_for_regions_that_this_store_leads() {
         let behind = LagTracker::default();
         let lag = Lag {
             store_id: StoreId::new(2),

@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_for_the_region_as_it_was_or_for_another_replica_is_refused() {
+    fn a_read_with_a_stale_epoch_term_or_peer_is_refused() {
         let registry = Arc::new(ReadDelegates::default());
         let engine = Arc::new(MemoryEngine::new());
         registry.set(delegate());

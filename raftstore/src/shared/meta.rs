@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_and_what_is_free_is_so_for_every_key() {
+    fn conflicts_and_gaps_agree_with_a_check_of_every_key() {
         for seed in 0..200 {
             let (meta, all) = layout(seed);
             let holder = |key: u8| {
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_was_cut_or_has_gone_gives_its_range_away() {
+    fn a_split_or_removed_region_releases_its_range() {
         let mut meta = StoreMeta::default();
         let one = PeerId::new(10);
         meta.set_region(region(1, 0, KEYS), one);
@@ -419,14 +419,14 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "overlaps")]
-    fn a_region_over_another_ends_the_store() {
+    fn overlapping_regions_panic() {
         let mut meta = StoreMeta::default();
         meta.set_region(region(1, 0, 5), PeerId::new(10));
         meta.set_region(region(2, 4, 6), PeerId::new(20));
     }
 
     #[test]
-    fn of_messages_that_wait_the_newest_are_kept_and_each_region_gets_its_own() {
+    fn the_newest_parked_messages_are_kept_separately_for_each_region() {
         let mut meta = StoreMeta::default();
         let message = |region_id, number: u64| RaftMessage {
             region_id,

@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_what_they_were() {
+    fn snapshot_file_names_never_change() {
         let name = |path: PathBuf| path.to_str().expect("UTF-8").to_string();
         let table =
             |side, family, number| name(table_path(Path::new(""), side, ID, family, number));
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_known_by_its_name_and_strangers_are_not() {
+    fn snapshot_file_names_are_parsed_and_foreign_names_are_not() {
         let ours = [
             "gen_7_6_120_default.sst",
             "gen_7_6_120_raw_2.sst",
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_is_not_acceptable_is_refused_with_its_reason() {
+    fn invalid_snapshot_metadata_is_refused_with_its_reason() {
         assert!(validate_meta(ID, &good()).is_ok());
 
         type Change = fn(&mut RaftSnapshotData);
@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn no_changed_bit_and_no_missing_end_of_a_list_goes_unnoticed() {
+    fn any_flipped_bit_or_truncation_of_snapshot_metadata_is_detected() {
         let bytes = encode_meta(&good());
         assert_eq!(decode_meta(&bytes), Ok(good()));
         for offset in 0..bytes.len() {
@@ -535,7 +535,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_name_leads_back_to_its_snapshot(region_id: u64, term: u64, index: u64, number in 1..2_000_usize) {
+        fn a_file_name_yields_its_snapshot_id(region_id: u64, term: u64, index: u64, number in 1..2_000_usize) {
             let id = SnapshotId { region_id, term, index };
             for side in [Side::Sender, Side::Receiver] {
                 let path = table_path(Path::new("d"), side, id, ColumnFamily::Raw, number);
@@ -545,7 +545,7 @@ mod tests {
         }
 
         #[test]
-        fn any_list_is_accepted_or_refused_without_panic(bytes: Vec<u8>) {
+        fn validating_arbitrary_snapshot_metadata_never_panics(bytes: Vec<u8>) {
             if let Ok(data) = RaftSnapshotData::decode(&bytes[..]) {
                 let _ = validate_meta(ID, &data);
             }

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_snapshot_is_taken_for_one() {
+    fn only_a_snapshot_message_is_recognized_as_one() {
         let all = (0..=u8::MAX).filter_map(|number| {
             <MessageType as protobuf::ProtobufEnum>::from_i32(i32::from(number))
         });

@@ -32,7 +32,7 @@
 //! `a_bit_that_flipped_on_disk_is_found_before_anything_is_installed`,
 //! `any_region_arrives_on_rocksdb_and_nothing_else_changes`,
 //! `an_installation_that_was_stopped_between_two_families_is_done_again` and
-//! `the_view_decides_and_not_what_was_written_since`.
+//! `a_snapshot_contains_its_view_and_no_later_writes`.
 //!
 //! This module does not decide when a snapshot is needed or may be accepted. It starts no thread, uses no
 //! network, and reads only the clock given to a rate limit. Only [`SnapManager::open`] creates the directory.

@@ -9,7 +9,7 @@
 //! **Invariant.** Files of a registered snapshot are not collected, and a snapshot that is being collected cannot be
 //! registered. Between two activities, such as *receiving* and *applying*, only the caller knows that the files are
 //! needed. Checked by `a_snapshot_that_is_worked_on_survives_a_collection_in_every_activity` and
-//! `nothing_begins_with_files_that_are_just_being_removed`.
+//! `no_activity_begins_on_a_snapshot_that_is_being_removed`.
 //!
 //! The manager starts nothing, waits for nothing and opens no snapshot.
 

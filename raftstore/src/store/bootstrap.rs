@@ -9,7 +9,7 @@
 //! 3. If the scheduler chose it, [`confirm`] removes the marker. Otherwise [`clear_prepared`] removes the region.
 //!
 //! **Invariant.** A store is not opened while the marker exists, so a region that may be withdrawn has never served a
-//! request. Checked by `of_all_first_regions_the_one_stays_that_the_cluster_has_begun_with`.
+//! request. Checked by `only_the_first_region_that_bootstrapped_the_cluster_is_kept`.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_prepared_is_found_until_it_is_confirmed() {
+    fn a_prepared_bootstrap_is_found_until_it_is_confirmed() {
         let mut machine = Machine::new();
         assert_eq!(machine.prepared(), None);
         machine.prepare(&region(7)).expect("it writes");
@@ -267,7 +267,7 @@ mod tests {
 
     /// A restart that finds nothing asks for new ids, so a log under the old id would leak.
     #[test]
-    fn a_crash_at_any_write_of_the_offer_leaves_nothing_that_the_next_start_does_not_find() {
+    fn a_crash_at_any_write_of_a_prepared_bootstrap_is_recovered_by_the_next_start() {
         let mut boundaries = 0;
         loop {
             let mut machine = Machine::new();
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_at_any_write_of_the_withdrawal_is_made_good_by_withdrawing_again() {
+    fn a_crash_while_clearing_a_prepared_bootstrap_is_repaired_by_clearing_again() {
         let mut boundaries = 0;
         loop {
             let mut machine = Machine::new();

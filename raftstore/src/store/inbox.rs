@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_that_are_offered_those_are_refused_that_find_no_capacity() {
+    fn offered_messages_beyond_the_capacity_are_refused() {
         let inbox = Inbox::new(Capacity { messages: 3, bytes: 10 });
         assert_eq!(
             inbox.offer_all(vec![(1, 6), (2, 6), (3, 4)], |_| false),
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn long_messages_find_less_capacity_than_short_ones_and_give_it_back_when_taken() {
+    fn long_messages_take_more_capacity_than_short_ones_and_release_it_when_taken() {
         let inbox = Inbox::new(Capacity { bytes: 10, ..Capacity::INTERNAL });
         assert_eq!(offer(&inbox, 1, 11), Ok(()), "it would never get through");
         assert_eq!(offer(&inbox, 2, 1), Err(2));
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_wait_is_taken_with_what_is_expected() {
+    fn deferrable_messages_are_taken_together_with_an_expected_one() {
         let inbox = Arc::new(Inbox::new(Capacity::INTERNAL));
         inbox.expect(2);
         let owner = inbox.clone();
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn no_message_is_left_lying_while_its_owner_sleeps() {
+    fn no_message_stays_in_the_inbox_while_its_owner_sleeps() {
         let inbox = Arc::new(Inbox::new(Capacity::INTERNAL));
         let owner = inbox.clone();
         let thread = skerry_base::time::spawn("inbox-owner", move || {

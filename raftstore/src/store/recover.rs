@@ -8,7 +8,8 @@
 //!    the background while the store runs.
 //!
 //! **Invariant.** A store whose log lacks acknowledged entries refuses to start, and names the region
-//! (`peer/log/recover.rs`). Checked by `a_start_knows_what_was_committed_and_refuses_a_log_that_has_lost_of_it`.
+//! (`peer/log/recover.rs`). Checked by
+//! `a_start_restores_the_commit_index_and_refuses_a_log_that_lacks_committed_entries`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,7 +7,7 @@
 //! **Invariant.** Each queue is FIFO. A tick is dropped if the previous one is still queued. Missed ticks are never
 //! replayed, because a burst of them would make all timeouts expire before any response could arrive. Checked by
 //! `messages_come_in_order_in_bounded_batches` and
-//! `a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not`.
+//! `ticks_are_coalesced_only_while_one_is_queued`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -6,8 +6,8 @@
 //!
 //! **Invariants.** Only vote requests and initial heartbeats create a replica, since an empty replica would respond
 //! wrongly to an append. A tombstone blocks every message that is not newer than it. The child of a pending split is
-//! created only by that split. Checked by `only_a_candidate_and_the_first_words_of_a_leader_begin_a_replica`,
-//! `in_the_place_of_a_replica_that_was_removed_only_a_newer_one_begins` and `raft_seeds_hold`.
+//! created only by that split. Checked by `only_a_vote_request_or_the_first_heartbeat_of_a_leader_creates_a_replica`,
+//! `only_a_newer_replica_is_created_in_place_of_a_removed_one` and `raft_seeds_hold`.
 
 use std::sync::Arc;
 

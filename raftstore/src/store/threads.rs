@@ -435,7 +435,7 @@ mod tests {
 
     /// A burst of ticks would cause needless elections. No ticks at all would stall the store.
     #[test]
-    fn a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not() {
+    fn ticks_are_coalesced_only_while_one_is_queued() {
         let router = router(&Arc::default());
         let tick = || {
             for _ in 0..2 * background::TICK_INTERVAL {
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_actor_wants_reaches_all_that_shall_do_it() {
+    fn effects_are_dispatched_to_every_recipient() {
         let outside = Arc::default();
         let router = router(&outside);
         let regions = regions(&router);
@@ -530,7 +530,7 @@ mod tests {
 
     /// If a worker expected more results than arrive, deferred writes would stay in its queue.
     #[test]
-    fn every_task_of_the_log_is_expected_back_once() {
+    fn each_log_task_expects_exactly_one_persisted_result() {
         let router = router(&Arc::default());
         let regions = regions(&router);
         let task = |region_id: &RegionId| LogTask::new(*region_id, PeerSerial(1), 1, Vec::new());
@@ -573,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_send_finds_limited_capacity_and_the_rest_is_counted() {
+    fn incoming_raft_messages_are_limited_and_the_excess_is_counted() {
         let router = router(&Arc::default());
         let handle = StoreHandle { router: router.clone() };
         let [region_id, _] = regions(&router);
@@ -597,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_from_outside_reaches_the_worker_that_owns_the_region_or_all() {
+    fn handle_calls_reach_the_worker_that_owns_the_region_or_all_workers() {
         let router = router(&Arc::default());
         let handle = StoreHandle { router: router.clone() };
         let regions = regions(&router);
@@ -648,7 +648,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_stops_answers_what_still_waits_for_its_actors() {
+    fn a_stopping_store_replies_to_commands_that_are_still_queued() {
         let router = router(&Arc::default());
         let [region_id, _] = regions(&router);
         let replies = ReplyTracker::new();

@@ -64,14 +64,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_are_for_people() {
+    fn durations_are_formatted_for_people() {
         let lengths =
             [0, 59, 60, 3_599, 3_600, 93_784].map(Duration::from_secs).map(format_duration);
         assert_eq!(lengths, ["0s", "59s", "1m0s", "59m59s", "1h0m0s", "26h3m4s"]);
     }
 
     #[test]
-    fn lengths_are_read_as_they_are_written() {
+    fn durations_are_parsed_as_they_are_formatted() {
         for text in ["0s", "10s", "0.25s", "10m0s", "1h0m1.5s", "26h3m4s"] {
             let duration: ReadableDuration = text.parse().expect(text);
             assert_eq!(format_exact_duration(duration.into()), text);
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_survive_a_path() {
+    fn keys_survive_a_round_trip_through_a_url_path() {
         assert_eq!(percent_decode("abc"), b"abc");
         assert_eq!(percent_decode("r%00%00%00%FF/%2f"), b"r\0\0\0\xff//");
         assert_eq!(percent_decode("100%"), b"100%");
@@ -90,13 +90,13 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_for_people() {
+    fn sizes_are_formatted_for_people() {
         let sizes = [0, 1_023, 1_536, 1 << 30, (1 << 40) + (1 << 39), u64::MAX].map(format_size);
         assert_eq!(sizes, ["0B", "1023B", "1.5KiB", "1GiB", "1.5TiB", "16EiB"]);
     }
 
     #[test]
-    fn every_time_has_a_date() {
+    fn every_time_can_be_formatted_as_a_date() {
         assert_eq!(format_rfc3339(0), "1970-01-01T00:00:00.000Z");
         assert_eq!(format_rfc3339(1_735_689_599_250), "2024-12-31T23:59:59.250Z");
         assert_eq!(format_rfc3339(u64::MAX), "9999-12-31T23:59:59.999Z");

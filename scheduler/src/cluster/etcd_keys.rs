@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_does_one_thing_or_the_other_in_one_revision() {
+    fn a_transaction_runs_one_of_its_branches_in_one_revision() {
         let mut keys = EtcdKeys::default();
         let is_new = Compare { key: "lock".into(), ..Compare::default() };
         let mut mine = Compare { key: "lock".into(), ..Compare::default() };
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_a_place_for_notes() {
+    fn etcd_keys_are_limited_in_size_and_number_and_take_no_lease() {
         let mut keys = EtcdKeys::default();
         let refused = |keys: &EtcdKeys, put: PutRequest| {
             let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];

@@ -35,7 +35,7 @@
 //! **Invariants.**
 //!
 //! 1. A decision is on disk before its response is sent, so it survives a crash.
-//!    Checked by `nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it`.
+//!    Checked by `no_decision_is_visible_before_it_is_durable`.
 //! 2. Before bootstrap there are no stores or regions, and queries about them fail. Checked by `bootstrap`.
 
 use std::collections::BTreeMap;

@@ -39,7 +39,7 @@
 //! 1. The cluster's safe points never decrease. Asserted in `install_gc`.
 //! 2. The safe points of a keyspace never decrease. Asserted in `install_keyspace`.
 //! 3. A round collects nothing above the lowest barrier at its start.
-//!    Checked by `a_barrier_holds_it_back_until_it_falls`.
+//!    Checked by `a_barrier_holds_the_safe_point_back_until_it_expires`.
 
 pub(crate) mod range_set;
 pub(crate) mod round;

@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_meet_become_one() {
+    fn adjacent_ranges_are_merged() {
         let mut ranges = RangeSet::default();
         assert_eq!(ranges.first_missing(), Some(Bytes::new()));
         ranges.insert(key(5), &key(9));
@@ -85,7 +85,9 @@ mod tests {
     proptest! {
         /// Compares against a bitmap of one-byte keys.
         #[test]
-        fn it_is_the_union_of_what_was_put_in(parts in proptest::collection::vec((0..9_u8, 0..9_u8), 0..12)) {
+        fn a_range_set_is_the_union_of_its_inserted_ranges(
+            parts in proptest::collection::vec((0..9_u8, 0..9_u8), 0..12),
+        ) {
             let mut ranges = RangeSet::default();
             let mut model = [false; 9];
             for (start, end) in parts {

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_resolved_before_all_have_heard_and_nothing_collected_before_all_is_resolved() {
+    fn gc_resolves_only_after_all_stores_acknowledge_and_collects_only_after_all_is_resolved() {
         let mut round = Round::new(at(0));
         round.begin(70, at(1));
 
@@ -358,7 +358,7 @@ mod tests {
 
     /// The store may have renewed its lease just before the round began, and its clock may be 10% slow.
     #[test]
-    fn a_round_does_not_go_on_while_a_silent_store_relies_on_what_it_was_told() {
+    fn a_round_does_not_advance_while_a_silent_store_relies_on_its_lease() {
         let mut round = Round::new(at(0));
         let lease = round.instruction(60, 60).lease;
         round.begin(70, at(100));
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_has_fallen_silent_keeps_no_round_from_its_end() {
+    fn a_silent_store_does_not_keep_a_round_from_ending() {
         let mut round = Round::new(at(0));
         round.begin(70, at(1));
         for store in STORES.iter() {

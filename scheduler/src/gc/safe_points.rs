@@ -103,7 +103,7 @@ impl Barrier {
 /// The safe points and barriers of the cluster and its keyspaces.
 ///
 /// **Invariant.** The gc safe point is never above the txn safe point, and neither decreases.
-/// Checked by `raising_one_mark_takes_the_other_along`.
+/// Checked by `raising_the_gc_safe_point_raises_the_txn_safe_point`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SafePoints {
     txn: u64,
@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_barrier_that_stands_holds_the_safe_point() {
+    fn the_lowest_unexpired_barrier_holds_the_safe_point() {
         let mut safe_points = SafePoints::default();
         assert_eq!(safe_points.clamp_to_barriers(90, 0), (90, None));
 
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn where_clients_want_collection_to_go_is_no_barrier() {
+    fn the_gc_target_of_a_client_is_not_a_barrier() {
         let mut safe_points = SafePoints::default();
         let driver = BarrierName::new(GC_WORKER_SERVICE);
         safe_points.install_barrier(driver.clone(), Barrier::with_ttl(50, 10, 1_000));
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn time_left_is_told_in_whole_seconds() {
+    fn the_time_left_of_a_barrier_is_reported_in_whole_seconds() {
         assert_eq!(Barrier::with_ttl(1, 10, 1_000).seconds_left(1_001), 9);
         assert_eq!(Barrier::with_ttl(1, 10, 1_000).seconds_left(90_000), 0);
         assert_eq!(Barrier::with_ttl(1, i64::MAX, 1_000).seconds_left(90_000), i64::MAX);
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn raising_one_mark_takes_the_other_along() {
+    fn raising_the_gc_safe_point_raises_the_txn_safe_point() {
         let mut safe_points = SafePoints::default();
         safe_points.install_gc(7);
         assert_eq!((safe_points.gc(), safe_points.txn()), (7, 7));

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_is_behind_a_minute_from_its_time_in_either_direction() {
+    fn a_log_backup_is_late_if_it_is_over_a_minute_off_in_either_direction() {
         let log = LogStatus { reached_ms: 100_000, ..LogStatus::default() };
         let is_late =
             [30_000, 160_000, 161_000].map(|now_ms| check_lag("", &log, now_ms).is_some());

@@ -305,7 +305,7 @@ fn timestamps_stand_in_for_a_saved_time_unless_they_were_ahead() {
 }
 
 #[test]
-fn each_kind_of_evidence_shows_an_old_scheduler() {
+fn each_kind_of_evidence_reveals_a_rolled_back_scheduler() {
     let own = cluster("").watermark().incarnation;
 
     for (id_max, id_bound, incarnation, timestamp_limit_ms, is_old) in [

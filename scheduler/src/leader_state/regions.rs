@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_the_whole_without_a_hole_or_a_region_twice() {
+    fn a_scan_in_parts_returns_every_region_exactly_once() {
         let leader_state = leader_state();
         let numbers = |range: KeyBounds<'_>, limit| -> Vec<u64> {
             let regions = leader_state.regions_in(range, limit).expect("bootstrapped");

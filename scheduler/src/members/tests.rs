@@ -107,7 +107,7 @@ fn a_removal_must_leave_a_healthy_majority_and_a_removed_leader_hands_over() {
 }
 
 #[test]
-fn only_the_lowest_address_founds_and_only_once_all_have_answered() {
+fn only_the_lowest_address_bootstraps_and_only_once_all_have_responded() {
     let founds = |own: &str, known_to_c: &[&str]| {
         let known = known_to_c.iter().map(ToString::to_string).collect();
         let answer = HelloMessage { known, ..hello("c", 1) };
@@ -119,7 +119,7 @@ fn only_the_lowest_address_founds_and_only_once_all_have_answered() {
 }
 
 #[test]
-fn a_typo_is_forgotten_once_it_is_corrected_and_a_shared_address_founds_nothing() {
+fn a_mistyped_address_is_forgotten_once_corrected_and_a_shared_address_does_not_bootstrap() {
     let mut known = KnownSchedulers::new(["b".to_string()]);
     known.learn(&HelloMessage { known: vec!["typo".to_string()], ..hello("b", 1) });
     assert_eq!(known.direct_addresses(), ["b"]);
@@ -129,7 +129,7 @@ fn a_typo_is_forgotten_once_it_is_corrected_and_a_shared_address_founds_nothing(
 }
 
 #[test]
-fn a_clock_that_is_ahead_of_most_others_founds_nothing() {
+fn a_member_whose_clock_is_ahead_of_most_others_does_not_bootstrap() {
     let at = |address: &str, wall_ms| HelloMessage { wall_ms, ..hello(address, 1) };
     let answers = BTreeMap::from([("b".into(), at("b", 0)), ("c".into(), at("c", 60_000))]);
     assert_eq!(

@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn plans() {
+    fn recovery_plans_match_the_golden_script() {
         goldenscript::run(&mut Stores::default(), "src/recovery/scripts/majority")
             .expect("the script is there");
     }

@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_others_name_must_be_asked_or_be_lost() {
+    fn a_rebuild_needs_every_referenced_store_to_be_queried_or_declared_lost() {
         let two = [report(1, 9), report(4, 9)];
         assert!(reason(&two, &[]).contains("that were not queried: 5."));
 
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_put_together_survives_a_loss_of_power_and_is_not_written_over() {
+    fn a_rebuilt_scheduler_survives_power_loss_and_is_not_overwritten() {
         let rows = build_rows(&[report(1, 9)], &[4, 5].into(), 3, 0).expect("the others are lost");
         let engine = Arc::new(MemoryEngine::new());
         write(&Storage::new(Arc::clone(&engine) as Arc<_>), &rows).expect("there was nothing");
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn stores_of_two_clusters_have_no_scheduler_in_common() {
+    fn a_rebuild_refuses_stores_of_two_clusters() {
         let other = StoreRecoveryInfo { cluster_id: 8, ..report(4, 9) };
         assert!(reason(&[report(1, 9), other], &[]).contains("store 4 to cluster 8"));
         assert!(reason(&[], &[]).contains("no store"));

@@ -23,11 +23,11 @@
 //! **Invariants.**
 //!
 //! 1. No mutex is held across an await, which clippy denies, and no disk is touched under one.
-//!    Checked by `nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it`.
+//!    Checked by `no_decision_is_visible_before_it_is_durable`.
 //! 2. A failed write ends the process, or in a group the [`LeaderState`], before any client sees its result.
 //!    Checked by `member_seeds_hold`.
 //! 3. Every `pdpb` response has a header with the cluster id, including errors and stream messages.
-//!    Checked by `every_answer_has_a_header_with_the_cluster_id_also_a_refusal`.
+//!    Checked by `every_response_has_a_header_with_the_cluster_id_even_a_refusal`.
 //!
 //! Only some methods of `proto/proto/pdpb/service.proto` are implemented: see `pd_service.rs` and `relay.rs`.
 

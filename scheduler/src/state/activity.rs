@@ -9,7 +9,7 @@
 //!    the mean size of a request around that time, so that both begin and end together.
 //!
 //! **Invariant.** Memory is bounded by the number of stores, whatever they send.
-//! Checked by `an_absurd_heartbeat_is_cut_down`.
+//! Checked by `an_absurd_heartbeat_is_clamped`.
 //!
 //! The history is only for display, and is not persisted. A new leader begins a new history.
 
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn each_span_keeps_its_length_and_silence_leaves_nothing() {
+    fn each_history_span_keeps_its_length_and_idle_samples_expire() {
         let mut history = ActivityHistory::default();
 
         for second in (0..=86_400).step_by(10) {
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absurd_heartbeat_is_cut_down() {
+    fn an_absurd_heartbeat_is_clamped() {
         let bucket = |to_us| Bucket { from_us: u64::MAX - to_us, to_us, count: u64::MAX };
         let key = bytes::Bytes::from(vec![0; 1 << 20]);
         let activity = Activity {

@@ -5,7 +5,7 @@
 //! 2. The [`EventLog`] remembers the state of each subject. It records an event when one appears, changes or is gone.
 //! 3. The log is saved with these states, so the next leader continues where this one stopped, and repeats nothing.
 //!
-//! **Invariant.** The number of events and the length of each are bounded. Checked by `the_list_is_bounded`.
+//! **Invariant.** The number of events and the length of each are bounded. Checked by `the_event_list_is_bounded`.
 //!
 //! The log misses whatever begins and ends between two observations, and is not an audit log. No decision
 //! depends on it.
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_is_bounded() {
+    fn the_event_list_is_bounded() {
         let mut log = EventLog::default();
         for at_ms in 0..300 {
             log.observe(seen(Some(&format!("\x1b{}{at_ms}", "é".repeat(999))), at_ms), at_ms);

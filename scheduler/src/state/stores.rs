@@ -254,7 +254,7 @@ impl StoreRecord {
 /// All stores, by id.
 ///
 /// **Invariant.** Addresses are unique, except for tombstones and destroyed stores.
-/// Checked by `stores_that_cannot_be_do_not_join`.
+/// Checked by `invalid_stores_cannot_register`.
 #[derive(Clone, Debug, Default)]
 pub struct Stores {
     records: BTreeMap<StoreId, StoreRecord>,
@@ -624,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_is_alive_as_long_as_it_speaks() {
+    fn store_liveness_follows_the_age_of_its_last_heartbeat() {
         let timeouts = StoreTimeouts {
             disconnected: Duration::from_secs(20),
             down: Duration::from_secs(1_800),

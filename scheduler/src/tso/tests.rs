@@ -86,7 +86,7 @@ impl goldenscript::Runner for Runner {
 }
 
 #[test]
-fn scripts() {
+fn the_oracle_matches_the_golden_scripts() {
     let mut scripts: Vec<_> = std::fs::read_dir("src/tso/scripts")
         .expect("the folder is part of the crate")
         .map(|entry| entry.expect("readable").path())
@@ -205,7 +205,7 @@ proptest! {
 
     /// A caller that keeps retrying is eventually served, however far the clock was set back.
     #[test]
-    fn no_caller_waits_for_ever(back_ms in 0..10_000_000u64, count in 1..=LOGICAL_MAX) {
+    fn no_timestamp_request_waits_for_ever(back_ms in 0..10_000_000u64, count in 1..=LOGICAL_MAX) {
         let mut runner = Runner { clock: ManualClock::at(20_000_000), ..Runner::new() };
         runner.keep();
         let first = runner.oracle.allocate(LOGICAL_MAX, runner.now());

@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kind_decides_what_is_deleted_and_whether_the_store_may_run_unhealed() {
+    fn the_kind_of_corruption_decides_what_is_deleted_and_whether_the_store_may_run_unhealed() {
         let region_id = 7;
         let cases = [
             (Table { path: "data/000012.sst".into() }, Remedy::DropReplicas, true),

@@ -30,7 +30,7 @@
 //!
 //! Checked by `backup_seeds_hold`, `no_replay_passes_a_lost_or_foreign_segment`,
 //! `no_segment_follows_one_that_is_gone_or_replaced` and
-//! `every_moment_is_replayed_in_any_memory_and_twice`.
+//! `replay_reaches_every_moment_with_any_memory_limit_and_is_idempotent`.
 //!
 //! The recorder does not spread the work. One process carries all changes.
 

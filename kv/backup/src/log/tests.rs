@@ -105,7 +105,7 @@ fn find(repository: &Repository, backup_ts: u64, at: Option<u64>) -> Option<Repl
 }
 
 #[test]
-fn every_moment_is_replayed_in_any_memory_and_twice() {
+fn replay_reaches_every_moment_with_any_memory_limit_and_is_idempotent() {
     let moments = [
         (Some(14), "", 0),
         (Some(18), "a1", 0),

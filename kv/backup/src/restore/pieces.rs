@@ -534,7 +534,7 @@ mod tests {
 
     /// With another order, a restore would skip the wrong pieces when it resumes after an upgrade.
     #[test]
-    fn the_order_of_writing_never_changes() {
+    fn the_order_in_which_a_restore_writes_pieces_never_changes() {
         let layers = vec![vec![DataFile { name: String::new(), bytes: 32 << 20, stored_bytes: 0 }]];
         let pieces: Vec<_> = (0..68)
             .map(|pairs| Piece { pairs, layers: layers.clone(), ..Piece::default() })

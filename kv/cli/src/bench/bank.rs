@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_that_is_another_is_told_and_the_first_of_them() {
+    fn the_first_audit_with_a_wrong_sum_is_reported() {
         let bank = bank();
         bank.record_audit(Ts::from(5), 4_000);
         assert!(!bank.has_violation() && bank.report().check().is_ok());
@@ -223,14 +223,14 @@ mod tests {
     }
 
     #[test]
-    fn accounts_lie_at_even_distances() {
+    fn account_keys_are_evenly_spaced() {
         let keys = bank().keys();
         assert!(keys[0] < key_at(0.25) && keys[1] > key_at(0.25), "{keys:?}");
         assert!(keys[2] < key_at(0.75) && keys[3] > key_at(0.75), "{keys:?}");
     }
 
     #[test]
-    fn one_account_is_no_bank() {
+    fn a_bank_needs_at_least_two_accounts() {
         let refused =
             Bank::check_account_count(1).expect_err("a transfer needs two accounts").to_string();
         assert!(refused.contains("--accounts must be at least 2"), "{refused}");

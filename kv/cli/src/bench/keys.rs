@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_key_is_chosen_as_often_as_the_law_says() {
+    fn the_latest_distribution_chooses_the_newest_keys_most_often() {
         let counts = counts(Distribution::Latest);
         // 1 / (1 + 1/2^0.99 + ... + 1/100^0.99) is 0.19.
         assert!((18_000..20_000).contains(&counts[99]), "{counts:?}");
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn popular_keys_lie_anywhere() {
+    fn popular_keys_are_spread_over_the_key_range() {
         let counts = counts(Distribution::Zipfian);
         let most = counts.iter().max().expect("there are keys");
         let place = counts.iter().position(|count| count == most).expect("it is there");

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_has_memory_and_what_it_took_is_a_difference() {
+    fn resource_usage_reports_resident_memory_and_subtracts_counters() {
         let now = ResourceUsage::from_pids(&[std::process::id()]);
         assert!(now.resident_bytes > 1 << 20, "{now:?}");
         assert_eq!(

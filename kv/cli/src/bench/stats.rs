@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn windows_of_clients_add_up_and_begin_again() {
+    fn latency_windows_of_clients_are_summed_and_reset() {
         let slots =
             [ClientWindow::new(LatencyWindow::new()), ClientWindow::new(LatencyWindow::new())];
         for (slot, ms) in slots.iter().zip([1, 3]) {
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_beyond_the_scale_counts_as_the_longest() {
+    fn a_latency_beyond_the_histogram_counts_as_its_maximum() {
         let mut window = LatencyWindow::new();
         window.record_success(Duration::from_secs(3_600));
         assert!(window.quantile_ms(1.0) >= 60_000.0);

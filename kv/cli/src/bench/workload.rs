@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mix_has_the_parts_that_it_names() {
+    fn a_workload_mixes_operations_in_its_stated_proportions() {
         for (workload, operation, part) in [
             (Workload::Put, Operation::Put, 1.0),
             (Workload::Mixed, Operation::Get, 0.8),
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_one_operation_differ_even_if_it_wants_all_there_are() {
+    fn the_keys_of_one_operation_are_distinct_even_if_it_needs_all_keys() {
         for workload in [Workload::Get, Workload::YcsbA, Workload::YcsbD] {
             let generator = OperationGenerator::new(workload, 10, 50, None);
             let mut rng = Rng::new(1);

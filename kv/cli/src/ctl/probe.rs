@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_stores_are_told_in_a_sentence() {
+    fn unreachable_stores_are_described_in_a_sentence() {
         assert_eq!(describe_unreachable([8]), "store 8 is not responding");
         assert_eq!(describe_unreachable([8, 11]), "stores 8 and 11 are not responding");
         assert_eq!(describe_unreachable([1, 8, 11]), "stores 1, 8 and 11 are not responding");

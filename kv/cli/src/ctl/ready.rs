@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_does_not_count() {
+    fn a_learner_does_not_count_as_a_ready_replica() {
         let voter = metapb::Peer { id: 1, ..Default::default() };
         let learner = metapb::Peer { id: 2, role: metapb::PeerRole::Learner.into(), ..voter };
         let region = metapb::Region { peers: vec![voter, learner], ..Default::default() };

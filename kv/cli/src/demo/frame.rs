@@ -587,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn scripts() -> std::io::Result<()> {
+    fn frames_match_the_golden_scripts() -> std::io::Result<()> {
         for script in ["balance", "failover", "split", "sizes"] {
             goldenscript::run(&mut ScriptRunner::default(), format!("src/demo/scripts/{script}"))?;
         }

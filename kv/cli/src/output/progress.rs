@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_a_bar_a_share_a_sentence_and_the_time_that_is_left() {
+    fn a_progress_line_shows_a_bar_a_percentage_a_message_and_the_time_left() {
         let line =
             render_line(part(9, 12), Some(Duration::from_secs(4)), "3 of 12 regions left", 80);
         let bar = "█".repeat(22) + &"░".repeat(8);
@@ -131,14 +131,14 @@ mod tests {
     }
 
     #[test]
-    fn a_line_fits_its_terminal() {
+    fn a_progress_line_fits_the_terminal_width() {
         let line = render_line(part(9, 12), None, &"long ".repeat(40), 60);
         assert_eq!(line.chars().count(), 59);
         assert_eq!(render_line(part(9, 12), None, "x", 0), "");
     }
 
     #[test]
-    fn the_time_that_is_left_follows_the_pace() {
+    fn the_time_left_is_estimated_from_the_rate() {
         let left =
             |done, seconds| time_left(part(10, 100), part(done, 100), Duration::from_secs(seconds));
         assert_eq!(left(40, 10), Some(Duration::from_secs(20)));

@@ -131,7 +131,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_printed_can_be_read(bytes: Vec<u8>) {
+        fn escaped_bytes_are_unescaped_to_the_original(bytes: Vec<u8>) {
             prop_assert_eq!(unescape(escape(&bytes)), bytes);
         }
 
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn text_stands_for_itself_in_both_directions() {
+    fn printable_text_is_escaped_and_unescaped_unchanged() {
         for text in ["hello Zürich", r"C:\temp", r#"{"a":"x\ny"}"#, r"\", ""] {
             assert_eq!(unescape(text), text.as_bytes());
             assert_eq!(escape(text.as_bytes()), text);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_stand_under_each_other() {
+    fn table_columns_are_aligned() {
         let row = |cells: [&str; 2]| cells.map(String::from).to_vec();
         assert_eq!(table(&[row(["id", "name"]), row(["10", ""])]), "id  name\n10\n");
     }

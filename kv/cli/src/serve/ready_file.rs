@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_is_there_while_the_process_is_ready_and_never_an_old_one() {
+    fn the_ready_file_exists_only_while_the_process_is_ready_and_is_never_stale() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("ready");
         fs::write(&path, "scheduler=of-a-killed-one\n").expect("write");

@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn details_survive_context_and_a_change_of_group() {
+    fn error_details_survive_added_context_and_a_change_of_group() {
         let details = ErrorDetails::from_source(ErrorKind::DiskFull, io::Error::other("no space"))
             .with_key(b"apple".to_vec())
             .with_context("region 2");

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_set_stops_growing_and_forgets_no_key() {
+    fn a_full_read_set_stops_growing_and_forgets_no_key() {
         let keys: Vec<Bytes> = (0..5_000).map(|number| format!("{number:01000}").into()).collect();
         let mut reads = ReadSet::default();
 

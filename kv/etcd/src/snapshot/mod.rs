@@ -20,7 +20,7 @@
 //! | `import` | from a file to the requests that load a tenant |
 //!
 //! **Invariant.** A tenant that is saved and imported has the same keys at every revision, and the same events. Checked
-//! by `a_copy_has_the_same_history_at_every_stage_of_a_compaction`.
+//! by `a_tenant_loaded_from_a_snapshot_has_the_same_history_at_every_stage_of_a_compaction`.
 
 mod bolt;
 mod error;

@@ -120,7 +120,7 @@ fn first_put(lease: i64) -> (i64, Vec<u8>) {
 }
 
 #[test]
-fn a_copy_has_the_same_history_at_every_stage_of_a_compaction() {
+fn a_tenant_loaded_from_a_snapshot_has_the_same_history_at_every_stage_of_a_compaction() {
     let removal_time = Duration::from_secs(5);
     for revision in 1..=tenant_with_history().reader().state.revision {
         let source = tenant_with_history();
@@ -141,7 +141,7 @@ fn a_copy_has_the_same_history_at_every_stage_of_a_compaction() {
 }
 
 #[test]
-fn a_copy_continues_at_the_next_revision_and_its_leases_expire() {
+fn a_tenant_loaded_from_a_snapshot_continues_at_the_next_revision_and_its_leases_expire() {
     for source in [Fixture::new(), tenant_with_history()] {
         let copy = load(read(&save(&source)).unwrap());
         for tenant in [&source, &copy] {

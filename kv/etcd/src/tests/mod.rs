@@ -275,7 +275,7 @@ fn the_quirks_of_etcds_reads_are_kept() {
 }
 
 #[test]
-fn a_full_queue_refuses() {
+fn a_full_request_queue_refuses_requests() {
     let request = Request::LeaseRevoke(Default::default());
     let results = Fixture::new().execute_all(vec![request; QUEUE_MAX + 2]);
     assert_eq!(results[QUEUE_MAX..], [Err(Error::LEASE_NOT_FOUND), Err(Error::TOO_MANY_REQUESTS)]);

@@ -294,7 +294,7 @@ fn show(mut response: Response) -> String {
 }
 
 #[test]
-fn scripts_give_what_they_gave() {
+fn requests_match_the_golden_scripts() {
     for name in ["keys", "txn", "leases", "compaction", "quota", "rows"] {
         let mut runner = Runner { fixture: Fixture::new(), open: Vec::new() };
         goldenscript::run(&mut runner, format!("src/scripts/{name}")).unwrap();

@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heartbeat_has_the_durations_since_the_one_before() {
+    fn a_heartbeat_reports_the_latencies_since_the_previous_one() {
         let log = log();
         record(&log, Effect::Write, b"k", 0, 5);
         log.take_activity();

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_score_lies_between_one_and_a_hundred() {
+    fn the_slow_score_lies_between_one_and_a_hundred() {
         assert_eq!([-1.0, 0.0, 0.5, 1.0, 7.0].map(score), [1, 1, 50, 100, 100]);
     }
 }

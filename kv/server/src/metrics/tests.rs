@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_page_shows_counters_durations_and_foreign_numbers() {
+fn the_metrics_page_shows_counters_durations_and_samples_of_other_sources() {
     let metrics = Metrics::new(None);
     metrics.record_rpc("RawGet", "0", Duration::from_micros(700));
     metrics.record_rpc("RawGet", "0", Duration::from_micros(70));

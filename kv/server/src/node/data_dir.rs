@@ -561,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_node_in_the_directory_of_a_running_one_is_told_the_way_out() {
+    fn a_second_node_in_the_directory_of_a_running_one_is_refused_with_advice() {
         let root = tempfile::tempdir().unwrap();
         let _running = run(root.path(), NODE, Direct);
         let advised = root.path().join("node-2380");

@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn large_disks_keep_what_is_configured_and_small_ones_a_part() {
+    fn large_disks_reserve_the_configured_space_and_small_ones_a_fraction() {
         let limits = DiskLimits::for_store(&StorageConfig::default());
         assert_eq!(limits.cap_to_disk(1_000 * GIB), DiskLimits { free_min: 5 * GIB, reserve: GIB });
         assert_eq!(limits.cap_to_disk(GIB), DiskLimits { free_min: GIB / 5, reserve: GIB / 10 });
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_limit_nothing_is_refused() {
+    fn without_a_free_space_limit_no_write_is_refused() {
         let limits = DiskLimits { free_min: 0, reserve: 160 };
         assert_eq!(limits.classify(0, 0, DiskUsage::Enough), DiskUsage::Enough);
     }

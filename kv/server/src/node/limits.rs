@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn the_engine_stays_below_what_is_allowed() {
+    fn the_engine_stays_below_the_open_file_limit() {
         assert_eq!(engine_open_files_max(1_024, 10_000), 512);
         assert_eq!(engine_open_files_max(1_000_000, 10_000), 10_000);
         assert_eq!(engine_open_files_max(100, 10_000), 64);

@@ -191,7 +191,7 @@ mod tests {
 
     /// Two first regions would both hold every key, each with its own leader.
     #[tokio::test]
-    async fn of_all_first_regions_the_one_stays_that_the_cluster_has_begun_with() {
+    async fn only_the_first_region_that_bootstrapped_the_cluster_is_kept() {
         enum Before {
             Nothing,
             Offered,

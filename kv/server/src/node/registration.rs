@@ -135,7 +135,7 @@ mod tests {
 
     /// The old machine hangs, or another program has taken the port.
     #[tokio::test]
-    async fn a_store_that_has_moved_does_not_wait_for_long_for_what_was_there_before() {
+    async fn a_store_that_has_moved_does_not_wait_long_for_its_old_address() {
         let (_silent, before) = bind_free_port().await;
         let store = |address: &str| metapb::Store {
             id: 1,

@@ -490,7 +490,7 @@ mod tests {
 
     /// The scheduler uses these values to decide whether to send replicas and clients here.
     #[tokio::test]
-    async fn what_a_store_tells_of_itself_is_so() {
+    async fn store_statistics_report_the_actual_state_of_the_store() {
         let home = tempfile::tempdir().expect("a temporary directory can be made");
         let config = Config::default();
         let version = ApiVersion::V1;

@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_store_tells_of_itself_with_each_beat_and_of_its_regions_at_once_and_then_now_and_then()
+    async fn a_store_sends_its_heartbeat_on_every_tick_and_reports_regions_at_once_and_then_periodically()
      {
         let (mut heartbeats, scheduler, store) = heartbeats().await;
         let report = |id| pdpb::RegionHeartbeatRequest {
@@ -402,7 +402,7 @@ mod tests {
 
     /// The scheduler may have restarted and know nothing.
     #[tokio::test]
-    async fn a_scheduler_that_was_away_is_told_everything_again() {
+    async fn a_scheduler_that_was_away_gets_the_registration_and_all_reports_again() {
         let (mut heartbeats, scheduler, store) = heartbeats().await;
         let mut beat = async || {
             let result = heartbeats.tick().await;

@@ -8,7 +8,7 @@ use crate::fixtures::{
 };
 
 #[tokio::test]
-async fn if_one_address_does_not_answer_the_next_is_asked_and_first_from_then_on() {
+async fn an_unresponsive_scheduler_address_is_skipped_and_the_next_one_is_preferred() {
     let first = FakeScheduler::default();
     let second = FakeScheduler::default();
     let addresses = ["127.0.0.1:1".to_string(), first.serve().await, second.serve().await];
@@ -34,7 +34,7 @@ async fn if_one_address_does_not_answer_the_next_is_asked_and_first_from_then_on
 
 /// Using an id twice would create two replicas with the same id.
 #[tokio::test]
-async fn of_new_ids_all_are_taken_that_were_given_and_no_other() {
+async fn exactly_the_allocated_ids_are_used() {
     let scheduler = FakeScheduler::default();
     scheduler.state().last_id = 20;
     let client = scheduler.client().await;
@@ -43,7 +43,7 @@ async fn of_new_ids_all_are_taken_that_were_given_and_no_other() {
 }
 
 #[tokio::test]
-async fn an_answer_counts_if_it_is_of_the_own_cluster() {
+async fn a_response_from_another_cluster_is_rejected() {
     let client = FakeScheduler::default().client().await;
     client.expect_cluster(CLUSTER_ID + 1);
     let answer = client.allocate_ids(1).await;
@@ -53,7 +53,7 @@ async fn an_answer_counts_if_it_is_of_the_own_cluster() {
 }
 
 #[tokio::test]
-async fn a_scheduler_that_is_silent_is_not_waited_for() {
+async fn a_call_to_a_silent_scheduler_times_out() {
     let (_silent, address) = bind_free_port().await;
     let client = new_scheduler_client(&[address]);
     let time = PausedTime::new();

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_scheduler_that_refuses_is_asked_until_it_does_not() {
+    async fn a_refused_timestamp_request_is_retried_until_it_succeeds() {
         let (listener, address) = bind_free_port().await;
         let service = Server::builder().add_service(PdServer::new(FlakyScheduler::default()));
         tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));

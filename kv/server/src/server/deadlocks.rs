@@ -143,7 +143,7 @@ mod tests {
 
     /// The graph is stale: all later changes went to the new detector.
     #[tokio::test]
-    async fn a_store_that_is_the_detector_no_longer_says_so_and_forgets_what_it_knew() {
+    async fn a_former_deadlock_detector_refuses_requests_and_clears_its_graph() {
         let leads = Arc::new(AtomicBool::new(true));
         let (mut client, _stop) = start_server(&leads).await;
         let mut entries = client.clone();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_store_that_stops_waits_for_none_that_tells_it_of_waits() {
+    async fn a_stopping_store_does_not_wait_for_deadlock_detection_streams() {
         let (mut client, stop) = start_server(&Arc::new(AtomicBool::new(true))).await;
         let (_requests, outgoing) = mpsc::channel(1);
         let responses = client.detect(ReceiverStream::new(outgoing)).await;

@@ -177,7 +177,7 @@ mod tests {
 
     /// The detector's machine is gone. Deadlocks persist until the waits reach a new detector.
     #[tokio::test]
-    async fn a_detector_that_falls_silent_is_left_within_seconds() {
+    async fn a_silent_deadlock_detector_is_abandoned_within_seconds() {
         let (_silent, address) = bind_free_port().await;
         let mut task = task_for(&FakeScheduler::default(), address).await;
         let time = PausedTime::new();
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_detector_that_has_moved_is_looked_for_where_it_is() {
+    async fn a_deadlock_detector_that_has_moved_is_found_again() {
         let scheduler = FakeScheduler::default();
         let (gone, address) = bind_free_port().await;
         drop(gone);

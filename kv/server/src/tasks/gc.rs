@@ -261,7 +261,7 @@ mod tests {
 
     /// After the lease expires, other stores may have dropped versions that this store would still serve.
     #[tokio::test]
-    async fn what_a_store_was_told_counts_from_when_it_asked_and_not_for_ever() {
+    async fn the_safe_point_lease_counts_from_the_request_and_expires() {
         let scheduler = FakeScheduler::default();
         let (collector, safe_points) = collector(&scheduler).await;
         let report = async || {

@@ -7,7 +7,7 @@
 //!    is gone for good.
 //!
 //! **Invariant.** An address is forgotten only when the scheduler says that the store has left. Checked by
-//! `a_doubted_address_is_used_on_while_the_scheduler_is_away_and_outlives_a_start` and
+//! `an_invalidated_address_stays_in_use_while_the_scheduler_is_away_and_survives_a_restart` and
 //! `a_store_that_has_left_is_forgotten_for_good`.
 
 use std::collections::BTreeMap;
@@ -207,7 +207,8 @@ mod tests {
 
     /// Regression test: a broken connection was never restored while the scheduler was down.
     #[tokio::test]
-    async fn a_doubted_address_is_used_on_while_the_scheduler_is_away_and_outlives_a_start() {
+    async fn an_invalidated_address_stays_in_use_while_the_scheduler_is_away_and_survives_a_restart()
+     {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let first = resolver(&engine);
         assert!(matches!(first.address(STORE).await, Err(SchedulerError::Unreachable(_))));

@@ -16,7 +16,7 @@
 //!
 //! **Invariant.** Raft receives a snapshot that it needs only after all its files are durable. Checked by
 //! `a_sender_that_pauses_in_the_middle_is_waited_for` and
-//! `a_sender_that_goes_in_the_middle_leaves_nothing_and_the_next_one_begins_again`.
+//! `a_sender_that_disconnects_midway_leaves_no_files_and_the_next_transfer_starts_over`.
 //!
 //! This module does not interpret snapshots (see `raftstore/src/snapshot`), and it never retries.
 
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_that_goes_in_the_middle_leaves_nothing_and_the_next_one_begins_again() {
+    fn a_sender_that_disconnects_midway_leaves_no_files_and_the_next_transfer_starts_over() {
         let from = home();
         let to = home();
         let data = build(from.path());
@@ -499,7 +499,7 @@ mod tests {
 
     /// The store stops while the receiver faces hours of waiting for its rate limit.
     #[test]
-    fn a_receiver_that_stops_in_the_middle_refuses_and_its_next_life_begins_again() {
+    fn a_receiver_that_stops_midway_refuses_the_snapshot_and_starts_over_after_a_restart() {
         let from = home();
         let to = home();
         let data = build(from.path());
@@ -524,7 +524,7 @@ mod tests {
 
     /// Raft sends the replica nothing else until it gets this result.
     #[test]
-    fn a_sender_that_stops_in_the_middle_says_that_it_has_failed() {
+    fn a_sender_that_stops_midway_reports_a_failure() {
         let from = home();
         let sender = empty_store(from.path(), 1);
         build(from.path());
@@ -543,7 +543,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_receiver_that_takes_nothing_is_left_within_minutes_and_a_slow_one_is_not() {
+    async fn a_stalled_receiver_is_abandoned_within_minutes_and_a_slow_one_is_not() {
         let moved = AtomicU64::new(3);
         timeout(Duration::from_secs(150), wait_for_stall(&moved))
             .await

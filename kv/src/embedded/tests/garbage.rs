@@ -71,7 +71,7 @@ fn safe_point(db: &Db) -> Ts {
 }
 
 #[test]
-fn old_versions_go_from_the_engine_and_the_newest_stay() {
+fn gc_removes_old_versions_and_keeps_the_newest() {
     let home = home();
     let clock = clock();
     let db = open_by(&home, &clock, 0);
@@ -106,7 +106,7 @@ fn old_versions_go_from_the_engine_and_the_newest_stay() {
 }
 
 #[test]
-fn a_transaction_sees_its_moment_for_as_long_as_versions_live_and_is_refused_then() {
+fn a_transaction_reads_its_snapshot_until_the_gc_life_time_has_passed() {
     let home = home();
     let clock = clock();
     let db = open_by(&home, &clock, 0);
@@ -141,7 +141,7 @@ fn a_transaction_sees_its_moment_for_as_long_as_versions_live_and_is_refused_the
 }
 
 #[test]
-fn a_transaction_that_is_kept_outlives_old_versions_and_one_that_asks_too_late_is_told() {
+fn a_kept_transaction_outlives_the_gc_life_time_and_keeping_it_too_late_fails() {
     let home = home();
     let clock = clock();
     let db = open_by(&home, &clock, 0);
@@ -190,7 +190,7 @@ fn a_closure_that_takes_longer_than_versions_live_is_not_run_again() {
 }
 
 #[test]
-fn locks_that_were_left_are_ended_before_versions_go() {
+fn gc_resolves_abandoned_locks_before_it_removes_versions() {
     let home = home();
     let clock = clock();
     let db = open_by(&home, &clock, 0);
@@ -211,7 +211,7 @@ fn locks_that_were_left_are_ended_before_versions_go() {
 }
 
 #[test]
-fn it_stops_in_the_middle_and_goes_on_in_the_next_life() {
+fn interrupted_gc_continues_after_a_restart() {
     let home = home();
     let clock = clock();
     // At this rate its first look takes hours.

@@ -51,7 +51,7 @@ fn an_update_keeps_the_expiry() {
 }
 
 #[test]
-fn a_pair_is_put_updated_and_removed_and_what_is_missing_stays_missing() {
+fn put_update_and_remove_work_and_never_create_a_missing_key() {
     let home = home();
     let db = open(&home);
 
@@ -98,7 +98,7 @@ fn a_scan_goes_over_all_regions_and_stops_at_its_limit() {
 }
 
 #[test]
-fn what_was_written_is_there_after_the_end_however_it_ends() {
+fn written_data_survives_both_close_and_drop() {
     let home = home();
 
     let db = open(&home);
@@ -118,7 +118,7 @@ fn what_was_written_is_there_after_the_end_however_it_ends() {
 }
 
 #[test]
-fn a_directory_is_open_once() {
+fn a_directory_cannot_be_opened_twice() {
     let home = home();
     let db = open(&home);
     let second = Db::open(home.path().join("db")).map(|_| ()).expect_err("it is open");
@@ -147,7 +147,7 @@ fn a_path_that_cannot_be_used_is_named() {
 }
 
 #[test]
-fn calls_that_can_never_succeed_are_refused_in_words() {
+fn invalid_calls_are_refused_with_a_message() {
     let home = home();
     let db = open(&home);
     let long = vec![7; 100_000];
@@ -233,7 +233,7 @@ fn a_transaction_that_was_overtaken_is_run_again_and_one_that_fails_leaves_nothi
 }
 
 #[test]
-fn a_transaction_over_two_regions_is_one() {
+fn a_transaction_over_two_regions_is_atomic() {
     let home = home();
     let db = open(&home);
 
@@ -257,7 +257,7 @@ fn a_transaction_over_two_regions_is_one() {
 }
 
 #[test]
-fn a_transaction_of_ten_thousand_keys_and_many_parts_is_one() {
+fn a_transaction_of_ten_thousand_keys_in_many_batches_is_atomic() {
     let home = home();
     let db = open(&home);
     let name = |number: u32| format!("{number:05}");
@@ -416,7 +416,7 @@ fn count_up(db: &Db) {
 }
 
 #[test]
-fn of_many_updates_and_removals_at_once_each_sees_what_is_there() {
+fn concurrent_updates_and_removals_each_see_the_current_value() {
     let home = home();
     let db = open(&home);
     for round in 0..20 {

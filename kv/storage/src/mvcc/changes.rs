@@ -9,7 +9,7 @@
 //! The shared locks of a key are one entry, so changes to them are merged with the stored entry at the end.
 //!
 //! **Invariant.** A long value is stored and removed in the same batch as the lock or record that refers to it.
-//! Checked by `golden_transactions` and `transactional_seeds_hold`.
+//! Checked by `transactions_match_the_golden_scripts` and `transactional_seeds_hold`.
 
 use std::collections::BTreeMap;
 

@@ -5,7 +5,8 @@
 //! arrived.
 //!
 //! **Invariant.** The position after a move depends only on the target. The cursor decides from its actual key whether
-//! to step, so it may be moved in any direction and in any order. Checked by `stepping_ends_where_seeking_does`.
+//! to step, so it may be moved in any direction and in any order. Checked by
+//! `a_stepping_cursor_ends_where_a_seeking_cursor_does`.
 
 use std::marker::PhantomData;
 use std::ops::DerefMut;
@@ -156,7 +157,7 @@ mod tests {
     proptest! {
         /// From any position, a move ends where that of a fresh cursor would.
         #[test]
-        fn stepping_ends_where_seeking_does(
+        fn a_stepping_cursor_ends_where_a_seeking_cursor_does(
             keys in vec(any::<u8>(), 0..60), moves in vec((any::<u8>(), 0..4_u8), 1..30),
         ) {
             let engine = MemoryEngine::new();

@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_tells_clients_everything() {
+    fn a_lock_error_carries_every_field_of_the_lock() {
         let lock = Lock {
             txn_size: 7,
             for_update_ts: Ts::from(12),
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_about_a_key_is_given_back() {
+    fn an_error_that_is_not_about_a_key_is_not_converted_to_a_key_error() {
         let error = Error::from(crate::Error::Refused(Refusal::StaleCommand));
         assert!(matches!(error.to_wire(), Err(crate::Error::Refused(Refusal::StaleCommand))));
     }
@@ -513,7 +513,7 @@ mod tests {
     /// JuiceFS looks for these words in what the Go client passes on, and repeats the whole transaction if they are
     /// there.
     #[test]
-    fn errors_have_the_words_by_which_applications_repeat_a_transaction() {
+    fn errors_contain_the_text_by_which_applications_retry_a_transaction() {
         let key = Bytes::from_static(b"k");
         let start_ts = Ts::from(10);
         let conflict = WriteConflict {

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_comes_back_and_corruption_is_named() {
+    fn a_key_survives_a_round_trip_and_corruption_is_reported() {
         let key = Key::from_user_key(b"x\0\0\0account");
         assert_eq!(&key.user_key().unwrap()[..], b"x\0\0\0account");
         let refused = |bytes: &[u8]| Key::from_encoded(bytes).user_key().unwrap_err().to_string();
@@ -128,7 +128,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn versions_of_a_key_stand_together_newest_first(
+        fn versions_of_a_key_are_adjacent_and_sorted_newest_first(
             a in vec(0..3_u8, 0..12), b in vec(0..3_u8, 0..12), x in any::<u64>(), y in any::<u64>(),
         ) {
             let one = Key::from_user_key(&a);

@@ -275,12 +275,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_lock_comes_back(lock in any_lock()) {
+        fn a_lock_survives_a_round_trip(lock in any_lock()) {
             prop_assert_eq!(Lock::decode(&lock.encode()).unwrap(), lock);
         }
 
         #[test]
-        fn a_lock_that_is_cut_off_is_refused_or_shorter(lock in any_lock(), cut in 1..60_usize) {
+        fn a_truncated_lock_is_refused_or_decodes_differently(lock in any_lock(), cut in 1..60_usize) {
             let bytes = lock.encode();
             let shorter = bytes.len().saturating_sub(cut);
             if let Ok(decoded) = Lock::decode(&bytes[..shorter]) {
@@ -289,14 +289,14 @@ mod tests {
         }
 
         #[test]
-        fn garbage_is_refused_and_never_panics(garbage in vec(any::<u8>(), 0..80)) {
+        fn decoding_garbage_as_a_lock_never_panics(garbage in vec(any::<u8>(), 0..80)) {
             let _ = Lock::decode(&garbage);
         }
     }
 
     /// The bytes are spelled out, because disks hold them. The holders may be stored in any order.
     #[test]
-    fn a_stored_shared_lock_comes_back_with_its_oldest_holder_first() {
+    fn a_shared_lock_is_decoded_with_its_oldest_holder_first() {
         let holder = |ts: u64| Lock {
             is_shared: true,
             ..Lock::new(LockKind::Lock, Bytes::from_static(b"k"), Ts::from(ts), 3)
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_newer_version_wrote_is_refused() {
+    fn a_lock_written_by_a_newer_version_is_refused() {
         let lock = Lock::new(LockKind::Put, Bytes::from_static(b"k"), Ts::from(5), 3);
         let mut bytes = lock.encode().to_vec();
         bytes.push(b'z');
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_lives_until_its_time_is_over() {
+    fn a_lock_expires_after_its_ttl() {
         let lock = Lock::new(LockKind::Put, Bytes::new(), Ts::compose(1_000, 7), 500);
         assert!(!lock.is_expired(Ts::compose(1_500, 0)));
         assert!(lock.is_expired(Ts::compose(1_501, 0)));

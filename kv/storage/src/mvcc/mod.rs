@@ -160,8 +160,8 @@
 //! 3. No update is lost: a transaction cannot lock a key that has a newer record than it has seen.
 //! 4. While a transaction has a record at a key, it gets no lock and no other record there.
 //!
-//! Asserted in `Mvcc::lock`. Checked by `locking_ends_as_the_header_says`,
-//! `commits_and_rollbacks_end_as_the_header_says` and `transactional_seeds_hold`.
+//! Asserted in `Mvcc::lock`. Checked by `locking_matches_the_example_in_the_module_header`,
+//! `commits_and_rollbacks_match_the_example_in_the_module_header` and `transactional_seeds_hold`.
 //!
 //! # What is left to the caller
 //!

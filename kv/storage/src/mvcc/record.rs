@@ -128,19 +128,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_record_comes_back(write in any_write()) {
+        fn a_record_survives_a_round_trip(write in any_write()) {
             let bytes = write.encode();
             prop_assert_eq!(RecordRef::decode(&bytes).unwrap().to_owned(), write);
         }
 
         #[test]
-        fn garbage_is_refused_and_never_panics(garbage in vec(any::<u8>(), 0..80)) {
+        fn decoding_garbage_as_a_record_never_panics(garbage in vec(any::<u8>(), 0..80)) {
             let _ = RecordRef::decode(&garbage);
         }
     }
 
     #[test]
-    fn what_a_newer_version_wrote_is_refused() {
+    fn a_record_written_by_a_newer_version_is_refused() {
         let mut bytes = WriteRecord::rollback(Ts::from(5), true).encode().to_vec();
         bytes.push(b'z');
         assert!(RecordRef::decode(&bytes).unwrap_err().to_string().contains("[corruption=record]"));

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_checksum_is_the_one_of_other_stores() {
+    fn the_raw_checksum_matches_that_of_other_implementations() {
         // The published check value of CRC-64/XZ, for "123456789".
         let mut sum = Checksum::default();
         sum.add(b"1234", b"56789");

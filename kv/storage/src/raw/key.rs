@@ -11,7 +11,7 @@
 //! into other keyspaces. A V1 range with an empty end has no upper bound.
 //!
 //! **Invariant.** Both encodings preserve the order of client keys, so the results of a range need no filtering.
-//! Checked by `both_forms_keep_the_order_of_clients`.
+//! Checked by `both_key_encodings_preserve_the_order_of_user_keys`.
 
 use bytes::Bytes;
 use skerry_proto::codec::{self, KeyMode};
@@ -161,7 +161,7 @@ mod tests {
         RawKeyCodec { version: ApiVersion::V2, key_bytes_max: 16, space: DataSpace::Main };
 
     #[test]
-    fn keys_come_back_from_the_engine() {
+    fn raw_keys_survive_a_round_trip_through_the_engine_encoding() {
         for (codec, key) in [(V1, &b"\0a"[..]), (V2, b"r\0\0\0a"), (V2, b"r\xff\xff\xff12345678")] {
             assert_eq!(codec.decode_key(&codec.encode_key(key).unwrap()).unwrap(), key);
         }
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn points_are_refused_for_what_they_are() {
+    fn invalid_raw_keys_are_refused_with_the_reason() {
         let refused =
             |codec: RawKeyCodec, key: &[u8]| codec.encode_key(key).unwrap_err().to_string();
         assert!(V1.encode_key(b"").is_ok() && V2.encode_key(b"r\0\0\0").is_ok());
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn each_version_names_the_other() {
+    fn an_api_version_mismatch_names_both_versions() {
         let text =
             |codec: RawKeyCodec, wire: i32| codec.version.check(wire).unwrap_err().to_string();
         assert!(V1.version.check(0).is_ok() && V1.version.check(1).is_ok());
@@ -219,7 +219,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn both_forms_keep_the_order_of_clients(a in "[ab\0]{1,9}", b in "[ab\0]{1,9}") {
+        fn both_key_encodings_preserve_the_order_of_user_keys(a in "[ab\0]{1,9}", b in "[ab\0]{1,9}") {
             for codec in [V1, V2] {
                 let prefix = if codec.version == ApiVersion::V2 { "r\0\0\0" } else { "" };
                 let [a, b] = [&a, &b].map(|key| format!("{prefix}{key}").into_bytes());

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ttls_come_for_none_for_all_or_for_each() {
+    fn a_batch_put_takes_no_ttl_one_for_all_or_one_for_each_pair() {
         assert_eq!(expand_ttls(&[], 7, 2).unwrap(), [7, 7]);
         assert_eq!(expand_ttls(&[5], 7, 2).unwrap(), [5, 5]);
         assert_eq!(expand_ttls(&[5, 6], 7, 2).unwrap(), [5, 6]);

@@ -9,7 +9,8 @@
 //!
 //! **Invariant.** A pair has *expired* when `expiry <= now`. From then on every read treats it as absent, whether or
 //! not it has been physically removed. Decoding is strict: bytes that the encoder cannot have written are reported as
-//! corruption. Checked by `a_value_ends_with_its_second` and `what_can_be_decoded_is_what_would_be_encoded`.
+//! corruption. Checked by `a_value_expires_at_the_second_of_its_expiry` and
+//! `every_decodable_value_is_encoded_to_the_same_bytes`.
 //!
 //! Expiry uses the store's wall clock, because a TTL must survive a restart. Setting the clock back extends TTLs by the
 //! same amount, and can revive an expired pair that has not been removed yet.
@@ -128,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_on_disk_are_what_they_were() {
+    fn the_stored_format_of_raw_values_never_changes() {
         let hexadecimal = |value: StoredValue| {
             value.encode().iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ")
         };
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_ends_with_its_second() {
+    fn a_value_expires_at_the_second_of_its_expiry() {
         let value = StoredValue::new(Bytes::from_static(b"v"), 2, 100);
         assert_eq!(value.ttl_at(100), 2);
         assert_eq!(value.ttl_at(101), 1);
@@ -169,7 +170,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn values_come_back(user: Vec<u8>, ttl: u64, now in 1..u64::MAX) {
+        fn raw_values_survive_a_round_trip(user: Vec<u8>, ttl: u64, now in 1..u64::MAX) {
             let value = StoredValue::new(user.into(), ttl, now);
             let stored = value.encode();
             prop_assert_eq!(expiry_of(&stored), value.expiry);
@@ -177,7 +178,7 @@ mod tests {
         }
 
         #[test]
-        fn what_the_engine_may_remove_no_reader_shows_again(
+        fn a_value_that_compaction_may_remove_is_never_visible_again(
             ttl: u64, written in 0..1_000_u64, now: u64,
         ) {
             let value = StoredValue::new(Bytes::new(), ttl, written);
@@ -188,7 +189,7 @@ mod tests {
         }
 
         #[test]
-        fn what_can_be_decoded_is_what_would_be_encoded(bytes: Vec<u8>) {
+        fn every_decodable_value_is_encoded_to_the_same_bytes(bytes: Vec<u8>) {
             let bytes = Bytes::from(bytes);
             if let Ok(value) = StoredValue::decode(bytes.clone()) {
                 prop_assert_eq!(value.encode(), bytes);

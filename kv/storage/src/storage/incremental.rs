@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_source_an_older_view_and_expiry_are_changes() {
+    fn another_source_an_older_view_or_an_expiry_counts_as_a_change() {
         let then = Position { source: 1, applied_index: 7, last_expiry: 100, next_expiry: 1_000 };
         assert_eq!(
             [99, 100, 939, 940].map(|seconds| is_continuation(&then, &then, seconds)),

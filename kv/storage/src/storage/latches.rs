@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn two_that_want_the_same_keys_in_other_orders_do_not_wait_for_each_other() {
+    fn requests_for_the_same_keys_in_different_orders_do_not_deadlock() {
         let latches = Latches::new();
         let mut one = want(&latches, &["x", "y"]);
         let mut two = want(&latches, &["y", "x", "y"]);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_waits_for_two_holders_goes_when_both_are_done() {
+    fn a_request_that_waits_for_two_holders_proceeds_when_both_have_released() {
         let latches = Latches::new();
         let x = poll(&mut want(&latches, &["x"])).expect("free");
         let y = poll(&mut want(&latches, &["y"])).expect("free");
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_waits_for_what_is_under_way_in_it_and_holds_up_what_comes() {
+    fn a_range_latch_waits_for_earlier_requests_and_blocks_later_ones() {
         let latches = Latches::new();
         let mut b = want(&latches, &["b"]);
         let mut other = want(&latches, &["x"]);
@@ -376,7 +376,7 @@ mod tests {
         /// For any order of requests, grants and drops: no key has two holders, no request starves, and each key is
         /// granted in FIFO order, except to ranges that had to wait for each other.
         #[test]
-        fn every_request_gets_its_turn(
+        fn every_latch_request_is_eventually_granted_in_order(
             wants in vec((btree_set(0_usize..4, 1..4), 0..5), 1..20),
             drops in vec(0_usize..1_000, 60),
         ) {

@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_all_takes_all() {
+    fn a_request_larger_than_the_capacity_takes_all_of_it() {
         let permits = Permits::new(10, 100);
         let held = poll(pin!(permits.acquire(1))).expect("there is capacity");
         let mut huge = pin!(permits.acquire(1_000_000));
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_goes_with_the_permit() {
+    fn guards_are_dropped_with_their_permit() {
         let permits = Permits::new(1, 1);
         let first = Arc::new(());
         let second = Arc::new(());

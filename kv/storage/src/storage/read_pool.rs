@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_for_which_there_is_no_capacity_wait_outside() {
+    fn reads_beyond_the_capacity_wait_outside_the_pool() {
         let pool = ReadPool::start(0, 1);
         let log = Arc::new(Mutex::new(Vec::new()));
         let logged_job = |name| LoggedJob { name, slices: 1, log: log.clone() };
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stopped_pool_has_answered_everything_and_refuses_more() {
+    fn a_stopped_pool_has_completed_every_read_and_refuses_new_ones() {
         let pool = ReadPool::start(2, 10);
         let log = Arc::new(Mutex::new(Vec::new()));
         let job = LoggedJob { name: "late", slices: 1, log: log.clone() };

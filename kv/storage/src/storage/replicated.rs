@@ -15,7 +15,7 @@
 //! The permit is released just before the response.
 //!
 //! **Invariant.** Each outcome of raftstore keeps its meaning: *done*, *refused* (certainly not done) or *unknown*,
-//! which alone becomes [`Error::Unknown`]. Checked by `done_refused_and_unknown_stay_what_they_are`.
+//! which alone becomes [`Error::Unknown`]. Checked by `done_refused_and_unknown_outcomes_are_passed_through_unchanged`.
 //!
 //! Requests are never retried here. Clients follow redirects themselves.
 
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_request_knows_of_its_region_goes_along() {
+    fn the_region_context_of_a_request_is_passed_to_raftstore() {
         let (storage, worker) = setting();
         let asked = RequestContext { term: Some(Term::new(6)), ..context() };
         let submitted = SubmitFlag::default();
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn done_refused_and_unknown_stay_what_they_are() {
+    fn done_refused_and_unknown_outcomes_are_passed_through_unchanged() {
         let (storage, worker) = setting();
         type End = fn(reply::Reply<message::WriteReceipt>);
         let ends: [(&str, End); 4] = [
@@ -426,7 +426,7 @@ mod tests {
 
     /// Otherwise a client would run into its own latches and in-memory locks.
     #[test]
-    fn a_write_has_given_everything_back_when_its_client_is_answered() {
+    fn a_write_releases_its_permit_before_its_client_is_woken() {
         let has_space = |storage: Arc<dyn Storage>,
                          context: RequestContext,
                          write: &mut dyn FnMut()| {

@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn the_edge_that_closes_a_cycle_is_refused_with_the_way_back() {
+    fn an_edge_that_closes_a_cycle_is_refused_with_the_wait_chain() {
         let mut detector = Detector::default();
 
         assert_eq!(detector.detect(edge(1, 2, "b"), at(0)), None);
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_told_again_is_forgotten() {
+    fn an_edge_that_is_not_reported_again_expires() {
         let mut detector = Detector::default();
         detector.detect(edge(1, 2, "b"), at(0));
         detector.detect(edge(2, 3, "c"), at(0));
@@ -315,7 +315,7 @@ mod tests {
 
     /// Dead stores have left enough edges to fill the detector.
     #[test]
-    fn a_detector_that_is_full_forgets_the_dead_and_finds_cycles_again() {
+    fn a_full_detector_drops_expired_edges_and_finds_cycles_again() {
         let mut detector = Detector::default();
         let mut count = 0;
         while detector.edges.len() == count {

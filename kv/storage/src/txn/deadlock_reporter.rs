@@ -277,7 +277,7 @@ mod tests {
     const OVER: DeadlockRequestType = DeadlockRequestType::CleanUpWaitFor;
 
     #[test]
-    fn a_wait_is_told_again_until_it_ends() {
+    fn a_wait_is_reported_again_until_it_ends() {
         let (memory, reporter, waits) = setting();
         let mut waiting = wait(&waits, &reporter);
         assert!(poll(&mut waiting).is_none());
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_that_closes_a_cycle_ends_with_it() {
+    fn a_wait_that_closes_a_cycle_ends_with_a_deadlock() {
         let (memory, reporter, waits) = setting();
         let mut waiting = wait(&waits, &reporter);
         assert!(poll(&mut waiting).is_none());

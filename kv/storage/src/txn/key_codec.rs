@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_version_takes_its_keys_and_refuses_others_in_words() {
+    fn each_api_version_accepts_its_own_keys_and_refuses_others_with_a_message() {
         let of = |version| TxnKeyCodec { version, key_bytes_max: 8 };
         let one = of(ApiVersion::V1);
         let two = of(ApiVersion::V2);

@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_goes_first_and_the_others_when_it_did_not_take_the_lock() {
+    fn the_oldest_waiter_is_woken_first_and_the_others_if_it_does_not_take_the_lock() {
         let waits = LockWaits::new();
         let mut young = wait(&waits, "k", 10, 30);
         let mut old = wait(&waits, "k", 10, 20);
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_transaction_asks_twice_has_its_turn_with_the_first() {
+    fn a_repeated_request_of_a_transaction_is_woken_with_its_first() {
         let waits = LockWaits::new();
         let mut first = wait(&waits, "k", 10, 20);
         let mut again = wait(&waits, "k", 10, 20);

@@ -19,10 +19,10 @@
 //!    write, and repeat until no command is left.
 //!
 //! **Invariant.** A command bases its decision only on keys whose latches it holds. So nothing it relies on changes
-//! between its view and its write. Checked by `money_is_neither_made_nor_lost`.
+//! between its view and its write. Checked by `concurrent_transfers_preserve_the_total_balance`.
 //!
 //! **Invariant.** Any command may arrive twice, late, or out of order. A duplicate either returns the same result
-//! without changing anything, or fails. Checked by `money_is_neither_made_nor_lost`.
+//! without changing anything, or fails. Checked by `concurrent_transfers_preserve_the_total_balance`.
 //!
 //! A command never waits, takes latches, proposes, or reads a clock; all timestamps come with the
 //! request. Latches and waiting belong to the executor, helped by [`timestamps`], [`contention`], [`lock_waits`],

@@ -219,7 +219,7 @@ fn a_region_a_little_below_the_limit_is_left_as_it_is_without_being_read() {
 }
 
 #[test]
-fn what_no_table_file_has_yet_is_counted_and_cut() {
+fn data_that_is_only_in_memtables_is_counted_and_split() {
     let config = RocksConfig { write_buffer_size: ByteSize::mib(64), ..RocksConfig::default() };
     let case = rocks(&config, |engine| fill(engine, 0..32 << 10, ordered), |_| ());
     let (keys, size) = case.run();
@@ -230,7 +230,7 @@ fn what_no_table_file_has_yet_is_counted_and_cut() {
 }
 
 #[test]
-fn what_waits_in_buffers_behind_the_files_is_seen() {
+fn data_in_memtables_beyond_the_last_table_file_is_counted() {
     let config = RocksConfig { write_buffer_size: ByteSize::mib(64), ..RocksConfig::default() };
     let grow = |engine: &RocksEngine| {
         engine.flush(FAMILY);
@@ -384,7 +384,7 @@ fn a_large_region_with_too_many_records_is_cut_by_their_number() {
 }
 
 #[test]
-fn a_map_with_many_small_pairs_in_front_of_a_few_large_ones_has_marks_between_the_large() {
+fn a_size_distribution_has_marks_between_large_pairs_that_follow_many_small_ones() {
     let mut distribution = SizeDistribution::default();
     let bytes = |number: u64| if number < 100_000 { 20 } else { 100_000 };
     for number in 0..100_100 {
@@ -401,7 +401,7 @@ fn a_map_with_many_small_pairs_in_front_of_a_few_large_ones_has_marks_between_th
 
 proptest! {
     #[test]
-    fn a_key_in_the_middle_is_between_both(
+    fn the_midpoint_of_two_keys_lies_between_them(
         shared in prop::collection::vec(any::<u8>(), 0..4),
         low in prop::collection::vec(0..4_u8, 0..20),
         high in prop::collection::vec(0..4_u8, 0..20),

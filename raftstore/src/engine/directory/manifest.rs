@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_reads_well_and_back() {
+    fn the_manifest_is_readable_and_survives_a_round_trip() {
         let text = String::from_utf8(full().encode()).expect("text");
         let expected = "# What this directory holds. Read at every start of skerry; not to be edited.\n\
             format-version = 1\n\
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_cut_anywhere_is_corrupted() {
+    fn a_manifest_truncated_anywhere_is_corrupted() {
         let bytes = full().encode();
         for length in 0..bytes.len() {
             let refused = Manifest::decode(&bytes[..length], path()).expect_err("cut short");
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_refused_by_its_number_whatever_else_it_says() {
+    fn a_manifest_of_another_format_is_refused_by_its_version_alone() {
         let refused = Manifest::decode(b"format-version = 7\nshape = \"new\"\n", path());
         assert_eq!(
             refused.expect_err("version 7").to_string(),
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_of_the_future_is_refused_by_name() {
+    fn an_unknown_engine_is_refused_by_name() {
         let bytes = full().encode();
         let text = String::from_utf8(bytes).expect("text").replace("raft-engine", "paper-tape");
         let guarded = text.rsplit_once("checksum = ").expect("guarded").0;
@@ -248,7 +248,7 @@ mod tests {
         }
 
         #[test]
-        fn one_changed_byte_is_noticed(position in 0..200_usize, change in 1..=255_u8) {
+        fn one_changed_byte_in_a_manifest_is_detected(position in 0..200_usize, change in 1..=255_u8) {
             let mut bytes = full().encode();
             let position = position % bytes.len();
             bytes[position] ^= change;

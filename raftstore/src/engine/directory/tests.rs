@@ -31,7 +31,7 @@ fn used(path: &Path, purpose: DirectoryPurpose) {
 }
 
 #[test]
-fn a_directory_is_created_with_all_above_it_and_remembers_what_it_is() {
+fn a_directory_is_created_with_its_parents_and_remembers_its_purpose() {
     let root = tempfile::tempdir().expect("a directory");
     let path = root.path().join("deep/data");
     let directory = DataDirectory::open(&path, STORE).expect("opens");
@@ -45,7 +45,7 @@ fn a_directory_is_created_with_all_above_it_and_remembers_what_it_is() {
 }
 
 #[test]
-fn only_one_has_a_directory_open() {
+fn a_data_directory_cannot_be_opened_twice() {
     let root = tempfile::tempdir().expect("a directory");
     let first = DataDirectory::open(root.path(), DirectoryPurpose::SCHEDULER).expect("opens");
     let second = DataDirectory::open(root.path(), DirectoryPurpose::SCHEDULER).expect_err("locked");
@@ -55,7 +55,7 @@ fn only_one_has_a_directory_open() {
 }
 
 #[test]
-fn a_start_without_space_gets_the_reserve_and_any_other_leaves_it() {
+fn only_a_start_without_free_space_releases_the_reserve() {
     let root = tempfile::tempdir().expect("a directory");
     let open =
         || drop(DataDirectory::open(root.path(), DirectoryPurpose::SCHEDULER).expect("opens"));
@@ -75,7 +75,7 @@ fn a_start_without_space_gets_the_reserve_and_any_other_leaves_it() {
 }
 
 #[test]
-fn what_cannot_be_used_is_refused_with_the_reason_of_the_system() {
+fn an_unusable_directory_is_refused_with_the_system_error() {
     let root = tempfile::tempdir().expect("a directory");
     let file = root.path().join("file");
     fs::write(&file, "").expect("write");
@@ -90,7 +90,7 @@ fn what_cannot_be_used_is_refused_with_the_reason_of_the_system() {
 }
 
 #[test]
-fn a_directory_of_something_else_is_refused_by_what_it_is() {
+fn a_directory_with_another_purpose_is_refused_and_names_that_purpose() {
     let root = tempfile::tempdir().expect("a directory");
     let replicated = DirectoryPurpose::replicated_store(&with_log(true));
     let directories = [("scheduler", DirectoryPurpose::SCHEDULER), ("replicated", replicated)];
@@ -356,7 +356,7 @@ fn a_part_of_another_stores_directory_is_refused() {
 /// Regression: a log that could not be listed counted as missing, and the store gave up all its replicas for it. A
 /// link to itself stands for missing permissions, which do not stop root.
 #[test]
-fn files_that_cannot_be_looked_at_are_not_corrupted() {
+fn inaccessible_files_are_not_reported_as_corrupted() {
     let purpose = DirectoryPurpose::replicated_store(&with_log(true));
     for name in ["data/CURRENT", "raft/raft-engine"] {
         let root = tempfile::tempdir().expect("a directory");

@@ -18,7 +18,7 @@
 //! 2. A range of keys in family `write` has all versions of a key, or none. Deleting versions cannot revive a key,
 //!    because garbage collection removes a delete record last.
 //!
-//! Checked by `a_skipping_scan_finds_what_a_plain_one_does` and `scans_of_any_time_find_what_the_model_has`.
+//! Checked by `a_skipping_scan_finds_what_a_plain_one_does` and `scans_at_any_timestamp_agree_with_the_model`.
 //!
 //! The simulator's scans exercise the cache too.
 //!

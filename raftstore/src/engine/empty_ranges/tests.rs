@@ -138,7 +138,7 @@ fn puts_into_an_emptied_queue_leave_few_entries_and_the_one_for_its_consumed_ite
 }
 
 #[test]
-fn the_cache_has_a_limit() {
+fn the_empty_range_cache_is_bounded() {
     let cache = EmptyRangeCache::new(0);
     for number in 0..200 {
         let start = key(number).repeat(8 << 10);

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_batch_see_each_other() {
+    fn later_operations_of_a_batch_see_the_bounds_of_earlier_ones() {
         let mut pending_bounds = PendingBounds::new(&five_to_nine);
         // Nothing is truncated, so the returned range is empty.
         assert!(pending_bounds.append(1, &entries(10..=12)).is_empty());
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_below_and_beyond_the_log() {
+    fn compaction_below_the_log_changes_nothing_and_beyond_it_empties_the_log() {
         let mut pending_bounds = PendingBounds::new(&five_to_nine);
         assert!(pending_bounds.compact(1, 5).is_empty());
         assert_eq!(pending_bounds.bounds(1), five_to_nine(1));
@@ -122,13 +122,13 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "region 1: entry 11 does not continue 5..=9")]
-    fn a_gap_panics() {
+    fn appending_after_a_gap_panics() {
         PendingBounds::new(&five_to_nine).append(1, &entries([11]));
     }
 
     #[test]
     #[should_panic(expected = "region 1: entry 4 does not continue 5..=9")]
-    fn an_entry_below_what_was_compacted_panics() {
+    fn appending_below_the_compacted_index_panics() {
         PendingBounds::new(&five_to_nine).append(1, &entries([4]));
     }
 

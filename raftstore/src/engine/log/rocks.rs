@@ -360,7 +360,7 @@ mod tests {
 
     /// Power loss can drop a page of unsynced writes. RocksDB alone would continue past it, leaving a gap in the log.
     #[test]
-    fn a_page_that_is_missing_takes_all_later_entries() {
+    fn a_missing_wal_page_drops_all_later_entries() {
         let root = tempfile::tempdir().expect("a directory");
         let home = root.path().join("log");
         let copy = root.path().join("copy");

@@ -250,22 +250,22 @@ fn run_scripts(folder: &str, subject: fn() -> Subject) {
 }
 
 #[test]
-fn scripts_on_memory() {
+fn golden_scripts_pass_on_the_memory_log() {
     run_scripts("src/engine/log/scripts", Subject::memory);
 }
 
 #[test]
-fn scripts_on_raft_engine() {
+fn golden_scripts_pass_on_raft_engine() {
     run_scripts("src/engine/log/scripts", Subject::raft_engine);
 }
 
 #[test]
-fn scripts_on_rocks() {
+fn golden_scripts_pass_on_the_rocksdb_log() {
     run_scripts("src/engine/log/scripts", Subject::rocks);
 }
 
 #[test]
-fn crash_scripts_on_memory() {
+fn crash_scripts_pass_on_the_memory_log() {
     run_scripts("src/engine/log/scripts/crash", Subject::memory);
 }
 

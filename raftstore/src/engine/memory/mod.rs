@@ -10,7 +10,7 @@
 //!    returns the engine that a restart would find.
 //!
 //! **Invariant.** The newest state equals the durable state plus all unsynced batches, except for destroyed ranges (see
-//! [`MemoryEngine::crash`]). Checked by `power_loss_takes_a_suffix_from_the_memory_engine`.
+//! [`MemoryEngine::crash`]). Checked by `power_loss_drops_a_suffix_of_writes_from_the_memory_engine`.
 //!
 //! The engine has no memory limit, and only table files outlive the process.
 

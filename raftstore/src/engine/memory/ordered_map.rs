@@ -208,7 +208,7 @@ mod tests {
     proptest! {
         #[test]
         #[ignore = "slow"]
-        fn it_does_what_a_tree_does_and_copies_stay_as_they_were(
+        fn an_ordered_map_behaves_like_a_btree_map_and_its_clones_never_change(
             changes in prop::collection::vec(change(), 0..1500),
         ) {
             let mut map = OrderedMap::default();

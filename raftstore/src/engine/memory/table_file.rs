@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_comes_back_as_it_was_written() {
+    fn a_table_file_survives_a_round_trip() {
         let (_directory, path) = written();
         let table = Table::read(&path).expect("read");
         assert_eq!(table.deleted, Some(KeyRange::new("a", "z")));
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_checksum_of_a_whole_file_depends_on_what_is_in_it() {
+    fn the_checksum_of_a_table_file_depends_on_its_content() {
         let (_directory, path) = written();
         let good = std::fs::read(&path).expect("read");
         let end = good.len() - CRC_BYTES;
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn no_changed_byte_and_no_missing_end_goes_unnoticed() {
+    fn any_changed_byte_or_truncation_of_a_table_file_is_detected() {
         let (_directory, path) = written();
         let good = std::fs::read(&path).expect("read");
         for place in 0..good.len() {

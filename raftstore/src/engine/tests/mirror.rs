@@ -229,7 +229,7 @@ fn pairs(view: &dyn View, family: ColumnFamily, reverse: bool) -> Vec<(Vec<u8>, 
 }
 
 #[test]
-fn rocks_does_what_the_model_does_whatever_is_asked() {
+fn rocksdb_agrees_with_the_memory_engine_on_random_operations() {
     std::thread::scope(|scope| {
         for seed in 1..=4 {
             // A failure names its thread, and so its seed.

@@ -128,7 +128,7 @@ fn put(engine: &dyn Engine, key: &'static str, value: &'static str) {
 }
 
 #[test]
-fn a_cursor_that_stands_nowhere_cannot_be_moved_or_read() {
+fn an_unpositioned_cursor_cannot_be_moved_or_read() {
     for machine in machines() {
         put(machine.engine(), "a", "1");
         let view = machine.engine().view();

@@ -365,7 +365,7 @@ fn every_engine_gives_the_same_results() {
 }
 
 #[test]
-fn power_loss_takes_a_suffix_from_the_memory_engine() {
+fn power_loss_drops_a_suffix_of_writes_from_the_memory_engine() {
     for script in scripts("src/engine/scripts/memory") {
         let memory = Box::new(MemoryMachine::default());
         goldenscript::run(&mut Runner::new(memory), &script).expect("run");

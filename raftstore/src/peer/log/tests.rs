@@ -61,7 +61,7 @@ fn show(entries: impl IntoIterator<Item = Entry>) -> String {
 }
 
 #[test]
-fn the_example_in_the_header_is_what_happens() {
+fn the_log_behaves_as_the_example_in_the_module_header() {
     let rows = include_str!("mod.rs").lines().filter(|line| line.starts_with("//! | `"));
     let rows: Vec<Vec<&str>> = rows.map(|row| row.split('|').map(str::trim).collect()).collect();
     assert_eq!(rows.len(), 7);
@@ -170,7 +170,7 @@ fn entries_that_were_replaced_twice_wait_for_the_last_of_them() {
 /// Raft does not let a replica campaign while it knows of a committed but unapplied membership change. A replica that
 /// has an entry from after the change must still know of the commit after a crash.
 #[test]
-fn what_is_committed_is_written_with_the_next_entries_and_not_alone() {
+fn the_commit_index_is_written_with_the_next_entries_and_not_alone() {
     let mut fixture = Fixture::new();
     let first = fixture.append(1, 6..=8, 6);
     fixture.write(1, first);
@@ -228,7 +228,7 @@ fn open_corrupted(
 }
 
 #[test]
-fn a_start_knows_what_was_committed_and_refuses_a_log_that_has_lost_of_it() {
+fn a_start_restores_the_commit_index_and_refuses_a_log_that_lacks_committed_entries() {
     let log = open_corrupted(|_, _| {}).expect("it is whole");
     assert_eq!((log.hard_state().commit, log.last_index, log.last_term), (9, 10, 6));
     let newer = open_corrupted(|applied, _| applied.applied_index = 10).expect("it is whole");

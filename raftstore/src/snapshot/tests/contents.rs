@@ -52,7 +52,7 @@ fn an_empty_region_clears_and_an_empty_store_is_filled() {
 }
 
 #[test]
-fn the_view_decides_and_not_what_was_written_since() {
+fn a_snapshot_contains_its_view_and_no_later_writes() {
     for kind in KINDS {
         let sender = Store::holding(kind, &neighbourhood("new"));
         let receiver = Store::new(kind);
@@ -74,7 +74,7 @@ fn the_view_decides_and_not_what_was_written_since() {
 }
 
 #[test]
-fn a_large_region_travels_in_chunks_and_its_progress_is_told() {
+fn a_large_region_is_sent_in_chunks_and_its_progress_is_reported() {
     let value = |number: u32| Bytes::from(number.to_le_bytes().repeat(1_000));
     let pairs = (0..700_u32).map(|number| {
         let mut word = value(number ^ 0x5555).to_vec();

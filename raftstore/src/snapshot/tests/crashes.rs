@@ -123,7 +123,7 @@ fn a_snapshot_whose_receiver_was_stopped_anywhere_is_received_by_the_next_attemp
 }
 
 #[test]
-fn a_list_that_outlived_its_tables_is_not_believed() {
+fn snapshot_metadata_without_its_tables_is_not_trusted() {
     type Harm = fn(&Path) -> std::io::Result<()>;
     let harms: [Harm; 2] = [|path| std::fs::remove_file(path), |path| std::fs::write(path, b"")];
     let region = region("d", "m");

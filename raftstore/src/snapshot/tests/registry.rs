@@ -30,7 +30,7 @@ fn names(manager: &SnapManager) -> Vec<String> {
 }
 
 #[test]
-fn as_many_as_may_be_are_at_it_and_the_next_one_waits_until_one_ends() {
+fn each_snapshot_activity_is_limited_and_the_next_waits_until_one_ends() {
     let (_home, manager) = manager();
     for activity in Activity::ALL {
         let limit = LIMITS.for_activity(activity) as u64;
@@ -50,7 +50,7 @@ fn as_many_as_may_be_are_at_it_and_the_next_one_waits_until_one_ends() {
 }
 
 #[test]
-fn counts_and_list_say_what_goes_on() {
+fn counts_and_list_show_the_current_snapshot_activities() {
     let (_home, manager) = manager();
     let _active = [
         manager.register(id(9), Activity::Receiving).expect("begin"),
@@ -70,7 +70,7 @@ fn counts_and_list_say_what_goes_on() {
 }
 
 #[test]
-fn a_region_does_a_thing_once_at_a_time() {
+fn a_region_runs_each_snapshot_activity_once_at_a_time() {
     let (_home, manager) = manager();
     let newer = SnapshotId { index: 121, ..ID };
     let receiving = manager.register(ID, Activity::Receiving).expect("begin");
@@ -123,7 +123,7 @@ fn unneeded_files_are_collected_and_foreign_files_are_left_alone() {
 }
 
 #[test]
-fn nothing_begins_with_files_that_are_just_being_removed() {
+fn no_activity_begins_on_a_snapshot_that_is_being_removed() {
     let (_home, manager) = manager();
     touch(&manager, &["gen_7_6_120.meta", "gen_8_6_120.meta", "rev_7_6_120.meta"]);
     let asked = std::cell::RefCell::new(Vec::new());

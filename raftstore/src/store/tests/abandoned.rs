@@ -24,7 +24,7 @@ impl Cluster {
 
 /// Regression: it queried removed replicas on stores that held newer ones, and got no reply.
 #[test]
-fn a_replica_that_knows_only_former_ones_hears_that_it_was_removed() {
+fn a_replica_that_knows_only_former_members_learns_of_its_removal() {
     let mut cluster = Cluster::led(5, 3);
     cluster.machine(3).is_cut_off = true;
     cluster.run(60);
@@ -50,7 +50,7 @@ fn a_replica_that_knows_only_former_ones_hears_that_it_was_removed() {
 
 /// Regression: it asked forever, and blocked every new region from its range on that store.
 #[test]
-fn a_replica_that_knows_only_stores_that_are_gone_hears_it_from_the_scheduler() {
+fn a_replica_whose_known_stores_are_gone_learns_of_its_removal_from_the_scheduler() {
     let mut cluster = Cluster::led(6, 3);
     cluster.machine(3).is_cut_off = true;
     cluster.run(60);
@@ -83,7 +83,7 @@ fn a_replica_that_knows_only_stores_that_are_gone_hears_it_from_the_scheduler() 
 
 /// Its former peers' stores are up, but hold only tombstones for the region.
 #[test]
-fn a_replica_that_knows_only_stores_which_the_region_has_left_hears_it_from_their_tombstones() {
+fn a_replica_whose_known_stores_have_left_the_region_learns_of_its_removal_from_their_tombstones() {
     let mut cluster = Cluster::led(6, 3);
     cluster.machine(3).is_cut_off = true;
     cluster.run(60);

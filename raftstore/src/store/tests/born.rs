@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_child_is_led_at_once_although_others_have_written_its_state_and_not_begun_it() {
+fn a_split_child_gets_a_leader_at_once_even_if_other_stores_have_not_started_its_replicas() {
     let mut cluster = Cluster::led(3, 3);
     let split =
         SplitRequest { split_key: "m".into(), new_region_id: 2, new_peer_ids: vec![21, 22, 23] };

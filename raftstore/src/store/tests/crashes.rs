@@ -6,7 +6,7 @@ use super::*;
 const TURNS: usize = 32;
 
 #[test]
-fn a_replica_that_comes_has_everything_whenever_its_store_loses_power() {
+fn a_new_replica_gets_all_data_whenever_its_store_loses_power() {
     let mut installed = 0;
 
     for turns in 0..TURNS {
@@ -29,7 +29,7 @@ fn a_replica_that_comes_has_everything_whenever_its_store_loses_power() {
 }
 
 #[test]
-fn nothing_is_left_of_a_replica_that_goes_whenever_its_store_loses_power() {
+fn a_removed_replica_leaves_nothing_whenever_its_store_loses_power() {
     let mut gone = 0;
 
     for turns in 0..TURNS {
@@ -58,7 +58,7 @@ fn nothing_is_left_of_a_replica_that_goes_whenever_its_store_loses_power() {
 
 /// This replica was the leader. Its log extends past the snapshot, with entries that no other replica has.
 #[test]
-fn a_log_that_a_snapshot_replaces_goes_whenever_its_store_loses_power() {
+fn a_log_replaced_by_a_snapshot_is_discarded_whenever_its_store_loses_power() {
     let mut installed = 0;
 
     for turns in 0..TURNS {
@@ -96,7 +96,7 @@ fn a_log_that_a_snapshot_replaces_goes_whenever_its_store_loses_power() {
 
 /// Read contexts rely on this to be unique.
 #[test]
-fn no_two_lives_of_a_store_have_the_same_number() {
+fn every_start_of_a_store_has_a_new_incarnation() {
     let mut cluster = Cluster::new(1, 1);
     let lives = [(); 3].map(|()| {
         cluster.restart(1);

@@ -46,7 +46,7 @@ fn a_leader_reports_what_was_written_and_read_since_its_last_report() {
 }
 
 #[test]
-fn a_report_says_for_how_long_it_counted_and_leaves_no_gap_to_the_one_before() {
+fn a_report_states_its_interval_and_leaves_no_gap_to_the_previous_one() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
     cluster.run(12 * usize::try_from(config().report_ticks).expect("a small number"));
@@ -61,7 +61,7 @@ fn a_report_says_for_how_long_it_counted_and_leaves_no_gap_to_the_one_before() {
 
 /// Regression: follower reads went unreported, so a store that served only those looked idle.
 #[test]
-fn what_followers_serve_of_reads_counts_for_their_store_and_not_for_the_region() {
+fn follower_reads_count_for_their_store_and_not_for_the_region() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
     let heir = leader % 3 + 1;

@@ -65,7 +65,7 @@ impl Cluster {
 /// Regression: all of a replica's messages waited for the data engine. A write stall longer than an election timeout
 /// cost a store all its leaders at once, which moved to stores under the same load.
 #[test]
-fn a_leader_whose_data_engine_stalls_leads_on_and_writes_go_on_afterwards() {
+fn a_leader_keeps_leading_while_its_data_engine_stalls_and_writes_resume_afterwards() {
     let mut cluster = Cluster::with_little_credit();
     let (store, before) = cluster.leader(1);
     cluster.hang(store, is_applier);
@@ -81,7 +81,7 @@ fn a_leader_whose_data_engine_stalls_leads_on_and_writes_go_on_afterwards() {
 }
 
 #[test]
-fn a_store_whose_log_is_slow_votes_all_the_same() {
+fn a_store_with_a_slow_log_still_votes() {
     let mut cluster = Cluster::with_little_credit();
     let (store, before) = cluster.leader(1);
     let slow = store % 3 + 1;
@@ -138,7 +138,7 @@ fn a_data_engine_that_stalls_does_not_hold_up_the_log() {
 /// Found by simulator seed 22: stores that joined a region while it was awake exchanged no liveness heartbeats, so
 /// their disks counted as no better than a hung one.
 #[test]
-fn a_leader_whose_disk_hangs_hands_over_to_replicas_that_came_lately() {
+fn a_leader_whose_disk_hangs_hands_over_to_recently_added_replicas() {
     use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 
     let mut cluster = Cluster::led(5, 3);
@@ -162,7 +162,7 @@ fn a_leader_whose_disk_hangs_hands_over_to_replicas_that_came_lately() {
 
 /// The transfer target may still take over at any time, so this term can have no more leases.
 #[test]
-fn a_leader_whose_transfer_came_to_nothing_gets_into_a_term_in_which_it_may_read_alone() {
+fn a_leader_regains_its_lease_in_a_new_term_after_a_failed_transfer() {
     let mut cluster = Cluster::led(3, 3);
     let (leader, before) = cluster.leader(1);
     let heir = leader % 3 + 1;
@@ -187,7 +187,7 @@ fn a_leader_whose_transfer_came_to_nothing_gets_into_a_term_in_which_it_may_read
 
 /// Regression: after one follower read, the leader's reads waited for all committed entries until the leader changed.
 #[test]
-fn a_read_at_a_follower_is_forgotten_after_a_while() {
+fn a_follower_read_delays_leader_reads_only_for_a_while() {
     let mut cluster = Cluster::led(3, 3);
     let (leader, _) = cluster.leader(1);
     done(cluster.put(1, "a", "1"));

@@ -43,7 +43,7 @@ impl Cluster {
 /// Regression: all missing entries came in one message. If that exceeded the receiver's limit, the connection between
 /// the two stores broke repeatedly, for all regions.
 #[test]
-fn what_a_follower_lacks_comes_in_messages_of_the_usual_length() {
+fn a_lagging_follower_gets_entries_in_messages_of_the_usual_size() {
     let mut cluster = Cluster::led(3, 3);
     cluster.reopen_all(&with_short_messages());
     let away = cluster.leave_behind(&[(1, "k")]);

@@ -113,7 +113,7 @@ fn entries_that_cannot_be_written_are_an_error() {
 
 /// Otherwise the log would grow forever, however little of it is needed.
 #[test]
-fn files_of_the_log_are_freed_again_and_again_and_regions_that_hold_them_are_asked_to_cut() {
+fn log_files_are_purged_periodically_and_regions_that_hold_them_are_asked_to_compact() {
     let (store_context, log) = on_slow_log();
     let mut background = BackgroundWorker::new(&store_context);
     let config = Arc::new(RaftConfig { log_purge_ticks: 200, ..config() });
@@ -136,7 +136,7 @@ fn files_of_the_log_are_freed_again_and_again_and_regions_that_hold_them_are_ask
 
 /// Raft has forgotten these entries; on the disk they would stay for ever.
 #[test]
-fn what_is_cut_from_a_log_goes_from_every_disk() {
+fn truncated_entries_are_removed_from_every_store() {
     let mut cluster = Cluster::led(3, 3);
     cluster.put_twenty("k");
     cluster.cut_log(1);

@@ -34,7 +34,7 @@ fn no_entry_stays_in_memory_for_a_store_that_is_away() {
 }
 
 #[test]
-fn all_regions_together_keep_no_more_than_they_may() {
+fn the_entry_caches_of_all_regions_share_one_limit() {
     let mut cluster = Cluster::led(3, 3);
     let entry_caches_size_max = ByteSize::kib(64);
     cluster.reopen_all(&RaftConfig { entry_caches_size_max, ..config() });

@@ -30,7 +30,7 @@ pub(super) fn heartbeat_to(cluster: &Cluster, store: u64) -> (RaftMessage, Messa
 }
 
 #[test]
-fn a_store_whose_leader_knows_of_more_than_it_has_ends_and_says_what_was_lost() {
+fn a_store_that_has_lost_acknowledged_entries_stops_and_reports_them() {
     for has_restarted in [false, true] {
         let mut cluster = Cluster::led(3, 3);
         let leader = cluster.leader(1).0;
@@ -100,7 +100,7 @@ fn turn_workers(store: &mut Store) {
 }
 
 #[test]
-fn an_invitation_to_lead_waits_until_what_is_under_way_has_ended() {
+fn timeout_now_waits_until_the_log_of_the_follower_is_durable() {
     let mut cluster = Cluster::led(3, 3);
     let (leader, status) = cluster.leader(1);
     let follower = if leader == 1 { 2 } else { 1 };

@@ -509,7 +509,7 @@ fn done<T: std::fmt::Debug>(outcome: Outcome<T>) -> T {
 }
 
 #[test]
-fn one_store_alone_leads_writes_and_reads_at_once() {
+fn a_single_store_leads_writes_and_reads_at_once() {
     let mut cluster = Cluster::new(1, 1);
     cluster.run(1);
     done(cluster.put(1, "a", "1"));
@@ -571,7 +571,7 @@ fn a_leader_that_is_cut_off_is_replaced_and_follows_when_it_is_back() {
 }
 
 #[test]
-fn a_region_is_cut_and_both_parts_serve() {
+fn a_region_is_split_and_both_parts_serve() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
     done(cluster.put(1, "x", "2"));
@@ -682,7 +682,7 @@ fn an_idle_region_is_handed_to_a_follower_that_could_not_be_reached_for_a_while(
 }
 
 #[test]
-fn logs_are_cut_and_a_follower_that_was_away_gets_a_snapshot_after_two_splits() {
+fn a_follower_that_missed_two_splits_and_a_log_truncation_gets_a_snapshot() {
     let mut cluster = Cluster::led(3, 3);
     let away = cluster.leader(1).0 % 3 + 1;
     cluster.machine(away).is_cut_off = true;

@@ -25,7 +25,7 @@ impl Cluster {
 
 /// Regression: such writes held their permits until the region had a leader again, stalling the whole store.
 #[test]
-fn a_write_that_no_leader_decides_about_is_unknown_after_a_while_and_answered_once() {
+fn a_write_that_no_leader_decides_is_reported_once_as_unknown_after_a_timeout() {
     let mut cluster = Cluster::led(3, 3);
     let (leader, _) = cluster.leader(1);
     cluster.machine(leader).is_cut_off = true;

@@ -155,7 +155,7 @@ fn a_snapshot_is_built_at_the_pace_of_building_whatever_is_sent_and_received_mea
 }
 
 #[test]
-fn as_many_snapshots_are_under_way_in_each_part_of_their_way_as_the_settings_say() {
+fn each_snapshot_activity_is_limited_as_configured() {
     let mut cluster = Cluster::alone_with(|config| RaftConfig {
         snapshot_generating_max: 1,
         snapshot_sending_max: 2,

@@ -25,7 +25,7 @@ pub(super) fn assert_promises_are_kept(machine: &Machine) {
 }
 
 #[test]
-fn what_is_written_down_as_committed_is_in_the_log() {
+fn the_persisted_commit_index_never_exceeds_the_log() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
     let old = cluster.leader(1).0;
@@ -144,7 +144,7 @@ fn a_proposal_that_a_snapshot_has_overtaken_is_unknown() {
 
 /// Late results for a destroyed replica must not affect its successor.
 #[test]
-fn an_answer_for_a_former_replica_is_not_taken_for_the_present_ones() {
+fn results_for_a_former_replica_are_ignored_by_the_current_one() {
     let mut cluster = Cluster::new(1, 1);
     cluster.run(2);
     let (_, before) = cluster.leader(1);

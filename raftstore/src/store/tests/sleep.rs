@@ -82,14 +82,14 @@ impl Cluster {
 }
 
 #[test]
-fn where_nothing_happens_all_sleep_and_only_the_stores_say_that_they_live() {
+fn an_idle_region_hibernates_and_only_stores_exchange_heartbeats() {
     let mut cluster = Cluster::asleep();
     assert_eq!(cluster.sent_in(40), (0, 3 * 2 * 40 / 2));
     assert_eq!(cluster.sleepers(), [1, 2, 3]);
 }
 
 #[test]
-fn a_write_wakes_all_and_a_while_later_they_sleep_again() {
+fn a_write_wakes_all_replicas_and_they_hibernate_again_later() {
     let mut cluster = Cluster::asleep();
     let term = cluster.leader(1).1.term;
     done(cluster.put(1, "k", "new"));
@@ -515,7 +515,7 @@ fn stores_that_share_no_region_any_more_say_nothing_to_each_other() {
 }
 
 #[test]
-fn a_log_that_shall_be_cut_wakes_no_follower() {
+fn log_truncation_wakes_no_follower() {
     let mut cluster = Cluster::asleep();
     let leader = cluster.leader(1).0;
     let mut order = |store: u64| {

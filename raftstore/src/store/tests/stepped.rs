@@ -259,7 +259,7 @@ fn run(seed: u64) -> (u64, u64) {
 
 #[test]
 #[ignore = "slow"]
-fn whatever_a_store_hears_it_goes_on() {
+fn arbitrary_raft_messages_do_not_break_a_store() {
     let mut refused = 0;
     let mut stops = 0;
 

@@ -27,7 +27,7 @@ fn begins(store: &mut Store, heard: RaftMessage) -> bool {
 
 /// An empty replica would answer other messages wrongly.
 #[test]
-fn only_a_candidate_and_the_first_words_of_a_leader_begin_a_replica() {
+fn only_a_vote_request_or_the_first_heartbeat_of_a_leader_creates_a_replica() {
     use MessageType::{MsgAppend, MsgHeartbeat, MsgRequestPreVote, MsgRequestVote, MsgSnapshot};
     let mut cluster = Cluster::new(1, 0);
     let store = &mut cluster.machine(1).store;
@@ -70,7 +70,7 @@ fn only_a_candidate_and_the_first_words_of_a_leader_begin_a_replica() {
 
 /// It would vote a second time.
 #[test]
-fn in_the_place_of_a_replica_that_was_removed_only_a_newer_one_begins() {
+fn only_a_newer_replica_is_created_in_place_of_a_removed_one() {
     let mut cluster = Cluster::led(3, 3);
     let leaver = cluster.leader(1).0 % 3 + 1;
     cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + leaver, leaver))]);
@@ -84,7 +84,7 @@ fn in_the_place_of_a_replica_that_was_removed_only_a_newer_one_begins() {
 
 /// It may have existed before the restart without persisting anything, and promised its leader not to vote.
 #[test]
-fn a_replica_that_begins_right_after_its_store_gives_no_vote_for_a_while() {
+fn a_replica_created_right_after_its_store_starts_does_not_vote_for_a_while() {
     let mut cluster = Cluster::new(1, 0);
     cluster.clock.advance_ms(60_000);
     cluster.restart(1);
@@ -103,7 +103,7 @@ fn a_replica_that_begins_right_after_its_store_gives_no_vote_for_a_while() {
 }
 
 #[test]
-fn no_configuration_is_named_to_a_replica_that_it_does_not_have() {
+fn a_response_to_a_non_member_does_not_reveal_the_conf_ver() {
     let mut cluster = Cluster::led(3, 3);
     let (leader, status) = cluster.leader(1);
     let stranger = peer(19, leader % 3 + 1);

@@ -68,7 +68,7 @@ fn a_change_that_only_a_newer_scheduler_knows_is_refused() {
 
 /// A vote cast while uninitialised could be lost, by a split or by a restart that finds its predecessor's tombstone.
 #[test]
-fn a_replica_that_is_new_begins_without_a_vote() {
+fn a_new_replica_must_be_added_as_a_learner() {
     let mut cluster = Cluster::led(4, 3);
     let leaver = cluster.leader(1).0 % 3 + 1;
     let add = (ConfChangeType::AddNode, peer(14, 4));

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_small_and_names_nothing_outside() {
+    fn the_web_ui_is_small_and_loads_no_external_resource() {
         let bytes: usize = FILES.iter().map(|(_, text)| text.len()).sum();
         assert!(bytes < 200_000, "the page has {bytes} bytes");
         for (path, text) in FILES {

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A request is validated before anything changes, and the error names the region, store or rule at
 //! fault. The limits on automatic scheduling do not apply to manual requests.
-//! Checked by `an_operator_that_makes_no_sense_is_refused_by_name`.
+//! Checked by `an_invalid_operator_is_refused_with_its_reason`.
 
 use std::time::Duration;
 

@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_that_finds_nothing_makes_it_calm_until_something_changes() {
+    fn the_patrol_slows_down_after_a_pass_without_work_until_something_changes() {
         let mut patrol = Patrol::default();
         patrol.update_inputs(inputs(Liveness::Up));
         assert_eq!(patrol.batch_size(10_000), REGIONS_PER_TICK_MAX);

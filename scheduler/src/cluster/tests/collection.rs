@@ -116,7 +116,7 @@ fn no_round_begins_until_a_rollback_of_the_scheduler_is_acknowledged() {
 }
 
 #[test]
-fn a_round_goes_to_ten_minutes_ago_and_survives_a_loss_of_power() {
+fn a_gc_round_targets_ten_minutes_ago_and_survives_power_loss() {
     let mut world = World::new();
     world.pass(599);
     assert_eq!(world.marks(), (0, 0), "it is not time yet");
@@ -149,7 +149,7 @@ fn a_round_goes_to_ten_minutes_ago_and_survives_a_loss_of_power() {
 }
 
 #[test]
-fn a_barrier_holds_it_back_until_it_falls() {
+fn a_barrier_holds_the_safe_point_back_until_it_expires() {
     let mut world = World::new();
     let needed = world.ten_minutes_ago() + 5;
     let backup = BarrierName::new("backup");
@@ -183,7 +183,7 @@ fn a_barrier_holds_it_back_until_it_falls() {
 
 /// As JuiceFS does it: every hour, up to three hours back.
 #[test]
-fn a_client_that_drives_keeps_what_it_has_not_asked_to_collect() {
+fn a_client_that_drives_gc_keeps_the_versions_above_its_own_target() {
     type Ask = fn(&mut World, u64) -> u64;
     let ways: [Ask; 3] = [
         |world, target| world.decide(|cluster, now| cluster.raise_safe_point(None, target, now)),
@@ -229,7 +229,7 @@ fn a_client_that_drives_keeps_what_it_has_not_asked_to_collect() {
 }
 
 #[test]
-fn what_may_be_gone_cannot_be_kept_any_more() {
+fn a_barrier_below_the_safe_point_is_refused() {
     let mut world = World::new();
     world.decide(|cluster, now| cluster.raise_safe_point(None, 50, now));
 
@@ -250,7 +250,7 @@ fn what_may_be_gone_cannot_be_kept_any_more() {
 }
 
 #[test]
-fn the_older_calls_answer_the_lowest_of_all_services() {
+fn update_service_safe_point_returns_the_lowest_of_all_services() {
     let mut world = World::new();
     let mut update = |name: &str, ttl, ts| {
         let lowest = world
@@ -297,7 +297,7 @@ fn a_store_that_was_removed_keeps_no_round_waiting() {
 
 /// Timestamps keep rising when the clock is set back, and collection follows them.
 #[test]
-fn a_clock_that_was_set_back_puts_no_round_off() {
+fn a_clock_that_was_set_back_delays_no_gc_round() {
     let mut world = World::new();
     world.pass(700);
     world.collect();
@@ -311,7 +311,7 @@ fn a_clock_that_was_set_back_puts_no_round_off() {
 
 /// Timestamps keep rising when the clock is set back, and so do safe points.
 #[test]
-fn a_clock_that_was_set_back_refuses_no_safe_point_that_has_come() {
+fn a_clock_that_was_set_back_accepts_every_safe_point_that_has_passed() {
     let mut world = World::new();
     let limit_ms = world.0.now().wall_ms + 3_600_000;
     let until = |ms| Ts::compose(ms, 0).get();
@@ -326,7 +326,7 @@ fn a_clock_that_was_set_back_refuses_no_safe_point_that_has_come() {
 }
 
 #[test]
-fn the_newer_calls_keep_the_gc_safe_point_below_the_other() {
+fn the_gc_safe_point_never_passes_the_txn_safe_point() {
     let mut world = World::new();
     world.decide(|cluster, now| cluster.set_barrier(BarrierName::new("b"), 60, i64::MAX, now));
 

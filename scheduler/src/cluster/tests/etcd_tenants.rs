@@ -78,7 +78,7 @@ impl World {
 }
 
 #[test]
-fn each_limit_on_a_new_tenant_decides_alone() {
+fn each_limit_on_a_new_tenant_applies_independently() {
     let (mut world, _) = world_with(&["taken", &"a".repeat(48)]);
 
     for name in ["", "A", "a.b", "a:1", "-a", "a-", &"a".repeat(49)] {

@@ -620,7 +620,7 @@ mod world;
 mod zones;
 
 #[test]
-fn scripts() {
+fn the_cluster_matches_the_golden_scripts() {
     let mut scripts: Vec<_> = std::fs::read_dir("src/cluster/scripts/events")
         .expect("the folder is part of the crate")
         .map(|entry| entry.expect("readable").path())

@@ -173,7 +173,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn rules_that_can_be_obeyed_are_and_the_cluster_comes_to_rest(
+    fn satisfiable_rules_are_satisfied_and_scheduling_comes_to_rest(
         books in prop::collection::vec(
             (
                 any_rule(&["leader", "voter"]),

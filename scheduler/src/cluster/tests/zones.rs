@@ -196,7 +196,7 @@ fn a_learner_in_the_zone_of_another_voter_is_not_promoted() {
 }
 
 #[test]
-fn the_only_voter_of_a_zone_is_not_the_one_too_many() {
+fn the_only_voter_of_a_zone_is_not_removed_as_surplus() {
     let faults: [fn(&mut World, u64); 2] = [World::silence, World::drain];
     for rule in RULES {
         for fault in faults {

@@ -10,7 +10,8 @@
 //! 5. Finally, leadership moves to the requested store.
 //!
 //! **Invariant.** The steps lead from the record's peers to the goal, and the number of voters never drops below the
-//! smaller of its initial and final values. Checked by `every_goal_is_reached_without_fewer_voters_than_need_be`.
+//! smaller of its initial and final values. Checked by
+//! `every_goal_is_reached_without_dropping_below_the_minimum_of_voters`.
 
 use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_proto::types::StoreId;

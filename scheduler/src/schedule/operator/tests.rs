@@ -55,7 +55,7 @@ fn a_learner_is_ordered_only_at_the_conf_ver_at_which_its_step_began() {
 
 proptest! {
     #[test]
-    fn every_goal_is_reached_without_fewer_voters_than_need_be(
+    fn every_goal_is_reached_without_dropping_below_the_minimum_of_voters(
         record in records(),
         goal in goals(),
     ) {

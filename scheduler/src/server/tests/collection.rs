@@ -43,7 +43,7 @@ async fn report_until(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_drive_it_by_the_newer_calls() {
+async fn clients_drive_gc_with_barriers_and_safe_point_advances() {
     let served = Served::start().await;
     served.bootstrap().await;
     let mut client = served.client().await;
@@ -216,7 +216,7 @@ async fn a_store_is_led_through_a_round() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn old_versions_go_by_themselves_when_they_have_had_their_time() {
+async fn gc_advances_automatically_after_the_life_time() {
     let config = SchedulerConfig {
         gc_life_time_ms: 60_000,
         gc_interval_ms: 10_000,

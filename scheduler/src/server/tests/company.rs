@@ -70,7 +70,7 @@ async fn clients_read_and_write_the_safe_point_among_keys_of_their_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_looks_for_other_services_is_told_at_once_that_there_are_none() {
+async fn service_discovery_reports_at_once_that_there_are_no_other_services() {
     let served = Served::start().await;
     let mut storage = MetaStorageClient::connect(served.url()).await.expect("connect");
     // The Go client's request at startup.
@@ -91,7 +91,7 @@ async fn a_client_that_looks_for_other_services_is_told_at_once_that_there_are_n
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scheduler_that_serves_says_so() {
+async fn a_serving_scheduler_passes_the_health_check() {
     let served = Served::start().await;
     let mut probe = HealthClient::connect(served.url()).await.expect("connect");
     for service in ["", "pdpb.PD"] {

@@ -64,7 +64,7 @@ async fn requests_may_be_as_large_as_the_configuration_says_and_no_larger() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_may_compress_what_they_say() {
+async fn compressed_requests_are_accepted() {
     let served = Served::start().await;
     served.bootstrap().await;
     let mut client = served.client().await.send_compressed(CompressionEncoding::Gzip);
@@ -99,7 +99,7 @@ async fn a_connection_that_asks_for_too_much_at_once_gets_an_error_until_a_reque
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_left_of_the_streams_of_a_client_that_goes() {
+async fn the_streams_of_a_disconnected_client_are_cleaned_up() {
     let served = Served::start().await;
     let mut client = served.client().await;
     client.get_members(GetMembersRequest::default()).await.expect("it serves");
@@ -149,7 +149,7 @@ async fn a_connection_whose_client_answers_no_ping_is_closed() {
 
 /// Takes three seconds, the shutdown grace period.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_never_comes_to_the_end_of_its_request_holds_up_no_stop() {
+async fn an_unfinished_request_does_not_delay_a_stop() {
     let served = Served::start().await;
     served.bootstrap().await;
     let mut client = TcpStream::connect(served.address).await.expect("connect");

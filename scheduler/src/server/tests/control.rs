@@ -118,7 +118,7 @@ async fn all_kinds_of_operators_are_understood() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_operator_that_makes_no_sense_is_refused_by_name() {
+async fn an_invalid_operator_is_refused_with_its_reason() {
     let served = cluster_of_four().await;
 
     // Stores 3 and 4 share a zone, and a region may have only one replica per zone.
@@ -175,7 +175,7 @@ async fn an_operator_that_makes_no_sense_is_refused_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_is_emptied_taken_back_and_tuned() {
+async fn a_store_is_drained_restored_and_tuned() {
     let served = cluster_of_four().await;
     assert_done(&served, "DELETE", "/store/3", Value::Null).await;
     let leaving = get(&served, "/store/3").await;
@@ -209,7 +209,7 @@ async fn a_store_is_emptied_taken_back_and_tuned() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_no_store_can_be_is_refused() {
+async fn invalid_requests_about_stores_are_refused() {
     let served = cluster_of_four().await;
     let before = get(&served, "/stores").await;
 
@@ -243,7 +243,7 @@ async fn what_no_store_can_be_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn balancers_are_turned_on_and_off_and_rest() {
+async fn balancers_are_enabled_disabled_and_paused() {
     let served = cluster_of_four().await;
     let usual = [
         "balance-leader-scheduler",
@@ -452,7 +452,7 @@ async fn settings_are_changed_for_a_while() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_is_counted_how_much_lies_in_a_range_and_where() {
+async fn region_statistics_count_the_regions_of_a_range_per_store() {
     let served = cluster_of_four().await;
 
     let statistics = get(&served, "/stats/region?start_key=&end_key=").await;
@@ -471,7 +471,7 @@ async fn it_is_counted_how_much_lies_in_a_range_and_where() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn regions_are_found_by_what_is_wrong_with_them() {
+async fn regions_are_listed_by_their_problem() {
     let served = cluster_of_four().await;
     const NONE: [u64; 0] = [];
     let ids = |answer: Value| -> Vec<u64> {
@@ -535,7 +535,7 @@ async fn regions_are_found_by_what_is_wrong_with_them() {
 
 /// Takes one second, the minimum wait for a split.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cut_that_no_store_makes_is_given_up() {
+async fn a_split_that_no_store_performs_is_given_up() {
     let served = cluster_of_four().await;
     let wish = json!({ "split_keys": ["6D"] });
     let answer = with_timeout(assert_done(&served, "POST", "/regions/split", wish)).await;
@@ -543,7 +543,7 @@ async fn a_cut_that_no_store_makes_is_given_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_cluster_tells_its_safe_point_and_whether_it_is_whole() {
+async fn the_cluster_reports_its_safe_point_and_whether_it_is_initialized() {
     let served = cluster_of_four().await;
     let raise = UpdateGcSafePointRequest { header: served.header(), safe_point: 77 };
     served.client().await.update_gc_safe_point(raise).await.expect("raise");

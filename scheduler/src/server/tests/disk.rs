@@ -161,7 +161,7 @@ async fn rest() {
 }
 
 #[tokio::test]
-async fn nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it() {
+async fn no_decision_is_visible_before_it_is_durable() {
     let inside = Inside::with(SchedulerConfig::default());
     let disk = inside.engine.hold();
 
@@ -234,7 +234,7 @@ async fn of_two_stores_that_want_one_address_at_once_the_first_gets_it() {
 }
 
 #[tokio::test]
-async fn no_timestamp_is_given_that_a_scheduler_after_a_loss_of_power_could_give_again() {
+async fn no_timestamp_is_issued_that_could_be_issued_again_after_power_loss() {
     let inside = Inside::with(SchedulerConfig::default());
 
     let disk = inside.engine.hold();
@@ -267,7 +267,7 @@ async fn a_caller_that_needs_a_higher_limit_does_not_wait_for_the_next_one_that_
 }
 
 #[test]
-fn a_cluster_has_its_id_for_good_from_the_first_moment_on() {
+fn the_cluster_id_is_durable_from_the_first_start() {
     let open = |engine: &Arc<MemoryEngine>, config| {
         let clock = Arc::new(ManualClock::at(0));
         let logger = Logger::root(Discard, o!());
@@ -284,7 +284,7 @@ fn a_cluster_has_its_id_for_good_from_the_first_moment_on() {
 
 /// A scheduler that is killed has no time to write anything.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_heartbeats_tell_of_regions_reaches_the_disk_while_it_serves() {
+async fn region_heartbeats_are_persisted_while_the_scheduler_serves() {
     let config = SchedulerConfig { region_save_ms: 10, ..SchedulerConfig::default() };
     let clock = ManualClock::at(1_700_000_000_000);
     let served = Served::with(config, Arc::new(MemoryEngine::new()), clock).await;

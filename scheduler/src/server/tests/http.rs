@@ -121,7 +121,7 @@ async fn head_is_405_where_get_is_200() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_there_is_404_in_json() {
+async fn an_unknown_path_or_id_gets_404_in_json() {
     let served = Served::start().await;
     served.bootstrap().await;
     for path in

@@ -117,7 +117,7 @@ async fn the_cluster_follows_when_all_keyspaces_have_gone_ahead() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_keyspace_keeps_holds_the_cluster_until_it_is_archived() {
+async fn a_keyspace_holds_the_cluster_safe_point_back_until_it_is_archived() {
     let served = three_keyspaces().await;
     assert!(hold(&served, 1, 20).await);
     advance(&served, 2, 50).await;

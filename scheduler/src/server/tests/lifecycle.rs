@@ -137,7 +137,7 @@ async fn regions_are_found_by_key_by_id_and_by_range() {
 
 /// Clients also read from followers, and need to know which ones lag.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_region_is_told_whole_whatever_it_is_looked_up_by() {
+async fn every_kind_of_lookup_returns_the_whole_region() {
     let served = Served::start().await;
     served.bootstrap().await;
     let mut client = served.client().await;
@@ -248,7 +248,7 @@ async fn the_default_keyspace_is_there_from_bootstrap_on() {
 
 /// Every acknowledged change survives a power loss.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_told_survives_power_loss() {
+async fn acknowledged_changes_survive_power_loss() {
     let served = Served::start().await;
     let cluster_id = served.cluster_id;
     served.bootstrap().await;

@@ -128,7 +128,7 @@ macro_rules! every_call {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_answer_has_a_header_with_the_cluster_id_also_a_refusal() {
+async fn every_response_has_a_header_with_the_cluster_id_even_a_refusal() {
     let served = Served::start().await;
     macro_rules! check {
         ($name:literal, $result:expr) => {
@@ -178,7 +178,7 @@ async fn members_and_services_are_returned_to_any_caller() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_served_is_unimplemented() {
+async fn unsupported_calls_return_unimplemented() {
     let served = Served::start().await;
     let mut stranger = TikvClient::connect(served.url()).await.expect("connect");
     let service = stranger.raw_get(RawGetRequest::default()).await;

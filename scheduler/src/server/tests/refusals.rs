@@ -85,7 +85,7 @@ fn heartbeats_that_are_wrong(served: &Served) -> Vec<(RegionHeartbeatRequest, &'
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn heartbeats_of_regions_that_cannot_be_are_refused() {
+async fn heartbeats_of_invalid_regions_are_refused() {
     let served = cluster_of_four().await;
     let before = whole_state(&served).await;
     for (beat, words) in heartbeats_that_are_wrong(&served) {
@@ -97,7 +97,7 @@ async fn heartbeats_of_regions_that_cannot_be_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stores_that_are_unknown_or_gone_are_not_listened_to() {
+async fn requests_from_unknown_or_removed_stores_are_refused() {
     let served = cluster_of_four().await;
     // Store 4 is empty, so it becomes a tombstone at once.
     assert_eq!(tell(&served, "DELETE", "/store/4", "").await.0, 200);
@@ -135,7 +135,7 @@ async fn stores_that_are_unknown_or_gone_are_not_listened_to() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stores_that_cannot_be_do_not_join() {
+async fn invalid_stores_cannot_register() {
     let served = cluster_of_four().await;
     let before = whole_state(&served).await;
 
@@ -164,7 +164,7 @@ async fn stores_that_cannot_be_do_not_join() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn splits_and_settings_that_cannot_be_are_refused() {
+async fn invalid_splits_and_cluster_settings_are_refused() {
     let served = cluster_of_four().await;
     let before = whole_state(&served).await;
 
@@ -226,7 +226,7 @@ async fn splits_and_settings_that_cannot_be_are_refused() {
 
 /// Each request would change something if it were meant for this cluster.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_meant_for_another_cluster_changes_nothing() {
+async fn requests_for_another_cluster_change_nothing() {
     let served = cluster_of_four().await;
     let before = whole_state(&served).await;
     let header =

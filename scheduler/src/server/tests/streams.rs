@@ -32,7 +32,7 @@ fn versions(answer: &TsoResponse) -> (i64, i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn timestamps_come_one_answer_a_request_in_order() {
+async fn each_timestamp_request_gets_one_response_in_order() {
     let served = Served::start().await;
     // Opening the stream waits for response headers, and no request has been sent yet.
     let (requests, mut answers) = served.timestamps().await;
@@ -118,7 +118,7 @@ async fn a_bad_request_for_timestamps_ends_the_stream_behind_the_good_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lookups_on_a_stream_answer_every_list_at_its_length() {
+async fn a_region_query_returns_one_result_for_each_requested_item() {
     let served = Served::start().await;
     let (sender, receiver) = mpsc::channel(10);
     let answers = served.client().await.query_region(ReceiverStream::new(receiver)).await;
@@ -198,7 +198,7 @@ async fn told(answers: &mut tonic::Streaming<RegionHeartbeatResponse>) -> Region
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_is_told_when_a_store_comes_up_and_whenever_it_reports() {
+async fn a_leader_gets_its_instruction_when_a_store_comes_up_and_with_each_heartbeat() {
     // So long that no test waits for it.
     let config = SchedulerConfig { schedule_interval_ms: 10_000, ..SchedulerConfig::default() };
     let clock = ManualClock::at(1_700_000_000_000);
@@ -312,7 +312,7 @@ async fn a_disk_of_the_scheduler_that_hangs_holds_up_no_report() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_region_is_cut_on_request_and_its_operator_is_shown() {
+async fn a_region_is_split_on_request_and_its_operator_is_shown() {
     let served = Served::start().await;
     served.bootstrap().await;
     served.store_beat(1).await;

@@ -76,7 +76,7 @@ async fn the_busiest_regions_are_shown_by_read_and_by_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_there_is_told_in_a_sentence() {
+async fn an_unsupported_pd_endpoint_is_explained_in_a_sentence() {
     let served = cluster_of_four().await;
     for (path, words) in
         [("/tso/allocator/transfer/pd-1", "the leader issues"), ("/admin/log", "log.level")]

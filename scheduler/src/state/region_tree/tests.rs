@@ -98,7 +98,7 @@ proptest! {
     }
 
     #[test]
-    fn a_scan_finds_what_asking_every_region_finds(
+    fn a_scan_agrees_with_a_check_of_every_region(
         reports in prop::collection::vec(reports(), 1..20),
         start in prop::collection::vec(b'a'..=b'd', 0..=1),
         end in prop::collection::vec(b'a'..=b'd', 0..=1),
@@ -140,7 +140,7 @@ fn a_rate_is_measured_over_a_second_at_least() {
 
 /// Regression test: rates used arrival times, so a delayed or lost heartbeat distorted them.
 #[test]
-fn a_rate_goes_by_the_interval_that_the_leader_tells_whenever_its_heartbeats_come() {
+fn a_rate_uses_the_reported_interval_regardless_of_arrival_times() {
     let at = |ms| Moment { monotonic: Duration::from_millis(ms), wall_ms: 0 };
     let report = |bytes_read, start_timestamp, end_timestamp| RegionHeartbeatRequest {
         bytes_read,
@@ -179,7 +179,7 @@ fn a_rate_goes_by_the_interval_that_the_leader_tells_whenever_its_heartbeats_com
 }
 
 #[test]
-fn what_a_region_did_before_it_fell_asleep_counts_as_little_later_however_seldom_it_is_reported() {
+fn the_rate_of_an_idle_region_decays_equally_however_seldom_it_is_reported() {
     let at = |seconds| Moment { monotonic: Duration::from_secs(seconds), wall_ms: 0 };
     let report = |bytes_written, start_timestamp, end_timestamp| RegionHeartbeatRequest {
         bytes_written,

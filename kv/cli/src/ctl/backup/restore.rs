@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_a_time_in_utc_or_a_timestamp() {
+    fn a_restore_point_is_a_utc_time_or_a_timestamp() {
         assert_eq!(
             parse_restore_point("471396804077813761"),
             Ok(RestorePoint::Timestamp(471_396_804_077_813_761))

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_one_word() {
+    fn a_json_argument_is_one_shell_word() {
         let words = split(r#"put {user}:1 {"a": "ü; b"} [1]x [1, 2, 3]"#).unwrap();
         assert_eq!(words, ["put", "{user}:1", r#"{"a": "ü; b"}"#, "[1]x", "[1, 2, 3]"]);
     }

@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scheduler_is_named_in_commands_only_when_it_must() {
+    fn the_banner_names_the_scheduler_in_commands_only_when_needed() {
         let usual = format_banner(&[Config::default()], Path::new("/data"), false, None);
         assert!(usual.starts_with("Ready: scheduler 127.0.0.1:2379, store 127.0.0.1:20160"));
         assert!(usual.contains(" ctl raw put hello world\n"), "{usual}");
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn stores_that_are_not_in_a_row_are_all_named() {
+    fn the_banner_lists_every_store_if_ports_are_not_consecutive() {
         let row = format_stores(&[store(7), store(8), store(9)]);
         assert_eq!(row, "store 127.0.0.1:7 and 2 more on the following ports");
         let any = format_stores(&[store(7), store(5)]);

@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_playground_asks_little_of_a_disk() {
+    fn a_playground_needs_little_free_disk_space() {
         let storage =
             plan(&[], Path::new("/nowhere")).expect("a plan").first_store().storage.clone();
         assert_eq!(
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn any_port_is_any_for_each_and_a_port_that_is_named_is_kept() {
+    fn automatic_ports_apply_to_every_listener_except_those_given_explicitly() {
         let any = ["127.0.0.1:0"; 3];
         assert_eq!(addresses(&["--any-port", "--stores", "2"]), any);
         let named = addresses(&["--any-port", "--stores", "2", "--scheduler-addr", "[::1]:2379"]);
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_playground_on_every_interface_tells_others_a_host_that_they_reach() {
+    fn a_playground_on_every_interface_advertises_a_reachable_host() {
         let nowhere = Path::new("/nowhere");
         let every = ["--store-addr", "0.0.0.0:20160", "--scheduler-addr", "0.0.0.0:2379"];
 
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_taken_as_it_is_and_auto_is_an_address_that_leads_here() {
+    fn an_advertised_host_is_used_as_given_and_auto_finds_a_local_address() {
         assert_eq!(advertised_host("tikv").expect("a name"), "tikv");
         match advertised_host(AUTO) {
             Ok(own) => {

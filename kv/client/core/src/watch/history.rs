@@ -6,7 +6,7 @@
 //! a store has restarted.
 //!
 //! **Invariant.** The point stays below the limit of its timeline, so a failover never looks like a rollback.
-//! Checked by `the_point_passes_a_limit_only_on_the_timeline_of_the_next_check`.
+//! Checked by `the_history_point_passes_a_limit_only_on_the_timeline_of_the_next_check`.
 
 use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::types::Ts;
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_point_passes_a_limit_only_on_the_timeline_of_the_next_check() {
+    fn the_history_point_passes_a_limit_only_on_the_timeline_of_the_next_check() {
         let mut history = confirmed();
         history.observe(100.into());
         assert_eq!(history.begin_check(), Some(point(1, 50)));

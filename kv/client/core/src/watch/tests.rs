@@ -79,7 +79,7 @@ fn the_frontier_waits_for_the_other_half_of_a_split() {
 }
 
 #[test]
-fn a_difference_counts_only_on_top_of_its_own_base() {
+fn a_delta_applies_only_on_top_of_its_own_base() {
     let mut spans = one_region();
     assert!(!spans.receive(STORE, 10, response(30, &[], &[])));
     spans.receive(STORE, 10, response(20, &[], &[]));

@@ -172,7 +172,7 @@ fn all_from(start_revision: i64) -> Create {
 }
 
 #[test]
-fn new_revisions_come_singly_and_old_ones_together_with_what_each_watcher_asked_for() {
+fn new_revisions_are_sent_singly_and_old_ones_in_batches_with_the_options_of_each_watcher() {
     let (fixture, watches) = Fixture::watched();
     let mut client = fixture.client(&watches);
     client.create(Create { prev_kv: true, ..keys("a", "") });
@@ -202,7 +202,7 @@ fn new_revisions_come_singly_and_old_ones_together_with_what_each_watcher_asked_
 }
 
 #[test]
-fn ids_cancels_and_refusals_are_those_of_etcd() {
+fn watch_ids_cancellations_and_refusals_match_etcd() {
     let (fixture, watches) = Fixture::watched();
     let mut client = fixture.client(&watches);
 
@@ -518,7 +518,7 @@ fn slow_and_fast_streams_get_every_event_once_and_progress_never_lies() {
 }
 
 #[test]
-fn the_index_finds_what_a_scan_finds() {
+fn the_interval_tree_finds_the_same_watchers_as_a_linear_scan() {
     let mut random = Rng::new(1);
     let mut index = IntervalTree::EMPTY;
     let mut all = Vec::new();

@@ -15,7 +15,7 @@ use super::*;
 use crate::fixtures::{FakeScheduler, NoopCluster, discard_logger, store_parts, wait_until};
 
 #[test]
-fn what_a_store_has_taken_in_and_given_out_is_told_with_its_interval() {
+fn read_and_write_flow_is_reported_with_its_interval() {
     let interval = pdpb::TimeInterval { start_timestamp: 10, end_timestamp: 20 };
     let region_size = |bytes, keys| DataAmount { bytes, keys, commit_records: 0 };
     let written = region_size(1, 2);
@@ -28,7 +28,7 @@ fn what_a_store_has_taken_in_and_given_out_is_told_with_its_interval() {
 }
 
 #[test]
-fn what_a_store_counts_lies_in_one_interval_and_no_moment_in_two() {
+fn flow_intervals_neither_overlap_nor_leave_gaps() {
     let clock = ManualClock::at(1_700_000_000_000);
     let counted = IntervalStart::now(&clock);
     let mut ends = Vec::new();
@@ -44,7 +44,7 @@ fn what_a_store_counts_lies_in_one_interval_and_no_moment_in_two() {
 }
 
 #[test]
-fn intervals_are_told_in_seconds_that_add_up_whatever_is_done_to_the_calendar() {
+fn reported_intervals_add_up_even_if_the_wall_clock_jumps() {
     let clock = ManualClock::at(1_700_000_000_400);
     let mut from = clock.monotonic();
     let mut intervals = Vec::new();
@@ -101,7 +101,7 @@ fn report() -> RegionReport {
 
 /// The scheduler uses these to decide which replicas to remove or replace.
 #[tokio::test]
-async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
+async fn a_region_report_carries_what_the_leader_knows() {
     let (reporter, mut heartbeats) = reporter(&FakeScheduler::default(), &[]).await;
     let report_to = ReporterSink(reporter.clone());
     let empty = RegionReport { size: Some(SizeEstimate::default()), ..report() };
@@ -132,7 +132,7 @@ async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
 
 /// A leader keeps asking until its region is split.
 #[tokio::test]
-async fn ids_for_a_region_are_asked_for_once_at_a_time_and_again_later() {
+async fn split_ids_for_a_region_are_requested_once_at_a_time_and_again_later() {
     let scheduler = FakeScheduler::default();
     let (reporter, _heartbeats) = reporter(&scheduler, &["k"]).await;
     let report_to = ReporterSink(reporter.clone());
@@ -200,7 +200,7 @@ fn instruction(conf_ver: u64, version: u64) -> RegionHeartbeatResponse {
 
 /// A stale instruction may already have been carried out, or undone.
 #[tokio::test]
-async fn the_scheduler_is_obeyed_in_what_it_has_decided_by_the_newest_view() {
+async fn only_instructions_based_on_the_newest_region_state_are_executed() {
     let scheduler = FakeScheduler::default();
     let home = tempfile::tempdir().expect("a directory");
     scheduler.state().last_id = 100;
@@ -276,7 +276,7 @@ async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent(
 
 /// The group has moved on without the replica, and no peer is left to notify it.
 #[tokio::test]
-async fn a_replica_that_the_scheduler_does_not_count_any_more_goes() {
+async fn a_replica_that_the_scheduler_no_longer_lists_is_destroyed() {
     let scheduler = FakeScheduler::default();
     let home = tempfile::tempdir().expect("a directory");
     let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;

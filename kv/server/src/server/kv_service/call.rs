@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_is_told_only_of_regions_that_it_can_decode() {
+    fn a_transactional_client_gets_only_regions_whose_bounds_it_can_decode() {
         use skerry_proto::metapb::Region;
         use skerry_raftstore::message::reply::Refusal;
 
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_of_all_limits_counts() {
+    fn the_call_timeout_is_the_lowest_of_all_limits() {
         let second = Duration::from_secs(1);
         assert_eq!(call_timeout(None, 0), TIMEOUT_MAX);
         assert_eq!(call_timeout(Some(2 * second), 0), Duration::from_millis(1_800));

@@ -15,7 +15,7 @@
 //! retrying a transaction's command would reveal the first attempt's outcome. Older clients take it for *not done*.
 //!
 //! **Invariant.** A command that may have taken effect never gets an error that says it did not. Checked by
-//! `what_may_have_happened_is_not_answered`.
+//! `a_batched_write_with_an_unknown_outcome_gets_no_response`.
 
 use std::time::Duration;
 

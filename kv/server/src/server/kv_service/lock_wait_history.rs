@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_are_kept_and_long_tags_are_not() {
+    fn lock_wait_history_keeps_the_newest_entries_and_drops_long_tags() {
         let history = Arc::<LockWaitHistory>::default();
         let lock = Lock::new(LockKind::Put, Bytes::from("k"), Ts::from(7), 1_000);
         let locked = Error::locked(&Key::from_user_key(b"k"), &lock);

@@ -283,7 +283,7 @@ mod tests {
 
     /// Sets every request field, each to a distinct value.
     #[test]
-    fn what_a_client_says_about_its_locks_is_what_they_become() {
+    fn every_field_of_a_lock_request_reaches_the_command() {
         let wire = |op: Op, key: &'static str, assertion: Assertion| kvrpcpb::Mutation {
             op: op.into(),
             key: key.into(),
@@ -394,7 +394,7 @@ mod tests {
 
     /// The reader sees the new value of a committed transaction's lock, and the old value under any other lock.
     #[test]
-    fn a_reader_that_knows_how_transactions_have_ended_is_believed() {
+    fn resolved_and_committed_locks_of_the_context_reach_the_read_rules() {
         let context = kvrpcpb::Context {
             resolved_locks: vec![7, 8],
             committed_locks: vec![9],

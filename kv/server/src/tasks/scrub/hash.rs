@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_difference_that_stands_still_against_two_others_counts() {
+    fn only_a_stable_difference_from_two_other_replicas_counts() {
         let first: &[_] = &[(10, 1), (11, 2), (12, 2)];
         assert!(
             is_odd(&[first, &[(12, 1), (15, 2), (14, 2)]]),

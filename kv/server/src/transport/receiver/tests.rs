@@ -88,7 +88,7 @@ fn batch(disk_usage: DiskUsage) -> BatchRaftMessage {
 }
 
 #[tokio::test]
-async fn a_store_that_speaks_is_found_without_the_scheduler_and_its_full_disk_is_minded() {
+async fn the_address_and_disk_usage_of_a_sender_are_learned_without_the_scheduler() {
     let world = World::new().await;
     world.resolver.set_address(OTHER, "127.0.0.1:1");
     for (space, is_enough) in [(DiskUsage::Full, false), (DiskUsage::Enough, true)] {
@@ -166,7 +166,7 @@ async fn a_connection_brings_the_address_and_the_disk_of_its_sender_and_ends_wit
 }
 
 #[tokio::test]
-async fn a_bad_connection_is_told_why_and_delivers_nothing() {
+async fn a_bad_connection_is_refused_with_a_reason_and_delivers_nothing() {
     let world = World::new().await;
     let good = batch(DiskUsage::Full);
     let mut misdirected = batch(DiskUsage::Full);

@@ -64,7 +64,7 @@ fn taken(losses: &Losses) -> Vec<(u64, u64)> {
 }
 
 #[tokio::test]
-async fn a_full_connection_drops_exactly_what_does_not_fit_and_tells_raft_of_each_replica_once() {
+async fn a_full_queue_drops_exactly_what_does_not_fit_and_reports_each_replica_to_raft_once() {
     let (transport, losses) = transport();
 
     transport.send(messages(QUEUE_MESSAGES_MAX - 1, 1, 2, 0));
@@ -112,7 +112,7 @@ async fn control_messages_are_not_dropped_with_data() {
 
 /// Without the report, the leader would wait for its follower forever.
 #[tokio::test]
-async fn raft_is_told_of_a_snapshot_that_was_not_sent() {
+async fn an_unsent_snapshot_is_reported_to_raft() {
     let (transport, _) = transport();
     let home = tempfile::tempdir().expect("a temporary directory can be made");
     let store = empty_store(home.path(), 0);
@@ -173,7 +173,7 @@ async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_sp
 
 /// Raft sends less to an unreachable peer, and must resume soon after the peer is back.
 #[tokio::test]
-async fn raft_is_told_of_a_store_that_is_away_and_reaches_it_soon_after_it_is_back() {
+async fn an_unreachable_store_is_reported_to_raft_and_reached_soon_after_it_returns() {
     let (transport, losses) = transport();
     transport.shared.resolver.set_address(OTHER, "127.0.0.1:1");
     let time = PausedTime::new();
@@ -215,7 +215,7 @@ async fn raft_is_told_of_a_store_that_is_away_and_reaches_it_soon_after_it_is_ba
 
 /// The connection dies without being closed.
 #[tokio::test]
-async fn a_store_that_vanishes_without_a_word_is_looked_for_again_within_seconds() {
+async fn a_store_that_vanishes_silently_is_looked_up_again_within_seconds() {
     let (transport, _) = transport();
     let (listener, address) = bind_free_port().await;
     transport.shared.resolver.set_address(OTHER, &address);
@@ -230,7 +230,7 @@ async fn a_store_that_vanishes_without_a_word_is_looked_for_again_within_seconds
 
 /// A dead machine does not refuse connections, so connecting hangs.
 #[tokio::test]
-async fn messages_wait_for_no_machine_that_is_gone() {
+async fn messages_for_an_unreachable_machine_are_dropped_within_seconds() {
     let (transport, losses) = transport();
 
     let socket = TcpSocket::new_v4().expect("a socket");
@@ -252,7 +252,7 @@ async fn messages_wait_for_no_machine_that_is_gone() {
 
 /// Stores have changed their ports, and another one answers where this one was.
 #[tokio::test]
-async fn a_connection_that_leads_to_the_wrong_store_is_led_to_the_right_one() {
+async fn a_connection_to_the_wrong_store_is_redirected_to_the_right_one() {
     let scheduler = FakeScheduler::default();
     let (transport, _) = transport_by(scheduler.client().await);
     let (listener, before) = bind_free_port().await;

@@ -135,7 +135,7 @@ fn history() -> MemoryEngine {
 }
 
 #[test]
-fn reads_see_what_the_header_says() {
+fn reads_match_the_example_in_the_module_header() {
     let view = history().view();
     let rows = table("read at");
 
@@ -154,7 +154,7 @@ fn reads_see_what_the_header_says() {
 }
 
 #[test]
-fn locking_ends_as_the_header_says() {
+fn locking_matches_the_example_in_the_module_header() {
     for row in &table("locking")[1..] {
         let result = match row[0].split([' ', ',']).collect::<Vec<_>>()[..] {
             [txn, "prewrites", key] => {
@@ -170,7 +170,7 @@ fn locking_ends_as_the_header_says() {
 }
 
 #[test]
-fn commits_and_rollbacks_end_as_the_header_says() {
+fn commits_and_rollbacks_match_the_example_in_the_module_header() {
     let rows = table("ending");
 
     for row in &rows[1..] {
@@ -189,7 +189,7 @@ fn commits_and_rollbacks_end_as_the_header_says() {
 }
 
 #[test]
-fn rollbacks_are_recorded_as_the_header_says() {
+fn rollback_records_match_the_example_in_the_module_header() {
     let (engine, key, rows) =
         (MemoryEngine::default(), Key::from_user_key(b"k"), table("step on one key"));
     let lock = Lock::new(LockKind::Put, "primary".into(), Ts::from(55), 0);

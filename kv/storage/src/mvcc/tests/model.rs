@@ -130,7 +130,7 @@ fn any_rules() -> impl Strategy<Value = ReadRules> {
 
 proptest! {
     #[test]
-    fn reads_see_what_a_search_through_everything_sees(
+    fn reads_agree_with_an_exhaustive_search_of_the_model(
         histories in vec(history(), KEYS.len()),
         rules in any_rules(),
         from in 0..KEYS.len(), to in 0..=KEYS.len(),

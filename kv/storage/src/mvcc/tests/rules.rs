@@ -36,7 +36,7 @@ fn a_lock_blocks_reads_that_its_owner_could_still_commit_below() {
 }
 
 #[test]
-fn a_reader_that_knows_the_owners_end_is_not_held_up() {
+fn a_reader_is_not_blocked_by_a_lock_that_it_knows_is_resolved_or_committed() {
     let resolved =
         ReadRules { resolved_locks: [Ts::from(10)].into(), ..ReadRules::at(Ts::from(20)) };
     assert_eq!(check_lock(&resolved, lock()), LockCheck::Ignore);
@@ -49,7 +49,7 @@ fn a_reader_that_knows_the_owners_end_is_not_held_up() {
 }
 
 #[test]
-fn a_read_of_the_newest_comes_before_a_primary_that_is_not_committed() {
+fn a_read_at_the_maximum_timestamp_ignores_an_uncommitted_primary_lock() {
     let newest = ReadRules::at(Ts::MAX);
     assert_eq!(check_lock(&newest, lock()), LockCheck::Ignore);
     let secondary = Lock { primary: Bytes::from_static(b"other"), ..lock() };

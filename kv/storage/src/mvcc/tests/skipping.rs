@@ -22,7 +22,7 @@ fn read(view: &dyn View, ts: u64, reverse: bool, limit: usize) -> (Vec<u64>, Sta
 }
 
 #[test]
-fn the_third_scan_passes_no_deleted_keys() {
+fn a_repeated_scan_skips_deleted_keys_from_the_third_time_on() {
     for reverse in [false, true] {
         let runner = Runner::default();
         for key in 1_000..3_000 {
@@ -35,7 +35,7 @@ fn the_third_scan_passes_no_deleted_keys() {
 }
 
 #[test]
-fn the_third_get_passes_few_records_of_locks() {
+fn a_repeated_get_skips_most_lock_records_from_the_third_time_on() {
     let runner = Runner::default();
     record(&runner, "k", 2, RecordKind::Put);
     for ts in 3..1_000 {
@@ -52,7 +52,7 @@ fn the_third_get_passes_few_records_of_locks() {
 
 proptest! {
     #[test]
-    fn scans_of_any_time_find_what_the_model_has(
+    fn scans_at_any_timestamp_agree_with_the_model(
         steps in prop::collection::vec((0..20_u8, 0..6_u8, 0..40_u64), 150),
     ) {
         let runner = Runner::default();

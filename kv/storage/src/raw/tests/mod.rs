@@ -423,7 +423,7 @@ impl goldenscript::Runner for Runner {
 }
 
 #[test]
-fn scripts_with_both_versions() -> std::io::Result<()> {
+fn golden_scripts_pass_with_both_api_versions() -> std::io::Result<()> {
     for script in [
         "put_get_delete",
         "empty_key",
@@ -447,7 +447,7 @@ fn scripts_with_both_versions() -> std::io::Result<()> {
 }
 
 #[test]
-fn scripts_of_one_version() -> std::io::Result<()> {
+fn golden_scripts_specific_to_one_api_version_pass() -> std::io::Result<()> {
     goldenscript::run(&mut Runner::new(ApiVersion::V1), "src/raw/scripts/only_v1")?;
     goldenscript::run(&mut Runner::new(ApiVersion::V1), "src/raw/scripts/only_v1_families")?;
     goldenscript::run(&mut Runner::new(ApiVersion::V2), "src/raw/scripts/only_v2")
@@ -515,7 +515,7 @@ fn a_scan_of_many_slices_misses_nothing_and_repeats_nothing() {
 }
 
 #[test]
-fn a_scan_crosses_a_desert_of_expired_pairs() {
+fn a_scan_crosses_a_long_run_of_expired_pairs() {
     let desert = |number| (100..4_900).contains(&number);
     let found = scan_of_many(ApiVersion::V2, desert, 150, false);
     assert_eq!(found, (0..100).chain(4_900..4_950).collect::<Vec<_>>());
@@ -524,7 +524,7 @@ fn a_scan_crosses_a_desert_of_expired_pairs() {
 }
 
 #[test]
-fn values_of_a_megabyte_and_empty_ones_come_back() {
+fn values_of_a_megabyte_and_empty_values_are_read_back() {
     let world = World::new(ApiVersion::V1, RawLimits::default());
     let context = world.context(2);
     let megabyte = Bytes::from(vec![7; 1 << 20]);
@@ -543,7 +543,7 @@ fn values_of_a_megabyte_and_empty_ones_come_back() {
 }
 
 #[test]
-fn whatever_is_read_through_a_view_is_counted() {
+fn every_read_through_a_view_is_counted() {
     let world = World::new(ApiVersion::V1, RawLimits::default());
     let context = world.context(1);
     let puts =

@@ -38,7 +38,7 @@ fn put(value: &'static str) -> Vec<Put> {
 }
 
 #[test]
-fn of_two_swaps_with_one_expectation_one_fails_and_sees_the_other() {
+fn of_two_swaps_that_expect_the_same_value_one_fails_and_sees_the_other() {
     let (world, mut writer) = world_by_hand();
     let context = world.context(2);
     let mut one = pin!(world.raw.compare_and_swap(&context, "", cas(None, "one"), world.permit()));
@@ -100,7 +100,7 @@ fn a_for_cas_write_waits_for_a_swap_and_a_plain_one_does_not() {
 }
 
 #[test]
-fn a_swap_that_fails_or_removes_what_is_not_there_gives_everything_back() {
+fn a_swap_that_writes_nothing_releases_its_latch_and_permit() {
     let (world, mut writer) = world_by_hand();
     let context = world.context(2);
     let failed = world.raw.compare_and_swap(&context, "", cas(Some("x"), "y"), world.permit());
@@ -111,7 +111,7 @@ fn a_swap_that_fails_or_removes_what_is_not_there_gives_everything_back() {
 }
 
 #[test]
-fn a_swap_that_looked_before_another_replica_came_to_lead_writes_nothing() {
+fn a_swap_that_read_before_a_leader_change_writes_nothing() {
     let (world, mut writer) = world_by_hand();
     let context = world.context(2);
     let clock = Arc::new(world.clock.clone());

@@ -38,8 +38,8 @@
 //!
 //! **Invariant.** From a command's view to the end of its write, no other command changes its keys. Latches ensure this
 //! on one store, and the view's term across a change of leader. Asserted in `ConcurrencyManager::publish`. Checked by
-//! `of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first` and
-//! `what_was_decided_in_a_former_term_is_written_in_none`.
+//! `the_second_of_two_racing_prewrites_finds_the_lock_of_the_first` and
+//! `a_write_decided_in_a_former_term_is_refused`.
 //!
 //! The executor knows no wire format, tracks no deadlines, and never retries a failed command. It starts
 //! over only to wait for the scheduler: to renew the safe point's lease, or to refresh `max_ts`.

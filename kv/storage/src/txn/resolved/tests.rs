@@ -76,7 +76,7 @@ fn lock(kind: LockKind, start_ts: u64) -> Lock {
 }
 
 #[test]
-fn followers_and_learners_learn_a_round_later_what_a_majority_has_confirmed() {
+fn followers_and_learners_learn_a_confirmed_resolved_ts_one_round_later() {
     let cluster = Cluster::new(&[Voter, Voter, Voter, Learner]);
     assert_eq!(cluster.round(10, &[4]), [0, 0, 0, 0], "a learner has no vote");
     assert_eq!(cluster.round(20, &[2]), [20, 0, 0, 0]);
@@ -133,7 +133,7 @@ fn a_read_for_another_range_or_store_goes_the_usual_way_and_a_replica_that_left_
 }
 
 #[test]
-fn it_stays_below_every_lock_that_may_change_data_and_never_falls() {
+fn the_resolved_ts_stays_below_every_lock_that_may_change_data_and_never_falls() {
     let cluster = Cluster::new(&[Voter]);
     cluster.put_lock("a", &lock(LockKind::Pessimistic, 1));
     cluster.put_lock("y", &lock(LockKind::Put, 2));
@@ -146,7 +146,7 @@ fn it_stays_below_every_lock_that_may_change_data_and_never_falls() {
 }
 
 #[test]
-fn a_shortcut_commits_above_it_and_holds_it_back_while_it_is_written() {
+fn a_one_phase_or_async_commit_lies_above_the_resolved_ts_and_holds_it_back_while_it_is_written() {
     let cluster = Cluster::new(&[Voter]);
     cluster.round(10, &[]);
     let locks = vec![(Key::from_user_key(b"a"), lock(LockKind::Put, 3))];
@@ -173,7 +173,7 @@ fn locks_from_before_the_election_count_and_too_many_stop_the_region_until_they_
 }
 
 #[test]
-fn an_etcd_tenant_is_resolved_without_a_question() {
+fn an_etcd_tenant_is_resolved_without_a_leader_check() {
     let cluster = Cluster::new(&[Voter, Voter, Voter]);
     let [start_key, end_key] = [1, 2].map(|id| TenantId(id).start_key().to_vec().into());
     cluster.replica(1).restart(&Region { start_key, end_key, ..cluster.in_version(2) }, 10);

@@ -564,7 +564,7 @@ fn scenario(seed: u64, mistake: Option<Mistake>) -> Bank {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
-    fn money_is_neither_made_nor_lost(seed in any::<u64>()) {
+    fn concurrent_transfers_preserve_the_total_balance(seed in any::<u64>()) {
         scenario(seed, None);
     }
 }
@@ -575,7 +575,7 @@ fn seeds() -> impl Iterator<Item = u64> {
 
 /// The bank detects each deliberate bug.
 #[test]
-fn mistakes_around_the_commands_are_noticed() {
+fn the_bank_test_detects_planted_mistakes() {
     use Mistake::*;
     for mistake in [UnpreparedReads, LocksShownTooShort, NoLatches, RollbackForgotten] {
         let goes_wrong = |seed| std::panic::catch_unwind(|| scenario(seed, Some(mistake))).is_err();
@@ -585,7 +585,7 @@ fn mistakes_around_the_commands_are_noticed() {
 
 /// Guards against a vacuous test: most kinds of outcome must occur.
 #[test]
-fn the_bank_is_busy() {
+fn the_bank_test_covers_every_commit_style_and_rollbacks() {
     let mut committed = BTreeMap::new();
     let mut rolled_back = 0;
     let mut views = 0;

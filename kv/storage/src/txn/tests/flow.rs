@@ -4,7 +4,7 @@ use super::*;
 use crate::mvcc::{Changes, RecordKind, WriteRecord};
 
 #[test]
-fn gets_and_scans_count_the_versions_that_they_answer() {
+fn gets_and_scans_count_the_versions_that_they_return() {
     let world = World::new();
     let mut changes = Changes::new();
     for user in ["a", "b", "c"] {

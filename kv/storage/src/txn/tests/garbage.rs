@@ -98,7 +98,7 @@ fn long_values(world: &World) -> usize {
 
 proptest! {
     #[test]
-    fn reads_at_or_above_the_safe_point_see_the_same_and_nothing_else_is_left(
+    fn gc_preserves_reads_at_or_above_the_safe_point_and_removes_everything_else(
         histories in vec(history(), KEYS.len()),
         safe_point in 0..LAST,
         records_max in 1..5_usize,

@@ -40,7 +40,7 @@ fn assert_takes_30_kib<T>(command: impl Fn() -> Result<T>) {
 }
 
 #[test]
-fn values_are_charged() {
+fn values_are_charged_to_the_memory_budget() {
     let world = World::new();
     let keys = [key("k")];
     world
@@ -56,7 +56,7 @@ fn values_are_charged() {
 }
 
 #[test]
-fn locks_are_charged_be_they_many_or_large() {
+fn many_or_large_locks_are_charged_to_the_memory_budget() {
     for (count, way) in
         [(100, CommitMode::TwoPhase), (1, CommitMode::Async(vec![vec![7; 1 << 10].into(); 40]))]
     {

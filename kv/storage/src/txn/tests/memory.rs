@@ -95,7 +95,7 @@ fn a_read_at_another_replica_waits_for_what_may_commit_below_it_and_lifts_all_th
 
 /// The old value of `m` is the newest that any view shows, and the new one may be committed already.
 #[test]
-fn every_kind_of_read_that_comes_by_a_commit_under_way_is_told_of_it() {
+fn every_kind_of_read_meets_the_lock_of_a_commit_in_flight() {
     let world = World::new();
     let put = |users: &[&str], start: u64| {
         let put = |user: &&str| Mutation::new(key(user), MutationOp::Put("v".into()));

@@ -49,7 +49,7 @@ pub(super) fn reserve(start_ts: Ts) -> PessimisticLock {
 }
 
 #[test]
-fn a_lock_says_all_that_its_client_has_said() {
+fn a_stored_lock_has_every_field_of_its_request() {
     let world = World::new();
     let start_ts = Ts::from(10);
     let only_lock = |world: &World| locks(&world.engine).remove(0).1;
@@ -166,7 +166,7 @@ fn a_lock_beside_its_own_commit_does_not_roll_the_transaction_back() {
 
 /// Clients recognize a rollback by a zero TTL and a zero commit timestamp.
 #[test]
-fn the_ends_of_a_transaction_look_different_to_clients() {
+fn clients_can_distinguish_every_transaction_status() {
     let on_wire = |status: TxnStatus| {
         let wire = status.to_wire(&Bytes::from_static(b"k"));
         (wire.lock_ttl, wire.commit_version, wire.action())
@@ -195,7 +195,7 @@ fn only_an_optimistic_transaction_waits_for_a_lock_that_its_prewrite_meets() {
 
 /// The whole reply would have to be held in memory.
 #[test]
-fn an_answer_that_is_too_large_is_refused_and_fewer_keys_are_answered() {
+fn an_oversized_response_is_refused_and_one_with_fewer_keys_is_not() {
     let world = World::new();
     for user in ["a", "b", "c"] {
         let command = prewrite(put(user, &"v".repeat(400)), Ts::from(5), CommitMode::OnePhase);

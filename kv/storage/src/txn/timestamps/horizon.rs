@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_given_is_refused_and_moves_nothing() {
+    fn a_timestamp_that_was_never_issued_is_refused_and_does_not_move_the_horizon() {
         let (horizon, source) = horizon();
         // A commit above a read a few seconds ahead would be invisible for that long.
         for made_up in [Ts::from(u64::MAX - 1), at(1_000_060_000), at(1_000_004_000)] {
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_ran_too_fast_is_set_right_by_the_next_answer() {
+    fn a_clock_that_ran_too_fast_is_corrected_by_the_next_response() {
         let (horizon, source) = horizon();
         block_on(horizon.check(at(1_000_000_000))).unwrap();
         source.passed_ms.store(90_000, Ordering::Relaxed);

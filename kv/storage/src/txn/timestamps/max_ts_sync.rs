@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_learnt_counts_for_one_term_of_one_range() {
+    fn a_max_ts_sync_is_valid_for_one_term_of_one_range() {
         let max_ts_sync = MaxTsSync::default();
         max_ts_sync.mark_synced(leader_term(1, 6, 3));
         assert!(max_ts_sync.is_synced(leader_term(1, 6, 3)));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn regions_that_come_and_go_are_not_remembered_for_ever() {
+    fn the_sync_state_of_removed_regions_is_eventually_forgotten() {
         let max_ts_sync = MaxTsSync::default();
         let one = leader_term(0, 6, 1);
         for region_id in 0..100_000 {

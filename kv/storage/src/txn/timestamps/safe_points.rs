@@ -10,7 +10,7 @@
 //!   successfully or not. A safe point is *enforced* once all admissions under lower ones are dropped. From then on, a
 //!   scan finds every lock that will ever exist at or below it.
 //!
-//! **Invariant.** The safe point never decreases. Checked by `what_is_below_the_safe_point_is_refused`.
+//! **Invariant.** The safe point never decreases. Checked by `requests_below_the_safe_point_are_refused`.
 //!
 //! This module sends no requests and knows no regions.
 
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_below_the_safe_point_is_refused() {
+    fn requests_below_the_safe_point_are_refused() {
         let points = SafePoints::disabled();
         points.update(ts(50), Duration::ZERO, LEASE);
         assert!(points.check_read(ts(50)).unwrap());

@@ -102,7 +102,7 @@ fn corruption_at_rest_is_found_after_a_clean_stop() {
 }
 
 #[test]
-fn after_a_crash_a_torn_end_is_forgiven_and_nothing_before_it_is_lost() {
+fn a_torn_tail_after_a_crash_is_dropped_and_nothing_before_it_is_lost() {
     let root = tempfile::tempdir().expect("a directory");
     let log = filled(&root.path().join("log"), 5);
     let file = entry_files(&root.path().join("log")).pop().expect("a file");
@@ -163,7 +163,7 @@ fn corruption_inside_an_entry_is_an_error_when_it_is_read() {
 }
 
 #[test]
-fn a_log_that_was_not_finished_being_made_is_made_again() {
+fn a_log_whose_creation_was_interrupted_is_created_again() {
     let root = tempfile::tempdir().expect("a directory");
     let staging = root.path().join("log.new");
     fs::create_dir(&staging).expect("create");
@@ -175,7 +175,7 @@ fn a_log_that_was_not_finished_being_made_is_made_again() {
 
 /// The crate syncs nothing if there is nothing to write.
 #[test]
-fn a_synced_write_of_nothing_writes_something() {
+fn an_empty_synced_write_still_writes_to_the_log() {
     let root = tempfile::tempdir().expect("a directory");
     let log = filled(&root.path().join("log"), 1);
     assert!(log.write(Vec::new(), Durability::Synced).expect("writes") > 0);
@@ -232,7 +232,7 @@ fn what_was_compacted_does_not_come_back_when_its_record_was_purged() {
 }
 
 #[test]
-fn a_full_disk_is_told_from_other_failures_and_from_corruption() {
+fn a_full_disk_is_distinguished_from_corruption_and_other_failures() {
     let path = Path::new("raft");
     let full = std::io::Error::new(std::io::ErrorKind::StorageFull, "nospace");
     let told = |error: raft_engine::Error| engine_error("writing the raft log", path, error);

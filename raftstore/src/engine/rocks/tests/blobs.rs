@@ -252,7 +252,7 @@ fn wrong_sizes_change_no_read() {
 
 #[test]
 #[ignore = "ends its process: another test runs it in one of its own"]
-fn collects_what_is_corrupted() {
+fn exits_when_it_collects_a_corrupted_blob() {
     let (home, engine) = filled(true);
     drop(engine);
 

@@ -57,7 +57,7 @@ fn the_log_is_synced_whenever_a_caller_relies_on_a_write() {
 
 /// Without WAL tracking the engine would open, silently missing that log's writes.
 #[test]
-fn a_log_that_was_synced_and_is_gone_is_missed() {
+fn a_missing_synced_wal_is_detected() {
     let (home, engine) = holding(&[]);
     put(&engine, ColumnFamily::Lock, "a", "in no table yet");
     put(&engine, FAMILY, "b", "1");
@@ -73,7 +73,7 @@ fn a_log_that_was_synced_and_is_gone_is_missed() {
 
 /// RocksDB alone would continue past the hole (see `engine::torn_wal`).
 #[test]
-fn a_page_that_a_log_lacks_takes_all_that_was_written_later() {
+fn a_missing_wal_page_drops_all_later_writes() {
     let (home, engine) = holding(&[]);
 
     // 512-byte records (27 bytes of overhead) fill a WAL block exactly.

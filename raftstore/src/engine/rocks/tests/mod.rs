@@ -95,7 +95,7 @@ fn a_destroyed_range_gives_up_its_whole_files_at_once() {
 }
 
 #[test]
-fn keys_just_below_the_end_go_with_the_range() {
+fn destroying_a_range_removes_keys_just_below_its_end() {
     let (_home, engine) = holding(&["c", "c\u{7f}\u{7f}", "cz"]);
     let mut batch = WriteBatch::new();
     let close = [b"c", &[0xFF; 20][..]].concat();
@@ -109,7 +109,7 @@ fn keys_just_below_the_end_go_with_the_range() {
 
 proptest! {
     #[test]
-    fn the_limit_for_files_is_below_the_end(end in prop::collection::vec(any::<u8>(), 1..8)) {
+    fn the_bound_for_dropping_files_is_below_the_end_of_the_range(end in prop::collection::vec(any::<u8>(), 1..8)) {
         let below = key_below(&end);
         prop_assert!(below < end);
         if end.last() == Some(&0) {
@@ -128,7 +128,7 @@ fn refused(directory: &Path) -> Error {
 }
 
 #[test]
-fn a_directory_in_use_is_refused_by_that_name() {
+fn a_directory_in_use_is_refused_as_such() {
     let (home, engine) = holding(&["a"]);
     assert!(matches!(refused(home.path()), Error::DirectoryLocked(path) if path == home.path()));
     drop(engine);
@@ -160,7 +160,7 @@ fn a_family_of_another_version_is_refused_by_name() {
 }
 
 #[test]
-fn families_that_are_missing_are_made() {
+fn missing_column_families_are_created() {
     let home = tempfile::tempdir().expect("temporary directory");
     let mut options = Options::default();
     options.create_if_missing(true);
@@ -172,7 +172,7 @@ fn families_that_are_missing_are_made() {
 }
 
 #[test]
-fn every_corrupted_or_missing_part_is_one_clear_error_and_nothing_is_made_again() {
+fn every_corrupted_or_missing_file_gives_one_clear_error_and_is_not_recreated() {
     type Harm = fn(&Path);
     let harms: [(&str, Harm); 7] = [
         ("CURRENT", |path| fs::remove_file(path).expect("remove")),
@@ -234,19 +234,19 @@ fn read_corrupted(read: impl FnOnce(&RocksEngine)) {
 
 #[test]
 #[ignore = "ends its process: another test runs it in one of its own"]
-fn gets_what_is_corrupted() {
+fn exits_when_it_gets_a_corrupted_value() {
     read_corrupted(|engine| drop(engine.get(FAMILY, b"a")));
 }
 
 #[test]
 #[ignore = "ends its process: another test runs it in one of its own"]
-fn views_what_is_corrupted() {
+fn exits_when_a_view_reads_a_corrupted_value() {
     read_corrupted(|engine| drop(engine.view().get(FAMILY, b"a")));
 }
 
 #[test]
 #[ignore = "ends its process: another test runs it in one of its own"]
-fn walks_over_what_is_corrupted() {
+fn exits_when_a_cursor_reads_a_corrupted_block() {
     read_corrupted(|engine| {
         let view = engine.view();
         let mut cursor = view.cursor(FAMILY, &KeyRange::default()).expect("cursor");
@@ -256,10 +256,15 @@ fn walks_over_what_is_corrupted() {
 
 /// As long as it leads, clients do not ask the other stores.
 #[test]
-fn a_store_that_others_can_replace_ends_when_it_reads_what_is_corrupted() {
-    for read in ["gets_what", "views_what", "walks_over_what", "blobs::collects_what"] {
-        let said = stderr_of_fatal_test(&format!("engine::rocks::tests::{read}_is_corrupted"));
-        assert!(said.contains("[corruption="), "{said}");
+fn a_replicated_store_exits_when_it_reads_corrupted_data() {
+    for test in [
+        "exits_when_it_gets_a_corrupted_value",
+        "exits_when_a_view_reads_a_corrupted_value",
+        "exits_when_a_cursor_reads_a_corrupted_block",
+        "blobs::exits_when_it_collects_a_corrupted_blob",
+    ] {
+        let stderr = stderr_of_fatal_test(&format!("engine::rocks::tests::{test}"));
+        assert!(stderr.contains("[corruption="), "{stderr}");
     }
 }
 
@@ -347,7 +352,7 @@ fn raw(engine: &RocksEngine, key: &str) -> Option<Bytes> {
 }
 
 #[test]
-fn expired_raw_pairs_leave_when_files_are_merged_and_no_others() {
+fn compaction_drops_expired_raw_pairs_and_no_others() {
     let clock = ManualClock::at(100_500);
     let (_home, engine) = expiring(&clock);
 
@@ -447,7 +452,7 @@ fn a_view_outlives_its_engine() {
 }
 
 #[test]
-fn statistics_count_what_is_there() {
+fn statistics_reflect_tables_memtables_and_views() {
     let (_home, engine) = holding(&["a", "b"]);
     put(&engine, ColumnFamily::Raw, "c", "1");
     let view = engine.view();
@@ -546,7 +551,7 @@ fn refusals_of_filters<'a>(find: impl Fn() -> Box<dyn Cursor + 'a>) -> [u64; 2] 
 }
 
 #[test]
-fn a_key_without_versions_is_not_searched_for() {
+fn bloom_filters_skip_the_search_for_a_key_without_versions() {
     let (_home, engine) = holding_versions();
     let view = engine.view();
     let family = ColumnFamily::Write;
@@ -574,7 +579,7 @@ fn holding_much() -> (TempDir, RocksEngine) {
 }
 
 #[test]
-fn what_lies_in_buffers_and_what_lies_in_files_is_told_apart() {
+fn memtable_size_and_table_size_are_reported_separately() {
     let (_home, engine) = holding_much();
     let all = KeyRange::new("k", "l");
     let half = KeyRange::new("k", "k01");
@@ -600,7 +605,7 @@ fn what_lies_in_buffers_and_what_lies_in_files_is_told_apart() {
 }
 
 #[test]
-fn a_walk_that_is_made_once_leaves_the_cache_to_others() {
+fn a_one_time_scan_does_not_fill_the_block_cache() {
     let (_home, engine) = holding_much();
     engine.compact_fully(FAMILY);
     let view = engine.view();
@@ -615,7 +620,7 @@ fn a_walk_that_is_made_once_leaves_the_cache_to_others() {
 }
 
 #[test]
-fn what_deletions_have_left_is_given_back_step_by_step() {
+fn the_space_of_deleted_pairs_is_reclaimed_in_steps() {
     let (home, engine) = holding_much();
     engine.compact_fully(FAMILY);
     let bytes = || {

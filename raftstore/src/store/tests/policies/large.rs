@@ -50,7 +50,7 @@ impl Cluster {
 }
 
 #[test]
-fn other_snapshots_are_built_meanwhile_and_the_files_are_removed_in_portions() {
+fn other_snapshots_are_built_during_a_large_one_whose_files_are_removed_in_portions() {
     let (mut cluster, leader) = Cluster::with_reserved_range();
     cluster.hang(leader, |actor| matches!(actor, Actor::Builder));
     cluster.overtake();
@@ -145,7 +145,7 @@ fn a_large_snapshot_is_not_built_again_for_a_busy_receiver() {
 }
 
 #[test]
-fn the_limits_of_the_log_follow_the_size() {
+fn log_limits_grow_with_the_size_of_the_region() {
     // The size of a log is known to within 256 rows.
     let by_size =
         RaftConfig { log_gc_count_max: 9_999, log_gc_size_max: ByteSize::kib(100), ..small() };

@@ -26,7 +26,7 @@ fn batch_of_one(key: &[u8]) -> WriteBatch {
 }
 
 #[test]
-fn what_was_computed_for_another_region_replica_or_term_is_refused() {
+fn a_command_with_a_stale_term_peer_or_epoch_is_refused() {
     let mut cluster = Cluster::led(3, 3);
     let (store, leader) = cluster.leader(1);
     let right = RequestContext {
@@ -55,7 +55,7 @@ fn what_was_computed_for_another_region_replica_or_term_is_refused() {
 }
 
 #[test]
-fn a_write_that_is_too_long_for_one_entry_is_refused_and_many_that_are_not_are_done_together() {
+fn an_oversized_write_is_refused_and_small_writes_are_batched_within_the_entry_limit() {
     let mut cluster = Cluster::new(1, 1);
     let entry_size_max = ByteSize::kib(4);
     cluster.reopen(1, RaftConfig { entry_size_max, ..config() });
@@ -86,7 +86,7 @@ fn a_write_that_is_too_long_for_one_entry_is_refused_and_many_that_are_not_are_d
 
 /// It would delete the neighbouring region's data without that region's leader knowing.
 #[test]
-fn a_range_that_reaches_beyond_its_region_is_not_removed() {
+fn a_range_deletion_that_reaches_beyond_its_region_is_refused() {
     let mut cluster = Cluster::new(1, 1);
     cluster.run(2);
     cluster.split(1, "m", 2);
@@ -128,7 +128,7 @@ fn a_range_that_reaches_beyond_its_region_is_not_removed() {
 }
 
 #[test]
-fn every_change_is_made_in_its_own_family_and_order() {
+fn operations_are_applied_in_order_to_their_own_column_families() {
     let mut cluster = Cluster::new(1, 1);
     cluster.run(2);
     let expected = MemoryEngine::new();
@@ -162,7 +162,7 @@ fn every_change_is_made_in_its_own_family_and_order() {
 /// It would be proposed with the new epoch but unchecked against the new range, and its key would be stored where no
 /// read looks for it.
 #[test]
-fn a_write_that_was_checked_before_its_region_was_cut_is_not_proposed_afterwards() {
+fn a_write_checked_before_a_split_is_not_proposed_after_it() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
     cluster.stop_applying(leader, 1);
@@ -204,7 +204,7 @@ fn a_watch_gets_no_write_from_an_entry_that_apply_has_refused() {
 }
 
 #[test]
-fn a_region_is_changed_when_its_last_change_is_applied_and_not_before() {
+fn an_admin_command_is_refused_until_the_previous_one_is_applied() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
     cluster.stop_applying(leader, 1);
@@ -224,7 +224,7 @@ fn a_region_is_changed_when_its_last_change_is_applied_and_not_before() {
 
 /// A client may read immediately, on a different thread from the one that replied.
 #[test]
-fn a_write_can_be_seen_when_its_client_hears_that_it_is_done() {
+fn a_write_is_visible_when_its_reply_is_sent() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
     let context = cluster.context(1);
@@ -241,7 +241,7 @@ fn a_write_can_be_seen_when_its_client_hears_that_it_is_done() {
 
 /// The other replicas may still commit it, so reporting failure could make it happen twice.
 #[test]
-fn what_was_proposed_by_a_replica_or_store_that_ends_is_unknown() {
+fn a_proposal_has_an_unknown_outcome_if_its_replica_is_removed_or_its_store_stops() {
     for is_removed in [true, false] {
         let mut cluster = Cluster::led(3, 3);
         let (leader, status) = cluster.leader(1);

@@ -16,7 +16,7 @@ pub(super) fn tombstone(to: metapb::Peer, conf_ver: u64) -> RaftMessage {
 
 /// A wrong removal would destroy its data, including acknowledged writes.
 #[test]
-fn a_replica_believes_in_its_removal_only_if_a_newer_configuration_says_so() {
+fn a_replica_accepts_a_tombstone_only_from_a_newer_configuration() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
     let (leader, status) = cluster.leader(1);
@@ -43,7 +43,7 @@ fn a_replica_believes_in_its_removal_only_if_a_newer_configuration_says_so() {
 }
 
 #[test]
-fn of_a_removed_replica_nothing_is_left_but_the_memory_that_it_was_there() {
+fn a_removed_replica_leaves_only_its_tombstone() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
     let store = cluster.leader(1).0 % 3 + 1;
@@ -92,7 +92,7 @@ fn of_a_removed_replica_nothing_is_left_but_the_memory_that_it_was_there() {
 
 /// Its data may be gone, and its keys may be another region's by now.
 #[test]
-fn a_leader_that_hears_of_its_removal_reads_nothing_by_the_lease_that_it_had() {
+fn a_leader_that_learns_of_its_removal_serves_no_lease_read() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
     let (leader, status) = cluster.leader(1);

@@ -7,7 +7,7 @@ use super::*;
 
 /// A split's child may accept writes elsewhere while this leader still considers the range its own.
 #[test]
-fn a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off() {
+fn a_leader_that_lags_behind_a_split_serves_no_key_of_the_new_region() {
     let mut cluster = Cluster::with_slow_steps();
     done(cluster.put(1, "a", "old"));
     let parent = cluster.leader(1).0;
@@ -46,7 +46,7 @@ fn a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off() {
 }
 
 #[test]
-fn a_leader_that_hears_of_a_later_term_reads_nothing_by_the_lease_that_it_had() {
+fn a_leader_that_learns_of_a_later_term_serves_no_lease_read() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
     let (leader, status) = cluster.leader(1);
@@ -75,7 +75,7 @@ fn a_leader_that_hears_of_a_later_term_reads_nothing_by_the_lease_that_it_had() 
 
 /// The transfer target may win at any moment, without this leader knowing.
 #[test]
-fn a_leader_that_lets_another_one_take_over_reads_nothing_by_the_lease_that_it_had() {
+fn a_leader_that_transfers_leadership_serves_no_lease_read() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
     let leader = cluster.leader(1).0;

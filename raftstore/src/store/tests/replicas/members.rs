@@ -55,7 +55,7 @@ fn a_learner_that_needs_a_snapshot_gets_no_vote() {
 
 /// A region that has lost its quorum cannot even be changed any more.
 #[test]
-fn of_the_voters_that_a_change_leaves_most_must_answer() {
+fn a_membership_change_needs_a_responsive_majority_of_the_remaining_voters() {
     let mut cluster = Cluster::led(3, 3);
     let (leader, status) = cluster.leader(1);
     let [silent, alive] =
@@ -71,7 +71,7 @@ fn of_the_voters_that_a_change_leaves_most_must_answer() {
 }
 
 #[test]
-fn the_heir_is_the_voter_that_has_most_of_the_log() {
+fn leadership_is_transferred_to_the_voter_with_the_longest_log() {
     let mut cluster = Cluster::led(4, 3);
     cluster.change(1, &[(LEARN, peer(14, 4))]);
     cluster.run(30);
@@ -102,7 +102,7 @@ fn the_heir_is_the_voter_that_has_most_of_the_log() {
 
 /// The transfer target is asked only once, and the leader accepts no writes meanwhile.
 #[test]
-fn an_heir_that_has_something_to_apply_leads_as_soon_as_it_has() {
+fn a_transferee_with_unapplied_entries_leads_as_soon_as_it_has_applied_them() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
     let heir = peer(10 + leader % 3 + 1, leader % 3 + 1);
@@ -118,7 +118,7 @@ fn an_heir_that_has_something_to_apply_leads_as_soon_as_it_has() {
 
 /// Raft lets a demoted leader keep leading, so its followers would never elect another.
 #[test]
-fn a_leader_that_loses_its_vote_in_a_swap_gives_way() {
+fn a_leader_that_is_demoted_in_a_joint_change_steps_down() {
     let mut cluster = Cluster::led(4, 3);
     cluster.change(1, &[(LEARN, peer(14, 4))]);
     cluster.run(30);

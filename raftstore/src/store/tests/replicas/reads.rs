@@ -33,7 +33,7 @@ fn a_follower_that_can_serve_a_read_only_much_later_asks_again() {
 
 /// A late reply to an earlier round must not confirm a later one.
 #[test]
-fn no_two_rounds_of_reads_have_the_same_context_not_even_in_two_lives_of_a_store() {
+fn read_index_contexts_are_unique_even_across_restarts() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
     let follower = cluster.leader(1).0 % 3 + 1;
@@ -62,7 +62,7 @@ fn no_two_rounds_of_reads_have_the_same_context_not_even_in_two_lives_of_a_store
 }
 
 #[test]
-fn a_read_whose_question_was_lost_is_asked_again_and_one_without_an_answer_ends() {
+fn a_lost_read_index_request_is_retried_and_an_unanswered_one_times_out() {
     let mut cluster = Cluster::led(3, 3);
     done(cluster.put(1, "a", "1"));
     let leader = cluster.leader(1).0;

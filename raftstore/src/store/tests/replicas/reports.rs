@@ -77,7 +77,7 @@ fn a_merged_region_does_not_report_the_size_of_one_part() {
 }
 
 #[test]
-fn a_late_measurement_is_spoilt_neither_by_the_overwrites_nor_by_the_split_checks_meanwhile() {
+fn a_late_size_measurement_is_not_distorted_by_overwrites_or_split_checks() {
     let mut cluster = Cluster::led(3, 3);
     let heir = cluster.leader(1).0 % 3 + 1;
     cluster.reopen(heir, RaftConfig { split_check_size: ByteSize::kib(8), ..config() });

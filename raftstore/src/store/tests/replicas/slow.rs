@@ -12,7 +12,7 @@ fn is_log_writer(actor: Actor) -> bool {
 
 /// Its followers have its entries, and hold no election while its heartbeats continue.
 #[test]
-fn a_leader_whose_log_is_slow_beats_on() {
+fn a_leader_with_a_slow_log_keeps_sending_heartbeats() {
     let mut cluster = Cluster::with_slow_steps();
     let (leader, before) = cluster.leader(1);
     cluster.hang(leader, is_log_writer);
@@ -66,7 +66,7 @@ fn a_follower_whose_data_engine_is_slow_takes_no_more_than_it_has_space_for() {
 
 /// Readers wait for the whole batch, and it is held in memory twice.
 #[test]
-fn much_that_waits_to_be_applied_is_not_written_in_one_go() {
+fn a_large_apply_backlog_is_written_in_several_batches() {
     let mut cluster = Cluster::new(1, 1);
     cluster.run(2);
     cluster.stop_applying(1, 1);

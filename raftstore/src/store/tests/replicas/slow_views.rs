@@ -112,7 +112,7 @@ fn a_lease_that_ends_while_a_view_is_taken_serves_no_read() {
 
 /// The leader maintains its read floor for a follower read only for a few seconds.
 #[test]
-fn a_follower_that_was_told_to_read_before_its_view_took_too_long_asks_again() {
+fn a_follower_repeats_its_read_index_request_if_its_view_took_too_long() {
     for (takes_ms, questions) in [(1_000, 1), (6_000, 2)] {
         let (mut cluster, follower, slow) = Cluster::with_slow_views(false);
         cluster.run(3);

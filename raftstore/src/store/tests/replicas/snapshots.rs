@@ -118,7 +118,7 @@ fn a_snapshot_whose_files_did_not_arrive_is_made_again() {
 
 /// A leaked reservation would block other regions from the range, and from the only snapshot slot.
 #[test]
-fn an_installed_snapshot_holds_nothing_any_more() {
+fn an_installed_snapshot_releases_its_range_and_its_slot() {
     let mut cluster = Cluster::led(4, 3);
     cluster.put_twenty("k");
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);

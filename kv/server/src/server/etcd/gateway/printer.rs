@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_is_the_same_wherever_the_pieces_end() {
+    fn printed_json_is_the_same_wherever_the_input_is_split() {
         let pair = KeyValue {
             key: "a".into(),
             value: vec![0; 31].into(),

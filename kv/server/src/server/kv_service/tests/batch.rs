@@ -106,7 +106,7 @@ fn lock(start_version: u64) -> Option<Command> {
 }
 
 #[tokio::test]
-async fn what_is_ready_leaves_together_and_waits_for_nothing_else() {
+async fn ready_responses_are_batched_and_do_not_wait_for_slow_commands() {
     let mut world = World::new();
     world.put("k", "v").await;
     let mut stream = TestStream::open(&world.service);
@@ -131,7 +131,7 @@ async fn what_is_ready_leaves_together_and_waits_for_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_client_that_has_said_all_is_still_answered() {
+async fn a_client_that_has_closed_its_side_of_the_stream_still_gets_its_responses() {
     let mut world = World::new();
     let mut stream = TestStream::open(&world.service);
     stream.send([(1, raw_put("k", "v"))]).await;
@@ -143,7 +143,7 @@ async fn a_client_that_has_said_all_is_still_answered() {
 }
 
 #[tokio::test]
-async fn a_region_error_stands_in_its_own_answer() {
+async fn a_region_error_is_returned_in_the_response_of_its_own_command() {
     let world = World::new();
     let mut stream = TestStream::open(&world.service);
     let lost = RawGetRequest { context: stranger(), key: "k".into(), ..Default::default() };
@@ -158,7 +158,7 @@ async fn a_region_error_stands_in_its_own_answer() {
 }
 
 #[tokio::test]
-async fn a_frame_that_is_none_ends_its_stream_and_no_other() {
+async fn a_malformed_frame_ends_only_its_own_stream() {
     let world = World::new();
     let mut broken = TestStream::open(&world.service);
     let mut other = TestStream::open(&world.service);
@@ -213,7 +213,7 @@ async fn a_client_that_does_not_read_blocks_no_other_client() {
 }
 
 #[tokio::test]
-async fn a_client_that_goes_away_waits_no_longer() {
+async fn the_lock_waits_of_a_disconnected_client_end() {
     let mut world = World::new();
     let mut stream = TestStream::open(&world.service);
 
@@ -270,7 +270,7 @@ async fn frames_wait_for_the_capacity_of_their_own_group_and_for_no_more_than_th
 
 /// Clients keep their streams open for days.
 #[tokio::test]
-async fn a_stream_that_has_all_its_answers_holds_no_capacity() {
+async fn a_stream_with_no_pending_responses_holds_no_capacity() {
     let world = World::new();
     let admission = Admission::new(1 << 20, 1 << 20, "a setting");
     let [mut idle, mut second] =
@@ -289,7 +289,7 @@ async fn a_stream_that_has_all_its_answers_holds_no_capacity() {
 }
 
 #[tokio::test]
-async fn the_health_of_the_store_is_told_when_it_changes_or_is_asked_for() {
+async fn health_feedback_is_sent_when_it_changes_or_on_request() {
     let world = World::new();
     let mut stream = TestStream::open(&world.service);
     let feedback = async |stream: &mut TestStream, id| {
@@ -313,7 +313,7 @@ async fn the_health_of_the_store_is_told_when_it_changes_or_is_asked_for() {
 }
 
 #[tokio::test]
-async fn a_store_that_stops_answers_what_is_under_way_and_says_so() {
+async fn a_stopping_store_completes_commands_in_flight_and_reports_that_it_stops() {
     let mut world = World::new();
     let (stop, stopping) = tokio::sync::watch::channel(false);
     world.service = world.service_in(|store| store.stopping = stopping);
@@ -338,7 +338,7 @@ fn late_put() -> Option<Command> {
 /// Clients retry the unanswered commands of a broken stream, and so learn their outcome. A region error that says
 /// *unknown* would make them give up.
 #[tokio::test]
-async fn a_write_whose_outcome_is_unknown_ends_its_stream_after_the_other_answers() {
+async fn a_write_with_an_unknown_outcome_ends_its_stream_after_the_other_responses() {
     let mut world = World::new();
     world.put("k", "v").await;
     let mut stream = TestStream::open(&world.service);
@@ -368,7 +368,7 @@ async fn a_stream_that_must_end_does_not_wait_for_long() {
 
 /// Unread commands stay at the client and use no server memory.
 #[tokio::test]
-async fn a_client_with_very_many_commands_under_way_is_not_read_from() {
+async fn a_client_with_too_many_commands_in_flight_is_not_read_from() {
     let mut world = World::new();
     let mut stream = TestStream::open(&world.service);
     let many = batch::COMMANDS_MAX as u64;

@@ -140,7 +140,7 @@ fn get(key: &'static str) -> Request<RawGetRequest> {
 }
 
 #[tokio::test]
-async fn a_value_an_empty_value_and_none_are_three_things() {
+async fn a_value_an_empty_value_and_a_missing_key_are_distinguished() {
     let mut world = World::new();
     world.put("k", "v").await;
     world.put("empty", "").await;
@@ -222,7 +222,7 @@ async fn a_region_error_comes_before_that_of_a_malformed_key() {
 }
 
 #[tokio::test]
-async fn what_can_never_succeed_is_a_text_or_the_error_of_the_first_pair() {
+async fn an_invalid_request_gets_an_error_string_or_an_error_in_its_first_pair() {
     let world = World::new();
     let service = &world.service;
     let reply = service.raw_get(get(too_long())).await.expect("a reply").into_inner();
@@ -307,7 +307,7 @@ async fn fields_with_two_meanings_are_read_as_clients_mean_them() {
 
 /// Raw clients check only region errors, and take any other reply for the complete result.
 #[tokio::test]
-async fn an_answer_of_pairs_that_is_too_large_is_an_error_that_clients_see() {
+async fn an_oversized_response_of_pairs_becomes_a_region_error() {
     let mut world = World::new();
     for key in ["a", "b"] {
         let value = vec![b'v'; 6_000].into();
@@ -345,7 +345,7 @@ async fn an_answer_of_pairs_that_is_too_large_is_an_error_that_clients_see() {
 
 /// The deadlines are real and short. The result does not depend on which expires first.
 #[tokio::test]
-async fn a_write_that_found_no_capacity_is_busy_and_one_that_did_is_unknown() {
+async fn a_write_that_times_out_is_busy_before_admission_and_unknown_after_it() {
     let mut world = World::new();
     let service = world.service.clone();
     let mut by_header = put("k", "v");
@@ -370,7 +370,7 @@ async fn a_write_that_found_no_capacity_is_busy_and_one_that_did_is_unknown() {
 
 /// The write picks its own commit timestamp, which needs the scheduler, and there is none.
 #[tokio::test(start_paused = true)]
-async fn a_write_whose_time_ends_before_it_began_is_busy_and_has_kept_no_capacity() {
+async fn a_write_that_times_out_before_it_begins_is_busy_and_releases_its_capacity() {
     let mut world = World::new();
     let service = world.service.clone();
     let mut waiting = prewrite("k", "v", 10);
@@ -407,7 +407,7 @@ async fn a_lost_request_is_unknown_and_a_stopped_store_is_unavailable() {
 }
 
 #[tokio::test]
-async fn what_is_not_served_says_so() {
+async fn an_unsupported_call_returns_unimplemented() {
     let world = World::new();
     let status = world.service.kv_gc(Request::new(GcRequest::default())).await;
     assert_eq!(status.expect_err("not yet").code(), Code::Unimplemented);
@@ -436,7 +436,7 @@ fn get_at(key: &'static str, version: u64) -> Request<GetRequest> {
 }
 
 #[tokio::test]
-async fn a_transaction_is_read_when_it_has_committed_and_its_lock_is_shown_before() {
+async fn a_read_sees_the_lock_before_the_commit_and_the_value_after_it() {
     let mut world = World::new();
     let service = world.service.clone();
     let reply = world.write(service.kv_prewrite(prewrite("k", "v", 10))).await;
@@ -477,7 +477,7 @@ async fn a_transaction_is_read_when_it_has_committed_and_its_lock_is_shown_befor
 
 /// Lock resolution queries these keys. An invalid one would leave the lock in place and block GC forever.
 #[tokio::test]
-async fn keys_at_which_others_will_ask_must_be_keys() {
+async fn a_prewrite_with_an_invalid_primary_or_secondary_key_is_refused() {
     let world = World::new();
     let long = &*"s".repeat(101);
     for (primary, secondary) in [(long, "s"), ("k", long)] {
@@ -510,7 +510,7 @@ fn lock(start_version: u64, wait_timeout: i64) -> Request<PessimisticLockRequest
 /// The holder may have died, or released its locks at a new leader. Only the client can find out, and only after it
 /// gets a response.
 #[tokio::test]
-async fn a_lock_request_waits_no_longer_than_the_store_lets_it_whatever_its_client_says() {
+async fn the_store_caps_the_lock_wait_timeout_of_a_client() {
     let mut world = World::where_locks_are_waited_for(Duration::from_millis(1));
     let service = world.service.clone();
     let reply = world.write(service.kv_pessimistic_lock(lock(10, 0))).await;
@@ -585,7 +585,7 @@ async fn a_lock_request_that_does_not_wait_is_answered_with_the_lock() {
 
 /// Go clients poll the safe point every ten seconds, and then fail the scan themselves with a resumable error.
 #[tokio::test(start_paused = true)]
-async fn a_scan_that_is_too_old_is_refused_when_its_client_knows_why() {
+async fn a_scan_below_the_safe_point_is_refused_only_once_clients_know_the_safe_point() {
     let world = World::new();
     world.txn.safe_points().update(Ts::from(50), Duration::ZERO, None);
     let scan = ScanRequest { context: context(), version: 40, limit: 1, ..Default::default() };
@@ -598,7 +598,7 @@ async fn a_scan_that_is_too_old_is_refused_when_its_client_knows_why() {
 
 /// The Go client takes an answer without locks for a rollback, and never looks at `error`.
 #[tokio::test]
-async fn what_is_wrong_with_a_question_about_locks_is_no_answer_to_it() {
+async fn an_invalid_check_of_secondary_locks_does_not_look_like_a_rollback() {
     let keys = vec![too_long().into()];
     let question = CheckSecondaryLocksRequest { context: context(), keys, start_version: 9 };
     let reply = World::new().service.kv_check_secondary_locks(Request::new(question)).await;
@@ -607,7 +607,8 @@ async fn what_is_wrong_with_a_question_about_locks_is_no_answer_to_it() {
 }
 
 #[tokio::test]
-async fn a_transaction_for_another_store_is_redirected_and_a_bad_one_refused_in_words() {
+async fn a_transaction_for_another_store_is_redirected_and_an_invalid_one_is_refused_with_a_message()
+ {
     let world = World::new();
     let service = &world.service;
     let request =

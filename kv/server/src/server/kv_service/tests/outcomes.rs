@@ -96,7 +96,7 @@ fn writes() -> Vec<Command> {
 
 /// On a stream, a response means that the command is either done or certainly not done.
 #[tokio::test(start_paused = true)]
-async fn no_write_is_answered_that_may_have_happened_or_not() {
+async fn no_write_with_an_unknown_outcome_gets_a_response() {
     for write in writes() {
         // The paused clock would not wait for a read thread.
         let mut world = World::with_read_threads(Duration::from_secs(60), 1, 0);
@@ -118,7 +118,7 @@ async fn no_write_is_answered_that_may_have_happened_or_not() {
 
 /// The client sets no deadline, and the disk hangs.
 #[tokio::test(start_paused = true)]
-async fn a_client_waits_for_a_disk_that_hangs_and_not_for_ever() {
+async fn a_client_waits_only_a_limited_time_for_a_disk_that_hangs() {
     let world = World::new();
     let reply = world.service.raw_put(put("k", "v"));
     let reply = tokio::time::timeout(Duration::from_secs(120), reply).await;
@@ -156,7 +156,7 @@ async fn a_request_for_another_cluster_changes_nothing_here() {
 
 /// The store's own client is not the writer, and must be able to record the outcome of an async commit.
 #[tokio::test]
-async fn a_standby_takes_a_commit_from_anybody_but_a_former_writer() {
+async fn a_standby_accepts_a_commit_from_any_client_but_a_former_writer() {
     let mut world = World::new();
     let service = world.service.clone();
     served(&mut world, service.kv_prewrite(prewrite("k", "v", 10))).await;
@@ -199,7 +199,7 @@ async fn a_replaced_cluster_only_lets_transactions_end() {
 /// A client handles conflicting transactions: it scans for their locks, checks their status, and resolves the locks
 /// accordingly.
 #[tokio::test]
-async fn transactions_that_are_in_the_way_are_found_and_each_ends_in_its_own_way() {
+async fn blocking_transactions_are_found_and_resolved_according_to_their_status() {
     let mut world = World::new();
     let service = world.service.clone();
     for (key, start_version) in [("a", 10), ("b", 11), ("c", 12)] {
@@ -350,7 +350,7 @@ async fn an_async_commit_is_decided_once_and_few_at_a_time() {
 
 /// If the swap missed a write in flight, one of the two would be lost.
 #[tokio::test]
-async fn writes_that_ask_for_it_take_turns_with_swaps() {
+async fn writes_marked_for_cas_are_serialized_with_swaps() {
     let key = || Bytes::from("k");
     let pair = KvPair { key: key(), value: "other".into(), ..Default::default() };
     let writes = [

@@ -113,7 +113,7 @@ async fn other_stores_may_send_more_at_once_than_clients() {
 }
 
 #[tokio::test]
-async fn a_server_that_stops_answers_what_is_under_way() {
+async fn a_stopping_server_completes_requests_in_flight() {
     let mut world = World::new();
     let Served { mut client, stop, serving, .. } =
         serve(world.service.clone(), ServerConfig::default()).await;
@@ -127,7 +127,7 @@ async fn a_server_that_stops_answers_what_is_under_way() {
 }
 
 #[tokio::test]
-async fn a_server_that_stops_waits_for_seconds_for_what_does_not_end() {
+async fn a_stopping_server_waits_only_seconds_for_requests_that_hang() {
     let world = World::new();
     let config = ServerConfig { stop_timeout_ms: 5_000, ..ServerConfig::default() };
     let Served { mut client, stop, serving, .. } = serve(world.service.clone(), config).await;
@@ -171,7 +171,7 @@ async fn a_client_whose_machine_is_gone_keeps_its_connection_for_a_minute_or_two
 }
 
 #[tokio::test]
-async fn what_a_client_has_compressed_is_understood() {
+async fn compressed_requests_are_accepted() {
     let world = World::new();
     let served = serve(world.service.clone(), ServerConfig::default()).await;
     let mut client = served.client.send_compressed(CompressionEncoding::Gzip);
@@ -212,7 +212,7 @@ async fn without_a_scheduler_calls_are_forwarded_to_the_stores_that_raft_knows()
 }
 
 #[tokio::test]
-async fn a_bulk_loader_is_told_what_to_use_instead() {
+async fn a_bulk_loader_is_refused_with_advice() {
     let served = serve(World::new().service.clone(), ServerConfig::default()).await;
     let channel =
         skerry_client_core::grpc::endpoint(&served.address).expect("an address").connect_lazy();

@@ -93,7 +93,7 @@ pub(super) fn part_of(
 }
 
 #[test]
-fn whatever_clients_have_left_comes_to_the_end_that_its_transaction_has() {
+fn abandoned_locks_are_resolved_according_to_the_status_of_their_transaction() {
     let mut world = World::new();
     let with = |others: &[&'static str]| {
         CommitMode::Async(others.iter().map(|key| (*key).into()).collect())
@@ -163,7 +163,7 @@ fn owners(world: &World) -> Vec<u64> {
 }
 
 #[test]
-fn a_search_among_thousands_of_locks_ends_those_that_it_is_for_and_all_of_them() {
+fn a_search_among_thousands_of_locks_resolves_exactly_the_requested_ones() {
     let mut world = World::new();
     many_locks(&world, 10_000, |number| number > 9_000 && number % 2 == 0);
     let store = world.store.clone();
@@ -175,7 +175,7 @@ fn a_search_among_thousands_of_locks_ends_those_that_it_is_for_and_all_of_them()
 }
 
 #[test]
-fn locks_that_stay_are_passed_over_and_those_behind_them_ended() {
+fn locks_that_must_stay_are_skipped_and_later_ones_are_resolved() {
     let mut world = World::new();
     many_locks(&world, 1_000, |number| number % 3 == 0);
     free_up_to(&mut world, 50, AllButOne(10)).expect_err("the status of transaction 10 is unknown");
@@ -252,7 +252,7 @@ impl Round {
 }
 
 #[test]
-fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
+fn gc_progress_is_reported_once_and_again_if_the_report_was_lost() {
     let mut world = World::new();
     many_versions(&world, 20_000, |number| number > 19_000 && number % 4 == 0);
     world.write(put("dead", 30, CommitMode::TwoPhase)).unwrap();
@@ -292,7 +292,7 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
 }
 
 #[test]
-fn a_region_whose_locks_cannot_be_ended_is_not_called_free_of_them() {
+fn a_region_with_unresolvable_locks_is_not_reported_as_free_of_locks() {
     let mut world = World::new();
     world.write(put("dead", 10, CommitMode::TwoPhase)).unwrap();
     let round = Round::new(&world, AllButOne(10));

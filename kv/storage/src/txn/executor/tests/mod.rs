@@ -296,7 +296,7 @@ fn unlock(user: &str, start_ts: u64) -> PessimisticRollback {
 }
 
 #[test]
-fn of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first() {
+fn the_second_of_two_racing_prewrites_finds_the_lock_of_the_first() {
     let mut world = World::new();
     let mut first = world.begin(put("k", 10, CommitMode::TwoPhase));
     let mut second = world.begin(put("k", 11, CommitMode::TwoPhase));
@@ -345,7 +345,7 @@ fn beyond_a_quota_a_new_value_is_refused_but_not_the_retry_of_a_written_one() {
 }
 
 #[test]
-fn on_a_full_disk_transactions_end_and_delete_and_bring_no_values() {
+fn on_a_full_disk_transactions_can_end_and_delete_but_not_write_values() {
     let mut world = World::new();
     for (user, ts) in [("committed", 10), ("prewritten", 11), ("rolled back", 12)] {
         world.write(put(user, ts, CommitMode::TwoPhase)).unwrap();
@@ -371,7 +371,7 @@ fn on_a_full_disk_transactions_end_and_delete_and_bring_no_values() {
 }
 
 #[test]
-fn a_client_that_hangs_up_gives_nothing_back_before_its_write_is_in() {
+fn a_disconnected_client_releases_nothing_before_its_write_is_applied() {
     let mut world = World::new();
     let gone = world.begin(put("k", 10, CommitMode::TwoPhase));
     drop(gone);
@@ -522,7 +522,7 @@ fn a_request_that_waits_for_the_scheduler_releases_its_permit() {
 }
 
 #[test]
-fn a_lock_request_waits_without_a_permit_and_is_to_ask_again_when_the_lock_is_gone() {
+fn a_lock_request_waits_without_a_permit_and_must_retry_when_the_lock_is_released() {
     let mut world = World::new();
     assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
 
@@ -546,7 +546,7 @@ fn a_lock_request_waits_without_a_permit_and_is_to_ask_again_when_the_lock_is_go
 }
 
 #[test]
-fn a_lock_request_that_takes_what_there_is_has_the_lock_with_its_turn() {
+fn a_forced_lock_request_acquires_the_lock_with_its_turn() {
     let mut world = World::new();
     assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
     let forced = || PessimisticLock { force: true, ..lock("k", 11, 11) };
@@ -600,7 +600,7 @@ fn a_lock_follows_its_transaction_to_another_primary_key_and_not_back() {
 }
 
 #[test]
-fn two_that_want_what_the_other_has_are_told_of_the_deadlock() {
+fn two_transactions_that_wait_for_each_other_get_a_deadlock_error() {
     let mut world = World::new();
     assert!(matches!(world.lock(lock("a", 10, 10), None), Ok(LockOutcome::Done(_))));
     assert!(matches!(world.lock(lock("b", 11, 11), None), Ok(LockOutcome::Done(_))));
@@ -621,7 +621,7 @@ fn two_that_want_what_the_other_has_are_told_of_the_deadlock() {
 }
 
 #[test]
-fn a_walk_over_a_region_ends_what_the_dead_have_left() {
+fn resolving_a_region_ends_the_locks_of_the_given_transactions() {
     let mut world = World::new();
     for (user, start_ts) in [("a", 10), ("b", 10), ("c", 11)] {
         world.write(put(user, start_ts, CommitMode::TwoPhase)).unwrap();
@@ -641,7 +641,7 @@ fn a_walk_over_a_region_ends_what_the_dead_have_left() {
 }
 
 #[test]
-fn a_client_of_the_other_version_is_refused() {
+fn a_client_of_the_other_api_version_is_refused() {
     let world = World::new();
     let store = world.store.clone();
     let get = Get { key: key("k"), rules: ReadRules::at(Ts::from(9)) };

@@ -48,7 +48,7 @@ fn a_writer_waits_for_all_holders_and_no_new_one_overtakes_it() {
 }
 
 #[test]
-fn sharers_do_not_keep_each_other_out_when_the_writer_has_given_up() {
+fn shared_lock_requests_do_not_block_each_other_after_the_writer_has_given_up() {
     let mut world = shared_by([10]);
     let writer = world.wait(lock("k", 11, 11));
     let _behind_it = world.wait(share(12));
@@ -57,7 +57,7 @@ fn sharers_do_not_keep_each_other_out_when_the_writer_has_given_up() {
 }
 
 #[test]
-fn all_that_wait_to_share_get_on_when_the_writer_has_ended() {
+fn all_shared_lock_waiters_proceed_when_the_writer_has_ended() {
     let mut world = World::new();
     world.lock(lock("k", 10, 10), None).map(drop).unwrap();
     let sharers = [11, 12, 13].map(|ts| PessimisticLock { force: true, ..share(ts) });
@@ -81,7 +81,7 @@ fn a_cycle_through_a_younger_holder_is_found_when_the_older_one_has_ended() {
 }
 
 #[test]
-fn holders_have_a_limit_and_one_command_resolves_many() {
+fn shared_lock_holders_are_limited_and_one_command_resolves_many() {
     let last = SHARED_HOLDERS_MAX as u64;
     let mut world = shared_by(1..=last);
     drop(world.wait(share(last + 1)));

@@ -57,7 +57,7 @@ impl World {
 }
 
 #[test]
-fn what_commits_while_a_view_is_on_its_way_to_a_reader_commits_above_it() {
+fn a_commit_during_the_creation_of_a_view_gets_a_timestamp_above_the_reader() {
     let world = World::new();
     let inner = world.storage.clone();
     let is_late = AtomicBool::new(true);
@@ -81,7 +81,7 @@ fn what_commits_while_a_view_is_on_its_way_to_a_reader_commits_above_it() {
 
 /// Another store leads the region when the write arrives, and may have changed the keys it depends on.
 #[test]
-fn what_was_decided_in_a_former_term_is_written_in_none() {
+fn a_write_decided_in_a_former_term_is_refused() {
     let world = World::new();
     let storage = Arc::new(Deposed(world.storage.clone()));
     let mut world = world.over(storage);

@@ -68,7 +68,7 @@ fn a_waiter_gets_its_turn_however_the_lock_has_gone() {
 
 /// A waiter gets its turn but does not take the lock.
 #[test]
-fn a_key_that_stays_free_is_the_next_ones() {
+fn a_key_that_stays_free_wakes_the_next_waiter() {
     let mut world = World::new();
     let if_exists = || PessimisticLock { lock_only_if_exists: true, ..lock("a", 11, 11) };
     let both = || {
