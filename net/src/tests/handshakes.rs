@@ -15,7 +15,7 @@ use crate::tls_context::{PresentedChain, TlsContext, TlsFiles};
 
 impl Site {
     fn certificate(&self, holder: &str) -> CertificateDer<'static> {
-        CertificateDer::from_pem_file(self.folder.cert(holder)).unwrap()
+        CertificateDer::from_pem_file(self.certs.cert(holder)).unwrap()
     }
 
     fn trust(&self) -> TlsContext {
@@ -36,7 +36,7 @@ impl Site {
         let builder = builder.with_protocol_versions(&[version]).unwrap();
         let mut config = builder.with_root_certificates(roots).with_no_client_auth();
         if let Some((shown, signer)) = holders {
-            let key = PrivateKeyDer::from_pem_file(self.folder.key(signer)).unwrap();
+            let key = PrivateKeyDer::from_pem_file(self.certs.key(signer)).unwrap();
             let key = provider.key_provider.load_private_key(key).unwrap();
             let both = CertifiedKey::new(vec![self.certificate(shown)], key);
             config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(both));
@@ -70,12 +70,12 @@ async fn a_certificate_with_one_flaw_is_refused_for_that_flaw() {
     for (reason, subject) in flawed.iter() {
         site.authority.issue(reason, subject).unwrap();
     }
-    site.authority.revoke(&site.folder.cert("revoked")).unwrap();
+    site.authority.revoke(&site.certs.cert("revoked")).unwrap();
 
     let mut dialers = Vec::from(flawed.map(|(reason, _)| (reason, site.dialer(reason))));
-    let cert = other.folder.cert("client");
-    let key = other.folder.key("client");
-    dialers.push(("authority", Dialer::with_files(site.folder.ca(), cert, key).unwrap()));
+    let cert = other.certs.cert("client");
+    let key = other.certs.key("client");
+    dialers.push(("authority", Dialer::with_files(site.certs.ca(), cert, key).unwrap()));
 
     let mut port = site.port().await;
     for (reason, dialer) in dialers {
@@ -184,13 +184,13 @@ fn a_node_does_not_start_with_a_certificate_that_cannot_serve_its_host() {
 async fn nothing_more_is_read_from_a_peer_whose_authority_is_removed() {
     let site = Site::new();
     let old = Site::new();
-    let authorities = [&site, &old].map(|site| std::fs::read(site.folder.ca()).unwrap());
-    std::fs::write(site.folder.ca(), authorities.concat()).unwrap();
-    std::fs::write(old.folder.ca(), authorities.concat()).unwrap();
+    let authorities = [&site, &old].map(|site| std::fs::read(site.certs.ca()).unwrap());
+    std::fs::write(site.certs.ca(), authorities.concat()).unwrap();
+    std::fs::write(old.certs.ca(), authorities.concat()).unwrap();
     let mut port = site.port().await;
     let (mut client, mut server) = port.pair(&old.dialer("client")).await;
     client.write_all(b"A").await.unwrap();
-    std::fs::write(site.folder.ca(), &authorities[0]).unwrap();
+    std::fs::write(site.certs.ca(), &authorities[0]).unwrap();
     reload(&port.security);
     assert!(server.read_u8().await.unwrap_err().to_string().contains("no longer trusted"));
 }
@@ -201,7 +201,7 @@ fn a_revocation_during_the_handshake_is_not_missed() {
     let credentials = site.open().unwrap().0.credentials.clone().unwrap();
     let used = credentials.current();
 
-    site.authority.revoke(&site.folder.cert("client")).unwrap();
+    site.authority.revoke(&site.certs.cert("client")).unwrap();
     credentials.reload();
 
     let is_lost = |holder| {

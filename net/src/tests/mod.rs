@@ -23,7 +23,7 @@ use crate::calls::Access;
 use crate::roles::{CertNames, Roles};
 
 struct Site {
-    folder: CertDirectory,
+    certs: CertDirectory,
     authority: Authority,
     config: SecurityConfig,
     _directory: tempfile::TempDir,
@@ -32,13 +32,13 @@ struct Site {
 impl Site {
     fn new() -> Site {
         let directory = tempfile::tempdir().unwrap();
-        let folder = CertDirectory::new(&directory.path().join("certs"));
-        let authority = Authority::open_or_create(&folder).unwrap();
+        let certs = CertDirectory::new(&directory.path().join("certs"));
+        let authority = Authority::open_or_create(&certs).unwrap();
         authority.issue_roles(&[], 10).unwrap();
         // Tests reload by hand.
         let mut config = SecurityConfig { reload_interval_ms: u32::MAX, ..Default::default() };
-        config.use_cert_directory(&folder, NODE.file_stem);
-        Site { folder, authority, config, _directory: directory }
+        config.use_cert_directory(&certs, NODE.file_stem);
+        Site { certs, authority, config, _directory: directory }
     }
 
     fn open(&self) -> Result<Security> {
@@ -46,8 +46,8 @@ impl Site {
     }
 
     fn dialer(&self, holder: &str) -> Dialer {
-        let Site { folder, .. } = self;
-        Dialer::with_files(folder.ca(), folder.cert(holder), folder.key(holder)).unwrap()
+        let Site { certs, .. } = self;
+        Dialer::with_files(certs.ca(), certs.cert(holder), certs.key(holder)).unwrap()
     }
 
     async fn port(&self) -> Port {
@@ -109,7 +109,7 @@ fn reload(security: &Security) {
 #[test]
 fn the_keys_of_an_authority_and_of_its_holders_are_p256() {
     let site = Site::new();
-    for path in [site.folder.authority().key("ca"), site.folder.key(NODE.file_stem)] {
+    for path in [site.certs.authority().key("ca"), site.certs.key(NODE.file_stem)] {
         let key = rcgen::KeyPair::from_pem(&std::fs::read_to_string(path).unwrap()).unwrap();
         assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
     }
@@ -179,7 +179,7 @@ async fn files_that_cannot_be_used_leave_the_old_ones_in_use() {
     let site = Site::new();
     let mut port = site.port().await;
     let before = reading(&port.security, "own");
-    std::fs::copy(site.folder.key("client"), site.folder.key("node")).unwrap();
+    std::fs::copy(site.certs.key("client"), site.certs.key("node")).unwrap();
     reload(&port.security);
     assert_eq!(reading(&port.security, "failed"), 0, "the certificate may be about to follow");
     for _ in 0..3 {
@@ -204,7 +204,7 @@ async fn revoking_cuts_open_connections_in_both_directions_and_no_others() {
     let mut port = site.port().await;
     let (_revoked, mut of_revoked) = port.pair(&site.dialer("client")).await;
     let (mut admin, mut of_admin) = port.pair(&site.dialer("admin")).await;
-    site.authority.revoke(&site.folder.cert("client")).unwrap();
+    site.authority.revoke(&site.certs.cert("client")).unwrap();
     // The reader waits already, and must be woken.
     let (read, ()) = tokio::join!(biased; of_revoked.read_u8(), async { reload(&port.security) });
     assert!(read.is_err() && of_revoked.write_all(b"secret").await.is_err());
@@ -213,8 +213,8 @@ async fn revoking_cuts_open_connections_in_both_directions_and_no_others() {
     assert_eq!(of_admin.read_u8().await.unwrap(), b'A');
 
     // Another node has dialled this one, whose key is then stolen.
-    let stolen = site.folder.cert("stolen");
-    std::fs::copy(site.folder.cert("node"), &stolen).unwrap();
+    let stolen = site.certs.cert("stolen");
+    std::fs::copy(site.certs.cert("node"), &stolen).unwrap();
     site.authority.issue_roles(&[], 10).unwrap();
     let other = site.open().unwrap();
     let (mut outbound, _inbound) = port.pair(&other.dialer()).await;
@@ -350,11 +350,11 @@ async fn a_host_is_reached_at_its_second_address() {
 #[test]
 fn the_key_of_an_authority_is_never_overwritten() {
     let site = Site::new();
-    let home = site.folder.authority();
+    let home = site.certs.authority();
     let key = std::fs::read(home.key("ca")).unwrap();
     std::fs::remove_file(home.ca()).unwrap();
-    std::fs::remove_file(site.folder.ca()).unwrap();
+    std::fs::remove_file(site.certs.ca()).unwrap();
 
-    assert!(Authority::open_or_create(&site.folder).is_err());
+    assert!(Authority::open_or_create(&site.certs).is_err());
     assert_eq!(std::fs::read(home.key("ca")).unwrap(), key);
 }

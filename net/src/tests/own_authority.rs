@@ -31,9 +31,9 @@ fn certify(name: &str, end_year: i32, issuer: Option<&Certified>) -> Certified {
 fn site_with(roots: &[&str], chain: &[&Certified]) -> Site {
     let site = Site::new();
     let chain_pem: String = chain.iter().map(|certified| &certified.pem[..]).collect();
-    std::fs::write(site.folder.ca(), roots.concat()).unwrap();
-    std::fs::write(site.folder.cert("node"), chain_pem).unwrap();
-    std::fs::write(site.folder.key("node"), chain[0].key.serialize_pem()).unwrap();
+    std::fs::write(site.certs.ca(), roots.concat()).unwrap();
+    std::fs::write(site.certs.cert("node"), chain_pem).unwrap();
+    std::fs::write(site.certs.key("node"), chain[0].key.serialize_pem()).unwrap();
     site
 }
 
@@ -110,7 +110,7 @@ async fn a_dialer_without_a_certificate_still_checks_the_server() {
     let mut port = site.port().await;
     for (trusted, words) in [(&site, "none was given"), (&Site::new(), "the server is not trusted")]
     {
-        let dialer = Dialer::with_authority(trusted.folder.ca()).unwrap();
+        let dialer = Dialer::with_authority(trusted.certs.ca()).unwrap();
         port.assert_refuses(&dialer).await;
         assert!(dialer.recent_refusals()[&port.address].contains(words));
     }

@@ -25,13 +25,13 @@ async fn start() -> (Site, Port) {
     let site = Site::new();
     site.authority.issue("shop", &CertSubject::client("shop", 1)).unwrap();
     let port = site.port().await;
-    port.security.reload_roles_from(&site.folder.path().join("roles"), parse);
+    port.security.reload_roles_from(&site.certs.path().join("roles"), parse);
     (site, port)
 }
 
 /// Writes the file, and reloads until it is in use or its failure is reported.
 fn set_roles(site: &Site, port: &Port, text: &str) {
-    std::fs::write(site.folder.path().join("roles"), text).unwrap();
+    std::fs::write(site.certs.path().join("roles"), text).unwrap();
     for _ in 0..3 {
         reload(&port.security);
     }
@@ -93,7 +93,7 @@ async fn a_half_written_file_changes_no_role() {
     set_roles(&site, &port, "z");
     let (_shop, mut of_shop) = port.pair(&site.dialer("shop")).await;
 
-    std::fs::write(site.folder.path().join("roles"), "").unwrap();
+    std::fs::write(site.certs.path().join("roles"), "").unwrap();
     reload(&port.security);
     set_roles(&site, &port, "z");
     assert!(is_open(&mut of_shop).await);
@@ -117,7 +117,7 @@ async fn bad_roles_and_bad_certificates_do_not_hold_each_other_up() {
         assert!(is_open(&mut of_shop).await);
     }
 
-    std::fs::write(site.folder.key("node"), "").unwrap();
+    std::fs::write(site.certs.key("node"), "").unwrap();
     set_roles(&site, &port, "defaults");
     assert!(!is_open(&mut of_shop).await);
 }

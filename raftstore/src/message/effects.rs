@@ -148,9 +148,9 @@ mod tests {
         assert_eq!(verdict(1, 2), None, "it is a member");
         assert_eq!(verdict(9, 3), None, "of another region");
 
-        let told = verdict(1, 3).expect("it is none");
-        assert!(told.is_tombstone && told.region_id == 1);
-        assert_eq!((told.to_peer, told.region_epoch), (Some(peer(3)), region_epoch));
+        let tombstone = verdict(1, 3).expect("it is none");
+        assert!(tombstone.is_tombstone && tombstone.region_id == 1);
+        assert_eq!((tombstone.to_peer, tombstone.region_epoch), (Some(peer(3)), region_epoch));
     }
 
     #[test]

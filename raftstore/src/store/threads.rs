@@ -488,7 +488,7 @@ mod tests {
             interval: Duration::ZERO..Duration::ZERO,
         };
         let applied = |region_id: &RegionId| ApplyResult::empty(*region_id, serial);
-        let rouse = |region_id: &RegionId| WorkerMessage::Wake { region_id: *region_id };
+        let wake = |region_id: &RegionId| WorkerMessage::Wake { region_id: *region_id };
         let snapshot =
             |region_id: &RegionId| ApplyMessage::Snapshot { region_id: *region_id, serial };
 
@@ -499,14 +499,14 @@ mod tests {
             orphaned: vec![OrphanedPeer { region_id: regions[0], peer }],
             store: vec![StoreMessage::Unpark(regions[0])],
             background: vec![BackgroundTask::CleanRange { range: KeyRange::default() }],
-            workers: regions.iter().map(rouse).collect(),
+            workers: regions.iter().map(wake).collect(),
             applied: regions.iter().map(applied).collect(),
             apply: regions.iter().map(snapshot).collect(),
             ..Effects::default()
         });
 
-        let told = std::mem::take(&mut *outside.0.lock());
-        assert_eq!(told, ["messages", "reports", "splits", "members"]);
+        let sent = std::mem::take(&mut *outside.0.lock());
+        assert_eq!(sent, ["messages", "reports", "splits", "members"]);
         assert_eq!((router.store.drain().len(), router.background.drain().len()), (1, 1));
 
         for (queue, region) in router.workers.iter().zip(regions) {
@@ -568,8 +568,8 @@ mod tests {
     /// Later work would depend on a write that never happened.
     #[test]
     fn an_actor_that_fails_ends_the_process() {
-        let said = stderr_of_fatal_test("store::threads::tests::fails_to_write");
-        assert!(said.contains("skerry: fatal: a write failed: the disk is gone"), "{said}");
+        let stderr = stderr_of_fatal_test("store::threads::tests::fails_to_write");
+        assert!(stderr.contains("skerry: fatal: a write failed: the disk is gone"), "{stderr}");
     }
 
     #[test]
@@ -623,14 +623,14 @@ mod tests {
         }]);
 
         for (queue, region) in router.workers.iter().zip(regions) {
-            let told = queue.drain();
+            let messages = queue.drain();
             let [
                 WorkerMessage::SnapshotSent { region_id: sent, to_peer, delivered: false },
                 WorkerMessage::Unreachable { region_id: lost, .. },
                 WorkerMessage::Report { include_hibernating: true },
-            ] = &told[..]
+            ] = &messages[..]
             else {
-                panic!("{told:?}")
+                panic!("{messages:?}")
             };
             assert_eq!((*sent, *lost, *to_peer), (region, region, to));
         }
@@ -652,10 +652,10 @@ mod tests {
         let router = router(&Arc::default());
         let [region_id, _] = regions(&router);
         let replies = ReplyTracker::new();
-        let (told, answers) = sync_channel::<(&str, Outcome<WriteReceipt>)>(3);
+        let (sender, answers) = sync_channel::<(&str, Outcome<WriteReceipt>)>(3);
         let reply = |name: &'static str| {
-            let told = told.clone();
-            replies.reply(move |outcome| told.send((name, outcome)).expect("there is capacity"))
+            let sender = sender.clone();
+            replies.reply(move |outcome| sender.send((name, outcome)).expect("there is capacity"))
         };
         let write = |name| Command {
             context: RequestContext { region_id, ..RequestContext::default() },

@@ -531,14 +531,14 @@ mod tests {
         NodeReport { cluster_ms: RIGHT, ..started(wall_ms) }
     }
 
-    fn hear(clock: &MajorityClock, address: &str, report: NodeReport) {
+    fn receive(clock: &MajorityClock, address: &str, report: NodeReport) {
         clock.on_report(address, report);
         clock.settle(&["b:1", "c:1"], SAVED);
     }
 
-    fn hear_both(clock: &MajorityClock, report: NodeReport) {
-        hear(clock, "b:1", report.clone());
-        hear(clock, "c:1", report);
+    fn receive_from_both(clock: &MajorityClock, report: NodeReport) {
+        receive(clock, "b:1", report.clone());
+        receive(clock, "c:1", report);
     }
 
     #[test]
@@ -546,8 +546,8 @@ mod tests {
         for third in [BEHIND, RIGHT, AHEAD] {
             for is_confirmed in [false, true] {
                 let (machine, clock) = leader(BEHIND);
-                hear(&clock, "b:1", started(BEHIND));
-                hear(&clock, "c:1", started(third));
+                receive(&clock, "b:1", started(BEHIND));
+                receive(&clock, "c:1", started(third));
                 assert_eq!((clock.wall_ms(), clock.conflict()), (SAVED, DISPUTED));
                 assert_eq!(clock.own_report(&Dialer::default()).cluster_ms, 0);
 
@@ -555,7 +555,7 @@ mod tests {
                     assert_eq!(clock.confirm(), Some(BEHIND));
                 } else {
                     machine.set_wall_ms(RIGHT);
-                    hear(&clock, "b:1", NodeReport { wall_ms: RIGHT, ..started(BEHIND) });
+                    receive(&clock, "b:1", NodeReport { wall_ms: RIGHT, ..started(BEHIND) });
                 }
                 let expected = if is_confirmed { BEHIND } else { RIGHT };
                 assert_eq!((clock.wall_ms(), clock.conflict()), (expected, None));
@@ -566,7 +566,7 @@ mod tests {
     #[test]
     fn a_clock_that_is_ahead_does_not_win_because_the_other_is_behind() {
         let (machine, clock) = leader(AHEAD);
-        hear(&clock, "b:1", started(BEHIND));
+        receive(&clock, "b:1", started(BEHIND));
         machine.advance_ms(5_000);
         clock.settle(&["b:1", "c:1"], SAVED);
         assert_eq!((clock.wall_ms(), clock.conflict()), (SAVED, Some(ClockConflict::NoMajority)));
@@ -585,11 +585,11 @@ mod tests {
         for wrong in [BEHIND, AHEAD] {
             for third in [RIGHT, wrong] {
                 let (_, clock) = leader(wrong);
-                hear(&clock, "b:1", started(wrong));
+                receive(&clock, "b:1", started(wrong));
                 assert!(!clock.is_established());
 
-                hear(&clock, "c:1", running(third));
-                hear(&clock, "b:1", running(wrong));
+                receive(&clock, "c:1", running(third));
+                receive(&clock, "b:1", running(wrong));
                 assert_eq!((clock.wall_ms(), clock.is_established()), (RIGHT, true));
             }
         }
@@ -599,13 +599,13 @@ mod tests {
     fn an_established_time_outlasts_the_restart_of_a_majority() {
         for wrong in [BEHIND, AHEAD] {
             let (_, clock) = leader(RIGHT);
-            hear_both(&clock, running(RIGHT));
-            hear_both(&clock, started(wrong));
-            hear_both(&clock, running(wrong));
+            receive_from_both(&clock, running(RIGHT));
+            receive_from_both(&clock, started(wrong));
+            receive_from_both(&clock, running(wrong));
             assert_eq!(clock.wall_ms(), RIGHT);
 
             // The last reports from before the clocks were set are not mistaken for less delayed ones.
-            hear_both(&clock, NodeReport { process: wrong, ..running(RIGHT) });
+            receive_from_both(&clock, NodeReport { process: wrong, ..running(RIGHT) });
             assert_eq!(clock.wall_ms(), RIGHT);
         }
     }
@@ -613,7 +613,7 @@ mod tests {
     #[test]
     fn a_long_downtime_needs_neither_all_nodes_nor_an_operator() {
         let (machine, clock) = leader(AHEAD);
-        hear(&clock, "b:1", started(AHEAD));
+        receive(&clock, "b:1", started(AHEAD));
         assert!(!clock.is_settled());
 
         machine.advance_ms(5_000);
@@ -624,8 +624,8 @@ mod tests {
     #[test]
     fn a_leader_whose_machine_was_frozen_is_corrected() {
         let (_, clock) = leader(RIGHT);
-        hear_both(&clock, running(RIGHT));
-        hear_both(&clock, NodeReport { process: RIGHT, ..running(RIGHT + 600_000) });
+        receive_from_both(&clock, running(RIGHT));
+        receive_from_both(&clock, NodeReport { process: RIGHT, ..running(RIGHT + 600_000) });
         assert_eq!(clock.wall_ms(), RIGHT + 600_000);
     }
 
@@ -634,15 +634,15 @@ mod tests {
         for stepped in [BEHIND, AHEAD] {
             let (machine, clock) = leader(RIGHT);
             machine.set_wall_ms(stepped);
-            hear(&clock, "b:1", running(RIGHT));
+            receive(&clock, "b:1", running(RIGHT));
             assert_eq!(clock.confirm(), None, "one against one");
 
             let report = NodeReport { wall_ms: stepped, ..running(RIGHT) };
-            hear_both(&clock, report.clone());
+            receive_from_both(&clock, report.clone());
             assert_eq!((clock.wall_ms(), clock.confirm()), (RIGHT, Some(stepped)));
 
-            hear_both(&clock, report);
-            hear_both(
+            receive_from_both(&clock, report);
+            receive_from_both(
                 &clock,
                 NodeReport { process: RIGHT, cluster_ms: stepped, ..started(stepped) },
             );
@@ -653,7 +653,7 @@ mod tests {
     #[test]
     fn a_former_leader_takes_over_the_time_that_was_confirmed_meanwhile() {
         let (_, clock) = leader(RIGHT);
-        hear(&clock, "b:1", running(RIGHT));
+        receive(&clock, "b:1", running(RIGHT));
 
         let node = Some(NodeReport { cluster_ms: BEHIND, ..started(BEHIND) });
         clock.on_hello(&HelloMessage {

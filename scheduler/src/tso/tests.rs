@@ -88,7 +88,7 @@ impl goldenscript::Runner for Runner {
 #[test]
 fn the_oracle_matches_the_golden_scripts() {
     let mut scripts: Vec<_> = std::fs::read_dir("src/tso/scripts")
-        .expect("the folder is part of the crate")
+        .expect("the directory is part of the crate")
         .map(|entry| entry.expect("readable").path())
         .collect();
     scripts.sort();

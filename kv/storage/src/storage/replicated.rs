@@ -413,12 +413,12 @@ mod tests {
     }
 
     /// Checks whether a permit is free at the moment a response is sent.
-    struct Looks {
+    struct CapacityProbe {
         permits: Arc<Permits>,
         found_capacity: AtomicBool,
     }
 
-    impl Wake for Looks {
+    impl Wake for CapacityProbe {
         fn wake(self: Arc<Self>) {
             self.found_capacity.store(poll(self.permits.acquire(1)).is_some(), Ordering::Relaxed);
         }
@@ -432,15 +432,15 @@ mod tests {
                          write: &mut dyn FnMut()| {
             let permits = storage.permits().clone();
             let found_capacity = AtomicBool::new(false);
-            let looks = Arc::new(Looks { permits, found_capacity });
-            let waker = Waker::from(looks.clone());
+            let probe = Arc::new(CapacityProbe { permits, found_capacity });
+            let waker = Waker::from(probe.clone());
 
             let mut answer = storage.async_write(&context, WriteBatch::new(), permit(&*storage));
             assert!(Pin::new(&mut answer).poll(&mut Context::from_waker(&waker)).is_pending());
 
             write();
             assert!(matches!(poll(answer), Some(Ok(()))));
-            looks.found_capacity.load(Ordering::Relaxed)
+            probe.found_capacity.load(Ordering::Relaxed)
         };
 
         let (storage, worker) = setting();

@@ -236,12 +236,12 @@ impl goldenscript::Runner for Runner {
     }
 }
 
-fn run_scripts(folder: &str, subject: fn() -> Subject) {
-    let listed = std::fs::read_dir(folder).expect("the folder of scripts");
+fn run_scripts(directory: &str, subject: fn() -> Subject) {
+    let listed = std::fs::read_dir(directory).expect("the directory of scripts");
     let paths = listed.map(|entry| entry.expect("an entry").path());
     let mut scripts: Vec<PathBuf> = paths.filter(|path| path.is_file()).collect();
     scripts.sort();
-    assert!(!scripts.is_empty(), "no script in {folder}");
+    assert!(!scripts.is_empty(), "no script in {directory}");
     for script in scripts {
         println!("{}", script.display());
         let mut runner = Runner { subject: subject(), batch: Vec::new() };

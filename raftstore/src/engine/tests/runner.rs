@@ -358,9 +358,9 @@ fn every_engine_gives_the_same_results() {
         // The file may just have been regenerated. Here it is only compared, never updated.
         let recorded = std::fs::read_to_string(&script).expect("read");
         let rocks = Box::new(RocksMachine::new());
-        let told =
+        let output =
             goldenscript::generate(&mut Runner::new(rocks), &recorded).expect("run on rocks");
-        assert_eq!(told, recorded, "{} on RocksDB", script.display());
+        assert_eq!(output, recorded, "{} on RocksDB", script.display());
     }
 }
 

@@ -90,17 +90,17 @@ fn a_large_region_is_sent_in_chunks_and_its_progress_is_reported() {
     for kind in KINDS {
         let sender = Store::holding(kind, &from);
         let receiver = Store::new(kind);
-        let mut told = Vec::new();
+        let mut progress = Vec::new();
         let view = sender.engine.view();
         let directory = sender.snapshots();
         let region = region("", "");
-        let mut throttle = |bytes| told.push(bytes);
+        let mut throttle = |bytes| progress.push(bytes);
         let data = build(&directory, ID, &*view, &region, sender.engine(), &mut throttle);
         let data = data.expect("build");
-        assert_eq!(told.iter().sum::<u64>(), 700 * (7 + 4_000));
+        assert_eq!(progress.iter().sum::<u64>(), 700 * (7 + 4_000));
         assert!(
-            told.iter().all(|bytes| *bytes < (64 << 10) + 4_008) && told.len() > 40,
-            "{told:?}"
+            progress.iter().all(|bytes| *bytes < (64 << 10) + 4_008) && progress.len() > 40,
+            "{progress:?}"
         );
 
         let mut outgoing = SnapshotReader::open(&directory, ID).expect("open");
@@ -139,7 +139,7 @@ fn a_complete_snapshot_is_used_again_on_both_sides() {
         receiver.receive(&sender, &data).expect("receive");
         let mut incoming = SnapshotWriter::begin(&receiver.snapshots(), ID, &data).expect("begin");
         assert!(incoming.is_complete());
-        incoming.write(b"what a sender sends that was not told in time").expect("ignored");
+        incoming.write(b"what a sender sends that was not stopped in time").expect("ignored");
         drop(incoming);
         assert_eq!(receiver.names(), complete_names("rev"), "a complete one is not thrown away");
         receiver.install(&range).expect("install");

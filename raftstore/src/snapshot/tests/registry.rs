@@ -130,9 +130,9 @@ fn no_activity_begins_on_a_snapshot_that_is_being_removed() {
 
     // `needed` is called a second time once the snapshot is marked.
     let needed = |id: &SnapshotId, side: Side| {
-        let question = (*id, side);
-        let is_marked = asked.borrow().contains(&question);
-        asked.borrow_mut().push(question);
+        let call = (*id, side);
+        let is_marked = asked.borrow().contains(&call);
+        asked.borrow_mut().push(call);
         if is_marked && id.region_id == 7 && side == Side::Sender {
             let refusal =
                 manager.register(*id, Activity::Sending).expect_err("it is being removed");

@@ -13,12 +13,12 @@ impl Cluster {
         self.run(30);
     }
 
-    fn lead_from(&mut self, heir: metapb::Peer) {
+    fn lead_from(&mut self, transferee: metapb::Peer) {
         let request =
-            TransferLeaderRequest { peer: Some(heir), ..TransferLeaderRequest::default() };
+            TransferLeaderRequest { peer: Some(transferee), ..TransferLeaderRequest::default() };
         done(self.admin(1, admin_request::Command::TransferLeader(request)));
         self.run(10);
-        assert_eq!(self.leader(1).0, heir.store_id);
+        assert_eq!(self.leader(1).0, transferee.store_id);
     }
 }
 
@@ -99,7 +99,7 @@ fn a_replica_whose_known_stores_have_left_the_region_learns_of_its_removal_from_
 }
 
 /// Regression: after a merge and a split, other regions may have all keys that a stale replica knows, while its region
-/// lives on. Its tombstone then told every member that the region was gone.
+/// lives on. Its tombstone then made every member believe that the region was gone.
 #[test]
 fn the_schedulers_verdict_by_range_ends_one_replica_and_not_its_region() {
     let mut cluster = Cluster::led(3, 3);

@@ -24,7 +24,7 @@ fn a_new_replica_is_caught_up_and_reported_before_the_next_tick() {
     assert_eq!(cluster.value_on(2, "a").as_deref(), Some("1"));
 
     let reports = cluster.machine(1).store.take_reports();
-    let pending: Vec<_> = reports.into_iter().map(|told| told.pending).collect();
+    let pending: Vec<_> = reports.into_iter().map(|report| report.pending).collect();
     assert_eq!(pending, [vec![PeerId::new(12)], vec![]]);
 }
 

@@ -36,20 +36,20 @@ fn a_removed_replica_leaves_nothing_whenever_its_store_loses_power() {
         let mut cluster = Cluster::led(3, 3);
         done(cluster.put(1, "k", "v"));
         cluster.run(3);
-        let leaver = cluster.leader(1).0 % 3 + 1;
+        let leaving = cluster.leader(1).0 % 3 + 1;
 
-        cluster.turns_left = Some((leaver, turns));
-        cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + leaver, leaver))]);
+        cluster.turns_left = Some((leaving, turns));
+        cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + leaving, leaving))]);
         cluster.run(4);
-        gone += usize::from(cluster.value_on(leaver, "k").is_none());
+        gone += usize::from(cluster.value_on(leaving, "k").is_none());
 
         cluster.turns_left = None;
-        cluster.restart(leaver);
+        cluster.restart(leaving);
         cluster.run(100);
 
-        assert_eq!(cluster.replicas(leaver), Vec::<String>::new(), "after {turns} turns");
-        assert_eq!(cluster.value_on(leaver, "k"), None, "after {turns} turns");
-        let logs = cluster.machines[&leaver].log.regions().expect("it reads");
+        assert_eq!(cluster.replicas(leaving), Vec::<String>::new(), "after {turns} turns");
+        assert_eq!(cluster.value_on(leaving, "k"), None, "after {turns} turns");
+        let logs = cluster.machines[&leaving].log.regions().expect("it reads");
         assert_eq!(logs, [0; 0], "after {turns} turns");
     }
 

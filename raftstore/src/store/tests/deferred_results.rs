@@ -58,19 +58,19 @@ fn a_follower_acknowledges_only_after_its_sync_and_then_applies_what_was_committ
     let (leader, before) = cluster.leader(1);
     let slow = leader % 3 + 1;
     cluster.hang(slow, is_log_writer);
-    cluster.overheard.clear();
+    cluster.sent_messages.clear();
 
     // The second append says that the first is committed.
     let _answers = ["a", "b"].map(|key| (cluster.begin_put(1, key, "1"), cluster.settle()));
 
     let is_from_slow =
         |message: &RaftMessage| message.from_peer.is_some_and(|from| from.store_id == slow);
-    assert!(!cluster.overheard.iter().any(is_from_slow));
+    assert!(!cluster.sent_messages.iter().any(is_from_slow));
     assert_eq!(cluster.machine(slow).store.peer_statuses()[0].commit, before.commit + 1);
 
     cluster.hanging = None;
     cluster.settle();
-    assert!(cluster.overheard.iter().any(is_from_slow));
+    assert!(cluster.sent_messages.iter().any(is_from_slow));
     assert_eq!(cluster.value_on(slow, "a").as_deref(), Some("1"));
 }
 

@@ -64,31 +64,31 @@ fn a_report_states_its_interval_and_leaves_no_gap_to_the_previous_one() {
 fn follower_reads_count_for_their_store_and_not_for_the_region() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
-    let heir = leader % 3 + 1;
+    let transferee = leader % 3 + 1;
     reported(&mut cluster, leader);
     let read_at_follower = |cluster: &mut Cluster| {
         let context = cluster.context(1);
         let (reply, answers) = cluster.reply::<RegionView>();
         let kind = CommandKind::Read { consistency: Consistency::Replica, reply };
-        cluster.send(heir, context, kind);
+        cluster.send(transferee, context, kind);
         done(cluster.wait(&answers)).reads.record(2, 100);
     };
     let of_followers = |cluster: &mut Cluster| {
-        let read = cluster.machine(heir).store.store_context().follower_reads.take();
+        let read = cluster.machine(transferee).store.store_context().follower_reads.take();
         (read.keys, read.bytes)
     };
     read_at_follower(&mut cluster);
     read_at_follower(&mut cluster);
     cluster.run(10);
     assert_eq!(of_followers(&mut cluster), (4, 200));
-    assert_eq!(of_followers(&mut cluster), (0, 0), "each is told once");
+    assert_eq!(of_followers(&mut cluster), (0, 0), "each is reported once");
     assert_eq!(reported(&mut cluster, leader).1, DataAmount::default());
 
     // Reads served before the election count as follower reads.
     read_at_follower(&mut cluster);
-    cluster.hand_over(1, heir);
+    cluster.hand_over(1, transferee);
     assert_eq!(of_followers(&mut cluster), (2, 100));
-    assert_eq!(reported(&mut cluster, heir).1, DataAmount::default());
+    assert_eq!(reported(&mut cluster, transferee).1, DataAmount::default());
 }
 
 /// Regression: a follower accumulated everything it ever applied, so a new leader looked like the busiest of all.
@@ -96,14 +96,14 @@ fn follower_reads_count_for_their_store_and_not_for_the_region() {
 fn a_new_leader_does_not_report_what_was_written_while_it_followed() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
-    let heir = leader % 3 + 1;
+    let transferee = leader % 3 + 1;
     done(cluster.put(1, "a", "value"));
     cluster.run(4);
-    cluster.machine(heir).store.take_reports();
-    cluster.hand_over(1, heir);
-    assert_eq!(reported(&mut cluster, heir), (DataAmount::default(), DataAmount::default()));
+    cluster.machine(transferee).store.take_reports();
+    cluster.hand_over(1, transferee);
+    assert_eq!(reported(&mut cluster, transferee), (DataAmount::default(), DataAmount::default()));
     done(cluster.put(1, "b", "value"));
-    assert_eq!(reported(&mut cluster, heir).0.keys, 1);
+    assert_eq!(reported(&mut cluster, transferee).0.keys, 1);
 }
 
 #[test]

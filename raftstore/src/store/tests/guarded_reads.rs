@@ -92,15 +92,15 @@ fn a_read_that_was_held_back_by_a_former_leader_is_prepared_by_the_next() {
     }
     guards[&former].lets_pass.store(false, Ordering::SeqCst);
 
-    let heir = (1..=3).find(|store| ![former, follower].contains(store)).expect("a third");
+    let transferee = (1..=3).find(|store| ![former, follower].contains(store)).expect("a third");
     let (_, status) = cluster.leader(1);
-    let peer = status.region.peer_on_store(StoreId::new(heir)).copied();
+    let peer = status.region.peer_on_store(StoreId::new(transferee)).copied();
     let request = TransferLeaderRequest { peer, peers: Vec::new() };
     done(cluster.admin(1, admin_request::Command::TransferLeader(request)));
 
     done(cluster.wait(&answers));
-    assert_eq!(cluster.leader(1).0, heir);
-    assert_eq!(guards[&heir].asked().last(), Some(&70));
+    assert_eq!(cluster.leader(1).0, transferee);
+    assert_eq!(guards[&transferee].asked().last(), Some(&70));
 }
 
 /// Raft drops reads until the leader has committed an entry in its term, and the next tick would be a second away.
@@ -108,20 +108,25 @@ fn a_read_that_was_held_back_by_a_former_leader_is_prepared_by_the_next() {
 fn a_read_that_comes_to_a_new_leader_at_once_is_answered_with_its_first_entry() {
     let mut cluster = Cluster::led(3, 3);
     let old = cluster.leader(1).0;
-    let heir = old % 3 + 1;
+    let transferee = old % 3 + 1;
     let third = (old + 1) % 3 + 1;
 
-    let request = TransferLeaderRequest { peer: Some(peer(10 + heir, heir)), ..Default::default() };
+    let request = TransferLeaderRequest {
+        peer: Some(peer(10 + transferee, transferee)),
+        ..Default::default()
+    };
     let request = admin_request::Command::TransferLeader(request);
     let context = cluster.context(1);
     let (reply, _) = cluster.reply();
     cluster.send(old, context, CommandKind::Admin { request, reply });
 
     // Run until the transfer target leads, but before the others know.
-    for store in [old, heir, third].into_iter().cycle() {
+    for store in [old, transferee, third].into_iter().cycle() {
         let machine = cluster.machine(store);
         turn_all(&mut machine.store).expect("nothing fails");
-        if store == heir && machine.store.peer_statuses().iter().any(|status| status.is_leader) {
+        if store == transferee
+            && machine.store.peer_statuses().iter().any(|status| status.is_leader)
+        {
             break;
         }
         for message in machine.store.take_sent() {
@@ -131,8 +136,12 @@ fn a_read_that_comes_to_a_new_leader_at_once_is_answered_with_its_first_entry() 
 
     let context = cluster.context(1);
     let (reply, answers) = cluster.reply::<RegionView>();
-    cluster.send(heir, context, CommandKind::Read { consistency: Consistency::Leader, reply });
-    turn_all(&mut cluster.machine(heir).store).expect("nothing fails");
+    cluster.send(
+        transferee,
+        context,
+        CommandKind::Read { consistency: Consistency::Leader, reply },
+    );
+    turn_all(&mut cluster.machine(transferee).store).expect("nothing fails");
     assert!(answers.try_recv().is_err(), "no follower has confirmed that it leads");
 
     cluster.settle();

@@ -112,7 +112,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_writes_go_on() {
 
     cluster.run(60);
     assert_ne!(cluster.leader(1).0, store, "and it does not seek to lead again");
-    assert!(unanswered.try_recv().is_ok(), "in the end its client is told something");
+    assert!(unanswered.try_recv().is_ok(), "in the end its client gets an outcome");
 
     cluster.hanging = None;
     cluster.run(60);
@@ -165,10 +165,10 @@ fn a_leader_whose_disk_hangs_hands_over_to_recently_added_replicas() {
 fn a_leader_regains_its_lease_in_a_new_term_after_a_failed_transfer() {
     let mut cluster = Cluster::led(3, 3);
     let (leader, before) = cluster.leader(1);
-    let heir = leader % 3 + 1;
+    let transferee = leader % 3 + 1;
 
-    cluster.muted_to = Some((1, heir));
-    let peer = Some(peer(10 + heir, heir));
+    cluster.muted_to = Some((1, transferee));
+    let peer = Some(peer(10 + transferee, transferee));
     let request = TransferLeaderRequest { peer, ..TransferLeaderRequest::default() };
     done(cluster.admin(1, admin_request::Command::TransferLeader(request)));
     cluster.run(15);

@@ -28,7 +28,7 @@ impl Cluster {
                 done(self.put(*region_id, &format!("{prefix}{number}"), &value));
             }
         }
-        self.overheard.clear();
+        self.sent_messages.clear();
         self.machine(away).is_cut_off = false;
         away
     }
@@ -49,7 +49,7 @@ fn a_lagging_follower_gets_entries_in_messages_of_the_usual_size() {
     let away = cluster.leave_behind(&[(1, "k")]);
     cluster.run(20);
     assert!(cluster.value_on(away, "k99").is_some(), "it has caught up");
-    let longest = cluster.overheard.iter().map(|message| message.message.len()).max();
+    let longest = cluster.sent_messages.iter().map(|message| message.message.len()).max();
     let longest = longest.expect("it was sent what it lacked");
     assert!(longest > VALUE.as_usize(), "it came by the log: {longest} bytes");
     assert!(longest < MESSAGE.as_usize() + VALUE.as_usize(), "{longest} bytes in one message");

@@ -15,14 +15,14 @@ impl Cluster {
         cluster.reopen_all(&RaftConfig::default());
         let (leader, followers) = cluster.leader_and_followers();
         assert_eq!(cluster.sleepers(), [1, 2, 3]);
-        cluster.overheard.clear();
+        cluster.sent_messages.clear();
         (cluster, leader, followers)
     }
 
-    /// Counts the messages of region 1 that were overheard, including those of the next two seconds.
+    /// Counts the messages of region 1 that were sent_messages, including those of the next two seconds.
     fn region_messages(&mut self) -> usize {
         self.run(20);
-        self.overheard.drain(..).filter(|message| message.region_id == 1).count()
+        self.sent_messages.drain(..).filter(|message| message.region_id == 1).count()
     }
 
     /// Delivers a raft message from a replica whose log is as long as can be.

@@ -76,7 +76,7 @@ struct Cluster {
     clock: ManualClock,
     replies: Arc<ReplyTracker>,
     /// The most recently sent messages, delivered or not.
-    overheard: VecDeque<RaftMessage>,
+    sent_messages: VecDeque<RaftMessage>,
     /// A region whose messages do not arrive.
     muted: Option<u64>,
     /// A (region, destination store) whose messages are dropped.
@@ -96,7 +96,7 @@ struct Cluster {
 }
 
 /// How many sent messages are kept for inspection.
-const OVERHEARD_MAX: usize = 512;
+const SENT_MESSAGES_MAX: usize = 512;
 
 fn config() -> RaftConfig {
     RaftConfig {
@@ -146,7 +146,7 @@ impl Cluster {
             machines,
             clock,
             replies,
-            overheard: VecDeque::new(),
+            sent_messages: VecDeque::new(),
             muted: None,
             muted_to: None,
             broken_link: None,
@@ -211,8 +211,8 @@ impl Cluster {
     fn deliver(&mut self, message: RaftMessage) {
         let to = message.to_peer.expect("a receiver").store_id;
         let from = message.from_peer.expect("a sender").store_id;
-        self.overheard.truncate(OVERHEARD_MAX - 1);
-        self.overheard.push_front(message.clone());
+        self.sent_messages.truncate(SENT_MESSAGES_MAX - 1);
+        self.sent_messages.push_front(message.clone());
         let region_id = message.region_id;
         let muted_to = self.muted_to;
         if self.muted == Some(region_id) || muted_to == Some((region_id, to)) {
@@ -356,15 +356,15 @@ impl Cluster {
         assert!(matches!(outcome, Outcome::Done(_)), "{outcome:?}");
     }
 
-    /// Transfers leadership to the replica that [`Cluster::new`] created on store `heir`.
-    fn hand_over(&mut self, region_id: u64, heir: u64) {
+    /// Transfers leadership to the replica that [`Cluster::new`] created on store `transferee`.
+    fn hand_over(&mut self, region_id: u64, transferee: u64) {
         let request = TransferLeaderRequest {
-            peer: Some(peer(10 + heir, heir)),
+            peer: Some(peer(10 + transferee, transferee)),
             ..TransferLeaderRequest::default()
         };
         done(self.admin(region_id, admin_request::Command::TransferLeader(request)));
         self.run(10);
-        assert_eq!(self.leader(region_id).0, heir);
+        assert_eq!(self.leader(region_id).0, transferee);
     }
 
     /// Truncates nearly all applied entries from a region's log.
@@ -611,12 +611,12 @@ fn a_new_member_catches_up_by_snapshot_and_an_old_one_leaves_nothing_behind() {
 
     cluster.change(1, &[(ConfChangeType::AddNode, peer(14, 4))]);
     let leader = cluster.leader(1).0;
-    let leaver = leader % 3 + 1;
-    cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + leaver, leaver))]);
+    let leaving = leader % 3 + 1;
+    cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + leaving, leaving))]);
     cluster.run(60);
 
-    assert_eq!(cluster.replicas(leaver), Vec::<String>::new());
-    assert_eq!(cluster.value_on(leaver, "k7"), None);
+    assert_eq!(cluster.replicas(leaving), Vec::<String>::new());
+    assert_eq!(cluster.value_on(leaving, "k7"), None);
 
     done(cluster.put(1, "after", "v"));
     // Followers learn of the commit with the next heartbeat.
@@ -632,40 +632,40 @@ fn a_replica_that_has_caught_up_is_reported_at_once() {
     reports(&mut cluster);
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(12, 2))]);
     cluster.run(10);
-    let pending: Vec<_> = reports(&mut cluster).into_iter().map(|told| told.pending).collect();
-    let told = [vec![PeerId::new(12)], vec![]];
-    assert_eq!(pending[..2], told, "a minute before the next report is due");
+    let pending: Vec<_> = reports(&mut cluster).into_iter().map(|report| report.pending).collect();
+    let expected = [vec![PeerId::new(12)], vec![]];
+    assert_eq!(pending[..2], expected, "a minute before the next report is due");
 }
 
 #[test]
 fn two_members_are_swapped_through_the_joint_configuration() {
     let mut cluster = Cluster::led(4, 3);
     done(cluster.put(1, "a", "1"));
-    let leaver = cluster.leader(1).0 % 3 + 1;
+    let leaving = cluster.leader(1).0 % 3 + 1;
 
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     cluster.run(30);
 
     let swap = [
         (ConfChangeType::AddNode, peer(14, 4)),
-        (ConfChangeType::AddLearnerNode, peer(10 + leaver, leaver)),
+        (ConfChangeType::AddLearnerNode, peer(10 + leaving, leaving)),
     ];
     cluster.change(1, &swap);
     cluster.change(1, &[]);
 
-    cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + leaver, leaver))]);
+    cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + leaving, leaving))]);
     cluster.run(60);
 
     let (_, leader) = cluster.leader(1);
     assert!(leader.region.peers.iter().all(|peer| peer.role() == PeerRole::Voter));
-    assert_eq!(cluster.replicas(leaver), Vec::<String>::new());
+    assert_eq!(cluster.replicas(leaving), Vec::<String>::new());
 }
 
 #[test]
 fn leadership_is_handed_over() {
     let mut cluster = Cluster::led(3, 3);
-    let heir = cluster.leader(1).0 % 3 + 1;
-    cluster.hand_over(1, heir);
+    let transferee = cluster.leader(1).0 % 3 + 1;
+    cluster.hand_over(1, transferee);
     done(cluster.put(1, "a", "1"));
 }
 
@@ -674,11 +674,11 @@ fn leadership_is_handed_over() {
 fn an_idle_region_is_handed_to_a_follower_that_could_not_be_reached_for_a_while() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
-    let heir = leader % 3 + 1;
+    let transferee = leader % 3 + 1;
     let store = &mut cluster.machine(leader).store;
-    store.handle().report_unreachable(RegionId::new(1), PeerId::new(10 + heir));
+    store.handle().report_unreachable(RegionId::new(1), PeerId::new(10 + transferee));
     cluster.run(5);
-    cluster.hand_over(1, heir);
+    cluster.hand_over(1, transferee);
 }
 
 #[test]

@@ -36,8 +36,8 @@ fn a_write_that_no_leader_decides_is_reported_once_as_unknown_after_a_timeout() 
     assert!(!cluster.machine(leader).store.peer_statuses()[0].is_leader, "it has lost its quorum");
     assert!(answers.try_recv().is_err(), "a new leader may decide yet");
     cluster.run(20);
-    let told = answers.try_recv();
-    assert!(matches!(told, Ok(Outcome::Unknown(_))), "{told:?}");
+    let outcome = answers.try_recv();
+    assert!(matches!(outcome, Ok(Outcome::Unknown(_))), "{outcome:?}");
 
     // Whatever happens to the entry now, there is no second reply, and the region keeps serving.
     cluster.machine(leader).is_cut_off = false;
@@ -75,11 +75,11 @@ fn a_write_that_its_leader_still_works_on_is_waited_for() {
 }
 
 /// Builds a follower's response to a heartbeat.
-pub(super) fn answer_to_beat(heard: &RaftMessage) -> Option<RaftMessage> {
+pub(super) fn answer_to_beat(received: &RaftMessage) -> Option<RaftMessage> {
     use protobuf::Message as _;
     use raft::eraftpb::{Message, MessageType};
 
-    let beat = Message::parse_from_bytes(&heard.message).expect("raft has made it");
+    let beat = Message::parse_from_bytes(&received.message).expect("raft has made it");
     if beat.get_msg_type() != MessageType::MsgHeartbeat {
         return None;
     }
@@ -87,12 +87,12 @@ pub(super) fn answer_to_beat(heard: &RaftMessage) -> Option<RaftMessage> {
         Message { from: beat.to, to: beat.from, term: beat.term, ..Default::default() };
     answer.set_msg_type(MessageType::MsgHeartbeatResponse);
     Some(RaftMessage {
-        from_peer: heard.to_peer,
-        to_peer: heard.from_peer,
+        from_peer: received.to_peer,
+        to_peer: received.from_peer,
         message: answer.write_to_bytes().expect("no required fields").into(),
         start_key: Default::default(),
         end_key: Default::default(),
-        ..heard.clone()
+        ..received.clone()
     })
 }
 

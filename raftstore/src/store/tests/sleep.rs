@@ -60,10 +60,10 @@ impl Cluster {
 
     /// Counts the region messages and the store liveness heartbeats sent during `ticks`.
     fn sent_in(&mut self, ticks: usize) -> (usize, usize) {
-        self.overheard.clear();
+        self.sent_messages.clear();
         self.run(ticks);
-        let of_stores = self.overheard.iter().filter(|message| message.region_id == 0).count();
-        (self.overheard.len() - of_stores, of_stores)
+        let of_stores = self.sent_messages.iter().filter(|message| message.region_id == 0).count();
+        (self.sent_messages.len() - of_stores, of_stores)
     }
 
     fn cut_off(&mut self, store: u64, is_cut_off: bool) {
@@ -508,7 +508,7 @@ fn stores_that_share_no_region_any_more_say_nothing_to_each_other() {
 
     let concerns = |store: u64| {
         let peers =
-            cluster.overheard.iter().flat_map(|message| [message.from_peer, message.to_peer]);
+            cluster.sent_messages.iter().flat_map(|message| [message.from_peer, message.to_peer]);
         peers.flatten().any(|peer| peer.store_id == store)
     };
     assert!(concerns(leader) && !concerns(emptied));

@@ -97,7 +97,7 @@ fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_rebuilt()
             // Advance the index, so that a rebuilt snapshot can be recognised.
             done(cluster.put(1, "more", "v"));
             cluster.run(1);
-            let sent = cluster.overheard.iter().filter_map(crate::snapshot::from_message);
+            let sent = cluster.sent_messages.iter().filter_map(crate::snapshot::from_message);
             files.extend(sent.map(|(id, _)| id));
         }
 

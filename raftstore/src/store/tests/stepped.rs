@@ -37,21 +37,21 @@ fn near(rng: &mut Rng, number: u64) -> u64 {
 }
 
 /// Real messages and their entries.
-struct Heard {
+struct Recorded {
     messages: Vec<RaftMessage>,
     entries: Vec<Entry>,
 }
 
-impl Heard {
-    fn of(cluster: &Cluster) -> Heard {
-        let of_region = cluster.overheard.iter().filter(|message| message.region_id == FUZZED);
+impl Recorded {
+    fn of(cluster: &Cluster) -> Recorded {
+        let of_region = cluster.sent_messages.iter().filter(|message| message.region_id == FUZZED);
         let messages: Vec<RaftMessage> = of_region.cloned().collect();
         let parsed = messages
             .iter()
             .filter_map(|envelope| Message::parse_from_bytes(&envelope.message).ok());
         let mut entries: Vec<Entry> = parsed.flat_map(|message| message.entries).collect();
         entries.push(Entry::default());
-        Heard { messages, entries }
+        Recorded { messages, entries }
     }
 
     /// The same message with entries that a leader could have made.
@@ -73,7 +73,7 @@ impl Heard {
 }
 
 /// A message of any kind, with numbers near the receiving replica's.
-fn invent(rng: &mut Rng, heard: &Heard, from: u64, replica: &PeerStatus) -> Message {
+fn invent(rng: &mut Rng, recorded: &Recorded, from: u64, replica: &PeerStatus) -> Message {
     let kind = (0..64).find_map(|_| {
         let number = i32::try_from(rng.below(24)).expect("small");
         protobuf::ProtobufEnum::from_i32(number)
@@ -107,7 +107,7 @@ fn invent(rng: &mut Rng, heard: &Heard, from: u64, replica: &PeerStatus) -> Mess
         });
     }
     if rng.one_in(3) {
-        let snapshots = heard.messages.iter().filter_map(|envelope| {
+        let snapshots = recorded.messages.iter().filter_map(|envelope| {
             Message::parse_from_bytes(&envelope.message).ok().filter(Message::has_snapshot)
         });
         let mut snapshot =
@@ -117,11 +117,11 @@ fn invent(rng: &mut Rng, heard: &Heard, from: u64, replica: &PeerStatus) -> Mess
         message.set_snapshot(snapshot);
     }
     message.context = vec![3; usize::try_from(rng.below(40)).expect("small")].into();
-    heard.with_true_content(rng, message)
+    recorded.with_true_content(rng, message)
 }
 
 /// Corrupts an encoded real message. If it still decodes, its entries are ones a leader could have made.
-fn corrupt(rng: &mut Rng, heard: &Heard, encoded: &[u8]) -> Vec<u8> {
+fn corrupt(rng: &mut Rng, recorded: &Recorded, encoded: &[u8]) -> Vec<u8> {
     let mut bytes = encoded.to_vec();
     if rng.one_in(2) && !bytes.is_empty() {
         bytes.truncate(rng.below(bytes.len() as u64) as usize);
@@ -134,7 +134,7 @@ fn corrupt(rng: &mut Rng, heard: &Heard, encoded: &[u8]) -> Vec<u8> {
     }
     match Message::parse_from_bytes(&bytes) {
         Ok(message) if !message.entries.is_empty() => {
-            let message = heard.with_true_content(rng, message);
+            let message = recorded.with_true_content(rng, message);
             message.write_to_bytes().expect("no required fields")
         }
         _ => bytes,
@@ -142,16 +142,16 @@ fn corrupt(rng: &mut Rng, heard: &Heard, encoded: &[u8]) -> Vec<u8> {
 }
 
 /// One message for a replica.
-fn make(rng: &mut Rng, heard: &Heard, replica: &PeerStatus) -> RaftMessage {
-    let mut envelope = rng.choose(&heard.messages).unwrap();
+fn make(rng: &mut Rng, recorded: &Recorded, replica: &PeerStatus) -> RaftMessage {
+    let mut envelope = rng.choose(&recorded.messages).unwrap();
     envelope.to_peer = Some(replica.peer);
     let from = rng.choose(&replica.region.peers).unwrap();
     envelope.from_peer = Some(from);
     envelope.message = match rng.below(4) {
         0 => envelope.message,
-        1 => corrupt(rng, heard, &envelope.message).into(),
+        1 => corrupt(rng, recorded, &envelope.message).into(),
         _ => {
-            let message = invent(rng, heard, from.id, replica);
+            let message = invent(rng, recorded, from.id, replica);
             message.write_to_bytes().expect("no required fields").into()
         }
     };
@@ -219,7 +219,7 @@ fn run(seed: u64) -> (u64, u64) {
         let _ = cluster.put(FUZZED, &format!("x{number}"), "v");
     }
     cluster.run(20);
-    let heard = Heard::of(&cluster);
+    let recorded = Recorded::of(&cluster);
     let target = 1 + rng.below(3);
     cluster.muted = Some(FUZZED);
     let mut last_seen = None;
@@ -230,7 +230,7 @@ fn run(seed: u64) -> (u64, u64) {
         let present =
             all.iter().find(|status| status.region.id == FUZZED && status.last_index > 0).cloned();
         let replica = present.or(last_seen.take()).expect("it began with one");
-        let envelope = make(&mut rng, &heard, &replica);
+        let envelope = make(&mut rng, &recorded, &replica);
         last_seen = Some(replica);
         if all.iter().any(|status| {
             status.region.id == envelope.region_id && stops(&envelope, status, &machine.log)

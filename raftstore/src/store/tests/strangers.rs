@@ -18,9 +18,9 @@ fn message(region_id: u64, to: metapb::Peer, kind: MessageType, term: u64) -> Ra
 }
 
 /// Delivers a message and returns whether the replica exists afterwards.
-fn begins(store: &mut Store, heard: RaftMessage) -> bool {
-    let region_id = heard.region_id;
-    store.receive(heard);
+fn begins(store: &mut Store, incoming: RaftMessage) -> bool {
+    let region_id = incoming.region_id;
+    store.receive(incoming);
     turn_all(store).expect("nothing fails");
     store.peer_statuses().iter().any(|replica| replica.region.id == region_id)
 }
@@ -35,9 +35,9 @@ fn only_a_vote_request_or_the_first_heartbeat_of_a_leader_creates_a_replica() {
 
     let mut is_begun = |kind, term, change: fn(&mut RaftMessage)| {
         region_id += 1;
-        let mut heard = message(region_id, peer(98, 1), kind, term);
-        change(&mut heard);
-        begins(store, heard)
+        let mut incoming = message(region_id, peer(98, 1), kind, term);
+        change(&mut incoming);
+        begins(store, incoming)
     };
     let as_it_is = |_: &mut RaftMessage| {};
 
@@ -72,13 +72,13 @@ fn only_a_vote_request_or_the_first_heartbeat_of_a_leader_creates_a_replica() {
 #[test]
 fn only_a_newer_replica_is_created_in_place_of_a_removed_one() {
     let mut cluster = Cluster::led(3, 3);
-    let leaver = cluster.leader(1).0 % 3 + 1;
-    cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + leaver, leaver))]);
+    let leaving = cluster.leader(1).0 % 3 + 1;
+    cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + leaving, leaving))]);
     cluster.run(60);
-    cluster.restart(leaver);
-    let store = &mut cluster.machine(leaver).store;
-    let vote = |id| message(1, peer(id, leaver), MessageType::MsgRequestVote, 99);
-    let begun = [9, 10 + leaver, 20 + leaver].map(|id| begins(store, vote(id)));
+    cluster.restart(leaving);
+    let store = &mut cluster.machine(leaving).store;
+    let vote = |id| message(1, peer(id, leaving), MessageType::MsgRequestVote, 99);
+    let begun = [9, 10 + leaving, 20 + leaving].map(|id| begins(store, vote(id)));
     assert_eq!(begun, [false, false, true]);
 }
 

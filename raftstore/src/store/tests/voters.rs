@@ -26,13 +26,13 @@ fn a_voter_that_crashed_before_it_had_applied_a_swap_does_not_lead_without_the_n
     let mut cluster = Cluster::led(4, 3);
     let leader = cluster.leader(1).0;
     let behind = leader % 3 + 1;
-    let leaver = (leader + 1) % 3 + 1;
+    let leaving = (leader + 1) % 3 + 1;
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     cluster.run(30);
     cluster.hanging = Some((behind, cluster.applier_of(behind, 1)));
     let swap = [
         (ConfChangeType::AddNode, peer(14, 4)),
-        (ConfChangeType::AddLearnerNode, peer(10 + leaver, leaver)),
+        (ConfChangeType::AddLearnerNode, peer(10 + leaving, leaving)),
     ];
     cluster.change(1, &swap);
     cluster.change(1, &[]);
@@ -40,7 +40,7 @@ fn a_voter_that_crashed_before_it_had_applied_a_swap_does_not_lead_without_the_n
     cluster.restart(behind);
     cluster.hanging = None;
 
-    cluster.cut_off_only(&[behind, leaver]);
+    cluster.cut_off_only(&[behind, leaving]);
     done(cluster.put(1, "k", "acknowledged"));
     cluster.cut_off_only(&[leader, 4]);
     cluster.run(80);
@@ -70,9 +70,9 @@ fn a_change_that_only_a_newer_scheduler_knows_is_refused() {
 #[test]
 fn a_new_replica_must_be_added_as_a_learner() {
     let mut cluster = Cluster::led(4, 3);
-    let leaver = cluster.leader(1).0 % 3 + 1;
+    let leaving = cluster.leader(1).0 % 3 + 1;
     let add = (ConfChangeType::AddNode, peer(14, 4));
-    let demote = (ConfChangeType::AddLearnerNode, peer(10 + leaver, leaver));
+    let demote = (ConfChangeType::AddLearnerNode, peer(10 + leaving, leaving));
 
     for changes in [&[add][..], &[add, demote]] {
         let change = |(kind, peer): &(ConfChangeType, metapb::Peer)| ChangePeerRequest {

@@ -136,9 +136,9 @@ fn a_gc_round_targets_ten_minutes_ago_and_survives_power_loss() {
     assert_eq!(world.marks(), (safe_point, safe_point));
     assert_eq!(world.order().collect_to, safe_point);
 
-    let look = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
+    let status = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
     assert_eq!(
-        (look.phase, look.last_round.expect("it ended").safe_point),
+        (status.phase, status.last_round.expect("it ended").safe_point),
         (GcPhase::Idle, safe_point)
     );
 
@@ -160,8 +160,8 @@ fn a_barrier_holds_the_safe_point_back_until_it_expires() {
     assert_eq!(world.marks(), (needed, needed));
 
     let obstacle = |world: &World| {
-        let look = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
-        look.blocked_by
+        let status = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
+        status.blocked_by
     };
     assert!(obstacle(&world).expect("it is held back").contains("backup"));
 
@@ -215,8 +215,8 @@ fn a_client_that_drives_gc_keeps_the_versions_above_its_own_target() {
             ask(&mut world, target);
         }
         world.pass(3_600);
-        let look = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
-        assert!(look.blocked_by.expect("it is held back").contains("a client"), "people see why");
+        let status = world.0.cluster.gc_status(world.0.now()).expect("there is a cluster");
+        assert!(status.blocked_by.expect("it is held back").contains("a client"), "people see why");
         let target = three_hours_ago(&world);
         assert_eq!(ask(&mut world, target), target, "three hours have passed");
         world.tick();

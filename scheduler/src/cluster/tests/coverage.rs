@@ -33,7 +33,7 @@ const FOR_LOAD: [&str; 3] = ["move-hot-replica", "move-hot-leader", "split-hot-r
 
 /// All placement scripts, concatenated.
 fn scripts() -> String {
-    let files = std::fs::read_dir("src/cluster/scripts/placement").expect("the folder is there");
+    let files = std::fs::read_dir("src/cluster/scripts/placement").expect("the directory is there");
     let text = |file: std::io::Result<std::fs::DirEntry>| {
         std::fs::read_to_string(file.expect("an entry").path()).expect("text")
     };

@@ -18,7 +18,7 @@ fn three_stores() -> World {
     world
 }
 
-fn book(edits: &[(&str, &str)]) -> RuleConfig {
+fn rule_config(edits: &[(&str, &str)]) -> RuleConfig {
     let edits = edits.iter().map(|(name, text)| parse_edit(name, text));
     RuleConfig::default().with_edits(edits.collect()).expect("each rule is valid")
 }
@@ -101,7 +101,7 @@ fn a_fit_does_not_depend_on_the_order_of_its_replicas() {
     let stores: Vec<_> = world.cluster.placement.store_records().iter().collect();
     let served = |order: [usize; 3]| {
         let replicas = order.map(|index| FitReplica { store: stores[index], is_voter: true });
-        let fit = RegionFit::new(book.rules().collect(), replicas.to_vec());
+        let fit = RegionFit::new(config.rules().collect(), replicas.to_vec());
         fit.assignments().map(|(_, stores)| stores[0].id()).collect::<Vec<_>>()
     };
     for order in [[0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
@@ -111,7 +111,7 @@ fn a_fit_does_not_depend_on_the_order_of_its_replicas() {
 
 #[test]
 fn every_key_needs_a_rule_that_may_lead_and_at_most_one_that_must() {
-    let is_valid = |edits: &[(&str, &str)]| Rules::new(book(edits)).is_ok();
+    let is_valid = |edits: &[(&str, &str)]| Rules::new(rule_config(edits)).is_ok();
     assert!(!is_valid(&[("pd/default", "3 voter from:k")]));
     assert!(!is_valid(&[("pd/a", "3 follower from:k index:1 override")]));
     assert!(!is_valid(&[("pd/a", "1 leader to:m"), ("pd/b", "1 leader from:k")]));
@@ -120,8 +120,8 @@ fn every_key_needs_a_rule_that_may_lead_and_at_most_one_that_must() {
 
 #[test]
 fn edits_leave_the_rules_sorted_and_no_group_empty() {
-    let book = book(&[("a/x", "1 voter index:1"), ("a/y", "1 voter"), ("b/z", "delete")]);
-    let ids: Vec<_> = book.rules().map(|rule| &rule.id[..]).collect();
+    let config = rule_config(&[("a/x", "1 voter index:1"), ("a/y", "1 voter"), ("b/z", "delete")]);
+    let ids: Vec<_> = config.rules().map(|rule| &rule.id[..]).collect();
     assert_eq!(ids, ["y", "x", "default"]);
-    assert_eq!(book.bundles().len(), 2);
+    assert_eq!(config.bundles().len(), 2);
 }

@@ -281,7 +281,7 @@ impl Runner {
                 self.carry_out(context, decision, |safe_point| safe_point.to_string())
             }
             Command::Tell { region, store } => {
-                self.tell(context, RegionId::new(*region), StoreId::new(*store))
+                self.push_next_step(context, RegionId::new(*region), StoreId::new(*store))
             }
             Command::Beat { .. } => self.beat(command, context),
             Command::Tick => {
@@ -302,7 +302,7 @@ impl Runner {
                         told += &self.tell(context, region, store)?;
                     }
                 }
-                Ok(told)
+                Ok(output)
             }
             other => self.restart(other, context),
         }
@@ -354,16 +354,16 @@ impl Runner {
         if !self.cluster.placement.needs_step(id, self.now()) {
             return Ok(String::new());
         }
-        self.tell(context, id, leader.expect("the heartbeat was accepted").store())
+        self.push_next_step(context, id, leader.expect("the heartbeat was accepted").store())
     }
 
-    fn tell(&mut self, context: &Context, region: RegionId, store: StoreId) -> Outcome {
+    fn push_next_step(&mut self, context: &Context, region: RegionId, store: StoreId) -> Outcome {
         let now = self.now();
         let decision = self.cluster.placement.next_step(region, store, now);
         self.carry_out(context, decision, print_instruction)
     }
 
-    /// Heartbeats and reports; else [`Runner::look`].
+    /// Heartbeats and reports; else [`Runner::query`].
     fn report(&mut self, command: &Command) -> Outcome {
         match command {
             Command::StoreBeat { id, disk, free } => {
@@ -380,13 +380,13 @@ impl Runner {
                 let now = self.now();
                 self.cluster.placement.report_split(regions, now).map_err(described)?;
             }
-            question => return self.look(question),
+            query => return self.query(query),
         }
         Ok(String::new())
     }
 
     /// Queries.
-    fn look(&self, command: &Command) -> Outcome {
+    fn query(&self, command: &Command) -> Outcome {
         match command {
             Command::Settings => {
                 let settings = self.cluster.placement.meta().map_err(described)?;
@@ -622,7 +622,7 @@ mod zones;
 #[test]
 fn the_cluster_matches_the_golden_scripts() {
     let mut scripts: Vec<_> = std::fs::read_dir("src/cluster/scripts/events")
-        .expect("the folder is part of the crate")
+        .expect("the directory is part of the crate")
         .map(|entry| entry.expect("readable").path())
         .collect();
     scripts.sort();

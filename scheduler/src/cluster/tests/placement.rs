@@ -251,14 +251,16 @@ impl goldenscript::Runner for World {
             &Command::Traffic { ref regions, written, keys_read, one_key } => {
                 for id in regions.split(' ') {
                     let id = RegionId::new(id.parse().expect("a number"));
-                    self.traffic
-                        .insert(id, Traffic { written, keys_read, one_key, told: self.tenths });
+                    self.traffic.insert(
+                        id,
+                        Traffic { written, keys_read, one_key, reported_until: self.tenths },
+                    );
                 }
                 Ok(String::new())
             }
             Command::Tick => {
-                let told = self.tick();
-                Ok(told
+                let instructions = self.tick();
+                Ok(instructions
                     .into_iter()
                     .map(|instruction| print_instruction(Some(instruction)) + "\n")
                     .collect())
@@ -430,8 +432,10 @@ impl World {
             ..RegionHeartbeatRequest::default()
         };
         self.regions.insert(id, Truth { report, empty: BTreeSet::new() });
-        let told = self.report(id);
-        Ok(told.map(|instruction| print_instruction(Some(instruction)) + "\n").unwrap_or_default())
+        let instruction = self.report(id);
+        Ok(instruction
+            .map(|instruction| print_instruction(Some(instruction)) + "\n")
+            .unwrap_or_default())
     }
 
     fn load(&mut self, regions: &str, size: Option<u64>, flow: [Option<u64>; 2]) -> Outcome {
@@ -579,13 +583,13 @@ impl World {
                 let several = self.take(decision)?;
                 return Ok(print_several(&several));
             }
-            question => return self.look(question),
+            query => return self.query(query),
         };
         self.take(decision)?;
         Ok(String::new())
     }
 
-    fn look(&self, command: &Command) -> Outcome {
+    fn query(&self, command: &Command) -> Outcome {
         let now = self.now();
         let cluster = &self.cluster;
         let lines: Vec<String> = match command {
@@ -652,7 +656,7 @@ impl World {
     }
 }
 
-fn parse_wish(text: &str) -> AdminRequest {
+fn parse_admin_request(text: &str) -> AdminRequest {
     let words: Vec<&str> = text.split(' ').collect();
     let store = |place: usize| StoreId::new(words[place].parse().expect("a number"));
     match words[0] {
@@ -697,7 +701,7 @@ fn print_several(several: &crate::cluster::placement::scatter::BatchOutcome) -> 
 
 fn scripts() -> Vec<std::path::PathBuf> {
     let mut scripts: Vec<_> = std::fs::read_dir("src/cluster/scripts/placement")
-        .expect("the folder is part of the crate")
+        .expect("the directory is part of the crate")
         .map(|entry| entry.expect("readable").path())
         .collect();
     scripts.sort();

@@ -158,12 +158,12 @@ fn assert_never_stuck(texts: &[String]) {
 /// Under these rules, some placements need several role changes for one slot. The last cannot be obeyed.
 #[test]
 fn no_placement_is_stuck_if_role_changes_would_fill_a_slot() {
-    for book in [
+    for rules in [
         "2 voter zone!=a; 2 learner zone=c; 1 learner",
         "1 voter zone!=c; 1 voter zone=c; 3 learner zone=a; 2 learner zone!=a",
         "2 voter zone!=a; 2 learner zone=c; 2 learner zone=b; 1 learner",
     ] {
-        assert_never_stuck(&book.split("; ").map(String::from).collect::<Vec<_>>());
+        assert_never_stuck(&rules.split("; ").map(String::from).collect::<Vec<_>>());
     }
 }
 
@@ -174,7 +174,7 @@ proptest! {
     #[test]
     #[ignore = "slow"]
     fn satisfiable_rules_are_satisfied_and_scheduling_comes_to_rest(
-        books in prop::collection::vec(
+        rule_sets in prop::collection::vec(
             (
                 any_rule(&["leader", "voter"]),
                 prop::collection::vec(any_rule(&["voter", "follower", "learner"]), 0..=2),
@@ -184,7 +184,7 @@ proptest! {
     ) {
         let mut world = seven_stores(5);
 
-        for (first, others) in books {
+        for (first, others) in rule_sets {
             set_rules(&mut world, &[vec![first], others].concat());
             world.run_for(10);
 

@@ -16,7 +16,7 @@ pub(super) struct Traffic {
     /// If all traffic goes to the last key: the MiB of that key's versions.
     pub(super) one_key: Option<u64>,
     /// The time up to which it has been reported, in tenths of a second.
-    pub(super) told: u64,
+    pub(super) reported_until: u64,
 }
 
 pub(super) struct World {
@@ -120,10 +120,11 @@ impl World {
         if self.silent.contains(&store.get()) {
             return None;
         }
-        if let Some(Traffic { written, keys_read, told, .. }) = self.traffic.get_mut(&id) {
-            report.bytes_written = *written * (self.tenths - *told) / 10;
-            report.keys_read = *keys_read * (self.tenths - *told) / 10;
-            *told = self.tenths;
+        if let Some(Traffic { written, keys_read, reported_until, .. }) = self.traffic.get_mut(&id)
+        {
+            report.bytes_written = *written * (self.tenths - *reported_until) / 10;
+            report.keys_read = *keys_read * (self.tenths - *reported_until) / 10;
+            *reported_until = self.tenths;
         }
         let now = self.now();
         self.cluster.placement.region_heartbeat(report, now).expect("the truth is accepted");
@@ -133,7 +134,7 @@ impl World {
     /// Makes leaders report the replicas on these stores as down, or as back up.
     pub(super) fn miss(&mut self, stores: &[u64], is_missing: bool) {
         let is_there = |peer: &Peer| stores.contains(&peer.store_id);
-        let mut told = Vec::new();
+        let mut reports = Vec::new();
         for truth in self.regions.values_mut() {
             let report = &mut truth.report;
             let before = report.down_peers.clone();
@@ -143,11 +144,11 @@ impl World {
             let stats = |peer: &Peer| PeerStats { peer: Some(*peer), down_seconds: 1 };
             report.down_peers.extend(missed.map(stats));
             if report.down_peers != before {
-                told.push(report.clone());
+                reports.push(report.clone());
             }
         }
         let now = self.now();
-        for report in told {
+        for report in reports {
             let leader = report.leader.map_or(0, |leader| leader.store_id);
             if !self.silent.contains(&leader) {
                 self.cluster
@@ -158,7 +159,7 @@ impl World {
         }
     }
 
-    pub(super) fn tell(&mut self, id: RegionId, store: StoreId) -> Option<Instruction> {
+    pub(super) fn next_instruction(&mut self, id: RegionId, store: StoreId) -> Option<Instruction> {
         let now = self.now();
         let decision = self
             .cluster
@@ -174,13 +175,13 @@ impl World {
         self.take(decision).expect("no refusal");
         let speak = self.stats.keys().filter(|id| !self.silent.contains(id));
         let stores: Vec<StoreId> = speak.copied().map(StoreId::new).collect();
-        let mut told = Vec::new();
+        let mut instructions = Vec::new();
         for store in stores {
             for region in self.cluster.placement.take_queued_steps(store, usize::MAX) {
                 told.extend(self.tell(region, store));
             }
         }
-        told
+        instructions
     }
 
     /// Executes an instruction and any that follow from it.
@@ -193,7 +194,8 @@ impl World {
             if let StepCommand::Merge(target) = &instruction.command {
                 return self.merge(id, target.region_id());
             }
-            let truth = self.regions.get_mut(&id).expect("it is told about a region that there is");
+            let truth =
+                self.regions.get_mut(&id).expect("the instruction is for an existing region");
             if !apply(truth, &instruction.command) {
                 return;
             }
@@ -233,11 +235,11 @@ impl World {
 
     /// Ticks the cluster. Leaders execute the instructions unless `is_quiet`.
     pub(super) fn work(&mut self, is_quiet: bool) {
-        let told = self.tick();
+        let instructions = self.tick();
         if is_quiet {
             return;
         }
-        for instruction in told {
+        for instruction in instructions {
             self.carry_out(instruction);
         }
         let catching_up: Vec<RegionId> = self

@@ -7,7 +7,7 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use tonic::transport::Channel;
 
 use super::harness::Served;
-use super::http::{send, tell};
+use super::http::{call_api, send};
 use crate::config::SchedulerConfig;
 use crate::server::{Gateway, Routes, Security};
 
@@ -38,7 +38,7 @@ async fn status(address: std::net::SocketAddr, headers: &str, body: &str) -> u16
 }
 
 async fn is_halted(served: &Served) -> bool {
-    let (_, settings) = tell(served, "GET", "/config/schedule", "").await;
+    let (_, settings) = call_api(served, "GET", "/config/schedule", "").await;
     settings["halt-scheduling"].to_string().contains("true")
 }
 

@@ -12,7 +12,7 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use tonic::Code;
 
 use super::harness::Served;
-use super::http::{get, tell};
+use super::http::{call_api, get};
 use crate::config::SchedulerConfig;
 
 /// Sends a report as store 1 and returns the response.
@@ -88,11 +88,11 @@ async fn clients_drive_gc_with_barriers_and_safe_point_advances() {
         include_global_gc_barriers: true,
         ..GetGcStateRequest::default()
     };
-    let told = client.get_gc_state(ask).await.expect("ask").into_inner();
-    let state = told.gc_state.expect("there is one");
+    let response = client.get_gc_state(ask).await.expect("ask").into_inner();
+    let state = response.gc_state.expect("there is one");
     assert_eq!((state.txn_safe_point, state.gc_safe_point), (60, 50));
     assert_eq!(state.gc_barriers.len(), 1);
-    assert_eq!(told.global_gc_barriers.expect("asked for").barriers.len(), 1);
+    assert_eq!(response.global_gc_barriers.expect("asked for").barriers.len(), 1);
     let ask = GetGcSafePointRequest { header: served.header() };
     assert_eq!(client.get_gc_safe_point(ask).await.expect("ask").into_inner().safe_point, 50);
     the_marks_of_the_cluster_hold_in_a_keyspace(&served).await;
@@ -126,9 +126,9 @@ async fn what_was_set_survives(served: Served) {
         ..GetAllKeyspacesGcStatesRequest::default()
     };
     let mut client = served.client().await;
-    let told = client.get_all_keyspaces_gc_states(ask).await.expect("ask").into_inner();
-    assert_eq!(told.gc_states[0].txn_safe_point, 60, "it survives");
-    assert_eq!(told.gc_states[0].gc_barriers[0].barrier_id, "backup");
+    let response = client.get_all_keyspaces_gc_states(ask).await.expect("ask").into_inner();
+    assert_eq!(response.gc_states[0].txn_safe_point, 60, "it survives");
+    assert_eq!(response.gc_states[0].gc_barriers[0].barrier_id, "backup");
     let delete = DeleteGcBarrierRequest {
         header: served.header(),
         barrier_id: "backup".to_string(),
@@ -154,7 +154,7 @@ async fn what_was_set_survives(served: Served) {
     }
     // One command deletes a barrier of any scope.
     for is_there in [true, false] {
-        let (status, answer) = tell(&served, "DELETE", "/gc/barrier/all", "").await;
+        let (status, answer) = call_api(&served, "DELETE", "/gc/barrier/all", "").await;
         assert_eq!(status == 200, is_there, "{answer}");
     }
 }
@@ -170,8 +170,8 @@ async fn a_store_is_led_through_a_round() {
     let raise = UpdateGcSafePointRequest { header: served.header(), safe_point: 77 };
     served.client().await.update_gc_safe_point(raise).await.expect("raise");
 
-    let heard = report(&served, ReportRequest::default()).await;
-    assert_eq!((heard.safe_point, heard.resolve_to), (77, 0));
+    let response = report(&served, ReportRequest::default()).await;
+    assert_eq!((response.safe_point, response.resolve_to), (77, 0));
     let enforced = ReportRequest { enforced: 77, ..ReportRequest::default() };
     report_until(&served, enforced.clone(), |order| order.resolve_to == 77).await;
     let free = ReportRequest {
@@ -197,11 +197,11 @@ async fn a_store_is_led_through_a_round() {
     report(&served, busy.clone()).await;
     let status = get(&served, "/gc/status").await;
     assert_eq!((&status["phase"], &status["last_round"]), (&json!("collecting"), &Value::Null));
-    let said = json!({
+    let reported = json!({
         "store_id": 1, "keeps": 77, "collecting_to": 77, "regions": 5, "regions_left": 3,
         "records_dropped": 9, "obstacle": "a region has no leader", "silent_ms": 0,
     });
-    assert_eq!(status["stores"], json!([said]));
+    assert_eq!(status["stores"], json!([reported]));
     report(&served, ReportRequest { regions_left: 0, ..busy }).await;
     let status = get(&served, "/gc/status").await;
     assert_eq!(

@@ -141,8 +141,8 @@ async fn a_connection_whose_client_answers_no_ping_is_closed() {
     let mut client = TcpStream::connect(served.address).await.expect("connect");
     client.write_all(HELLO).await.expect("it is read");
     let minute = Duration::from_secs(60);
-    let mut said = Vec::new();
-    let closed = tokio::time::timeout(minute, client.read_to_end(&mut said)).await;
+    let mut received = Vec::new();
+    let closed = tokio::time::timeout(minute, client.read_to_end(&mut received)).await;
     // Any kind of close will do.
     drop(closed.expect("it would stay open for ever"));
 }

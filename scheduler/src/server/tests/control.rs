@@ -8,14 +8,14 @@ use skerry_proto::metapb::{Peer, Store, StoreLabel};
 use skerry_proto::pdpb::*;
 
 use super::harness::{Served, region, store, with_timeout};
-use super::http::{get, tell, whole_state};
+use super::http::{call_api, get, whole_state};
 use crate::config::SchedulerConfig;
 
 /// Four stores that are up; region 2 has replicas on the first three and is led from store 1.
 pub(super) async fn cluster_of_four() -> Served {
     let served = Served::start().await;
     served.bootstrap().await;
-    let halt = tell(&served, "POST", "/config", r#"{"schedule.halt-scheduling": true}"#).await;
+    let halt = call_api(&served, "POST", "/config", r#"{"schedule.halt-scheduling": true}"#).await;
     assert_eq!(halt.0, 200, "{}", halt.1);
     for id in 1..=4 {
         if id > 1 {
@@ -38,7 +38,7 @@ pub(super) async fn cluster_of_four() -> Served {
 pub(super) async fn assert_refused(served: &Served, refusals: &[(&str, &str, &str, u16, &str)]) {
     let before = whole_state(served).await;
     for (method, path, body, wanted, words) in refusals {
-        let (status, answer) = tell(served, method, path, body).await;
+        let (status, answer) = call_api(served, method, path, body).await;
         let sentence = answer["error"].as_str().unwrap_or_default().to_string();
         assert_eq!(status, *wanted, "{method} {path} {body}: {answer}");
         assert!(sentence.contains(words), "{method} {path} {body}: {sentence}");
@@ -48,7 +48,7 @@ pub(super) async fn assert_refused(served: &Served, refusals: &[(&str, &str, &st
 
 pub(super) async fn assert_done(served: &Served, method: &str, path: &str, body: Value) -> Value {
     let text = if body.is_null() { String::new() } else { body.to_string() };
-    let (status, answer) = tell(served, method, path, &text).await;
+    let (status, answer) = call_api(served, method, path, &text).await;
     assert_eq!(status, 200, "{method} {path} {body}: {answer}");
     answer
 }
@@ -56,8 +56,11 @@ pub(super) async fn assert_done(served: &Served, method: &str, path: &str, body:
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_is_created_listed_and_cancelled() {
     let served = cluster_of_four().await;
-    let wish = json!({ "name": "add-peer", "region_id": 2, "store_id": 4 });
-    assert_eq!(assert_done(&served, "POST", "/operators", wish).await, "The operator is created.");
+    let request = json!({ "name": "add-peer", "region_id": 2, "store_id": 4 });
+    assert_eq!(
+        assert_done(&served, "POST", "/operators", request).await,
+        "The operator is created."
+    );
     let shown = get(&served, "/operators/2").await;
     let sentence = shown.as_str().expect("a sentence").to_string();
     assert!(sentence.starts_with("admin-add-peer of region 2: add learner"), "{sentence}");
@@ -98,7 +101,7 @@ async fn an_operator_is_created_listed_and_cancelled() {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_kinds_of_operators_are_understood() {
     let served = cluster_of_four().await;
-    let wishes = [
+    let requests = [
         json!({ "name": "transfer-leader", "region_id": 2, "to_store_id": 2 }),
         json!({ "name": "transfer-peer", "region_id": 2, "from_store_id": 3, "to_store_id": 4 }),
         json!({ "name": "transfer-region", "region_id": 2, "to_store_ids": [1, 2, 4] }),
@@ -108,9 +111,9 @@ async fn all_kinds_of_operators_are_understood() {
         json!({ "name": "split-region", "region_id": 2, "policy": "usekey", "keys": ["6D"] }),
     ];
 
-    for wish in wishes {
-        let wanted = format!("admin-{} of region 2", wish["name"].as_str().expect("text"));
-        assert_done(&served, "POST", "/operators", wish).await;
+    for request in requests {
+        let wanted = format!("admin-{} of region 2", request["name"].as_str().expect("text"));
+        assert_done(&served, "POST", "/operators", request).await;
         let shown = get(&served, "/operators/2").await.to_string();
         assert!(shown.contains(&wanted), "{shown}");
         assert_done(&served, "DELETE", "/operators/2", Value::Null).await;
@@ -537,8 +540,8 @@ async fn regions_are_listed_by_their_problem() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_split_that_no_store_performs_is_given_up() {
     let served = cluster_of_four().await;
-    let wish = json!({ "split_keys": ["6D"] });
-    let answer = with_timeout(assert_done(&served, "POST", "/regions/split", wish)).await;
+    let request = json!({ "split_keys": ["6D"] });
+    let answer = with_timeout(assert_done(&served, "POST", "/regions/split", request)).await;
     assert_eq!(answer, json!({ "processed-percentage": 0, "regions-id": [] }));
 }
 

@@ -174,7 +174,7 @@ async fn no_decision_is_visible_before_it_is_durable() {
 
     assert!(!raised.is_finished());
     let seen = || inside.leader_state.cluster().gc_safe_point().expect("there is a cluster");
-    assert_eq!(seen(), 0, "a client that asked now would be told what may be lost");
+    assert_eq!(seen(), 0, "a client that asked now would see what may be lost");
 
     drop(disk);
     assert_eq!(with_timeout(raised).await.expect("no panic").expect("it may rise"), 50);

@@ -39,7 +39,12 @@ pub(super) async fn ask(served: &Served, method: &str, path: &str) -> (u16, Stri
 }
 
 /// Status and JSON of a request under `/pd/api/v1` with a body.
-pub(super) async fn tell(served: &Served, method: &str, path: &str, body: &str) -> (u16, Value) {
+pub(super) async fn call_api(
+    served: &Served,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> (u16, Value) {
     let length = body.len();
     // Like `curl -d`, send a content type other than JSON.
     let request = format!(

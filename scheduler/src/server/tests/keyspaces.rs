@@ -8,7 +8,7 @@ use skerry_proto::pdpb::*;
 use skerry_proto::types::Ts;
 
 use super::harness::{Served, store};
-use super::http::tell;
+use super::http::call_api;
 use crate::state::keyspace::VERSION_LABEL;
 
 /// The scope of a client without a keyspace.
@@ -125,7 +125,7 @@ async fn a_keyspace_holds_the_cluster_safe_point_back_until_it_is_archived() {
     let held = advance(&served, CLUSTER, 100).await;
     assert_eq!(held.blocker_description, r#"barrier "keyspace-1:backup" at 20"#);
 
-    assert_eq!(tell(&served, "DELETE", "/gc/barrier/keyspace-1:backup", "").await.0, 200);
+    assert_eq!(call_api(&served, "DELETE", "/gc/barrier/keyspace-1:backup", "").await.0, 200);
 
     for (state, reached) in [(KeyspaceState::Disabled, 50), (KeyspaceState::Archived, 100)] {
         let request = UpdateKeyspaceStateRequest {

@@ -158,7 +158,7 @@ async fn every_kind_of_lookup_returns_the_whole_region() {
     let pending_peers = beat.pending_peers;
     let down_peers = beat.down_peers;
     let whole = Region { region: Some(first), leader, down_peers, pending_peers };
-    let told = |answer: GetRegionResponse| Region {
+    let region_of = |answer: GetRegionResponse| Region {
         region: answer.region,
         leader: answer.leader,
         down_peers: answer.down_peers,
@@ -171,7 +171,7 @@ async fn every_kind_of_lookup_returns_the_whole_region() {
     let by_id = GetRegionByIdRequest { header: header.clone(), region_id: 2 };
     let by_id = client.get_region_by_id(by_id).await.expect("ask").into_inner();
     for answer in [served.region("a").await, previous, by_id] {
-        assert_eq!(told(answer), whole);
+        assert_eq!(region_of(answer), whole);
     }
     let scan = ScanRegionsRequest { header: header.clone(), limit: 1, ..Default::default() };
     let scan = client.scan_regions(scan).await.expect("scan").into_inner();

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use skerry_proto::etcdserverpb::RangeRequest;
 
 use super::harness::{Served, region, with_timeout};
-use super::http::{ask, send, tell};
+use super::http::{ask, call_api, send};
 use crate::cluster::Decision;
 use crate::state::records::Record;
 
@@ -64,9 +64,9 @@ async fn findings_follow_the_cluster_and_the_worst_comes_first() {
     );
     assert_eq!(findings[1]["regions"], json!([2, 4]));
 
-    tell(&served, "POST", "/config", r#"{"max-replicas":1}"#).await;
+    call_api(&served, "POST", "/config", r#"{"max-replicas":1}"#).await;
     until_findings(&served, &[]).await;
-    tell(&served, "POST", "/config", r#"{"halt-scheduling":true}"#).await;
+    call_api(&served, "POST", "/config", r#"{"halt-scheduling":true}"#).await;
     until_findings(&served, &["Scheduling is halted"]).await;
 
     served.run_for_seconds(11);

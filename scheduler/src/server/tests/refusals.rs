@@ -10,7 +10,7 @@ use tonic::Code;
 
 use super::control::cluster_of_four;
 use super::harness::{Served, region, store, with_timeout};
-use super::http::{get, tell, whole_state};
+use super::http::{call_api, get, whole_state};
 
 /// The valid state of region 2: three replicas, led from store 1.
 fn whole() -> Region {
@@ -38,7 +38,7 @@ async fn reason_against(served: &Served, beat: RegionHeartbeatRequest) -> String
         let answer = with_timeout(answers.message()).await.expect("good").expect("open");
         match answer.header.expect("always").error {
             Some(error) => return error.message,
-            None => assert_eq!(answer.region_id, 0, "a refused heartbeat is told to do nothing"),
+            None => assert_eq!(answer.region_id, 0, "a refused heartbeat gets no instruction"),
         }
     }
 }
@@ -100,7 +100,7 @@ async fn heartbeats_of_invalid_regions_are_refused() {
 async fn requests_from_unknown_or_removed_stores_are_refused() {
     let served = cluster_of_four().await;
     // Store 4 is empty, so it becomes a tombstone at once.
-    assert_eq!(tell(&served, "DELETE", "/store/4", "").await.0, 200);
+    assert_eq!(call_api(&served, "DELETE", "/store/4", "").await.0, 200);
     while get(&served, "/store/4").await["store"]["state_name"] != "Tombstone" {
         tokio::task::yield_now().await;
     }
@@ -110,14 +110,14 @@ async fn requests_from_unknown_or_removed_stores_are_refused() {
         let stats = Some(StoreStats { store_id: id, ..StoreStats::default() });
         let request = StoreHeartbeatRequest { header: served.header(), stats };
         let answer = served.client().await.store_heartbeat(request).await.expect("StoreHeartbeat");
-        let heard = reason(answer.into_inner().header);
-        assert!(heard.contains(words), "{heard}");
+        let message = reason(answer.into_inner().header);
+        assert!(message.contains(words), "{message}");
 
         // Accepting its lock report could drop versions that are still needed.
         let report = ReportRequest { header: served.header(), store_id: id, ..Default::default() };
         let mut gc = GcClient::connect(served.url()).await.expect("connect");
-        let heard = reason(gc.report(report).await.expect("Report").into_inner().header);
-        assert!(heard.contains(words), "{heard}");
+        let message = reason(gc.report(report).await.expect("Report").into_inner().header);
+        assert!(message.contains(words), "{message}");
     }
 
     for (exclude_tombstone_stores, listed) in [(true, vec![1, 2, 3]), (false, vec![1, 2, 3, 4])] {

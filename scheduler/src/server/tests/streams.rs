@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use super::browsers::follower_of;
 use super::control::cluster_of_four;
 use super::harness::{Served, region, store, with_timeout};
-use super::http::tell;
+use super::http::call_api;
 use crate::config::SchedulerConfig;
 
 /// The smallest and the largest version of a response.
@@ -161,7 +161,7 @@ async fn a_heartbeat_is_seen_at_once_and_a_stale_one_is_refused_on_the_stream() 
     let stale = served.report(region(2, 2, "", ""));
     let speaker = stale.leader;
     beats.send(stale).await.expect("open");
-    let refused = told(&mut answers).await;
+    let refused = next_instruction(&mut answers).await;
     assert_eq!((refused.region_id, refused.target_peer), (0, speaker));
     let header = refused.header.expect("always");
     assert_eq!(header.cluster_id, served.cluster_id);
@@ -188,7 +188,9 @@ async fn a_heartbeat_is_seen_at_once_and_a_stale_one_is_refused_on_the_stream() 
 }
 
 /// The next message that is not a keep-alive.
-async fn told(answers: &mut tonic::Streaming<RegionHeartbeatResponse>) -> RegionHeartbeatResponse {
+async fn next_instruction(
+    answers: &mut tonic::Streaming<RegionHeartbeatResponse>,
+) -> RegionHeartbeatResponse {
     loop {
         let answer = with_timeout(answers.message()).await.expect("good").expect("open");
         if answer.target_peer.is_some() {
@@ -217,7 +219,7 @@ async fn a_leader_gets_its_instruction_when_a_store_comes_up_and_with_each_heart
     let join = PutStoreRequest { header: served.header(), store: Some(store(4)) };
     served.client().await.put_store(join).await.expect("PutStore");
     served.store_beat(4).await;
-    let first = tokio::time::timeout(Duration::from_secs(5), told(&mut answers)).await;
+    let first = tokio::time::timeout(Duration::from_secs(5), next_instruction(&mut answers)).await;
     let first = first.expect("it does not wait for the next look that is due");
     assert_eq!((first.region_id, first.target_peer), (2, leader));
     assert_eq!(first.region_epoch, Some(RegionEpoch { conf_ver: 1, version: 3 }));
@@ -227,7 +229,7 @@ async fn a_leader_gets_its_instruction_when_a_store_comes_up_and_with_each_heart
     assert_eq!(change.change_type(), ConfChangeType::AddLearnerNode);
     assert_eq!((learner.store_id, learner.role()), (4, PeerRole::Learner));
     beats.send(report).await.expect("open");
-    assert_eq!(told(&mut answers).await.change_peer, Some(change), "the same again");
+    assert_eq!(next_instruction(&mut answers).await.change_peer, Some(change), "the same again");
 
     // A joint configuration.
     let mut joint = region(2, 3, "", "");
@@ -235,7 +237,7 @@ async fn a_leader_gets_its_instruction_when_a_store_comes_up_and_with_each_heart
     joint.peers[0].set_role(PeerRole::DemotingVoter);
     joint.peers.push(Peer { role: PeerRole::IncomingVoter.into(), ..learner });
     beats.send(served.report(joint)).await.expect("open");
-    let leave = told(&mut answers).await;
+    let leave = next_instruction(&mut answers).await;
     assert_eq!((leave.change_peer, leave.change_peer_v2), (None, Some(ChangePeerV2::default())));
 
     // No other store got an instruction, and the id is not reused.
@@ -256,17 +258,18 @@ async fn a_leader_is_sent_the_transfer_target_and_the_replicas_to_exchange() {
     let mut whole = region(2, 1, "", "");
     whole.peers.extend((2..=3).map(|store_id| Peer { id: 10 + store_id, store_id, role: 0 }));
     beats.send(served.report(whole.clone())).await.expect("open");
-    let wish = r#"{"name": "transfer-leader", "region_id": 2, "to_store_id": 3}"#;
-    assert_eq!(tell(&served, "POST", "/operators", wish).await.0, 200);
-    let order = told(&mut answers).await;
+    let operator = r#"{"name": "transfer-leader", "region_id": 2, "to_store_id": 3}"#;
+    assert_eq!(call_api(&served, "POST", "/operators", operator).await.0, 200);
+    let order = next_instruction(&mut answers).await;
     assert_eq!(order.transfer_leader.expect("a transfer").peer, Some(whole.peers[2]));
-    assert_eq!(tell(&served, "DELETE", "/operators/2", "").await.0, 200);
+    assert_eq!(call_api(&served, "DELETE", "/operators/2", "").await.0, 200);
 
-    let wish = r#"{"name": "transfer-peer", "region_id": 2, "from_store_id": 3, "to_store_id": 4}"#;
-    assert_eq!(tell(&served, "POST", "/operators", wish).await.0, 200);
+    let operator =
+        r#"{"name": "transfer-peer", "region_id": 2, "from_store_id": 3, "to_store_id": 4}"#;
+    assert_eq!(call_api(&served, "POST", "/operators", operator).await.0, 200);
     let learner = loop {
         // The transfer may be resent.
-        if let Some(change) = told(&mut answers).await.change_peer {
+        if let Some(change) = next_instruction(&mut answers).await.change_peer {
             break change.peer.expect("named");
         }
     };
@@ -274,7 +277,7 @@ async fn a_leader_is_sent_the_transfer_target_and_the_replicas_to_exchange() {
     whole.region_epoch = Some(RegionEpoch { conf_ver: 2, version: 1 });
     beats.send(served.report(whole)).await.expect("open");
     let exchange = loop {
-        if let Some(exchange) = told(&mut answers).await.change_peer_v2 {
+        if let Some(exchange) = next_instruction(&mut answers).await.change_peer_v2 {
             break exchange;
         }
     };
@@ -308,7 +311,10 @@ async fn a_disk_of_the_scheduler_that_hangs_holds_up_no_report() {
     }
 
     drop(disk);
-    assert_eq!(told(&mut answers).await.region_epoch, region(2, 5, "", "").region_epoch);
+    assert_eq!(
+        next_instruction(&mut answers).await.region_epoch,
+        region(2, 5, "", "").region_epoch
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -334,7 +340,8 @@ async fn a_region_is_split_on_request_and_its_operator_is_shown() {
     };
     let mut client = served.client().await;
     let asked = tokio::spawn(async move { client.split_regions(split).await });
-    let order = told(&mut answers).await.split_region.expect("the leader is to cut its region");
+    let order =
+        next_instruction(&mut answers).await.split_region.expect("the leader is to cut its region");
     assert_eq!((order.policy(), order.keys), (CheckPolicy::Usekey, vec![boundary.clone()]));
     let running = served.client().await.get_operator(request.clone()).await.expect("ask");
     let running = running.into_inner();
@@ -408,7 +415,7 @@ async fn a_follower_passes_heartbeats_on_until_the_leader_changes() {
     for version in [3, 2] {
         reports.send(served.report(region(2, version, "", "m"))).await.expect("open");
     }
-    let answer = told(&mut answers).await;
+    let answer = next_instruction(&mut answers).await;
     assert!(answer.header.is_some_and(|header| header.error.is_some()), "the second is stale");
     assert_eq!(served.region("a").await.region.expect("it is known").end_key, "m");
 

@@ -5,10 +5,10 @@ use skerry_proto::pdpb::{RegionHeartbeatRequest, TimeInterval};
 
 use super::control::{assert_refused, cluster_of_four};
 use super::harness::Served;
-use super::http::{ask, get, tell};
+use super::http::{ask, call_api, get};
 
 async fn done(served: &Served, method: &str, path: &str, body: Value) -> Value {
-    let (status, answer) = tell(served, method, path, &body.to_string()).await;
+    let (status, answer) = call_api(served, method, path, &body.to_string()).await;
     assert_eq!(status, 200, "{method} {path} {body}: {answer}");
     answer
 }
@@ -42,7 +42,7 @@ async fn settings_that_do_nothing_here_are_taken_with_a_word() {
     let answer = done(&served, "POST", "/config", change).await;
     assert!(answer.as_str().expect("words").contains("patrol-region-interval"), "{answer}");
     assert_eq!(get(&served, "/config/schedule").await["leader-schedule-limit"], 9);
-    let wrong = tell(&served, "POST", "/config", r#"{"max-merge-region-sise": 1}"#).await;
+    let wrong = call_api(&served, "POST", "/config", r#"{"max-merge-region-sise": 1}"#).await;
     assert_eq!(wrong.0, 400, "{}", wrong.1);
 }
 
@@ -81,7 +81,7 @@ async fn an_unsupported_pd_endpoint_is_explained_in_a_sentence() {
     for (path, words) in
         [("/tso/allocator/transfer/pd-1", "the leader issues"), ("/admin/log", "log.level")]
     {
-        let (status, answer) = tell(&served, "POST", path, "{}").await;
+        let (status, answer) = call_api(&served, "POST", path, "{}").await;
         let sentence = answer["error"].as_str().unwrap_or_default();
         assert!(status == 412 && sentence.contains(words), "{path}: {status} {answer}");
     }
@@ -112,11 +112,11 @@ async fn replicas_are_listed_and_moved_by_their_roles() {
         assert_eq!(get(&served, &format!("/regions/store/2?type={kind}")).await["count"], count);
     }
 
-    let wish = json!({
+    let operator = json!({
         "name": "transfer-region", "region_id": 2,
         "to_store_ids": [1, 2, 3], "peer_roles": ["follower", "voter", "leader"],
     });
-    done(&served, "POST", "/operators", wish).await;
+    done(&served, "POST", "/operators", operator).await;
     let running = get(&served, "/operators?object=true").await;
     assert_eq!(running[0]["steps"], json!(["transfer leader to store 3"]));
 

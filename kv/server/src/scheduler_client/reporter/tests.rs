@@ -127,7 +127,7 @@ async fn a_region_report_carries_what_the_leader_knows() {
     let flow = reporter.take_flow();
     assert_eq!((flow.written.bytes, flow.written.keys), (300, 15), "of all regions");
     assert_eq!((flow.read.bytes, flow.read.keys), (600, 24));
-    assert_eq!(reporter.take_flow().written, DataAmount::default(), "it is told once");
+    assert_eq!(reporter.take_flow().written, DataAmount::default(), "it is reported once");
 }
 
 /// A leader keeps asking until its region is split.
@@ -255,7 +255,7 @@ async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent(
     let region =
         metapb::Region { id: 89, region_epoch, peers: vec![successor], ..Default::default() };
     let orphan = OrphanedPeer { region_id: RegionId::new(7), peer: LEADER };
-    let heard = |id, seconds: i64| metapb::Store {
+    let last_seen = |id, seconds: i64| metapb::Store {
         id,
         last_heartbeat: seconds * 1_000_000_000,
         ..Default::default()
@@ -265,8 +265,9 @@ async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent(
     for id in [89, 7] {
         scheduler.state().regions = vec![(metapb::Region { id, ..region.clone() }, successor)];
         for (seconds, goes) in [(70, false), (90, true)] {
-            let verdict =
-                reporter.tombstone_message(&orphan, &[heard(1, 100), heard(5, seconds)]).await;
+            let verdict = reporter
+                .tombstone_message(&orphan, &[last_seen(1, 100), last_seen(5, seconds)])
+                .await;
             assert_eq!(verdict.ok().flatten().is_some(), goes, "region {id}");
         }
     }
@@ -289,12 +290,12 @@ async fn a_replica_that_the_scheduler_no_longer_lists_is_destroyed() {
         ..Default::default()
     };
     scheduler.state().regions.push((region, successor));
-    let heard = |id, seconds: i64| metapb::Store {
+    let last_seen = |id, seconds: i64| metapb::Store {
         id,
         last_heartbeat: seconds * 1_000_000_000,
         ..Default::default()
     };
-    scheduler.state().stores.insert(5, heard(5, 100));
+    scheduler.state().stores.insert(5, last_seen(5, 100));
 
     ReporterSink(reporter)
         .validate_peers(vec![OrphanedPeer { region_id: RegionId::new(7), peer: LEADER }]);

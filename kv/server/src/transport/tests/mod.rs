@@ -187,7 +187,7 @@ async fn an_unreachable_store_is_reported_to_raft_and_reached_soon_after_it_retu
         time.advance(Duration::from_millis(200)).await;
     }
     wait_until("none of them waits", || transport.dropped_messages() == 45).await;
-    assert!(taken(&losses).len() > 20, "it is told all the time");
+    assert!(taken(&losses).len() > 20, "losses are reported all the time");
 
     let (listener, address) = bind_free_port().await;
     let mut received = listen(listener);

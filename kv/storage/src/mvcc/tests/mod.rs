@@ -389,7 +389,7 @@ fn a_reader_that_knows_of_a_commit_sees_a_long_value_through_its_lock() {
 #[test]
 fn histories_match_the_golden_scripts() {
     for script in std::fs::read_dir("src/mvcc/scripts").expect("there are scripts") {
-        let path = script.expect("a folder lists its files").path();
+        let path = script.expect("a directory lists its files").path();
         goldenscript::run(&mut Runner::default(), &path).expect("the script is as recorded");
     }
 }

@@ -368,7 +368,7 @@ impl Bank {
             Err(error) => {
                 assert!(
                     transfer.reported.is_none(),
-                    "{transfer:?} was told that it has committed: {error}"
+                    "{transfer:?} was reported as committed: {error}"
                 );
                 transfer.stage = Stage::GiveUp;
             }
@@ -389,7 +389,7 @@ impl Bank {
             verify_is_primary: true,
         };
         let Some(answer) = self.write(&check) else { return false };
-        let commit_ts = match answer.expect("the primary key tells") {
+        let commit_ts = match answer.expect("the status check succeeds") {
             TxnStatus::Committed(commit_ts) => commit_ts,
             TxnStatus::RolledBack(_) => Ts::ZERO,
             TxnStatus::Alive { lock: primary, .. }
@@ -400,7 +400,7 @@ impl Bank {
                 let secondaries = CheckSecondaryLocks { keys, start_ts: lock.start_ts };
                 match self.write(&secondaries) {
                     None => return false,
-                    Some(answer) => match answer.expect("secondaries tell") {
+                    Some(answer) => match answer.expect("the check of secondaries succeeds") {
                         SecondaryLocksStatus::Committed(commit_ts) => commit_ts,
                         SecondaryLocksStatus::RolledBack => Ts::ZERO,
                         SecondaryLocksStatus::Locked(locks) => {
@@ -423,13 +423,13 @@ impl Bank {
             let for_update_ts = lock.for_update_ts;
             let _ = self.write(&PessimisticRollback { keys, start_ts, for_update_ts });
         } else if let Some(answer) = self.write(&ResolveLockLite { keys, start_ts, commit_ts }) {
-            answer.expect("what the primary key told is true");
+            answer.expect("the status of the primary key holds");
         }
         false
     }
 
     /// Reads all accounts at one timestamp. Returns `None` if a lock blocks the read.
-    fn look(&mut self, ts: Ts) -> Option<Vec<(Key, Bytes)>> {
+    fn read_accounts(&mut self, ts: Ts) -> Option<Vec<(Key, Bytes)>> {
         let found =
             match self.read_with(Scan::new(Bytes::new(), Bytes::new(), 100, ReadRules::at(ts))) {
                 Ok(scanned) => scanned.entries,
@@ -478,7 +478,7 @@ impl Bank {
             }
             4 => {
                 let ts = self.tick();
-                if let Some(pairs) = self.look(ts) {
+                if let Some(pairs) = self.read_accounts(ts) {
                     self.views.insert(ts, pairs);
                 }
             }
@@ -516,7 +516,7 @@ impl Bank {
 
     fn verify(&mut self) {
         for (ts, pairs) in self.views.clone() {
-            assert_eq!(self.look(ts), Some(pairs), "the view at {ts} changed");
+            assert_eq!(self.read_accounts(ts), Some(pairs), "the view at {ts} changed");
         }
         let view = self.world.view();
         let mut history = BTreeMap::new();
@@ -531,7 +531,7 @@ impl Bank {
             });
             assert_eq!(ends[0], ends[1], "half of {transfer:?}");
             if let Some(reported) = transfer.reported {
-                assert_eq!(ends[0], reported, "{transfer:?} was told something else");
+                assert_eq!(ends[0], reported, "{transfer:?} was reported differently");
             }
             if ends[0] != Ts::ZERO {
                 history.entry(ends[0]).or_insert_with(Vec::new).push(transfer);

@@ -107,7 +107,7 @@ fn a_long_list_of_secondary_keys_is_only_in_the_status_of_its_transaction() {
     drop(effect);
     assert_is_abridged();
 
-    // Without the list, whoever resolves the lock would commit a transaction that may have failed.
+    // Without the list, a lock resolver would commit a transaction that may have failed.
     let primary = key.clone();
     let start_ts = Ts::from(5);
     world

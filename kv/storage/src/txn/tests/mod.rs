@@ -570,7 +570,7 @@ fn shape(wire: &skerry_proto::kvrpcpb::KeyError) -> String {
 #[test]
 fn transactions_match_the_golden_scripts() {
     for script in std::fs::read_dir("src/txn/scripts").expect("there are scripts") {
-        let path = script.expect("a folder lists its files").path();
+        let path = script.expect("a directory lists its files").path();
         if let Err(error) = goldenscript::run(&mut World::new(), &path) {
             panic!("{}: {error}", path.display());
         }

@@ -187,7 +187,9 @@ fn only_an_optimistic_transaction_waits_for_a_lock_that_its_prewrite_meets() {
     world.write(&prewrite(put("k", "v"), Ts::from(20), CommitMode::TwoPhase)).expect("it is free");
     for (for_update_ts, ttl_ms) in [(Ts::ZERO, 3_000), (Ts::from(15), 0)] {
         let late = prewrite(put("k", "v"), Ts::from(10), CommitMode::TwoPhase);
-        let (answer, _) = world.write(&Prewrite { for_update_ts, ..late }).expect("it is told");
+        let (answer, _) = world
+            .write(&Prewrite { for_update_ts, ..late })
+            .expect("a lock is a result, not an error");
         let PrewriteResult::Locked(in_the_way) = answer else { panic!("another one has the key") };
         assert!(matches!(&in_the_way[..], [Error::Locked { lock, .. }] if lock.ttl_ms == ttl_ms));
     }

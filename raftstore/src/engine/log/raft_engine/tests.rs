@@ -235,11 +235,11 @@ fn what_was_compacted_does_not_come_back_when_its_record_was_purged() {
 fn a_full_disk_is_distinguished_from_corruption_and_other_failures() {
     let path = Path::new("raft");
     let full = std::io::Error::new(std::io::ErrorKind::StorageFull, "nospace");
-    let told = |error: raft_engine::Error| engine_error("writing the raft log", path, error);
-    assert!(matches!(told(full.into()), Error::DiskFull { .. }));
+    let convert = |error: raft_engine::Error| engine_error("writing the raft log", path, error);
+    assert!(matches!(convert(full.into()), Error::DiskFull { .. }));
     let again = raft_engine::Error::TryAgain("error when append: nospace".to_string());
-    assert!(matches!(told(again), Error::DiskFull { .. }));
+    assert!(matches!(convert(again), Error::DiskFull { .. }));
     let corrupt = raft_engine::Error::Corruption("checksum".to_string());
-    assert!(matches!(told(corrupt), Error::Corrupted { .. }));
-    assert!(matches!(told(raft_engine::Error::Full), Error::Engine { .. }));
+    assert!(matches!(convert(corrupt), Error::Corrupted { .. }));
+    assert!(matches!(convert(raft_engine::Error::Full), Error::Engine { .. }));
 }

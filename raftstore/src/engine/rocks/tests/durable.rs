@@ -5,7 +5,7 @@ use rocksdb::statistics::Ticker;
 use super::*;
 
 /// Reopens the engine, and returns options whose statistics count WAL syncs.
-fn telling_of_syncs(home: &Path, engine: RocksEngine) -> (RocksEngine, Options) {
+fn with_sync_statistics(home: &Path, engine: RocksEngine) -> (RocksEngine, Options) {
     drop(engine.database);
     let config = &engine.config;
     let shared = &engine.shared;
@@ -22,7 +22,7 @@ fn telling_of_syncs(home: &Path, engine: RocksEngine) -> (RocksEngine, Options) 
 #[test]
 fn the_log_is_synced_whenever_a_caller_relies_on_a_write() {
     let (home, engine) = holding(&[]);
-    let (engine, options) = telling_of_syncs(home.path(), engine);
+    let (engine, options) = with_sync_statistics(home.path(), engine);
 
     let mut before = options.get_ticker_count(Ticker::WalFileSynced);
     let mut is_synced = || {

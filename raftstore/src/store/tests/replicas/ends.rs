@@ -32,7 +32,7 @@ fn a_replica_accepts_a_tombstone_only_from_a_newer_configuration() {
         cluster.machine(member.store_id).store.receive(tombstone(member, conf_ver));
         cluster.settle();
         let status = cluster.machines[&member.store_id].store.peer_statuses().remove(0);
-        assert!(!status.is_destroying, "told by configuration {conf_ver}: {status:?}");
+        assert!(!status.is_destroying, "tombstone of configuration {conf_ver}: {status:?}");
     }
 
     cluster.hanging = None;
@@ -49,7 +49,7 @@ fn a_removed_replica_leaves_only_its_tombstone() {
     let store = cluster.leader(1).0 % 3 + 1;
     let removed = peer(10 + store, store);
     let to_it = |sent: &&RaftMessage| sent.to_peer == Some(removed);
-    let late: Vec<RaftMessage> = cluster.overheard.iter().filter(to_it).cloned().collect();
+    let late: Vec<RaftMessage> = cluster.sent_messages.iter().filter(to_it).cloned().collect();
 
     let change = cluster.begin_admin(1, change_one(ConfChangeType::RemoveNode, removed));
     cluster.settle();
@@ -100,8 +100,8 @@ fn a_leader_that_learns_of_its_removal_serves_no_lease_read() {
     assert_eq!(cluster.read_by_lease(leader, &context, "a").as_deref(), Some("1"));
     // Its destruction starts but cannot finish.
     cluster.stop_applying(leader, 1);
-    let told = tombstone(status.peer, status.region.epoch().conf_ver + 1);
-    cluster.machine(leader).store.receive(told);
+    let removal = tombstone(status.peer, status.region.epoch().conf_ver + 1);
+    cluster.machine(leader).store.receive(removal);
     cluster.settle();
     assert_eq!(cluster.value_on(leader, "a").as_deref(), Some("1"));
     assert_eq!(cluster.read_by_lease(leader, &context, "a"), None);

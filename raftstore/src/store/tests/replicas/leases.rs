@@ -40,8 +40,8 @@ fn a_leader_that_lags_behind_a_split_serves_no_key_of_the_new_region() {
     cluster.run(5);
 
     for read in reads {
-        let told = read.try_recv();
-        assert!(matches!(told, Ok(Outcome::Refused(_))), "{told:?}");
+        let outcome = read.try_recv();
+        assert!(matches!(outcome, Ok(Outcome::Refused(_))), "{outcome:?}");
     }
 }
 
@@ -81,9 +81,9 @@ fn a_leader_that_transfers_leadership_serves_no_lease_read() {
     let leader = cluster.leader(1).0;
     let context = cluster.context(1);
     assert_eq!(cluster.read_by_lease(leader, &context, "a").as_deref(), Some("1"));
-    let heir = leader % 3 + 1;
-    cluster.muted_to = Some((1, heir));
-    let peer = Some(peer(10 + heir, heir));
+    let transferee = leader % 3 + 1;
+    cluster.muted_to = Some((1, transferee));
+    let peer = Some(peer(10 + transferee, transferee));
     let request = TransferLeaderRequest { peer, ..TransferLeaderRequest::default() };
     done(cluster.admin(1, admin_request::Command::TransferLeader(request)));
     assert_eq!(cluster.leader(1).0, leader);

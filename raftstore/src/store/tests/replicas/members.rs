@@ -105,15 +105,15 @@ fn leadership_is_transferred_to_the_voter_with_the_longest_log() {
 fn a_transferee_with_unapplied_entries_leads_as_soon_as_it_has_applied_them() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
-    let heir = peer(10 + leader % 3 + 1, leader % 3 + 1);
-    cluster.stop_applying(heir.store_id, 1);
+    let transferee = peer(10 + leader % 3 + 1, leader % 3 + 1);
+    cluster.stop_applying(transferee.store_id, 1);
     done(cluster.put(1, "a", "1"));
     cluster.run(3);
-    done(cluster.transfer_to(vec![heir]));
-    assert_eq!(cluster.leader(1).0, leader, "the heir is busy");
+    done(cluster.transfer_to(vec![transferee]));
+    assert_eq!(cluster.leader(1).0, leader, "the transferee is busy");
     cluster.hanging = None;
     cluster.settle();
-    assert_eq!(cluster.leader(1).0, heir.store_id);
+    assert_eq!(cluster.leader(1).0, transferee.store_id);
 }
 
 /// Raft lets a demoted leader keep leading, so its followers would never elect another.

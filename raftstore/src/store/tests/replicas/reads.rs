@@ -41,12 +41,12 @@ fn read_index_contexts_are_unique_even_across_restarts() {
     let mut rounds = 0;
 
     for _ in 0..2 {
-        cluster.overheard.clear();
+        cluster.sent_messages.clear();
         for _ in 0..3 {
             assert!(cluster.get(follower, 1, "a", Consistency::Replica).is_some());
         }
 
-        for sent in &cluster.overheard {
+        for sent in &cluster.sent_messages {
             let message = Message::parse_from_bytes(&sent.message).expect("raft has made it");
             if message.get_msg_type() == MessageType::MsgReadIndex {
                 contexts.insert(message.entries[0].data.clone());
@@ -80,6 +80,6 @@ fn a_lost_read_index_request_is_retried_and_an_unanswered_one_times_out() {
     cluster.run(timeout - 5);
     assert!(read.try_recv().is_err(), "the leader may be back in a moment");
     cluster.run(10);
-    let told = read.try_recv();
-    assert!(matches!(told, Ok(Outcome::Refused(Refusal::Busy(_)))), "{told:?}");
+    let outcome = read.try_recv();
+    assert!(matches!(outcome, Ok(Outcome::Refused(Refusal::Busy(_)))), "{outcome:?}");
 }

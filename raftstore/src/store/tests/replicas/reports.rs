@@ -29,9 +29,9 @@ fn a_new_leader_reports_no_size_that_it_does_not_know() {
     let mut cluster = Cluster::led(3, 3);
     cluster.put_32_kib();
     let former = cluster.leader(1).0;
-    let heir = former % 3 + 1;
-    cluster.hand_over(1, heir);
-    assert_eq!(cluster.reported_kib(heir), [(1, None), (1, Some(32))]);
+    let transferee = former % 3 + 1;
+    cluster.hand_over(1, transferee);
+    assert_eq!(cluster.reported_kib(transferee), [(1, None), (1, Some(32))]);
 
     // One that has measured before knows it, and the parts of a split share it.
     cluster.reported_kib(former);
@@ -41,8 +41,8 @@ fn a_new_leader_reports_no_size_that_it_does_not_know() {
     assert_eq!(cluster.reported_kib(former), [(1, Some(16)), (2, Some(16))]);
 
     // A follower's share may be hours old, and all keys are in one part.
-    cluster.hand_over(1, heir);
-    assert_eq!(cluster.reported_kib(heir), [(1, None), (1, Some(0))]);
+    cluster.hand_over(1, transferee);
+    assert_eq!(cluster.reported_kib(transferee), [(1, None), (1, Some(0))]);
 }
 
 #[test]
@@ -79,12 +79,12 @@ fn a_merged_region_does_not_report_the_size_of_one_part() {
 #[test]
 fn a_late_size_measurement_is_not_distorted_by_overwrites_or_split_checks() {
     let mut cluster = Cluster::led(3, 3);
-    let heir = cluster.leader(1).0 % 3 + 1;
-    cluster.reopen(heir, RaftConfig { split_check_size: ByteSize::kib(8), ..config() });
+    let transferee = cluster.leader(1).0 % 3 + 1;
+    cluster.reopen(transferee, RaftConfig { split_check_size: ByteSize::kib(8), ..config() });
     cluster.run(60);
 
-    cluster.hang(heir, |actor| matches!(actor, Actor::Background));
-    cluster.hand_over(1, heir);
+    cluster.hang(transferee, |actor| matches!(actor, Actor::Background));
+    cluster.hand_over(1, transferee);
     for _ in 0..3 {
         cluster.put_32_kib();
     }
@@ -93,10 +93,10 @@ fn a_late_size_measurement_is_not_distorted_by_overwrites_or_split_checks() {
     cluster.settle();
 
     let order = WorkerMessage::Report { include_hibernating: true };
-    cluster.machine(heir).store.handle.router.workers[0].push([order]);
+    cluster.machine(transferee).store.handle.router.workers[0].push([order]);
     cluster.settle();
 
-    assert_eq!(cluster.reported_kib(heir), [(1, None), (1, Some(32))]);
+    assert_eq!(cluster.reported_kib(transferee), [(1, None), (1, Some(32))]);
 }
 
 /// The scheduler waits for each step of a move, so reporting once a minute would make moves very slow.
@@ -125,14 +125,14 @@ fn a_region_whose_members_change_is_reported_every_second() {
 fn a_new_leader_does_not_report_replicas_as_silent_before_they_can_reply() {
     let mut cluster = Cluster::led(3, 3);
     let former = cluster.leader(1).0;
-    let heir = former % 3 + 1;
-    cluster.hand_over(1, heir);
+    let transferee = former % 3 + 1;
+    cluster.hand_over(1, transferee);
     cluster.hand_over(1, former);
     for number in 0..60 {
         done(cluster.put(1, &format!("k{number}"), "v"));
     }
-    cluster.machine(heir).store.take_reports();
-    cluster.hand_over(1, heir);
-    let reports = cluster.machine(heir).store.take_reports();
+    cluster.machine(transferee).store.take_reports();
+    cluster.hand_over(1, transferee);
+    let reports = cluster.machine(transferee).store.take_reports();
     assert!(!reports.is_empty() && reports.iter().all(|report| report.down.is_empty()));
 }

@@ -120,9 +120,9 @@ fn a_change_of_the_region_is_durable_as_soon_as_it_is_applied() {
     }
 
     // A write is applied in the same batch as the change, which must still be synced.
-    let leaver = peer(10 + removed, removed);
+    let leaving = peer(10 + removed, removed);
     cluster.stop_applying(leader, 1);
-    let change = cluster.begin_admin(1, change_one(ConfChangeType::RemoveNode, leaver));
+    let change = cluster.begin_admin(1, change_one(ConfChangeType::RemoveNode, leaving));
     cluster.settle();
     let _written = cluster.begin_put(1, "x", "1");
     cluster.settle();

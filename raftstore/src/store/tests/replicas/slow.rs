@@ -34,7 +34,7 @@ fn a_follower_that_acknowledges_nothing_is_not_sent_more_and_more() {
     done(cluster.put(1, "a", "1"));
 
     cluster.hang(slow.store_id, is_log_writer);
-    cluster.overheard.clear();
+    cluster.sent_messages.clear();
     for number in 0..20 {
         drop(cluster.begin_put(1, &format!("k{number}"), "v"));
         cluster.settle();
@@ -44,7 +44,7 @@ fn a_follower_that_acknowledges_nothing_is_not_sent_more_and_more() {
         let message = Message::parse_from_bytes(&sent.message).expect("raft has made it");
         message.get_msg_type() == MessageType::MsgAppend && !message.entries.is_empty()
     };
-    let to_it = cluster.overheard.iter().filter(|sent| sent.to_peer == Some(slow));
+    let to_it = cluster.sent_messages.iter().filter(|sent| sent.to_peer == Some(slow));
     assert_eq!(to_it.filter(brings_entries).count(), 4);
 }
 
@@ -104,20 +104,20 @@ fn a_follower_that_answers_nothing_does_not_starve_another_one() {
         ..config()
     });
     let leader = cluster.leader(1).0;
-    let [deaf, hungry] = [leader % 5 + 1, (leader + 1) % 5 + 1];
+    let [stalled, lagging] = [leader % 5 + 1, (leader + 1) % 5 + 1];
 
-    cluster.cut_off_only(&[deaf, hungry]);
+    cluster.cut_off_only(&[stalled, lagging]);
     for number in 0..40 {
         done(cluster.put(1, &format!("k{number}"), &"v".repeat(4 << 10)));
     }
 
-    cluster.hang(deaf, |actor| matches!(actor, Actor::LogWriter));
-    cluster.cut_off_only(&[hungry]);
+    cluster.hang(stalled, |actor| matches!(actor, Actor::LogWriter));
+    cluster.cut_off_only(&[lagging]);
     cluster.run(20);
 
     cluster.cut_off_only(&[]);
     cluster.run(40);
 
-    assert!(cluster.value_on(hungry, "k39").is_some(), "it has caught up");
-    assert!(cluster.value_on(deaf, "k39").is_none());
+    assert!(cluster.value_on(lagging, "k39").is_some(), "it has caught up");
+    assert!(cluster.value_on(stalled, "k39").is_none());
 }

@@ -113,10 +113,10 @@ fn a_lease_that_ends_while_a_view_is_taken_serves_no_read() {
 /// The leader maintains its read floor for a follower read only for a few seconds.
 #[test]
 fn a_follower_repeats_its_read_index_request_if_its_view_took_too_long() {
-    for (takes_ms, questions) in [(1_000, 1), (6_000, 2)] {
+    for (takes_ms, requests) in [(1_000, 1), (6_000, 2)] {
         let (mut cluster, follower, slow) = Cluster::with_slow_views(false);
         cluster.run(3);
-        cluster.overheard.clear();
+        cluster.sent_messages.clear();
 
         let read = cluster.begin_get(follower, Consistency::Replica);
         // The first view is taken when the command comes, the second when the leader has answered.
@@ -128,6 +128,6 @@ fn a_follower_repeats_its_read_index_request_if_its_view_took_too_long() {
             let message = Message::parse_from_bytes(&sent.message).expect("raft has made it");
             message.get_msg_type() == MessageType::MsgReadIndex
         };
-        assert_eq!(cluster.overheard.iter().filter(asks).count(), questions, "{takes_ms} ms");
+        assert_eq!(cluster.sent_messages.iter().filter(asks).count(), requests, "{takes_ms} ms");
     }
 }

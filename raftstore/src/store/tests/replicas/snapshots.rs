@@ -54,10 +54,10 @@ fn the_entries_behind_a_snapshot_stay_until_its_follower_has_it() {
     cluster.hanging = None;
     cluster.settle();
     let to_it = |sent: &&RaftMessage| sent.to_peer == Some(peer(10 + away, away));
-    let answer = cluster.overheard.iter().filter(to_it).find_map(answer_to_beat);
+    let answer = cluster.sent_messages.iter().filter(to_it).find_map(answer_to_beat);
     cluster.machine(leader).store.receive(answer.expect("its leader beats"));
     cluster.settle();
-    assert!(cluster.overheard.iter().any(crate::snapshot::is_snapshot), "it was sent");
+    assert!(cluster.sent_messages.iter().any(crate::snapshot::is_snapshot), "it was sent");
     keep_busy(&mut cluster);
     let built = cluster.snapshots(leader).concat();
     let index = built.rsplit('_').next().and_then(|index| index.parse::<u64>().ok());
@@ -149,7 +149,7 @@ fn a_snapshot_has_low_priority_only_if_three_voters_or_more_are_all_well() {
         cluster.run(20);
 
         let snapshot = cluster
-            .overheard
+            .sent_messages
             .iter()
             .find(|message| crate::snapshot::from_message(message).is_some());
         assert_eq!(

@@ -297,7 +297,7 @@ async fn health_feedback_is_sent_when_it_changes_or_on_request() {
         stream.answers.next().await.expect("a frame").expect("answers").health_feedback
     };
 
-    let first = feedback(&mut stream, 1).await.expect("nothing was told before");
+    let first = feedback(&mut stream, 1).await.expect("the first response has feedback");
     assert_eq!((first.store_id, first.slow_score), (1, 1));
     assert!(feedback(&mut stream, 2).await.is_none(), "nothing has changed");
 

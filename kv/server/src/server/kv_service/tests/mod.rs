@@ -517,7 +517,7 @@ async fn the_store_caps_the_lock_wait_timeout_of_a_client() {
     assert!(reply.errors.is_empty(), "{reply:?}");
     for wait_timeout in [0, 3_600_000, i64::MAX] {
         let reply = service.kv_pessimistic_lock(lock(11, wait_timeout)).await.expect("a reply");
-        let locked = reply.into_inner().errors.remove(0).locked.expect("it is told of the lock");
+        let locked = reply.into_inner().errors.remove(0).locked.expect("a lock error");
         assert_eq!(locked.lock_version, 10);
     }
 }
@@ -541,7 +541,7 @@ async fn a_reader_that_needs_the_commit_timestamp_gets_the_lock() {
     assert_eq!((&reply.value[..], reply.error), (&b"v"[..], None));
 
     let reply = service.kv_get(knowing(true)).await.expect("a reply").into_inner();
-    assert!(reply.error.expect("it is told").locked.is_some());
+    assert!(reply.error.expect("a key error").locked.is_some());
 }
 
 #[tokio::test]
@@ -600,8 +600,8 @@ async fn a_scan_below_the_safe_point_is_refused_only_once_clients_know_the_safe_
 #[tokio::test]
 async fn an_invalid_check_of_secondary_locks_does_not_look_like_a_rollback() {
     let keys = vec![too_long().into()];
-    let question = CheckSecondaryLocksRequest { context: context(), keys, start_version: 9 };
-    let reply = World::new().service.kv_check_secondary_locks(Request::new(question)).await;
+    let request = CheckSecondaryLocksRequest { context: context(), keys, start_version: 9 };
+    let reply = World::new().service.kv_check_secondary_locks(Request::new(request)).await;
     let refusal = reply.expect("a reply").into_inner().region_error.expect("it is refused");
     assert!(refusal.message.contains("over the limit"), "{refusal:?}");
 }

@@ -38,7 +38,7 @@ fn below_the_safe_point_nothing_is_read_and_no_old_transaction_locks_any_more() 
         without_output(world.begin(put("k", 50, CommitMode::TwoPhase))),
         without_output(world.begin_lock(lock("k", 50, 60), None)),
     ] {
-        assert!(is_too_old(poll(&mut late)), "what would tell it of its end may be gone");
+        assert!(is_too_old(poll(&mut late)), "the record of its outcome may be gone");
     }
     world.write(commit("slow", 30, 40)).expect("what old ones have locked may be ended");
     world.write(put("k", 51, CommitMode::TwoPhase)).expect("it began later");
