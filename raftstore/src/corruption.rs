@@ -57,7 +57,7 @@ mod tests {
     use super::*;
     use crate::CorruptionKind;
 
-    fn meet_corruption() {
+    fn exit_on_corruption() {
         set_alarm(|_| fatal("the alarm is raised"));
         exit_on_error(&Error::corrupted(CorruptionKind::Record, "a value", "a bit has flipped"));
     }
@@ -66,13 +66,13 @@ mod tests {
     #[ignore = "ends its process"]
     fn fails_on_a_watched_thread() {
         set_thread_raises_alarm(true);
-        meet_corruption();
+        exit_on_corruption();
     }
 
     #[test]
     #[ignore = "ends its process"]
     fn fails_on_another_thread() {
-        meet_corruption();
+        exit_on_corruption();
     }
 
     #[test]

@@ -25,14 +25,14 @@ const FILES: [&str; 12] = [
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    let folder = env::var_os("OUT_DIR").expect("cargo sets it for build scripts");
+    let directory = env::var_os("OUT_DIR").expect("cargo sets it for build scripts");
     for file in FILES {
         let source = Path::new("../..").join(file);
         println!("cargo::rerun-if-changed={}", source.display());
         let text = fs::read_to_string(&source).unwrap_or_else(|error| panic!("{file}: {error}"));
-        let (name, _) = file.split_once('/').expect("a crate has a folder");
-        let copy = Path::new(&folder).join(file);
-        fs::create_dir_all(copy.parent().expect("a file lies in a folder"))
+        let (name, _) = file.split_once('/').expect("a crate has a directory");
+        let copy = Path::new(&directory).join(file);
+        fs::create_dir_all(copy.parent().expect("a file has a directory"))
             .and_then(|()| fs::write(&copy, over_shuttle(&text, name)))
             .unwrap_or_else(|error| panic!("{}: {error}", copy.display()));
     }

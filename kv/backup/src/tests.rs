@@ -28,7 +28,7 @@ fn file(repository: &Repository, ts: u64, versions: &'static str) -> DataFile {
         Record { key: key.into(), value: value.into(), commit_ts, is_delete, expires_at: 0 }
     };
     block_on(repository.write_records(ts, versions.split(' ').map(record).collect()))
-        .expect("memory takes it")
+        .expect("in memory")
 }
 
 fn piece(
@@ -308,17 +308,17 @@ fn empty_pieces_are_read_in_parallel_and_merged_again() {
 
 #[test]
 fn gaps_and_overlaps_between_ranges_are_found() {
-    let flaw = |ranges: &[(&'static str, &'static str)]| {
+    let gap_or_overlap = |ranges: &[(&'static str, &'static str)]| {
         first_gap_or_overlap(
             ranges.iter().map(|(start, end)| KeyBounds::new(start.as_bytes(), end.as_bytes())),
         )
     };
-    assert_eq!(flaw(&[("", "c"), ("c", "")]), None);
-    assert_eq!(flaw(&[]), Some(&b""[..]));
-    assert_eq!(flaw(&[("", "c")]), Some(&b"c"[..]));
-    assert_eq!(flaw(&[("", "c"), ("d", "")]), Some(&b"c"[..]));
-    assert_eq!(flaw(&[("", "c"), ("b", "")]), Some(&b"b"[..]));
-    assert_eq!(flaw(&[("", ""), ("b", "")]), Some(&b"b"[..]));
+    assert_eq!(gap_or_overlap(&[("", "c"), ("c", "")]), None);
+    assert_eq!(gap_or_overlap(&[]), Some(&b""[..]));
+    assert_eq!(gap_or_overlap(&[("", "c")]), Some(&b"c"[..]));
+    assert_eq!(gap_or_overlap(&[("", "c"), ("d", "")]), Some(&b"c"[..]));
+    assert_eq!(gap_or_overlap(&[("", "c"), ("b", "")]), Some(&b"b"[..]));
+    assert_eq!(gap_or_overlap(&[("", ""), ("b", "")]), Some(&b"b"[..]));
 }
 
 #[test]

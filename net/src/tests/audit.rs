@@ -29,10 +29,10 @@ impl Drain for AuditDrain {
 }
 
 /// Returns a layer, and the messages of its audit log.
-fn audited_layer(site: &Site) -> (AuthLayer<()>, Receiver<String>) {
+fn audited_layer(setup: &TlsSetup) -> (AuthLayer<()>, Receiver<String>) {
     let (sender, messages) = sync_channel(16);
     let logger = Logger::root(AuditDrain(sender), o!());
-    (Security::open(&site.config, &[], logger).unwrap().auth_layer(), messages)
+    (Security::open(&setup.config, &[], logger).unwrap().auth_layer(), messages)
 }
 
 fn post(peer: &Peer, path: &str) -> Request<Body> {
@@ -41,12 +41,12 @@ fn post(peer: &Peer, path: &str) -> Request<Body> {
 
 #[tokio::test]
 async fn only_routine_requests_of_nodes_are_not_audited() {
-    let mut site = Site::new();
-    site.config.mode = TlsMode::Prefer;
-    let (layer, messages) = audited_layer(&site);
-    let mut port = site.port().await;
-    let node = port.pair(&site.dialer("node")).await.1.connect_info();
-    let admin = port.pair(&site.dialer("admin")).await.1.connect_info();
+    let mut setup = TlsSetup::new();
+    setup.config.mode = TlsMode::Prefer;
+    let (layer, messages) = audited_layer(&setup);
+    let mut port = setup.port().await;
+    let node = port.pair(&setup.dialer("node")).await.1.connect_info();
+    let admin = port.pair(&setup.dialer("admin")).await.1.connect_info();
     let plain = port.pair(&Dialer::default()).await.1.connect_info();
 
     let mut forwarded = post(&node, BACKUP_PATH);
@@ -77,9 +77,9 @@ async fn only_routine_requests_of_nodes_are_not_audited() {
 
 #[tokio::test]
 async fn a_node_cannot_avoid_the_audit_log_by_disconnecting() {
-    let site = Site::new();
-    let (layer, messages) = audited_layer(&site);
-    let node = Peer::from_name(NODE.common_name, &site.config).unwrap();
+    let setup = TlsSetup::new();
+    let (layer, messages) = audited_layer(&setup);
+    let node = Peer::from_name(NODE.common_name, &setup.config).unwrap();
     let handler =
         service_fn(|_: Request<Body>| pending::<std::result::Result<Response<Body>, Infallible>>());
 

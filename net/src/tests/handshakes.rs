@@ -13,7 +13,7 @@ use super::*;
 use crate::authority::{ADMIN, CLIENT, DAY_S};
 use crate::tls_context::{PresentedChain, TlsContext, TlsFiles};
 
-impl Site {
+impl TlsSetup {
     fn certificate(&self, holder: &str) -> CertificateDer<'static> {
         CertificateDer::from_pem_file(self.certs.cert(holder)).unwrap()
     }
@@ -55,8 +55,8 @@ async fn handshake(client: &TlsConnector, address: &str) -> io::Result<Option<Ha
 
 #[tokio::test]
 async fn a_certificate_with_one_flaw_is_refused_for_that_flaw() {
-    let site = Site::new();
-    let other = Site::new();
+    let setup = TlsSetup::new();
+    let other = TlsSetup::new();
     let good = CertSubject::client(CLIENT.common_name, 1);
     let tomorrow = now_s() + DAY_S;
 
@@ -68,27 +68,27 @@ async fn a_certificate_with_one_flaw_is_refused_for_that_flaw() {
         ("revoked", good),
     ];
     for (reason, subject) in flawed.iter() {
-        site.authority.issue(reason, subject).unwrap();
+        setup.authority.issue(reason, subject).unwrap();
     }
-    site.authority.revoke(&site.certs.cert("revoked")).unwrap();
+    setup.authority.revoke(&setup.certs.cert("revoked")).unwrap();
 
-    let mut dialers = Vec::from(flawed.map(|(reason, _)| (reason, site.dialer(reason))));
+    let mut dialers = Vec::from(flawed.map(|(reason, _)| (reason, setup.dialer(reason))));
     let cert = other.certs.cert("client");
     let key = other.certs.key("client");
-    dialers.push(("authority", Dialer::with_files(site.certs.ca(), cert, key).unwrap()));
+    dialers.push(("authority", Dialer::with_files(setup.certs.ca(), cert, key).unwrap()));
 
-    let mut port = site.port().await;
+    let mut port = setup.port().await;
     for (reason, dialer) in dialers {
         port.assert_refuses(&dialer).await;
         assert_eq!(reading(&port.security, reason), 1, "{reason}");
     }
 
-    port.pair(&site.dialer("client")).await;
+    port.pair(&setup.dialer("client")).await;
 }
 
 #[tokio::test]
 async fn a_plain_connection_is_refused_if_tls_is_required() {
-    let mut port = Site::new().port().await;
+    let mut port = TlsSetup::new().port().await;
     let mut plain = TcpStream::connect(&port.address).await.unwrap();
     plain.write_all(b"GET").await.unwrap();
     let mut response = String::new();
@@ -98,16 +98,16 @@ async fn a_plain_connection_is_refused_if_tls_is_required() {
 
 #[tokio::test]
 async fn a_client_needs_a_certificate_and_its_key_in_each_version_of_tls() {
-    let site = Site::new();
+    let setup = TlsSetup::new();
     for version in ALL_VERSIONS {
-        let mut port = site.port().await;
+        let mut port = setup.port().await;
         let address = port.address.clone();
 
         for (holders, reason) in
             [(None, "no-certificate"), (Some(("admin", "client")), "authority")]
         {
             assert!(
-                port.refusing(handshake(&site.client(version, holders), &address)).await.is_err()
+                port.refusing(handshake(&setup.client(version, holders), &address)).await.is_err()
             );
             assert_eq!(reading(&port.security, reason), 1, "{version:?}: {reason}");
         }
@@ -116,10 +116,10 @@ async fn a_client_needs_a_certificate_and_its_key_in_each_version_of_tls() {
 
 #[tokio::test]
 async fn a_server_resumes_no_session() {
-    let site = Site::new();
-    let Port { mut incoming, address, .. } = site.port().await;
+    let setup = TlsSetup::new();
+    let Port { mut incoming, address, .. } = setup.port().await;
     for version in ALL_VERSIONS {
-        let client = site.client(version, Some(("client", "client")));
+        let client = setup.client(version, Some(("client", "client")));
         for _ in 0..2 {
             let serve =
                 async { incoming.next().await.unwrap().unwrap().write_u8(0).await.unwrap() };
@@ -131,7 +131,7 @@ async fn a_server_resumes_no_session() {
 
 #[tokio::test]
 async fn a_dialer_resumes_no_session() {
-    let trust = Site::new().trust();
+    let trust = TlsSetup::new().trust();
     let mut willing = (*trust.server_config).clone();
     willing.session_storage = rustls::server::ServerSessionMemoryCache::new(16);
     willing.send_tls13_tickets = 1;
@@ -150,18 +150,18 @@ async fn a_dialer_resumes_no_session() {
 
 #[tokio::test]
 async fn a_node_neither_starts_as_an_admin_nor_dials_one() {
-    let mut site = Site::new();
-    let node = site.open().unwrap().dialer();
+    let mut setup = TlsSetup::new();
+    let node = setup.open().unwrap().dialer();
 
     let admin = CertSubject {
         hosts: vec!["127.0.0.1".into()],
         ..CertSubject::client(ADMIN.common_name, 1)
     };
-    site.authority.issue(NODE.file_stem, &admin).unwrap();
-    assert!(site.open().err().unwrap().to_string().contains("security.node-names"));
+    setup.authority.issue(NODE.file_stem, &admin).unwrap();
+    assert!(setup.open().err().unwrap().to_string().contains("security.node-names"));
 
-    site.config.node_names.push(ADMIN.common_name.into());
-    let Port { incoming, address, .. } = site.port().await;
+    setup.config.node_names.push(ADMIN.common_name.into());
+    let Port { incoming, address, .. } = setup.port().await;
     let refusal = tokio::select! {
         dialled = node.connect_raft(&address) => dialled.err().unwrap().to_string(),
         _ = incoming.count() => unreachable!(),
@@ -171,42 +171,42 @@ async fn a_node_neither_starts_as_an_admin_nor_dials_one() {
 
 #[test]
 fn a_node_does_not_start_with_a_certificate_that_cannot_serve_its_host() {
-    let site = Site::new();
+    let setup = TlsSetup::new();
     let open =
-        |host: &str| Security::open(&site.config, &[host.into()], Logger::root(Discard, o!()));
+        |host: &str| Security::open(&setup.config, &[host.into()], Logger::root(Discard, o!()));
     assert!(open("localhost").is_ok());
     assert!(open("elsewhere").err().unwrap().to_string().contains("host elsewhere"));
-    site.authority.issue(NODE.file_stem, &CertSubject::client(NODE.common_name, 1)).unwrap();
-    assert!(site.open().err().unwrap().to_string().contains("serverAuth"));
+    setup.authority.issue(NODE.file_stem, &CertSubject::client(NODE.common_name, 1)).unwrap();
+    assert!(setup.open().err().unwrap().to_string().contains("serverAuth"));
 }
 
 #[tokio::test]
 async fn nothing_more_is_read_from_a_peer_whose_authority_is_removed() {
-    let site = Site::new();
-    let old = Site::new();
-    let authorities = [&site, &old].map(|site| std::fs::read(site.certs.ca()).unwrap());
-    std::fs::write(site.certs.ca(), authorities.concat()).unwrap();
+    let setup = TlsSetup::new();
+    let old = TlsSetup::new();
+    let authorities = [&setup, &old].map(|setup| std::fs::read(setup.certs.ca()).unwrap());
+    std::fs::write(setup.certs.ca(), authorities.concat()).unwrap();
     std::fs::write(old.certs.ca(), authorities.concat()).unwrap();
-    let mut port = site.port().await;
+    let mut port = setup.port().await;
     let (mut client, mut server) = port.pair(&old.dialer("client")).await;
     client.write_all(b"A").await.unwrap();
-    std::fs::write(site.certs.ca(), &authorities[0]).unwrap();
+    std::fs::write(setup.certs.ca(), &authorities[0]).unwrap();
     reload(&port.security);
     assert!(server.read_u8().await.unwrap_err().to_string().contains("no longer trusted"));
 }
 
 #[test]
 fn a_revocation_during_the_handshake_is_not_missed() {
-    let site = Site::new();
-    let credentials = site.open().unwrap().0.credentials.clone().unwrap();
+    let setup = TlsSetup::new();
+    let credentials = setup.open().unwrap().0.credentials.clone().unwrap();
     let used = credentials.current();
 
-    site.authority.revoke(&site.certs.cert("client")).unwrap();
+    setup.authority.revoke(&setup.certs.cert("client")).unwrap();
     credentials.reload();
 
     let is_lost = |holder| {
         let shown = PresentedChain {
-            chain: vec![site.certificate(holder)],
+            chain: vec![setup.certificate(holder)],
             server_name: None,
             verified_at: UnixTime::now(),
         };

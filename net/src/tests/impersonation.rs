@@ -38,13 +38,13 @@ fn group(peer: &Peer) -> ResourceGroup {
 
 #[tokio::test]
 async fn a_node_and_no_other_peer_may_call_with_the_rights_of_its_caller() {
-    let mut site = Site::new();
-    site.config.limited_clients = vec![rights::limit("a shop", None, "b", "d")];
-    site.authority.issue("shop", &CertSubject::client("a shop", 1)).unwrap();
-    let mut port = site.port().await;
-    let node = port.peer(&site.dialer("node")).await;
-    let admin = port.peer(&site.dialer("admin")).await;
-    let shop = port.peer(&site.dialer("shop")).await;
+    let mut setup = TlsSetup::new();
+    setup.config.limited_clients = vec![rights::limit("a shop", None, "b", "d")];
+    setup.authority.issue("shop", &CertSubject::client("a shop", 1)).unwrap();
+    let mut port = setup.port().await;
+    let node = port.peer(&setup.dialer("node")).await;
+    let admin = port.peer(&setup.dialer("admin")).await;
+    let shop = port.peer(&setup.dialer("shop")).await;
 
     let caller = port.caller(&node, shop.identity()).unwrap();
     assert_eq!([b"a", b"c"].map(|key| caller.scope().unwrap().contains_key(key)), [false, true]);
@@ -70,7 +70,7 @@ async fn a_node_and_no_other_peer_may_call_with_the_rights_of_its_caller() {
 
 #[tokio::test]
 async fn without_tls_each_connection_of_a_caller_keeps_its_own_share() {
-    let mut port = Site { config: SecurityConfig::default(), ..Site::new() }.port().await;
+    let mut port = TlsSetup { config: SecurityConfig::default(), ..TlsSetup::new() }.port().await;
     let plain = Dialer::default();
     let node = port.peer(&plain).await;
     let first = port.pair(&plain).await;

@@ -22,15 +22,15 @@ use crate::authority::{Authority, CertDirectory, CertSubject, NODE};
 use crate::calls::Access;
 use crate::roles::{CertNames, Roles};
 
-struct Site {
+struct TlsSetup {
     certs: CertDirectory,
     authority: Authority,
     config: SecurityConfig,
     _directory: tempfile::TempDir,
 }
 
-impl Site {
-    fn new() -> Site {
+impl TlsSetup {
+    fn new() -> TlsSetup {
         let directory = tempfile::tempdir().unwrap();
         let certs = CertDirectory::new(&directory.path().join("certs"));
         let authority = Authority::open_or_create(&certs).unwrap();
@@ -38,7 +38,7 @@ impl Site {
         // Tests reload by hand.
         let mut config = SecurityConfig { reload_interval_ms: u32::MAX, ..Default::default() };
         config.use_cert_directory(&certs, NODE.file_stem);
-        Site { certs, authority, config, _directory: directory }
+        TlsSetup { certs, authority, config, _directory: directory }
     }
 
     fn open(&self) -> Result<Security> {
@@ -46,7 +46,7 @@ impl Site {
     }
 
     fn dialer(&self, holder: &str) -> Dialer {
-        let Site { certs, .. } = self;
+        let TlsSetup { certs, .. } = self;
         Dialer::with_files(certs.ca(), certs.cert(holder), certs.key(holder)).unwrap()
     }
 
@@ -108,8 +108,8 @@ fn reload(security: &Security) {
 
 #[test]
 fn the_keys_of_an_authority_and_of_its_holders_are_p256() {
-    let site = Site::new();
-    for path in [site.certs.authority().key("ca"), site.certs.key(NODE.file_stem)] {
+    let setup = TlsSetup::new();
+    for path in [setup.certs.authority().key("ca"), setup.certs.key(NODE.file_stem)] {
         let key = rcgen::KeyPair::from_pem(&std::fs::read_to_string(path).unwrap()).unwrap();
         assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
     }
@@ -155,7 +155,7 @@ fn an_incomplete_tls_configuration_is_refused() {
 
 #[test]
 fn a_node_does_not_start_with_a_certificate_that_other_nodes_would_refuse() {
-    let site = Site::new();
+    let setup = TlsSetup::new();
     let good =
         CertSubject { hosts: vec!["localhost".into()], ..CertSubject::client(NODE.common_name, 1) };
     let cases = [
@@ -165,34 +165,34 @@ fn a_node_does_not_start_with_a_certificate_that_other_nodes_would_refuse() {
     ];
 
     for (subject, words) in cases {
-        site.authority.issue(NODE.file_stem, &subject).unwrap();
-        let refusal = site.open().err().unwrap().to_string();
+        setup.authority.issue(NODE.file_stem, &subject).unwrap();
+        let refusal = setup.open().err().unwrap().to_string();
         assert!(refusal.contains(words) && refusal.contains("node.crt"), "{refusal}");
     }
 
-    site.authority.issue(NODE.file_stem, &good).unwrap();
-    assert!(site.open().is_ok());
+    setup.authority.issue(NODE.file_stem, &good).unwrap();
+    assert!(setup.open().is_ok());
 }
 
 #[tokio::test]
 async fn files_that_cannot_be_used_leave_the_old_ones_in_use() {
-    let site = Site::new();
-    let mut port = site.port().await;
+    let setup = TlsSetup::new();
+    let mut port = setup.port().await;
     let before = reading(&port.security, "own");
-    std::fs::copy(site.certs.key("client"), site.certs.key("node")).unwrap();
+    std::fs::copy(setup.certs.key("client"), setup.certs.key("node")).unwrap();
     reload(&port.security);
     assert_eq!(reading(&port.security, "failed"), 0, "the certificate may be about to follow");
     for _ in 0..3 {
         reload(&port.security);
     }
     assert_eq!(reading(&port.security, "failed"), 1);
-    port.pair(&site.dialer("client")).await;
+    port.pair(&setup.dialer("client")).await;
 
-    site.authority.issue_roles(&[], 20).unwrap();
+    setup.authority.issue_roles(&[], 20).unwrap();
     reload(&port.security);
     let after = reading(&port.security, "own");
     assert!(after > before);
-    let dialer = site.dialer("client");
+    let dialer = setup.dialer("client");
     let address = port.address.clone();
     let (shown, _) = tokio::join!(dialer.server_expiry_s(&address), port.incoming.next());
     assert_eq!(shown, Some(after));
@@ -200,25 +200,25 @@ async fn files_that_cannot_be_used_leave_the_old_ones_in_use() {
 
 #[tokio::test]
 async fn revoking_cuts_open_connections_in_both_directions_and_no_others() {
-    let site = Site::new();
-    let mut port = site.port().await;
-    let (_revoked, mut of_revoked) = port.pair(&site.dialer("client")).await;
-    let (mut admin, mut of_admin) = port.pair(&site.dialer("admin")).await;
-    site.authority.revoke(&site.certs.cert("client")).unwrap();
+    let setup = TlsSetup::new();
+    let mut port = setup.port().await;
+    let (_revoked, mut of_revoked) = port.pair(&setup.dialer("client")).await;
+    let (mut admin, mut of_admin) = port.pair(&setup.dialer("admin")).await;
+    setup.authority.revoke(&setup.certs.cert("client")).unwrap();
     // The reader waits already, and must be woken.
     let (read, ()) = tokio::join!(biased; of_revoked.read_u8(), async { reload(&port.security) });
     assert!(read.is_err() && of_revoked.write_all(b"secret").await.is_err());
-    port.assert_refuses(&site.dialer("client")).await;
+    port.assert_refuses(&setup.dialer("client")).await;
     admin.write_all(b"A").await.unwrap();
     assert_eq!(of_admin.read_u8().await.unwrap(), b'A');
 
     // Another node has dialled this one, whose key is then stolen.
-    let stolen = site.certs.cert("stolen");
-    std::fs::copy(site.certs.cert("node"), &stolen).unwrap();
-    site.authority.issue_roles(&[], 10).unwrap();
-    let other = site.open().unwrap();
+    let stolen = setup.certs.cert("stolen");
+    std::fs::copy(setup.certs.cert("node"), &stolen).unwrap();
+    setup.authority.issue_roles(&[], 10).unwrap();
+    let other = setup.open().unwrap();
     let (mut outbound, _inbound) = port.pair(&other.dialer()).await;
-    site.authority.revoke(&stolen).unwrap();
+    setup.authority.revoke(&stolen).unwrap();
     reload(&other);
     assert!(outbound.write_all(b"entries").await.is_err());
     port.assert_refuses(&other.dialer()).await;
@@ -226,23 +226,23 @@ async fn revoking_cuts_open_connections_in_both_directions_and_no_others() {
 
 #[tokio::test]
 async fn a_dialer_verifies_the_host_and_a_node_requires_the_node_role() {
-    let mut site = Site::new();
-    let other = Site::new();
-    let node = site.open().unwrap();
-    site.config.node_names = vec!["web".into()];
-    site.config.client_names.push(NODE.common_name.into());
+    let mut setup = TlsSetup::new();
+    let other = TlsSetup::new();
+    let node = setup.open().unwrap();
+    setup.config.node_names = vec!["web".into()];
+    setup.config.client_names.push(NODE.common_name.into());
 
     let web =
         |host: &str| CertSubject { hosts: vec![host.into()], ..CertSubject::client("web", 1) };
     let cases = [
         ("127.0.0.1", node.dialer(), "lacks the role node"),
-        ("elsewhere", site.dialer("client"), "not valid for name"),
+        ("elsewhere", setup.dialer("client"), "not valid for name"),
         ("127.0.0.1", other.dialer("client"), "no trusted authority"),
     ];
 
     for (host, dialer, words) in cases {
-        site.authority.issue(NODE.file_stem, &web(host)).unwrap();
-        let Port { incoming, address, .. } = site.port().await;
+        setup.authority.issue(NODE.file_stem, &web(host)).unwrap();
+        let Port { incoming, address, .. } = setup.port().await;
         let refusal = tokio::select! {
             dialled = dialer.connect_http(&address) => dialled.err().unwrap().to_string(),
             _ = incoming.count() => unreachable!(),
@@ -254,19 +254,19 @@ async fn a_dialer_verifies_the_host_and_a_node_requires_the_node_role() {
 #[tokio::test]
 async fn a_full_port_still_takes_nodes_and_a_closed_connection_makes_space() {
     for (in_all, per_address) in [(2, 100), (100, 2)] {
-        let mut site = Site::new();
-        site.config.mode = TlsMode::Prefer;
-        site.config.connections_max = in_all;
-        site.config.connections_per_address_max = per_address;
+        let mut setup = TlsSetup::new();
+        setup.config.mode = TlsMode::Prefer;
+        setup.config.connections_max = in_all;
+        setup.config.connections_per_address_max = per_address;
 
-        let mut port = site.port().await;
+        let mut port = setup.port().await;
         let plain = Dialer::default();
 
-        let held = (port.pair(&plain).await, port.pair(&site.dialer("client")).await);
+        let held = (port.pair(&plain).await, port.pair(&setup.dialer("client")).await);
         port.assert_refuses(&plain).await;
-        port.assert_refuses(&site.dialer("admin")).await;
+        port.assert_refuses(&setup.dialer("admin")).await;
         assert_eq!(reading(&port.security, "too-many"), 2);
-        port.pair(&site.dialer("node")).await;
+        port.pair(&setup.dialer("node")).await;
 
         drop(held);
         port.pair(&plain).await;
@@ -275,13 +275,13 @@ async fn a_full_port_still_takes_nodes_and_a_closed_connection_makes_space() {
 
 #[tokio::test]
 async fn a_peer_that_does_not_send_or_does_not_read_is_disconnected() {
-    let mut site = Site::new();
-    site.config.mode = TlsMode::Accept;
-    (site.config.handshake_timeout_ms, site.config.write_timeout_ms) = (2_000, 50);
-    let mut port = site.port().await;
+    let mut setup = TlsSetup::new();
+    setup.config.mode = TlsMode::Accept;
+    (setup.config.handshake_timeout_ms, setup.config.write_timeout_ms) = (2_000, 50);
+    let mut port = setup.port().await;
 
     let mut mute = Vec::new();
-    for dialer in [Dialer::default(), site.dialer("client")] {
+    for dialer in [Dialer::default(), setup.dialer("client")] {
         let (_client, mut server) = port.pair(&dialer).await;
         let endless = tokio::io::copy(&mut tokio::io::repeat(0), &mut server).await;
         assert_eq!(endless.unwrap_err().kind(), io::ErrorKind::TimedOut);
@@ -297,10 +297,10 @@ async fn a_peer_that_does_not_send_or_does_not_read_is_disconnected() {
 #[tokio::test]
 async fn a_peer_is_cut_off_only_if_one_and_the_same_response_waits_for_long() {
     use tonic::transport::server::Connected as _;
-    let mut site = Site::new();
-    site.config.handshake_timeout_ms = u32::MAX;
-    let mut port = site.port().await;
-    let (_client, mut server) = port.pair(&site.dialer("client")).await;
+    let mut setup = TlsSetup::new();
+    setup.config.handshake_timeout_ms = u32::MAX;
+    let mut port = setup.port().await;
+    let (_client, mut server) = port.pair(&setup.dialer("client")).await;
 
     let admission = admission::Admission::new(1 << 10, 1 << 20, "a setting");
     let call = admission
@@ -349,12 +349,12 @@ async fn a_host_is_reached_at_its_second_address() {
 
 #[test]
 fn the_key_of_an_authority_is_never_overwritten() {
-    let site = Site::new();
-    let home = site.certs.authority();
-    let key = std::fs::read(home.key("ca")).unwrap();
-    std::fs::remove_file(home.ca()).unwrap();
-    std::fs::remove_file(site.certs.ca()).unwrap();
+    let setup = TlsSetup::new();
+    let authority_files = setup.certs.authority();
+    let key = std::fs::read(authority_files.key("ca")).unwrap();
+    std::fs::remove_file(authority_files.ca()).unwrap();
+    std::fs::remove_file(setup.certs.ca()).unwrap();
 
-    assert!(Authority::open_or_create(&site.certs).is_err());
-    assert_eq!(std::fs::read(home.key("ca")).unwrap(), key);
+    assert!(Authority::open_or_create(&setup.certs).is_err());
+    assert_eq!(std::fs::read(authority_files.key("ca")).unwrap(), key);
 }

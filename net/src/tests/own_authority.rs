@@ -28,18 +28,18 @@ fn certify(name: &str, end_year: i32, issuer: Option<&Certified>) -> Certified {
     Certified { pem: certificate.unwrap().pem(), params, key }
 }
 
-fn site_with(roots: &[&str], chain: &[&Certified]) -> Site {
-    let site = Site::new();
+fn setup_with(roots: &[&str], chain: &[&Certified]) -> TlsSetup {
+    let setup = TlsSetup::new();
     let chain_pem: String = chain.iter().map(|certified| &certified.pem[..]).collect();
-    std::fs::write(site.certs.ca(), roots.concat()).unwrap();
-    std::fs::write(site.certs.cert("node"), chain_pem).unwrap();
-    std::fs::write(site.certs.key("node"), chain[0].key.serialize_pem()).unwrap();
-    site
+    std::fs::write(setup.certs.ca(), roots.concat()).unwrap();
+    std::fs::write(setup.certs.cert("node"), chain_pem).unwrap();
+    std::fs::write(setup.certs.key("node"), chain[0].key.serialize_pem()).unwrap();
+    setup
 }
 
 #[track_caller]
-fn assert_authority_ends(site: &Site, year: i32) {
-    let validity = site.open().unwrap().dialer().validity().unwrap();
+fn assert_authority_ends(setup: &TlsSetup, year: i32) {
+    let validity = setup.open().unwrap().dialer().validity().unwrap();
     assert_eq!(validity.authority.expiry_s as i64, date_time_ymd(year, 1, 1).unix_timestamp());
 }
 
@@ -56,12 +56,12 @@ fn only_the_chain_in_use_is_judged() {
     let malformed = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
     let bundle = [malformed, &retired.pem, &same_name.pem, &root.pem, &before_renewal];
 
-    assert_authority_ends(&site_with(&bundle, &[&node]), 2300);
-    assert_authority_ends(&site_with(&bundle, &[&node, &retired, &intermediate]), 2300);
-    assert_authority_ends(&site_with(&[&before_renewal], &[&node]), 2001);
+    assert_authority_ends(&setup_with(&bundle, &[&node]), 2300);
+    assert_authority_ends(&setup_with(&bundle, &[&node, &retired, &intermediate]), 2300);
+    assert_authority_ends(&setup_with(&[&before_renewal], &[&node]), 2001);
 
     let below = certify(NODE.common_name, 2100, Some(&intermediate));
-    assert_authority_ends(&site_with(&bundle, &[&below, &intermediate, &root]), 2200);
+    assert_authority_ends(&setup_with(&bundle, &[&below, &intermediate, &root]), 2200);
 }
 
 #[tokio::test]
@@ -69,12 +69,12 @@ async fn an_expired_root_of_the_bundle_is_not_trusted() {
     let root = certify("root", 2300, None);
     let retired = certify("retired", 2001, None);
     let bundle = [&root.pem[..], &retired.pem];
-    let site = site_with(&bundle, &[&certify(NODE.common_name, 2100, Some(&root))]);
-    let stranger = site_with(&bundle, &[&certify(NODE.common_name, 2100, Some(&retired))]);
+    let setup = setup_with(&bundle, &[&certify(NODE.common_name, 2100, Some(&root))]);
+    let untrusted = setup_with(&bundle, &[&certify(NODE.common_name, 2100, Some(&retired))]);
 
-    let mut port = site.port().await;
-    port.pair(&site.dialer("node")).await;
-    port.assert_refuses(&stranger.dialer("node")).await;
+    let mut port = setup.port().await;
+    port.pair(&setup.dialer("node")).await;
+    port.assert_refuses(&untrusted.dialer("node")).await;
 
     let trust = port.security.0.credentials.as_ref().unwrap().current();
     assert!(!trust.is_outdated(now_s()));
@@ -85,30 +85,31 @@ async fn an_expired_root_of_the_bundle_is_not_trusted() {
 fn an_error_names_the_certificate_whose_dates_are_wrong() {
     let root = certify("root", 2300, None);
     let intermediate = certify("issuing", 2001, Some(&root));
-    let site = site_with(
+    let setup = setup_with(
         &[&root.pem],
         &[&certify(NODE.common_name, 2100, Some(&intermediate)), &intermediate],
     );
-    let error = site.open().err().unwrap().to_string();
+    let error = setup.open().err().unwrap().to_string();
     assert!(error.contains("\"CN=issuing\" has expired, on Jan"), "{error}");
 
-    let site = Site::new();
+    let setup = TlsSetup::new();
     let early = CertSubject {
         valid_s: 2 * now_s()..3 * now_s(),
         hosts: vec!["a".into()],
         ..CertSubject::client(NODE.common_name, 1)
     };
-    site.authority.issue(NODE.file_stem, &early).unwrap();
-    for error in [site.open().err(), site.dialer("node").check_certificate().err()] {
+    setup.authority.issue(NODE.file_stem, &early).unwrap();
+    for error in [setup.open().err(), setup.dialer("node").check_certificate().err()] {
         assert!(error.unwrap().to_string().contains("is not valid yet, only from"));
     }
 }
 
 #[tokio::test]
 async fn a_dialer_without_a_certificate_still_checks_the_server() {
-    let site = Site::new();
-    let mut port = site.port().await;
-    for (trusted, words) in [(&site, "none was given"), (&Site::new(), "the server is not trusted")]
+    let setup = TlsSetup::new();
+    let mut port = setup.port().await;
+    for (trusted, words) in
+        [(&setup, "none was given"), (&TlsSetup::new(), "the server is not trusted")]
     {
         let dialer = Dialer::with_authority(trusted.certs.ca()).unwrap();
         port.assert_refuses(&dialer).await;

@@ -58,7 +58,7 @@ fn a_pattern_matches_one_label_or_whole_path_segments() {
 
 #[test]
 fn a_pattern_that_covers_an_entry_with_fewer_rights_is_refused() {
-    let site = Site::new();
+    let setup = TlsSetup::new();
 
     for (node, client, limited, is_refused) in [
         ("*.db.example", "*.apps.example", "shop", false),
@@ -76,7 +76,7 @@ fn a_pattern_that_covers_an_entry_with_fewer_rights_is_refused() {
             node_names: vec![node.into()],
             client_names: vec![client.into()],
             limited_clients: vec![limit(limited, None, "a", "b")],
-            ..site.config.clone()
+            ..setup.config.clone()
         };
         assert_eq!(!config.problems().is_empty(), is_refused, "{node} {client} {limited}");
     }

@@ -28,10 +28,10 @@ fn roles(config: &SecurityConfig, common: &str, alternative: &str) -> Option<Rol
 
 /// Returns the client `shop`, as a server with these limits sees it.
 async fn shop(limits: &[LimitedClient]) -> Peer {
-    let mut site = Site::new();
-    site.config.limited_clients = limits.to_vec();
-    site.authority.issue("shop", &CertSubject::client("shop", 1)).unwrap();
-    site.port().await.pair(&site.dialer("shop")).await.1.connect_info()
+    let mut setup = TlsSetup::new();
+    setup.config.limited_clients = limits.to_vec();
+    setup.authority.issue("shop", &CertSubject::client("shop", 1)).unwrap();
+    setup.port().await.pair(&setup.dialer("shop")).await.1.connect_info()
 }
 
 #[track_caller]
@@ -101,10 +101,10 @@ async fn each_bound_of_a_keyspace_refuses_alone() {
 
 #[tokio::test]
 async fn commands_in_streams_and_raft_messages_need_their_roles() {
-    let site = Site::new();
-    let mut port = site.port().await;
-    let (_, node) = port.pair(&site.dialer("node")).await;
-    let (_, admin) = port.pair(&site.dialer("admin")).await;
+    let setup = TlsSetup::new();
+    let mut port = setup.port().await;
+    let (_, node) = port.pair(&setup.dialer("node")).await;
+    let (_, admin) = port.pair(&setup.dialer("admin")).await;
     assert!(node.check_node().is_ok());
     assert!(admin.check_node().is_err());
     let refusal = |method| {
@@ -116,9 +116,9 @@ async fn commands_in_streams_and_raft_messages_need_their_roles() {
 
 #[tokio::test]
 async fn the_guard_passes_on_only_what_the_table_allows() {
-    let site = Site::new();
-    let mut port = site.port().await;
-    let peer = port.pair(&site.dialer("metrics")).await.1.connect_info();
+    let setup = TlsSetup::new();
+    let mut port = setup.port().await;
+    let peer = port.pair(&setup.dialer("metrics")).await.1.connect_info();
 
     let cases = [
         ("GET", "/page/activity", 200),
@@ -152,9 +152,9 @@ fn a_restriction_that_would_not_hold_without_tls_is_refused() {
 
 #[test]
 fn a_misleading_client_limit_is_refused() {
-    let site = Site::new();
+    let setup = TlsSetup::new();
     let problems = |limit| {
-        SecurityConfig { limited_clients: vec![limit], ..site.config.clone() }.problems().concat()
+        SecurityConfig { limited_clients: vec![limit], ..setup.config.clone() }.problems().concat()
     };
     assert_eq!(problems(limit("shop", None, "b", "d")), "");
     for name in ["skerry-node", "skerry-admin", "skerry-client"] {

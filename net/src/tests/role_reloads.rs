@@ -21,17 +21,17 @@ fn parse(
     Ok(config)
 }
 
-async fn start() -> (Site, Port) {
-    let site = Site::new();
-    site.authority.issue("shop", &CertSubject::client("shop", 1)).unwrap();
-    let port = site.port().await;
-    port.security.reload_roles_from(&site.certs.path().join("roles"), parse);
-    (site, port)
+async fn start() -> (TlsSetup, Port) {
+    let setup = TlsSetup::new();
+    setup.authority.issue("shop", &CertSubject::client("shop", 1)).unwrap();
+    let port = setup.port().await;
+    port.security.reload_roles_from(&setup.certs.path().join("roles"), parse);
+    (setup, port)
 }
 
 /// Writes the file, and reloads until it is in use or its failure is reported.
-fn set_roles(site: &Site, port: &Port, text: &str) {
-    std::fs::write(site.certs.path().join("roles"), text).unwrap();
+fn set_roles(setup: &TlsSetup, port: &Port, text: &str) {
+    std::fs::write(setup.certs.path().join("roles"), text).unwrap();
     for _ in 0..3 {
         reload(&port.security);
     }
@@ -43,23 +43,23 @@ async fn is_open(connection: &mut Connection) -> bool {
 
 #[tokio::test]
 async fn a_change_of_roles_cuts_the_connections_concerned_and_no_others() {
-    let (site, mut port) = start().await;
+    let (setup, mut port) = start().await;
     let scopes = port.security.scopes();
-    let shop = site.dialer("shop");
-    let (_admin, mut of_admin) = port.pair(&site.dialer("admin")).await;
+    let shop = setup.dialer("shop");
+    let (_admin, mut of_admin) = port.pair(&setup.dialer("admin")).await;
     port.assert_refuses(&shop).await;
     assert!(shop.recent_refusals()[&port.address].contains("no role"));
 
-    set_roles(&site, &port, "z");
+    set_roles(&setup, &port, "z");
     let (_wide, mut of_wide) = port.pair(&shop).await;
     assert_eq!(scopes.clients_for_key(b"x"), [0]);
 
-    set_roles(&site, &port, "d");
+    set_roles(&setup, &port, "d");
     assert!(!is_open(&mut of_wide).await);
     let (_narrow, mut of_narrow) = port.pair(&shop).await;
     assert!(!of_narrow.connect_info().scope().unwrap().contains_key(b"x"));
 
-    set_roles(&site, &port, "defaults");
+    set_roles(&setup, &port, "defaults");
     assert!(!is_open(&mut of_narrow).await);
     port.assert_refuses(&shop).await;
     assert!(scopes.current().is_empty());
@@ -69,11 +69,11 @@ async fn a_change_of_roles_cuts_the_connections_concerned_and_no_others() {
 
 #[tokio::test]
 async fn a_forwarded_caller_does_not_keep_its_old_roles() {
-    let (site, mut port) = start().await;
-    set_roles(&site, &port, "z");
-    let identity = port.pair(&site.dialer("shop")).await.1.connect_info().identity();
-    let (_forwarder, mut of_forwarder) = port.pair(&site.dialer("node")).await;
-    let (_other, mut of_other) = port.pair(&site.dialer("node")).await;
+    let (setup, mut port) = start().await;
+    set_roles(&setup, &port, "z");
+    let identity = port.pair(&setup.dialer("shop")).await.1.connect_info().identity();
+    let (_forwarder, mut of_forwarder) = port.pair(&setup.dialer("node")).await;
+    let (_other, mut of_other) = port.pair(&setup.dialer("node")).await;
     let forward = |connection: &Connection| {
         let mut headers = HeaderMap::new();
         headers.insert(CALLER_HEADER, identity.as_bytes().try_into().unwrap());
@@ -81,7 +81,7 @@ async fn a_forwarded_caller_does_not_keep_its_old_roles() {
     };
     assert!(forward(&of_forwarder));
 
-    set_roles(&site, &port, "defaults");
+    set_roles(&setup, &port, "defaults");
     assert!(!is_open(&mut of_forwarder).await);
     assert!(is_open(&mut of_other).await);
     assert!(!forward(&of_other));
@@ -89,35 +89,35 @@ async fn a_forwarded_caller_does_not_keep_its_old_roles() {
 
 #[tokio::test]
 async fn a_half_written_file_changes_no_role() {
-    let (site, mut port) = start().await;
-    set_roles(&site, &port, "z");
-    let (_shop, mut of_shop) = port.pair(&site.dialer("shop")).await;
+    let (setup, mut port) = start().await;
+    set_roles(&setup, &port, "z");
+    let (_shop, mut of_shop) = port.pair(&setup.dialer("shop")).await;
 
-    std::fs::write(site.certs.path().join("roles"), "").unwrap();
+    std::fs::write(setup.certs.path().join("roles"), "").unwrap();
     reload(&port.security);
-    set_roles(&site, &port, "z");
+    set_roles(&setup, &port, "z");
     assert!(is_open(&mut of_shop).await);
 }
 
 #[tokio::test]
 async fn bad_roles_and_bad_certificates_do_not_hold_each_other_up() {
-    let (site, mut port) = start().await;
-    set_roles(&site, &port, "z");
-    let (_shop, mut of_shop) = port.pair(&site.dialer("shop")).await;
+    let (setup, mut port) = start().await;
+    set_roles(&setup, &port, "z");
+    let (_shop, mut of_shop) = port.pair(&setup.dialer("shop")).await;
 
     for (days, text, words) in
         [(20, "malformed", "malformed"), (30, "a", "not above"), (40, "no nodes", "node-names")]
     {
-        set_roles(&site, &port, text);
+        set_roles(&setup, &port, text);
         let before = reading(&port.security, "own");
-        site.authority.issue_roles(&[], days).unwrap();
+        setup.authority.issue_roles(&[], days).unwrap();
         reload(&port.security);
         assert!(reading(&port.security, "own") > before, "{text}");
         assert!(port.security.dialer().reload_error().unwrap().contains(words), "{text}");
         assert!(is_open(&mut of_shop).await);
     }
 
-    std::fs::write(site.certs.key("node"), "").unwrap();
-    set_roles(&site, &port, "defaults");
+    std::fs::write(setup.certs.key("node"), "").unwrap();
+    set_roles(&setup, &port, "defaults");
     assert!(!is_open(&mut of_shop).await);
 }

@@ -197,9 +197,9 @@ mod tests {
 
     #[test]
     fn a_range_with_many_tombstones_is_not_searched_for_a_while() {
-        let home = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let family = FAMILIES[1];
-        let engine = RocksEngine::open(home.path(), &RocksConfig::small(), None).unwrap();
+        let engine = RocksEngine::open(directory.path(), &RocksConfig::small(), None).unwrap();
 
         let mut deletes = WriteBatch::new();
         let mut deletion = WriteBatch::new();

@@ -116,10 +116,10 @@ mod tests {
 
     /// A database whose manifest was written record by record, and its manifest.
     fn database() -> (TempDir, PathBuf) {
-        let home = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("a directory");
         let mut options = Options::default();
         options.create_if_missing(true);
-        let database = DB::open(&options, home.path()).expect("opens");
+        let database = DB::open(&options, directory.path()).expect("opens");
         for number in 0..8 {
             // A file's bounds are in its record, which makes it longer than a sector.
             let key = [format!("{number}").into_bytes(), vec![b'k'; 600]].concat();
@@ -127,12 +127,12 @@ mod tests {
             database.flush().expect("flushes");
         }
         drop(database);
-        let path = current_manifest(home.path()).expect("a manifest");
-        (home, path)
+        let path = current_manifest(directory.path()).expect("a manifest");
+        (directory, path)
     }
 
-    fn refused(home: &TempDir) -> bool {
-        DB::open(&Options::default(), home.path()).is_err()
+    fn refused(directory: &TempDir) -> bool {
+        DB::open(&Options::default(), directory.path()).is_err()
     }
 
     /// Where records begin and end.
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn a_record_with_sectors_that_were_never_written_is_dropped_and_the_database_opens() {
-        let (home, path) = database();
+        let (directory, path) = database();
         let mut whole = fs::read(&path).expect("reads");
         assert_eq!(
             find_torn_record(&whole),
@@ -172,45 +172,45 @@ mod tests {
         torn[next_sector(last)..].fill(0);
         torn.resize(whole.len() + 5_000, 0);
         fs::write(&path, &torn).expect("writes");
-        assert!(refused(&home), "RocksDB opens it by itself: this module can go");
+        assert!(refused(&directory), "RocksDB opens it by itself: this module can go");
 
-        truncate_torn_tail(home.path()).expect("cuts");
+        truncate_torn_tail(directory.path()).expect("cuts");
         assert_eq!(fs::read(&path).expect("reads"), whole[..last]);
 
-        truncate_torn_tail(home.path()).expect("again");
+        truncate_torn_tail(directory.path()).expect("again");
         assert_eq!(fs::metadata(&path).expect("there").len(), last as u64);
     }
 
     #[test]
     fn a_length_without_any_bytes_is_dropped() {
-        let (home, path) = database();
+        let (directory, path) = database();
         let whole = fs::read(&path).expect("reads");
         fs::write(&path, [&whole[..], &[0; 700]].concat()).expect("writes");
-        truncate_torn_tail(home.path()).expect("cuts");
+        truncate_torn_tail(directory.path()).expect("cuts");
         assert_eq!(fs::read(&path).expect("reads"), whole);
-        assert!(!refused(&home));
+        assert!(!refused(&directory));
     }
 
     #[test]
     fn a_record_with_bit_rot_is_kept_and_refused() {
-        let (home, path) = database();
+        let (directory, path) = database();
         let whole = fs::read(&path).expect("reads");
         for position in [last_record(&whole) + HEADER + 3, last_record(&whole) + 1, 40] {
             let mut rotten = whole.clone();
             rotten[position] ^= 0x10;
             fs::write(&path, &rotten).expect("writes");
-            truncate_torn_tail(home.path()).expect("looks");
+            truncate_torn_tail(directory.path()).expect("looks");
             assert_eq!(fs::read(&path).expect("reads"), rotten);
-            assert!(refused(&home), "a flipped bit at {position}");
+            assert!(refused(&directory), "a flipped bit at {position}");
         }
     }
 
     #[test]
     fn a_directory_without_a_manifest_is_left_alone() {
-        let home = tempfile::tempdir().expect("a directory");
-        truncate_torn_tail(home.path()).expect("an empty one");
-        fs::write(home.path().join("CURRENT"), "MANIFEST-000007\n").expect("writes");
-        truncate_torn_tail(home.path()).expect("one that lost it");
+        let directory = tempfile::tempdir().expect("a directory");
+        truncate_torn_tail(directory.path()).expect("an empty one");
+        fs::write(directory.path().join("CURRENT"), "MANIFEST-000007\n").expect("writes");
+        truncate_torn_tail(directory.path()).expect("one that lost it");
     }
 
     fn record(payload: &[u8]) -> Vec<u8> {

@@ -112,17 +112,17 @@ mod tests {
 
     /// A two-block log as left by a killed process. A record ends exactly at the first block boundary.
     fn killed() -> (TempDir, PathBuf) {
-        let home = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("a directory");
         let mut options = options();
         options.create_if_missing(true);
-        let database = DB::open(&options, home.path()).expect("opens");
+        let database = DB::open(&options, directory.path()).expect("opens");
         // With the batch and put overhead, this makes a 512-byte record.
         let value = vec![b'v'; 512 - HEADER - 12 - 1 - 1 - 4 - 2];
         for number in 0..100 {
             database.put(format!("{number:04}"), &value).expect("puts");
         }
         let copy = tempfile::tempdir().expect("a directory");
-        for entry in fs::read_dir(home.path()).expect("lists") {
+        for entry in fs::read_dir(directory.path()).expect("lists") {
             let path = entry.expect("an entry").path();
             fs::copy(&path, copy.path().join(path.file_name().expect("a name"))).expect("copies");
         }
@@ -138,8 +138,8 @@ mod tests {
         options
     }
 
-    fn found(home: &Path) -> Vec<usize> {
-        let database = DB::open(&options(), home).expect("opens");
+    fn found(directory: &Path) -> Vec<usize> {
+        let database = DB::open(&options(), directory).expect("opens");
         let has = |number: &usize| database.get(format!("{number:04}")).expect("gets").is_some();
         (0..100).filter(has).collect()
     }
@@ -154,9 +154,9 @@ mod tests {
     #[test]
     fn without_the_repair_rocksdb_loses_writes_in_the_middle_of_a_wal() {
         for begin in [4096, 4096 + 3] {
-            let (home, log) = killed();
+            let (directory, log) = killed();
             lose_a_page(&log, begin);
-            let found = found(home.path());
+            let found = found(directory.path());
             assert!(found.contains(&99) && !found.contains(&10), "{found:?}");
         }
     }
@@ -164,41 +164,41 @@ mod tests {
     #[test]
     fn a_wal_is_truncated_at_its_first_hole() {
         for begin in [4096, 4096 + 3] {
-            let (home, log) = killed();
+            let (directory, log) = killed();
             lose_a_page(&log, begin);
-            fs::write(home.path().join("999999.log"), "younger").expect("writes");
-            truncate_at_first_hole(home.path()).expect("cuts");
+            fs::write(directory.path().join("999999.log"), "younger").expect("writes");
+            truncate_at_first_hole(directory.path()).expect("cuts");
             assert_eq!(fs::metadata(&log).expect("a log").len(), 4096);
-            assert!(!home.path().join("999999.log").exists());
-            assert_eq!(found(home.path()), (0..8).collect::<Vec<_>>());
+            assert!(!directory.path().join("999999.log").exists());
+            assert_eq!(found(directory.path()), (0..8).collect::<Vec<_>>());
         }
     }
 
     #[test]
     fn preallocated_space_and_intact_logs_are_left_alone() {
-        let (home, log) = killed();
+        let (directory, log) = killed();
         let whole = fs::read(&log).expect("reads");
         let mut longer = whole.clone();
         longer.resize(whole.len() + 100_000, 0);
         for bytes in [whole, longer] {
             fs::write(&log, &bytes).expect("writes");
-            truncate_at_first_hole(home.path()).expect("looks");
+            truncate_at_first_hole(directory.path()).expect("looks");
             assert_eq!(fs::read(&log).expect("reads"), bytes);
         }
-        assert_eq!(found(home.path()).len(), 100);
+        assert_eq!(found(directory.path()).len(), 100);
     }
 
     #[test]
     fn an_interrupted_repair_is_finished_by_the_next() {
-        let (home, log) = killed();
+        let (directory, log) = killed();
         lose_a_page(&log, 4096);
         // A directory cannot be removed as a file, so the repair stops there.
-        let newer = home.path().join("999999.log");
+        let newer = directory.path().join("999999.log");
         fs::create_dir(&newer).expect("creates");
-        truncate_at_first_hole(home.path()).expect_err("interrupted");
+        truncate_at_first_hole(directory.path()).expect_err("interrupted");
         fs::remove_dir(&newer).expect("removes");
         fs::write(&newer, "newer").expect("writes");
-        truncate_at_first_hole(home.path()).expect("cuts");
+        truncate_at_first_hole(directory.path()).expect("cuts");
         assert!(!newer.exists());
     }
 }

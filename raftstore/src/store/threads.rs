@@ -369,21 +369,21 @@ mod tests {
 
     /// A fake network and scheduler that records its calls.
     #[derive(Default)]
-    struct Outside(Mutex<Vec<&'static str>>);
+    struct CallRecorder(Mutex<Vec<&'static str>>);
 
-    impl Outside {
+    impl CallRecorder {
         fn note(&self, what: &'static str) {
             self.0.lock().push(what);
         }
     }
 
-    impl Transport for Outside {
+    impl Transport for CallRecorder {
         fn send(&self, _: Vec<RaftMessage>) {
             self.note("messages");
         }
     }
 
-    impl ReportSink for Outside {
+    impl ReportSink for CallRecorder {
         fn report(&self, _: Vec<RegionReport>) {
             self.note("reports");
         }
@@ -398,8 +398,8 @@ mod tests {
     }
 
     /// The queues of a store without regions and without threads. A raft worker would take one message at a time.
-    fn router(outside: &Arc<Outside>) -> Arc<Router> {
-        let home = tempfile::tempdir().expect("a directory");
+    fn router(recorder: &Arc<CallRecorder>) -> Arc<Router> {
+        let directory = tempfile::tempdir().expect("a directory");
         let config = RaftConfig {
             workers: WORKERS,
             apply_workers: WORKERS,
@@ -412,7 +412,7 @@ mod tests {
             store_id: StoreId::new(1),
             engine: Arc::new(MemoryEngine::new()),
             log: Arc::new(MemoryLog::new()),
-            snapshots: home.path().to_path_buf(),
+            snapshots: directory.path().to_path_buf(),
             clock: Arc::new(ManualClock::default()),
             config,
             policies: Default::default(),
@@ -421,7 +421,7 @@ mod tests {
         };
         let store = Store::open(parts).expect("the store opens");
         let store_context = &store.handle().router.store_context;
-        Arc::new(Router::new(store_context, crossbeam_channel::never(), outside.clone()))
+        Arc::new(Router::new(store_context, crossbeam_channel::never(), recorder.clone()))
     }
 
     /// For each raft worker a region that it owns.
@@ -470,8 +470,8 @@ mod tests {
 
     #[test]
     fn effects_are_dispatched_to_every_recipient() {
-        let outside = Arc::default();
-        let router = router(&outside);
+        let recorder = Arc::default();
+        let router = router(&recorder);
         let regions = regions(&router);
         let peer = metapb::Peer::default();
         let serial = PeerSerial(1);
@@ -505,7 +505,7 @@ mod tests {
             ..Effects::default()
         });
 
-        let sent = std::mem::take(&mut *outside.0.lock());
+        let sent = std::mem::take(&mut *recorder.0.lock());
         assert_eq!(sent, ["messages", "reports", "splits", "members"]);
         assert_eq!((router.store.drain().len(), router.background.drain().len()), (1, 1));
 

@@ -63,8 +63,8 @@ mod tests {
         let mut tick = |waits: [bool; 2]| watchdog.tick(waits.into_iter(), &disk).is_some();
         assert!(![tick([true, false]), tick([true, true]), tick([false, true])].contains(&true));
         assert!(tick([false, true]), "the other one has taken none of three");
-        let mut patient = Watchdog::new(0, 1);
-        assert!((0..9).all(|_| patient.tick([true].into_iter(), &disk).is_none()));
+        let mut unlimited = Watchdog::new(0, 1);
+        assert!((0..9).all(|_| unlimited.tick([true].into_iter(), &disk).is_none()));
     }
 
     #[test]

@@ -62,7 +62,7 @@ fn an_address_that_clients_cannot_connect_to_is_not_advertised() {
         advertise_addr: "scheduler.local:2379".to_string(),
         ..SchedulerConfig::default()
     };
-    config.validate().expect("others are told another address");
+    config.validate().expect("another address is advertised");
     let refused = refusal(|config| config.advertise_addr = "[::]:2379".to_string());
     assert!(refused.contains("cannot connect to [::]:2379"), "{refused}");
 }

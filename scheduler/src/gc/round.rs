@@ -290,7 +290,7 @@ mod tests {
 
         assert_eq!(round.record_report(STORES[0], enforced(70), at(2)), None);
         round.tick(&STORES, at(2));
-        assert_eq!(round.instruction(70, 0).resolve_to, 0, "the other has not heard");
+        assert_eq!(round.instruction(70, 0).resolve_to, 0, "the other has not acknowledged");
 
         // Ranges resolved before the other store acknowledged do not count.
         assert_eq!(round.record_report(STORES[0], free(70, "", ""), at(3)), None);

@@ -126,7 +126,7 @@ fn a_greedy_caller_neither_delays_a_modest_one_nor_hurries_time() {
 
 /// One thing that happens to an oracle.
 #[derive(Clone, Debug)]
-enum Happening {
+enum Event {
     Take(u32),
     Keep,
     /// A limit reaches the disk, but the process dies before the write returns.
@@ -137,16 +137,16 @@ enum Happening {
     Back(u64),
 }
 
-fn happenings() -> impl Strategy<Value = Happening> {
+fn events() -> impl Strategy<Value = Event> {
     prop_oneof![
-        6 => (1..=LOGICAL_MAX).prop_map(Happening::Take),
-        6 => (1..100u32).prop_map(Happening::Take),
-        4 => Just(Happening::Keep),
-        1 => Just(Happening::DieWhileSaving),
-        1 => Just(Happening::Restart),
-        4 => (0..2_000u64).prop_map(Happening::Advance),
-        1 => (0..100_000u64).prop_map(Happening::Forward),
-        1 => (0..100_000u64).prop_map(Happening::Back),
+        6 => (1..=LOGICAL_MAX).prop_map(Event::Take),
+        6 => (1..100u32).prop_map(Event::Take),
+        4 => Just(Event::Keep),
+        1 => Just(Event::DieWhileSaving),
+        1 => Just(Event::Restart),
+        4 => (0..2_000u64).prop_map(Event::Advance),
+        1 => (0..100_000u64).prop_map(Event::Forward),
+        1 => (0..100_000u64).prop_map(Event::Back),
     ]
 }
 
@@ -156,15 +156,15 @@ proptest! {
     /// Timestamps ascend strictly and stay below the saved limit. Their lead over the wall clock is at most a window,
     /// plus the lead forced by restarts and clock steps.
     #[test]
-    fn timestamps_only_ascend(happenings in prop::collection::vec(happenings(), 1..300)) {
+    fn timestamps_only_ascend(events in prop::collection::vec(events(), 1..300)) {
         let mut runner = Runner { clock: ManualClock::at(1_000_000), ..Runner::new() };
         let mut newest = Ts::ZERO;
         // The lead that restarts and steps back may have caused by now.
         let mut forced_ms = 0;
 
-        for happening in happenings {
-            match happening {
-                Happening::Take(count) => {
+        for event in events {
+            match event {
+                Event::Take(count) => {
                     if let Allocation::Granted(ts) = runner.oracle.allocate(count, runner.now()) {
                         // The smallest of the run is above all before it, in the same millisecond.
                         let smallest = ts.logical() + 1 - u64::from(count);
@@ -176,25 +176,25 @@ proptest! {
                         newest = ts;
                     }
                 }
-                Happening::Keep => {
+                Event::Keep => {
                     runner.keep();
                 }
-                Happening::DieWhileSaving => {
+                Event::DieWhileSaving => {
                     if let Some(limit_ms) = runner.oracle.next_limit(runner.now()) {
                         runner.saved_ms = limit_ms;
                     }
                     runner.oracle = Oracle::restore(runner.saved_ms, WINDOW_MS, runner.now());
                     forced_ms += WINDOW_MS;
                 }
-                Happening::Restart => {
+                Event::Restart => {
                     runner.oracle = Oracle::restore(runner.saved_ms, WINDOW_MS, runner.now());
                     forced_ms += WINDOW_MS;
                 }
-                Happening::Advance(milliseconds) => runner.clock.advance_ms(milliseconds),
-                Happening::Forward(milliseconds) => {
+                Event::Advance(milliseconds) => runner.clock.advance_ms(milliseconds),
+                Event::Forward(milliseconds) => {
                     runner.clock.set_wall_ms(runner.now().wall_ms + milliseconds);
                 }
-                Happening::Back(milliseconds) => {
+                Event::Back(milliseconds) => {
                     runner.clock.set_wall_ms(runner.now().wall_ms.saturating_sub(milliseconds));
                     // Time that passed unseen before the step may count, up to a window.
                     forced_ms += milliseconds + WINDOW_MS;

@@ -293,7 +293,7 @@ mod tests {
     }
 
     /// Draws 10,000 operations over 1,000 keys. Returns the hottest key's count and its number.
-    fn favourite(workload: Workload, distribution: Option<Distribution>) -> (usize, u64) {
+    fn hottest_key(workload: Workload, distribution: Option<Distribution>) -> (usize, u64) {
         let generator = OperationGenerator::new(workload, 1_000, 50, distribution);
         let mut rng = Rng::new(3);
         let mut counts = std::collections::BTreeMap::<u64, usize>::new();
@@ -307,14 +307,14 @@ mod tests {
     #[test]
     fn a_workload_takes_the_keys_that_belong_to_it_or_those_that_were_asked_for() {
         for workload in [Workload::Put, Workload::Get, Workload::Scan, Workload::Mixed] {
-            assert!(favourite(workload, None).0 < 50, "{workload:?} is uniform");
-            assert!(favourite(workload, Some(Distribution::Zipfian)).0 > 1_000, "{workload:?}");
+            assert!(hottest_key(workload, None).0 < 50, "{workload:?} is uniform");
+            assert!(hottest_key(workload, Some(Distribution::Zipfian)).0 > 1_000, "{workload:?}");
         }
         for workload in [Workload::YcsbA, Workload::YcsbB, Workload::YcsbC, Workload::YcsbE] {
-            assert!(favourite(workload, None).0 > 1_000, "{workload:?} has favourites");
-            assert!(favourite(workload, Some(Distribution::Uniform)).0 < 50, "{workload:?}");
+            assert!(hottest_key(workload, None).0 > 1_000, "{workload:?} has favourites");
+            assert!(hottest_key(workload, Some(Distribution::Uniform)).0 < 50, "{workload:?}");
         }
-        let newest = favourite(Workload::Get, Some(Distribution::Latest));
+        let newest = hottest_key(Workload::Get, Some(Distribution::Latest));
         assert_eq!(newest.1, 999, "the newest is read most");
     }
 

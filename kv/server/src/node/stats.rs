@@ -491,12 +491,12 @@ mod tests {
     /// The scheduler uses these values to decide whether to send replicas and clients here.
     #[tokio::test]
     async fn store_statistics_report_the_actual_state_of_the_store() {
-        let home = tempfile::tempdir().expect("a temporary directory can be made");
+        let root = tempfile::tempdir().expect("a temporary directory can be made");
         let config = Config::default();
         let version = ApiVersion::V1;
         let connectivity =
             Connectivity::InProcess(Endpoint::from_static("http://127.0.0.1:1").connect_lazy());
-        let engines = StoreEngines::open(&config, &connectivity, home.path(), &discard_logger())
+        let engines = StoreEngines::open(&config, &connectivity, root.path(), &discard_logger())
             .expect("an empty directory");
         let engine = engines.engine.clone();
         let store_id = StoreId::new(1);
@@ -535,7 +535,7 @@ mod tests {
         let stats = stats_source.store_stats();
         assert_eq!((stats.store_id, stats.region_count, stats.slow_score), (1, 2, 1));
         assert_eq!(stats.disk_usage(), DiskUsage::Full);
-        let disk = DiskStats::for_path(home.path()).expect("a disk");
+        let disk = DiskStats::for_path(root.path()).expect("a disk");
         assert!(stats.capacity.abs_diff(disk.capacity) < disk.capacity / 10);
         assert!((1..stats.capacity).contains(&stats.available), "{stats:?}");
         assert_eq!(stats_source.registration().id, 1);

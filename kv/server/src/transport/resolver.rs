@@ -216,7 +216,7 @@ mod tests {
         first.invalidate(STORE);
         assert_eq!(first.address(STORE).await.expect("it is known"), "a:1");
         first.set_address(STORE, "b:2");
-        assert_eq!(first.address(STORE).await.expect("it has said so"), "b:2");
+        assert_eq!(first.address(STORE).await.expect("the store has sent it"), "b:2");
         // It is written in the background.
         while resolver(&engine).address(STORE).await.ok().as_deref() != Some("b:2") {
             tokio::task::yield_now().await;

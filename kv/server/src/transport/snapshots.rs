@@ -343,7 +343,7 @@ mod tests {
     const BURST: u64 = RATE / 10;
 
     /// Builds a snapshot of about 20 KiB. At startup, a store removes snapshots of regions that it does not have.
-    fn build(home: &Path) -> RaftSnapshotData {
+    fn build(directory: &Path) -> RaftSnapshotData {
         let engine = MemoryEngine::new();
         let mut batch = WriteBatch::new();
         for number in 0..20 {
@@ -356,11 +356,11 @@ mod tests {
             peers: vec![metapb::Peer { id: 71, store_id: 1, ..Default::default() }],
             ..Default::default()
         };
-        let built = snapshot::build(home, ID, &*engine.view(), &region, &engine, &mut |_| {});
+        let built = snapshot::build(directory, ID, &*engine.view(), &region, &engine, &mut |_| {});
         built.expect("it is built")
     }
 
-    fn home() -> TempDir {
+    fn temp_directory() -> TempDir {
         tempfile::tempdir().expect("a temporary directory can be made")
     }
 
@@ -369,8 +369,8 @@ mod tests {
     }
 
     /// The whole stream, in pieces of 1,000 bytes.
-    fn pieces(home: &Path) -> Vec<Bytes> {
-        let mut outgoing = SnapshotReader::open(home, ID).expect("it was built");
+    fn pieces(directory: &Path) -> Vec<Bytes> {
+        let mut outgoing = SnapshotReader::open(directory, ID).expect("it was built");
         let mut pieces = Vec::new();
         while let Some(chunk) = outgoing.next_chunk().expect("it is whole") {
             pieces.extend(chunk.chunks(1_000).map(Bytes::copy_from_slice));
@@ -382,8 +382,8 @@ mod tests {
     type Receiving = (mpsc::Sender<Bytes>, JoinHandle<skerry_raftstore::Result<()>>);
 
     /// Starts a receiver for the bytes that the test sends.
-    fn receiving(home: &Path, store: &RunningStore, data: &RaftSnapshotData) -> Receiving {
-        let incoming = SnapshotWriter::begin(home, ID, data).expect("it is acceptable");
+    fn receiving(directory: &Path, store: &RunningStore, data: &RaftSnapshotData) -> Receiving {
+        let incoming = SnapshotWriter::begin(directory, ID, data).expect("it is acceptable");
         let (bytes, arriving) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let handle = store.handle();
         (bytes, spawn("receives", move || write_chunks(incoming, &handle, arriving, false)))
@@ -396,13 +396,13 @@ mod tests {
     }
 
     /// Whether the snapshot may be handed to raft: its file list is written last.
-    fn is_complete(home: &Path) -> bool {
-        names(home).iter().any(|name| name.starts_with("rev_") && name.ends_with(".meta"))
+    fn is_complete(directory: &Path) -> bool {
+        names(directory).iter().any(|name| name.starts_with("rev_") && name.ends_with(".meta"))
     }
 
     /// Lists the files in a receiver's directory.
-    fn names(home: &Path) -> Vec<String> {
-        let entries = std::fs::read_dir(home).expect("a directory");
+    fn names(directory: &Path) -> Vec<String> {
+        let entries = std::fs::read_dir(directory).expect("a directory");
         let name = |entry: std::fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
         entries.map(|entry| name(entry.expect("an entry"))).collect()
     }
@@ -410,8 +410,8 @@ mod tests {
     /// Regression test: building, sending and receiving shared one limit, so a receiving store could not send.
     #[test]
     fn sending_and_receiving_are_charged_to_separate_rate_limits() {
-        let from = home();
-        let to = home();
+        let from = temp_directory();
+        let to = temp_directory();
         let sender = empty_store(from.path(), RATE);
         let receiver = empty_store(to.path(), RATE);
         let data = build(from.path());
@@ -451,8 +451,8 @@ mod tests {
 
     #[test]
     fn a_sender_that_pauses_in_the_middle_is_waited_for() {
-        let from = home();
-        let to = home();
+        let from = temp_directory();
+        let to = temp_directory();
         let data = build(from.path());
         let receiver = empty_store(to.path(), 0);
         let (bytes, writing) = receiving(to.path(), &receiver, &data);
@@ -472,8 +472,8 @@ mod tests {
 
     #[test]
     fn a_sender_that_disconnects_midway_leaves_no_files_and_the_next_transfer_starts_over() {
-        let from = home();
-        let to = home();
+        let from = temp_directory();
+        let to = temp_directory();
         let data = build(from.path());
         let receiver = empty_store(to.path(), 0);
         let pieces = pieces(from.path());
@@ -500,8 +500,8 @@ mod tests {
     /// The store stops while the receiver faces hours of waiting for its rate limit.
     #[test]
     fn a_receiver_that_stops_midway_refuses_the_snapshot_and_starts_over_after_a_restart() {
-        let from = home();
-        let to = home();
+        let from = temp_directory();
+        let to = temp_directory();
         let data = build(from.path());
         let pieces = pieces(from.path());
         let receiver = empty_store(to.path(), 1);
@@ -510,7 +510,7 @@ mod tests {
         receiver.stop();
         let refused = writing.join().expect("no panic").expect_err("it is not whole");
         assert!(refused.to_string().contains("the stream ended"), "{refused}");
-        assert!(bytes.is_closed(), "the sender hears of it");
+        assert!(bytes.is_closed(), "the sender is notified");
         assert_eq!(names(to.path()), Vec::<String>::new());
 
         let receiver = empty_store(to.path(), 0);
@@ -525,7 +525,7 @@ mod tests {
     /// Raft sends the replica nothing else until it gets this result.
     #[test]
     fn a_sender_that_stops_midway_reports_a_failure() {
-        let from = home();
+        let from = temp_directory();
         let sender = empty_store(from.path(), 1);
         build(from.path());
         let outgoing = SnapshotReader::open(from.path(), ID).expect("built");
@@ -596,8 +596,8 @@ mod tests {
     /// Transfer slots are few, and a connection can live forever.
     #[tokio::test]
     async fn a_sender_that_falls_silent_loses_its_place() {
-        let from = home();
-        let to = home();
+        let from = temp_directory();
+        let to = temp_directory();
         let data = build(from.path());
         let receiver = empty_store(to.path(), 0);
 
@@ -617,8 +617,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_snapshot_is_refused_if_it_does_not_fit_and_aborted_if_space_runs_out() {
-        let from = home();
-        let to = home();
+        let from = temp_directory();
+        let to = temp_directory();
         let data = build(from.path());
         let receiver = empty_store(to.path(), 0);
         let space = receiver.handle().disk_space().clone();

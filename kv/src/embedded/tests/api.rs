@@ -26,8 +26,8 @@ impl Service {
 
 #[tokio::test]
 async fn a_spawned_task_uses_borrowed_keys_of_both_kinds() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     db.transaction(|txn| txn.put("a", "1")).unwrap();
     db.raw().put("a", "raw").unwrap();
 
@@ -41,8 +41,8 @@ async fn a_spawned_task_uses_borrowed_keys_of_both_kinds() {
 
 #[test]
 fn a_range_deletion_never_exceeds_its_range() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     let raw = db.raw();
     raw.put_many([("a", "1"), ("b", "2"), ("c", "3")]).unwrap();
 

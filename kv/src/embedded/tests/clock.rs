@@ -15,8 +15,8 @@ fn open_and_close(settings: &Settings, wall_ms: u64) -> Result<()> {
 
 #[test]
 fn a_clock_behind_the_saved_time_is_refused_until_it_is_set_or_trusted() {
-    let home = home();
-    let settings = Settings::at(home.path().join("db"));
+    let directory = temp_directory();
+    let settings = Settings::at(directory.path().join("db"));
     open_and_close(&settings, NOW_MS).expect("a new database");
 
     for behind_ms in [60_000, DAY_MS] {

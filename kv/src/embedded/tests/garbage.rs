@@ -15,10 +15,10 @@ const MINUTE_MS: u64 = 60_000;
 const LIFE_MS: u64 = 10 * MINUTE_MS;
 
 /// A database by this clock, whose collector reads and writes so many bytes a second; 0 is no limit.
-fn open_by(home: &TempDir, clock: &ManualClock, io_bytes_per_second: u64) -> Db {
+fn open_with_clock(directory: &TempDir, clock: &ManualClock, io_bytes_per_second: u64) -> Db {
     let settings = Settings {
         gc_life_time: std::time::Duration::from_millis(LIFE_MS),
-        ..Settings::at(home.path().join("db"))
+        ..Settings::at(directory.path().join("db"))
     };
     let mut plan =
         ClusterSpec::from_settings(&settings, Logger::root(Discard, o!())).expect("valid settings");
@@ -54,7 +54,7 @@ fn history(db: &Db, key: &str) -> MvccInfo {
 }
 
 fn service(db: &Db) -> KvService {
-    fleet(db).transport.stores().unwrap().services.values().next().unwrap().clone()
+    cluster_of(db).transport.stores().unwrap().services.values().next().unwrap().clone()
 }
 
 fn records(db: &Db, user: &str) -> usize {
@@ -72,9 +72,9 @@ fn safe_point(db: &Db) -> Ts {
 
 #[test]
 fn gc_removes_old_versions_and_keeps_the_newest() {
-    let home = home();
+    let directory = temp_directory();
     let clock = clock();
-    let db = open_by(&home, &clock, 0);
+    let db = open_with_clock(&directory, &clock, 0);
     // Long values lie apart from their records, in a family of their own.
     let long = |round: u32| format!("{round:0>1000}");
     for round in 0..20 {
@@ -107,9 +107,9 @@ fn gc_removes_old_versions_and_keeps_the_newest() {
 
 #[test]
 fn a_transaction_reads_its_snapshot_until_the_gc_life_time_has_passed() {
-    let home = home();
+    let directory = temp_directory();
     let clock = clock();
-    let db = open_by(&home, &clock, 0);
+    let db = open_with_clock(&directory, &clock, 0);
     for round in 1..=3 {
         put(&db, "k", &round.to_string());
     }
@@ -142,9 +142,9 @@ fn a_transaction_reads_its_snapshot_until_the_gc_life_time_has_passed() {
 
 #[test]
 fn a_kept_transaction_outlives_the_gc_life_time_and_keeping_it_too_late_fails() {
-    let home = home();
+    let directory = temp_directory();
     let clock = clock();
-    let db = open_by(&home, &clock, 0);
+    let db = open_with_clock(&directory, &clock, 0);
     let day = std::time::Duration::from_secs(86_400);
 
     let late = db.begin().unwrap();
@@ -171,9 +171,9 @@ fn a_kept_transaction_outlives_the_gc_life_time_and_keeping_it_too_late_fails() 
 
 #[test]
 fn a_closure_that_takes_longer_than_versions_live_is_not_run_again() {
-    let home = home();
+    let directory = temp_directory();
     let clock = clock();
-    let db = open_by(&home, &clock, 0);
+    let db = open_with_clock(&directory, &clock, 0);
 
     let mut runs = 0;
     let answer = db.transaction(|txn| {
@@ -191,9 +191,9 @@ fn a_closure_that_takes_longer_than_versions_live_is_not_run_again() {
 
 #[test]
 fn gc_resolves_abandoned_locks_before_it_removes_versions() {
-    let home = home();
+    let directory = temp_directory();
     let clock = clock();
-    let db = open_by(&home, &clock, 0);
+    let db = open_with_clock(&directory, &clock, 0);
     put(&db, "a", "old");
     // One that stopped after its first phase, one whose locks say that it is committed, each with a lock for ever.
     prewrite(&db, &["a", "b"], u64::MAX >> 20);
@@ -212,10 +212,10 @@ fn gc_resolves_abandoned_locks_before_it_removes_versions() {
 
 #[test]
 fn interrupted_gc_continues_after_a_restart() {
-    let home = home();
+    let directory = temp_directory();
     let clock = clock();
     // At this rate its first look takes hours.
-    let db = open_by(&home, &clock, 1);
+    let db = open_with_clock(&directory, &clock, 1);
     for round in 0..2_000 {
         put(&db, "k", &round.to_string());
     }
@@ -224,7 +224,7 @@ fn interrupted_gc_continues_after_a_restart() {
     let kept = safe_point(&db);
     db.close().expect("it closes, and does not wait for hours");
 
-    let db = open_by(&home, &clock, 0);
+    let db = open_with_clock(&directory, &clock, 0);
     db.begin().unwrap().get("k").expect("a read waits until the safe point is known");
     assert!(safe_point(&db) >= kept, "what may be gone stays refused");
     assert!(records(&db, "k") > 1, "it was stopped in the middle");

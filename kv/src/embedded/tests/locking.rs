@@ -10,8 +10,8 @@ const HIGH: [u8; 12] = [0xFF; 12];
 
 #[test]
 fn a_locked_key_has_its_latest_value_and_an_unlocked_one_still_conflicts() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     let [mut locking, mut mixed] = [(); 2].map(|()| db.begin().unwrap());
     db.transaction(|txn| txn.put_many([("a", "new"), ("b", "new")])).unwrap();
 
@@ -40,8 +40,8 @@ fn a_lock_on_a_newer_version_of_what_was_read_is_a_conflict() {
         ("a range that ends at it", |txn| txn.scan("a".."k", 10).map(drop), false),
         ("up to a limit before it", |txn| txn.scan("a".., 1).map(drop), false),
     ];
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     db.transaction(|txn| txn.put("j", "unchanged")).unwrap();
 
     // The key is created, changed or deleted after the read.
@@ -80,8 +80,8 @@ fn a_lock_on_a_newer_version_of_what_was_read_is_a_conflict() {
 
 #[test]
 fn an_unchanged_key_can_be_locked_after_it_was_read() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     let mut txn = db.begin().unwrap();
     assert_eq!(txn.get("k"), Ok(None));
     db.transaction(|txn| txn.put(HIGH, "newer")).unwrap();
@@ -94,8 +94,8 @@ fn an_unchanged_key_can_be_locked_after_it_was_read() {
 
 #[test]
 fn a_counter_that_is_read_and_then_locked_counts_every_commit() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     let increment = || {
         db.transaction(|txn| {
             let count = txn.get("counter")?.map_or(0, |count| count[0]);
@@ -114,8 +114,8 @@ fn a_counter_that_is_read_and_then_locked_counts_every_commit() {
 
 #[test]
 fn a_lock_lives_as_long_as_its_transaction_and_a_waiter_as_long_as_its_deadline() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     let mut holder = db.begin().unwrap();
     holder.get_for_update("k").unwrap();
     // Longer than a lock lives without heartbeats.
@@ -129,8 +129,8 @@ fn a_lock_lives_as_long_as_its_transaction_and_a_waiter_as_long_as_its_deadline(
 
 #[test]
 fn the_victim_of_a_deadlock_runs_again() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     let both_hold_one = Barrier::new(2);
 
     let lock_both = |first, second| {
@@ -156,8 +156,8 @@ fn the_victim_of_a_deadlock_runs_again() {
 
 #[test]
 fn a_writer_that_loses_to_a_lock_does_not_harm_its_holder() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     let [mut holder, mut loser] = [(); 2].map(|()| db.begin().unwrap());
     holder.get_for_update("a").unwrap();
     loser.put_many([("a", "lost"), ("b", "lost")]).unwrap();
@@ -168,8 +168,8 @@ fn a_writer_that_loses_to_a_lock_does_not_harm_its_holder() {
 
 #[tokio::test]
 async fn every_commit_mode_is_visible_at_once_to_the_async_and_the_blocking_client() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
 
     for commit in [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async] {
         let client = db.as_async().with_options(Options::default().with_commit(commit));
@@ -187,5 +187,5 @@ async fn every_commit_mode_is_visible_at_once_to_the_async_and_the_blocking_clie
     let client = db.as_async().clone();
     db.close().unwrap();
     assert_eq!(client.raw().get("k").await.unwrap_err().kind(), ErrorKind::Closed);
-    open(&home).close().expect("a leftover client does not hold the directory");
+    open(&directory).close().expect("a leftover client does not hold the directory");
 }

@@ -21,12 +21,12 @@ mod locking;
 mod resources;
 mod scans;
 
-fn home() -> TempDir {
+fn temp_directory() -> TempDir {
     tempfile::tempdir().expect("a temporary directory can be made")
 }
 
-fn open(home: &TempDir) -> Db {
-    Db::open(home.path().join("db")).expect("a directory of our own opens")
+fn open(directory: &TempDir) -> Db {
+    Db::open(directory.path().join("db")).expect("a directory of our own opens")
 }
 
 fn pairs(pairs: &[(&str, &str)]) -> Vec<Pair> {
@@ -39,8 +39,8 @@ fn value(text: &str) -> Option<Vec<u8>> {
 
 #[test]
 fn an_update_keeps_the_expiry() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     db.raw().put_with_ttl("session", "one", 9_000).expect("a put");
     assert_eq!(db.raw().update("session", "two"), Ok(true));
     assert!(matches!(db.raw().ttl("session"), Ok(Some(1..=9_000))));
@@ -52,8 +52,8 @@ fn an_update_keeps_the_expiry() {
 
 #[test]
 fn put_update_and_remove_work_and_never_create_a_missing_key() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
 
     assert_eq!(db.raw().get("k"), Ok(None));
     assert_eq!(db.raw().update("k", "never"), Ok(false), "there is nothing to update");
@@ -75,8 +75,8 @@ fn put_update_and_remove_work_and_never_create_a_missing_key() {
 
 #[test]
 fn a_scan_goes_over_all_regions_and_stops_at_its_limit() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
 
     // The second region begins behind eight bytes of 0xFF.
     let high = [0xFF; 12];
@@ -99,29 +99,29 @@ fn a_scan_goes_over_all_regions_and_stops_at_its_limit() {
 
 #[test]
 fn written_data_survives_both_close_and_drop() {
-    let home = home();
+    let directory = temp_directory();
 
-    let db = open(&home);
+    let db = open(&directory);
     db.raw().put("raw", "kept").expect("a put");
     db.transaction(|txn| txn.put("txn", "kept")).expect("there is no conflict");
     db.close().expect("it closes");
 
-    let db = open(&home);
+    let db = open(&directory);
     assert_eq!(db.raw().get("raw"), Ok(value("kept")));
     assert_eq!(db.begin().unwrap().get("txn"), Ok(value("kept")));
     db.raw().put("raw", "again").expect("a put");
     drop(db);
 
-    let db = open(&home);
+    let db = open(&directory);
     assert_eq!(db.raw().get("raw"), Ok(value("again")));
     assert_eq!(db.raw().get("txn"), Ok(None), "raw keys and those of transactions are apart");
 }
 
 #[test]
 fn a_directory_cannot_be_opened_twice() {
-    let home = home();
-    let db = open(&home);
-    let second = Db::open(home.path().join("db")).map(|_| ()).expect_err("it is open");
+    let directory = temp_directory();
+    let db = open(&directory);
+    let second = Db::open(directory.path().join("db")).map(|_| ()).expect_err("it is open");
     assert!(
         matches!(&second, Error::Open(details) if details.message().contains("open already")),
         "{second:?}"
@@ -129,27 +129,28 @@ fn a_directory_cannot_be_opened_twice() {
     assert_eq!(second.kind(), ErrorKind::AlreadyOpen);
     db.raw().put("k", "v").expect("the first one is unharmed");
     db.close().expect("it closes");
-    open(&home).close().expect("it opens and closes again");
+    open(&directory).close().expect("it opens and closes again");
 }
 
 #[test]
 fn a_path_that_cannot_be_used_is_named() {
-    let home = home();
-    let file = home.path().join("file");
+    let directory = temp_directory();
+    let file = directory.path().join("file");
     std::fs::write(&file, "no directory").expect("a file is written");
     let error = Db::open(&file).map(|_| ()).expect_err("a file is no directory");
     assert!(
         matches!(&error, Error::Open(details) if details.message().contains("file")),
         "{error:?}"
     );
-    let error = Db::from_config(home.path().join("none.yaml")).map(|_| ()).expect_err("no file");
+    let error =
+        Db::from_config(directory.path().join("none.yaml")).map(|_| ()).expect_err("no file");
     assert!(error.to_string().contains("none.yaml"), "{error:?}");
 }
 
 #[test]
 fn invalid_calls_are_refused_with_a_message() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     let long = vec![7; 100_000];
     assert!(
         matches!(db.raw().get(&long), Err(Error::Invalid(details)) if details.message().contains("over the limit"))
@@ -164,8 +165,8 @@ fn invalid_calls_are_refused_with_a_message() {
 
 #[test]
 fn a_transaction_sees_its_own_changes_and_no_other_does_before_it_commits() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     db.transaction(|txn| txn.put_many([("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")]))
         .expect("there is no conflict");
 
@@ -194,8 +195,8 @@ fn a_transaction_sees_its_own_changes_and_no_other_does_before_it_commits() {
 
 #[test]
 fn a_transaction_that_was_overtaken_is_run_again_and_one_that_fails_leaves_nothing() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     let mut runs = 0;
     let seen: Result<_> = db.transaction(|txn| {
         runs += 1;
@@ -210,17 +211,17 @@ fn a_transaction_that_was_overtaken_is_run_again_and_one_that_fails_leaves_nothi
     assert_eq!(db.begin().unwrap().get("k"), Ok(value("slower")));
 
     #[derive(Debug)]
-    struct Mine;
-    impl From<Error> for Mine {
-        fn from(error: Error) -> Mine {
+    struct ApplicationError;
+    impl From<Error> for ApplicationError {
+        fn from(error: Error) -> ApplicationError {
             panic!("{error}")
         }
     }
-    let failed: std::result::Result<(), Mine> = db.transaction_with_error(|txn| {
+    let failed: std::result::Result<(), ApplicationError> = db.transaction_with_error(|txn| {
         txn.put("k", "never")?;
-        Err(Mine)
+        Err(ApplicationError)
     });
-    failed.expect_err("the application has said so");
+    failed.expect_err("the closure has failed");
     let mut by_hand = db.begin().unwrap();
     by_hand.put("k", "never").expect("kept");
     drop(by_hand);
@@ -234,8 +235,8 @@ fn a_transaction_that_was_overtaken_is_run_again_and_one_that_fails_leaves_nothi
 
 #[test]
 fn a_transaction_over_two_regions_is_atomic() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
 
     let high = [0xFF; 12];
     db.transaction(|txn| {
@@ -258,8 +259,8 @@ fn a_transaction_over_two_regions_is_atomic() {
 
 #[test]
 fn a_transaction_of_ten_thousand_keys_in_many_batches_is_atomic() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     let name = |number: u32| format!("{number:05}");
     db.transaction(|txn| txn.put_many((0..10_000).map(|number| (name(number), vec![7; 300]))))
         .expect("there is no conflict");
@@ -302,13 +303,13 @@ fn prewrite_as(
     );
 }
 
-fn fleet(db: &Db) -> &EmbeddedCluster {
+fn cluster_of(db: &Db) -> &EmbeddedCluster {
     db.cluster.as_ref().expect("it runs here")
 }
 
 /// Returns the context of a request for the region of `key`.
 fn context(db: &Db, key: &[u8]) -> Context {
-    let (region, _) = block_on(fleet(db).transport.region(&encode_bytes(key))).unwrap();
+    let (region, _) = block_on(cluster_of(db).transport.region(&encode_bytes(key))).unwrap();
     let region_epoch = region.region_epoch;
     let peer = Some(region.peers[0]);
     Context { region_id: region.id, region_epoch, peer, ..Default::default() }
@@ -318,20 +319,20 @@ fn context(db: &Db, key: &[u8]) -> Context {
 fn send(db: &Db, mut request: Request) -> Response {
     *request.context() = context(db, b"a");
     let store = request.context().peer.unwrap().store();
-    let mut response = block_on(fleet(db).transport.send(store, request)).unwrap();
+    let mut response = block_on(cluster_of(db).transport.send(store, request)).unwrap();
     assert_eq!(*response.region_error(), None);
     response
 }
 
 #[test]
 fn locks_of_a_process_that_died_block_no_transaction() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     db.transaction(|txn| txn.put_many([("a", "old"), ("b", "old")])).expect("a commit");
     // A lock for an hour: the test cannot wait for it to expire.
     prewrite(&db, &["a", "b"], 3_600_000);
     drop(db);
-    let db = open(&home);
+    let db = open(&directory);
     assert_eq!(db.begin().unwrap().scan(.., 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
     db.transaction(|txn| txn.put("b", "new")).expect("its owner is dead");
     assert_eq!(db.begin().unwrap().get("b"), Ok(value("new")));
@@ -339,22 +340,22 @@ fn locks_of_a_process_that_died_block_no_transaction() {
 
 #[test]
 fn a_transaction_that_fell_back_to_two_phases_at_one_key_is_not_committed_by_its_locks() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     db.transaction(|txn| txn.put_many([("a", "old"), ("b", "old")])).expect("a commit");
     let start_ts = db.timestamp().unwrap();
     let secondaries = vec![Bytes::from_static(b"b")];
     prewrite_as(&db, start_ts, "a", &["a"], 3_600_000, secondaries);
     prewrite_as(&db, start_ts, "a", &["b"], 3_600_000, Vec::new());
     drop(db);
-    let db = open(&home);
+    let db = open(&directory);
     assert_eq!(db.begin().unwrap().scan(.., 9), Ok(pairs(&[("a", "old"), ("b", "old")])));
 }
 
 #[test]
 fn a_reader_passes_a_lock_that_can_only_commit_later_and_a_writer_waits_for_it() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     db.transaction(|txn| txn.put_many([("a", "old"), ("b", "old")])).expect("a commit");
     prewrite(&db, &["a", "b"], 1_500);
     let reader = db.begin().unwrap();
@@ -368,8 +369,8 @@ fn a_reader_passes_a_lock_that_can_only_commit_later_and_a_writer_waits_for_it()
 /// A client of the fleet locked `c` in a statement that it gave up, and chose another primary key in the next one.
 #[test]
 fn a_lock_of_a_statement_that_was_given_up_goes_while_its_transaction_lives() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
 
     let start_ts = db.timestamp().unwrap();
     let lock = Mutation { op: Op::PessimisticLock.into(), key: "c".into(), ..Default::default() };
@@ -392,8 +393,8 @@ fn a_lock_of_a_statement_that_was_given_up_goes_while_its_transaction_lives() {
 
 #[test]
 fn a_counter_of_many_threads_counts_every_step() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
@@ -417,8 +418,8 @@ fn count_up(db: &Db) {
 
 #[test]
 fn concurrent_updates_and_removals_each_see_the_current_value() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     for round in 0..20 {
         db.raw().put("k", "v").expect("a put");
         let removed: usize = thread::scope(|scope| {
@@ -432,29 +433,29 @@ fn concurrent_updates_and_removals_each_see_the_current_value() {
 
 #[test]
 fn a_missing_store_is_refused_until_it_is_put_back() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     db.raw().put("raw", "old").and_then(|()| db.close()).unwrap();
 
-    let store = home.path().join("db/store-1");
-    let aside = home.path().join("aside");
+    let store = directory.path().join("db/store-1");
+    let aside = directory.path().join("aside");
     std::fs::rename(&store, &aside).unwrap();
-    let refusal = Db::open(home.path().join("db")).err();
+    let refusal = Db::open(directory.path().join("db")).err();
     assert!(
         matches!(&refusal, Some(Error::Open(details)) if details.message().contains("put the original back")),
         "{refusal:?}"
     );
 
     std::fs::remove_dir_all(&store).and_then(|()| std::fs::rename(&aside, &store)).unwrap();
-    assert_eq!(open(&home).raw().get("raw"), Ok(value("old")));
+    assert_eq!(open(&directory).raw().get("raw"), Ok(value("old")));
 }
 
 #[test]
 fn no_empty_database_is_created_around_an_old_one() {
-    let home = home();
-    open(&home).close().unwrap();
+    let directory = temp_directory();
+    open(&directory).close().unwrap();
     for path in ["", "db/child", "db/store-1"] {
-        let opened = Db::open(home.path().join(path));
+        let opened = Db::open(directory.path().join(path));
         assert!(
             matches!(opened, Err(Error::Open(details)) if details.message().contains("existing cluster")),
             "{path}"
@@ -464,11 +465,11 @@ fn no_empty_database_is_created_around_an_old_one() {
 
 #[test]
 fn a_new_database_listens_beyond_loopback_only_if_it_is_declared_insecure() {
-    let home = home();
+    let directory = temp_directory();
     // The system resolves this host to all interfaces.
     let address = "0".to_string();
     let settings =
-        Settings { servers: 3, address, port: 0, ..Settings::at(home.path().join("db")) };
+        Settings { servers: 3, address, port: 0, ..Settings::at(directory.path().join("db")) };
     assert!(
         matches!(Db::with(&settings), Err(Error::Open(details)) if details.message().contains("without TLS"))
     );
@@ -484,13 +485,13 @@ fn a_new_database_listens_beyond_loopback_only_if_it_is_declared_insecure() {
         )
     };
     check(&Settings { insecure: true, ..settings.clone() }).unwrap();
-    open(&home).close().unwrap();
+    open(&directory).close().unwrap();
     check(&settings).expect("an existing database only gets a warning");
 }
 
 #[test]
 fn opening_fails_if_the_scheduler_cannot_serve() {
-    let home = home();
+    let directory = temp_directory();
     // A scheduler cannot advertise this host.
     let address = "0".to_string();
     let settings = Settings {
@@ -498,7 +499,7 @@ fn opening_fails_if_the_scheduler_cannot_serve() {
         address,
         port: 0,
         insecure: true,
-        ..Settings::at(home.path().join("db"))
+        ..Settings::at(directory.path().join("db"))
     };
     assert!(matches!(Db::with(&settings), Err(Error::Open(_))));
 }

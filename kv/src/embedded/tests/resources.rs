@@ -25,8 +25,8 @@ fn the_logger_of_the_application_sees_the_cache_size_of_the_budget() {
     log::set_logger(&LOGGER).unwrap();
     log::set_max_level(log::LevelFilter::Info);
 
-    let home = home();
-    let settings = Settings::at(home.path().join("db")).with_memory_budget(1 << 30);
+    let directory = temp_directory();
+    let settings = Settings::at(directory.path().join("db")).with_memory_budget(1 << 30);
     Db::with(&settings).unwrap().close().unwrap();
 
     let lines = LOGGER.0.lock().clone();
@@ -35,8 +35,9 @@ fn the_logger_of_the_application_sees_the_cache_size_of_the_budget() {
 
 #[test]
 fn servers_share_the_memory_budget() {
-    let home = home();
-    let settings = Settings::at(home.path().join("db")).with_servers(3).with_memory_budget(3 << 30);
+    let directory = temp_directory();
+    let settings =
+        Settings::at(directory.path().join("db")).with_servers(3).with_memory_budget(3 << 30);
     let spec = ClusterSpec::from_settings(&settings, Logger::root(Discard, o!())).unwrap();
     for store in &spec.stores {
         assert_eq!(store.rocksdb.block_cache_size, ByteSize::mib(264));

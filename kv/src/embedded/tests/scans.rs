@@ -29,8 +29,8 @@ fn compare(model: &BTreeMap<Vec<u8>, Vec<u8>>, run: impl Fn(&Scan) -> Result<Vec
 
 #[test]
 fn scans_cross_pages_and_regions_in_both_directions_and_include_own_writes() {
-    let home = home();
-    let db = open(&home);
+    let directory = temp_directory();
+    let db = open(&directory);
     let mut model: BTreeMap<_, _> = (0..3_000)
         .filter(|number| number % 7 > 0)
         .map(|number| (key(number), key(number)))

@@ -252,7 +252,7 @@ mod tests {
 
     type Waiting = Pin<Box<dyn Future<Output = Latch>>>;
 
-    fn want(latches: &Arc<Latches>, keys: &[&'static str]) -> Waiting {
+    fn request(latches: &Arc<Latches>, keys: &[&'static str]) -> Waiting {
         let latches = latches.clone();
         let keys: Vec<Bytes> = keys.iter().map(|key| Bytes::from_static(key.as_bytes())).collect();
         Box::pin(async move { latches.acquire(keys).await })
@@ -268,13 +268,13 @@ mod tests {
     #[test]
     fn waiters_are_served_in_order_and_other_keys_do_not_wait() {
         let latches = Latches::new();
-        let mut a = want(&latches, &["k"]);
-        let mut b = want(&latches, &["k"]);
-        let mut c = want(&latches, &["k"]);
+        let mut a = request(&latches, &["k"]);
+        let mut b = request(&latches, &["k"]);
+        let mut c = request(&latches, &["k"]);
 
         let first = poll(&mut a).expect("the key is free");
         assert!(poll(&mut b).is_none() && poll(&mut c).is_none());
-        assert!(poll(&mut want(&latches, &["other"])).is_some());
+        assert!(poll(&mut request(&latches, &["other"])).is_some());
 
         drop(first);
         assert!(poll(&mut c).is_none(), "b came before c");
@@ -288,8 +288,8 @@ mod tests {
     #[test]
     fn requests_for_the_same_keys_in_different_orders_do_not_deadlock() {
         let latches = Latches::new();
-        let mut one = want(&latches, &["x", "y"]);
-        let mut two = want(&latches, &["y", "x", "y"]);
+        let mut one = request(&latches, &["x", "y"]);
+        let mut two = request(&latches, &["y", "x", "y"]);
         let held = poll(&mut one).expect("the keys are free");
         assert!(poll(&mut two).is_none());
         drop(held);
@@ -299,9 +299,9 @@ mod tests {
     #[test]
     fn a_request_that_waits_for_two_holders_proceeds_when_both_have_released() {
         let latches = Latches::new();
-        let x = poll(&mut want(&latches, &["x"])).expect("free");
-        let y = poll(&mut want(&latches, &["y"])).expect("free");
-        let mut both = want(&latches, &["x", "y"]);
+        let x = poll(&mut request(&latches, &["x"])).expect("free");
+        let y = poll(&mut request(&latches, &["y"])).expect("free");
+        let mut both = request(&latches, &["x", "y"]);
         assert!(poll(&mut both).is_none());
         drop(x);
         assert!(poll(&mut both).is_none());
@@ -312,19 +312,19 @@ mod tests {
     #[test]
     fn a_waiter_that_gives_up_lets_the_next_one_go() {
         let latches = Latches::new();
-        let held = poll(&mut want(&latches, &["x"])).expect("free");
-        let mut impatient = want(&latches, &["x", "y"]);
-        let mut patient = want(&latches, &["y"]);
+        let held = poll(&mut request(&latches, &["x"])).expect("free");
+        let mut impatient = request(&latches, &["x", "y"]);
+        let mut remaining = request(&latches, &["y"]);
         assert!(poll(&mut impatient).is_none());
-        assert!(poll(&mut patient).is_none(), "an earlier waiter wants y");
+        assert!(poll(&mut remaining).is_none(), "an earlier waiter wants y");
         drop(impatient);
-        assert!(poll(&mut patient).is_some());
+        assert!(poll(&mut remaining).is_some());
         assert!(latches.queues.lock().waiting.is_empty(), "nothing is left of one that gave up");
         drop(held);
         assert_eq!(latches.key_count(), 0);
     }
 
-    fn want_range(latches: &Arc<Latches>, start: &str, end: &str) -> Waiting {
+    fn request_range(latches: &Arc<Latches>, start: &str, end: &str) -> Waiting {
         let range = KeyRange::new(start.to_string(), end.to_string());
         let latches = latches.clone();
         Box::pin(async move { latches.acquire_range(range).await })
@@ -333,20 +333,20 @@ mod tests {
     #[test]
     fn a_range_latch_waits_for_earlier_requests_and_blocks_later_ones() {
         let latches = Latches::new();
-        let mut b = want(&latches, &["b"]);
-        let mut other = want(&latches, &["x"]);
+        let mut b = request(&latches, &["b"]);
+        let mut other = request(&latches, &["x"]);
         let held = poll(&mut b).expect("free");
         let _other = poll(&mut other).expect("free");
 
-        let mut range = want_range(&latches, "a", "d");
+        let mut range = request_range(&latches, "a", "d");
         assert!(poll(&mut range).is_none());
 
-        let mut late = want(&latches, &["c"]);
-        let mut outside = want(&latches, &["d"]);
+        let mut late = request(&latches, &["c"]);
+        let mut outside = request(&latches, &["d"]);
         assert!(poll(&mut late).is_none(), "it came after the range");
         assert!(poll(&mut outside).is_some());
 
-        let mut second = want_range(&latches, "c", "e");
+        let mut second = request_range(&latches, "c", "e");
         assert!(poll(&mut second).is_none());
 
         drop(held);
@@ -365,9 +365,9 @@ mod tests {
     #[test]
     fn waiting_ranges_add_nothing_to_the_queues_of_keys() {
         let latches = Latches::new();
-        let mut ranges: Vec<_> = (0..100).map(|_| want_range(&latches, "", "")).collect();
+        let mut ranges: Vec<_> = (0..100).map(|_| request_range(&latches, "", "")).collect();
         let held: Vec<_> = ranges.iter_mut().filter_map(poll).collect();
-        let mut key = want(&latches, &["k"]);
+        let mut key = request(&latches, &["k"]);
         assert!(held.len() == 1 && poll(&mut key).is_none());
         assert_eq!(latches.queues.lock().by_key[&b"k"[..]].len(), 2);
     }
@@ -396,9 +396,9 @@ mod tests {
             for (number, (keys, is_range)) in wants.iter().enumerate() {
                 let keys: Vec<_> = keys.iter().map(|key| KEYS[*key]).collect();
                 let mut future = if *is_range {
-                    want_range(&latches, keys[0], &format!("{}0", keys[keys.len() - 1]))
+                    request_range(&latches, keys[0], &format!("{}0", keys[keys.len() - 1]))
                 } else {
-                    want(&latches, &keys)
+                    request(&latches, &keys)
                 };
                 match poll(&mut future) {
                     Some(latch) => held.push((number, latch)),

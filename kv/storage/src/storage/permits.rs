@@ -405,13 +405,13 @@ mod tests {
         }
         assert_eq!(permits.waiter_count(), 0);
 
-        let mut patient = pin!(permits.acquire(1));
-        assert!(poll(patient.as_mut()).is_none());
+        let mut remaining = pin!(permits.acquire(1));
+        assert!(poll(remaining.as_mut()).is_none());
 
         drop(held);
         // A permit that is granted but cancelled before it is received must still be released.
         assert!(poll(pin!(permits.acquire(1))).is_none());
-        assert!(poll(patient.as_mut()).is_some());
+        assert!(poll(remaining.as_mut()).is_some());
         assert!(poll(pin!(permits.acquire(1))).is_some());
     }
 
@@ -436,15 +436,15 @@ mod tests {
         let (permit, ()) = poll(pin!(permit.release_while(async {}))).expect("it has come already");
         assert!(poll(pin!(permits.acquire(1))).is_none(), "the capacity was not given up for that");
 
-        let (news, receiver) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let mut aside = pin!(permit.release_while(receiver));
         assert!(poll(aside.as_mut()).is_none());
         let other = poll(pin!(permits.acquire(1))).expect("there is capacity meanwhile");
-        news.send("news").expect("the receiver is waiting");
+        sender.send("event").expect("the receiver is waiting");
         assert!(poll(aside.as_mut()).is_none(), "now it waits for its capacity");
         drop(other);
         let (permit, received) = poll(aside.as_mut()).expect("there is capacity again");
-        assert_eq!(received, Ok("news"));
+        assert_eq!(received, Ok("event"));
         assert!(poll(pin!(permits.acquire(1))).is_none(), "as much as before");
 
         assert!(!submitted.is_set());

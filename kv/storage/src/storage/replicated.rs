@@ -260,7 +260,7 @@ mod tests {
     /// A store whose commands the test takes, before its raft worker can.
     struct Worker {
         store: RefCell<Store>,
-        _home: TempDir,
+        _directory: TempDir,
     }
 
     impl Worker {
@@ -320,12 +320,12 @@ mod tests {
 
     /// A storage with one write permit, over a store that leads nothing yet.
     fn setting() -> (Arc<ReplicatedStorage>, Worker) {
-        let home = TempDir::new().unwrap();
+        let directory = TempDir::new().unwrap();
         let parts = StoreOptions {
             store_id: STORE,
             engine: Arc::new(MemoryEngine::new()),
             log: Arc::new(MemoryLog::new()),
-            snapshots: home.path().to_path_buf(),
+            snapshots: directory.path().to_path_buf(),
             clock: Arc::new(ManualClock::default()),
             config: RaftConfig::default(),
             policies: Default::default(),
@@ -337,7 +337,7 @@ mod tests {
         let permits = Permits::new(1, 100);
         let space = DiskSpace::new(STORE);
         let storage = ReplicatedStorage::new(STORE, store.handle().clone(), permits, space);
-        (storage, Worker { store: RefCell::new(store), _home: home })
+        (storage, Worker { store: RefCell::new(store), _directory: directory })
     }
 
     fn context() -> RequestContext {

@@ -408,19 +408,19 @@ mod tests {
 
     use super::*;
 
-    type Going = Pin<Box<dyn Future<Output = LockTurn>>>;
+    type PendingTurn = Pin<Box<dyn Future<Output = LockTurn>>>;
 
     fn key(user: &str) -> Key {
         Key::from_user_key(user.as_bytes())
     }
 
-    fn wait(waits: &Arc<LockWaits>, user: &str, holder: u64, waiter: u64) -> Going {
+    fn wait(waits: &Arc<LockWaits>, user: &str, holder: u64, waiter: u64) -> PendingTurn {
         let joined = waits.enqueue(&key(user), Ts::from(holder), Ts::from(waiter), &Bytes::new());
         let Ok(wait) = joined else { panic!("{waiter} closes a cycle") };
         Box::pin(wait.turn())
     }
 
-    fn poll(waiting: &mut Going) -> Option<LockTurn> {
+    fn poll(waiting: &mut PendingTurn) -> Option<LockTurn> {
         match pin!(waiting).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(turn) => Some(turn),
             Poll::Pending => None,
@@ -448,11 +448,11 @@ mod tests {
         let waits = LockWaits::new();
         let gone = wait(&waits, "k", 10, 20);
         let late = wait(&waits, "k", 10, 30);
-        let mut patient = wait(&waits, "k", 10, 40);
+        let mut remaining = wait(&waits, "k", 10, 40);
         drop(gone);
         waits.wake(&key("k"));
         drop(late);
-        assert!(poll(&mut patient).is_some(), "its turn had been sent to a waiter that is gone");
+        assert!(poll(&mut remaining).is_some(), "its turn had been sent to a waiter that is gone");
     }
 
     #[test]
@@ -481,9 +481,9 @@ mod tests {
     }
 
     /// Always reports the given cycle.
-    struct Found(Vec<LockWaitEdge>);
+    struct FixedCycle(Vec<LockWaitEdge>);
 
-    impl DeadlockWatcher for Found {
+    impl DeadlockWatcher for FixedCycle {
         fn watch(&self, waiting: WaitInfo) -> DeadlockFuture {
             assert_eq!(waiting.holder(), Some(Ts::from(10)));
             let cycle = self.0.clone();
@@ -507,7 +507,7 @@ mod tests {
             waited_ms: 7,
         };
         let watched =
-            wait.with_deadlock_watcher(&Found(vec![edge.clone()]), waiter, &key("k"), &tag);
+            wait.with_deadlock_watcher(&FixedCycle(vec![edge.clone()]), waiter, &key("k"), &tag);
         let ended = pin!(watched.turn_or_deadlock()).poll(&mut Context::from_waker(Waker::noop()));
 
         let Poll::Ready(Err(cycle)) = ended else { panic!("it waits for itself") };

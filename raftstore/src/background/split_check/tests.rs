@@ -25,14 +25,14 @@ type Name = fn(u64) -> Vec<u8>;
 struct Case {
     engine: Box<dyn Engine>,
     /// The engine's directory, if it is RocksDB.
-    _home: Option<TempDir>,
+    _directory: Option<TempDir>,
     config: RaftConfig,
     counters: StoreCounters,
     region: metapb::Region,
 }
 
 impl Case {
-    fn on(engine: Box<dyn Engine>, home: Option<TempDir>) -> Case {
+    fn on(engine: Box<dyn Engine>, directory: Option<TempDir>) -> Case {
         let config = RaftConfig {
             region_size_max: ByteSize::mib(24),
             split_size: ByteSize::mib(16),
@@ -40,7 +40,7 @@ impl Case {
         };
         let counters = StoreCounters::default();
         let region = metapb::Region::default();
-        Case { engine, _home: home, config, counters, region }
+        Case { engine, _directory: directory, config, counters, region }
     }
 
     /// One case per engine, populated by `fill`. For RocksDB, `after` then creates table files.
@@ -90,11 +90,11 @@ impl Case {
 }
 
 fn rocks(config: &RocksConfig, fill: impl Fn(&dyn Engine), after: impl Fn(&RocksEngine)) -> Case {
-    let home = tempfile::tempdir().expect("a directory");
-    let engine = RocksEngine::open(home.path(), config, None).expect("open");
+    let directory = tempfile::tempdir().expect("a directory");
+    let engine = RocksEngine::open(directory.path(), config, None).expect("open");
     fill(&engine);
     after(&engine);
-    Case::on(Box::new(engine), Some(home))
+    Case::on(Box::new(engine), Some(directory))
 }
 
 /// A key with the timestamp of a version.
@@ -131,29 +131,29 @@ fn ordered(number: u64) -> Vec<u8> {
 }
 
 /// Uniformly distributed keys.
-fn strewn(number: u64) -> Vec<u8> {
+fn uniform(number: u64) -> Vec<u8> {
     splitmix64(number).to_be_bytes().to_vec()
 }
 
 /// Three clusters in the ratio 1:2:5, under different long prefixes.
-fn crowded(number: u64) -> Vec<u8> {
-    let crowd = [b'a', b'b', b'b', b'z', b'z', b'z', b'z', b'z'][number as usize % 8];
-    let mut key = vec![crowd; 70];
+fn clustered(number: u64) -> Vec<u8> {
+    let prefix = [b'a', b'b', b'b', b'z', b'z', b'z', b'z', b'z'][number as usize % 8];
+    let mut key = vec![prefix; 70];
     key.extend_from_slice(&[0; 20]);
     key.extend_from_slice(format!("{number:08}").as_bytes());
     key
 }
 
 /// Exponentially skewed keys: half in one half of the key space, a quarter in the next quarter, and so on.
-fn crammed(number: u64) -> Vec<u8> {
+fn skewed(number: u64) -> Vec<u8> {
     let places = number.trailing_ones().min(40);
     (splitmix64(number) >> places >> 8).to_be_bytes().to_vec()
 }
 
 /// Nearly all under one prefix, whose keys differ in their last bytes.
-fn lopsided(number: u64) -> Vec<u8> {
+fn mostly_one_prefix(number: u64) -> Vec<u8> {
     match number % 50 {
-        0 => strewn(number),
+        0 => uniform(number),
         _ => [&[0x80; 33][..], &(number as u32).to_be_bytes()].concat(),
     }
 }
@@ -176,10 +176,10 @@ fn assert_equal_parts(case: &Case, keys: &[Bytes], weigh: impl Fn(&DataAmount) -
 fn a_large_region_is_cut_into_equal_parts_and_not_read_for_it() {
     let names: [(&str, Name); 5] = [
         ("ordered", ordered),
-        ("strewn", strewn),
-        ("crowded", crowded),
-        ("crammed", crammed),
-        ("lopsided", lopsided),
+        ("uniform", uniform),
+        ("clustered", clustered),
+        ("skewed", skewed),
+        ("mostly one prefix", mostly_one_prefix),
     ];
 
     for (shape, name) in names {
@@ -201,7 +201,7 @@ fn a_large_region_is_cut_into_equal_parts_and_not_read_for_it() {
 #[test]
 #[ignore = "slow"]
 fn a_region_a_little_below_the_limit_is_left_as_it_is_without_being_read() {
-    let filled = |engine: &dyn Engine| fill(engine, 0..22 << 10, strewn);
+    let filled = |engine: &dyn Engine| fill(engine, 0..22 << 10, uniform);
     for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
         let (keys, size) = case.run();
 
@@ -250,12 +250,12 @@ fn versions_that_were_overwritten_and_not_merged_away_yet_do_not_make_a_region_l
     let again = |engine: &RocksEngine| {
         engine.flush(FAMILY);
         for _ in 0..2 {
-            fill(engine, 0..20 << 10, strewn);
+            fill(engine, 0..20 << 10, uniform);
             engine.flush(FAMILY);
         }
     };
 
-    let case = rocks(&config, |engine| fill(engine, 0..20 << 10, strewn), again);
+    let case = rocks(&config, |engine| fill(engine, 0..20 << 10, uniform), again);
     let whole = case.check().family_ranges().next().expect("the first range").range;
     assert!(case.engine.table_size(FAMILY, &whole).expect("a size") > 55 * MIB);
 
@@ -293,7 +293,7 @@ fn what_was_removed_and_compressed_does_not_count_as_it_lies_in_the_files() {
 #[test]
 #[ignore = "slow"]
 fn half_of_a_large_region_is_found_without_reading_it() {
-    let filled = |engine: &dyn Engine| fill(engine, 0..20 << 10, crowded);
+    let filled = |engine: &dyn Engine| fill(engine, 0..20 << 10, clustered);
     for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
         let (keys, _) = case.check().find_middle_key().expect("split check");
         assert_eq!((keys.len(), case.scans()), (1, 0));

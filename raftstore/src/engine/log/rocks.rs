@@ -362,16 +362,16 @@ mod tests {
     #[test]
     fn a_missing_wal_page_drops_all_later_entries() {
         let root = tempfile::tempdir().expect("a directory");
-        let home = root.path().join("log");
+        let directory = root.path().join("log");
         let copy = root.path().join("copy");
-        let log = RocksLog::open(&home, &RocksConfig::small()).expect("opens");
+        let log = RocksLog::open(&directory, &RocksConfig::small()).expect("opens");
 
         for index in 1..=100 {
             let batch = vec![LogOperation::Append(7, vec![entry(index)])];
             log.write(batch, Durability::Buffered).expect("writes");
         }
 
-        copy_as_killed(&home, &copy);
+        copy_as_killed(&directory, &copy);
         let files = std::fs::read_dir(&copy).expect("lists").map(|file| file.expect("one").path());
         let own_log = files.filter(|path| path.extension().is_some_and(|ending| ending == "log"));
         let own_log = own_log.max().expect("a log");

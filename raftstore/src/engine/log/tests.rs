@@ -88,18 +88,19 @@ impl Subject {
     fn show(&self) -> crate::Result<String> {
         let mut text = String::new();
         for region in self.log().regions()? {
-            write!(text, "region {region}:").expect("strings grow");
+            write!(text, "region {region}:").expect("writing to a string cannot fail");
             if let Some(bounds) = self.log().bounds(region)? {
                 let entries =
                     self.log().entries(region, bounds.first, bounds.last + 1, usize::MAX)?;
                 assert_eq!(entries.first().map(|entry| entry.index), Some(bounds.first));
                 assert_eq!(entries.last().map(|entry| entry.index), Some(bounds.last));
-                write!(text, " {}", line(&entries)).expect("strings grow");
+                write!(text, " {}", line(&entries)).expect("writing to a string cannot fail");
             }
             if let Some(state) = self.log().state(region)? {
                 let hard_state = String::from_utf8_lossy(&state.hard_state);
                 let last = state.last_index;
-                write!(text, " (state {hard_state}, last {last})").expect("strings grow");
+                write!(text, " (state {hard_state}, last {last})")
+                    .expect("writing to a string cannot fail");
             }
             text.push('\n');
         }

@@ -62,14 +62,14 @@ struct RocksMachine {
     engine: Option<RocksEngine>,
     directory: PathBuf,
     /// Holds the first directory.
-    _home: TempDir,
+    _root: TempDir,
 }
 
 impl RocksMachine {
     fn new() -> RocksMachine {
-        let home = tempfile::tempdir().expect("temporary directory");
-        let directory = home.path().join("data");
-        let mut machine = RocksMachine { engine: None, directory, _home: home };
+        let root = tempfile::tempdir().expect("temporary directory");
+        let directory = root.path().join("data");
+        let mut machine = RocksMachine { engine: None, directory, _root: root };
         machine.start();
         machine
     }

@@ -310,7 +310,7 @@ fn scan(
     let mut output = String::new();
     let mut stands = if reverse { cursor.seek_to_last()? } else { cursor.seek_to_first()? };
     while stands {
-        writeln!(output, "{}", pair(&*cursor)).expect("a string takes everything");
+        writeln!(output, "{}", pair(&*cursor)).expect("writing to a string cannot fail");
         stands = if reverse { cursor.previous()? } else { cursor.next()? };
     }
     Ok(if output.is_empty() { "nothing".to_string() } else { output })
@@ -336,7 +336,7 @@ fn walk(
             }
         };
         let place = if stands { pair(&*cursor) } else { "nowhere".to_string() };
-        writeln!(output, "{name} → {place}").expect("a string takes everything");
+        writeln!(output, "{name} → {place}").expect("writing to a string cannot fail");
     }
     Ok(output)
 }

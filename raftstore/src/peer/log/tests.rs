@@ -174,8 +174,8 @@ fn the_commit_index_is_written_with_the_next_entries_and_not_alone() {
     let mut fixture = Fixture::new();
     let first = fixture.append(1, 6..=8, 6);
     fixture.write(1, first);
-    let news = HardState { commit: 7, ..fixture.log.hard_state().clone() };
-    assert_eq!(fixture.log.append(2, Vec::new(), Some(&news)), Vec::new());
+    let committed = HardState { commit: 7, ..fixture.log.hard_state().clone() };
+    assert_eq!(fixture.log.append(2, Vec::new(), Some(&committed)), Vec::new());
     let next = fixture.append(3, 9..=9, 6);
     fixture.write(3, next);
     let stored = fixture.engine.state(1).expect("memory is read").expect("it was written");

@@ -145,7 +145,7 @@ fn a_file_of_the_sender_that_lost_its_end_is_named() {
     let path = sender.snapshots().join("gen_7_6_120_write.sst");
     let bytes = std::fs::read(&path).expect("read");
     std::fs::write(&path, &bytes[..bytes.len() - 1]).expect("write");
-    let error = copy(&sender.snapshots(), Store::new(Kind::Memory).home.path(), ID, &data);
+    let error = copy(&sender.snapshots(), Store::new(Kind::Memory).directory.path(), ID, &data);
     let error = error.expect_err("a short file").to_string();
     assert!(error.ends_with("[corruption=file name=gen_7_6_120_write.sst]"), "{error}");
 }

@@ -98,14 +98,14 @@ fn a_snapshot_whose_receiver_was_stopped_anywhere_is_received_by_the_next_attemp
 
             // A snapshot without a list cannot be installed, and nothing changes.
             let is_complete = receiver.names().contains("rev_7_6_120.meta");
-            assert!(is_complete || stopped, "success is said only when the list is there");
+            assert!(is_complete || stopped, "success is reported only when the list is there");
             if !is_complete {
                 let error = receiver.install(&region).expect_err("no list").to_string();
                 assert!(error.ends_with("[corruption=file name=rev_7_6_120.meta]"), "{error}");
                 assert_eq!(receiver.contents(), old);
             }
             if !stopped {
-                receiver.install(&region).expect("raft has heard of it, and a start relies on it");
+                receiver.install(&region).expect("raft knows of it, and a restart relies on it");
             }
 
             receiver.receive(&sender, &data).expect("the next attempt");
@@ -124,8 +124,9 @@ fn a_snapshot_whose_receiver_was_stopped_anywhere_is_received_by_the_next_attemp
 
 #[test]
 fn snapshot_metadata_without_its_tables_is_not_trusted() {
-    type Harm = fn(&Path) -> std::io::Result<()>;
-    let harms: [Harm; 2] = [|path| std::fs::remove_file(path), |path| std::fs::write(path, b"")];
+    type Damage = fn(&Path) -> std::io::Result<()>;
+    let damages: [Damage; 2] =
+        [|path| std::fs::remove_file(path), |path| std::fs::write(path, b"")];
     let region = region("d", "m");
 
     for kind in KINDS {
@@ -134,14 +135,14 @@ fn snapshot_metadata_without_its_tables_is_not_trusted() {
 
         for name in complete_names("gen").iter().filter(|name| name.ends_with(".sst")) {
             let received = name.replacen("gen", "rev", 1);
-            for harm in harms {
+            for damage in damages {
                 let data = sender.build(&region).expect("build");
                 receiver.receive(&sender, &data).expect("receive");
 
-                harm(&sender.snapshots().join(name)).expect("harm");
-                harm(&receiver.snapshots().join(&received)).expect("harm");
+                damage(&sender.snapshots().join(name)).expect("the file is writable");
+                damage(&receiver.snapshots().join(&received)).expect("the file is writable");
 
-                let error = receiver.install(&region).expect_err("harmed").to_string();
+                let error = receiver.install(&region).expect_err("a table is damaged").to_string();
                 assert!(error.contains(&received), "{error} should name {received}");
                 let incoming =
                     SnapshotWriter::begin(&receiver.snapshots(), ID, &data).expect("begin");
@@ -234,14 +235,14 @@ fn an_installation_that_was_stopped_between_two_families_is_done_again() {
 fn an_installed_snapshot_survives_power_loss() {
     let region = region("d", "m");
     let sender = Store::holding(Kind::Memory, &neighbourhood("new"));
-    let home = Store::new(Kind::Memory);
+    let receiver = Store::new(Kind::Memory);
     let data = sender.build(&region).expect("build");
-    home.receive(&sender, &data).expect("receive");
+    receiver.receive(&sender, &data).expect("receive");
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
     batch.put(ColumnFamily::Raw, "zh", "written before, not synced");
     engine.write(batch, Durability::Buffered).expect("write");
-    install(&home.snapshots(), ID, &region, &engine).expect("install");
+    install(&receiver.snapshots(), ID, &region, &engine).expect("install");
     let found = contents_of(&engine.crash(0));
     assert_eq!(found, expected(&region, &neighbourhood("new"), &Contents::new()));
 }

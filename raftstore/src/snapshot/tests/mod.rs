@@ -40,19 +40,20 @@ const KINDS: [Kind; 2] = [Kind::Memory, Kind::Rocks];
 /// A store: an engine and a snapshot directory.
 struct Store {
     engine: Box<dyn Engine>,
-    home: TempDir,
+    directory: TempDir,
 }
 
 impl Store {
     fn new(kind: Kind) -> Store {
-        let home = tempfile::tempdir().expect("temporary directory");
-        std::fs::create_dir(home.path().join("snapshots")).expect("directory");
-        let rocks = || RocksEngine::open(&home.path().join("data"), &RocksConfig::small(), None);
+        let directory = tempfile::tempdir().expect("temporary directory");
+        std::fs::create_dir(directory.path().join("snapshots")).expect("directory");
+        let rocks =
+            || RocksEngine::open(&directory.path().join("data"), &RocksConfig::small(), None);
         let engine: Box<dyn Engine> = match kind {
             Kind::Memory => Box::new(MemoryEngine::new()),
             Kind::Rocks => Box::new(rocks().expect("open")),
         };
-        Store { engine, home }
+        Store { engine, directory }
     }
 
     /// A store that holds these pairs.
@@ -71,7 +72,7 @@ impl Store {
     }
 
     fn snapshots(&self) -> std::path::PathBuf {
-        self.home.path().join("snapshots")
+        self.directory.path().join("snapshots")
     }
 
     fn build(&self, region: &metapb::Region) -> Result<RaftSnapshotData> {

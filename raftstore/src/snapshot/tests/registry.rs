@@ -6,9 +6,9 @@ const LIMITS: ActivityLimits =
     ActivityLimits { generating: 1, sending: 2, receiving: 2, applying: 1 };
 
 fn manager() -> (TempDir, Arc<SnapManager>) {
-    let home = tempfile::tempdir().expect("temporary directory");
-    let manager = SnapManager::open(&home.path().join("a/snapshots"), LIMITS).expect("open");
-    (home, manager)
+    let directory = tempfile::tempdir().expect("temporary directory");
+    let manager = SnapManager::open(&directory.path().join("a/snapshots"), LIMITS).expect("open");
+    (directory, manager)
 }
 
 fn id(region_id: u64) -> SnapshotId {
@@ -31,7 +31,7 @@ fn names(manager: &SnapManager) -> Vec<String> {
 
 #[test]
 fn each_snapshot_activity_is_limited_and_the_next_waits_until_one_ends() {
-    let (_home, manager) = manager();
+    let (_directory, manager) = manager();
     for activity in Activity::ALL {
         let limit = LIMITS.for_activity(activity) as u64;
         let mut active: Vec<ActivityGuard> = (0..limit)
@@ -51,7 +51,7 @@ fn each_snapshot_activity_is_limited_and_the_next_waits_until_one_ends() {
 
 #[test]
 fn counts_and_list_show_the_current_snapshot_activities() {
-    let (_home, manager) = manager();
+    let (_directory, manager) = manager();
     let _active = [
         manager.register(id(9), Activity::Receiving).expect("begin"),
         manager.register(id(7), Activity::Sending).expect("begin"),
@@ -71,7 +71,7 @@ fn counts_and_list_show_the_current_snapshot_activities() {
 
 #[test]
 fn a_region_runs_each_snapshot_activity_once_at_a_time() {
-    let (_home, manager) = manager();
+    let (_directory, manager) = manager();
     let newer = SnapshotId { index: 121, ..ID };
     let receiving = manager.register(ID, Activity::Receiving).expect("begin");
     let refusal = manager.register(newer, Activity::Receiving).expect_err("one at a time");
@@ -86,7 +86,7 @@ fn a_region_runs_each_snapshot_activity_once_at_a_time() {
 
 #[test]
 fn unneeded_files_are_collected_and_foreign_files_are_left_alone() {
-    let (_home, manager) = manager();
+    let (_directory, manager) = manager();
     touch(
         &manager,
         &[
@@ -124,7 +124,7 @@ fn unneeded_files_are_collected_and_foreign_files_are_left_alone() {
 
 #[test]
 fn no_activity_begins_on_a_snapshot_that_is_being_removed() {
-    let (_home, manager) = manager();
+    let (_directory, manager) = manager();
     touch(&manager, &["gen_7_6_120.meta", "gen_8_6_120.meta", "rev_7_6_120.meta"]);
     let asked = std::cell::RefCell::new(Vec::new());
 

@@ -64,7 +64,7 @@ fn a_write_that_its_leader_still_works_on_is_waited_for() {
 
         // Otherwise check-quorum would end its leadership.
         let beats = machine.store.take_sent();
-        let answers = beats.iter().filter_map(answer_to_beat).collect::<Vec<_>>();
+        let answers = beats.iter().filter_map(heartbeat_response).collect::<Vec<_>>();
         for answer in answers {
             cluster.machine(leader).store.receive(answer);
         }
@@ -75,7 +75,7 @@ fn a_write_that_its_leader_still_works_on_is_waited_for() {
 }
 
 /// Builds a follower's response to a heartbeat.
-pub(super) fn answer_to_beat(received: &RaftMessage) -> Option<RaftMessage> {
+pub(super) fn heartbeat_response(received: &RaftMessage) -> Option<RaftMessage> {
     use protobuf::Message as _;
     use raft::eraftpb::{Message, MessageType};
 
@@ -114,7 +114,7 @@ pub(super) fn about_to_append(store: &Store) -> Vec<(u64, u64)> {
 
 /// Stalls one actor of a single store, writes far beyond the limits, then resumes it. Returns the peak bytes queued for
 /// it.
-fn most_that_waits(
+fn peak_queued_bytes(
     is_slow: impl Fn(&Store, usize) -> bool,
     waiting: impl Fn(&Store) -> u64,
 ) -> u64 {
@@ -153,7 +153,7 @@ fn most_that_waits(
 #[test]
 fn a_slow_log_holds_no_more_in_memory_than_the_credit_of_a_worker() {
     let is_log_writer = |store: &Store, actor| matches!(store.actor_at(actor), Actor::LogWriter);
-    let most = most_that_waits(is_log_writer, |store| {
+    let most = peak_queued_bytes(is_log_writer, |store| {
         about_to_append(store).into_iter().map(|(_, bytes)| bytes).sum()
     });
     assert!((LIMIT.0..LIMIT.0 + ENTRY).contains(&most), "{most} of 4 MiB");
@@ -162,7 +162,7 @@ fn a_slow_log_holds_no_more_in_memory_than_the_credit_of_a_worker() {
 #[test]
 fn a_slow_data_engine_holds_no_more_in_memory_than_the_credit_of_a_worker() {
     let is_applier = |store: &Store, actor| matches!(store.actor_at(actor), Actor::Applier(_));
-    let most = most_that_waits(is_applier, |store| {
+    let most = peak_queued_bytes(is_applier, |store| {
         let bytes_of = |message: &ApplyMessage| match message {
             ApplyMessage::Apply(task) => {
                 task.entries.iter().map(|entry| entry.data.len() as u64).sum()

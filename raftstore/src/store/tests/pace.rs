@@ -16,7 +16,7 @@ const ROUNDS: usize = 20;
 
 impl Cluster {
     /// Restarts the only store with a modified [`config`].
-    pub(super) fn alone_with(changed: impl FnOnce(RaftConfig) -> RaftConfig) -> Cluster {
+    pub(super) fn single_store_with(changed: impl FnOnce(RaftConfig) -> RaftConfig) -> Cluster {
         let mut cluster = Cluster::new(1, 1);
         cluster.reopen(1, changed(config()));
         cluster.run(2);
@@ -28,7 +28,7 @@ impl Cluster {
 #[test]
 fn regions_that_wait_for_credit_get_it_in_turn_however_busy_each_is() {
     // One region's in-flight entries use up all the credit.
-    let mut cluster = Cluster::alone_with(|config| RaftConfig {
+    let mut cluster = Cluster::single_store_with(|config| RaftConfig {
         workers: 1,
         log_waiting_size_max: ByteSize::kib(1),
         ..config
@@ -87,7 +87,7 @@ fn order(cluster: &mut Cluster) -> SnapshotBuildTask {
 
 #[test]
 fn a_split_check_does_not_wait_for_a_snapshot_that_is_built() {
-    let mut cluster = Cluster::alone_with(|config| config);
+    let mut cluster = Cluster::single_store_with(|config| config);
     done(cluster.put(1, "a", "1"));
     let order = order(&mut cluster);
     let check = BackgroundTask::CheckSplit {
@@ -127,7 +127,7 @@ fn build(cluster: &mut Cluster) -> Duration {
 
 #[test]
 fn a_snapshot_is_built_at_the_pace_of_building_whatever_is_sent_and_received_meanwhile() {
-    let mut cluster = Cluster::alone_with(|config| RaftConfig {
+    let mut cluster = Cluster::single_store_with(|config| RaftConfig {
         snapshot_bytes_per_second: ByteSize(1_000),
         ..config
     });
@@ -156,7 +156,7 @@ fn a_snapshot_is_built_at_the_pace_of_building_whatever_is_sent_and_received_mea
 
 #[test]
 fn each_snapshot_activity_is_limited_as_configured() {
-    let mut cluster = Cluster::alone_with(|config| RaftConfig {
+    let mut cluster = Cluster::single_store_with(|config| RaftConfig {
         snapshot_generating_max: 1,
         snapshot_sending_max: 2,
         snapshot_receiving_max: 3,

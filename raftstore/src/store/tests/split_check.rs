@@ -44,7 +44,7 @@ impl Cluster {
         self.machines[&1].store.handle().counters().region_scans.load(Ordering::Relaxed)
     }
 
-    fn split_asks(&mut self) -> usize {
+    fn split_requests(&mut self) -> usize {
         self.machine(1).store.take_split_requests().len()
     }
 }
@@ -71,10 +71,10 @@ fn a_region_that_grows_is_read_when_it_may_be_too_large_and_not_at_every_look() 
         1,
         "it was counted when it might have been too large, and then added to"
     );
-    assert_eq!(cluster.split_asks(), 0);
+    assert_eq!(cluster.split_requests(), 0);
 
     cluster.fill(1_000..1_040, ByteSize::kib(1));
-    assert!(cluster.split_asks() > 0, "it is too large");
+    assert!(cluster.split_requests() > 0, "it is too large");
     assert!(cluster.scans() <= 1 + 40 / 8 + 1, "{}", cluster.scans());
 }
 
@@ -84,11 +84,11 @@ fn a_split_that_the_scheduler_has_not_heard_of_is_asked_for_again_without_anothe
     let mut cluster = Cluster::new(1, 1);
     cluster.reopen_with_limits(ByteSize::kib(8), ByteSize::kib(64), 1_000_000);
     cluster.fill(0..100, ByteSize::kib(1));
-    assert!(cluster.split_asks() > 0, "it is too large");
+    assert!(cluster.split_requests() > 0, "it is too large");
     for _ in 0..2 {
         // It falls asleep meanwhile.
         cluster.run(6 * config().report_ticks as usize);
-        assert!(cluster.split_asks() > 0, "it is still too large");
+        assert!(cluster.split_requests() > 0, "it is still too large");
     }
 }
 
@@ -99,7 +99,7 @@ fn a_region_whose_pairs_are_overwritten_is_not_taken_for_a_large_one() {
     for _ in 0..40 {
         cluster.fill(0..100, ByteSize::kib(1));
     }
-    assert_eq!((cluster.scans(), cluster.split_asks()), (0, 0));
+    assert_eq!((cluster.scans(), cluster.split_requests()), (0, 0));
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn a_region_with_too_many_commit_records_is_found_by_their_number_and_cut_into_p
     let mut cluster = Cluster::new(1, 1);
     cluster.reopen_with_limits(ByteSize(512), ByteSize::mib(64), 600);
     cluster.commit(0..550);
-    assert_eq!(cluster.split_asks(), 0);
+    assert_eq!(cluster.split_requests(), 0);
     assert!((1..3).contains(&cluster.scans()), "{}", cluster.scans());
     cluster.commit(550..1_000);
     let asks = cluster.machine(1).store.take_split_requests();
@@ -127,7 +127,7 @@ fn raw_pairs_locks_and_long_values_are_not_commit_records() {
         }
     }
     cluster.settle();
-    assert_eq!(cluster.split_asks(), 0);
+    assert_eq!(cluster.split_requests(), 0);
 }
 
 #[test]
@@ -165,7 +165,8 @@ fn a_leader_refuses_boundaries_that_clients_cannot_decode() {
         (RawBoundaries::Allow, version, false),
         (RawBoundaries::Allow, encode(""), false),
     ] {
-        let mut cluster = Cluster::alone_with(|config| RaftConfig { raw_boundaries, ..config });
+        let mut cluster =
+            Cluster::single_store_with(|config| RaftConfig { raw_boundaries, ..config });
         let split = SplitRequest { split_key, new_region_id: 2, new_peer_ids: vec![21] };
         let request = BatchSplitRequest { requests: vec![split.clone()], right_derive: true };
 
@@ -208,7 +209,7 @@ fn grow_without_split(cluster: &mut Cluster, region_id: u64, family: ColumnFamil
 
     cluster.run(6 * config().report_ticks as usize);
     assert_eq!(VALUE_BYTES_READ.get(), read, "an idle region is not read");
-    assert_eq!(cluster.split_asks(), 0);
+    assert_eq!(cluster.split_requests(), 0);
 }
 
 #[test]
@@ -236,7 +237,7 @@ fn a_raw_prefix_is_rarely_read_and_is_split_once_that_is_allowed() {
 
     cluster.machine(1).store.handle().reconfigure(&small_regions(RawBoundaries::Allow));
     cluster.run(2);
-    assert!(cluster.split_asks() > 0);
+    assert!(cluster.split_requests() > 0);
 }
 
 #[test]
@@ -258,5 +259,5 @@ fn checks_do_not_queue_up_and_a_stale_one_is_repeated() {
     router.background.push(checks);
     cluster.hanging = None;
     cluster.settle();
-    assert_eq!(cluster.split_asks(), 1);
+    assert_eq!(cluster.split_requests(), 1);
 }

@@ -106,14 +106,14 @@ fn a_replica_created_right_after_its_store_starts_does_not_vote_for_a_while() {
 fn a_response_to_a_non_member_does_not_reveal_the_conf_ver() {
     let mut cluster = Cluster::led(3, 3);
     let (leader, status) = cluster.leader(1);
-    let stranger = peer(19, leader % 3 + 1);
+    let non_member = peer(19, leader % 3 + 1);
 
     let mut vote = Message { from: 19, to: status.peer.id, ..Default::default() };
     vote.set_msg_type(MessageType::MsgRequestPreVote);
     (vote.term, vote.index, vote.log_term) = (status.term + 1, 0, 0);
     let message = RaftMessage {
         region_id: 1,
-        from_peer: Some(stranger),
+        from_peer: Some(non_member),
         to_peer: Some(status.peer),
         message: vote.write_to_bytes().expect("it has no required fields").into(),
         region_epoch: Some(metapb::RegionEpoch { conf_ver: 9, version: 1 }),
@@ -132,6 +132,7 @@ fn a_response_to_a_non_member_does_not_reveal_the_conf_ver() {
     }
 
     let sent = machine.store.take_sent();
-    let answer = sent.iter().find(|message| message.to_peer == Some(stranger)).expect("an answer");
+    let answer =
+        sent.iter().find(|message| message.to_peer == Some(non_member)).expect("an answer");
     assert_eq!(answer.region_epoch.map(|epoch| epoch.conf_ver), Some(0));
 }

@@ -8,13 +8,13 @@ use super::*;
 use crate::message::external::{ReportSink, Transport};
 
 /// A stub for the network and the scheduler.
-struct Alone;
+struct NoNetwork;
 
-impl Transport for Alone {
+impl Transport for NoNetwork {
     fn send(&self, _: Vec<RaftMessage>) {}
 }
 
-impl ReportSink for Alone {
+impl ReportSink for NoNetwork {
     fn report(&self, _: Vec<RegionReport>) {}
     fn request_splits(&self, _: Vec<AskSplit>) {}
 }
@@ -24,7 +24,7 @@ impl ReportSink for Alone {
 fn a_rate_limited_transfer_stops_waiting_when_the_store_stops() {
     let mut cluster = Cluster::new(1, 1);
     let running = cluster.machines.remove(&1).expect("it is there").store;
-    let running = running.run(Arc::new(Alone), Arc::new(Alone));
+    let running = running.run(Arc::new(NoNetwork), Arc::new(NoNetwork));
     let handle = running.handle();
     let short = Duration::from_millis(1);
     assert!(
@@ -44,7 +44,7 @@ fn a_client_that_waits_for_a_replica_is_answered_when_the_store_stops() {
     let mut store = cluster.machines.remove(&leader).expect("it is there").store;
     turn_all(&mut store).expect("nothing fails");
     assert!(answers.try_recv().is_err(), "no follower has it");
-    store.run(Arc::new(Alone), Arc::new(Alone)).stop();
+    store.run(Arc::new(NoNetwork), Arc::new(NoNetwork)).stop();
     assert!(matches!(answers.try_recv(), Ok(Outcome::Unknown(_))));
     assert_eq!(cluster.replies.dropped(), 0);
 }
@@ -55,7 +55,7 @@ fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_inline_turn() {
     let mut cluster = Cluster::led(1, 1);
     let context = cluster.context(1);
     let store = cluster.machines.remove(&1).expect("it is there").store;
-    let running = store.run(Arc::new(Alone), Arc::new(Alone));
+    let running = store.run(Arc::new(NoNetwork), Arc::new(NoNetwork));
     let timeout = Duration::from_secs(10);
 
     // Whether a round is an inline turn depends on whether the apply worker is idle yet.
@@ -104,7 +104,7 @@ fn workers_that_share_a_round_write_all_their_regions_before_they_reply() {
         .collect();
     let machine = cluster.machines.remove(&1).expect("it is there");
     let context = machine.store.store_context().clone();
-    let running = machine.store.run(Arc::new(Alone), Arc::new(Alone));
+    let running = machine.store.run(Arc::new(NoNetwork), Arc::new(NoNetwork));
 
     for (region_id, key, reply) in replies {
         let receipt = done(reply.recv_timeout(Duration::from_secs(10)).expect("a reply"));

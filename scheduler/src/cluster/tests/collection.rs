@@ -16,16 +16,16 @@ impl World {
         let region = parse_region("r2 c1v1 [,) p3@s1");
         let now = world.0.now();
         let begun = world.0.cluster.bootstrap(Some(new_store(1, None, None)), Some(region), now);
-        world.make_true(begun);
+        world.persist_and_install(begun);
         let known = world.0.cluster.put_store(Some(new_store(2, None, None)), now);
-        world.make_true(known);
+        world.persist_and_install(known);
         world
     }
 
     /// Persists and installs a decision, like the server.
-    fn make_true<T>(&mut self, decision: Result<Decision<T>>) -> T {
+    fn persist_and_install<T>(&mut self, decision: Result<Decision<T>>) -> T {
         let Decision { response, changes } = decision.expect("this is allowed");
-        self.0.storage().write(&changes, Durability::Synced).expect("memory takes it");
+        self.0.storage().write(&changes, Durability::Synced).expect("in memory");
         let now = self.0.now();
         self.0.cluster.install(changes, now);
         response
@@ -34,7 +34,7 @@ impl World {
     fn decide<T>(&mut self, event: impl FnOnce(&mut Cluster, Moment) -> Result<Decision<T>>) -> T {
         let now = self.0.now();
         let decision = event(&mut self.0.cluster, now);
-        self.make_true(decision)
+        self.persist_and_install(decision)
     }
 
     fn refused<T>(

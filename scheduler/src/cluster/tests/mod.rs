@@ -369,10 +369,10 @@ impl Runner {
             Command::StoreBeat { id, disk, free } => {
                 let stats = StoreStats { store_id: *id, ..disk_stats(*disk, *free) };
                 let now = self.now();
-                let news = self.cluster.store_heartbeat(stats, now).map_err(described)?;
-                let up = if news.has_come_up { ", has come up" } else { "" };
-                let version = news.cluster_version;
-                let state = news.state;
+                let response = self.cluster.store_heartbeat(stats, now).map_err(described)?;
+                let up = if response.has_come_up { ", has come up" } else { "" };
+                let version = response.cluster_version;
+                let state = response.state;
                 return Ok(format!("version {version} state {state:?}{up}\n"));
             }
             Command::ReportSplit(regions) => {
@@ -477,7 +477,7 @@ fn print_store(record: &StoreRecord, now: Moment) -> String {
     let store = &record.store;
     let mut line = format!("s{} {} {}", store.id, store.address, record.liveness(now, TIMEOUTS));
     for label in &store.labels {
-        write!(line, " {}:{}", label.key, label.value).expect("strings take everything");
+        write!(line, " {}:{}", label.key, label.value).expect("writing to a string cannot fail");
     }
     line + "\n"
 }
@@ -500,17 +500,17 @@ fn print_region(record: &RegionRecord) -> String {
         Some(leader) => write!(line, " leader {leader:#} t{}", record.term),
         None => write!(line, " no leader"),
     }
-    .expect("strings take everything");
+    .expect("writing to a string cannot fail");
     if record.size_mib > 0 {
         write!(line, " {}MiB {} keys", record.size_mib, record.keys)
-            .expect("strings take everything");
+            .expect("writing to a string cannot fail");
     }
     for peer in &record.pending_peers {
-        write!(line, " pending {peer:#}").expect("strings take everything");
+        write!(line, " pending {peer:#}").expect("writing to a string cannot fail");
     }
     for down in &record.down_peers {
         let peer = down.peer.expect("a report names it");
-        write!(line, " down {peer:#}").expect("strings take everything");
+        write!(line, " down {peer:#}").expect("writing to a string cannot fail");
     }
     line + "\n"
 }

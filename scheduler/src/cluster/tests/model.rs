@@ -20,8 +20,9 @@ pub(super) fn apply(truth: &mut Truth, order: &StepCommand) -> bool {
     let (kind, changes) = match order {
         StepCommand::ChangePeer(change) => (false, std::slice::from_ref(change)),
         StepCommand::ChangePeerV2(changes) => (true, &changes[..]),
-        StepCommand::TransferLeader(heir) => {
-            truth.report.leader = region.peers.iter().find(|peer| peer.id == heir.id).copied();
+        StepCommand::TransferLeader(transferee) => {
+            truth.report.leader =
+                region.peers.iter().find(|peer| peer.id == transferee.id).copied();
             truth.report.term += 1;
             return true;
         }

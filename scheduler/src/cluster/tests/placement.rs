@@ -233,7 +233,7 @@ impl goldenscript::Runner for World {
             }
             Command::Disks { size } => {
                 self.disk = Some(size << 30);
-                self.stores_speak();
+                self.send_store_heartbeats();
                 Ok(String::new())
             }
             Command::Store { .. } => self.store(command),
@@ -282,7 +282,7 @@ impl goldenscript::Runner for World {
             Command::RawBoundaries(value) => Ok(self.set_raw_boundaries(value)),
             Command::Measure(stores) => self.measure(stores),
             Command::Corrupted { store, region } => self.release(*store, *region),
-            wish => self.want(wish),
+            request => self.want(request),
         }
     }
 }
@@ -314,7 +314,7 @@ impl World {
                 for id in stores.iter() {
                     self.silent.remove(id);
                 }
-                self.stores_speak();
+                self.send_store_heartbeats();
                 self.miss(stores, false);
             }
             Command::Pause { seconds } => {
@@ -342,7 +342,7 @@ impl World {
         (1..=stores).try_for_each(|id| self.register(new_store(id, None, None)))?;
         let last = self.cluster.placement.allocate_ids(100 + regions * (on.len() as u64 + 1));
         self.take(last)?;
-        self.stores_speak();
+        self.send_store_heartbeats();
         for number in 0..regions {
             let key = |number: u64| match number {
                 0 => String::new(),
@@ -406,7 +406,7 @@ impl World {
             ..disk_stats(*disk, *free)
         };
         self.stats.insert(*id, stats);
-        self.stores_speak();
+        self.send_store_heartbeats();
         Ok(String::new())
     }
 
@@ -711,7 +711,7 @@ fn scripts() -> Vec<std::path::PathBuf> {
 
 /// Lists the operators that are still running a day later, or started in its last hour. They point to endless retries,
 /// or to two parts of the scheduler undoing each other's work.
-fn restlessness(world: &mut World) -> Vec<String> {
+fn unsettled_operators(world: &mut World) -> Vec<String> {
     if !world.cluster.is_bootstrapped() {
         return Vec::new();
     }
@@ -737,7 +737,7 @@ fn scripts_of_placement() {
         println!("{}", script.display());
         let mut world = World::new();
         goldenscript::run(&mut world, &script).expect("the script is as recorded");
-        let found = restlessness(&mut world);
+        let found = unsettled_operators(&mut world);
         assert!(found.is_empty(), "{}: {found:#?}", script.display());
     }
 }

@@ -83,10 +83,10 @@ fn old_rows_load_as_records_and_keep_every_field() {
 
 #[test]
 fn every_record_is_read_back_as_it_was_written() {
-    let site = StoreLocation { host: "a".into(), data_dir: "/data".into(), generation: 4 };
+    let location = StoreLocation { host: "a".into(), data_dir: "/data".into(), generation: 4 };
     let mut records = vec![
         Record::Timelines(vec![Timeline { id: u64::MAX, first_sequence: 1, end_ms: Some(9) }]),
-        Record::Ownership(Ownership { stores: [(1, site)].into(), ..Ownership::default() }),
+        Record::Ownership(Ownership { stores: [(1, location)].into(), ..Ownership::default() }),
         Record::RecoveryWindow(Some(RecoveryWindow { checked_ms: 5, ..RecoveryWindow::default() })),
         Record::Replaced(Some(ReplacedRecord { url: "/b".into(), by_cluster_id: 8 })),
     ];

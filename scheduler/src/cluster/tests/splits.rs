@@ -14,7 +14,7 @@ impl World {
             );
             stats.region_size_max = 144 << 20;
         }
-        self.stores_speak();
+        self.send_store_heartbeats();
         String::new()
     }
 

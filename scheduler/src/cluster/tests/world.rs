@@ -78,7 +78,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn stores_speak(&mut self) {
+    pub(super) fn send_store_heartbeats(&mut self) {
         let now = self.now();
         for (id, stats) in &self.stats {
             if !self.silent.contains(id) {
@@ -173,8 +173,8 @@ impl World {
     pub(super) fn tick(&mut self) -> Vec<Instruction> {
         let decision = self.cluster.tick(self.now());
         self.take(decision).expect("no refusal");
-        let speak = self.stats.keys().filter(|id| !self.silent.contains(id));
-        let stores: Vec<StoreId> = speak.copied().map(StoreId::new).collect();
+        let reporting = self.stats.keys().filter(|id| !self.silent.contains(id));
+        let stores: Vec<StoreId> = reporting.copied().map(StoreId::new).collect();
         let mut instructions = Vec::new();
         for store in stores {
             for region in self.cluster.placement.take_queued_steps(store, usize::MAX) {
@@ -211,7 +211,7 @@ impl World {
         self.clock.advance_ms(100);
         self.tenths += 1;
         if self.tenths.is_multiple_of(10) {
-            self.stores_speak();
+            self.send_store_heartbeats();
         }
         self.work(is_quiet);
     }
@@ -225,7 +225,7 @@ impl World {
         for step in 0..count * 360 {
             self.clock.advance_ms(10_000);
             self.tenths += 100;
-            self.stores_speak();
+            self.send_store_heartbeats();
             self.work(false);
             if step.is_multiple_of(30) {
                 self.all_report();

@@ -76,7 +76,7 @@ impl World {
     pub(super) fn pass_second(&mut self) {
         self.clock.advance_ms(1_000);
         self.tenths += 10;
-        self.stores_speak();
+        self.send_store_heartbeats();
         self.work(false);
     }
 
@@ -254,7 +254,7 @@ fn balancing_snapshots_stay_in_their_zone_unless_its_replica_must_not_lead() {
         let mut transfers = 0;
         for _ in 0..30 {
             world.clock.advance_ms(1_000);
-            world.stores_speak();
+            world.send_store_heartbeats();
             let instructions = world.tick();
             for instruction in instructions {
                 let id = instruction.region_id;
@@ -298,7 +298,7 @@ fn a_drain_takes_its_snapshots_from_a_voter_in_the_zone_of_the_target() {
 
     world.drain(6);
     world.clock.advance_ms(1_000);
-    world.stores_speak();
+    world.send_store_heartbeats();
 
     let instructions = world.tick();
     let operator = world.cluster.placement.operator(instructions[0].region_id).unwrap().unwrap();
@@ -314,7 +314,7 @@ fn count_snapshots(world: &mut World, can_transfer_leaders: bool) -> [u64; 2] {
     let mut counts = [0; 2];
     for _ in 0..120 {
         world.clock.advance_ms(1_000);
-        world.stores_speak();
+        world.send_store_heartbeats();
         for instruction in world.tick() {
             if can_transfer_leaders
                 || !matches!(instruction.command, StepCommand::TransferLeader(_))
@@ -379,7 +379,7 @@ fn a_repair_prefers_a_sender_in_the_zone_but_does_not_depend_on_it() {
 fn a_region_is_not_merged_into_one_that_is_spread_worse() {
     for rule in RULES {
         let mut world = cluster("1 2 3", rule);
-        world.stores_speak();
+        world.send_store_heartbeats();
         world.place("p1@s1 p2@s2 p3@s5");
 
         let view = world.cluster.placement.view(world.now());

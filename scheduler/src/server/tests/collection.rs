@@ -95,12 +95,12 @@ async fn clients_drive_gc_with_barriers_and_safe_point_advances() {
     assert_eq!(response.global_gc_barriers.expect("asked for").barriers.len(), 1);
     let ask = GetGcSafePointRequest { header: served.header() };
     assert_eq!(client.get_gc_safe_point(ask).await.expect("ask").into_inner().safe_point, 50);
-    the_marks_of_the_cluster_hold_in_a_keyspace(&served).await;
+    assert_keyspace_has_cluster_safe_points(&served).await;
 
-    what_was_set_survives(served.lose_power().await).await;
+    assert_gc_state_survives(served.lose_power().await).await;
 }
 
-async fn the_marks_of_the_cluster_hold_in_a_keyspace(served: &Served) {
+async fn assert_keyspace_has_cluster_safe_points(served: &Served) {
     let mut client = served.client().await;
     let keyspace_id = Some(0);
     let ask = GetGcSafePointV2Request { header: served.header(), keyspace_id };
@@ -120,7 +120,7 @@ async fn the_marks_of_the_cluster_hold_in_a_keyspace(served: &Served) {
     client.update_service_safe_point_v2(hold(0)).await.expect("let go");
 }
 
-async fn what_was_set_survives(served: Served) {
+async fn assert_gc_state_survives(served: Served) {
     let ask = GetAllKeyspacesGcStatesRequest {
         header: served.header(),
         ..GetAllKeyspacesGcStatesRequest::default()
@@ -209,9 +209,9 @@ async fn a_store_is_led_through_a_round() {
         (&json!("idle"), &json!(77))
     );
 
-    let stranger = ReportRequest { header: None, store_id: 1, ..ReportRequest::default() };
+    let without_header = ReportRequest { header: None, store_id: 1, ..ReportRequest::default() };
     let mut client = GcClient::connect(served.url()).await.expect("connect");
-    let refused = client.report(stranger).await.expect_err("no header");
+    let refused = client.report(without_header).await.expect_err("no header");
     assert_eq!(refused.code(), Code::FailedPrecondition);
 }
 

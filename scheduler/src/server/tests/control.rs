@@ -354,9 +354,9 @@ async fn what_is_set_wins_over_the_file_until_it_is_taken_back() {
     let schedule = &whole["schedule"];
     assert_eq!(schedule["max-store-down-time"], "1m0s");
     assert_eq!(schedule["store-limit"], 7, "it was set to what the file said then");
-    let said =
+    let from_file =
         json!({ "max-store-down-time": "2m0s", "max-replicas": 1, "halt-scheduling": false });
-    assert_eq!(whole["file"], said);
+    assert_eq!(whole["file"], from_file);
 
     let back = json!({ "max-store-down-time": null, "max-replicas": null });
     assert_done(&served, "POST", "/config", back).await;

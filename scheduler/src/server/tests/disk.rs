@@ -97,14 +97,14 @@ impl Engine for HeldEngine {
 }
 
 /// The scheduler of a cluster with store 1, without its sockets.
-struct Inside {
+struct OfflineScheduler {
     engine: Arc<HeldEngine>,
     clock: ManualClock,
     leader_state: Arc<LeaderState>,
 }
 
-impl Inside {
-    fn with(config: SchedulerConfig) -> Inside {
+impl OfflineScheduler {
+    fn with(config: SchedulerConfig) -> OfflineScheduler {
         let engine = Arc::new(HeldEngine {
             memory: MemoryEngine::new(),
             is_held: Mutex::new(false),
@@ -125,7 +125,7 @@ impl Inside {
             Arc::new(clock.clone()),
             logger,
         );
-        Inside { engine, clock, leader_state: Arc::new(leader_state) }
+        OfflineScheduler { engine, clock, leader_state: Arc::new(leader_state) }
     }
 
     /// The rows that would survive a power loss.
@@ -162,66 +162,67 @@ async fn rest() {
 
 #[tokio::test]
 async fn no_decision_is_visible_before_it_is_durable() {
-    let inside = Inside::with(SchedulerConfig::default());
-    let disk = inside.engine.hold();
+    let scheduler = OfflineScheduler::with(SchedulerConfig::default());
+    let disk = scheduler.engine.hold();
 
-    let leader_state = Arc::clone(&inside.leader_state);
+    let leader_state = Arc::clone(&scheduler.leader_state);
     let raised = tokio::spawn(async move {
         leader_state.decide(|cluster, now| cluster.raise_safe_point(None, 50, now)).await
     });
-    inside.engine.is_written_to().await;
+    scheduler.engine.is_written_to().await;
     rest().await;
 
     assert!(!raised.is_finished());
-    let seen = || inside.leader_state.cluster().gc_safe_point().expect("there is a cluster");
+    let seen = || scheduler.leader_state.cluster().gc_safe_point().expect("there is a cluster");
     assert_eq!(seen(), 0, "a client that asked now would see what may be lost");
 
     drop(disk);
     assert_eq!(with_timeout(raised).await.expect("no panic").expect("it may rise"), 50);
     assert_eq!(seen(), 50);
-    assert!(inside.on_disk().contains(&Change::GcSafePoint(50)));
+    assert!(scheduler.on_disk().contains(&Change::GcSafePoint(50)));
 }
 
 #[tokio::test]
 async fn all_changes_of_a_decision_are_one_write() {
-    let inside = Inside::with(SchedulerConfig::default());
-    let raised = inside.leader_state.decide(|cluster, now| cluster.raise_safe_point(None, 50, now));
+    let scheduler = OfflineScheduler::with(SchedulerConfig::default());
+    let raised =
+        scheduler.leader_state.decide(|cluster, now| cluster.raise_safe_point(None, 50, now));
     with_timeout(raised).await.expect("it may rise");
     // The safe point, and the client's target.
-    assert_eq!(inside.on_disk().len(), 2);
-    assert_eq!(*inside.engine.begun.borrow(), 1);
+    assert_eq!(scheduler.on_disk().len(), 2);
+    assert_eq!(*scheduler.engine.begun.borrow(), 1);
 }
 
 #[tokio::test]
 async fn no_write_lands_after_a_leader_state_is_closed() {
-    let inside = Inside::with(SchedulerConfig::default());
-    let disk = inside.engine.hold();
-    let _writing = inside.register(store(4));
-    inside.engine.is_written_to().await;
-    let leader_state = Arc::clone(&inside.leader_state);
+    let scheduler = OfflineScheduler::with(SchedulerConfig::default());
+    let disk = scheduler.engine.hold();
+    let _writing = scheduler.register(store(4));
+    scheduler.engine.is_written_to().await;
+    let leader_state = Arc::clone(&scheduler.leader_state);
     let closed = tokio::spawn(async move { leader_state.close().await });
     rest().await;
     assert!(!closed.is_finished());
     drop(disk);
     with_timeout(closed).await.expect("no panic");
-    with_timeout(inside.register(store(5))).await.expect("no panic").expect_err("it is closed");
-    assert_eq!(inside.on_disk().len(), 1);
+    with_timeout(scheduler.register(store(5))).await.expect("no panic").expect_err("it is closed");
+    assert_eq!(scheduler.on_disk().len(), 1);
 }
 
 /// A write is installed before the next decision, even if its caller disconnects.
 #[tokio::test]
 async fn of_two_stores_that_want_one_address_at_once_the_first_gets_it() {
     for hangs_up in [false, true] {
-        let inside = Inside::with(SchedulerConfig::default());
+        let scheduler = OfflineScheduler::with(SchedulerConfig::default());
 
-        let disk = inside.engine.hold();
-        let first = inside.register(store(4));
-        inside.engine.is_written_to().await;
+        let disk = scheduler.engine.hold();
+        let first = scheduler.register(store(4));
+        scheduler.engine.is_written_to().await;
         if hangs_up {
             first.abort();
         }
 
-        let second = inside.register(Store { address: store(4).address, ..store(5) });
+        let second = scheduler.register(Store { address: store(4).address, ..store(5) });
         rest().await;
 
         drop(disk);
@@ -229,25 +230,25 @@ async fn of_two_stores_that_want_one_address_at_once_the_first_gets_it() {
         assert!(refused.to_string().contains("store 4 has address"), "{refused}");
 
         let known = |change: &Change| matches!(change, Change::Store(store) if store.id == 4);
-        assert!(inside.on_disk().iter().any(known));
+        assert!(scheduler.on_disk().iter().any(known));
     }
 }
 
 #[tokio::test]
 async fn no_timestamp_is_issued_that_could_be_issued_again_after_power_loss() {
-    let inside = Inside::with(SchedulerConfig::default());
+    let scheduler = OfflineScheduler::with(SchedulerConfig::default());
 
-    let disk = inside.engine.hold();
-    inside.keep_window();
-    inside.engine.is_written_to().await;
+    let disk = scheduler.engine.hold();
+    scheduler.keep_window();
+    scheduler.engine.is_written_to().await;
 
-    let drawn = inside.draw();
+    let drawn = scheduler.draw();
     rest().await;
     assert!(!drawn.is_finished(), "nothing is on disk yet");
 
     drop(disk);
     let drawn = with_timeout(drawn).await.expect("no panic")[0];
-    let limit_ms = inside.on_disk().iter().find_map(|change| match change {
+    let limit_ms = scheduler.on_disk().iter().find_map(|change| match change {
         Change::TimestampLimit(limit_ms) => Some(*limit_ms),
         _ => None,
     });
@@ -258,11 +259,11 @@ async fn no_timestamp_is_issued_that_could_be_issued_again_after_power_loss() {
 async fn a_caller_that_needs_a_higher_limit_does_not_wait_for_the_next_one_that_is_due() {
     // The next one is due ten seconds later.
     let config = SchedulerConfig { tso_window_ms: 60_000, ..SchedulerConfig::default() };
-    let inside = Inside::with(config);
-    inside.keep_window();
-    let first = with_timeout(inside.draw()).await.expect("no panic")[0];
-    inside.clock.advance_ms(120_000);
-    let second = tokio::time::timeout(Duration::from_secs(5), inside.draw()).await;
+    let scheduler = OfflineScheduler::with(config);
+    scheduler.keep_window();
+    let first = with_timeout(scheduler.draw()).await.expect("no panic")[0];
+    scheduler.clock.advance_ms(120_000);
+    let second = tokio::time::timeout(Duration::from_secs(5), scheduler.draw()).await;
     assert!(second.expect("it is saved at once").expect("no panic")[0] > first);
 }
 

@@ -62,17 +62,18 @@ async fn a_store_heartbeat_is_recorded_with_its_time() {
     let mut client = served.client().await;
     let beat = |stats| StoreHeartbeatRequest { header: served.header(), stats };
     let stats = StoreStats { store_id: 1, capacity: 100, available: 60, ..StoreStats::default() };
-    let news = client.store_heartbeat(beat(Some(stats.clone()))).await.expect("beat").into_inner();
-    assert_eq!((refusal(news.header), &*news.cluster_version), (None, "8.5.5"));
+    let response =
+        client.store_heartbeat(beat(Some(stats.clone()))).await.expect("beat").into_inner();
+    assert_eq!((refusal(response.header), &*response.cluster_version), (None, "8.5.5"));
 
     let request = GetStoreRequest { header: served.header(), store_id: 1 };
     let known = client.get_store(request).await.expect("ask").into_inner();
     assert_eq!(known.stats, Some(stats));
     assert_eq!(known.store.expect("known").last_heartbeat, 1_700_000_000_000_000_000);
 
-    let stranger = StoreStats { store_id: 7, ..StoreStats::default() };
-    let stranger = client.store_heartbeat(beat(Some(stranger))).await.expect("beat").into_inner();
-    let error = stranger.header.expect("always").error.expect("a refusal");
+    let unknown = StoreStats { store_id: 7, ..StoreStats::default() };
+    let unknown = client.store_heartbeat(beat(Some(unknown))).await.expect("beat").into_inner();
+    let error = unknown.header.expect("always").error.expect("a refusal");
     assert_eq!((error.r#type(), &*error.message), (ErrorType::Unknown, "store 7 not found"));
     let nonsense = client.store_heartbeat(beat(None)).await.expect_err("no stats");
     assert_eq!(nonsense.code(), Code::InvalidArgument);

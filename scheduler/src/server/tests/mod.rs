@@ -180,7 +180,7 @@ async fn members_and_services_are_returned_to_any_caller() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unsupported_calls_return_unimplemented() {
     let served = Served::start().await;
-    let mut stranger = TikvClient::connect(served.url()).await.expect("connect");
-    let service = stranger.raw_get(RawGetRequest::default()).await;
+    let mut store_client = TikvClient::connect(served.url()).await.expect("connect");
+    let service = store_client.raw_get(RawGetRequest::default()).await;
     assert_eq!(service.expect_err("an unknown service").code(), Code::Unimplemented);
 }

@@ -31,7 +31,7 @@ fn with_peers(peers: &[(u64, u64)]) -> Region {
 }
 
 /// The reason why a heartbeat is refused.
-async fn reason_against(served: &Served, beat: RegionHeartbeatRequest) -> String {
+async fn refusal_reason(served: &Served, beat: RegionHeartbeatRequest) -> String {
     let (beats, mut answers) = served.heartbeats().await;
     beats.send(beat).await.expect("open");
     loop {
@@ -48,7 +48,7 @@ fn reason(header: Option<ResponseHeader>) -> String {
     header.expect("every answer has one").error.map(|error| error.message).unwrap_or_default()
 }
 
-fn heartbeats_that_are_wrong(served: &Served) -> Vec<(RegionHeartbeatRequest, &'static str)> {
+fn invalid_heartbeats(served: &Served) -> Vec<(RegionHeartbeatRequest, &'static str)> {
     let epoch = |conf_ver, version| Some(RegionEpoch { conf_ver, version });
     let beat = |region: Region| served.report(region);
     let led_by = |leader: Peer| RegionHeartbeatRequest { leader: Some(leader), ..beat(whole()) };
@@ -88,9 +88,9 @@ fn heartbeats_that_are_wrong(served: &Served) -> Vec<(RegionHeartbeatRequest, &'
 async fn heartbeats_of_invalid_regions_are_refused() {
     let served = cluster_of_four().await;
     let before = whole_state(&served).await;
-    for (beat, words) in heartbeats_that_are_wrong(&served) {
+    for (beat, words) in invalid_heartbeats(&served) {
         let shown = format!("{beat:?}");
-        let reason = reason_against(&served, beat).await;
+        let reason = refusal_reason(&served, beat).await;
         assert!(reason.contains(words), "{reason}: {shown}");
         assert_eq!(whole_state(&served).await, before, "{shown}");
     }
@@ -128,7 +128,7 @@ async fn requests_from_unknown_or_removed_stores_are_refused() {
     }
 
     let buried = Region { peers: vec![Peer { id: 5, store_id: 4, role: 0 }], ..with_peers(&[]) };
-    let reason = reason_against(&served, served.report(buried)).await;
+    let reason = refusal_reason(&served, served.report(buried)).await;
     assert!(reason.contains("store 4 is a tombstone"), "{reason}");
 
     assert_eq!(whole_state(&served).await, before);

@@ -159,16 +159,16 @@ async fn a_heartbeat_is_seen_at_once_and_a_stale_one_is_refused_on_the_stream() 
     let (beats, mut answers) = served.heartbeats().await;
     beats.send(served.report(region(2, 3, "", ""))).await.expect("open");
     let stale = served.report(region(2, 2, "", ""));
-    let speaker = stale.leader;
+    let sender = stale.leader;
     beats.send(stale).await.expect("open");
     let refused = next_instruction(&mut answers).await;
-    assert_eq!((refused.region_id, refused.target_peer), (0, speaker));
+    assert_eq!((refused.region_id, refused.target_peer), (0, sender));
     let header = refused.header.expect("always");
     assert_eq!(header.cluster_id, served.cluster_id);
     assert!(header.error.expect("a refusal").message.contains("stale"));
     // The refusal came after the good heartbeat was recorded.
     let known = served.region("any").await;
-    assert_eq!(known.leader, speaker);
+    assert_eq!(known.leader, sender);
     assert_eq!(known.region, Some(region(2, 3, "", "")));
 
     // A message without an error and for no region: the stream is alive.

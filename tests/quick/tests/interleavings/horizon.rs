@@ -10,7 +10,7 @@ use shuttle::thread;
 use skerry_proto::types::Ts;
 
 use crate::kv::txn::timestamps::horizon::{TimestampSource, TsHorizon};
-use crate::{impatiently, in_any_order};
+use crate::{in_any_order, poll_once};
 
 /// The last timestamp that the scheduler has given.
 #[derive(Default)]
@@ -52,7 +52,7 @@ fn a_shared_timestamp_is_above_all_issued_before_its_request() {
             }
 
             // This caller may be cancelled while its request is in flight.
-            impatiently(horizon.fetch_ts());
+            poll_once(horizon.fetch_ts());
         });
     });
 }

@@ -6,7 +6,7 @@ use shuttle::sync::atomic::{AtomicBool, Ordering};
 use shuttle::thread;
 
 use crate::kv::storage::latches::Latches;
-use crate::{impatiently, in_any_order};
+use crate::{in_any_order, poll_once};
 
 #[test]
 fn a_latch_has_one_holder_and_every_request_gets_it() {
@@ -37,7 +37,7 @@ fn a_latch_has_one_holder_and_every_request_gets_it() {
             }
 
             // This request is cancelled, possibly just as it gets the latch.
-            if let Some(_latch) = impatiently(acquire([0, 2])) {
+            if let Some(_latch) = poll_once(acquire([0, 2])) {
                 hold([0, 2]);
             }
         });

@@ -28,7 +28,7 @@ const LEASE_MS: u64 = 10;
 struct Leader {
     registry: Arc<ReadDelegates>,
     delegate: Arc<ReadDelegate>,
-    engine: Arc<Single>,
+    engine: Arc<OneValueEngine>,
     clock: ManualClock,
     reader: LocalReader,
 }
@@ -37,7 +37,7 @@ impl Leader {
     /// `value` was written at the index of that number.
     fn with(value: u64) -> Leader {
         let registry = Arc::new(ReadDelegates::default());
-        let engine = Arc::new(Single::default());
+        let engine = Arc::new(OneValueEngine::default());
         engine.0.store(value, Ordering::SeqCst);
         let clock = ManualClock::default();
         let delegate = delegate();
@@ -163,18 +163,18 @@ fn a_replaced_read_delegate_serves_nothing() {
 
 /// An engine with one value, each access to which is a scheduling point. It supports only reads.
 #[derive(Default)]
-struct Single(AtomicU64);
+struct OneValueEngine(AtomicU64);
 
 const UNUSED: &str = "reads do not ask for this";
 
-impl Engine for Single {
+impl Engine for OneValueEngine {
     fn get(&self, _: ColumnFamily, _: &[u8]) -> Result<Option<Bytes>> {
         let value = self.0.load(Ordering::SeqCst);
         Ok(Some(Bytes::copy_from_slice(&value.to_be_bytes())))
     }
 
     fn view(&self) -> Arc<dyn View> {
-        Arc::new(Seen(self.0.load(Ordering::SeqCst)))
+        Arc::new(OneValueView(self.0.load(Ordering::SeqCst)))
     }
 
     fn write(&self, _: WriteBatch, _: Durability) -> Result<()> {
@@ -203,9 +203,9 @@ impl Engine for Single {
 }
 
 /// A view of that engine.
-struct Seen(u64);
+struct OneValueView(u64);
 
-impl View for Seen {
+impl View for OneValueView {
     fn get(&self, _: ColumnFamily, _: &[u8]) -> Result<Option<Bytes>> {
         Ok(Some(Bytes::copy_from_slice(&self.0.to_be_bytes())))
     }

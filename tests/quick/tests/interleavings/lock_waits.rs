@@ -10,7 +10,7 @@ use skerry_proto::types::Ts;
 use crate::kv::mvcc::Key;
 use crate::kv::txn::lock_waits::{LockTurn, LockWait, LockWaitEdge, LockWaits};
 use crate::sync::Mutex;
-use crate::{impatiently, in_any_order};
+use crate::{in_any_order, poll_once};
 
 /// A key and its lock holder. The mutex stands in for the latch.
 struct Locked {
@@ -78,7 +78,7 @@ fn every_transaction_that_waits_gets_its_turn() {
 
             // This request is cancelled, possibly just as its turn comes.
             match locked.ask(&waits, Ts::from(5), None) {
-                Ok(Some(wait)) => drop(impatiently(wait.turn())),
+                Ok(Some(wait)) => drop(poll_once(wait.turn())),
                 Ok(None) => locked.unlock(&waits),
                 Err(cycle) => panic!("there is no cycle: {cycle:?}"),
             }

@@ -149,7 +149,7 @@ fn in_any_order(scenario: impl Fn() + Send + Sync + 'static) {
 }
 
 /// Polls a future once and returns its output if it is ready. It is then dropped while other threads run.
-fn impatiently<F: Future>(wait: F) -> Option<F::Output> {
+fn poll_once<F: Future>(wait: F) -> Option<F::Output> {
     let mut wait = pin!(wait);
     let polled = wait.as_mut().poll(&mut Context::from_waker(Waker::noop()));
     shuttle::thread::yield_now();

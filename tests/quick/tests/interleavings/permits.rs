@@ -5,7 +5,7 @@ use shuttle::thread;
 
 use crate::kv::storage::permits::Permits;
 use crate::sync::Mutex;
-use crate::{impatiently, in_any_order};
+use crate::{in_any_order, poll_once};
 
 const COMMANDS_MAX: usize = 2;
 const BYTES_MAX: usize = 10;
@@ -42,7 +42,7 @@ fn permits_never_exceed_their_capacity_and_no_request_starves() {
             }
 
             // This request is cancelled, possibly just as it gets its permit.
-            if let Some(_permit) = impatiently(permits.acquire(4)) {
+            if let Some(_permit) = poll_once(permits.acquire(4)) {
                 taken.serve(4);
             }
         });

@@ -140,7 +140,7 @@ async fn split_ids_for_a_region_are_requested_once_at_a_time_and_again_later() {
         report_to.report(vec![report(), report()]);
         let is_over = || reporter.pending_splits.lock().is_empty();
         assert!(!is_over(), "it spans a place where every cluster is cut");
-        wait_until("the question is answered", is_over).await;
+        wait_until("the request is answered", is_over).await;
         assert_eq!(scheduler.call_count("ask_batch_split"), asked);
     }
 }
@@ -149,7 +149,7 @@ async fn split_ids_for_a_region_are_requested_once_at_a_time_and_again_later() {
 const LEADER: metapb::Peer = metapb::Peer { id: 71, store_id: 1, role: 0 };
 
 /// A store that leads one region alone, and reports through this reporter.
-async fn leading(home: &TempDir, reporter: &Arc<Reporter>) -> RunningStore {
+async fn leading(directory: &TempDir, reporter: &Arc<Reporter>) -> RunningStore {
     let region = metapb::Region {
         id: 7,
         region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 1 }),
@@ -162,7 +162,8 @@ async fn leading(home: &TempDir, reporter: &Arc<Reporter>) -> RunningStore {
         raw_boundaries: RawBoundaries::Allow,
         ..RaftConfig::default()
     };
-    let parts = StoreOptions { config, clock: Arc::new(SystemClock), ..store_parts(home.path()) };
+    let parts =
+        StoreOptions { config, clock: Arc::new(SystemClock), ..store_parts(directory.path()) };
     bootstrap(&*parts.engine, &*parts.log, &region).expect("memory does not fail");
     let store = Store::open(parts).expect("it was begun");
     let running = store.run(Arc::new(NoopCluster), Arc::new(ReporterSink(reporter.clone())));
@@ -175,11 +176,11 @@ async fn leading(home: &TempDir, reporter: &Arc<Reporter>) -> RunningStore {
 #[tokio::test]
 async fn a_split_at_a_fixed_boundary_is_repeated_until_it_is_done() {
     let scheduler = FakeScheduler::default();
-    let home = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a directory");
     let (reporter, _heartbeats) = reporter(&scheduler, &["k"]).await;
     scheduler.state().last_id = 100;
     scheduler.state().is_unavailable = true;
-    let store = leading(&home, &reporter).await;
+    let store = leading(&directory, &reporter).await;
     let is_over = || reporter.pending_splits.lock().is_empty();
     wait_until("it has failed twice", || scheduler.call_count("ask_batch_split") > 1 && is_over())
         .await;
@@ -202,10 +203,10 @@ fn instruction(conf_ver: u64, version: u64) -> RegionHeartbeatResponse {
 #[tokio::test]
 async fn only_instructions_based_on_the_newest_region_state_are_executed() {
     let scheduler = FakeScheduler::default();
-    let home = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a directory");
     scheduler.state().last_id = 100;
     let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;
-    let store = leading(&home, &reporter).await;
+    let store = leading(&directory, &reporter).await;
     let regions = || store.handle().regions();
     let add = |id| {
         let role = metapb::PeerRole::Learner.into();
@@ -247,9 +248,9 @@ async fn only_instructions_based_on_the_newest_region_state_are_executed() {
 #[tokio::test]
 async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent() {
     let scheduler = FakeScheduler::default();
-    let home = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a directory");
     let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;
-    let store = leading(&home, &reporter).await;
+    let store = leading(&directory, &reporter).await;
     let successor = metapb::Peer { id: 90, store_id: 5, role: 0 };
     let region_epoch = Some(metapb::RegionEpoch { conf_ver: 1, version: 9 });
     let region =
@@ -279,9 +280,9 @@ async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent(
 #[tokio::test]
 async fn a_replica_that_the_scheduler_no_longer_lists_is_destroyed() {
     let scheduler = FakeScheduler::default();
-    let home = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("a directory");
     let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;
-    let store = leading(&home, &reporter).await;
+    let store = leading(&directory, &reporter).await;
     let successor = metapb::Peer { id: 90, store_id: 5, role: 0 };
     let region = metapb::Region {
         id: 7,

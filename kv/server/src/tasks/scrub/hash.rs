@@ -177,9 +177,9 @@ mod tests {
 
     #[test]
     fn a_row_of_an_etcd_tenant_counts_even_if_it_looks_expired() {
-        let home = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let tenant = TenantId(1);
-        let parts = crate::fixtures::store_parts(home.path());
+        let parts = crate::fixtures::store_parts(directory.path());
 
         let [start_key, end_key] =
             [tenant.start_key(), tenant.end_key()].map(|key| key.to_vec().into());
@@ -205,8 +205,8 @@ mod tests {
 
     #[test]
     fn only_a_destroyed_range_is_left_out_of_comparisons() {
-        let home = tempfile::tempdir().unwrap();
-        let parts = crate::fixtures::store_parts(home.path());
+        let directory = tempfile::tempdir().unwrap();
+        let parts = crate::fixtures::store_parts(directory.path());
         let peers = vec![Peer { id: 3, store_id: parts.store_id.get(), ..Peer::default() }];
         let region = Arc::new(Region { id: 2, peers, ..Region::default() });
         bootstrap(&*parts.engine, &*parts.log, &region).unwrap();
@@ -232,7 +232,7 @@ mod tests {
     }
 
     /// Each replica is given as its applied index and its hash.
-    fn is_odd(rounds: &[&[(u64, u64)]]) -> bool {
+    fn is_outvoted_in(rounds: &[&[(u64, u64)]]) -> bool {
         let digest = |&(applied_index, hash): &(u64, u64)| DigestResponse { applied_index, hash };
         is_outvoted(
             &rounds.iter().map(|round| round.iter().map(digest).collect()).collect::<Vec<_>>(),
@@ -243,14 +243,17 @@ mod tests {
     fn only_a_stable_difference_from_two_other_replicas_counts() {
         let first: &[_] = &[(10, 1), (11, 2), (12, 2)];
         assert!(
-            is_odd(&[first, &[(12, 1), (15, 2), (14, 2)]]),
+            is_outvoted_in(&[first, &[(12, 1), (15, 2), (14, 2)]]),
             "writes to other chunks do not matter"
         );
-        assert!(!is_odd(&[first, &[(11, 1), (15, 2), (14, 2)]]), "this replica only lags");
-        assert!(!is_odd(&[first, &[(12, 1), (11, 2), (14, 2)]]), "another one lags");
-        assert!(!is_odd(&[first, &[(12, 3), (15, 2), (14, 2)]]), "the chunk is being written");
-        assert!(!is_odd(&[&[(10, 1), (10, 2), (10, 3)]]), "the others disagree");
-        assert!(!is_odd(&[&[(10, 1), (10, 2)]]), "either may be wrong");
-        assert!(!is_odd(&[&[(10, 1), (10, 1), (10, 1)]]));
+        assert!(!is_outvoted_in(&[first, &[(11, 1), (15, 2), (14, 2)]]), "this replica only lags");
+        assert!(!is_outvoted_in(&[first, &[(12, 1), (11, 2), (14, 2)]]), "another one lags");
+        assert!(
+            !is_outvoted_in(&[first, &[(12, 3), (15, 2), (14, 2)]]),
+            "the chunk is being written"
+        );
+        assert!(!is_outvoted_in(&[&[(10, 1), (10, 2), (10, 3)]]), "the others disagree");
+        assert!(!is_outvoted_in(&[&[(10, 1), (10, 2)]]), "either may be wrong");
+        assert!(!is_outvoted_in(&[&[(10, 1), (10, 1), (10, 1)]]));
     }
 }

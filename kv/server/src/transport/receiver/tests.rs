@@ -27,13 +27,13 @@ struct World {
     space: Arc<DiskSpace>,
     stop: watch::Sender<bool>,
     address: String,
-    _home: TempDir,
+    _directory: TempDir,
 }
 
 impl World {
     async fn new() -> World {
-        let home = tempfile::tempdir().expect("a temporary directory can be made");
-        let store = empty_store(home.path(), 0);
+        let directory = tempfile::tempdir().expect("a temporary directory can be made");
+        let store = empty_store(directory.path(), 0);
         let resolver = Arc::new(AddressResolver::new(unreachable_scheduler()));
         let space = DiskSpace::new(OWN);
         let (stop, stopping) = watch::channel(false);
@@ -95,7 +95,7 @@ async fn the_address_and_disk_usage_of_a_sender_are_learned_without_the_schedule
         world.answers_to(&connection_with(CLUSTER_ID, &batch(space))).await;
         assert_eq!(world.has_space(), is_enough, "{space:?}");
     }
-    let address = world.resolver.address(OTHER).await.expect("it has said so itself");
+    let address = world.resolver.address(OTHER).await.expect("the store has sent its address");
     assert_eq!(address, "127.0.0.1:88");
     world.store.stop();
 }
@@ -157,7 +157,7 @@ async fn a_connection_brings_the_address_and_the_disk_of_its_sender_and_ends_wit
     let world = World::new().await;
     let mut socket = world.send(&connection_with(CLUSTER_ID, &batch(DiskUsage::Full))).await;
     wait_until("the batch has arrived", || !world.has_space()).await;
-    assert_eq!(world.resolver.address(OTHER).await.expect("it has said so"), "127.0.0.1:88");
+    assert_eq!(world.resolver.address(OTHER).await.expect("the store has sent it"), "127.0.0.1:88");
     world.stop.send_replace(true);
     let mut answers = String::new();
     socket.read_to_string(&mut answers).await.expect("it is closed in order");

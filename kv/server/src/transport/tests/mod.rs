@@ -30,11 +30,11 @@ type Losses = Arc<Mutex<Vec<(u64, u64)>>>;
 /// Returns a transport whose peers are all unreachable, and its loss reports. Its tasks run only when the test awaits;
 /// until then, messages stay queued.
 fn transport() -> (Arc<RaftTransport>, Losses) {
-    transport_by(unreachable_scheduler())
+    transport_with_scheduler(unreachable_scheduler())
 }
 
 /// Like `transport`, but resolves addresses through `scheduler`.
-fn transport_by(scheduler: Arc<SchedulerClient>) -> (Arc<RaftTransport>, Losses) {
+fn transport_with_scheduler(scheduler: Arc<SchedulerClient>) -> (Arc<RaftTransport>, Losses) {
     let transport = RaftTransport::new(
         CLUSTER_ID,
         (StoreId::new(1), "a:1"),
@@ -114,8 +114,8 @@ async fn control_messages_are_not_dropped_with_data() {
 #[tokio::test]
 async fn an_unsent_snapshot_is_reported_to_raft() {
     let (transport, _) = transport();
-    let home = tempfile::tempdir().expect("a temporary directory can be made");
-    let store = empty_store(home.path(), 0);
+    let directory = tempfile::tempdir().expect("a temporary directory can be made");
+    let store = empty_store(directory.path(), 0);
     let message = messages(1, 1, 2, 0).remove(0);
     let results = Mutex::new(Vec::new());
     let report = |arrived| results.lock().push(arrived);
@@ -202,7 +202,7 @@ async fn an_unreachable_store_is_reported_to_raft_and_reached_soon_after_it_retu
                 return tries;
             }
         }
-        panic!("it is not heard for ten seconds");
+        panic!("no message arrived in ten seconds");
     };
     let tries = tries_until_received().await;
     assert!(tries <= 12, "{tries}: it had been away for long");
@@ -254,13 +254,13 @@ async fn messages_for_an_unreachable_machine_are_dropped_within_seconds() {
 #[tokio::test]
 async fn a_connection_to_the_wrong_store_is_redirected_to_the_right_one() {
     let scheduler = FakeScheduler::default();
-    let (transport, _) = transport_by(scheduler.client().await);
+    let (transport, _) = transport_with_scheduler(scheduler.client().await);
     let (listener, before) = bind_free_port().await;
     tokio::spawn(async move {
         loop {
-            let mut stranger = Receiver::accept(&listener, Ack::Ok).await;
-            stranger.batch().await;
-            stranger.socket.write_all(b"refused: this is store 3\n").await.expect("it is open");
+            let mut wrong_store = Receiver::accept(&listener, Ack::Ok).await;
+            wrong_store.batch().await;
+            wrong_store.socket.write_all(b"refused: this is store 3\n").await.expect("it is open");
         }
     });
 
@@ -270,7 +270,7 @@ async fn a_connection_to_the_wrong_store_is_redirected_to_the_right_one() {
     let store = metapb::Store { id: OTHER.get(), address, ..Default::default() };
     scheduler.state().stores.insert(store.id, store);
 
-    wait_until("the right one hears it", || {
+    wait_until("the right store receives it", || {
         transport.send(messages(1, 1, 2, 0));
         received.try_recv().is_ok()
     })

@@ -58,15 +58,16 @@ pub(crate) fn draw(engine: &dyn Engine) -> String {
         records.iter().map(|(key, _, _)| key).chain(locks.iter().map(|(key, _)| key)).collect();
     let mut output = format!("{:8}", "");
     for ts in &times {
-        write!(output, "{:<14}", number(*ts)).expect("strings take everything");
+        write!(output, "{:<14}", number(*ts)).expect("writing to a string cannot fail");
     }
     output.push_str("lock\n");
     for key in keys {
-        write!(output, "{key:8}").expect("strings take everything");
+        write!(output, "{key:8}").expect("writing to a string cannot fail");
         for ts in &times {
             let at = |(of, at, _): &&(String, Ts, WriteRecord)| of == key && at == ts;
             let cell = records.iter().find(at).map(|(_, _, write)| cell(write));
-            write!(output, "{:14}", cell.unwrap_or_default()).expect("strings take everything");
+            write!(output, "{:14}", cell.unwrap_or_default())
+                .expect("writing to a string cannot fail");
         }
         output
             .push_str(&show_locks(locks.iter().filter(|(of, _)| of == key).map(|(_, lock)| lock)));

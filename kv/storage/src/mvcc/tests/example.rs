@@ -36,7 +36,7 @@ fn run(
     match command(&mut mvcc).and_then(|()| mvcc.finish()) {
         Ok((batch, _)) if batch.is_empty() => "already done",
         Ok((batch, _)) => {
-            engine.write(batch, Durability::Buffered).expect("memory takes it");
+            engine.write(batch, Durability::Buffered).expect("in memory");
             "done"
         }
         Err(Error::Locked { .. }) => "locked",

@@ -112,7 +112,7 @@ struct Runner {
 
 impl Runner {
     fn write(&self, changes: Changes) {
-        self.engine.write(changes.into_batch(), Durability::Buffered).expect("memory takes it");
+        self.engine.write(changes.into_batch(), Durability::Buffered).expect("in memory");
     }
 
     fn record(&self, key: &str, commit: u64, kind: RecordKind, start: u64, value: Option<Bytes>) {
@@ -152,7 +152,7 @@ impl Runner {
                 Err(Error::Locked { lock, .. }) => format!("locked: {}", show_lock(&lock)),
                 Err(error) => panic!("{error}"),
             };
-            writeln!(output, "{key:?} {answer}").expect("strings take everything");
+            writeln!(output, "{key:?} {answer}").expect("writing to a string cannot fail");
         }
         if cost {
             output += &show_cost(mvcc.reader.statistics());

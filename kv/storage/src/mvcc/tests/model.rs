@@ -78,7 +78,7 @@ fn store(histories: &[History]) -> MemoryEngine {
             changes.put_lock(&key, &lock);
         }
     }
-    engine.write(changes.into_batch(), Durability::Buffered).expect("memory takes it");
+    engine.write(changes.into_batch(), Durability::Buffered).expect("in memory");
     engine
 }
 

@@ -129,12 +129,13 @@ impl World {
             let wire = self.raw.codec.decode_key(cursor.key()).expect("a raw key");
             let (user, expiry) = value::split(cursor.value()).expect("a raw value");
             let key = self.user_key(&wire).escape_ascii();
-            write!(output, "{key}={}", user.escape_ascii()).expect("strings take everything");
+            write!(output, "{key}={}", user.escape_ascii())
+                .expect("writing to a string cannot fail");
             match expiry {
                 Some(expiry) => writeln!(output, " until {expiry}"),
                 None => writeln!(output),
             }
-            .expect("strings take everything");
+            .expect("writing to a string cannot fail");
             valid = cursor.next().expect("readable");
         }
         output

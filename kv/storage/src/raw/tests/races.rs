@@ -10,7 +10,7 @@ use crate::error::Refusal;
 use crate::storage::local::ManualWriter;
 use crate::storage::tests::deposed::Deposed;
 
-fn world_by_hand() -> (World, ManualWriter) {
+fn world_with_manual_writer() -> (World, ManualWriter) {
     let version = ApiVersion::V1;
     let engine = Arc::new(MemoryEngine::new());
     let regions = World::regions(version);
@@ -39,7 +39,7 @@ fn put(value: &'static str) -> Vec<Put> {
 
 #[test]
 fn of_two_swaps_that_expect_the_same_value_one_fails_and_sees_the_other() {
-    let (world, mut writer) = world_by_hand();
+    let (world, mut writer) = world_with_manual_writer();
     let context = world.context(2);
     let mut one = pin!(world.raw.compare_and_swap(&context, "", cas(None, "one"), world.permit()));
     let mut two = pin!(world.raw.compare_and_swap(&context, "", cas(None, "two"), world.permit()));
@@ -53,7 +53,7 @@ fn of_two_swaps_that_expect_the_same_value_one_fails_and_sees_the_other() {
 
 #[test]
 fn a_client_that_hangs_up_does_not_let_the_next_swap_read_past_its_write() {
-    let (world, mut writer) = world_by_hand();
+    let (world, mut writer) = world_with_manual_writer();
     let context = world.context(2);
     {
         let mut gone =
@@ -72,7 +72,7 @@ fn a_client_that_hangs_up_does_not_let_the_next_swap_read_past_its_write() {
 
 #[test]
 fn a_for_cas_write_waits_for_a_swap_and_a_plain_one_does_not() {
-    let (world, mut writer) = world_by_hand();
+    let (world, mut writer) = world_with_manual_writer();
     let context = world.context(2);
 
     let mut swap =
@@ -101,7 +101,7 @@ fn a_for_cas_write_waits_for_a_swap_and_a_plain_one_does_not() {
 
 #[test]
 fn a_swap_that_writes_nothing_releases_its_latch_and_permit() {
-    let (world, mut writer) = world_by_hand();
+    let (world, mut writer) = world_with_manual_writer();
     let context = world.context(2);
     let failed = world.raw.compare_and_swap(&context, "", cas(Some("x"), "y"), world.permit());
     let failed = poll(pin!(failed)).expect("it writes nothing").expect("no error");
@@ -112,7 +112,7 @@ fn a_swap_that_writes_nothing_releases_its_latch_and_permit() {
 
 #[test]
 fn a_swap_that_read_before_a_leader_change_writes_nothing() {
-    let (world, mut writer) = world_by_hand();
+    let (world, mut writer) = world_with_manual_writer();
     let context = world.context(2);
     let clock = Arc::new(world.clock.clone());
     let storage = Arc::new(Deposed(world.storage.clone()));

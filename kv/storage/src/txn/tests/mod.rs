@@ -86,7 +86,7 @@ impl World {
     }
 
     fn apply(&self, batch: WriteBatch) {
-        self.engine.write(batch, Durability::Buffered).expect("memory takes it");
+        self.engine.write(batch, Durability::Buffered).expect("in memory");
     }
 
     fn delete_range(&mut self, command: &DeleteRange) -> Result<()> {
@@ -184,7 +184,7 @@ impl World {
         let mut output = show(answer);
         for ReleasedLock { key, commit_ts, .. } in released {
             let how = if commit_ts == Ts::ZERO { "unlocked" } else { "committed" };
-            write!(output, "; {key:?} {how}").expect("strings take everything");
+            write!(output, "; {key:?} {how}").expect("writing to a string cannot fail");
         }
         Ok(output)
     }

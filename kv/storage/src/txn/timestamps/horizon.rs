@@ -206,7 +206,7 @@ mod tests {
     impl Slow {
         /// Completes the pending fetch. Returns whether its caller was still waiting.
         fn answer(&self, ms: u64) -> bool {
-            let asked = self.0.lock().take().expect("one question is out at a time");
+            let asked = self.0.lock().take().expect("one request is in flight at a time");
             asked.send(at(ms)).is_ok()
         }
     }
@@ -215,7 +215,7 @@ mod tests {
         fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
             let (sender, answer) = oneshot::channel();
             let before = self.0.lock().replace(sender);
-            assert!(before.is_none(), "one question is out at a time");
+            assert!(before.is_none(), "one request is in flight at a time");
             Box::pin(async { answer.await.unwrap() })
         }
 
@@ -291,7 +291,7 @@ mod tests {
         assert!(asks.iter_mut().all(|ask| ask.as_mut().poll(&mut task).is_pending()));
         assert!(source.answer(8));
         for mut ask in asks {
-            assert_eq!(ask.as_mut().poll(&mut task), Poll::Ready(at(8)), "of one question");
+            assert_eq!(ask.as_mut().poll(&mut task), Poll::Ready(at(8)), "both share one request");
         }
 
         // The last fetch started before this caller arrived, and cannot be reused.

@@ -34,15 +34,15 @@ fn filled(clock: &ManualClock) -> (TempDir, RocksEngine) {
         clock: Arc::new(clock.clone()),
         expiry_seconds: |value| (value[0] % 2 == 0).then_some(100),
     };
-    let home = tempfile::tempdir().unwrap();
-    let engine = RocksEngine::open(home.path(), &config, Some(expiry)).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let engine = RocksEngine::open(directory.path(), &config, Some(expiry)).unwrap();
     write(&engine, |batch| {
         for number in 0..PAIRS {
             batch.put(RAW, key(number), vec![number as u8; 1_000]);
         }
     });
     engine.compact_fully(RAW);
-    (home, engine)
+    (directory, engine)
 }
 
 /// Returns the percentage of the space that is left once the check has come to rest.
@@ -72,7 +72,7 @@ fn the_space_of_deleted_pairs_returns_without_further_writes_if_it_is_worth_it()
     ];
 
     for (delete, expected) in cases {
-        let (_home, engine) = filled(&ManualClock::at(1_000));
+        let (_directory, engine) = filled(&ManualClock::at(1_000));
         assert!(left_after_checks(&engine) >= 100);
 
         write(&engine, delete);
@@ -83,7 +83,7 @@ fn the_space_of_deleted_pairs_returns_without_further_writes_if_it_is_worth_it()
 
 #[test]
 fn the_space_of_a_few_large_values_among_many_small_ones_returns() {
-    let (home, engine) = filled(&ManualClock::at(1_000));
+    let (directory, engine) = filled(&ManualClock::at(1_000));
     let large = || (100..PAIRS).step_by(500).map(|number| key(number) + "/large");
 
     write(&engine, |batch| {
@@ -93,9 +93,12 @@ fn the_space_of_a_few_large_values_among_many_small_ones_returns() {
     });
     engine.compact_fully(RAW);
 
-    let tables = files(home.path(), ".sst");
+    let tables = files(directory.path(), ".sst");
     assert!(left_after_checks(&engine) > 300);
-    assert!(files(home.path(), ".sst").is_subset(&tables), "live values were taken for garbage");
+    assert!(
+        files(directory.path(), ".sst").is_subset(&tables),
+        "live values were taken for garbage"
+    );
 
     write(&engine, |batch| {
         for key in large() {
@@ -108,7 +111,7 @@ fn the_space_of_a_few_large_values_among_many_small_ones_returns() {
 #[test]
 fn the_space_of_expired_pairs_returns_in_their_time() {
     let clock = ManualClock::at(100_000);
-    let (_home, engine) = filled(&clock);
+    let (_directory, engine) = filled(&clock);
     assert!(left_after_checks(&engine) >= 100);
     clock.advance_ms(1_000);
     assert!((50..56).contains(&left_after_checks(&engine)));
@@ -116,7 +119,7 @@ fn the_space_of_expired_pairs_returns_in_their_time() {
 
 #[test]
 fn what_a_view_needs_is_not_compacted_again_and_again() {
-    let (_home, engine) = filled(&ManualClock::at(1_000));
+    let (_directory, engine) = filled(&ManualClock::at(1_000));
     let _view = engine.view();
     write(&engine, |batch| batch.delete_range(RAW, KeyRange::default()));
     assert!(left_after_checks(&engine) >= 100);
@@ -124,7 +127,7 @@ fn what_a_view_needs_is_not_compacted_again_and_again() {
 
 #[test]
 fn a_read_from_the_cache_fails_until_another_has_loaded_its_block() {
-    let (_home, engine) = filled(&ManualClock::at(1_000));
+    let (_directory, engine) = filled(&ManualClock::at(1_000));
     let view = engine.view();
     let reads: [&dyn Fn() -> Result<bool>; 3] = [
         &|| Ok(engine.get(RAW, key(0).as_bytes())?.is_some_and(|value| value.len() == 1_000)),
@@ -139,7 +142,7 @@ fn a_read_from_the_cache_fails_until_another_has_loaded_its_block() {
 
 #[test]
 fn tombstones_are_passed_twice_and_again_only_after_an_ingestion() {
-    let (home, engine) = holding(&[]);
+    let (directory, engine) = holding(&[]);
     write(&engine, |batch| {
         for number in 0..2_000 {
             batch.delete(RAW, key(number));
@@ -156,7 +159,7 @@ fn tombstones_are_passed_twice_and_again_only_after_an_ingestion() {
     }
     assert!(cache_only::run(has_pairs).is_some());
 
-    let path = home.path().join("table");
+    let path = directory.path().join("table");
     let mut table = engine.table_writer(RAW, &path).unwrap();
     table.put(b"b", b"").unwrap();
     table.finish().unwrap();

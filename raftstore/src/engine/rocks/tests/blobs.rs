@@ -18,7 +18,7 @@ fn value(number: u64) -> Vec<u8> {
     vec![number as u8; VALUE_BYTES as usize]
 }
 
-fn start(home: &TempDir, enable_blob_files: bool) -> RocksEngine {
+fn start(directory: &TempDir, enable_blob_files: bool) -> RocksEngine {
     let config = RocksConfig {
         enable_blob_files,
         bottommost_compression: Compression::None,
@@ -26,18 +26,18 @@ fn start(home: &TempDir, enable_blob_files: bool) -> RocksEngine {
         level_base_size: ByteSize::mib(1),
         ..RocksConfig::small()
     };
-    RocksEngine::open(home.path(), &config, None).unwrap()
+    RocksEngine::open(directory.path(), &config, None).unwrap()
 }
 
 /// Each file has values from all over the key range.
 fn filled(enable_blob_files: bool) -> (TempDir, RocksEngine) {
-    let home = tempfile::tempdir().unwrap();
-    let engine = start(&home, enable_blob_files);
+    let directory = tempfile::tempdir().unwrap();
+    let engine = start(&directory, enable_blob_files);
     for number in (0..COUNT).map(|index| index * 37 % COUNT) {
         age::write(&engine, |batch| batch.put(VALUES, key(number), value(number)));
     }
     engine.compact_fully(VALUES);
-    (home, engine)
+    (directory, engine)
 }
 
 fn delete(engine: &RocksEngine, numbers: std::ops::Range<u64>) {
@@ -79,14 +79,14 @@ fn collected(engine: &RocksEngine, is_disk_full: bool) -> u64 {
 
 #[test]
 fn compactions_leave_blobs_alone_until_there_is_much_garbage_or_no_space() {
-    let (home, engine) = filled(true);
-    let blobs = files(home.path(), ".blob");
+    let (directory, engine) = filled(true);
+    let blobs = files(directory.path(), ".blob");
     delete(&engine, 0..15);
-    assert_eq!((collected(&engine, false), files(home.path(), ".blob")), (COUNT, blobs));
+    assert_eq!((collected(&engine, false), files(directory.path(), ".blob")), (COUNT, blobs));
     assert!(collected(&engine, true) <= 88);
-    let blobs = files(home.path(), ".blob");
+    let blobs = files(directory.path(), ".blob");
     engine.compact_fully(VALUES);
-    assert!(!blobs.is_empty() && files(home.path(), ".blob") == blobs);
+    assert!(!blobs.is_empty() && files(directory.path(), ".blob") == blobs);
 }
 
 #[test]
@@ -103,11 +103,11 @@ fn the_space_of_blobs_returns_however_they_are_deleted_and_after_a_restart() {
     ];
 
     for delete in cases {
-        let (home, engine) = filled(true);
+        let (directory, engine) = filled(true);
         delete(&engine);
         drop(engine);
 
-        let engine = start(&home, true);
+        let engine = start(&directory, true);
         assert!(collected(&engine, false) <= 13);
         assert_size(&engine, 0, 90, 0);
         for number in 0..COUNT {
@@ -122,9 +122,9 @@ fn the_space_of_blobs_returns_however_they_are_deleted_and_after_a_restart() {
 #[test]
 fn a_range_has_the_size_of_its_own_blobs_wherever_they_came_from() {
     for (before, after) in [(true, true), (false, true), (true, false)] {
-        let (home, engine) = filled(before);
+        let (directory, engine) = filled(before);
         drop(engine);
-        let engine = start(&home, after);
+        let engine = start(&directory, after);
 
         ingest(&engine, KeyRange::new(key(200), key(300)), 200..210);
         age::write(&engine, |batch| {
@@ -145,7 +145,7 @@ fn a_range_has_the_size_of_its_own_blobs_wherever_they_came_from() {
 
 #[test]
 fn a_view_keeps_its_blobs_and_they_are_cached_like_blocks() {
-    let (_home, engine) = filled(true);
+    let (_directory, engine) = filled(true);
     let view = engine.view();
     delete(&engine, 0..COUNT);
     assert_eq!(collected(&engine, false), COUNT);
@@ -157,8 +157,8 @@ fn a_view_keeps_its_blobs_and_they_are_cached_like_blocks() {
 
 #[test]
 fn a_blob_file_that_is_changed_short_or_missing_is_corruption() {
-    type Harm = fn(&Path, Vec<u8>) -> std::io::Result<()>;
-    let harms: [Harm; 3] = [
+    type Damage = fn(&Path, Vec<u8>) -> std::io::Result<()>;
+    let damages: [Damage; 3] = [
         |path, mut bytes| {
             bytes[1_000] ^= 1;
             fs::write(path, bytes)
@@ -167,39 +167,42 @@ fn a_blob_file_that_is_changed_short_or_missing_is_corruption() {
         |path, _| fs::remove_file(path),
     ];
 
-    for harm in harms {
-        let (home, engine) = filled(true);
+    for damage in damages {
+        let (directory, engine) = filled(true);
         drop(engine);
 
-        let path = home.path().join(files(home.path(), ".blob").pop_first().unwrap());
-        harm(&path, fs::read(&path).unwrap()).unwrap();
+        let path = directory.path().join(files(directory.path(), ".blob").pop_first().unwrap());
+        damage(&path, fs::read(&path).unwrap()).unwrap();
 
-        let read = RocksEngine::open(home.path(), &RocksConfig::small(), None).and_then(|engine| {
-            (0..COUNT).try_for_each(|number| engine.get(VALUES, key(number).as_bytes()).map(drop))
-        });
+        let read =
+            RocksEngine::open(directory.path(), &RocksConfig::small(), None).and_then(|engine| {
+                (0..COUNT)
+                    .try_for_each(|number| engine.get(VALUES, key(number).as_bytes()).map(drop))
+            });
         assert!(matches!(read, Err(Error::Corrupted { .. })), "{read:?}");
     }
 }
 
 #[test]
 fn many_small_files_do_not_make_a_step_move_more() {
-    let home = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for number in 0..100 {
         fs::write(
-            home.path().join(format!("{number}.blob")),
+            directory.path().join(format!("{number}.blob")),
             vec![0; if number < 10 { 1_000 } else { 1 }],
         )
         .unwrap();
     }
     let files = |bytes| {
-        (crate::engine::rocks::blobs::age_cutoff_for(home.path(), bytes).unwrap() * 100.0) as u64
+        (crate::engine::rocks::blobs::age_cutoff_for(directory.path(), bytes).unwrap() * 100.0)
+            as u64
     };
     assert_eq!([1, 3_500, 20_000].map(files), [1, 3, 100]);
 }
 
 #[test]
 fn a_destroyed_range_of_whole_tables_frees_their_blobs() {
-    let (_home, engine) = filled(true);
+    let (_directory, engine) = filled(true);
 
     // RocksDB drops no table that it is compacting.
     let values = engine.database.cf_handle(VALUES.name()).unwrap();
@@ -240,7 +243,7 @@ fn planted_bugs_are_found() {
 
 #[test]
 fn wrong_sizes_change_no_read() {
-    let (_home, engine) = filled(true);
+    let (_directory, engine) = filled(true);
     let sizes = engine.blob_sizes(VALUES).unwrap();
     engine.database.delete_cf(sizes, key(1)).unwrap();
     engine.database.put_cf(sizes, key(COUNT), [0; 512]).unwrap();
@@ -253,11 +256,11 @@ fn wrong_sizes_change_no_read() {
 #[test]
 #[ignore = "ends its process: another test runs it in one of its own"]
 fn exits_when_it_collects_a_corrupted_blob() {
-    let (home, engine) = filled(true);
+    let (directory, engine) = filled(true);
     drop(engine);
 
-    for name in files(home.path(), ".blob") {
-        let path = home.path().join(name);
+    for name in files(directory.path(), ".blob") {
+        let path = directory.path().join(name);
         let mut bytes = fs::read(&path).unwrap();
         for byte in bytes.iter_mut().step_by(1_000).skip(1) {
             *byte ^= 1;
@@ -265,7 +268,7 @@ fn exits_when_it_collects_a_corrupted_blob() {
         fs::write(path, bytes).unwrap();
     }
 
-    let engine = start(&home, true).with_exit_on_corruption();
+    let engine = start(&directory, true).with_exit_on_corruption();
     delete(&engine, 0..50);
     collected(&engine, false);
 }

@@ -5,7 +5,7 @@ use rocksdb::statistics::Ticker;
 use super::*;
 
 /// Reopens the engine, and returns options whose statistics count WAL syncs.
-fn with_sync_statistics(home: &Path, engine: RocksEngine) -> (RocksEngine, Options) {
+fn with_sync_statistics(directory: &Path, engine: RocksEngine) -> (RocksEngine, Options) {
     drop(engine.database);
     let config = &engine.config;
     let shared = &engine.shared;
@@ -15,14 +15,14 @@ fn with_sync_statistics(home: &Path, engine: RocksEngine) -> (RocksEngine, Optio
         let options = options::family(config, family, Some(shared), None);
         ColumnFamilyDescriptor::new(family.name(), options)
     });
-    let database = DB::open_cf_descriptors(&options, home, families).expect("open");
+    let database = DB::open_cf_descriptors(&options, directory, families).expect("open");
     (RocksEngine { database: Arc::new(database), ..engine }, options)
 }
 
 #[test]
 fn the_log_is_synced_whenever_a_caller_relies_on_a_write() {
-    let (home, engine) = holding(&[]);
-    let (engine, options) = with_sync_statistics(home.path(), engine);
+    let (directory, engine) = holding(&[]);
+    let (engine, options) = with_sync_statistics(directory.path(), engine);
 
     let mut before = options.get_ticker_count(Ticker::WalFileSynced);
     let mut is_synced = || {
@@ -47,7 +47,7 @@ fn the_log_is_synced_whenever_a_caller_relies_on_a_write() {
     assert!(is_synced(), "a log of raft is cut in the belief that this holds");
 
     write(batch(), Durability::Buffered);
-    let path = home.path().join("table");
+    let path = directory.path().join("table");
     let mut table = engine.table_writer(ColumnFamily::Raw, &path).expect("a table");
     table.put(b"key", b"value").expect("put");
     table.finish().expect("finish");
@@ -58,12 +58,12 @@ fn the_log_is_synced_whenever_a_caller_relies_on_a_write() {
 /// Without WAL tracking the engine would open, silently missing that log's writes.
 #[test]
 fn a_missing_synced_wal_is_detected() {
-    let (home, engine) = holding(&[]);
+    let (directory, engine) = holding(&[]);
     put(&engine, ColumnFamily::Lock, "a", "in no table yet");
     put(&engine, FAMILY, "b", "1");
     engine.flush(FAMILY);
     put(&engine, FAMILY, "c", "2");
-    let copy = copy(home.path());
+    let copy = copy(directory.path());
     let logs = files(copy.path(), ".log");
     assert_eq!(logs.len(), 2, "{logs:?}");
     fs::remove_file(logs.first().expect("two")).expect("remove");
@@ -74,14 +74,14 @@ fn a_missing_synced_wal_is_detected() {
 /// RocksDB alone would continue past the hole (see `engine::torn_wal`).
 #[test]
 fn a_missing_wal_page_drops_all_later_writes() {
-    let (home, engine) = holding(&[]);
+    let (directory, engine) = holding(&[]);
 
     // 512-byte records (27 bytes of overhead) fill a WAL block exactly.
     for number in 0..100 {
         put(&engine, FAMILY, &format!("{number:04}"), &"v".repeat(512 - 27));
     }
 
-    let copy = copy(home.path());
+    let copy = copy(directory.path());
     let log = files(copy.path(), ".log").into_iter().next_back().expect("a log");
     let mut bytes = fs::read(&log).expect("read");
     assert!(bytes[32 << 10..][..40].windows(4).any(|key| key == b"0064"), "records fit");
@@ -99,7 +99,7 @@ fn a_missing_wal_page_drops_all_later_writes() {
 /// RocksDB alone would refuse the directory (see `engine::torn_manifest`).
 #[test]
 fn a_manifest_whose_last_record_was_torn_is_no_corruption() {
-    let (home, engine) = holding(&[]);
+    let (directory, engine) = holding(&[]);
 
     // Use another family, so that the shared WAL is kept when one is flushed.
     put(&engine, ColumnFamily::Lock, "a", "1");
@@ -108,7 +108,7 @@ fn a_manifest_whose_last_record_was_torn_is_no_corruption() {
     put(&engine, FAMILY, &long, "1");
     engine.flush(FAMILY);
 
-    let copy = copy(home.path());
+    let copy = copy(directory.path());
     let current = fs::read_to_string(copy.path().join("CURRENT")).expect("read");
     let manifest = copy.path().join(current.trim_end());
     let mut bytes = fs::read(&manifest).expect("read");

@@ -25,13 +25,13 @@ fn open(directory: &Path) -> Result<RocksEngine> {
 
 /// An engine with `keys` in the last level.
 fn holding(keys: &[&'static str]) -> (TempDir, RocksEngine) {
-    let home = tempfile::tempdir().expect("temporary directory");
-    let engine = open(home.path()).expect("open");
+    let directory = tempfile::tempdir().expect("temporary directory");
+    let engine = open(directory.path()).expect("open");
     for key in keys.iter() {
         put(&engine, FAMILY, key, "value");
     }
     engine.compact_fully(FAMILY);
-    (home, engine)
+    (directory, engine)
 }
 
 fn put(engine: &RocksEngine, family: ColumnFamily, key: &str, value: &str) {
@@ -76,7 +76,7 @@ fn copy(from: &Path) -> TempDir {
 
 #[test]
 fn the_key_at_the_end_of_a_destroyed_range_survives_as_the_last_of_its_file() {
-    let (_home, engine) = holding(&["b", "c", "d"]);
+    let (_directory, engine) = holding(&["b", "c", "d"]);
     let live = engine.database.live_files().expect("live files");
     assert_eq!(live.len(), 1, "one file");
     assert!(live[0].level > 0 && live[0].end_key.as_deref() == Some(b"d"), "that ends with d");
@@ -87,16 +87,16 @@ fn the_key_at_the_end_of_a_destroyed_range_survives_as_the_last_of_its_file() {
 
 #[test]
 fn a_destroyed_range_gives_up_its_whole_files_at_once() {
-    let (home, engine) = holding(&["b", "c", "d"]);
-    assert_eq!(files(home.path(), ".sst").len(), 1);
+    let (directory, engine) = holding(&["b", "c", "d"]);
+    assert_eq!(files(directory.path(), ".sst").len(), 1);
     engine.destroy_range(FAMILY, &KeyRange::new("b", "e")).expect("destroy");
-    assert_eq!(files(home.path(), ".sst").len(), 0);
+    assert_eq!(files(directory.path(), ".sst").len(), 0);
     assert!(!has(&engine, "b") && !has(&engine, "d"));
 }
 
 #[test]
 fn destroying_a_range_removes_keys_just_below_its_end() {
-    let (_home, engine) = holding(&["c", "c\u{7f}\u{7f}", "cz"]);
+    let (_directory, engine) = holding(&["c", "c\u{7f}\u{7f}", "cz"]);
     let mut batch = WriteBatch::new();
     let close = [b"c", &[0xFF; 20][..]].concat();
     batch.put(FAMILY, close.clone(), "above what files are dropped by");
@@ -129,16 +129,18 @@ fn refused(directory: &Path) -> Error {
 
 #[test]
 fn a_directory_in_use_is_refused_as_such() {
-    let (home, engine) = holding(&["a"]);
-    assert!(matches!(refused(home.path()), Error::DirectoryLocked(path) if path == home.path()));
+    let (directory, engine) = holding(&["a"]);
+    assert!(
+        matches!(refused(directory.path()), Error::DirectoryLocked(path) if path == directory.path())
+    );
     drop(engine);
-    open(home.path()).expect("it is free again");
+    open(directory.path()).expect("it is free again");
 }
 
 #[test]
 fn a_path_that_is_no_directory_is_refused() {
-    let home = tempfile::tempdir().expect("temporary directory");
-    let path = home.path().join("file");
+    let directory = tempfile::tempdir().expect("temporary directory");
+    let path = directory.path().join("file");
     fs::write(&path, "not a directory").expect("write");
     assert!(matches!(refused(&path), Error::DirectoryUnusable { .. }));
     assert!(matches!(refused(&path.join("below")), Error::DirectoryUnusable { .. }));
@@ -147,25 +149,25 @@ fn a_path_that_is_no_directory_is_refused() {
 
 #[test]
 fn a_family_of_another_version_is_refused_by_name() {
-    let (home, engine) = holding(&["a"]);
+    let (directory, engine) = holding(&["a"]);
     drop(engine);
     let mut options = Options::default();
     options.create_missing_column_families(true);
     let mut names: Vec<&str> = ColumnFamily::ALL.iter().map(|family| family.name()).collect();
     names.push("time-machine");
-    drop(DB::open_cf(&options, home.path(), names).expect("open with one family more"));
-    let error = refused(home.path());
+    drop(DB::open_cf(&options, directory.path(), names).expect("open with one family more"));
+    let error = refused(directory.path());
     assert!(matches!(error, Error::DirectoryMismatch { .. }), "{error}");
     assert!(error.to_string().contains("\"time-machine\""), "{error}");
 }
 
 #[test]
 fn missing_column_families_are_created() {
-    let home = tempfile::tempdir().expect("temporary directory");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let mut options = Options::default();
     options.create_if_missing(true);
-    drop(DB::open(&options, home.path()).expect("an engine with one family"));
-    let engine = open(home.path()).expect("open");
+    drop(DB::open(&options, directory.path()).expect("an engine with one family"));
+    let engine = open(directory.path()).expect("open");
     for family in ColumnFamily::ALL {
         put(&engine, family, "a", "1");
     }
@@ -173,8 +175,8 @@ fn missing_column_families_are_created() {
 
 #[test]
 fn every_corrupted_or_missing_file_gives_one_clear_error_and_is_not_recreated() {
-    type Harm = fn(&Path);
-    let harms: [(&str, Harm); 7] = [
+    type Damage = fn(&Path);
+    let damages: [(&str, Damage); 7] = [
         ("CURRENT", |path| fs::remove_file(path).expect("remove")),
         ("CURRENT", |path| fs::write(path, "").expect("write")),
         ("CURRENT", |path| fs::write(path, "MANIFEST-999999\n").expect("write")),
@@ -184,40 +186,40 @@ fn every_corrupted_or_missing_file_gives_one_clear_error_and_is_not_recreated() 
         (".sst", |path| fs::write(path, [7; 100]).expect("write")),
     ];
 
-    let (home, engine) = holding(&["a", "b"]);
+    let (directory, engine) = holding(&["a", "b"]);
     engine.close(Duration::from_secs(5)).expect("close");
     drop(engine);
 
-    for (number, (part, harm)) in harms.into_iter().enumerate() {
-        let copy = copy(home.path());
+    for (number, (part, damage)) in damages.into_iter().enumerate() {
+        let copy = copy(directory.path());
         let victim = files(copy.path(), "").into_iter().find(|path| {
             path.file_name().expect("a file has a name").to_string_lossy().contains(part)
         });
-        harm(&victim.expect("the part is there"));
+        damage(&victim.expect("the part is there"));
 
         let tables = files(copy.path(), ".sst");
         let error = refused(copy.path());
-        assert!(matches!(error, Error::Corrupted { .. }), "harm {number}: {error:?}");
-        assert_eq!(files(copy.path(), ".sst"), tables, "harm {number} made it worse");
+        assert!(matches!(error, Error::Corrupted { .. }), "damage {number}: {error:?}");
+        assert_eq!(files(copy.path(), ".sst"), tables, "damage {number} made it worse");
     }
 }
 
 /// An engine with `a` in a block that was corrupted since.
 fn corrupted() -> (TempDir, RocksEngine) {
-    let (home, engine) = holding(&["a"]);
+    let (directory, engine) = holding(&["a"]);
     engine.close(Duration::from_secs(5)).expect("close");
     drop(engine);
-    let table = files(home.path(), ".sst").into_iter().next().expect("a table");
+    let table = files(directory.path(), ".sst").into_iter().next().expect("a table");
     let mut bytes = fs::read(&table).expect("read");
     bytes[5] ^= 0xFF;
     fs::write(&table, bytes).expect("write");
-    let engine = open(home.path()).expect("blocks are checked when they are read");
-    (home, engine)
+    let engine = open(directory.path()).expect("blocks are checked when they are read");
+    (directory, engine)
 }
 
 #[test]
 fn reading_a_corrupted_block_is_an_error() {
-    let (_home, engine) = corrupted();
+    let (_directory, engine) = corrupted();
     let error = engine.get(FAMILY, b"a").expect_err("the block is corrupted");
     assert!(matches!(error.corruption_kind(), Some(CorruptionKind::Table { .. })), "{error}");
     let view = engine.view();
@@ -228,7 +230,7 @@ fn reading_a_corrupted_block_is_an_error() {
 
 /// Runs `read` on a corrupted engine that is configured as for a replicated store.
 fn read_corrupted(read: impl FnOnce(&RocksEngine)) {
-    let (_home, engine) = corrupted();
+    let (_directory, engine) = corrupted();
     read(&engine.with_exit_on_corruption());
 }
 
@@ -292,8 +294,8 @@ fn batches_left(directory: &Path, written: usize) -> usize {
 #[test]
 fn a_log_cut_anywhere_loses_a_suffix_of_batches() {
     const BATCHES: usize = 60;
-    let home = tempfile::tempdir().expect("temporary directory");
-    let engine = open(home.path()).expect("open");
+    let directory = tempfile::tempdir().expect("temporary directory");
+    let engine = open(directory.path()).expect("open");
 
     for number in 0..BATCHES {
         if number == BATCHES / 2 {
@@ -310,13 +312,13 @@ fn a_log_cut_anywhere_loses_a_suffix_of_batches() {
         engine.write(batch, Durability::Buffered).expect("write");
     }
 
-    let log = files(home.path(), ".log").into_iter().next_back().expect("a log");
+    let log = files(directory.path(), ".log").into_iter().next_back().expect("a log");
     let name = log.file_name().expect("a file has a name");
     let whole = fs::read(&log).expect("read");
 
     let mut last = 0;
     for cut in (0..12).map(|part| whole.len() * part / 11) {
-        let copy = copy(home.path());
+        let copy = copy(directory.path());
         fs::write(copy.path().join(name), &whole[..cut]).expect("cut");
         let left = batches_left(copy.path(), BATCHES);
         assert!(left >= last.max(BATCHES / 2), "{left} after {last}");
@@ -325,7 +327,7 @@ fn a_log_cut_anywhere_loses_a_suffix_of_batches() {
     assert_eq!(last, BATCHES, "the whole log holds everything");
 
     // A flipped bit in the middle of the log also loses only a suffix.
-    let copy = copy(home.path());
+    let copy = copy(directory.path());
     let mut torn = whole.clone();
     let middle = whole.len() / 2;
     torn[middle] ^= 1;
@@ -338,13 +340,14 @@ fn a_log_cut_anywhere_loses_a_suffix_of_batches() {
 
 /// In these tests a value is the second at which it expires.
 fn expiring(clock: &ManualClock) -> (TempDir, RocksEngine) {
-    let home = tempfile::tempdir().expect("temporary directory");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let expiry = RawExpiry {
         clock: Arc::new(clock.clone()),
         expiry_seconds: |value| std::str::from_utf8(value).ok()?.parse().ok(),
     };
-    let engine = RocksEngine::open(home.path(), &RocksConfig::small(), Some(expiry)).expect("open");
-    (home, engine)
+    let engine =
+        RocksEngine::open(directory.path(), &RocksConfig::small(), Some(expiry)).expect("open");
+    (directory, engine)
 }
 
 fn raw(engine: &RocksEngine, key: &str) -> Option<Bytes> {
@@ -354,7 +357,7 @@ fn raw(engine: &RocksEngine, key: &str) -> Option<Bytes> {
 #[test]
 fn compaction_drops_expired_raw_pairs_and_no_others() {
     let clock = ManualClock::at(100_500);
-    let (_home, engine) = expiring(&clock);
+    let (_directory, engine) = expiring(&clock);
 
     for (key, value) in [("past", "99"), ("now", "100"), ("later", "101"), ("never", "-")] {
         put(&engine, ColumnFamily::Raw, key, value);
@@ -381,7 +384,7 @@ fn compaction_drops_expired_raw_pairs_and_no_others() {
 #[test]
 fn an_expired_value_does_not_bring_back_the_one_it_replaced() {
     let clock = ManualClock::at(100_000);
-    let (_home, engine) = expiring(&clock);
+    let (_directory, engine) = expiring(&clock);
     put(&engine, ColumnFamily::Raw, "key", "900");
     engine.compact_fully(ColumnFamily::Raw);
     put(&engine, ColumnFamily::Raw, "key", "200");
@@ -392,7 +395,7 @@ fn an_expired_value_does_not_bring_back_the_one_it_replaced() {
 
 #[test]
 fn compaction_is_behind_at_half_the_files_that_slow_down_writes() {
-    let (_home, engine) = holding(&[]);
+    let (_directory, engine) = holding(&[]);
     let family = family_handle(&engine.database, FAMILY);
     engine.database.set_options_cf(family, &[("disable_auto_compactions", "true")]).unwrap();
     let files = (1..=20).find(|_| {
@@ -407,7 +410,7 @@ fn compaction_is_behind_at_half_the_files_that_slow_down_writes() {
 
 #[test]
 fn closing_waits_for_views_and_names_their_holders() {
-    let (_home, engine) = holding(&["a"]);
+    let (_directory, engine) = holding(&["a"]);
     let view = std::thread::scope(|scope| {
         let reader = std::thread::Builder::new().name("slow-reader".to_string());
         let view = reader.spawn_scoped(scope, || engine.view()).expect("start a thread");
@@ -426,23 +429,23 @@ fn closing_waits_for_views_and_names_their_holders() {
 
 #[test]
 fn after_a_clean_close_no_log_is_needed() {
-    let home = tempfile::tempdir().expect("temporary directory");
-    let engine = open(home.path()).expect("open");
+    let directory = tempfile::tempdir().expect("temporary directory");
+    let engine = open(directory.path()).expect("open");
     put(&engine, FAMILY, "a", "1");
     put(&engine, ColumnFamily::Raft, "b", "2");
     engine.close(Duration::from_secs(5)).expect("close");
     drop(engine);
-    for log in files(home.path(), ".log") {
+    for log in files(directory.path(), ".log") {
         fs::write(log, "").expect("empty");
     }
-    let engine = open(home.path()).expect("open");
+    let engine = open(directory.path()).expect("open");
     assert!(has(&engine, "a"));
     assert!(engine.get(ColumnFamily::Raft, b"b").expect("get").is_some());
 }
 
 #[test]
 fn a_view_outlives_its_engine() {
-    let (_home, engine) = holding(&["a"]);
+    let (_directory, engine) = holding(&["a"]);
     let view = engine.view();
     drop(engine);
     let range = KeyRange::default();
@@ -453,7 +456,7 @@ fn a_view_outlives_its_engine() {
 
 #[test]
 fn statistics_reflect_tables_memtables_and_views() {
-    let (_home, engine) = holding(&["a", "b"]);
+    let (_directory, engine) = holding(&["a", "b"]);
     put(&engine, ColumnFamily::Raw, "c", "1");
     let view = engine.view();
 
@@ -503,17 +506,17 @@ fn walk(mut cursor: Box<dyn Cursor + '_>) -> Vec<Vec<u8>> {
 
 /// An engine with half its versions in files and half in a memtable.
 fn holding_versions() -> (TempDir, RocksEngine) {
-    let home = tempfile::tempdir().expect("temporary directory");
-    let engine = open(home.path()).expect("open");
+    let directory = tempfile::tempdir().expect("temporary directory");
+    let engine = open(directory.path()).expect("open");
     put_versions(&engine, &[("apple", 1), ("apple", 2), ("pear", 1), ("peach", 7)]);
     engine.compact_fully(ColumnFamily::Write);
     put_versions(&engine, &[("apple", 3), ("cherry", 1), ("peach", 9)]);
-    (home, engine)
+    (directory, engine)
 }
 
 #[test]
 fn filters_hide_no_version_and_no_other_key() {
-    let (_home, engine) = holding_versions();
+    let (_directory, engine) = holding_versions();
     let view = engine.view();
 
     let mut seen = 0;
@@ -539,7 +542,7 @@ fn filters_hide_no_version_and_no_other_key() {
 }
 
 /// Counts the lookups ruled out by memtable and by file bloom filters.
-fn refusals_of_filters<'a>(find: impl Fn() -> Box<dyn Cursor + 'a>) -> [u64; 2] {
+fn bloom_filter_misses<'a>(find: impl Fn() -> Box<dyn Cursor + 'a>) -> [u64; 2] {
     let mut context = PerfContext::default();
     set_perf_stats(PerfStatsLevel::EnableCount);
     context.reset();
@@ -552,35 +555,35 @@ fn refusals_of_filters<'a>(find: impl Fn() -> Box<dyn Cursor + 'a>) -> [u64; 2] 
 
 #[test]
 fn bloom_filters_skip_the_search_for_a_key_without_versions() {
-    let (_home, engine) = holding_versions();
+    let (_directory, engine) = holding_versions();
     let view = engine.view();
     let family = ColumnFamily::Write;
     let range = versions("banana");
     let asked = || view.version_cursor(family, &range).expect("cursor");
-    assert_eq!(refusals_of_filters(asked), [1, 1], "one buffer, one file");
+    assert_eq!(bloom_filter_misses(asked), [1, 1], "one buffer, one file");
     let not_asked = || view.cursor(family, &range).expect("cursor");
-    assert_eq!(refusals_of_filters(not_asked), [0, 0]);
+    assert_eq!(bloom_filter_misses(not_asked), [0, 0]);
 }
 
 /// Twenty thousand keys in the last level, on an engine whose cache has space for all of them.
-fn holding_much() -> (TempDir, RocksEngine) {
-    let home = tempfile::tempdir().expect("temporary directory");
+fn with_many_keys() -> (TempDir, RocksEngine) {
+    let directory = tempfile::tempdir().expect("temporary directory");
     let config = RocksConfig {
         block_cache_size: skerry_base::config::ByteSize::mib(32),
         ..RocksConfig::small()
     };
-    let engine = RocksEngine::open(home.path(), &config, None).expect("open");
+    let engine = RocksEngine::open(directory.path(), &config, None).expect("open");
     let mut batch = WriteBatch::new();
     for number in 0..20_000 {
         batch.put(FAMILY, format!("k{number:06}"), "v".repeat(100));
     }
     engine.write(batch, Durability::Buffered).expect("write");
-    (home, engine)
+    (directory, engine)
 }
 
 #[test]
 fn memtable_size_and_table_size_are_reported_separately() {
-    let (_home, engine) = holding_much();
+    let (_directory, engine) = with_many_keys();
     let all = KeyRange::new("k", "l");
     let half = KeyRange::new("k", "k01");
     let sizes = |range| {
@@ -606,7 +609,7 @@ fn memtable_size_and_table_size_are_reported_separately() {
 
 #[test]
 fn a_one_time_scan_does_not_fill_the_block_cache() {
-    let (_home, engine) = holding_much();
+    let (_directory, engine) = with_many_keys();
     engine.compact_fully(FAMILY);
     let view = engine.view();
     let all = KeyRange::new("k", "l");
@@ -621,11 +624,11 @@ fn a_one_time_scan_does_not_fill_the_block_cache() {
 
 #[test]
 fn the_space_of_deleted_pairs_is_reclaimed_in_steps() {
-    let (home, engine) = holding_much();
+    let (directory, engine) = with_many_keys();
     engine.compact_fully(FAMILY);
     let bytes = || {
         let size = |path: &PathBuf| fs::metadata(path).map_or(0, |found| found.len());
-        files(home.path(), ".sst").iter().map(size).sum::<u64>()
+        files(directory.path(), ".sst").iter().map(size).sum::<u64>()
     };
 
     let all = bytes();

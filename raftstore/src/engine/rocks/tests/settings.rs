@@ -24,7 +24,7 @@ fn unusual() -> RocksConfig {
 
 #[test]
 fn every_setting_of_files_buffers_and_limits_reaches_rocksdb() {
-    let home = tempfile::tempdir().expect("temporary directory");
+    let directory = tempfile::tempdir().expect("temporary directory");
     let config = unusual();
     config.validate().expect("unusual, but allowed");
     let shared = options::SharedMemory::new(&config);
@@ -33,8 +33,8 @@ fn every_setting_of_files_buffers_and_limits_reaches_rocksdb() {
         ColumnFamilyDescriptor::new(family.name(), options)
     });
     let options = options::database(&config, &shared, true);
-    drop(DB::open_cf_descriptors(&options, home.path(), families).expect("open"));
-    let written = files(home.path(), "").into_iter().rfind(|path| {
+    drop(DB::open_cf_descriptors(&options, directory.path(), families).expect("open"));
+    let written = files(directory.path(), "").into_iter().rfind(|path| {
         path.file_name().expect("a file has a name").to_string_lossy().starts_with("OPTIONS-")
     });
     let written = fs::read_to_string(written.expect("RocksDB writes them down")).expect("read");

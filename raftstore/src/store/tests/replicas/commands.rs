@@ -166,7 +166,7 @@ fn a_write_checked_before_a_split_is_not_proposed_after_it() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
     cluster.stop_applying(leader, 1);
-    let split = cluster.begin_admin(1, cut("m", 2));
+    let split = cluster.begin_admin(1, split_command("m", 2));
     cluster.settle();
     // The worker receives this write and then the split result, in one round.
     let written = cluster.begin_put(1, "a", "1");
@@ -185,7 +185,7 @@ fn a_watch_gets_no_write_from_an_entry_that_apply_has_refused() {
     let leader = cluster.leader(1).0;
     let version = cluster.context(1).epoch.version;
     cluster.stop_applying(leader, 1);
-    let _split = cluster.begin_admin(1, cut("m", 2));
+    let _split = cluster.begin_admin(1, split_command("m", 2));
     cluster.settle();
     let refused = cluster.begin_put(1, "x", "1");
     cluster.settle();
@@ -208,9 +208,9 @@ fn an_admin_command_is_refused_until_the_previous_one_is_applied() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
     cluster.stop_applying(leader, 1);
-    let first = cluster.begin_admin(1, cut("m", 2));
+    let first = cluster.begin_admin(1, split_command("m", 2));
     let learner = peer(14, 4);
-    for request in [cut("x", 3), change_one(ConfChangeType::AddLearnerNode, learner)] {
+    for request in [split_command("x", 3), change_one(ConfChangeType::AddLearnerNode, learner)] {
         let second = cluster.begin_admin(1, request);
         cluster.settle();
         let told = second.try_recv();

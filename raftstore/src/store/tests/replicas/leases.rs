@@ -15,7 +15,7 @@ fn a_leader_that_lags_behind_a_split_serves_no_key_of_the_new_region() {
     assert_eq!(cluster.read_by_lease(parent, &context, "a").as_deref(), Some("old"));
 
     cluster.stop_applying(parent, 1);
-    let _split = cluster.begin_admin(1, cut("m", 2));
+    let _split = cluster.begin_admin(1, split_command("m", 2));
 
     let leads = |cluster: &Cluster| {
         let statuses = cluster.machines.values().flat_map(|machine| machine.store.peer_statuses());

@@ -61,7 +61,7 @@ impl Cluster {
 }
 
 /// The command that splits a three-replica region in two.
-fn cut(key: &'static str, new_region_id: u64) -> admin_request::Command {
+fn split_command(key: &'static str, new_region_id: u64) -> admin_request::Command {
     let new_peer_ids = (1..=3).map(|peer| new_region_id * 10 + peer).collect();
     let split = SplitRequest { split_key: key.into(), new_region_id, new_peer_ids };
     admin_request::Command::Splits(BatchSplitRequest { requests: vec![split], right_derive: true })

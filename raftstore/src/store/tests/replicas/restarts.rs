@@ -107,7 +107,7 @@ fn a_change_of_the_region_is_durable_as_soon_as_it_is_applied() {
     let (leader, status) = cluster.leader(1);
     let removed = leader % 3 + 1;
 
-    let split = cluster.begin_admin(1, cut("m", 2));
+    let split = cluster.begin_admin(1, split_command("m", 2));
     cluster.settle();
     done(split.try_recv().expect("it is applied"));
 

@@ -1,7 +1,7 @@
 //! Snapshots for followers that need truncated entries: their contents, and what must wait for them.
 
 use super::*;
-use crate::store::tests::overload::answer_to_beat;
+use crate::store::tests::overload::heartbeat_response;
 
 fn with_short_logs() -> RaftConfig {
     RaftConfig { log_gc_count_max: 10, ..config() }
@@ -54,7 +54,7 @@ fn the_entries_behind_a_snapshot_stay_until_its_follower_has_it() {
     cluster.hanging = None;
     cluster.settle();
     let to_it = |sent: &&RaftMessage| sent.to_peer == Some(peer(10 + away, away));
-    let answer = cluster.sent_messages.iter().filter(to_it).find_map(answer_to_beat);
+    let answer = cluster.sent_messages.iter().filter(to_it).find_map(heartbeat_response);
     cluster.machine(leader).store.receive(answer.expect("its leader beats"));
     cluster.settle();
     assert!(cluster.sent_messages.iter().any(crate::snapshot::is_snapshot), "it was sent");

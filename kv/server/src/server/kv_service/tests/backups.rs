@@ -20,7 +20,7 @@ async fn export(world: &World, request: ExportRequest) -> ExportResponse {
     world.service.export(request).await.expect("a reply").into_inner()
 }
 
-fn of_the_cut() -> ExportRequest {
+fn export_of_cut() -> ExportRequest {
     ExportRequest { space: Space::Raw.into(), cut: 7, ..Default::default() }
 }
 
@@ -55,7 +55,7 @@ fn commit(world: &World, versions: &[(&str, u64, &str)]) {
 }
 
 fn store(world: &World, changes: Changes) {
-    world.engine.write(changes.into_batch(), Durability::Buffered).expect("memory takes it");
+    world.engine.write(changes.into_batch(), Durability::Buffered).expect("in memory");
 }
 
 /// Regression: after a node was wiped, every backup failed until no region listed its old store any more.
@@ -63,8 +63,12 @@ fn store(world: &World, changes: Changes) {
 async fn a_step_for_an_earlier_store_at_this_address_is_not_taken() {
     let world = World::new();
     step(&world, Step::Prepare).await;
-    let request =
-        CutRequest { context: stranger(), cut: 7, step: Step::Hold.into(), extra_hold_millis: 0 };
+    let request = CutRequest {
+        context: other_store_context(),
+        cut: 7,
+        step: Step::Hold.into(),
+        extra_hold_millis: 0,
+    };
     let reply = world.service.cut(Request::new(request)).await.expect("a reply").into_inner();
     assert!(reply.region_error.is_some_and(|error| error.store_not_match.is_some()));
     assert_eq!(step(&world, Step::Hold).await, CutResponse::default());
@@ -83,9 +87,9 @@ async fn a_write_waits_for_a_cut_and_is_not_in_it() {
 
     assert_eq!(step(&world, Step::Pin).await.regions.len(), 2);
     assert_eq!(world.write(held).await, RawPutResponse::default());
-    assert_eq!(shown(&export(&world, of_the_cut()).await), ["a@0=before"]);
+    assert_eq!(shown(&export(&world, export_of_cut()).await), ["a@0=before"]);
     step(&world, Step::Release).await;
-    let refused = export(&world, of_the_cut()).await.error.expect("the views are gone");
+    let refused = export(&world, export_of_cut()).await.error.expect("the views are gone");
     assert!(refused.abort.contains("no such cut"), "{refused:?}");
 }
 
@@ -103,7 +107,7 @@ async fn a_late_step_holds_no_write_and_brings_none_into_the_cut() {
         step(&world, late).await;
         assert!(world.raw.cuts().wait_for_release().is_none(), "{late:?}");
         step(&world, Step::Pin).await;
-        let page = export(&world, of_the_cut()).await;
+        let page = export(&world, export_of_cut()).await;
         match late {
             Step::Prepare | Step::Release => assert!(page.error.is_some(), "{late:?}"),
             _ => assert_eq!(shown(&page), ["a@0=before"], "{late:?}"),

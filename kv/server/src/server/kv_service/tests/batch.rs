@@ -146,7 +146,8 @@ async fn a_client_that_has_closed_its_side_of_the_stream_still_gets_its_response
 async fn a_region_error_is_returned_in_the_response_of_its_own_command() {
     let world = World::new();
     let mut stream = TestStream::open(&world.service);
-    let lost = RawGetRequest { context: stranger(), key: "k".into(), ..Default::default() };
+    let lost =
+        RawGetRequest { context: other_store_context(), key: "k".into(), ..Default::default() };
     stream.send([(1, Some(Command::RawGet(Box::new(lost)))), (2, raw_get("k"))]).await;
     let mut answers = stream.next().await;
     answers.sort_by_key(|(id, _)| *id);

@@ -48,10 +48,10 @@ struct World {
 
 impl World {
     fn new() -> World {
-        World::where_locks_are_waited_for(Duration::from_secs(60))
+        World::with_lock_wait(Duration::from_secs(60))
     }
 
-    fn where_locks_are_waited_for(lock_wait: Duration) -> World {
+    fn with_lock_wait(lock_wait: Duration) -> World {
         World::with(lock_wait, 1)
     }
 
@@ -125,7 +125,7 @@ fn context() -> Option<Context> {
 }
 
 /// A context that does not match this store.
-fn stranger() -> Option<Context> {
+fn other_store_context() -> Option<Context> {
     Some(Context::default())
 }
 
@@ -161,7 +161,8 @@ async fn a_request_for_another_store_is_redirected_in_every_reply() {
     let redirected = |error: Option<skerry_proto::errorpb::Error>| {
         assert!(error.expect("a region error").store_not_match.is_some());
     };
-    let request = RawGetRequest { context: stranger(), key: "k".into(), ..Default::default() };
+    let request =
+        RawGetRequest { context: other_store_context(), key: "k".into(), ..Default::default() };
     let reply = service.raw_get(Request::new(request)).await.expect("a reply").into_inner();
     assert!(!reply.not_found && reply.error.is_empty());
     redirected(reply.region_error);
@@ -173,7 +174,7 @@ async fn a_request_for_another_store_is_redirected_in_every_reply() {
     assert!(reply.pairs.is_empty());
     redirected(reply.region_error);
 
-    let request = RawScanRequest { context: stranger(), limit: 1, ..Default::default() };
+    let request = RawScanRequest { context: other_store_context(), limit: 1, ..Default::default() };
     let reply = service.raw_scan(Request::new(request)).await.expect("a reply").into_inner();
     assert!(reply.kvs.is_empty());
     redirected(reply.region_error);
@@ -199,7 +200,7 @@ async fn a_region_error_comes_before_that_of_a_malformed_key() {
     macro_rules! assert_redirected {
         ($method:ident, $request:expr) => {
             let mut request = $request;
-            request.get_mut().context = stranger();
+            request.get_mut().context = other_store_context();
             let reply = world.service.$method(request).await.expect("a reply").into_inner();
             assert!(reply.region_error.is_some(), "{reply:?}");
         };
@@ -511,7 +512,7 @@ fn lock(start_version: u64, wait_timeout: i64) -> Request<PessimisticLockRequest
 /// gets a response.
 #[tokio::test]
 async fn the_store_caps_the_lock_wait_timeout_of_a_client() {
-    let mut world = World::where_locks_are_waited_for(Duration::from_millis(1));
+    let mut world = World::with_lock_wait(Duration::from_millis(1));
     let service = world.service.clone();
     let reply = world.write(service.kv_pessimistic_lock(lock(10, 0))).await;
     assert!(reply.errors.is_empty(), "{reply:?}");
@@ -611,8 +612,12 @@ async fn a_transaction_for_another_store_is_redirected_and_an_invalid_one_is_ref
  {
     let world = World::new();
     let service = &world.service;
-    let request =
-        GetRequest { context: stranger(), key: "k".into(), version: 9, ..Default::default() };
+    let request = GetRequest {
+        context: other_store_context(),
+        key: "k".into(),
+        version: 9,
+        ..Default::default()
+    };
     let reply = service.kv_get(Request::new(request)).await.expect("a reply").into_inner();
     assert!(reply.region_error.expect("a region error").store_not_match.is_some());
     let reply = service.kv_get(get_at(too_long(), 9)).await.expect("a reply").into_inner();

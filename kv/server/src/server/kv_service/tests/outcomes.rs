@@ -31,7 +31,7 @@ async fn served<T>(world: &mut World, call: impl Future<Output = Reply<T>>) -> T
 }
 
 /// A pessimistic lock request.
-fn early_lock(key: &'static str) -> Request<PessimisticLockRequest> {
+fn pessimistic_lock(key: &'static str) -> Request<PessimisticLockRequest> {
     let mut request = lock(10, 0);
     request.get_mut().mutations[0].key = key.into();
     request.get_mut().primary_lock = key.into();
@@ -62,7 +62,7 @@ fn writes() -> Vec<Command> {
     let pair = KvPair { key: new.clone(), ..Default::default() };
     let mut prewrite = prewrite("new", "v", 10).into_inner();
     prewrite.context = context();
-    let mut lock = early_lock("new").into_inner();
+    let mut lock = pessimistic_lock("new").into_inner();
     lock.context = context();
     vec![
         command!(RawPut RawPutRequest { key: new.clone(), value: k.clone() }),
@@ -102,7 +102,7 @@ async fn no_write_with_an_unknown_outcome_gets_a_response() {
         let mut world = World::with_read_threads(Duration::from_secs(60), 1, 0);
         let service = world.service.clone();
         served(&mut world, service.kv_prewrite(prewrite("k", "v", 10))).await;
-        served(&mut world, service.kv_pessimistic_lock(early_lock("p"))).await;
+        served(&mut world, service.kv_pessimistic_lock(pessimistic_lock("p"))).await;
         let name = format!("{write:?}");
 
         // The writer is not driven.
@@ -168,9 +168,9 @@ async fn a_standby_accepts_a_commit_from_any_client_but_a_former_writer() {
         standby.kv_commit(Request::new(CommitRequest { commit_version: 20, ..request }))
     };
 
-    let stranger = standby.kv_prewrite(prewrite("new", "v", 10)).await.expect_err("refused");
+    let new_write = standby.kv_prewrite(prewrite("new", "v", 10)).await.expect_err("refused");
     let former = commit(6).now_or_never().expect("it is not written").expect_err("refused");
-    assert_eq!([stranger.code(), former.code()], [Code::PermissionDenied; 2]);
+    assert_eq!([new_write.code(), former.code()], [Code::PermissionDenied; 2]);
 
     served(&mut world, commit(0)).await;
     assert_eq!(served(&mut world, service.kv_get(get_at("k", 30))).await.value, "v");
@@ -182,7 +182,7 @@ async fn a_replaced_cluster_only_lets_transactions_end() {
         let mut world = World::new();
         let service = world.service.clone();
         served(&mut world, service.kv_prewrite(prewrite("k", "v", 10))).await;
-        served(&mut world, service.kv_pessimistic_lock(early_lock("p"))).await;
+        served(&mut world, service.kv_pessimistic_lock(pessimistic_lock("p"))).await;
         let name = format!("{write:?}");
         let is_new = ["Raw", "Prewrite", "PessimisticLock", "DeleteRange"]
             .iter()
@@ -283,7 +283,7 @@ async fn without_its_primary_key_only_a_pessimistic_lock_is_ended() {
     world.txn.set_status_client(Arc::new(NoPrimary::default()));
     let service = world.service.clone();
     let mut written = prewrite("k", "v", 10);
-    let mut reserved = early_lock("p");
+    let mut reserved = pessimistic_lock("p");
     written.get_mut().primary_lock = "z".into();
     reserved.get_mut().primary_lock = "z".into();
     served(&mut world, service.kv_prewrite(written)).await;

@@ -42,8 +42,8 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
     let deadlocks = DeadlockService::new(Arc::new(|| false), stop.subscribe());
     let serving = tokio::spawn(async move {
         let stopped = async move { drop(stopped.wait_for(|stop| *stop).await) };
-        let home = tempfile::tempdir().expect("a temporary directory");
-        let store = empty_store(home.path(), 0);
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let store = empty_store(directory.path(), 0);
         let repair =
             RepairService::new(Default::default(), store.handle(), unreachable_scheduler());
         let resolver = Arc::new(AddressResolver::new(unreachable_scheduler()));
@@ -62,7 +62,7 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
 }
 
 /// Whether the only write permit is taken.
-fn is_at_work(world: &World) -> bool {
+fn is_permit_taken(world: &World) -> bool {
     world.storage.permits().acquire(1).now_or_never().is_none()
 }
 
@@ -70,8 +70,8 @@ fn is_at_work(world: &World) -> bool {
 #[tokio::test]
 async fn other_stores_may_send_more_at_once_than_clients() {
     let world = World::new();
-    let home = tempfile::tempdir().expect("a temporary directory can be made");
-    let store = empty_store(home.path(), 0);
+    let directory = tempfile::tempdir().expect("a temporary directory can be made");
+    let store = empty_store(directory.path(), 0);
     let own = StoreId::new(1);
     let resolver = Arc::new(AddressResolver::new(unreachable_scheduler()));
     let (_end, stopping) = watch::channel(false);
@@ -118,7 +118,7 @@ async fn a_stopping_server_completes_requests_in_flight() {
     let Served { mut client, stop, serving, .. } =
         serve(world.service.clone(), ServerConfig::default()).await;
     let reply = tokio::spawn(async move { client.raw_put(put("k", "v")).await });
-    wait_until("it has begun", || is_at_work(&world)).await;
+    wait_until("it has begun", || is_permit_taken(&world)).await;
     stop.send_replace(true);
     wait_until("it is written", || world.writer.flush()).await;
     let reply = reply.await.expect("no panic").expect("it was under way");
@@ -132,7 +132,7 @@ async fn a_stopping_server_waits_only_seconds_for_requests_that_hang() {
     let config = ServerConfig { stop_timeout_ms: 5_000, ..ServerConfig::default() };
     let Served { mut client, stop, serving, .. } = serve(world.service.clone(), config).await;
     let _reply = tokio::spawn(async move { client.raw_put(put("k", "v")).await });
-    wait_until("it has begun", || is_at_work(&world)).await;
+    wait_until("it has begun", || is_permit_taken(&world)).await;
     let time = PausedTime::new();
     stop.send_replace(true);
     time.advance(Duration::from_secs(4)).await;

@@ -16,16 +16,16 @@ use crate::mvcc::tests::drawing::{locks, records};
 use crate::mvcc::{Changes, Lock, LockKind, RecordKind, WriteRecord};
 
 /// Sends all status checks to this store, treating each key as its own region.
-pub(super) struct Here(pub(super) Arc<TxnStore>);
+pub(super) struct LocalStatusClient(pub(super) Arc<TxnStore>);
 
-impl Here {
+impl LocalStatusClient {
     async fn ask<C: WriteCommand>(&self, command: C) -> Result<C::Output> {
         let permit = self.0.permits().acquire(1).await;
         self.0.write(&context(), &command, permit).await
     }
 }
 
-impl TxnStatusClient for Here {
+impl TxnStatusClient for LocalStatusClient {
     fn check_txn_status(
         &self,
         request: CheckTxnStatusRequest,
@@ -127,7 +127,7 @@ fn abandoned_locks_are_resolved_according_to_the_status_of_their_transaction() {
     assert!(matches!(world.lock(lock("reserved", 17, 17), None), Ok(LockOutcome::Done(_))));
     world.write(put("young", 51, CommitMode::TwoPhase)).unwrap();
 
-    let here = Here(world.store.clone());
+    let here = LocalStatusClient(world.store.clone());
     free_up_to(&mut world, 50, here).unwrap();
     let left: Vec<String> = locks(&*world.engine).into_iter().map(|(key, _)| key).collect();
     assert_eq!(left, ["young"]);
@@ -199,7 +199,7 @@ fn many_versions(world: &World, count: usize, is_overwritten: impl Fn(usize) -> 
 struct Round {
     part: Arc<GcWorker>,
     region: Arc<Region>,
-    news: Arc<AtomicUsize>,
+    notifications: Arc<AtomicUsize>,
     /// How often the worker has listed the led regions.
     listings: Arc<AtomicUsize>,
     /// The total bytes passed to `pace`.
@@ -213,8 +213,8 @@ impl Round {
 
     fn of(region: Arc<Region>, world: &World, client: impl TxnStatusClient + 'static) -> Round {
         let led = vec![region.clone()];
-        let news = Arc::new(AtomicUsize::new(0));
-        let counter = news.clone();
+        let notifications = Arc::new(AtomicUsize::new(0));
+        let counter = notifications.clone();
         let listings = Arc::new(AtomicUsize::new(0));
         let listing_counter = listings.clone();
         let part = GcWorker::new(GcDeps {
@@ -229,7 +229,7 @@ impl Round {
                 counter.fetch_add(1, Ordering::Relaxed);
             }),
         });
-        Round { part: Arc::new(part), region, news, listings, paced: Arc::default() }
+        Round { part: Arc::new(part), region, notifications, listings, paced: Arc::default() }
     }
 
     /// Runs one pass. Returns the number of records dropped, and whether there is progress to report.
@@ -241,7 +241,7 @@ impl Round {
             async {}
         };
         let dropped = world.finish(begin(async move { part.run_pass(pace).await }));
-        (dropped, self.news.swap(0, Ordering::Relaxed) > 0)
+        (dropped, self.notifications.swap(0, Ordering::Relaxed) > 0)
     }
 
     /// Returns the ranges reported as free of locks.
@@ -256,7 +256,7 @@ fn gc_progress_is_reported_once_and_again_if_the_report_was_lost() {
     let mut world = World::new();
     many_versions(&world, 20_000, |number| number > 19_000 && number % 4 == 0);
     world.write(put("dead", 30, CommitMode::TwoPhase)).unwrap();
-    let round = Round::new(&world, Here(world.store.clone()));
+    let round = Round::new(&world, LocalStatusClient(world.store.clone()));
     let order = ReportResponse { safe_point: 50, resolve_to: 50, ..Default::default() };
     assert!(round.part.on_response(order.clone(), Duration::ZERO, None), "there is work");
     assert_eq!(round.pass(&mut world), (0, true));

@@ -6,14 +6,14 @@ use std::future::{pending, ready};
 use super::*;
 
 /// Begins a get of `k`, whose wait for locks ends at once or never.
-fn waiting_get(world: &World, ts: Ts, is_patient: bool) -> Going<Result<GetResult>> {
+fn waiting_get(world: &World, ts: Ts, may_wait: bool) -> InFlight<Result<GetResult>> {
     let store = world.store.clone();
     begin(async move {
         let context = context();
         let get =
             || store.read(&context, Get { key: key("k"), rules: ReadRules::at(Ts::from(50)) });
         let sleep = |_| async {
-            if is_patient {
+            if may_wait {
                 pending::<()>().await
             }
         };

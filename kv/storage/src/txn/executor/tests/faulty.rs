@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
 
-use super::collecting::{Here, free_up_to, part_of};
+use super::collecting::{LocalStatusClient, free_up_to, part_of};
 use super::*;
 use crate::mvcc::tests::drawing::locks;
 use crate::txn::commands::pessimistic_lock::LockMode;
@@ -14,7 +14,7 @@ use crate::txn::resolver::LockResolver;
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
 fn resolve_for_collection(world: &mut World) {
-    let here = Here(world.store.clone());
+    let here = LocalStatusClient(world.store.clone());
     free_up_to(world, 50, here).unwrap();
 }
 
@@ -147,7 +147,7 @@ impl Step {
 
 /// Resolves all locks as a client would have it done, long after they have expired.
 fn resolve_for_a_client(world: &mut World) {
-    let here = Here(world.store.clone());
+    let here = LocalStatusClient(world.store.clone());
     let going = begin(async move {
         LockResolver::new(&here.0, &here).resolve_region(&context(), |_| true).await
     });

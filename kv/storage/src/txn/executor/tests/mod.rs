@@ -45,7 +45,7 @@ mod sharing;
 mod views;
 mod waits;
 
-type Going<T> = Pin<Box<dyn Future<Output = T>>>;
+type InFlight<T> = Pin<Box<dyn Future<Output = T>>>;
 
 /// A scheduler that responds only when the test says so.
 #[derive(Default)]
@@ -121,7 +121,7 @@ impl World {
     }
 
     /// Starts a write and runs it until it blocks.
-    fn begin<C>(&self, command: C) -> Going<Result<C::Output>>
+    fn begin<C>(&self, command: C) -> InFlight<Result<C::Output>>
     where
         C: WriteCommand + 'static,
     {
@@ -132,7 +132,7 @@ impl World {
         })
     }
 
-    fn begin_read<C>(&self, command: C) -> Going<Result<()>>
+    fn begin_read<C>(&self, command: C) -> InFlight<Result<()>>
     where
         C: ReadCommand + 'static,
     {
@@ -144,7 +144,7 @@ impl World {
         &self,
         command: PessimisticLock,
         turn: Option<LockTurn>,
-    ) -> Going<Result<LockOutcome>> {
+    ) -> InFlight<Result<LockOutcome>> {
         let store = self.store.clone();
         begin(async move {
             let permit = store.permits().acquire(1).await;
@@ -166,7 +166,7 @@ impl World {
     }
 
     /// Drives the store until the task completes.
-    fn finish<T>(&mut self, mut going: Going<T>) -> T {
+    fn finish<T>(&mut self, mut going: InFlight<T>) -> T {
         loop {
             if let Some(done) = poll(&mut going) {
                 return done;
@@ -177,7 +177,7 @@ impl World {
     }
 
     /// Starts waiting for another transaction's lock.
-    fn wait(&mut self, command: PessimisticLock) -> Going<LockTurn> {
+    fn wait(&mut self, command: PessimisticLock) -> InFlight<LockTurn> {
         match self.lock(command, None) {
             Ok(LockOutcome::Wait { wait, .. }) => begin(wait.turn()),
             Ok(LockOutcome::Done(_)) => panic!("the key is free"),
@@ -189,7 +189,7 @@ impl World {
         let store = self.store.clone();
         let key = key(user);
         let get = Get { key, rules: ReadRules::at(Ts::from(ts)) };
-        let mut going: Going<Result<GetResult>> =
+        let mut going: InFlight<Result<GetResult>> =
             begin(async move { store.read(&context(), get).await });
         let gotten = poll(&mut going).expect("a read of local storage does not wait");
         gotten.map(|gotten| gotten.version.map(|version| version.value))
@@ -197,15 +197,15 @@ impl World {
 }
 
 /// Polls a future once, so that it runs up to its first wait.
-fn begin<T: 'static>(future: impl Future<Output = T> + 'static) -> Going<T> {
-    let mut future = Box::pin(future) as Going<T>;
+fn begin<T: 'static>(future: impl Future<Output = T> + 'static) -> InFlight<T> {
+    let mut future = Box::pin(future) as InFlight<T>;
     match poll(&mut future) {
         Some(done) => Box::pin(async { done }),
         None => future,
     }
 }
 
-fn poll<T>(going: &mut Going<T>) -> Option<T> {
+fn poll<T>(going: &mut InFlight<T>) -> Option<T> {
     match going.as_mut().poll(&mut TaskContext::from_waker(Waker::noop())) {
         Poll::Ready(done) => Some(done),
         Poll::Pending => None,
@@ -264,7 +264,7 @@ fn scan_at(ts: Ts) -> Scan {
 }
 
 /// Discards the answer, keeping only success or failure.
-fn without_output<T: 'static>(going: Going<Result<T>>) -> Going<Result<()>> {
+fn without_output<T: 'static>(going: InFlight<Result<T>>) -> InFlight<Result<()>> {
     Box::pin(async { going.await.map(drop) })
 }
 
@@ -461,7 +461,7 @@ fn a_read_at_a_timestamp_that_was_never_issued_is_refused_and_lifts_no_commit() 
     let first = poll(&mut attempts[0]).map(|answer| answer.map_err(|error| error.to_string()));
     assert!(first.is_some_and(|answer| answer.is_err()));
     assert!(attempts[1..].iter_mut().all(|attempt| poll(attempt).is_none()));
-    assert_eq!(world.scheduler.answer(100), 1, "the others share a question");
+    assert_eq!(world.scheduler.answer(100), 1, "the others share a request");
     for mut attempt in attempts.drain(1..) {
         let refused = poll(&mut attempt).expect("the scheduler has answered").unwrap_err();
         assert!(matches!(refused, Error::TsNotIssued { ts, .. } if ts >= far), "{refused}");
@@ -515,7 +515,7 @@ fn a_request_that_waits_for_the_scheduler_releases_its_permit() {
     world.write(put("k", 11, CommitMode::TwoPhase)).unwrap();
     assert_eq!(world.scheduler.answer(100), 1);
     assert!(going.iter_mut().all(|going| poll(going).is_none()));
-    assert_eq!(world.scheduler.answer(100), 1, "the others share a question");
+    assert_eq!(world.scheduler.answer(100), 1, "the others share a request");
     assert!(going.iter_mut().all(|going| poll(going).is_none()));
     assert!(world.writer.flush());
     assert!(going.iter_mut().all(|going| matches!(poll(going), Some(Ok(_)))));

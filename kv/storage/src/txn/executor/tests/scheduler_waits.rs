@@ -86,7 +86,10 @@ impl Storage for LosingRegion {
 }
 
 /// Runs a request until it waits for the scheduler, and checks that it ends when its region is lost.
-fn assert_ends_with_its_region(world: &World, start: impl FnOnce(TxnStore) -> Going<Result<()>>) {
+fn assert_ends_with_its_region(
+    world: &World,
+    start: impl FnOnce(TxnStore) -> InFlight<Result<()>>,
+) {
     let timers = Arc::new(ManualTimers::default());
     let storage =
         Arc::new(LosingRegion { inner: world.storage.clone(), is_lost: AtomicBool::new(false) });

@@ -13,13 +13,13 @@ use crate::storage::future::{ResultSender, StorageFuture};
 use crate::storage::tests::deposed::Deposed;
 
 /// Storage that returns views only when the test says so.
-struct Late {
+struct DelayedViews {
     inner: Arc<LocalStorage>,
     is_late: AtomicBool,
     held: Mutex<Vec<(ResultSender<RegionView>, RegionView)>>,
 }
 
-impl Storage for Late {
+impl Storage for DelayedViews {
     fn permits(&self) -> &Arc<Permits> {
         self.inner.permits()
     }
@@ -61,7 +61,7 @@ fn a_commit_during_the_creation_of_a_view_gets_a_timestamp_above_the_reader() {
     let world = World::new();
     let inner = world.storage.clone();
     let is_late = AtomicBool::new(true);
-    let storage = Arc::new(Late { inner, is_late, held: Mutex::default() });
+    let storage = Arc::new(DelayedViews { inner, is_late, held: Mutex::default() });
     let mut world = world.over(storage.clone());
     let store = world.store.clone();
     let get = Get { key: key("k"), rules: ReadRules::at(Ts::from(50)) };
@@ -225,7 +225,7 @@ impl TxnStatusClient for Primary {
 }
 
 /// Starts a deletion that finds a lock on `k` once it has the latches.
-fn delete_locked_key(world: &mut World, primary: Primary) -> Going<Result<()>> {
+fn delete_locked_key(world: &mut World, primary: Primary) -> InFlight<Result<()>> {
     world.write(put("k", 10, CommitMode::TwoPhase)).unwrap();
     world.store.set_status_client(Arc::new(primary));
     let store = world.store.clone();
