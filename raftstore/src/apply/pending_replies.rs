@@ -156,24 +156,38 @@ mod tests {
     /// Another leader's entry may take the proposal's index. The lost write must not be reported as done.
     #[test]
     fn a_proposal_is_done_only_by_the_entry_of_its_index_and_term() {
-        // The applied entry, and whether it leaves a proposal at 7 in term 6 done, refused, or open.
-        for (index, term, expected) in
-            [(7, 6, "Done"), (7, 7, "Refused"), (5, 7, "Refused"), (8, 6, "Refused"), (6, 6, "")]
-        {
+        enum Expected {
+            Done,
+            Refused,
+            Pending,
+        }
+
+        // The index and term of the applied entry, and what becomes of a proposal at index 7 in term 6.
+        let cases = [
+            (7, 6, Expected::Done),
+            (7, 7, Expected::Refused),
+            (5, 7, Expected::Refused),
+            (8, 6, Expected::Refused),
+            (6, 6, Expected::Pending),
+        ];
+        for (index, term, expected) in cases {
             let (proposal, receiver) = proposal(7, 6);
             let mut pending = PendingReplies::default();
             pending.register(REGION, vec![proposal]);
+
             let entry = Entry { index, term, ..Entry::default() };
             pending.settle(REGION, &entry, Ok(None), COMMITTED_AT);
-
             assert!(receiver.try_recv().is_err(), "before the batch is written");
+
             pending.send();
-            let reply = receiver.try_recv().map(|reply| format!("{reply:?}")).unwrap_or_default();
-            assert_eq!(
-                reply.split('(').next(),
-                Some(expected),
-                "{reply} by {index} of term {term}"
-            );
+            let reply = receiver.try_recv();
+            let is_expected = match expected {
+                Expected::Done => matches!(reply, Ok(Outcome::Done(_))),
+                Expected::Refused => matches!(reply, Ok(Outcome::Refused(Refusal::StaleCommand))),
+                Expected::Pending => reply.is_err(),
+            };
+            assert!(is_expected, "{reply:?} after entry {index} of term {term}");
+
             pending.remove_region(REGION);
         }
     }

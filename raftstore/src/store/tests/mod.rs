@@ -508,6 +508,15 @@ fn done<T: std::fmt::Debug>(outcome: Outcome<T>) -> T {
     }
 }
 
+/// Returns the reason of an outcome that must be a refusal.
+#[track_caller]
+fn refused<T: std::fmt::Debug>(outcome: Outcome<T>) -> Refusal {
+    match outcome {
+        Outcome::Refused(refusal) => refusal,
+        other => panic!("expected a refusal: {other:?}"),
+    }
+}
+
 #[test]
 fn a_single_store_leads_writes_and_reads_at_once() {
     let mut cluster = Cluster::new(1, 1);

@@ -104,10 +104,16 @@ fn record(engine: &MemoryEngine, key: &Key, ts: Ts) -> String {
     format!("T{} {what}", record.start_ts.get())
 }
 
-/// Returns the name of a transaction's state at `key`.
-fn state(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> String {
-    let state = Mvcc::new(MvccReader::new(&*engine.view())).state(key, start_ts).unwrap();
-    format!("{state:?}").chars().take_while(char::is_ascii_alphabetic).collect()
+/// Returns a transaction's state at `key`, in the words of the tables.
+fn state(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> &'static str {
+    let view = engine.view();
+    match Mvcc::new(MvccReader::new(&*view)).state(key, start_ts).unwrap() {
+        TxnKeyState::Absent => "Absent",
+        TxnKeyState::Reserved(_) => "Reserved",
+        TxnKeyState::Prewritten(_) => "Prewritten",
+        TxnKeyState::Committed(_) => "Committed",
+        TxnKeyState::RolledBack => "RolledBack",
+    }
 }
 
 /// Builds the history of the first table.
@@ -178,7 +184,7 @@ fn commits_and_rollbacks_match_the_example_in_the_module_header() {
         assert_eq!(state(&history(), &key, start_ts), row[1], "{}", row[0]);
 
         let after = |engine: &MemoryEngine, result: &str| match result {
-            "rejected" => result.to_string(),
+            "rejected" => "rejected",
             _ => state(engine, &key, start_ts),
         };
         let one = history();

@@ -279,7 +279,11 @@ fn a_range_reports_its_size_and_is_neither_scanned_nor_split() {
             vec![SplitRequest { split_key, new_region_id: 4, new_peer_ids: vec![41, 42, 43] }];
         let split =
             admin_request::Command::Splits(BatchSplitRequest { requests, right_derive: true });
-        assert!(format!("{:?}", cluster.admin(region_id, split)).contains("never split"));
+        let refusal = refused(cluster.admin(region_id, split));
+        assert!(
+            matches!(&refusal, Refusal::Admin(reason) if reason.contains("never split")),
+            "{refusal:?}"
+        );
     }
 }
 
@@ -294,7 +298,11 @@ fn only_a_deleted_range_is_merged_and_its_last_row_stays() {
 
         let freeze = Step::new(step::Kind::Freeze, (*cluster.leader(target).1.region).clone());
         let merge = admin_request::Command::Merge(freeze);
-        assert!(format!("{:?}", cluster.admin(source, merge.clone())).contains("of its own"));
+        let refusal = refused(cluster.admin(source, merge.clone()));
+        assert!(
+            matches!(&refusal, Refusal::Admin(reason) if reason.contains("of its own")),
+            "{refusal:?}"
+        );
 
         cluster.put_rows(0..1);
         done(cluster.admin(source, merge));

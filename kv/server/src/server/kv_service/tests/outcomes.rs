@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use skerry_base::time::{Clock as _, SystemClock};
+use skerry_proto::errorpb;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
+use skerry_proto::tikvpb::batch_commands_response::Response as BatchedResponse;
+use skerry_proto::tikvpb::batch_commands_response::response::Cmd as CommandResponse;
 use skerry_proto::txn_status::{StatusError, StatusResult, TxnStatusClient};
 use skerry_raftstore::engine::{Durability, Engine};
 use skerry_storage::mvcc::{Changes, Key, Lock, LockKind};
@@ -176,6 +179,21 @@ async fn a_standby_accepts_a_commit_from_any_client_but_a_former_writer() {
     assert_eq!(served(&mut world, service.kv_get(get_at("k", 30))).await.value, "v");
 }
 
+/// Returns the region error in the response to a write that does not belong to the end of a transaction.
+fn region_error_of_new_write(response: BatchedResponse) -> Option<errorpb::Error> {
+    match response.cmd? {
+        CommandResponse::RawPut(response) => response.region_error,
+        CommandResponse::RawBatchPut(response) => response.region_error,
+        CommandResponse::RawDelete(response) => response.region_error,
+        CommandResponse::RawBatchDelete(response) => response.region_error,
+        CommandResponse::RawDeleteRange(response) => response.region_error,
+        CommandResponse::Prewrite(response) => response.region_error,
+        CommandResponse::PessimisticLock(response) => response.region_error,
+        CommandResponse::DeleteRange(response) => response.region_error,
+        other => panic!("unexpected response: {other:?}"),
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_replaced_cluster_only_lets_transactions_end() {
     for write in writes() {
@@ -184,14 +202,28 @@ async fn a_replaced_cluster_only_lets_transactions_end() {
         served(&mut world, service.kv_prewrite(prewrite("k", "v", 10))).await;
         served(&mut world, service.kv_pessimistic_lock(pessimistic_lock("p"))).await;
         let name = format!("{write:?}");
-        let is_new = ["Raw", "Prewrite", "PessimisticLock", "DeleteRange"]
-            .iter()
-            .any(|prefix| name.starts_with(*prefix));
+        let is_new = matches!(
+            write,
+            Command::RawPut(_)
+                | Command::RawBatchPut(_)
+                | Command::RawDelete(_)
+                | Command::RawBatchDelete(_)
+                | Command::RawDeleteRange(_)
+                | Command::Prewrite(_)
+                | Command::PessimisticLock(_)
+                | Command::DeleteRange(_)
+        );
 
         let replaced = world.service_in(|store| store.fence.set(0, true));
-        let response = format!("{:?}", commands::run(&replaced, write).await);
+        let response = commands::run(&replaced, write).await;
 
-        assert_eq!(response.contains("was replaced"), is_new, "{name}: {response}");
+        if is_new {
+            let error = region_error_of_new_write(response.expect(&name)).expect(&name);
+            assert_eq!(error.message, skerry_proto::REPLACED_REFUSAL, "{name}");
+        } else {
+            // The write was accepted. It timed out because the writer is not driven.
+            assert_eq!(response, Err(UnknownOutcome), "{name}");
+        }
         assert_eq!(world.writer.flush(), !is_new, "{name}");
     }
 }
