@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_one_group_holds_another_gets_a_quarter() {
+    fn a_group_gets_a_quarter_of_the_budget_whatever_another_holds() {
         for bytes in [8 << 10, SMALL_BYTES, MIB] {
             let budget = Budget::new(256 * MIB);
             let _held = (fill(&budget, 1, bytes), take(&budget, 2, 8 << 10));
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_the_budget_is_served_one_at_a_time_and_a_grant_is_not_lost() {
+    fn requests_larger_than_the_budget_take_turns_even_if_one_is_cancelled() {
         let budget = Budget::new(90 * MIB);
         let first = take(&budget, 1, 900 * MIB).unwrap();
         let gone = wait(&budget, 1, 900 * MIB);

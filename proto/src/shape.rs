@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_count_at_any_depth_and_values_do_not() {
+    fn repeated_fields_are_counted_at_any_depth_but_not_inside_values() {
         let context = Some(Context { resolved_locks: vec![1; 100], ..Context::default() });
         let get = BatchGetRequest { context, keys: vec!["k".into(); 10], ..Default::default() };
         let alone = 10 * KEY_BYTES + (10 + 2 + 100) * FIELD_BYTES;

@@ -5,7 +5,8 @@
 //! (`kv/admin/src/store/healing.rs`).
 //!
 //! **Invariant.** Only the store's own engines and threads raise the alarm. A scheduler in the same process has engines
-//! too, and giving up the store's replicas would not repair those. Checked by `only_a_watched_thread_raises_the_alarm`.
+//! too, and giving up the store's replicas would not repair those. Checked by
+//! `corruption_raises_the_alarm_only_on_a_watched_thread`.
 
 use std::cell::Cell;
 use std::sync::{Arc, OnceLock};
@@ -76,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_watched_thread_raises_the_alarm() {
+    fn corruption_raises_the_alarm_only_on_a_watched_thread() {
         assert!(
             stderr_of_fatal_test("corruption::tests::fails_on_a_watched_thread").contains("alarm")
         );

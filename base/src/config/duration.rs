@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_refused() {
+    fn malformed_durations_are_refused() {
         assert_eq!("10".parse::<ReadableDuration>(), Err(ParseDurationError::MissingUnit(10)));
         for text in ["", "s", "1M", "1µs", "-1s", "1s2", "1..0s", "99999999999999999999999h"] {
             assert!(text.parse::<ReadableDuration>().is_err(), "{text}");
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_rounds_up_and_does_not_overflow() {
+    fn a_duration_field_rounds_up_and_does_not_overflow() {
         let field = DurationField { unit: TimeUnit::Seconds, count_max: 60 };
         assert_eq!(field.parse("1ms"), Ok(1));
         assert_eq!(field.parse("1m"), Ok(60));

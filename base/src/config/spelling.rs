@@ -17,7 +17,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_slip_is_put_right() {
+    fn a_word_is_suggested_only_for_a_small_typo() {
         let words = ["store-limit", "leader-schedule-limit"];
         assert_eq!(nearest("store-limits", words), Some("store-limit"));
         assert_eq!(nearest("moon-phase", words), None);

@@ -70,7 +70,7 @@ fn loses_a_thread() {
 
 /// The fatal error may be a hung disk.
 #[test]
-fn a_fatal_end_waits_for_no_exit_handler() {
+fn a_fatal_error_exits_without_running_exit_handlers() {
     let stderr = stderr_of_fatal_test("time::tests::ends_its_process");
     assert!(stderr.contains("skerry: fatal: the disk is gone"), "{stderr}");
     assert!(!stderr.contains("an exit handler runs"), "{stderr}");

@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mode_decides_whose_values_count() {
+    fn the_mode_selects_the_values_of_the_file_or_the_defaults() {
         let text = "mode: config\nserversNum: 3\naddress: 10.0.0.1\nport: 4000\npersistPath: /d\ndebug: true\n\
             gcLifeTime: 5s\ntrustClock: true\n";
         let expected = Settings {
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_meant_is_refused_in_words() {
+    fn an_invalid_settings_file_is_refused_with_its_reason() {
         let cases = [
             ("mode: config\nserversNum: [3\n", "line"),
             ("mode: config\nservers: 3\n", "servers"),

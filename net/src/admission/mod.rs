@@ -24,7 +24,7 @@
 //! directly.
 //!
 //! **Invariant.** No resource group can take all of a budget. Checked by
-//! `whatever_one_group_holds_another_gets_a_quarter`.
+//! `a_group_gets_a_quarter_of_the_budget_whatever_another_holds`.
 //!
 //! Calls that only nodes may make are not counted. Writes hold their memory until they are replicated, so replication
 //! must not wait for that memory.

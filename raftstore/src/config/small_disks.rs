@@ -3,7 +3,7 @@
 //! disk's capacity.
 //!
 //! **Invariant.** A disk of [`FULL_SIZE_DISK_BYTES_MIN`] or more changes no default, and no setting is ever increased.
-//! Checked by `an_ordinary_disk_changes_nothing_and_the_smallest_leaves_what_is_valid`.
+//! Checked by `scaling_changes_nothing_on_a_large_disk_and_stays_valid_on_a_tiny_one`.
 
 use skerry_base::config::ByteSize;
 
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ordinary_disk_changes_nothing_and_the_smallest_leaves_what_is_valid() {
+    fn scaling_changes_nothing_on_a_large_disk_and_stays_valid_on_a_tiny_one() {
         let rocks = RocksConfig::default();
         let raft_engine = RaftEngineConfig::default();
         assert_eq!(rocks.clone().scaled_for_disk(FULL_SIZE_DISK_BYTES_MIN), rocks);

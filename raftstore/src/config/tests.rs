@@ -49,7 +49,7 @@ fn a_value_out_of_range_is_refused_with_its_key_and_the_range() {
 }
 
 #[test]
-fn all_that_is_wrong_is_said_at_once_with_its_reason() {
+fn all_invalid_settings_are_reported_together_with_their_reasons() {
     let config = RaftConfig {
         tick_ms: 1,
         split_size: ByteSize::mib(96),
@@ -66,7 +66,7 @@ fn all_that_is_wrong_is_said_at_once_with_its_reason() {
 }
 
 #[test]
-fn a_limit_that_is_itself_wrong_is_the_only_problem() {
+fn an_invalid_setting_is_not_reported_again_as_the_limit_of_another() {
     let config = RaftConfig { split_size: ByteSize::gib(100), ..RaftConfig::default() };
     assert_eq!(config.problems().len(), 1, "{:?}", config.problems());
 }

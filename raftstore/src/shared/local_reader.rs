@@ -14,7 +14,7 @@
 //! lease was valid after it was taken, so no other leader had written yet. Entries applied after the view was taken are
 //! not in it, so they must not count towards the floor: a follower may already have shown them to a client. Checked by
 //! `a_leader_whose_lease_has_ended_serves_nothing_that_another_may_have_overwritten` and
-//! `what_is_applied_after_a_view_was_taken_does_not_make_it_newer`.
+//! `entries_applied_after_a_view_was_taken_do_not_count_for_its_read`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -357,7 +357,7 @@ mod tests {
     const FAMILY: ColumnFamily = ColumnFamily::Raw;
 
     #[test]
-    fn what_is_applied_after_a_view_was_taken_does_not_make_it_newer() {
+    fn entries_applied_after_a_view_was_taken_do_not_count_for_its_read() {
         let region = Arc::new(metapb::Region { id: 1, ..metapb::Region::default() });
         let delegate = ReadDelegate::new(region, metapb::Peer::default(), 6, Arc::default());
         let now = Duration::from_secs(1);

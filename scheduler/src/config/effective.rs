@@ -10,7 +10,7 @@
 //!
 //! **Invariant.** Only values that differ from the file are stored as overrides. So a tool that writes back every
 //! setting it has read does not mask later changes to the file.
-//! Checked by `what_is_set_wins_over_the_file_until_it_is_taken_back`.
+//! Checked by `an_online_setting_overrides_the_file_until_it_is_reset`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

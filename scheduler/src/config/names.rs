@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_called_without_effect_that_can_be_set() {
+    fn no_online_setting_is_listed_as_having_no_effect() {
         let online = online_names();
         assert!(!online.iter().any(|name| has_no_effect(name)));
         assert!(has_no_effect("balance-tolerance-percent"), "it was removed");
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_name_is_answered_with_what_was_meant() {
+    fn an_unknown_setting_gets_a_suggestion() {
         assert!(unknown_setting_message("store-limits").ends_with("did you mean store-limit?"));
         assert!(unknown_setting_message("store-down-time").ends_with("mean max-store-down-time?"));
         assert!(unknown_setting_message("gc-life-time").contains("configuration file"));

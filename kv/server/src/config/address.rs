@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_interface_has_many_names_and_is_reached_over_the_loopback() {
+    fn a_wildcard_address_is_recognized_and_dialed_over_loopback() {
         for address in ["0.0.0.0:1", "[::]:1", "[0:0::0]:1"] {
             assert!(is_wildcard(address), "{address}");
             assert_eq!(local_dial_address(address), "127.0.0.1:1");
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_means_the_same_address() {
+    fn schemes_and_spaces_are_removed_from_an_address() {
         let forms =
             ["pd:2379", " pd:2379 ", "http://pd:2379", "https://pd:2379/", "HTTP://pd:2379"];
         assert_eq!(forms.map(normalize_address), ["pd:2379"; 5]);
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_not_taken_for_one() {
+    fn malformed_addresses_are_refused() {
         assert!(is_address("[::1]:3"));
         assert!(!is_address("zürich:1"), "no header can carry it");
         for text in ["", "pd", ":1", "pd:", "pd:x", "pd:70000", "ftp://pd:1", "a:1,b:2", "a b:1"] {
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_has_no_port() {
+    fn a_missing_or_invalid_port_is_read_as_zero() {
         assert_eq!((host_of("[::1]:20160"), port_of("[::1]:20160")), ("[::1]", 20_160));
         assert_eq!((host_of("tikv"), port_of("tikv")), ("tikv", 0));
         assert_eq!(port_of("tikv:70000"), 0);

@@ -5,7 +5,7 @@
 //! busy, because a longer queue only adds latency.
 //!
 //! **Invariant.** A key that the file sets is never changed, and the derived ones stay valid beside it. Checked by
-//! `a_file_that_is_valid_is_so_on_any_machine_and_is_obeyed`.
+//! `explicit_sizes_are_valid_and_kept_on_any_machine`.
 
 use std::collections::BTreeSet;
 
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_valid_is_so_on_any_machine_and_is_obeyed() {
+    fn explicit_sizes_are_valid_and_kept_on_any_machine() {
         for text in [
             "rocksdb.write-buffer-size = '128MiB'",
             "storage.entry-size-max = '60MiB'",

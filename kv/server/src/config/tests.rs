@@ -114,7 +114,7 @@ fn scripts() -> std::io::Result<()> {
 }
 
 #[test]
-fn the_defaults_can_be_used() {
+fn the_default_configuration_is_valid() {
     assert_eq!(Config::default().problems(), Vec::<String>::new());
 }
 

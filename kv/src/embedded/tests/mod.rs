@@ -133,7 +133,7 @@ fn a_directory_cannot_be_opened_twice() {
 }
 
 #[test]
-fn a_path_that_cannot_be_used_is_named() {
+fn the_error_for_an_unusable_path_names_it() {
     let directory = temp_directory();
     let file = directory.path().join("file");
     std::fs::write(&file, "no directory").expect("a file is written");

@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_is_pinned_if_it_has_stayed_or_was_not_written() {
+    fn a_region_is_pinned_if_its_term_and_version_are_unchanged_or_it_was_not_written() {
         for (term, version, sequence, is_pinned) in [
             (1, 1, Some(6), true),
             (2, 1, Some(6), false),
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_replaces_only_those_that_it_covers() {
+    fn a_pinned_view_replaces_only_the_views_that_it_covers() {
         let mut pinned = pinned(Some(0));
         for range in [["b", "d"], ["d", "f"], ["b", "g"], ["a", "c"], ["e", ""]] {
             pinned.confirm(view(range, 2, 2), 0);

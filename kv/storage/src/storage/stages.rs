@@ -8,7 +8,7 @@
 //! So the functions in between need not pass a timer along, and a request that never waits reads no clock here.
 //!
 //! **Invariant.** A stored stage is used only within the poll that set it, and no decision depends on it. Checked by
-//! `a_note_from_another_poll_is_ignored`.
+//! `a_pending_stage_left_by_another_poll_is_ignored`.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_note_from_another_poll_is_ignored() {
+    fn a_pending_stage_left_by_another_poll_is_ignored() {
         let clock = ManualClock::at(0);
         let timer = StageTimer::start(clock.clone());
         set_pending_stage(Stage::Lock);

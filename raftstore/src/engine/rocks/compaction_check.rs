@@ -9,7 +9,7 @@
 //!
 //! **Invariant.** Nothing is read while the data does not change. A compaction that frees nothing, because a view still
 //! needs the data, is not repeated: RocksDB does that when the view is released. Checked by
-//! `what_a_view_needs_is_not_compacted_again_and_again`.
+//! `data_that_a_view_holds_is_not_compacted_repeatedly`.
 //!
 //! The check persists nothing, so each span is sampled once after a start. It has no thread of its own,
 //! and the caller decides how often it runs.

@@ -76,7 +76,7 @@ fn a_store_ends_if_a_new_leader_contradicts_a_committed_entry() {
 }
 
 #[test]
-fn an_old_leader_that_claims_more_is_not_believed() {
+fn the_commit_index_of_a_heartbeat_from_an_old_term_is_ignored() {
     let mut cluster = Cluster::led(3, 3);
     let leader = cluster.leader(1).0;
     let follower = if leader == 1 { 2 } else { 1 };

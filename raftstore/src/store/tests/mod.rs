@@ -551,7 +551,7 @@ fn a_follower_refuses_and_names_the_leader() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_the_power_loss_of_all_stores() {
+fn acknowledged_writes_survive_the_power_loss_of_all_stores() {
     let mut cluster = Cluster::led(3, 3);
     cluster.put_twenty("k");
     for store in 1..=3 {

@@ -496,7 +496,7 @@ fn a_store_is_silent_while_one_of_its_workers_hangs() {
 }
 
 #[test]
-fn stores_that_share_no_region_any_more_say_nothing_to_each_other() {
+fn stores_that_no_longer_share_a_region_exchange_no_messages() {
     let mut cluster = Cluster::asleep();
     let leader = cluster.leader(1).0;
     let emptied = 1 + leader % 3;

@@ -58,7 +58,7 @@ fn encode(key: &str) -> Bytes {
 }
 
 #[test]
-fn a_region_that_grows_is_read_when_it_may_be_too_large_and_not_at_every_look() {
+fn a_growing_region_is_scanned_only_when_it_may_be_too_large() {
     let mut cluster = Cluster::new(1, 1);
     cluster.reopen_with_limits(ByteSize::kib(8), ByteSize::mib(1), 1_000_000);
 
@@ -80,7 +80,7 @@ fn a_region_that_grows_is_read_when_it_may_be_too_large_and_not_at_every_look() 
 
 /// Regression: the split was requested again only after another `split_check_size` bytes were written.
 #[test]
-fn a_split_that_the_scheduler_has_not_heard_of_is_asked_for_again_without_another_write() {
+fn a_lost_split_request_is_repeated_without_another_write() {
     let mut cluster = Cluster::new(1, 1);
     cluster.reopen_with_limits(ByteSize::kib(8), ByteSize::kib(64), 1_000_000);
     cluster.fill(0..100, ByteSize::kib(1));

@@ -160,7 +160,7 @@ async fn assert_gc_state_survives(served: Served) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_is_led_through_a_round() {
+async fn the_scheduler_leads_a_store_through_a_gc_round() {
     let served = Served::start().await;
     served.bootstrap().await;
     served.store_beat(1).await;

@@ -339,7 +339,7 @@ async fn settings_are_changed_whole_or_not_at_all() {
 
 /// An override beats the file until it is reset; other settings follow the file.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_set_wins_over_the_file_until_it_is_taken_back() {
+async fn an_online_setting_overrides_the_file_until_it_is_reset() {
     let served = cluster_of_four().await;
     let change = json!({ "max-store-down-time": "1m", "max-replicas": 5, "store-limit": 60 });
     assert_done(&served, "POST", "/config", change).await;
@@ -369,7 +369,7 @@ async fn what_is_set_wins_over_the_file_until_it_is_taken_back() {
 
 /// An edited file may conflict with the overrides. The scheduler must still start, or they could never be reset.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_contradicts_what_was_set_holds_alone() {
+async fn online_settings_that_conflict_with_an_edited_file_are_ignored() {
     let served = cluster_of_four().await;
     assert_done(&served, "POST", "/config", json!({ "high-space-ratio": 0.8 })).await;
 

@@ -75,7 +75,7 @@ async fn txn_safe_points(served: &Served) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_collects_in_its_keyspace_takes_nothing_from_another() {
+async fn gc_in_one_keyspace_does_not_advance_another() {
     let served = three_keyspaces().await;
     assert!(hold(&served, 1, 90).await && hold(&served, 2, 40).await);
     assert_eq!(advance(&served, 1, 100).await.new_txn_safe_point, 90, "its own barrier only");
@@ -145,7 +145,7 @@ async fn a_keyspace_holds_the_cluster_safe_point_back_until_it_is_archived() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keyspaces_take_nothing_from_clients_that_have_none() {
+async fn gc_in_keyspaces_keeps_the_versions_of_clients_without_a_keyspace() {
     let served = three_keyspaces().await;
     advance(&served, CLUSTER, 10).await;
     for keyspace in 0..3 {

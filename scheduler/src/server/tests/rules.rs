@@ -71,7 +71,7 @@ async fn a_group_overrides_those_before_it_and_bundles_replace_groups() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_default_rule_and_the_settings_are_one() {
+async fn the_default_rule_and_the_replication_settings_change_together() {
     let served = cluster_of_four().await;
     let default = with(rule("pd", "default", "voter"), "location_labels", json!(["zone"]));
     assert_done(&served, "POST", "/config/rule", default.clone()).await;

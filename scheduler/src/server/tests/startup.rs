@@ -14,7 +14,7 @@ use crate::members::clock::MajorityClock;
 use crate::server::Scheduler;
 
 #[tokio::test]
-async fn ids_wait_for_the_stores_and_collection_for_a_time_that_has_not_jumped() {
+async fn after_a_start_ids_wait_for_the_stores_and_gc_waits_for_a_steady_clock() {
     let served = Served::start().await;
     served.bootstrap().await;
     let store = Store {

@@ -36,7 +36,7 @@ async fn leaders_are_kept_away_from_a_second_store_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_that_do_nothing_here_are_taken_with_a_word() {
+async fn pd_settings_without_effect_are_accepted_with_a_notice() {
     let served = cluster_of_four().await;
     let change = json!({ "patrol-region-interval": "10ms", "leader-schedule-limit": 9 });
     let answer = done(&served, "POST", "/config", change).await;
@@ -125,7 +125,7 @@ async fn replicas_are_listed_and_moved_by_their_roles() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn switches_and_balancers_are_taken_as_the_tool_writes_them() {
+async fn switches_and_balancers_are_accepted_as_pd_ctl_sends_them() {
     let served = cluster_of_four().await;
 
     let change = json!({ "halt-scheduling": "false", "enable-make-up-replica": "true" });

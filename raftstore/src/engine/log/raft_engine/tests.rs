@@ -198,7 +198,7 @@ fn a_thread_that_reads_two_logs_is_given_the_entries_of_each() {
 }
 
 #[test]
-fn what_was_compacted_does_not_come_back_when_its_record_was_purged() {
+fn compacted_entries_do_not_return_when_the_compaction_record_is_purged() {
     let root = tempfile::tempdir().expect("a directory");
     let directory = root.path().join("log");
     let log = filled(&directory, 20);

@@ -118,7 +118,7 @@ fn the_space_of_expired_pairs_returns_in_their_time() {
 }
 
 #[test]
-fn what_a_view_needs_is_not_compacted_again_and_again() {
+fn data_that_a_view_holds_is_not_compacted_repeatedly() {
     let (_directory, engine) = filled(&ManualClock::at(1_000));
     let _view = engine.view();
     write(&engine, |batch| batch.delete_range(RAW, KeyRange::default()));

@@ -139,7 +139,7 @@ fn a_leader_that_is_demoted_in_a_joint_change_steps_down() {
 
 /// The leader must send the region's range, or the new replica would appear to overlap its neighbours forever.
 #[test]
-fn a_replica_begins_between_two_neighbours() {
+fn a_new_replica_is_created_between_two_neighbours() {
     let mut cluster = Cluster::led(4, 3);
     cluster.split_at(1, vec!["g".into(), "p".into()], 2);
     done(cluster.put(3, "h", "middle"));
