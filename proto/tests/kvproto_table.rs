@@ -316,6 +316,7 @@ fn public_rows() -> Vec<Row> {
 fn our_rows() -> Vec<Row> {
     let set = FileDescriptorSet::decode(skerry_proto::FILE_DESCRIPTOR_SET)
         .expect("the build script wrote a descriptor set");
+
     let mut rows = Vec::new();
     for file in set.file.iter().filter(|file| !OWN_PACKAGES.contains(&file.package())) {
         for message in &file.message_type {
@@ -375,9 +376,11 @@ fn field_detail(message: &DescriptorProto, field: &FieldDescriptorProto) -> Stri
         let [key, value] = &entry.field[..] else { panic!("a map entry has a key and a value") };
         return format!("map<{},{}>", scalar_or_name(key), scalar_or_name(value));
     }
+
     if field.label() == Label::Repeated {
         return format!("repeated {scalar}");
     }
+
     match field.oneof_index {
         Some(_) if field.proto3_optional() => format!("optional {scalar}"),
         Some(index) => {

@@ -112,6 +112,7 @@ fn pairs_at(repository: &Repository, ts: u64) -> String {
         let Some(manifest) = first_backup_since(repository, ts).await? else {
             return Ok("too late".into());
         };
+
         let moment = Moment::new(repository, &manifest, ts)?;
         let mut pairs = Vec::new();
         for piece in &moment.pieces {
@@ -124,9 +125,11 @@ fn pairs_at(repository: &Repository, ts: u64) -> String {
             };
             moment.read(piece, take).await?;
         }
+
         pairs.sort();
         Ok::<_, crate::Error>(pairs.join(" "))
     };
+
     block_on(read).unwrap_or_else(|error| error.to_string())
 }
 

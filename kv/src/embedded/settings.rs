@@ -300,6 +300,7 @@ mod tests {
         assert_eq!(Settings::parse(text), Ok(expected));
         let text = text.replace("mode: config", "mode: default");
         assert_eq!(Settings::parse(&text), Ok(Settings::default()));
+
         let short = Settings::parse("mode: config\npersistPath: here\n");
         assert_eq!(short, Ok(Settings::at("here")), "omitted keys have their defaults");
     }
@@ -323,11 +324,13 @@ mod tests {
             ("mode: config\ngcLifeTime: 600\n", "600 has no unit"),
             ("mode: config\ngcLifeTimeMs: 1000\n", "line 2"),
         ];
+
         for (text, word) in cases {
             let reason = Settings::parse(text).expect_err(text).to_string();
             assert!(reason.contains(word), "no {word:?} in {reason:?}");
             assert!(!reason.contains('\n'), "{reason:?}");
         }
+
         let missing = Settings::read(Path::new("/nowhere/config.yaml")).expect_err("no such file");
         assert!(missing.to_string().contains("/nowhere/config.yaml"), "{missing}");
     }

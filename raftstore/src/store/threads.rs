@@ -419,6 +419,7 @@ mod tests {
             seed: 1,
             logger: Logger::root(slog::Discard, slog::o!()),
         };
+
         let store = Store::open(parts).expect("the store opens");
         let store_context = &store.handle().router.store_context;
         Arc::new(Router::new(store_context, crossbeam_channel::never(), recorder.clone()))

@@ -26,6 +26,7 @@ fn what_operators_may_change_begins_as_the_file_says_it() {
 
     let file = serde_json::json!(config).as_object().expect("a table").clone();
     let settings = config.settings().to_map();
+
     let has_one_name = |name: &&String| file.contains_key(*name);
     assert!(settings.keys().filter(has_one_name).count() > 8);
     for name in settings.keys().filter(has_one_name) {

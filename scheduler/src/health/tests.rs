@@ -47,6 +47,7 @@ fn cluster(end: &'static str) -> Cluster {
         Change::TimestampLimit(1_000),
     ];
     let mut cluster = Cluster::restore(ClusterId::new(7), &SchedulerConfig::default(), rows, at(0));
+
     let peer = Peer { id: 3, store_id: 1, ..Peer::default() };
     let region_epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
     let region = Some(Region {
@@ -56,6 +57,7 @@ fn cluster(end: &'static str) -> Cluster {
         peers: vec![peer],
         ..Region::default()
     });
+
     cluster
         .placement
         .region_heartbeat(

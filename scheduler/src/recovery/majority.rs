@@ -447,6 +447,7 @@ mod tests {
                 });
                 value.unwrap_or(default)
             };
+
             let store: u64 = text("store", "").parse()?;
             let id: u64 = text("region", "").parse()?;
             let peer = |name: &str| -> Outcome<Peer> {
@@ -459,6 +460,7 @@ mod tests {
                 };
                 Ok(Peer { id: 10 * id + store_id, store_id, role: role.into() })
             };
+
             let (start, end) = text("keys", "..").split_once("..").ok_or("keys are START..END")?;
             let region = Region {
                 id,
@@ -470,17 +472,20 @@ mod tests {
                 }),
                 peers: text("peers", "1,2,3").split(',').map(peer).collect::<Outcome<_>>()?,
             };
+
             let inventory = self
                 .0
                 .iter_mut()
                 .find(|inventory| inventory.store_id == store)
                 .ok_or("no such store")?;
+
             let target: u64 = text("frozen_for", "0").parse()?;
             let target = inventory
                 .replicas
                 .iter()
                 .filter_map(|replica| replica.region.clone())
                 .find(|region| region.id == target);
+
             let (term, index) = text("log", "6,10").split_once(',').ok_or("a log is TERM,INDEX")?;
             inventory.replicas.push(Replica {
                 state: State::from_str_name(&text("state", "whole").to_uppercase())
@@ -503,6 +508,7 @@ mod tests {
             for id in &plan.unstable_regions {
                 writeln!(text, "waits for {id}")?;
             }
+
             let keys = |region: &Region| region.bounds().to_string();
             for (store, order) in plan.orders(fills_holes, 100, 100..) {
                 match order.kind.ok_or("an empty order")? {
@@ -522,6 +528,7 @@ mod tests {
                     order::Kind::Bury(id) => writeln!(text, "{store} buries region {id}")?,
                 }
             }
+
             Ok(if plan.is_done(fills_holes) {
                 format!("done, with {} holes", plan.holes.len())
             } else {

@@ -172,17 +172,20 @@ impl Fixture {
         let mut future = std::pin::pin!(future);
         let woken = Arc::new(Woken(true.into()));
         let waker = Waker::from(woken.clone());
+
         loop {
             if woken.0.swap(false, Relaxed)
                 && let Poll::Ready(value) = future.as_mut().poll(&mut Context::from_waker(&waker))
             {
                 return value;
             }
+
             let spawned = std::mem::take(&mut self.world().spawned);
             for task in spawned {
                 pool.spawner().spawn(task).unwrap();
             }
             pool.run_until_stalled();
+
             let mut world = self.world();
             if !woken.0.load(Relaxed) && world.spawned.is_empty() {
                 world.timers.retain(|(_, sender)| !sender.is_canceled());
@@ -243,6 +246,7 @@ impl Replicas for Store {
         batch: WriteBatch,
     ) -> BoxFuture<'_, Result<()>> {
         assert!(batch.byte_size() + 24 * batch.operations().len() <= ENTRY_BYTES_MAX);
+
         let mut world = self.world.lock();
         assert_eq!(term, Some(Term::new(world.term)));
         world.write_count += 1;
@@ -250,10 +254,12 @@ impl Replicas for Store {
         let on_apply = world.on_apply.clone();
         let delay = world.write_delay;
         drop(world);
+
         if outcome.is_ok() {
             self.engine.write(batch, Durability::Synced).unwrap();
             on_apply.inspect(|notify| notify());
         }
+
         match delay {
             Some(delay) => self.sleep(delay).map(move |()| outcome).boxed(),
             None => ready(outcome).boxed(),

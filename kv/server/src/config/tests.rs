@@ -45,16 +45,19 @@ impl goldenscript::Runner for Runner {
                 return Ok(problems.iter().map(|problem| format!("{problem}\n")).collect());
             }
         };
+
         let loaded = match load::parse("skerry.toml", &lines.join("\n")) {
             Ok(loaded) => loaded,
             Err(error) => {
                 return Ok(error.problems.iter().map(|problem| format!("{problem}\n")).collect());
             }
         };
+
         let problems = loaded.config.problems();
         if !problems.is_empty() {
             return Ok(problems.join("\n") + "\n");
         }
+
         let defaults = settings(&Config::default());
         let settings = settings(&loaded.config);
         let changed = settings.difference(&defaults).map(|setting| format!("{setting}\n"));

@@ -413,6 +413,7 @@ mod tests {
                 ]
             }
         };
+
         let open = |(path, purpose): (PathBuf, DirectoryPurpose)| {
             let directory = DataDirectory::open(&path, purpose).unwrap();
             let store_id = (purpose.kind == DirectoryKind::Store).then_some(1);

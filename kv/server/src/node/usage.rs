@@ -373,11 +373,13 @@ mod tests {
             })
         });
         let ranges = meter.data_ranges(&[KeyBounds::new(b"c", b"e"), KeyBounds::new(b"b", b"d")]);
+
         // Pretend that a hundred empty quota scopes are changing too.
         let cost = MeasurementCost { scope_count: 101, ..meter.measurement_cost() };
         meter
             .update(&QuotaScope::Keyspace(1), &ranges, &regions, IDLE_FACTOR, cost, clock)
             .unwrap();
+
         let last = meter.measurements.get_mut(&QuotaScope::Keyspace(1)).unwrap();
         last.duration = Duration::from_secs(1);
         assert_eq!(last.share.in_place_of[&1], last.share.bytes);

@@ -233,6 +233,7 @@ mod tests {
         let (storage, _writer) = LocalStorage::with_manual_writer(engine, regions, 4_096);
         let clock = Arc::new(SystemClock);
         let raw = RawStore::new(storage.clone(), VERSION, clock, RawLimits::default());
+
         let limits = TxnLimits {
             key_bytes_max: 100,
             response_bytes_max: 10_000,
@@ -242,6 +243,7 @@ mod tests {
         let reads = raw.read_pool().clone();
         let safe_points = SafePoints::new(Arc::new(SystemClock));
         let txn = TxnStore::new(storage.clone(), VERSION, limits, timestamps, reads);
+
         let deps = GcTaskDeps {
             dropped: crate::metrics::Metrics::new(None).gc_dropped.clone(),
             scheduler: scheduler.client().await,

@@ -298,6 +298,7 @@ fn prewrite_as(
         secondaries,
         ..Default::default()
     };
+
     assert!(
         matches!(send(db, request.into()), Response::Prewrite(response) if response.errors.is_empty())
     );

@@ -68,6 +68,7 @@ mod tests {
         let key = Key::from_user_key(b"a");
         let waited = Cell::new(0);
         let lock = Lock::new(LockKind::Put, Bytes::from("a"), Ts::from(10), 1_000);
+
         let attempt = |turn: Option<LockTurn>| {
             assert_eq!(turn.is_some(), waited.get() > 0, "it asks again with its turn");
             let locking = match waited.get() {
@@ -86,6 +87,7 @@ mod tests {
                 waits.wake(&key);
             }
         };
+
         let outcome = block_on(retry_until_locked(attempt, timeout, on_wait));
         assert_eq!(waits.waiter_count(), 0, "it has left its queue");
         (outcome.map(|results| results.len()), waited.get())

@@ -163,6 +163,7 @@ impl Mirror {
         }
         let pairs: Vec<(Vec<u8>, Vec<u8>)> =
             keys.into_iter().map(|key| (key, choices.value())).collect();
+
         self.tables += 1;
         let machines: [(&dyn Machine, &str); 2] = [(&self.model, "model"), (&self.rocks, "rocks")];
         for (machine, name) in machines {

@@ -19,17 +19,20 @@ fn apply(make: impl FnOnce(RaftCmdRequest) -> Entry) -> Result<u64> {
     let mut cluster = Cluster::led(3, 3);
     cluster.run(5);
     let follower = cluster.leader(1).0 % 3 + 1;
+
     let (envelope, mut append) = messages::heartbeat_to(&cluster, follower);
     let store = &mut cluster.machine(follower).store;
     let own = store.peer_statuses().remove(0);
     let header = RaftRequestHeader { region_epoch: own.region.region_epoch, ..Default::default() };
     let entry = make(RaftCmdRequest { header: Some(header), ..Default::default() });
+
     append.set_msg_type(MessageType::MsgAppend);
     (append.index, append.log_term, append.commit) = (own.last_index, own.term, own.last_index + 1);
     append.entries.push(Entry { index: own.last_index + 1, term: own.term, ..entry });
     let message = append.write_to_bytes().expect("no required fields").into();
     store.receive(RaftMessage { message, ..envelope });
     turn_all(store)?;
+
     // A tick delivers the deferred results.
     cluster.cut_off_only(&[follower]);
     cluster.run(2);

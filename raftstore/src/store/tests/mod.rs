@@ -127,6 +127,7 @@ impl Cluster {
             peers: (1..=replicas).map(|store| peer(10 + store, store)).collect(),
             ..metapb::Region::default()
         };
+
         let clock = ManualClock::default();
         let machine = |store_id: u64| {
             let engine = Arc::new(MemoryEngine::new());
@@ -140,6 +141,7 @@ impl Cluster {
             (store_id, Machine { store, engine, log, directory, is_cut_off: false })
         };
         let machines = (1..=stores).map(machine).collect();
+
         let clock = clock.clone();
         let replies = ReplyTracker::new();
         Cluster {
@@ -198,6 +200,7 @@ impl Cluster {
                 self.longest_burst = self.longest_burst.max(burst);
                 sent.extend(out.into_iter().filter(|_| !machine.is_cut_off));
             }
+
             idle &= sent.is_empty();
             for message in sent {
                 self.deliver(message);
@@ -213,6 +216,7 @@ impl Cluster {
         let from = message.from_peer.expect("a sender").store_id;
         self.sent_messages.truncate(SENT_MESSAGES_MAX - 1);
         self.sent_messages.push_front(message.clone());
+
         let region_id = message.region_id;
         let muted_to = self.muted_to;
         if self.muted == Some(region_id) || muted_to == Some((region_id, to)) {
@@ -228,10 +232,12 @@ impl Cluster {
         if self.machines.get(&to).is_none_or(|machine| machine.is_cut_off) {
             return;
         }
+
         if let Some(sender) = self.machines.get(&from) {
             let usage = sender.store.handle().disk_space().local_usage();
             self.machines[&to].store.handle().disk_space().on_report(StoreId::new(from), usage);
         }
+
         let directory = |store: u64| self.machines[&store].directory.path();
         let is_refused = self.refusals > 0 && crate::snapshot::from_message(&message).is_some();
         let carried = if is_refused {
@@ -253,6 +259,7 @@ impl Cluster {
             self.refusals -= 1;
             return;
         }
+
         self.machines.get_mut(&to).expect("looked at above").store.receive(message);
     }
 

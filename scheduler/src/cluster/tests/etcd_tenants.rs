@@ -22,6 +22,7 @@ fn three_stores() -> World {
     for id in 1..=3 {
         world.register(new_store(id, None, None)).unwrap();
     }
+
     let id = first.region_id();
     let leader = Some(first.peers[0]);
     let report = RegionHeartbeatRequest {
@@ -32,6 +33,7 @@ fn three_stores() -> World {
     };
     world.regions.insert(id, Truth { report, empty: BTreeSet::new() });
     world.all_report();
+
     for _ in 0..30 {
         world.pass(false);
     }

@@ -334,6 +334,7 @@ impl Runner {
         let Command::Beat { region, leader, term, size, keys, pending, down } = command else {
             unreachable!("this is asked about heartbeats only")
         };
+
         let region = parse_region(region);
         let id = region.region_id();
         let first = region.peers.first().copied();
@@ -349,6 +350,7 @@ impl Runner {
             down_peers: down.iter().map(stats).collect(),
             ..RegionHeartbeatRequest::default()
         };
+
         let now = self.now();
         self.cluster.placement.region_heartbeat(report, now).map_err(described)?;
         if !self.cluster.placement.needs_step(id, self.now()) {

@@ -339,10 +339,12 @@ impl World {
         let store = new_store(on[0], None, None);
         let decision = self.cluster.bootstrap(Some(store), Some(first), self.now());
         self.take(decision)?;
+
         (1..=stores).try_for_each(|id| self.register(new_store(id, None, None)))?;
         let last = self.cluster.placement.allocate_ids(100 + regions * (on.len() as u64 + 1));
         self.take(last)?;
         self.send_store_heartbeats();
+
         for number in 0..regions {
             let key = |number: u64| match number {
                 0 => String::new(),
@@ -364,6 +366,7 @@ impl World {
                 key(number + 1),
                 peers.join(" ")
             );
+
             let region = parse_region(&text);
             let place = if in_turn { number as usize % region.peers.len() } else { 0 };
             let report = RegionHeartbeatRequest {
@@ -373,6 +376,7 @@ impl World {
                 region: Some(region),
                 ..RegionHeartbeatRequest::default()
             };
+
             let truth = Truth { report: report.clone(), empty: BTreeSet::new() };
             self.regions.insert(RegionId::new(100 + number), truth);
             let now = self.now();
@@ -392,9 +396,11 @@ impl World {
         else {
             unreachable!("as above")
         };
+
         let mut store = new_store(*id, address.as_deref(), None);
         store.labels = label.iter().flat_map(|text| text.split(' ')).map(parse_label).collect();
         self.register(store)?;
+
         let stats = StoreStats {
             store_id: *id,
             is_busy: *busy,
@@ -416,6 +422,7 @@ impl World {
         else {
             unreachable!("this is asked about regions only")
         };
+
         let region = parse_region(region);
         let id = region.region_id();
         let first = region.peers.first().copied();
@@ -431,6 +438,7 @@ impl World {
             region: Some(region),
             ..RegionHeartbeatRequest::default()
         };
+
         self.regions.insert(id, Truth { report, empty: BTreeSet::new() });
         let instruction = self.report(id);
         Ok(instruction
@@ -477,6 +485,7 @@ impl World {
             };
             return ended.iter().rev().map(line).collect();
         }
+
         let mut counts: BTreeMap<String, usize> = BTreeMap::new();
         for finished in ended {
             *counts

@@ -123,6 +123,7 @@ fn assert_never_stuck(texts: &[String]) {
     set_rules(&mut world, texts);
     let view = world.cluster.placement.view(world.now());
     let mut record = RegionRecord::clone(view.regions.by_key(b"").expect("one region"));
+
     for placement in 0..3_u64.pow(7) {
         let peer = |id: u64| {
             let digit = placement / 3_u64.pow(id as u32 - 1) % 3;
@@ -132,12 +133,14 @@ fn assert_never_stuck(texts: &[String]) {
         record.region.peers = (1..=7).filter_map(peer).collect();
         let Some(leader) = record.voters().next().copied() else { continue };
         record.leader = Some(leader);
+
         let CheckResult::Schedule(Plan { name, task: OperatorTask::Placement(goal), .. }) =
             rule::check(&view, &record)
         else {
             assert!(!is_misplaced(&world, &record), "{} is stuck", record.region);
             continue;
         };
+
         let needed = record.voters().count().min(view.rules.voters_at(b""));
         assert!(goal.voters.len() >= needed, "{} loses a vote: {goal:?}", record.region);
         if name == "change-role-by-rule" && goal.new_replica_count(&record) > 0 {

@@ -27,12 +27,14 @@ impl World {
         if one_key.is_some_and(|size_mib| truth.report.approximate_size <= size_mib << 20) {
             return;
         }
+
         if keys.is_empty() {
             keys.push(middle(rest.bounds()));
         }
         let decision = self.cluster.placement.ask_split(Some(rest.clone()), keys.len() as u32);
         let ids = self.take(decision).expect("the region is known");
         rest.region_epoch.as_mut().expect("it has one").version += keys.len() as u64;
+
         let mut parts = Vec::new();
         for (key, ids) in keys.into_iter().zip(ids) {
             let mut part = Region { id: ids.new_region_id, end_key: key.clone(), ..rest.clone() };
@@ -43,6 +45,7 @@ impl World {
             rest.start_key = key;
         }
         parts.push(rest);
+
         let count = parts.len() as u64;
         let leader = truth.report.leader.expect("it is led").store();
         let traffic = traffic.filter(|_| one_key.is_none()).map(|all| Traffic {
@@ -51,6 +54,7 @@ impl World {
             ..all
         });
         truth.report.approximate_size = (truth.report.approximate_size / count).max(1);
+
         for part in parts.into_iter().rev() {
             let id = part.region_id();
             truth.report.leader = part.peer_on_store(leader).copied();

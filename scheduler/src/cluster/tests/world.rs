@@ -147,6 +147,7 @@ impl World {
                 reports.push(report.clone());
             }
         }
+
         let now = self.now();
         for report in reports {
             let leader = report.leader.map_or(0, |leader| leader.store_id);
@@ -239,15 +240,18 @@ impl World {
         if is_quiet {
             return;
         }
+
         for instruction in instructions {
             self.carry_out(instruction);
         }
+
         let catching_up: Vec<RegionId> = self
             .regions
             .iter()
             .filter(|(_, truth)| !truth.empty.is_empty())
             .map(|(id, _)| *id)
             .collect();
+
         for id in catching_up {
             let truth = self.regions.get_mut(&id).expect("listed above");
             let takes_nothing = |peer: &&Peer| {

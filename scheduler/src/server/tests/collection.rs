@@ -129,6 +129,7 @@ async fn assert_gc_state_survives(served: Served) {
     let response = client.get_all_keyspaces_gc_states(ask).await.expect("ask").into_inner();
     assert_eq!(response.gc_states[0].txn_safe_point, 60, "it survives");
     assert_eq!(response.gc_states[0].gc_barriers[0].barrier_id, "backup");
+
     let delete = DeleteGcBarrierRequest {
         header: served.header(),
         barrier_id: "backup".to_string(),
@@ -138,6 +139,7 @@ async fn assert_gc_state_survives(served: Served) {
     assert!(deleted.deleted_barrier_info.is_some());
     let deleted = client.delete_gc_barrier(delete).await.expect("delete").into_inner();
     assert!(deleted.deleted_barrier_info.is_none());
+
     let global = SetGlobalGcBarrierRequest {
         header: served.header(),
         barrier_id: "copy".to_string(),
@@ -152,6 +154,7 @@ async fn assert_gc_state_survives(served: Served) {
         let deleted = client.delete_global_gc_barrier(delete).await.expect("delete").into_inner();
         assert_eq!(deleted.deleted_barrier_info.is_some(), is_there);
     }
+
     // One command deletes a barrier of any scope.
     for is_there in [true, false] {
         let (status, answer) = call_api(&served, "DELETE", "/gc/barrier/all", "").await;

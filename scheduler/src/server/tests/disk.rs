@@ -111,12 +111,14 @@ impl OfflineScheduler {
             let_go: Condvar::new(),
             begun: watch::Sender::new(0),
         });
+
         let settings = metapb::Cluster { id: 7, max_peer_count: 3 };
         let rows = vec![Change::Cluster(settings), Change::Store(store(1))];
         let storage = Storage::new(Arc::clone(&engine) as Arc<_>);
         let clock = ManualClock::at(1_700_000_000_000);
         let id = ClusterId::new(7);
         let logger = Logger::root(Discard, o!());
+
         let leader_state = LeaderState::new(
             config,
             id,

@@ -61,6 +61,7 @@ impl Served {
                 .expect("open");
         let cluster_id = scheduler.cluster_id().get();
         let leader_state = Arc::clone(&scheduler.leader_state);
+
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("bound");
         let (stop, stopped) = oneshot::channel();
@@ -69,6 +70,7 @@ impl Served {
             advertised_address(&leader_state.config, &listener).expect("bound"),
             Default::default(),
         );
+
         let incoming = skerry_net::Security::default().accept(listener);
         let served = tokio::spawn(scheduler.serve_through(gateway.clone(), incoming, async {
             let _ = stopped.await;

@@ -18,12 +18,14 @@ fn assert_totals_match(tree: &RegionTree) {
             tree.iter_after(RegionId::new(0), usize::MAX)
                 .filter(|record| record.has_leader_on(store))
         };
+
         let totals = tree.store_totals(store);
         assert_eq!(totals.replicas.len(), here().count());
         assert_eq!(totals.leaders.len(), led().count());
         assert!(here().all(|record| totals.replicas.iter().any(|id| id == record.id())));
         assert_eq!(totals.size_mib, here().map(|record| record.weight()).sum::<u64>());
     }
+
     assert_eq!(
         tree.reported_count(),
         tree.iter_after(RegionId::new(0), usize::MAX)

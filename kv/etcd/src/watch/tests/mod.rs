@@ -149,6 +149,7 @@ fn show(response: WatchResponse) -> String {
         [&text(&kv.key), ["=", "-"][r#type as usize], &text(&kv.value), &before.unwrap_or_default()]
             .concat()
     };
+
     let mut words = vec![format!("{}@{}", response.watch_id, response.header.unwrap().revision)];
     let flags = [
         (response.created, "created".into()),
@@ -442,6 +443,7 @@ fn check(fixture: &Fixture, request: &Create, responses: &[WatchResponse]) {
         .filter(|response| [id, -1].contains(&response.watch_id));
     let created = revision(own.next().unwrap());
     let start = if request.start_revision == 0 { created + 1 } else { request.start_revision };
+
     let reader = fixture.reader();
     let range = key_range(&request.key, &request.range_end);
     let mut log = Vec::new();
@@ -455,6 +457,7 @@ fn check(fixture: &Fixture, request: &Create, responses: &[WatchResponse]) {
         CONTINUE
     });
     visited.unwrap();
+
     let mut got = 0;
     for response in own {
         assert!(
@@ -477,6 +480,7 @@ fn run_randomly(seed: u64) {
     fixture.world().record.progress_notify_interval_ms = 100;
     let mut clients =
         [1, 4, 30].map(|slowness| (fixture.client(&watches), slowness, Vec::new(), Vec::new()));
+
     for watch_id in 1..400 {
         let (client, slowness, requests, responses) = &mut clients[random.index(3)];
         match random.below(20) {
@@ -500,12 +504,14 @@ fn run_randomly(seed: u64) {
             responses.extend(client.responses.next().now_or_never().flatten().map(Result::unwrap));
         }
     }
+
     for (client, _, requests, responses) in &mut clients {
         responses.extend(client.take(usize::MAX));
         for request in requests.iter() {
             check(&fixture, request, responses);
         }
     }
+
     fixture.wait(100 * SECOND);
     assert_eq!(watches.cached_bytes.load(Relaxed), 0);
 }

@@ -164,10 +164,12 @@ async fn leading(directory: &TempDir, reporter: &Arc<Reporter>) -> RunningStore 
     };
     let parts =
         StoreOptions { config, clock: Arc::new(SystemClock), ..store_parts(directory.path()) };
+
     bootstrap(&*parts.engine, &*parts.log, &region).expect("memory does not fail");
     let store = Store::open(parts).expect("it was begun");
     let running = store.run(Arc::new(NoopCluster), Arc::new(ReporterSink(reporter.clone())));
     reporter.attach_store(&running.handle());
+
     wait_until("it leads", || running.handle().local_leader(RegionId::new(7)).is_some()).await;
     running
 }

@@ -37,6 +37,7 @@ impl World {
         let resolver = Arc::new(AddressResolver::new(unreachable_scheduler()));
         let space = DiskSpace::new(OWN);
         let (stop, stopping) = watch::channel(false);
+
         let ways = Arc::clone(&resolver);
         let shared_space = Arc::clone(&space);
         let receiver = RaftReceiver::new(
@@ -48,6 +49,7 @@ impl World {
             stopping,
             discard_logger(),
         );
+
         let (listener, address) = bind_free_port().await;
         let incoming = Security::default().accept(listener);
         let incoming = divert_raft_connections(incoming, 4_000, move || Some(receiver.clone()));

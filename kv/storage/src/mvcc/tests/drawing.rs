@@ -56,11 +56,13 @@ pub(crate) fn draw(engine: &dyn Engine) -> String {
     let times: BTreeSet<Ts> = records.iter().map(|(_, ts, _)| *ts).collect();
     let keys: BTreeSet<&String> =
         records.iter().map(|(key, _, _)| key).chain(locks.iter().map(|(key, _)| key)).collect();
+
     let mut output = format!("{:8}", "");
     for ts in &times {
         write!(output, "{:<14}", number(*ts)).expect("writing to a string cannot fail");
     }
     output.push_str("lock\n");
+
     for key in keys {
         write!(output, "{key:8}").expect("writing to a string cannot fail");
         for ts in &times {
@@ -73,6 +75,7 @@ pub(crate) fn draw(engine: &dyn Engine) -> String {
             .push_str(&show_locks(locks.iter().filter(|(of, _)| of == key).map(|(_, lock)| lock)));
         output = output.trim_end().to_string() + "\n";
     }
+
     output
 }
 

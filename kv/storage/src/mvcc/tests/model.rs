@@ -97,6 +97,7 @@ fn lock_of(history: &History) -> Option<Lock> {
 fn expected(user: &str, history: &History, rules: &ReadRules, key_only: bool) -> Option<ScanItem> {
     let key = Key::from_user_key(user.as_bytes());
     let shown = |value: Bytes| if key_only { Bytes::new() } else { value };
+
     if let Some(lock) = lock_of(history) {
         let matters = matches!(lock.kind, LockKind::Put | LockKind::Delete)
             && lock.start_ts <= rules.ts
@@ -110,6 +111,7 @@ fn expected(user: &str, history: &History, rules: &ReadRules, key_only: bool) ->
             return Some(ScanItem::Locked(key, lock));
         }
     }
+
     let mut seen = history.entries.iter().filter(|(ts, _)| **ts <= rules.ts.get());
     let (ts, entry) = seen.rfind(|(_, entry)| entry.kind.changes_data())?;
     (entry.kind == RecordKind::Put).then(|| {

@@ -489,6 +489,7 @@ fn scan_of_many(
 ) -> Vec<usize> {
     const PAIRS: usize = 5_000;
     let world = World::new(version, RawLimits::default());
+
     let mut batch = WriteBatch::new();
     for number in 0..PAIRS {
         let key = world.raw.codec.encode_key(&world.key(&format!("{number:05}"))).expect("a key");
@@ -496,10 +497,12 @@ fn scan_of_many(
         batch.put(ColumnFamily::Raw, key, value.encode());
     }
     world.engine.write(batch, Durability::Synced).expect("written");
+
     let (start, end) = world.range("", "");
     let ranges = vec![if reverse { (end, start) } else { (start, end) }];
     let scan = Scan { ranges, limit, key_only: true, reverse };
     let pairs = block_on(world.raw.scan(&world.context(1), "", scan)).expect("a scan");
+
     let number = |pair: &KvPair| String::from_utf8_lossy(world.user_key(&pair.key)).parse();
     pairs.iter().map(|pair| number(pair).expect("a number")).collect()
 }

@@ -107,6 +107,7 @@ impl Bank {
         let slow = None;
         let mistake = None;
         let mut bank = Bank { world, rng, now_ms: 1_000, transfers, late, slow, views, mistake };
+
         let start_ts = bank.tick();
         let put =
             |user: &&str| Mutation::new(key(user), MutationOp::Put(BALANCE.to_string().into()));
@@ -122,6 +123,7 @@ impl Bank {
             assertion_level: AssertionLevel::Strict,
             commit_mode: CommitMode::OnePhase,
         };
+
         bank.world.write(&prewrite).expect("an empty bank opens");
         bank
     }
@@ -172,6 +174,7 @@ impl Bank {
             Style::PessimisticAsync,
         ];
         let style = styles[self.rng.below(5) as usize];
+
         self.transfers.push(Transfer {
             start_ts,
             for_update_ts: start_ts,
@@ -224,6 +227,7 @@ impl Bank {
             no_wait: false,
             mode: Default::default(),
         };
+
         match self.write(&command) {
             Some(Ok(PessimisticLockResult::Done(results))) => {
                 let value = |result: crate::txn::commands::pessimistic_lock::KeyLockResult| {
@@ -270,6 +274,7 @@ impl Bank {
         } else {
             PessimisticAction::SkipPessimisticCheck
         };
+
         let mutation = |at: usize| Mutation {
             pessimistic_action,
             ..Mutation::new(
@@ -277,6 +282,7 @@ impl Bank {
                 MutationOp::Put(values[at].to_string().into()),
             )
         };
+
         Prewrite {
             mutations: which.map(mutation).collect(),
             primary: Bytes::from_static(transfer.accounts[0].as_bytes()),
@@ -305,9 +311,11 @@ impl Bank {
         let one_phase = transfer.style == Style::OnePhase;
         let which = if one_phase { 0..2 } else { number..number + 1 };
         let command = self.request(transfer, which.clone());
+
         if self.rng.below(4) == 0 {
             self.late.push(command.clone());
         }
+
         let is_slow = self.slow.is_none() && self.rng.below(3) == 0;
         if is_slow {
             // The client dies while its write is in flight. The write may or may not be applied.
@@ -320,6 +328,7 @@ impl Bank {
             transfer.stage = Stage::Over;
             return;
         }
+
         let Some(answer) = self.write(&command) else { return };
         match answer {
             Ok(PrewriteResult::Done { one_phase_commit_ts, .. })
@@ -356,6 +365,7 @@ impl Bank {
             start_ts: transfer.start_ts,
             commit_ts,
         };
+
         let Some(answer) = self.write(&command) else { return };
         match answer {
             Ok(_) => {
@@ -388,6 +398,7 @@ impl Bank {
             resolving_pessimistic_lock: lock.is_pessimistic(),
             verify_is_primary: true,
         };
+
         let Some(answer) = self.write(&check) else { return false };
         let commit_ts = match answer.expect("the status check succeeds") {
             TxnStatus::Committed(commit_ts) => commit_ts,
@@ -417,6 +428,7 @@ impl Bank {
             }
             TxnStatus::Alive { is_pushed, .. } => return is_pushed,
         };
+
         let keys = vec![key.clone()];
         let start_ts = lock.start_ts;
         if lock.is_pessimistic() {
@@ -518,6 +530,7 @@ impl Bank {
         for (ts, pairs) in self.views.clone() {
             assert_eq!(self.read_accounts(ts), Some(pairs), "the view at {ts} changed");
         }
+
         let view = self.world.view();
         let mut history = BTreeMap::new();
         for transfer in &self.transfers {
@@ -537,6 +550,7 @@ impl Bank {
                 history.entry(ends[0]).or_insert_with(Vec::new).push(transfer);
             }
         }
+
         let mut balances: BTreeMap<&str, u64> = ACCOUNTS.map(|user| (user, BALANCE)).into();
         for transfer in history.into_values().flatten() {
             let now = transfer.accounts.map(|user| balances[user]);

@@ -336,6 +336,7 @@ impl World {
         else {
             unreachable!("the caller has matched the command");
         };
+
         let mutations: Vec<Mutation> =
             mutations.iter().map(|text| mutation(text, check, expected)).collect();
         let first = mutations.first().map(|first| first.key.user_key()).transpose()?;
@@ -350,6 +351,7 @@ impl World {
                     .collect(),
             ),
         };
+
         let command = Prewrite {
             mutations,
             primary: primary.clone().map(Bytes::from).or(first).unwrap_or_default(),
@@ -362,6 +364,7 @@ impl World {
             assertion_level: if *strict { AssertionLevel::Strict } else { AssertionLevel::Fast },
             commit_mode,
         };
+
         let effect = self.decide(&command)?;
         let output = show_prewritten(&effect.output);
         if *slow {
@@ -386,6 +389,7 @@ impl World {
         else {
             unreachable!("the caller has matched the command");
         };
+
         let command = CheckTxnStatus {
             primary: key(user),
             start_ts: ts(start),
@@ -396,6 +400,7 @@ impl World {
             resolving_pessimistic_lock: *pessimistic,
             verify_is_primary: *verify,
         };
+
         self.run_write(&command, |answer| match answer {
             TxnStatus::Committed(at) => format!("committed at {}", number(at)),
             TxnStatus::RolledBack(action) => format!("rolled back ({action:?})"),
@@ -423,6 +428,7 @@ impl World {
         else {
             unreachable!("the caller has matched the command");
         };
+
         let primary = primary.as_ref().or(users.first()).cloned().unwrap_or_default();
         let command = PessimisticLock {
             keys: users.iter().map(|user| (key(user), *absent)).collect(),
@@ -438,6 +444,7 @@ impl World {
             no_wait: false,
             mode: if *shared { LockMode::SHARED } else { LockMode::Exclusive },
         };
+
         self.run_write(&command, |answer| match answer {
             PessimisticLockResult::Wait { key, locks } => {
                 format!("waits for {key:?}: {}", show_locks(&locks))

@@ -36,6 +36,7 @@ fn filled(clock: &ManualClock) -> (TempDir, RocksEngine) {
     };
     let directory = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(directory.path(), &config, Some(expiry)).unwrap();
+
     write(&engine, |batch| {
         for number in 0..PAIRS {
             batch.put(RAW, key(number), vec![number as u8; 1_000]);

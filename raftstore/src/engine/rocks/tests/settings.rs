@@ -27,6 +27,7 @@ fn every_setting_of_files_buffers_and_limits_reaches_rocksdb() {
     let directory = tempfile::tempdir().expect("temporary directory");
     let config = unusual();
     config.validate().expect("unusual, but allowed");
+
     let shared = options::SharedMemory::new(&config);
     let families = [ColumnFamily::Default, ColumnFamily::Raw].map(|family| {
         let options = options::family(&config, family, Some(&shared), None);
@@ -34,11 +35,13 @@ fn every_setting_of_files_buffers_and_limits_reaches_rocksdb() {
     });
     let options = options::database(&config, &shared, true);
     drop(DB::open_cf_descriptors(&options, directory.path(), families).expect("open"));
+
     let written = files(directory.path(), "").into_iter().rfind(|path| {
         path.file_name().expect("a file has a name").to_string_lossy().starts_with("OPTIONS-")
     });
     let written = fs::read_to_string(written.expect("RocksDB writes them down")).expect("read");
     let lines: BTreeSet<&str> = written.lines().map(str::trim).collect();
+
     for expected in [
         "write_buffer_size=1000003",
         "max_write_buffer_number=4",

@@ -70,14 +70,17 @@ impl World {
         let engine = Arc::new(MemoryEngine::new());
         let (storage, writer) =
             LocalStorage::with_manual_writer(engine.clone(), regions, pending_commands_max);
+
         let clock = Arc::new(ManualClock::at(1_000_000));
         let limits = RawLimits { response_bytes_max: 10_000, read_threads, ..RawLimits::default() };
         let raw = RawStore::new(storage.clone(), ApiVersion::V1, clock, limits);
+
         let limits =
             TxnLimits { key_bytes_max: 100, response_bytes_max: 10_000, lock_wait_timeout };
         let version = ApiVersion::V1;
         let reads = raw.read_pool().clone();
         let txn = TxnStore::new(storage.clone(), version, limits, Arc::new(NoScheduler), reads);
+
         let raw = Arc::new(raw);
         let txn = Arc::new(txn);
         let bare = StoreContext::standalone(StoreId::new(1), engine.clone(), storage.clone());

@@ -59,6 +59,7 @@ fn writes() -> Vec<Command> {
             }))
         };
     }
+
     let k = Bytes::from("k");
     let p = Bytes::from("p");
     let new = Bytes::from("new");
@@ -67,6 +68,7 @@ fn writes() -> Vec<Command> {
     prewrite.context = context();
     let mut lock = pessimistic_lock("new").into_inner();
     lock.context = context();
+
     vec![
         command!(RawPut RawPutRequest { key: new.clone(), value: k.clone() }),
         command!(RawBatchPut RawBatchPutRequest { pairs: vec![pair] }),
@@ -352,6 +354,7 @@ async fn decided_at_once(start_versions: Vec<u64>) -> usize {
     let world = World::with(Duration::ZERO, 1_000);
     let client = Arc::new(NoPrimary { hangs: true, ..Default::default() });
     world.txn.set_status_client(client.clone());
+
     let cleanups = start_versions.into_iter().enumerate().map(|(index, start_version)| {
         let key = Bytes::from(format!("k{index}"));
         let lock = Lock::new(LockKind::Lock, key.clone(), start_version.into(), 1);
@@ -361,6 +364,7 @@ async fn decided_at_once(start_versions: Vec<u64>) -> usize {
         let request = CleanupRequest { context: context(), key, start_version, current_ts: 0 };
         world.service.kv_cleanup(Request::new(request))
     });
+
     let checks = || client.checks.load(Ordering::Relaxed);
     let settled = async {
         while checks() == 0 {

@@ -40,6 +40,7 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
     let (listener, address) = bind_free_port().await;
     let (stop, mut stopped) = watch::channel(false);
     let deadlocks = DeadlockService::new(Arc::new(|| false), stop.subscribe());
+
     let serving = tokio::spawn(async move {
         let stopped = async move { drop(stopped.wait_for(|stop| *stop).await) };
         let directory = tempfile::tempdir().expect("a temporary directory");
@@ -57,6 +58,7 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
         crate::server::serve(listener, &security, services, &config, metrics, stopped).await;
         store.stop();
     });
+
     let client = TikvClient::connect(format!("http://{address}")).await.expect("it serves");
     Served { address, client, stop, serving }
 }
