@@ -25,7 +25,7 @@ impl Cluster {
 /// Regression: it queried removed replicas on stores that held newer ones, and got no reply.
 #[test]
 fn a_replica_that_knows_only_former_members_learns_of_its_removal() {
-    let mut cluster = Cluster::led(5, 3);
+    let mut cluster = Cluster::with_leader(5, 3);
     cluster.machine(3).is_cut_off = true;
     cluster.run(60);
     cluster.exchange(peer(13, 3), peer(14, 4));
@@ -51,7 +51,7 @@ fn a_replica_that_knows_only_former_members_learns_of_its_removal() {
 /// Regression: it asked forever, and blocked every new region from its range on that store.
 #[test]
 fn a_replica_whose_known_stores_are_gone_learns_of_its_removal_from_the_scheduler() {
-    let mut cluster = Cluster::led(6, 3);
+    let mut cluster = Cluster::with_leader(6, 3);
     cluster.machine(3).is_cut_off = true;
     cluster.run(60);
 
@@ -84,7 +84,7 @@ fn a_replica_whose_known_stores_are_gone_learns_of_its_removal_from_the_schedule
 /// Its former peers' stores are up, but hold only tombstones for the region.
 #[test]
 fn a_replica_whose_known_stores_have_left_the_region_learns_of_its_removal_from_their_tombstones() {
-    let mut cluster = Cluster::led(6, 3);
+    let mut cluster = Cluster::with_leader(6, 3);
     cluster.machine(3).is_cut_off = true;
     cluster.run(60);
     cluster.exchange(peer(13, 3), peer(14, 4));
@@ -102,7 +102,7 @@ fn a_replica_whose_known_stores_have_left_the_region_learns_of_its_removal_from_
 /// lives on. Its tombstone then made every member believe that the region was gone.
 #[test]
 fn the_schedulers_verdict_by_range_ends_one_replica_and_not_its_region() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, status) = cluster.leader(1);
     let stale = leader % 3 + 1;
 

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn a_split_child_gets_a_leader_at_once_even_if_other_stores_have_not_started_its_replicas() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let split =
         SplitRequest { split_key: "m".into(), new_region_id: 2, new_peer_ids: vec![21, 22, 23] };
     let request = BatchSplitRequest { requests: vec![split], right_derive: true };

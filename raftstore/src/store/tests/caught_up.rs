@@ -31,7 +31,7 @@ fn a_new_replica_is_caught_up_and_reported_before_the_next_tick() {
 /// Regression: a move removed the old voter while the new one could not yet vote.
 #[test]
 fn a_new_replica_is_pending_until_its_snapshot_is_installed() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     cluster.put_twenty("k");
     let leader = cluster.leader(1).0;
     let last_pending = |cluster: &mut Cluster| {

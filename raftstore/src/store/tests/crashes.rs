@@ -10,7 +10,7 @@ fn a_new_replica_gets_all_data_whenever_its_store_loses_power() {
     let mut installed = 0;
 
     for turns in 0..TURNS {
-        let mut cluster = Cluster::led(2, 1);
+        let mut cluster = Cluster::with_leader(2, 1);
         for number in 0..9 {
             done(cluster.put(1, &format!("k{number}"), "v"));
         }
@@ -33,7 +33,7 @@ fn a_removed_replica_leaves_nothing_whenever_its_store_loses_power() {
     let mut gone = 0;
 
     for turns in 0..TURNS {
-        let mut cluster = Cluster::led(3, 3);
+        let mut cluster = Cluster::with_leader(3, 3);
         done(cluster.put(1, "k", "v"));
         cluster.run(3);
         let leaving = cluster.leader(1).0 % 3 + 1;
@@ -62,7 +62,7 @@ fn a_log_replaced_by_a_snapshot_is_discarded_whenever_its_store_loses_power() {
     let mut installed = 0;
 
     for turns in 0..TURNS {
-        let mut cluster = Cluster::led(3, 3);
+        let mut cluster = Cluster::with_leader(3, 3);
         let old = cluster.leader(1).0;
         cluster.machine(old).is_cut_off = true;
 

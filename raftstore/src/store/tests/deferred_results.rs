@@ -24,7 +24,7 @@ impl Cluster {
 
 #[test]
 fn a_put_takes_two_turns_of_the_leaders_worker_and_one_of_each_followers() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     let order = [leader, leader % 3 + 1, (leader + 1) % 3 + 1, leader];
     for key in ["a", "b", "c"] {
@@ -40,7 +40,7 @@ fn a_put_takes_two_turns_of_the_leaders_worker_and_one_of_each_followers() {
 
 #[test]
 fn a_commit_that_lacks_only_the_leaders_disk_follows_its_sync_at_once() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     cluster.machine(leader % 3 + 1).is_cut_off = true;
     cluster.hang(leader, is_log_writer);
@@ -54,7 +54,7 @@ fn a_commit_that_lacks_only_the_leaders_disk_follows_its_sync_at_once() {
 
 #[test]
 fn a_follower_acknowledges_only_after_its_sync_and_then_applies_what_was_committed_meanwhile() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, before) = cluster.leader(1);
     let slow = leader % 3 + 1;
     cluster.hang(slow, is_log_writer);
@@ -76,7 +76,7 @@ fn a_follower_acknowledges_only_after_its_sync_and_then_applies_what_was_committ
 
 #[test]
 fn a_follower_read_is_served_as_soon_as_its_index_is_applied() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let follower = cluster.leader(1).0 % 3 + 1;
     let _written = cluster.begin_put(1, "a", "1");
     cluster.settle();

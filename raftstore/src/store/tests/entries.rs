@@ -16,7 +16,7 @@ use crate::engine::KEYS_END;
 
 /// Has a follower apply the entry that `make` builds from an empty command. Returns its truncated index.
 fn apply(make: impl FnOnce(RaftCmdRequest) -> Entry) -> Result<u64> {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.run(5);
     let follower = cluster.leader(1).0 % 3 + 1;
 

@@ -26,7 +26,7 @@ fn reported(cluster: &mut Cluster, store: u64) -> (DataAmount, DataAmount) {
 
 #[test]
 fn a_leader_reports_what_was_written_and_read_since_its_last_report() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     reported(&mut cluster, leader);
     done(cluster.put(1, "a", "value"));
@@ -47,7 +47,7 @@ fn a_leader_reports_what_was_written_and_read_since_its_last_report() {
 
 #[test]
 fn a_report_states_its_interval_and_leaves_no_gap_to_the_previous_one() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     cluster.run(12 * usize::try_from(config().report_ticks).expect("a small number"));
     let reports = cluster.machine(leader).store.take_reports();
@@ -62,7 +62,7 @@ fn a_report_states_its_interval_and_leaves_no_gap_to_the_previous_one() {
 /// Regression: follower reads went unreported, so a store that served only those looked idle.
 #[test]
 fn follower_reads_count_for_their_store_and_not_for_the_region() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     let transferee = leader % 3 + 1;
     reported(&mut cluster, leader);
@@ -94,7 +94,7 @@ fn follower_reads_count_for_their_store_and_not_for_the_region() {
 /// Regression: a follower accumulated everything it ever applied, so a new leader looked like the busiest of all.
 #[test]
 fn a_new_leader_does_not_report_what_was_written_while_it_followed() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     let transferee = leader % 3 + 1;
     done(cluster.put(1, "a", "value"));
@@ -108,7 +108,7 @@ fn a_new_leader_does_not_report_what_was_written_while_it_followed() {
 
 #[test]
 fn a_leader_that_has_just_hibernated_still_sends_its_periodic_report() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.reopen_all(&RaftConfig::default());
     done(cluster.put(1, "a", "value"));
     cluster.run(8);

@@ -337,7 +337,7 @@ fn a_write_is_refused_while_it_needs_a_follower_whose_snapshot_does_not_fit() {
 
 #[test]
 fn a_paused_follower_does_not_wait_for_the_periodic_report_after_deletes() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (_, [follower, _]) = cluster.leader_and_followers();
     done(cluster.put(1, "old", &"v".repeat(10_000)));
     cluster.set_disk(follower, Full);

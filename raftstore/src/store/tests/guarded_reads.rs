@@ -30,7 +30,7 @@ impl Guard {
 
 /// Three stores with a guard each, and one that follows.
 fn guarded() -> (Cluster, BTreeMap<u64, Arc<Guard>>, u64) {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     done(cluster.put(1, "a", "1"));
     let mut guards = BTreeMap::new();
     for store in 1..=3 {
@@ -106,7 +106,7 @@ fn a_read_that_was_held_back_by_a_former_leader_is_prepared_by_the_next() {
 /// Raft drops reads until the leader has committed an entry in its term, and the next tick would be a second away.
 #[test]
 fn a_read_that_comes_to_a_new_leader_at_once_is_answered_with_its_first_entry() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let old = cluster.leader(1).0;
     let transferee = old % 3 + 1;
     let third = (old + 1) % 3 + 1;

@@ -36,7 +36,7 @@ impl Cluster {
 
     /// A cluster with small in-flight limits and no hang detection.
     pub(super) fn with_little_credit() -> Cluster {
-        let mut cluster = Cluster::led(3, 3);
+        let mut cluster = Cluster::with_leader(3, 3);
         cluster.reopen_all(&RaftConfig {
             workers: 1,
             apply_workers: 1,
@@ -96,7 +96,7 @@ fn a_store_with_a_slow_log_still_votes() {
 /// Regression: its heartbeats kept it the leader, while every write waited for the disk forever.
 #[test]
 fn a_leader_whose_disk_hangs_hands_over_and_writes_go_on() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.split(1, "m", 2);
     let (store, _) = cluster.leader(1);
 
@@ -123,7 +123,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_writes_go_on() {
 /// Regression: accepting a snapshot wrote to the data engine on the log writer's thread, which all regions share.
 #[test]
 fn a_data_engine_that_stalls_does_not_hold_up_the_log() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     cluster.hang(4, is_applier);
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     cluster.run(20);
@@ -141,7 +141,7 @@ fn a_data_engine_that_stalls_does_not_hold_up_the_log() {
 fn a_leader_whose_disk_hangs_hands_over_to_recently_added_replicas() {
     use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 
-    let mut cluster = Cluster::led(5, 3);
+    let mut cluster = Cluster::with_leader(5, 3);
     let (leader, status) = cluster.leader(1);
     for store in [4, 5] {
         cluster.change(1, &[(AddLearnerNode, peer(10 + store, store))]);
@@ -163,7 +163,7 @@ fn a_leader_whose_disk_hangs_hands_over_to_recently_added_replicas() {
 /// The transfer target may still take over at any time, so this term can have no more leases.
 #[test]
 fn a_leader_regains_its_lease_in_a_new_term_after_a_failed_transfer() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, before) = cluster.leader(1);
     let transferee = leader % 3 + 1;
 
@@ -188,7 +188,7 @@ fn a_leader_regains_its_lease_in_a_new_term_after_a_failed_transfer() {
 /// Regression: after one follower read, the leader's reads waited for all committed entries until the leader changed.
 #[test]
 fn a_follower_read_delays_leader_reads_only_for_a_while() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, _) = cluster.leader(1);
     done(cluster.put(1, "a", "1"));
     cluster.get(leader % 3 + 1, 1, "a", Consistency::Replica);
@@ -241,7 +241,7 @@ impl Cluster {
 /// Every write would wait for its disk, which two of three do not need.
 #[test]
 fn a_leader_whose_disk_is_slow_hands_over_to_the_store_whose_disk_is_not() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     // Of two eligible targets, it picks the last.
     let (leader, [fast, slow]) = cluster.leader_and_followers();
     for _ in 0..3 * config().election_ticks {
@@ -256,7 +256,7 @@ fn a_leader_whose_disk_is_slow_hands_over_to_the_store_whose_disk_is_not() {
 
 #[test]
 fn a_leader_on_a_slow_disk_stays_there_rather_than_on_one_that_hangs() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, [slow, hanging]) = cluster.leader_and_followers();
     cluster.hang(hanging, is_log_writer);
     done(cluster.put(1, "k", "v"));

@@ -44,7 +44,7 @@ impl Cluster {
 /// the two stores broke repeatedly, for all regions.
 #[test]
 fn a_lagging_follower_gets_entries_in_messages_of_the_usual_size() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.reopen_all(&with_short_messages());
     let away = cluster.leave_behind(&[(1, "k")]);
     cluster.run(20);
@@ -58,7 +58,7 @@ fn a_lagging_follower_gets_entries_in_messages_of_the_usual_size() {
 /// Regression: raft read all of a follower's missing entries at once, for every region the two stores shared.
 #[test]
 fn old_entries_go_to_followers_in_portions_and_no_region_is_forgotten() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let catch_up_size_max = ByteSize(2 * MESSAGE.0);
     cluster.reopen_all(&RaftConfig { catch_up_size_max, ..with_short_messages() });
     cluster.split(1, "m", 2);
@@ -85,7 +85,7 @@ fn old_entries_go_to_followers_in_portions_and_no_region_is_forgotten() {
 
 /// Returns a cluster whose leader has recorded that a store, which is cut off, is far behind; and that store.
 fn with_a_recorded_lag() -> (Cluster, u64) {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let away = cluster.leader(1).0 % 3 + 1;
     cluster.machine(away).is_cut_off = true;
     done(cluster.put(1, "k", &"v".repeat(LAG_BYTES_MIN as usize)));

@@ -11,7 +11,7 @@ use crate::shared::disk_health::DiskHealth;
 impl Cluster {
     /// A hibernating region under the default settings, with the stores of its leader and its followers.
     fn idle() -> (Cluster, u64, [u64; 2]) {
-        let mut cluster = Cluster::led(3, 3);
+        let mut cluster = Cluster::with_leader(3, 3);
         cluster.reopen_all(&RaftConfig::default());
         let (leader, followers) = cluster.leader_and_followers();
         assert_eq!(cluster.sleepers(), [1, 2, 3]);
@@ -63,7 +63,7 @@ fn requests_to_an_idle_region_send_only_what_they_need() {
 
 #[test]
 fn a_region_with_a_learner_hibernates() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     cluster.run(80);
     assert_eq!(cluster.sleepers(), [1, 2, 3, 4]);
@@ -106,7 +106,7 @@ fn a_bound_follower_does_not_vote_even_after_it_has_learned_of_a_later_term() {
 
 #[test]
 fn a_leader_is_replaced_if_only_its_liveness_heartbeats_arrive() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     cluster.split(1, "b", 2);
     cluster.run(30);

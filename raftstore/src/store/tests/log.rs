@@ -137,7 +137,7 @@ fn log_files_are_purged_periodically_and_regions_that_hold_them_are_asked_to_com
 /// Raft has forgotten these entries; on the disk they would stay for ever.
 #[test]
 fn truncated_entries_are_removed_from_every_store() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.put_twenty("k");
     cluster.cut_log(1);
     cluster.run(10);
@@ -151,7 +151,7 @@ fn truncated_entries_are_removed_from_every_store() {
 
 #[test]
 fn a_watched_store_keeps_recent_entries_within_the_limits() {
-    let mut cluster = Cluster::led(1, 1);
+    let mut cluster = Cluster::with_leader(1, 1);
     cluster.reopen(
         1,
         RaftConfig { log_gc_ticks: 2, log_gc_threshold: 5, log_gc_count_max: 50, ..config() },
@@ -179,7 +179,7 @@ fn a_watched_store_keeps_recent_entries_within_the_limits() {
 
 #[test]
 fn an_idle_region_does_not_stay_awake_for_the_periodic_truncation() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.reopen_all(&RaftConfig { log_gc_ticks: 100_000, ..config() });
     for _ in 0..10 {
         done(cluster.put(1, "k", "v"));

@@ -15,7 +15,7 @@ fn cached(cluster: &Cluster) -> Vec<u64> {
 /// Regression: each region kept up to 4 MiB indefinitely, so stores with many regions ran out of memory.
 #[test]
 fn no_entry_stays_in_memory_for_a_store_that_is_away() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let away = cluster.leader(1).0 % 3 + 1;
     cluster.machine(away).is_cut_off = true;
 
@@ -35,7 +35,7 @@ fn no_entry_stays_in_memory_for_a_store_that_is_away() {
 
 #[test]
 fn the_entry_caches_of_all_regions_share_one_limit() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let entry_caches_size_max = ByteSize::kib(64);
     cluster.reopen_all(&RaftConfig { entry_caches_size_max, ..config() });
     for number in 0..100 {
@@ -48,7 +48,7 @@ fn the_entry_caches_of_all_regions_share_one_limit() {
 /// Regression: only the number of entries was limited, although each may be megabytes long.
 #[test]
 fn a_log_of_few_long_entries_is_cut_although_a_store_is_away_which_then_gets_a_snapshot() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let log_gc_size_max = ByteSize::mib(1);
     cluster.reopen_all(&RaftConfig { log_gc_size_max, ..config() });
 
@@ -70,7 +70,7 @@ fn a_log_of_few_long_entries_is_cut_although_a_store_is_away_which_then_gets_a_s
 /// One region's old entries can pin log files that are otherwise obsolete.
 #[test]
 fn a_region_that_holds_old_files_of_the_log_gives_them_up_for_a_store_that_is_away() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, before) = cluster.leader(1);
     cluster.machine(leader % 3 + 1).is_cut_off = true;
     done(cluster.put(1, "a", "1"));
@@ -90,7 +90,7 @@ fn a_region_that_holds_old_files_of_the_log_gives_them_up_for_a_store_that_is_aw
 /// Under heavy load the log grows a lot between checks. A follower that lags briefly must not be treated as down.
 #[test]
 fn followers_that_keep_up_get_no_snapshot_however_fast_the_log_grows() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.reopen_all(&RaftConfig { log_gc_size_max: ByteSize::kib(512), ..config() });
     let (store, _) = cluster.leader(1);
     for number in 0..60 {

@@ -32,7 +32,7 @@ pub(super) fn heartbeat_to(cluster: &Cluster, store: u64) -> (RaftMessage, Messa
 #[test]
 fn a_store_that_has_lost_acknowledged_entries_stops_and_reports_them() {
     for has_restarted in [false, true] {
-        let mut cluster = Cluster::led(3, 3);
+        let mut cluster = Cluster::with_leader(3, 3);
         let leader = cluster.leader(1).0;
         let follower = if leader == 1 { 2 } else { 1 };
         let (envelope, mut beat) = heartbeat_to(&cluster, follower);
@@ -54,7 +54,7 @@ fn a_store_that_has_lost_acknowledged_entries_stops_and_reports_them() {
 fn a_store_ends_if_a_new_leader_contradicts_a_committed_entry() {
     // How far the sender's term and that of its entry are from the present one.
     for (sender, entry, is_fatal) in [(1, 1, true), (1, -1, true), (1, 0, false), (-1, -1, false)] {
-        let mut cluster = Cluster::led(3, 3);
+        let mut cluster = Cluster::with_leader(3, 3);
         cluster.run(5);
         let follower = if cluster.leader(1).0 == 1 { 2 } else { 1 };
         let (envelope, mut append) = heartbeat_to(&cluster, follower);
@@ -77,7 +77,7 @@ fn a_store_ends_if_a_new_leader_contradicts_a_committed_entry() {
 
 #[test]
 fn the_commit_index_of_a_heartbeat_from_an_old_term_is_ignored() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     let follower = if leader == 1 { 2 } else { 1 };
     let (envelope, mut beat) = heartbeat_to(&cluster, follower);
@@ -101,7 +101,7 @@ fn turn_workers(store: &mut Store) {
 
 #[test]
 fn timeout_now_waits_until_the_log_of_the_follower_is_durable() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, status) = cluster.leader(1);
     let follower = if leader == 1 { 2 } else { 1 };
     let (envelope, mut invitation) = heartbeat_to(&cluster, follower);
@@ -138,7 +138,7 @@ fn timeout_now_waits_until_the_log_of_the_follower_is_durable() {
 /// Regression: it forgot its leader, and so its promise not to vote while that leader may still serve lease reads.
 #[test]
 fn a_refusal_that_comes_late_does_not_make_a_follower_forget_its_leader() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, status) = cluster.leader(1);
     let follower = leader % 3 + 1;
     let other = (leader + 1) % 3 + 1;

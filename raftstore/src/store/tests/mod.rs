@@ -161,7 +161,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::new`], but runs for four seconds to elect a leader.
-    fn led(stores: u64, replicas: u64) -> Cluster {
+    fn with_leader(stores: u64, replicas: u64) -> Cluster {
         let mut cluster = Cluster::new(stores, replicas);
         cluster.run(40);
         cluster
@@ -534,7 +534,7 @@ fn a_single_store_leads_writes_and_reads_at_once() {
 
 #[test]
 fn three_stores_elect_replicate_and_read_from_each() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     done(cluster.put(1, "a", "1"));
     for store in 1..=3 {
         assert_eq!(cluster.get(store, 1, "a", Consistency::Replica).as_deref(), Some("1"));
@@ -545,7 +545,7 @@ fn three_stores_elect_replicate_and_read_from_each() {
 
 #[test]
 fn a_follower_refuses_and_names_the_leader() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, status) = cluster.leader(1);
     let follower = leader % 3 + 1;
     let (reply, answers) = cluster.reply::<WriteReceipt>();
@@ -559,7 +559,7 @@ fn a_follower_refuses_and_names_the_leader() {
 
 #[test]
 fn acknowledged_writes_survive_the_power_loss_of_all_stores() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.put_twenty("k");
     for store in 1..=3 {
         cluster.restart(store);
@@ -574,7 +574,7 @@ fn acknowledged_writes_survive_the_power_loss_of_all_stores() {
 
 #[test]
 fn a_leader_that_is_cut_off_is_replaced_and_follows_when_it_is_back() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (old, _) = cluster.leader(1);
     cluster.machine(old).is_cut_off = true;
     cluster.run(60);
@@ -588,7 +588,7 @@ fn a_leader_that_is_cut_off_is_replaced_and_follows_when_it_is_back() {
 
 #[test]
 fn a_region_is_split_and_both_parts_serve() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     done(cluster.put(1, "a", "1"));
     done(cluster.put(1, "x", "2"));
 
@@ -618,7 +618,7 @@ fn a_region_is_split_and_both_parts_serve() {
 
 #[test]
 fn a_new_member_catches_up_by_snapshot_and_an_old_one_leaves_nothing_behind() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     cluster.put_twenty("k");
 
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
@@ -655,7 +655,7 @@ fn a_replica_that_has_caught_up_is_reported_at_once() {
 
 #[test]
 fn two_members_are_swapped_through_the_joint_configuration() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     done(cluster.put(1, "a", "1"));
     let leaving = cluster.leader(1).0 % 3 + 1;
 
@@ -679,7 +679,7 @@ fn two_members_are_swapped_through_the_joint_configuration() {
 
 #[test]
 fn leadership_is_handed_over() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let transferee = cluster.leader(1).0 % 3 + 1;
     cluster.hand_over(1, transferee);
     done(cluster.put(1, "a", "1"));
@@ -688,7 +688,7 @@ fn leadership_is_handed_over() {
 /// Regression: only a write made such a follower eligible for a transfer again, and an idle region has none.
 #[test]
 fn an_idle_region_is_handed_to_a_follower_that_could_not_be_reached_for_a_while() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     let transferee = leader % 3 + 1;
     let store = &mut cluster.machine(leader).store;
@@ -699,7 +699,7 @@ fn an_idle_region_is_handed_to_a_follower_that_could_not_be_reached_for_a_while(
 
 #[test]
 fn a_follower_that_missed_two_splits_and_a_log_truncation_gets_a_snapshot() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let away = cluster.leader(1).0 % 3 + 1;
     cluster.machine(away).is_cut_off = true;
 

@@ -46,7 +46,7 @@ fn one_group_is_skipped_and_nested_ones_are_refused() {
 
 #[test]
 fn a_store_drops_a_message_with_nested_groups() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let follower = if cluster.leader(1).0 == 1 { 2 } else { 1 };
     let (envelope, _) = heartbeat_to(&cluster, follower);
     let store = &mut cluster.machine(follower).store;

@@ -29,7 +29,7 @@ fn offer(from: metapb::Peer, to: metapb::Peer, term: u64, index: u64) -> RaftMes
 
 #[test]
 fn an_unneeded_snapshot_is_recognized_before_its_data_arrives() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     for number in 0..9 {
         let _ = cluster.put(1, &format!("k{number}"), "v");
     }

@@ -26,7 +26,7 @@ impl Cluster {
 /// Regression: such writes held their permits until the region had a leader again, stalling the whole store.
 #[test]
 fn a_write_that_no_leader_decides_is_reported_once_as_unknown_after_a_timeout() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, _) = cluster.leader(1);
     cluster.machine(leader).is_cut_off = true;
     let answers = cluster.begin_put(1, "a", "1");
@@ -49,7 +49,7 @@ fn a_write_that_no_leader_decides_is_reported_once_as_unknown_after_a_timeout() 
 
 #[test]
 fn a_write_that_its_leader_still_works_on_is_waited_for() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     let answers = cluster.begin_put(1, "a", "1");
 

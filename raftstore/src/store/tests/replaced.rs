@@ -26,7 +26,7 @@ pub(super) fn assert_promises_are_kept(machine: &Machine) {
 
 #[test]
 fn the_persisted_commit_index_never_exceeds_the_log() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     done(cluster.put(1, "a", "1"));
     let old = cluster.leader(1).0;
 
@@ -107,7 +107,7 @@ fn a_vote_that_overtakes_entries_does_not_commit_those_that_they_overwrite() {
 /// The snapshot may include the proposal, so retrying it would be wrong.
 #[test]
 fn a_proposal_that_a_snapshot_has_overtaken_is_unknown() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let old = cluster.leader(1).0;
 
     let overtaken = cluster.begin_put(1, "a", "1");

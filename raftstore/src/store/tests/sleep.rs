@@ -10,7 +10,7 @@ const NO_STORES: [u64; 0] = [];
 impl Cluster {
     /// A region of three replicas that all sleep.
     fn asleep() -> Cluster {
-        let mut cluster = Cluster::led(3, 3);
+        let mut cluster = Cluster::with_leader(3, 3);
         done(cluster.put(1, "k", "old"));
         cluster.run(30);
         assert_eq!(cluster.sleepers(), [1, 2, 3]);
@@ -234,7 +234,7 @@ fn leadership_is_not_transferred_to_an_absent_member() {
 #[test]
 fn regions_wake_a_few_per_tick_when_a_store_returns() {
     const REGIONS: u64 = 201;
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.reopen_all(&RaftConfig { workers: 1, ..config() });
     for first in (100..100 + REGIONS - 1).step_by(10) {
         let keys = (first..first + 10).map(|number| format!("k{number}").into()).collect();
@@ -268,7 +268,7 @@ fn regions_wake_a_few_per_tick_when_a_store_returns() {
 fn elections_wait_for_earlier_ones_to_finish() {
     const REGIONS: u64 = 601;
     let config = RaftConfig { workers: 1, hibernate_after_ticks: 1, ..config() };
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.reopen_all(&config);
     for first in (100..100 + REGIONS - 1).step_by(10) {
         let keys = (first..first + 10).map(|number| format!("k{number}").into()).collect();
@@ -379,7 +379,7 @@ fn a_replica_that_was_removed_in_its_sleep_does_not_stay() {
 #[test]
 fn a_replica_that_misses_its_removal_while_it_stays_awake_is_destroyed() {
     for hibernate_after_ticks in [0, 1_000_000] {
-        let mut cluster = Cluster::led(3, 3);
+        let mut cluster = Cluster::with_leader(3, 3);
         cluster.reopen_all(&RaftConfig { hibernate_after_ticks, ..config() });
         cluster.run(60);
         let removed = 1 + cluster.leader(1).0 % 3;
@@ -532,7 +532,7 @@ fn log_truncation_wakes_no_follower() {
 
 #[test]
 fn a_region_falls_back_to_plain_raft_while_only_liveness_heartbeats_are_lost() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.muted = Some(0);
     cluster.run(60);
     let former = cluster.leader(1).0;

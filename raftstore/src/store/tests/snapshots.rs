@@ -6,7 +6,7 @@ use super::*;
 
 #[test]
 fn a_snapshot_that_cannot_be_built_now_is_asked_for_again_and_one_that_cannot_be_installed_waits() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     cluster.put_twenty("k");
     let leader = cluster.leader(1).0;
     let generating = cluster.occupy(leader, Activity::Generating);
@@ -32,7 +32,7 @@ fn a_snapshot_that_cannot_be_built_now_is_asked_for_again_and_one_that_cannot_be
 #[test]
 fn a_built_snapshot_is_kept_while_a_follower_waits_for_it_and_no_longer() {
     for is_deposed in [false, true] {
-        let mut cluster = Cluster::led(4, 3);
+        let mut cluster = Cluster::with_leader(4, 3);
         let leader = cluster.leader(1).0;
 
         cluster.muted_to = Some((1, 4));
@@ -87,7 +87,7 @@ fn files_that_a_former_process_has_left_are_gone_after_a_start() {
 #[test]
 fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_rebuilt() {
     for (refusals, built) in [(3, 1), (7, 2)] {
-        let mut cluster = Cluster::led(4, 3);
+        let mut cluster = Cluster::with_leader(4, 3);
         cluster.put_twenty("k");
         cluster.refusals = refusals;
         cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
@@ -108,7 +108,7 @@ fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_rebuilt()
 /// If the follower gets another leader's snapshot instead, the unused one must not block log truncation forever.
 #[test]
 fn a_snapshot_that_is_no_longer_needed_does_not_hold_the_log() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     let away = leader % 3 + 1;
     cluster.machine(away).is_cut_off = true;

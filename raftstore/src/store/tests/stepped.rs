@@ -213,7 +213,7 @@ fn stops(envelope: &RaftMessage, replica: &PeerStatus, log: &MemoryLog) -> bool 
 /// Fuzzes a store. Returns how many messages it refused and how many would have been fatal.
 fn run(seed: u64) -> (u64, u64) {
     let mut rng = Rng::new(seed);
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.split(FUZZED, "m", SERVING);
     for number in 0..20 {
         let _ = cluster.put(FUZZED, &format!("x{number}"), "v");

@@ -9,7 +9,7 @@ use crate::store::stored::StoredReplicas as _;
 
 #[test]
 fn a_stored_replica_agrees_with_its_view() {
-    let mut cluster = Cluster::led(1, 1);
+    let mut cluster = Cluster::with_leader(1, 1);
     let store_context = cluster.machine(1).store.store_context().clone();
 
     let check = || {
@@ -38,7 +38,7 @@ fn a_stored_replica_agrees_with_its_view() {
 /// A watch skips the scan of a region by it.
 #[test]
 fn the_newest_commit_survives_a_split_a_snapshot_and_a_restart() {
-    let mut cluster = Cluster::led(2, 1);
+    let mut cluster = Cluster::with_leader(2, 1);
 
     let mut batch = WriteBatch::new();
     for ts in [70u64, 60] {
@@ -61,7 +61,7 @@ fn the_newest_commit_survives_a_split_a_snapshot_and_a_restart() {
 
 #[test]
 fn a_store_knows_its_highest_id_and_its_leaders_after_a_split_and_a_restart() {
-    let mut cluster = Cluster::led(1, 1);
+    let mut cluster = Cluster::with_leader(1, 1);
     cluster.split(1, "m", 7);
     for _ in 0..2 {
         let handle = cluster.machine(1).store.handle();

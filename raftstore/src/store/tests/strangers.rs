@@ -71,7 +71,7 @@ fn only_a_vote_request_or_the_first_heartbeat_of_a_leader_creates_a_replica() {
 /// It would vote a second time.
 #[test]
 fn only_a_newer_replica_is_created_in_place_of_a_removed_one() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leaving = cluster.leader(1).0 % 3 + 1;
     cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + leaving, leaving))]);
     cluster.run(60);
@@ -104,7 +104,7 @@ fn a_replica_created_right_after_its_store_starts_does_not_vote_for_a_while() {
 
 #[test]
 fn a_response_to_a_non_member_does_not_reveal_the_conf_ver() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, status) = cluster.leader(1);
     let non_member = peer(19, leader % 3 + 1);
 

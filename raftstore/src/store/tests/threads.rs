@@ -38,7 +38,7 @@ fn a_rate_limited_transfer_stops_waiting_when_the_store_stops() {
 
 #[test]
 fn a_client_that_waits_for_a_replica_is_answered_when_the_store_stops() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     let answers = cluster.begin_put(1, "a", "1");
     let mut store = cluster.machines.remove(&leader).expect("it is there").store;
@@ -52,7 +52,7 @@ fn a_client_that_waits_for_a_replica_is_answered_when_the_store_stops() {
 /// A reply that blocks stands for a disk that hangs: it runs in the apply worker's round.
 #[test]
 fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_inline_turn() {
-    let mut cluster = Cluster::led(1, 1);
+    let mut cluster = Cluster::with_leader(1, 1);
     let context = cluster.context(1);
     let store = cluster.machines.remove(&1).expect("it is there").store;
     let running = store.run(Arc::new(NoNetwork), Arc::new(NoNetwork));
@@ -92,7 +92,7 @@ fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_inline_turn() {
 
 #[test]
 fn workers_that_share_a_round_write_all_their_regions_before_they_reply() {
-    let mut cluster = Cluster::led(1, 1);
+    let mut cluster = Cluster::with_leader(1, 1);
     cluster.reopen_all(&RaftConfig { workers: 4, apply_workers: 4, ..config() });
     let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
     cluster.split_at(1, keys.map(|key| format!("{key}z").into()).to_vec(), 2);

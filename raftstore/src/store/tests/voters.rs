@@ -23,7 +23,7 @@ impl Cluster {
 /// elected it as a second leader, and an acknowledged write was lost.
 #[test]
 fn a_voter_that_crashed_before_it_had_applied_a_swap_does_not_lead_without_the_new_one() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     let leader = cluster.leader(1).0;
     let behind = leader % 3 + 1;
     let leaving = (leader + 1) % 3 + 1;
@@ -58,7 +58,7 @@ fn a_voter_that_crashed_before_it_had_applied_a_swap_does_not_lead_without_the_n
 /// Once in the log, it would crash every store that applies it.
 #[test]
 fn a_change_that_only_a_newer_scheduler_knows_is_refused() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let change = ChangePeerRequest { change_type: 7, peer: Some(peer(14, 4)) };
     let request = ChangePeerV2Request { changes: vec![change] };
     let outcome = cluster.admin(1, admin_request::Command::ChangePeerV2(request));
@@ -69,7 +69,7 @@ fn a_change_that_only_a_newer_scheduler_knows_is_refused() {
 /// A vote cast while uninitialised could be lost, by a split or by a restart that finds its predecessor's tombstone.
 #[test]
 fn a_new_replica_must_be_added_as_a_learner() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     let leaving = cluster.leader(1).0 % 3 + 1;
     let add = (ConfChangeType::AddNode, peer(14, 4));
     let demote = (ConfChangeType::AddLearnerNode, peer(10 + leaving, leaving));

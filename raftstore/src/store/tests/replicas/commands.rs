@@ -57,7 +57,7 @@ fn put_batch(key: &[u8]) -> WriteBatch {
 
 #[test]
 fn a_command_with_a_stale_term_peer_or_epoch_is_refused() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader_store, leader) = cluster.leader(1);
     let current = RequestContext {
         peer_id: leader.peer.peer_id(),
@@ -230,7 +230,7 @@ fn operations_are_applied_in_order_to_their_own_column_families() {
 /// where no read looks for it.
 #[test]
 fn a_write_checked_before_a_split_is_not_proposed_after_it() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader_store, _) = cluster.leader(1);
 
     // The split is committed, but the leader does not apply it yet.
@@ -252,7 +252,7 @@ fn a_write_checked_before_a_split_is_not_proposed_after_it() {
 
 #[test]
 fn a_watch_gets_no_write_from_an_entry_that_apply_has_refused() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader_store, _) = cluster.leader(1);
     let version_after_split = cluster.context(1).epoch.version + 1;
 
@@ -283,7 +283,7 @@ fn a_watch_gets_no_write_from_an_entry_that_apply_has_refused() {
 
 #[test]
 fn an_admin_command_is_refused_until_the_previous_one_is_applied() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader_store, _) = cluster.leader(1);
     cluster.stop_applying(leader_store, 1);
     let first_split = cluster.begin_admin(1, split_command("m", 2));
@@ -307,7 +307,7 @@ fn an_admin_command_is_refused_until_the_previous_one_is_applied() {
 /// A client may read immediately, on a different thread from the one that replied.
 #[test]
 fn a_write_is_visible_when_its_reply_is_sent() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader_store, _) = cluster.leader(1);
     let context = cluster.context(1);
 
@@ -332,7 +332,7 @@ fn a_write_is_visible_when_its_reply_is_sent() {
 /// retry could apply the write twice.
 #[track_caller]
 fn assert_proposal_is_unknown_after(end_replica: impl FnOnce(&mut Cluster, u64, PeerStatus)) {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader_store, leader) = cluster.leader(1);
     cluster.cut_off_only(&[leader_store]);
     let write = cluster.begin_put(1, "a", "1");

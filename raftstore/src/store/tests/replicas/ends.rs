@@ -17,7 +17,7 @@ pub(super) fn tombstone(to: metapb::Peer, conf_ver: u64) -> RaftMessage {
 /// A wrong removal would destroy its data, including acknowledged writes.
 #[test]
 fn a_replica_accepts_a_tombstone_only_from_a_newer_configuration() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     done(cluster.put(1, "a", "1"));
     let (leader, status) = cluster.leader(1);
     let member = peer(10 + leader % 3 + 1, leader % 3 + 1);
@@ -44,7 +44,7 @@ fn a_replica_accepts_a_tombstone_only_from_a_newer_configuration() {
 
 #[test]
 fn a_removed_replica_leaves_only_its_tombstone() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     done(cluster.put(1, "a", "1"));
     let store = cluster.leader(1).0 % 3 + 1;
     let removed = peer(10 + store, store);
@@ -93,7 +93,7 @@ fn a_removed_replica_leaves_only_its_tombstone() {
 /// Its data may be gone, and its keys may be another region's by now.
 #[test]
 fn a_leader_that_learns_of_its_removal_serves_no_lease_read() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     done(cluster.put(1, "a", "1"));
     let (leader, status) = cluster.leader(1);
     let context = cluster.context(1);

@@ -47,7 +47,7 @@ fn a_leader_that_lags_behind_a_split_serves_no_key_of_the_new_region() {
 
 #[test]
 fn a_leader_that_learns_of_a_later_term_serves_no_lease_read() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     done(cluster.put(1, "a", "1"));
     let (leader, status) = cluster.leader(1);
     let context = cluster.context(1);
@@ -76,7 +76,7 @@ fn a_leader_that_learns_of_a_later_term_serves_no_lease_read() {
 /// The transfer target may win at any moment, without this leader knowing.
 #[test]
 fn a_leader_that_transfers_leadership_serves_no_lease_read() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     done(cluster.put(1, "a", "1"));
     let leader = cluster.leader(1).0;
     let context = cluster.context(1);
@@ -93,7 +93,7 @@ fn a_leader_that_transfers_leadership_serves_no_lease_read() {
 /// With hibernation disabled, a leader always has its lease.
 #[test]
 fn without_hibernation_no_replica_falls_asleep() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.reopen_all(&RaftConfig { hibernate_after_ticks: 0, ..config() });
     cluster.run(100);
     let mut replicas = cluster.machines.values().flat_map(|machine| machine.store.peer_statuses());

@@ -24,7 +24,7 @@ impl Cluster {
 /// The region would have no leader, or one without a vote.
 #[test]
 fn a_leader_neither_removes_nor_demotes_itself() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (_, status) = cluster.leader(1);
     for kind in [REMOVE, LEARN] {
         let refusal = cluster.refuses(kind, status.peer);
@@ -36,7 +36,7 @@ fn a_leader_neither_removes_nor_demotes_itself() {
 /// It counts for the quorum at once and could acknowledge nothing for as long as the snapshot takes.
 #[test]
 fn a_learner_that_needs_a_snapshot_gets_no_vote() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     cluster.cut_off_only(&[4]);
     cluster.change(1, &[(LEARN, peer(14, 4))]);
     cluster.put_twenty("k");
@@ -56,7 +56,7 @@ fn a_learner_that_needs_a_snapshot_gets_no_vote() {
 /// A region that has lost its quorum cannot even be changed any more.
 #[test]
 fn a_membership_change_needs_a_responsive_majority_of_the_remaining_voters() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, status) = cluster.leader(1);
     let [silent, alive] =
         [leader % 3 + 1, (leader + 1) % 3 + 1].map(|store| peer(10 + store, store));
@@ -72,7 +72,7 @@ fn a_membership_change_needs_a_responsive_majority_of_the_remaining_voters() {
 
 #[test]
 fn leadership_is_transferred_to_the_voter_with_the_longest_log() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     cluster.change(1, &[(LEARN, peer(14, 4))]);
     cluster.run(30);
     let leader = cluster.leader(1).0;
@@ -103,7 +103,7 @@ fn leadership_is_transferred_to_the_voter_with_the_longest_log() {
 /// The transfer target is asked only once, and the leader accepts no writes meanwhile.
 #[test]
 fn a_transferee_with_unapplied_entries_leads_as_soon_as_it_has_applied_them() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     let transferee = peer(10 + leader % 3 + 1, leader % 3 + 1);
     cluster.stop_applying(transferee.store_id, 1);
@@ -119,7 +119,7 @@ fn a_transferee_with_unapplied_entries_leads_as_soon_as_it_has_applied_them() {
 /// Raft lets a demoted leader keep leading, so its followers would never elect another.
 #[test]
 fn a_leader_that_is_demoted_in_a_joint_change_steps_down() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     cluster.change(1, &[(LEARN, peer(14, 4))]);
     cluster.run(30);
     let (former, status) = cluster.leader(1);
@@ -140,7 +140,7 @@ fn a_leader_that_is_demoted_in_a_joint_change_steps_down() {
 /// The leader must send the region's range, or the new replica would appear to overlap its neighbours forever.
 #[test]
 fn a_new_replica_is_created_between_two_neighbours() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     cluster.split_at(1, vec!["g".into(), "p".into()], 2);
     done(cluster.put(3, "h", "middle"));
     for region_id in [2, 1, 3] {

@@ -34,7 +34,7 @@ impl Cluster {
 
     /// No disk counts as hanging, and actors take one message at a time.
     fn with_slow_steps() -> Cluster {
-        let mut cluster = Cluster::led(3, 3);
+        let mut cluster = Cluster::with_leader(3, 3);
         cluster.reopen_all(&RaftConfig {
             hang_ticks: 1_000,
             hang_ticks_max: 0,

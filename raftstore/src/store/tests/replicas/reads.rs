@@ -34,7 +34,7 @@ fn a_follower_that_can_serve_a_read_only_much_later_asks_again() {
 /// A late reply to an earlier round must not confirm a later one.
 #[test]
 fn read_index_contexts_are_unique_even_across_restarts() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     done(cluster.put(1, "a", "1"));
     let follower = cluster.leader(1).0 % 3 + 1;
     let mut contexts = BTreeSet::new();
@@ -63,7 +63,7 @@ fn read_index_contexts_are_unique_even_across_restarts() {
 
 #[test]
 fn a_lost_read_index_request_is_retried_and_an_unanswered_one_times_out() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     done(cluster.put(1, "a", "1"));
     let leader = cluster.leader(1).0;
     let follower = leader % 3 + 1;

@@ -26,7 +26,7 @@ impl Cluster {
 
 #[test]
 fn a_new_leader_reports_no_size_that_it_does_not_know() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.put_32_kib();
     let former = cluster.leader(1).0;
     let transferee = former % 3 + 1;
@@ -47,7 +47,7 @@ fn a_new_leader_reports_no_size_that_it_does_not_know() {
 
 #[test]
 fn a_new_leader_does_not_report_the_sum_of_overwrites() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let split_size = ByteSize(40 << 10);
     let region_size_max = ByteSize(60 << 10);
     cluster.reopen_all(&RaftConfig { split_size, region_size_max, ..RaftConfig::default() });
@@ -63,7 +63,7 @@ fn a_new_leader_does_not_report_the_sum_of_overwrites() {
 
 #[test]
 fn a_merged_region_does_not_report_the_size_of_one_part() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.put_32_kib();
     cluster.split(1, "k2", 2);
     let (leader, target) = cluster.leader(1);
@@ -78,7 +78,7 @@ fn a_merged_region_does_not_report_the_size_of_one_part() {
 
 #[test]
 fn a_late_size_measurement_is_not_distorted_by_overwrites_or_split_checks() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let transferee = cluster.leader(1).0 % 3 + 1;
     cluster.reopen(transferee, RaftConfig { split_check_size: ByteSize::kib(8), ..config() });
     cluster.run(60);
@@ -102,7 +102,7 @@ fn a_late_size_measurement_is_not_distorted_by_overwrites_or_split_checks() {
 /// The scheduler waits for each step of a move, so reporting once a minute would make moves very slow.
 #[test]
 fn a_region_whose_members_change_is_reported_every_second() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     let reports = |cluster: &mut Cluster| {
         cluster.machine(leader).store.take_reports();
@@ -123,7 +123,7 @@ fn a_region_whose_members_change_is_reported_every_second() {
 /// replaces replicas that are reported silent.
 #[test]
 fn a_new_leader_does_not_report_replicas_as_silent_before_they_can_reply() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let former = cluster.leader(1).0;
     let transferee = former % 3 + 1;
     cluster.hand_over(1, transferee);

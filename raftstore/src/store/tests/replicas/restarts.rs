@@ -40,7 +40,7 @@ impl Cluster {
 /// A lease may depend on its last message before the restart, even if the replica had persisted nothing.
 #[test]
 fn a_store_that_was_restarted_lets_a_lease_end_before_it_votes() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     let (leader, status) = cluster.leader(1);
     let [voter, candidate] =
         [leader % 3 + 1, (leader + 1) % 3 + 1].map(|store| peer(10 + store, store));
@@ -59,7 +59,7 @@ fn a_store_that_was_restarted_lets_a_lease_end_before_it_votes() {
 /// Without pre-vote it would return with a higher term and depose the leader.
 #[test]
 fn a_follower_that_was_away_does_not_unseat_its_leader() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, before) = cluster.leader(1);
     cluster.cut_off_only(&[leader % 3 + 1]);
     cluster.run(60);
@@ -103,7 +103,7 @@ fn region_after_power_loss(machine: &Machine, region_id: u64) -> Option<RegionLo
 /// Others rely on it at once: a new member may complete a quorum, and a split's child may acknowledge writes.
 #[test]
 fn a_change_of_the_region_is_durable_as_soon_as_it_is_applied() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let (leader, status) = cluster.leader(1);
     let removed = leader % 3 + 1;
 
@@ -142,7 +142,7 @@ fn a_change_of_the_region_is_durable_as_soon_as_it_is_applied() {
 #[test]
 fn a_snapshot_that_was_accepted_before_a_power_loss_is_installed_by_the_start() {
     for has_new_log in [false, true] {
-        let mut cluster = Cluster::led(3, 3);
+        let mut cluster = Cluster::with_leader(3, 3);
         let leader = cluster.leader(1).0;
         let away = leader % 3 + 1;
         done(cluster.put(1, "old", "v"));
@@ -184,7 +184,7 @@ fn a_snapshot_that_was_accepted_before_a_power_loss_is_installed_by_the_start() 
 #[test]
 fn a_target_may_absorb_its_source_before_that_has_started() {
     for by_snapshot in [false, true] {
-        let mut cluster = Cluster::led(3, 3);
+        let mut cluster = Cluster::with_leader(3, 3);
         let late = cluster.leader(1).0 % 3 + 1;
         let config = RaftConfig { workers: 2, hang_ticks: 1_000, hang_ticks_max: 0, ..config() };
         cluster.reopen(late, config.clone());

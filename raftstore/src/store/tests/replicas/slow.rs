@@ -27,7 +27,7 @@ fn a_leader_with_a_slow_log_keeps_sending_heartbeats() {
 
 #[test]
 fn a_follower_that_acknowledges_nothing_is_not_sent_more_and_more() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.reopen_all(&RaftConfig { inflight_messages_max: 4, ..config() });
     let leader = cluster.leader(1).0;
     let slow = peer(10 + leader % 3 + 1, leader % 3 + 1);
@@ -92,7 +92,7 @@ fn a_large_apply_backlog_is_written_in_several_batches() {
 /// A follower that never acknowledges entries must not keep the others from catching up.
 #[test]
 fn a_follower_that_answers_nothing_does_not_starve_another_one() {
-    let mut cluster = Cluster::led(5, 5);
+    let mut cluster = Cluster::with_leader(5, 5);
     let message_size_max = ByteSize::kib(16);
     cluster.reopen_all(&RaftConfig {
         workers: 1,

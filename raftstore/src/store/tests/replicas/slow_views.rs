@@ -60,7 +60,7 @@ impl Engine for SlowViews {
 impl Cluster {
     /// A region with a value, and a store that follows or leads it, whose views may be slow.
     fn with_slow_views(leads: bool) -> (Cluster, u64, Arc<SlowViews>) {
-        let mut cluster = Cluster::led(3, 3);
+        let mut cluster = Cluster::with_leader(3, 3);
         let store_id = cluster.leader(1).0 % 3 + 1;
         cluster.restart(store_id);
         let machine = cluster.machines.remove(&store_id).expect("it is there");

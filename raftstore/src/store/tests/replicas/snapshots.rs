@@ -18,7 +18,7 @@ fn keep_busy(cluster: &mut Cluster) {
 #[test]
 fn a_log_waits_for_a_follower_until_it_has_too_many_entries() {
     for (is_short, config) in [(true, with_short_logs()), (false, config())] {
-        let mut cluster = Cluster::led(3, 3);
+        let mut cluster = Cluster::with_leader(3, 3);
         cluster.reopen_all(&config);
         let (leader, before) = cluster.leader(1);
         cluster.cut_off_only(&[leader % 3 + 1]);
@@ -34,7 +34,7 @@ fn a_log_waits_for_a_follower_until_it_has_too_many_entries() {
 /// Otherwise every snapshot would be obsolete on arrival, for as long as the region takes writes.
 #[test]
 fn the_entries_behind_a_snapshot_stay_until_its_follower_has_it() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     cluster.reopen_all(&with_short_logs());
     let leader = cluster.leader(1).0;
     let away = leader % 3 + 1;
@@ -67,7 +67,7 @@ fn the_entries_behind_a_snapshot_stay_until_its_follower_has_it() {
 /// Entries up to the snapshot's index are truncated and never sent again.
 #[test]
 fn a_snapshot_has_all_that_was_handed_to_apply_before_it_was_ordered() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     let away = leader % 3 + 1;
     cluster.cut_off_only(&[away]);
@@ -91,7 +91,7 @@ fn a_snapshot_has_all_that_was_handed_to_apply_before_it_was_ordered() {
 
 #[test]
 fn a_snapshot_whose_files_did_not_arrive_is_made_again() {
-    let mut cluster = Cluster::led(3, 3);
+    let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
     let away = leader % 3 + 1;
     cluster.cut_off_only(&[away]);
@@ -119,7 +119,7 @@ fn a_snapshot_whose_files_did_not_arrive_is_made_again() {
 /// A leaked reservation would block other regions from the range, and from the only snapshot slot.
 #[test]
 fn an_installed_snapshot_releases_its_range_and_its_slot() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     cluster.put_twenty("k");
     cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
     cluster.run(30);
@@ -139,7 +139,7 @@ fn an_installed_snapshot_releases_its_range_and_its_slot() {
 #[test]
 fn a_snapshot_has_low_priority_only_if_three_voters_or_more_are_all_well() {
     for (voters, is_one_away, expected) in [(3, false, true), (3, true, false), (2, false, false)] {
-        let mut cluster = Cluster::led(4, voters);
+        let mut cluster = Cluster::with_leader(4, voters);
         let follower = cluster.leader(1).0 % voters + 1;
         cluster.cut_off_only(is_one_away.then_some(follower).as_slice());
         keep_busy(&mut cluster);
@@ -163,7 +163,7 @@ fn a_snapshot_has_low_priority_only_if_three_voters_or_more_are_all_well() {
 /// The follower has not acknowledged the snapshot yet, so it seems to lag by the whole log.
 #[test]
 fn the_entries_behind_a_snapshot_stay_while_it_is_installed() {
-    let mut cluster = Cluster::led(4, 3);
+    let mut cluster = Cluster::with_leader(4, 3);
     cluster.put_twenty("k");
     let leader = cluster.leader(1).0;
     let _applying = cluster.occupy(4, Activity::Applying);
