@@ -163,25 +163,65 @@ fn a_lost_majority_is_recovered_from_one_member() {
 /// A leader that has lost its followers accepts heartbeats until it steps down, an election timeout later. It may have
 /// a successor meanwhile, so it must not respond with an instruction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_no_follower_confirms_instructs_no_region() {
+async fn an_unconfirmed_scheduler_leader_sends_no_instruction() {
+    const ATTEMPTS_MAX: usize = 10;
+    const NEW_CONF_VER: u64 = FakeStore::JOINT_CONF_VER + 2;
+    // Strict timestamps turn the leader's lease off.
     let config = "[scheduler]\nstrict-timestamps = true";
-    let cluster = Cluster::builder().separate_processes(3, 0).config(config).start();
-    let region = |conf_ver, role: PeerRole| Region {
-        id: 2,
-        region_epoch: Some(RegionEpoch { conf_ver, version: 1 }),
-        peers: vec![Peer { id: 3, store_id: 1, role: role.into() }],
-        ..Region::default()
-    };
-    // A region in a joint configuration is told to leave it, after each heartbeat.
-    let heartbeat = |header, conf_ver| {
-        let region = region(conf_ver, PeerRole::IncomingVoter);
-        let leader = Some(region.peers[0]);
-        let region = Some(region);
-        RegionHeartbeatRequest { header, region, leader, term: 6, ..Default::default() }
-    };
-    let (leader, header, heartbeats, mut answers) = until_async("it instructs", async || {
-        let leader = cluster.scheduler_leader();
-        let mut client = client::scheduler(cluster.scheduler(leader).scheduler_address());
+
+    for _ in 0..ATTEMPTS_MAX {
+        let cluster = Cluster::builder().separate_processes(3, 0).config(config).start();
+        let (leader, store) = until_async("the leader sends an instruction", async || {
+            let leader = cluster.scheduler_leader();
+            let store = FakeStore::connect(cluster.scheduler(leader).scheduler_address()).await?;
+            Some((leader, store))
+        })
+        .await;
+
+        for follower in [(leader + 1) % 3, (leader + 2) % 3] {
+            cluster.scheduler(follower).kill();
+        }
+
+        // An accepted heartbeat is not acknowledged. So send an older one behind it, which the leader rejects as stale
+        // only if it has accepted the first.
+        store.send_heartbeat(NEW_CONF_VER).await;
+        store.send_heartbeat(FakeStore::JOINT_CONF_VER).await;
+        let responses = store.remaining_responses().await;
+
+        for response in &responses {
+            let conf_ver = response.region_epoch.map(|epoch| epoch.conf_ver);
+            assert_ne!(conf_ver, Some(NEW_CONF_VER), "an instruction was sent: {response:?}");
+        }
+        if responses.iter().any(is_rejected_as_stale) {
+            return;
+        }
+        // On a slow machine the leader may step down before the heartbeats arrive. Such an attempt proves nothing.
+    }
+
+    panic!("in {ATTEMPTS_MAX} attempts, no leader accepted a heartbeat before it stepped down");
+}
+
+fn is_rejected_as_stale(response: &RegionHeartbeatResponse) -> bool {
+    let error = response.header.as_ref().and_then(|header| header.error.as_ref());
+    error.is_some_and(|error| error.message.contains("region is stale"))
+}
+
+/// Plays a store whose only region is in a joint configuration. A working scheduler responds to each heartbeat of such
+/// a region with the instruction to leave that configuration.
+struct FakeStore {
+    header: Option<RequestHeader>,
+    heartbeats: mpsc::Sender<RegionHeartbeatRequest>,
+    responses: Streaming<RegionHeartbeatResponse>,
+}
+
+impl FakeStore {
+    const ID: u64 = 1;
+    /// The `conf_ver` of the first heartbeat.
+    const JOINT_CONF_VER: u64 = 2;
+
+    /// Bootstraps the cluster, and sends the first heartbeat. Returns `None` unless the response is an instruction.
+    async fn connect(scheduler: SocketAddr) -> Option<FakeStore> {
+        let mut client = client::scheduler(scheduler);
         let cluster_id = client::cluster_id(&mut client).await.ok()?;
         let header = Some(RequestHeader { cluster_id, ..Default::default() });
 
