@@ -535,7 +535,7 @@ fn log_overridden(leader_state: &LeaderState) {
             file"; "reason" => reason);
     }
 
-    for removed in cluster.schedule_settings().removed_overrides() {
+    for removed in cluster.placement.schedule_settings().removed_overrides() {
         warn!(logger, "{}", removed; "set_by" => "skerry ctl config set");
     }
 

@@ -23,7 +23,7 @@ use skerry_raftstore::region::is_joint;
 use crate::planted::planted_bug;
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{FilterReason, StoreRefusal};
-use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, Step};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Step};
 use crate::schedule::repair_queue::Slot;
 use crate::state::region_tree::RegionRecord;
 
