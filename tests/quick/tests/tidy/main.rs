@@ -214,8 +214,12 @@ fn function_name(line: &str) -> Option<&str> {
     }
 
     let (before, after) = code.split_once("fn ")?;
-    let qualifiers =
-        ["pub", "pub(crate)", "pub(super)", "const", "async", "unsafe", "extern", "\"C\""];
+    // A restricted visibility, such as `pub(in crate::peer)`, ends at its parenthesis.
+    let before = before
+        .strip_prefix("pub(")
+        .and_then(|rest| rest.split_once(')'))
+        .map_or(before, |(_, rest)| rest);
+    let qualifiers = ["pub", "const", "async", "unsafe", "extern", "\"C\""];
     let is_definition = before.split_whitespace().all(|word| qualifiers.contains(&word));
     is_definition.then(|| after.split(['(', '<']).next().unwrap_or(after))
 }
