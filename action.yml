@@ -6,7 +6,7 @@ inputs:
     description: The release to download
     default: '0.2.0'
   download:
-    description: Where the release's files are, an address or a folder; the release of this repository if empty
+    description: Where the release's files are, an address or a directory; the release of this repository if empty
     default: ''
   arguments:
     description: 'Further arguments of `skerry playground`, for example `--stores 1 --api-version 2`'
