@@ -116,8 +116,8 @@ impl Pure {
             // If the region is being moved, fetch the operator's next step for its leader.
             let is_taken = self.cluster.placement.region_heartbeat(report, now).is_ok();
             if is_taken && self.cluster.placement.needs_step(id, now) {
-                let told = self.decide(|cluster, now| cluster.placement.next_step(id, leader, now));
-                self.told += u64::from(told.is_some());
+                let step = self.decide(|cluster, now| cluster.placement.next_step(id, leader, now));
+                self.instructions += u64::from(step.is_some());
             }
         }
 

@@ -22,12 +22,12 @@ fn sha256(content: &[u8]) -> String {
 }
 
 fn repository() -> Repository {
-    Repository::open(".").expect("it is a folder")
+    Repository::open(".").expect("it is a directory")
 }
 
-fn write(folder: &str, name: &str, content: &[u8]) {
-    let written =
-        fs::create_dir_all(folder).and_then(|()| fs::write(format!("{folder}/{name}"), content));
+fn write(directory: &str, name: &str, content: &[u8]) {
+    let written = fs::create_dir_all(directory)
+        .and_then(|()| fs::write(format!("{directory}/{name}"), content));
     written.expect("the directory is ours");
 }
 

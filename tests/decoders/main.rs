@@ -36,7 +36,7 @@ static DECODER: LazyLock<(Decode, Vec<u8>)> =
 extern "C" fn LLVMFuzzerInitialize(_count: *mut i32, _arguments: *mut *mut *mut u8) -> i32 {
     let (decode, sample) = &*DECODER;
     decode(sample).expect("the sample is valid");
-    std::fs::write("samples/valid", sample).expect("the script has made the folder");
+    std::fs::write("samples/valid", sample).expect("the script has made the directory");
     0
 }
 

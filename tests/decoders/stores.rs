@@ -68,20 +68,20 @@ pub(crate) fn sample_snapshot() -> Vec<u8> {
 /// Receives a list and its tables. If they are accepted, the files must give the same back.
 pub(crate) fn snapshot(mut input: &[u8]) -> Option<()> {
     let list = RaftSnapshotData::decode_length_delimited(&mut input).ok()?;
-    let folder = Path::new("snapshots");
-    let _ = fs::remove_dir_all(folder);
-    fs::create_dir(folder).expect("the directory is ours");
+    let directory = Path::new("snapshots");
+    let _ = fs::remove_dir_all(directory);
+    fs::create_dir(directory).expect("the directory is ours");
 
-    let mut incoming = SnapshotWriter::begin(folder, ID, &list).ok()?;
+    let mut incoming = SnapshotWriter::begin(directory, ID, &list).ok()?;
     input.chunks(7).try_for_each(|chunk| incoming.write(chunk)).ok()?;
     incoming.finish().ok()?;
 
-    for file in fs::read_dir(folder).expect("it was made").flatten().collect::<Vec<_>>() {
+    for file in fs::read_dir(directory).expect("it was made").flatten().collect::<Vec<_>>() {
         let as_built = file.file_name().to_string_lossy().replace("rev_", "gen_");
-        fs::rename(file.path(), folder.join(as_built)).expect("the directory is ours");
+        fs::rename(file.path(), directory.join(as_built)).expect("the directory is ours");
     }
 
-    let mut outgoing = SnapshotReader::open(folder, ID).expect("the list was accepted");
+    let mut outgoing = SnapshotReader::open(directory, ID).expect("the list was accepted");
     let chunks = std::iter::from_fn(|| outgoing.next_chunk().expect("the table was accepted"));
     assert_eq!(chunks.collect::<Vec<_>>().concat(), input);
     Some(())

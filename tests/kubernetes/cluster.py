@@ -197,11 +197,11 @@ class Pod:
         mounts = [(volumes[it["name"]], it["mountPath"], it.get("readOnly", False)) for it in container["volumeMounts"]]
         variables, user = self.variables(container), "{runAsUser}:{runAsGroup}".format(**self.spec["securityContext"])
         arguments = [re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], it) for it in container["args"]]
-        process, is_told = self.sandbox.run(arguments, variables, mounts, user), False
+        process, is_signalled = self.sandbox.run(arguments, variables, mounts, user), False
         self.report("Running")
         while process.poll() is None:
-            if self.is_deleted() and not is_told:
-                is_told = True
+            if self.is_deleted() and not is_signalled:
+                is_signalled = True
                 process.terminate()
             if self.probe("readinessProbe") != self.is_ready:
                 self.report("Running", is_ready=not self.is_ready)
@@ -256,23 +256,23 @@ class Pod:
         return {path: stored[key] for key, path in paths.items() if key in stored}
 
     def mount(self, it):
-        """Returns a volume's folder. The files of a Secret are links through `..data`, which is swapped."""
+        """Returns a volume's directory. The files of a Secret are links through `..data`, which is swapped."""
         group = self.spec["securityContext"].get("fsGroup", 0)
         if claim := it.get("persistentVolumeClaim"):
             claim = self.cluster.call("GET", f"{self.api}/persistentvolumeclaims/{claim['claimName']}")
-            folder = volume(f"volumes/{claim['spec']['volumeName']}", group)
-            (folder / "lost+found").mkdir(0o700, exist_ok=True)
-            return folder
-        folder = volume(self.sandbox.folder / it["name"], group)
+            directory = volume(f"volumes/{claim['spec']['volumeName']}", group)
+            (directory / "lost+found").mkdir(0o700, exist_ok=True)
+            return directory
+        directory = volume(self.sandbox.directory / it["name"], group)
         if "emptyDir" not in it and (files := self.files(it)) != self.projected.get(it["name"]):
-            self.projected[it["name"]], old = files, (folder / "..data").resolve()
-            new = volume(folder / f"..{time.time_ns()}", group)
+            self.projected[it["name"]], old = files, (directory / "..data").resolve()
+            new = volume(directory / f"..{time.time_ns()}", group)
             for path, text in files.items():
                 (new / path).write_bytes(text)
                 (new / path).chmod((it.get("projected") or it.get("secret") or it["configMap"])["defaultMode"])
-                if not (folder / path).is_symlink():
-                    (folder / path).symlink_to(f"..data/{path}")
-            (folder / "..next").symlink_to(new.name)
-            os.replace(folder / "..next", folder / "..data")
+                if not (directory / path).is_symlink():
+                    (directory / path).symlink_to(f"..data/{path}")
+            (directory / "..next").symlink_to(new.name)
+            os.replace(directory / "..next", directory / "..data")
             shutil.rmtree(old, ignore_errors=True)
-        return folder
+        return directory

@@ -1,4 +1,4 @@
-"""drill.py chart|compose FOLDER SKERRY LINE_WRITER: types the pages on Kubernetes and Compose, and checks the results.
+"""drill.py chart|compose DIRECTORY SKERRY LINE_WRITER: types the pages on Kubernetes and Compose, and checks the results.
 
 tests/tests/drills/containers.rs runs it in namespaces of its own. With TIER=nightly it types every section.
 """
@@ -313,7 +313,7 @@ def chart():
 def compose():
     services = json.loads(sh("docker-compose -f packaging/compose/compose.yaml config --format json"))["services"]
     user = re.search("^USER (.*)", Path("packaging/image/Containerfile").read_text(), re.M)[1]
-    # A new volume has the owner of that folder in the image.
+    # A new volume has the owner of that directory in the image.
     owned = re.search(r"^owned=\((.*)\)", Path("packaging/image/context").read_text(), re.M)[1].split()
     running = {}
     start_network(lambda name: [running[name].address] if name in running else [])
@@ -355,19 +355,19 @@ def give_up(*exception):
     os._exit(1)
 
 
-def main(drill, folder, *programs):
+def main(drill, directory, *programs):
     assert os.getpid() == 1, "the drill changes mounts and networks, so it needs namespaces of its own"
     os.umask(0o022)
     for name in ["bin", "exec", "logs"]:
-        Path(folder, name).mkdir(parents=True)
-    os.chdir(folder)
+        Path(directory, name).mkdir(parents=True)
+    os.chdir(directory)
     Path("packaging").symlink_to(ROOT / "packaging")
     for program in map(Path, programs):
         Path("bin", program.name).symlink_to(program)
     # No variable may lead to the user's own cluster, or to a proxy.
     kept = {name: os.environ[name] for name in ["PATH", "TIER", "LD_LIBRARY_PATH"] if name in os.environ}
     os.environ.clear()
-    os.environ.update(kept, PATH=f"{folder}/bin:{kept['PATH']}", HOME=folder, REPOSITORY="skerry", TAG="next")
+    os.environ.update(kept, PATH=f"{directory}/bin:{kept['PATH']}", HOME=directory, REPOSITORY="skerry", TAG="next")
     os.environ["GOGC"] = "400"  # Saves the control plane processor time.
     sys.excepthook, threading.excepthook = give_up, lambda failed: give_up(*failed[:3])
     {"chart": chart, "compose": compose}[drill]()

@@ -94,8 +94,8 @@ class Sandbox:
     def __init__(self, name, host_name=None):
         number = next(self.numbers)
         self.name, self.link, self.address = name, f"pod{number}", f"10.88.0.{number}"
-        self.folder, self.log = Path(f"sandboxes/{number}").absolute(), Path(f"logs/{name}")
-        etc = self.folder / "root/etc"
+        self.directory, self.log = Path(f"sandboxes/{number}").absolute(), Path(f"logs/{name}")
+        etc = self.directory / "root/etc"
         etc.mkdir(parents=True)
         (etc / "hosts").write_text(f"127.0.0.1 localhost\n{self.address} {host_name or name}\n")
         (etc / "resolv.conf").write_text(f"nameserver {HOST}\nsearch cluster.local\noptions ndots:5\n")
@@ -106,7 +106,7 @@ class Sandbox:
 
     def run(self, arguments, variables, mounts, user, program="skerry", **streams):
         """Starts a container; `mounts` are (source, target, is_read_only). The script exec/NAME then enters it."""
-        root, path = self.folder / "root", os.path.realpath(shutil.which(program))
+        root, path = self.directory / "root", os.path.realpath(shutil.which(program))
         libraries = re.findall(r"(=> )?(/\S+)", sh(f"ldd {shlex.quote(path)}"))
         image = [(it, f"/lib/{Path(it).name}" if is_searched else it, True) for is_searched, it in libraries]
         image += [(path, f"/usr/bin/{program}", True), ("/etc/ssl/certs", "/etc/ssl/certs", True)]

@@ -151,8 +151,8 @@ fn test_check_region_epoch() {
             new_peer_ids: vec![1_001, 1_002, 1_003],
         };
         let split = BatchSplitRequest { requests: vec![split], right_derive: false };
-        let heir = lab.leader_of(region.id).expect("it is led").1.peer;
-        let transfer = TransferLeaderRequest { peer: Some(heir), peers: Vec::new() };
+        let transferee = lab.leader_of(region.id).expect("it is led").1.peer;
+        let transfer = TransferLeaderRequest { peer: Some(transferee), peers: Vec::new() };
 
         let cases = [
             (write, true, false),
@@ -338,46 +338,46 @@ fn test_raftstore_err_to_pb_error() {
     let leader = Some(Peer { id: 9, store_id: 2, ..Peer::default() });
     let region_id = RegionId::new(7);
 
-    let told = wire(Refusal::NotLeader { region_id, leader });
+    let error = wire(Refusal::NotLeader { region_id, leader });
     assert_eq!(
-        told.not_leader.map(|details| (details.region_id, details.leader)),
+        error.not_leader.map(|details| (details.region_id, details.leader)),
         Some((7, leader))
     );
 
-    let told = wire(Refusal::RegionNotFound(region_id));
-    assert_eq!(told.region_not_found.map(|details| details.region_id), Some(7));
+    let error = wire(Refusal::RegionNotFound(region_id));
+    assert_eq!(error.region_not_found.map(|details| details.region_id), Some(7));
 
-    let told = wire(Refusal::KeyNotInRegion { key: Bytes::from("z"), region: region.clone() });
-    let told = told.key_not_in_region.expect("the key's own field");
-    assert_eq!((told.region_id, &told.key[..]), (7, &b"z"[..]));
-    assert_eq!((&told.start_key[..], &told.end_key[..]), (&b"b"[..], &b"d"[..]));
+    let error = wire(Refusal::KeyNotInRegion { key: Bytes::from("z"), region: region.clone() });
+    let error = error.key_not_in_region.expect("the key's own field");
+    assert_eq!((error.region_id, &error.key[..]), (7, &b"z"[..]));
+    assert_eq!((&error.start_key[..], &error.end_key[..]), (&b"b"[..], &b"d"[..]));
 
-    let told = wire(Refusal::EpochNotMatch(vec![region.clone()]));
-    let current = told.epoch_not_match.expect("the epoch's own field").current_regions;
+    let error = wire(Refusal::EpochNotMatch(vec![region.clone()]));
+    let current = error.epoch_not_match.expect("the epoch's own field").current_regions;
     assert_eq!(current, [Region::clone(&region)]);
 
     assert!(wire(Refusal::StaleCommand).stale_command.is_some());
 
     let requested = PeerId::new(1);
     let actual = PeerId::new(2);
-    let told = wire(Refusal::PeerMismatch { requested, actual }).mismatch_peer_id;
-    assert_eq!(told.map(|details| (details.request_peer_id, details.store_peer_id)), Some((1, 2)));
+    let error = wire(Refusal::PeerMismatch { requested, actual }).mismatch_peer_id;
+    assert_eq!(error.map(|details| (details.request_peer_id, details.store_peer_id)), Some((1, 2)));
 
     let requested = StoreId::new(3);
     let actual = StoreId::new(4);
-    let told = wire(Refusal::StoreMismatch { requested, actual }).store_not_match;
+    let error = wire(Refusal::StoreMismatch { requested, actual }).store_not_match;
     assert_eq!(
-        told.map(|details| (details.request_store_id, details.actual_store_id)),
+        error.map(|details| (details.request_store_id, details.actual_store_id)),
         Some((3, 4))
     );
 
-    let told = wire(Refusal::EntryTooLarge { region_id, bytes: 10, bytes_max: 9 });
+    let error = wire(Refusal::EntryTooLarge { region_id, bytes: 10, bytes_max: 9 });
     assert_eq!(
-        told.raft_entry_too_large.map(|details| (details.region_id, details.entry_size)),
+        error.raft_entry_too_large.map(|details| (details.region_id, details.entry_size)),
         Some((7, 10))
     );
 
     // Clients hand `ServerIsBusy` to the application; a region between two leaders is not that.
-    let told = wire(Refusal::Busy("the leader is handing over"));
-    assert!(told.server_is_busy.is_none() && told.message.contains("handing over"), "{told:?}");
+    let error = wire(Refusal::Busy("the leader is handing over"));
+    assert!(error.server_is_busy.is_none() && error.message.contains("handing over"), "{error:?}");
 }

@@ -156,7 +156,7 @@ fn test_dueling_candidates_2ab() {
 #[test]
 fn a_duelling_store_deposes_no_leader_and_is_caught_up() {
     let mut network = duel(store_config);
-    assert_eq!(network[3].role(), (Follower, 1), "the refusal told it of the term");
+    assert_eq!(network[3].role(), (Follower, 1), "it learned the term from the rejection");
 
     network.campaign(3);
     assert_eq!(roles(&network), [(Leader, 1), (Follower, 1), (PreCandidate, 1)]);

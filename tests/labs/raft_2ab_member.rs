@@ -58,10 +58,10 @@ fn test_leader_commit_entry_2ab() {
         leader.step(acceptance(&append)).expect("a leader hears its followers");
     }
     assert_eq!(leader.raft_log.committed, 2, "two of three have it, if not yet the leader");
-    let told = leader.take_messages();
-    let told = told.iter().map(|message| (message.msg_type, message.to, message.commit));
+    let sent = leader.take_messages();
+    let sent = sent.iter().map(|message| (message.msg_type, message.to, message.commit));
     let append = MessageType::MsgAppend;
-    assert_eq!(told.collect::<Vec<_>>(), [(append, 2, 2), (append, 3, 2)]);
+    assert_eq!(sent.collect::<Vec<_>>(), [(append, 2, 2), (append, 3, 2)]);
 
     assert_eq!(leader.take_committed(), [], "it is not applied before it is kept here too");
     leader.persist();

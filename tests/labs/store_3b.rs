@@ -90,8 +90,8 @@ fn test_basic_conf_change_3b() {
 async fn leader_refuses_to_leave(lab: &Lab, region: u64, store: usize) {
     lab.must_transfer_leader(region, store).await;
     let peer = lab.peer_on(region, store).await.expect("it leads");
-    let told = lab.change_peer(region, ConfChangeType::RemoveNode, peer).await;
-    assert!(matches!(&told, Some(ScriptResponse::Refused(Refusal::Admin(_)))), "{told:?}");
+    let response = lab.change_peer(region, ConfChangeType::RemoveNode, peer).await;
+    assert!(matches!(&response, Some(ScriptResponse::Refused(Refusal::Admin(_)))), "{response:?}");
     let stays = lab.peer_on(region, store).await;
     assert_eq!(stays.map(|stays| stays.id), Some(peer.id));
 }
@@ -164,17 +164,19 @@ fn test_one_split_3b() {
         let store = lab.store_id(leader);
         let mut batch = WriteBatch::new();
         batch.put(ColumnFamily::Raw, data_key(b"k2"), Bytes::from("elsewhere"));
-        let told = lab
+        let response = lab
             .request(ScriptRequest { store, context, command: ScriptCommand::Write(batch) })
             .await;
-        let Some(ScriptResponse::Refused(Refusal::KeyNotInRegion { region, .. })) = told else {
-            panic!("a region took another's key: {told:?}")
+        let Some(ScriptResponse::Refused(Refusal::KeyNotInRegion { region, .. })) = response else {
+            panic!("a region took another's key: {response:?}")
         };
         assert_eq!(region.id, left.id);
         // A view carries its region, against which reads of other keys are refused.
         let command = ScriptCommand::Read(Consistency::Leader);
-        let told = lab.request(ScriptRequest { store, context, command }).await;
-        let Some(ScriptResponse::View(view)) = told else { panic!("no view of {left}: {told:?}") };
+        let response = lab.request(ScriptRequest { store, context, command }).await;
+        let Some(ScriptResponse::View(view)) = response else {
+            panic!("no view of {left}: {response:?}")
+        };
         assert!(view.region.contains_key(b"k1") && !view.region.contains_key(b"k2"));
 
         lab.must_have(5, "k100", "v100").await;

@@ -175,14 +175,14 @@ fn concurrent_2b_on_threads() {
 #[test]
 fn transfer_leader_3b_on_threads() {
     with_cluster(config(), |cluster| {
-        for heir in 1..=3 {
-            wait::until("the heir leads", || {
+        for transferee in 1..=3 {
+            wait::until("the transferee leads", || {
                 let (region, store) = cluster.look_up(b"")?;
-                if store == heir {
+                if store == transferee {
                     return Some(());
                 }
 
-                let peer = region.peers.iter().find(|peer| peer.store_id == heir).copied();
+                let peer = region.peers.iter().find(|peer| peer.store_id == transferee).copied();
                 let request = admin_request::Command::TransferLeader(TransferLeaderRequest {
                     peer,
                     ..TransferLeaderRequest::default()

@@ -48,11 +48,11 @@ async fn shuffle(cluster: &Cluster, draw: u64) -> Option<()> {
     let others: Vec<u64> =
         peers.iter().map(|peer| peer.store_id).filter(|store| *store != leader).collect();
 
-    let heir = others.get((draw >> 32) as usize % others.len().max(1))?;
+    let transferee = others.get((draw >> 32) as usize % others.len().max(1))?;
     let wish = json!({
         "name": "transfer-leader",
         "region_id": region.region.as_ref()?.id,
-        "to_store_id": heir,
+        "to_store_id": transferee,
     });
 
     let scheduler = cluster.address();

@@ -89,7 +89,7 @@ async fn without_tls_each_connection_of_a_caller_keeps_its_own_share() {
 
 #[test]
 fn servers_accept_the_protocol_name_that_the_previous_release_offers_for_a_caller() {
-    let security = Site::new().open().unwrap();
+    let security = TlsSetup::new().open().unwrap();
     let tls = security.0.credentials.as_ref().unwrap().current();
 
     assert!(tls.server_config.alpn_protocols.contains(&b"skerry-caller".to_vec()));

@@ -81,7 +81,7 @@ func addPatroniUser(t *testing.T, tenant *cluster.Tenant) *clientv3.Client {
 type patroni struct {
 	*cluster.Process
 	t                      *testing.T
-	host, folder, programs string
+	host, directory, programs string
 }
 
 const patroniConfig = `
@@ -102,8 +102,8 @@ bootstrap:
 postgresql:
   listen: $host:10432
   connect_address: $host:10432
-  data_dir: $folder/data
-  pgpass: $folder/pgpass
+  data_dir: $directory/data
+  pgpass: $directory/pgpass
   bin_dir: $programs
   authentication: {superuser: {username: postgres}, replication: {username: replicator}}
   parameters: {unix_socket_directories: ""}
@@ -115,9 +115,9 @@ watchdog: {mode: "off"}
 func startPatroni(t *testing.T, tenant *cluster.Tenant) *patroni {
 	programs, _ := filepath.Glob("/usr/lib/postgresql/*/bin/postgres")
 	require.NotEmpty(t, programs, "PostgreSQL is not installed")
-	p := &patroni{t: t, host: cluster.NewHost(), folder: t.TempDir(), programs: filepath.Dir(programs[0])}
+	p := &patroni{t: t, host: cluster.NewHost(), directory: t.TempDir(), programs: filepath.Dir(programs[0])}
 	values := map[string]string{
-		"host": p.host, "folder": p.folder, "programs": p.programs, "ttl": fmt.Sprint(patroniTTL.Seconds()),
+		"host": p.host, "directory": p.directory, "programs": p.programs, "ttl": fmt.Sprint(patroniTTL.Seconds()),
 		"hosts":  strings.ReplaceAll(strings.Join(tenant.Endpoints, ","), "https://", ""),
 		"cacert": tenant.TLS.TrustedCAFile, "cert": tenant.TLS.CertFile, "key": tenant.TLS.KeyFile,
 	}
@@ -134,7 +134,7 @@ func startPatroni(t *testing.T, tenant *cluster.Tenant) *patroni {
 // crash ends Patroni and its PostgreSQL, and gives neither the time to tell the others.
 func (p *patroni) crash() {
 	p.Kill()
-	file := filepath.Join(p.folder, "data/postmaster.pid")
+	file := filepath.Join(p.directory, "data/postmaster.pid")
 	text, _ := os.ReadFile(file)
 	pid, _ := strconv.Atoi(strings.Split(string(text), "\n")[0])
 	if pid > 0 && syscall.Kill(pid, syscall.SIGQUIT) == nil {

@@ -251,8 +251,8 @@ func deadlock(ctx context.Context, it *cluster) error {
 	go func() { ends <- lock(ctx, first, kv.LockAlwaysWait, key("knot/b")) }()
 	go func() { ends <- lock(ctx, second, kv.LockAlwaysWait, key("knot/a")) }()
 	var found *tikverr.ErrDeadlock
-	told := errors.As(<-ends, &found)
-	return errors.Join(expect("a deadlock", told, true), first.Rollback(), second.Rollback())
+	isDeadlock := errors.As(<-ends, &found)
+	return errors.Join(expect("a deadlock", isDeadlock, true), first.Rollback(), second.Rollback())
 }
 
 func abandoned(ctx context.Context, it *cluster) error {

@@ -231,7 +231,7 @@ fn a_killed_benchmark_leaves_no_server_running() {
 
 #[test]
 fn batches_are_counted_and_the_started_servers_are_measured() {
-    let ended = bench(&["put", "get", "--separate"])
+    let output = bench(&["put", "get", "--separate"])
         .args("--api batch --batch-size 16 --value-size 1000 --operations 300 --duration 45")
         .run_to_end();
     output.assert_success();

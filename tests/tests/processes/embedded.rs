@@ -238,7 +238,7 @@ fn an_embedded_cluster_runs_its_backup_schedule_also_after_it_is_opened_again() 
     let settings = Settings::read(&file).expect("the file is valid");
     let scheduler = ([127, 0, 0, 1], port).into();
     let db = Db::with_backups(&settings, BACKUPS).expect("three servers start");
-    ctl(scheduler, &format!("backup every 1s {folder}")).assert_success();
+    ctl(scheduler, &format!("backup every 1s {location}")).assert_success();
     db.close().expect("it closes");
 
     let db = Db::with_backups(&settings, BACKUPS).expect("it opens again");

@@ -51,10 +51,10 @@ fn ctl_moves_replicas_and_drains_a_store() {
 
     let (held, leader) = places(&region);
     let free = *all.iter().find(|store| !held.contains(store)).expect("three of four hold it");
-    let heir = *held.iter().find(|store| Some(**store) != leader).expect("two follow");
+    let transferee = *held.iter().find(|store| Some(**store) != leader).expect("two follow");
 
-    ctl(scheduler, &format!("operator add transfer-leader {id} {heir}")).assert_success();
-    wait::until("the heir leads", || (look().1 == Some(heir)).then_some(()));
+    ctl(scheduler, &format!("operator add transfer-leader {id} {transferee}")).assert_success();
+    wait::until("the transferee leads", || (look().1 == Some(transferee)).then_some(()));
 
     let old = leader.expect("a ready region is led");
     ctl(scheduler, &format!("operator add transfer-peer {id} {old} {free}")).assert_success();

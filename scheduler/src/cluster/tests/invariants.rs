@@ -97,7 +97,7 @@ fn without_location_labels_no_store_is_closer_than_another() {
 #[test]
 fn a_fit_does_not_depend_on_the_order_of_its_replicas() {
     let world = three_stores();
-    let book = book(&[("pd/more", "1 follower")]);
+    let config = rule_config(&[("pd/more", "1 follower")]);
     let stores: Vec<_> = world.cluster.placement.store_records().iter().collect();
     let served = |order: [usize; 3]| {
         let replicas = order.map(|index| FitReplica { store: stores[index], is_voter: true });

@@ -287,9 +287,9 @@ impl Runner {
             Command::Tick => {
                 let now = self.now();
                 let decision = self.cluster.tick(now);
-                let mut told = self.carry_out(context, decision, |_| String::new())?;
-                told.truncate(told.trim_end().len());
-                told += if told.is_empty() { "" } else { "\n" };
+                let mut output = self.carry_out(context, decision, |_| String::new())?;
+                output.truncate(output.trim_end().len());
+                output += if output.is_empty() { "" } else { "\n" };
                 let stores: Vec<StoreId> = self
                     .cluster
                     .placement
@@ -299,7 +299,7 @@ impl Runner {
                     .collect();
                 for store in stores {
                     for region in self.cluster.placement.take_queued_steps(store, usize::MAX) {
-                        told += &self.tell(context, region, store)?;
+                        output += &self.push_next_step(context, region, store)?;
                     }
                 }
                 Ok(output)

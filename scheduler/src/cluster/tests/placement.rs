@@ -501,8 +501,11 @@ impl World {
         let cluster = &mut self.cluster;
         match command {
             Command::Wish { region, what } => {
-                let decision =
-                    cluster.placement.add_operator(RegionId::new(*region), &parse_wish(what), now);
+                let decision = cluster.placement.add_operator(
+                    RegionId::new(*region),
+                    &parse_admin_request(what),
+                    now,
+                );
                 Ok(self.take(decision)? + "\n")
             }
             Command::Cancel { region } => {

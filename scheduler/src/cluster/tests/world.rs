@@ -128,7 +128,7 @@ impl World {
         }
         let now = self.now();
         self.cluster.placement.region_heartbeat(report, now).expect("the truth is accepted");
-        self.tell(id, store)
+        self.next_instruction(id, store)
     }
 
     /// Makes leaders report the replicas on these stores as down, or as back up.
@@ -179,7 +179,7 @@ impl World {
         let mut instructions = Vec::new();
         for store in stores {
             for region in self.cluster.placement.take_queued_steps(store, usize::MAX) {
-                told.extend(self.tell(region, store));
+                instructions.extend(self.next_instruction(region, store));
             }
         }
         instructions

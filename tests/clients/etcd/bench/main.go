@@ -175,8 +175,8 @@ func (s *servers) Errorf(text string, values ...any) { s.Logf(text, values...); 
 func (s *servers) Fatalf(text string, values ...any) { s.Errorf(text, values...); s.stop() }
 
 func (s *servers) TempDir() string {
-	folder, err := os.MkdirTemp("", "skerry-bench-")
+	directory, err := os.MkdirTemp("", "skerry-bench-")
 	cluster.Check(s, err)
-	s.Cleanup(func() { os.RemoveAll(folder) })
-	return folder
+	s.Cleanup(func() { os.RemoveAll(directory) })
+	return directory
 }

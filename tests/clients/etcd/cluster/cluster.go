@@ -41,7 +41,7 @@ type Node struct {
 
 // Start returns once all nodes are ready.
 func Start(t T, options Options) *Cluster {
-	c, folder := &Cluster{}, t.TempDir()
+	c, directory := &Cluster{}, t.TempDir()
 	var schedulers []string
 	for i := range options.Size {
 		c.Hosts = append(c.Hosts, NewHost())
@@ -51,12 +51,12 @@ func Start(t T, options Options) *Cluster {
 	}
 	c.Schedulers = strings.Join(schedulers, ",")
 	if options.TLS {
-		c.Certs = filepath.Join(folder, "certs")
+		c.Certs = filepath.Join(directory, "certs")
 		_, err := Run(program(), "cert", "create", "--dir", c.Certs, "localhost,"+strings.Join(c.Hosts, ","))
 		Check(t, err)
 	}
 	spawn := func(name, setting string, words ...string) *Process {
-		data := filepath.Join(folder, name)
+		data := filepath.Join(directory, name)
 		config := slices.Concat(options.Config, []string{setting, fmt.Sprint("scheduler.replicas-max = ", options.Size),
 			`storage.disk-reserve-size = "0B"`, `storage.disk-free-min = "512MiB"`})
 		Check(t, os.WriteFile(data+".toml", []byte(strings.Join(config, "\n")), 0o600))

@@ -21,7 +21,7 @@ const Used = "this test runs on Skerry"
 type Access struct {
 	Hosts      []string
 	Schedulers string
-	// The folder of certificates, if the cluster has TLS.
+	// The directory of certificates, if the cluster has TLS.
 	Certs string
 }
 

@@ -47,6 +47,6 @@ fn permits_never_exceed_their_capacity_and_no_request_starves() {
             }
         });
 
-        assert!(impatiently(permits.acquire(BYTES_MAX)).is_some(), "capacity was lost");
+        assert!(poll_once(permits.acquire(BYTES_MAX)).is_some(), "capacity was lost");
     });
 }

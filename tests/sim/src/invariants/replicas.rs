@@ -406,7 +406,7 @@ pub(super) fn count_events(
         ("merge by snapshot", has_grown && status.is_installing),
         ("freeze by snapshot", before.is_installing && !is_frozen(before) && is_frozen(status)),
         ("thaw", is_frozen(before) && !is_frozen(status)),
-        ("frozen replica told of its end", {
+        ("frozen replica notified of its removal", {
             is_frozen(status)
                 && status.is_destroying
                 && !before.is_destroying

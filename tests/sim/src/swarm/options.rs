@@ -150,7 +150,7 @@ const TARGETED_FAULTS: &[&str] = &[
     "fault: disrupted merge",
     "fault: disrupted transfer",
     "fault: executor hangs",
-    "fault: ignorant heir",
+    "fault: leader with the lowest max_ts",
     "fault: interrupted start",
     "fault: leaders deposed unawares",
     "fault: old copy of the scheduler",

@@ -157,7 +157,7 @@ impl World {
         let lowest = candidates.into_iter().min_by_key(|(max_ts, peer)| (*max_ts, peer.id));
         let Some((_, transferee)) = lowest else { return };
 
-        self.trace.count("fault: ignorant heir");
+        self.trace.count("fault: leader with the lowest max_ts");
         self.trace.log(self.now, "!", || {
             format!("{region} goes to {transferee}, which has the lowest max_ts")
         });

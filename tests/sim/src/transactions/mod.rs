@@ -601,7 +601,7 @@ impl World {
                     delay += self.rng.below(CONNECTION_TIMEOUT - 100 * MILLISECOND);
                 }
                 STRAGGLER_PER_MILLE..LEADER_CHANGE_THRESHOLD
-                    if self.settings.is_enabled("fault: ignorant heir") =>
+                    if self.settings.is_enabled("fault: leader with the lowest max_ts") =>
                 {
                     self.transfer_to_lowest_max_ts(region);
                     delay += self.rng.below(100 * MILLISECOND);

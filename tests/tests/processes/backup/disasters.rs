@@ -151,10 +151,12 @@ fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probe
 
     // Only the log has these.
     EtcdTestClient::new(source.etcd_address()).put("k", "v").unwrap();
-    run(from, "keyspace rename old shop");
-    run(from, "quota set keyspace/shop 7GiB");
-    run(from, "config set server.slow-request-threshold 777ms");
-    until("it is reported", || (json(from, "etcd show default")["revision"] == 2).then_some(()));
+    ctl_ok(from, "keyspace rename old shop");
+    ctl_ok(from, "quota set keyspace/shop 7GiB");
+    ctl_ok(from, "config set server.slow-request-threshold 777ms");
+    until("it is reported", || {
+        (ctl_json(from, "etcd show default")["revision"] == 2).then_some(())
+    });
     reach(beside, "standby", now(from));
     source.kill();
 

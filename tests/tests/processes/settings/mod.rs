@@ -25,10 +25,10 @@ fn a_changed_setting_overrides_the_file_until_it_is_unset() {
     let launch = env.playground().flag("--config", &file);
     let process = launch.start();
     let address = process.addresses().scheduler;
-    let get = |key: &str| told(address, &format!("config get {key}"));
+    let get = |key: &str| ctl_ok(address, &format!("config get {key}"));
     assert_eq!(get("max-store-down-time"), "10m0s");
-    told(address, "config set max-store-down-time 90s");
-    told(address, "config set high-space-ratio 0.7");
+    ctl_ok(address, "config set max-store-down-time 90s");
+    ctl_ok(address, "config set high-space-ratio 0.7");
     assert_eq!(get("max-store-down-time"), "1m30s");
     assert_eq!(get("high-space-ratio"), "0.7");
     process.stop().assert_success();
@@ -43,14 +43,14 @@ fn a_changed_setting_overrides_the_file_until_it_is_unset() {
     assert!(!log.contains("high-space-ratio"), "the file says nothing about it: {log}");
     let shown = ctl_ok(address, "config show");
     assert!(shown.lines().any(|line| line.contains("1m30s") && line.ends_with("10m0s")), "{shown}");
-    let back = told(address, "config unset max-store-down-time");
+    let back = ctl_ok(address, "config unset max-store-down-time");
     assert_eq!(back, "max-store-down-time is 10m0s again, as the configuration says");
     process.stop().assert_success();
 
     let process = launch.start();
     assert_eq!(get("max-store-down-time"), "10m0s");
     assert!(!process.stderr().contains("wins over"), "{}", process.stderr());
-    told(address, "config set hot-region-delay 2m");
+    ctl_ok(address, "config set hot-region-delay 2m");
     assert_eq!(get("hot-region-delay"), "2m0s");
     ctl(address, "config get gc-life-time").assert_refused(&["configuration file"]);
     ctl(address, "config set store-limits 7").assert_refused(&["store-limit?"]);

@@ -92,7 +92,7 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
         ctl(at, &format!("config set {words}")).assert_failed(&[reason]);
     }
     assert!(set(&first, "report-interval 30s").contains("is 30s on all stores"));
-    assert_eq!(told(at, "config get report-interval"), "30s");
+    assert_eq!(ctl_ok(at, "config get report-interval"), "30s");
     set(&first, "region-size-max 1GiB");
     second.kill();
     assert!(set(&first, "split-size 500MiB").contains(&format!("store {id} is not responding")));
@@ -133,7 +133,8 @@ fn a_store_refuses_overrides_that_ctl_has_not_checked() {
     assert_ne!(config["storage"]["data-dir"], "/x");
     assert_eq!(config["storage"]["lock-wait-ms"], 7);
     assert!(
-        !told(at, "config unset split-size data-dir log.level log-gc-interval").contains("refuses")
+        !ctl_ok(at, "config unset split-size data-dir log.level log-gc-interval")
+            .contains("refuses")
     );
 }
 
@@ -253,7 +254,7 @@ fn background_work_starts_and_changes_its_pace() {
     until_metric(&process, "skerry_raft_sleeping_replicas", |count| count == 0);
     set(&process, "scrub-interval 1s");
     until_logged(&process, "the background check has found no corruption");
-    told(at, "config unset scrub-interval");
+    ctl_ok(at, "config unset scrub-interval");
     set(&process, "disk-reserve-size 1MiB");
     until_metric(&process, "skerry_disk_reserve_bytes", |bytes| bytes == 1 << 20);
 

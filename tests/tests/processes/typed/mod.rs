@@ -1,6 +1,6 @@
 //! Checks that every documented command works.
 //!
-//! 1. `typed/told.rs` collects it: from the documents, the program's own messages and `make help`.
+//! 1. `typed/snippets.rs` collects it: from the documents, the program's own messages and `make help`.
 //! 2. A command of the program runs, in a shell, in an empty directory, against a cluster of this test: its address
 //!    takes the place of the usual one. Placeholders such as `ID` are variables of that shell ([`Runner::values`]).
 //! 3. A server runs until it is ready, and keeps running if the next command starts a server too.
@@ -12,7 +12,7 @@
 //! `make verify PART=processes FILTER="documented_command --nocapture"` prints what was done with each.
 
 mod listed;
-mod told;
+mod snippets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;
@@ -25,7 +25,7 @@ use skerry_tests::process::{Launcher, Process, TestEnv, binary, free_ports};
 use skerry_tests::snippets::DOCUMENTED_SCHEDULER_ADDRESS;
 use skerry_tests::wait::Stopwatch;
 use skerry_tests::{client, python, report_skipped};
-use told::{Grammar, Kind, Snippet};
+use snippets::{Grammar, Kind, Snippet};
 
 /// Seconds that a command may take: many times what the slowest needs.
 const TIMEOUT: &str = "60";
@@ -55,8 +55,8 @@ struct Runner<'a> {
     started: usize,
 }
 
-impl<'a> Stage<'a> {
-    fn new(env: &'a TestEnv, grammar: &'a Grammar) -> Stage<'a> {
+impl<'a> Runner<'a> {
+    fn new(env: &'a TestEnv, grammar: &'a Grammar) -> Runner<'a> {
         let quick = "[server]\nstore-heartbeat-interval = '200ms'\n\
                      [scheduler]\nleader-schedule-limit = 0\n";
         let launch = env.replicated_playground().flag("--stores", "4");
@@ -72,7 +72,7 @@ impl<'a> Stage<'a> {
         std::fs::set_permissions(client, Permissions::from_mode(0o755))
             .expect("the path is writable");
 
-        let verbs = told::verbs();
+        let verbs = snippets::verbs();
         Runner { env, grammar, verbs, cluster, servers: Vec::new(), scheduler: None, started: 0 }
     }
 
@@ -167,7 +167,8 @@ impl<'a> Stage<'a> {
             (Kind::Rust, _) => self.rust(&snippet.text),
             (Kind::Shell, _) if snippet.text.contains('\n') => self.script(&snippet.text),
             (Kind::Shell, entry) => {
-                let mut words = snippet.text.split(' ').skip_while(|word| told::is_setting(word));
+                let mut words =
+                    snippet.text.split(' ').skip_while(|word| snippets::is_setting(word));
                 match (words.next(), words.next()) {
                     (Some("make"), _) => {
                         self.make(&snippet.text)?;
@@ -298,7 +299,7 @@ impl<'a> Stage<'a> {
         // The dots stand for any verb.
         let command = command.replace(" ...", "");
         for word in self.words(&command)?.iter().filter(|word| *word != "make") {
-            match word.split_once('=').filter(|_| told::is_setting(word)) {
+            match word.split_once('=').filter(|_| snippets::is_setting(word)) {
                 Some((name, _)) if !is_read(name) => return Err(format!("nothing reads {name}")),
                 None if !self.verbs.contains(word) => {
                     return Err(format!("`make help` has no {word}"));
@@ -308,7 +309,7 @@ impl<'a> Stage<'a> {
         }
 
         let dry = command.replacen("make", "make --no-print-directory -n", 1);
-        let printed = self.shell(&format!("cd '{}'; {dry}", told::root().display()))?;
+        let printed = self.shell(&format!("cd '{}'; {dry}", snippets::root().display()))?;
         let runs = printed.lines().filter_map(|line| line.trim().strip_prefix("exec "));
         runs.filter(|run| run.contains("/skerry")).try_for_each(|run| self.check_arguments(run))
     }
@@ -338,7 +339,7 @@ impl<'a> Stage<'a> {
         // The snippets use relative paths; everything else in this process uses absolute ones.
         std::env::set_current_dir(self.env.path("")).expect("it is there");
         let result = run();
-        std::env::set_current_dir(told::root()).expect("it is there");
+        std::env::set_current_dir(snippets::root()).expect("it is there");
         result.map_err(|error| error.to_string())
     }
 }
@@ -376,7 +377,7 @@ fn is_read(name: &str) -> bool {
         "*.sh",
     ]);
 
-    search.current_dir(told::root()).status().expect("git searches").success()
+    search.current_dir(snippets::root()).status().expect("git searches").success()
 }
 
 /// Code without white space and comments.
@@ -436,7 +437,7 @@ fn rust_lines() -> [Lines; 3] {
 #[test]
 fn every_documented_command_works() {
     let grammar = Grammar::of_program();
-    let snippets = told::find_all(&grammar);
+    let snippets = snippets::find_all(&grammar);
     let env = TestEnv::new();
     let mut runner = Runner::new(&env, &grammar);
 

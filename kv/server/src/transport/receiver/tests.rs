@@ -54,7 +54,7 @@ impl World {
         let incoming = Security::default().accept(listener);
         let incoming = divert_raft_connections(incoming, 4_000, move || Some(receiver.clone()));
         tokio::spawn(incoming.count());
-        World { store, resolver, space, stop, address, _home: home }
+        World { store, resolver, space, stop, address, _directory: directory }
     }
 
     /// Sends `bytes` on a new connection, and returns all answers.
