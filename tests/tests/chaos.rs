@@ -140,72 +140,6 @@ fn cut_connections(cluster: &Cluster, leader: usize, fault: Fault, draw: u64) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_stores_lose_nothing_and_histories_stay_linearizable() {
-    let seconds = chaos_seconds();
-    let seed = chaos_seed();
-
-    let cluster = Cluster::builder().separate_processes(1, 3).proxies().start();
-    let bank = WatchedBank::start(cluster.address(), seed).await;
-    let load = HistoryLoad::start(cluster.address(), CLIENTS, seed);
-
-    let watch = Stopwatch::start();
-    let mut draw = seed;
-    let mut happened: Vec<(Fault, u64)> = Vec::new();
-    while watch.elapsed() < Duration::from_secs(seconds) {
-        draw = splitmix64(draw);
-        let fault = Fault::after(happened.len());
-        with_fault(&cluster, cluster.leader(), fault, draw, || {
-            happened.push((fault, load.now()));
-            sleep_for(Duration::from_millis(200 + (draw >> 16) % 2_500));
-        });
-
-        let before = load.acknowledged();
-        until("clients make progress after a fault", || {
-            (load.acknowledged() > before + 50).then_some(())
-        });
-        cluster.assert_alive();
-        sleep_for_async(Duration::from_millis((draw >> 32) % 2_000)).await;
-    }
-
-    let report = load.finish(cluster.address());
-    println!("chaos: the mirror of the bank stayed correct through {}", bank.stop().await);
-    cluster.wait_until_replicated(3);
-    cluster.stop();
-
-    let mut pauses: Vec<Duration> = happened
-        .iter()
-        .filter(|(fault, _)| *fault == Fault::LeaderKilled)
-        .filter_map(|(_, moment)| report.recovery_time_after(*moment))
-        .collect();
-    pauses.sort();
-    let checked = report.checked;
-    for fault in Fault::ALL {
-        let count = happened.iter().filter(|(other, _)| *other == fault).count();
-        println!("chaos: {fault:?}: {count} times");
-    }
-    println!(
-        "chaos: {} operations acknowledged, {} unknown, {} refused, on {} keys: every history is linearizable",
-        checked.done, checked.unknown, checked.refused, checked.keys
-    );
-
-    if let Some(longest) = pauses.last() {
-        let reference = format!(
-            "goal: at most 3 s; median of {}: {:.2?}",
-            pauses.len(),
-            pauses[pauses.len() / 2]
-        );
-        report_measurement("longest pause of writes after a leader is killed", longest, &reference);
-    }
-    report_measurement(
-        "operations per second under faults",
-        &(checked.done as u64 / seconds),
-        "goal: above 20",
-    );
-
-    assert!(checked.done > 50 * happened.len(), "too few operations to mean anything");
-}
-
 /// A cluster with many mostly idle regions, and the clients that record its history.
 struct IdleRegions {
     load: HistoryLoad,
@@ -262,16 +196,6 @@ impl IdleRegions {
 }
 
 #[test]
-fn idle_regions_stay_linearizable_under_pauses_partitions_and_kills() {
-    let mut run = IdleRegions::start(Cluster::builder().separate_processes(1, 3).proxies().start());
-    let watch = Stopwatch::start();
-    while run.faults < LEASE_FAULTS.len() || watch.elapsed().as_secs() < chaos_seconds() {
-        run.inject_next_fault();
-    }
-    run.finish();
-}
-
-#[test]
 #[ignore = "nightly"]
 fn idle_regions_stay_linearizable_during_an_upgrade() {
     let Some(before) = text_from_environment("SKERRY_BEFORE").map(PathBuf::from) else {
@@ -321,4 +245,89 @@ fn an_isolated_leader_is_replaced() {
     cluster.heal_partitions();
     until("it has what it missed", || ledger.verify_at_store(&cluster, former));
     cluster.stop();
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn killed_stores_lose_nothing_and_histories_stay_linearizable() {
+        let seconds = chaos_seconds();
+        let seed = chaos_seed();
+
+        let cluster = Cluster::builder().separate_processes(1, 3).proxies().start();
+        let bank = WatchedBank::start(cluster.address(), seed).await;
+        let load = HistoryLoad::start(cluster.address(), CLIENTS, seed);
+
+        let watch = Stopwatch::start();
+        let mut draw = seed;
+        let mut happened: Vec<(Fault, u64)> = Vec::new();
+        while watch.elapsed() < Duration::from_secs(seconds) {
+            draw = splitmix64(draw);
+            let fault = Fault::after(happened.len());
+            with_fault(&cluster, cluster.leader(), fault, draw, || {
+                happened.push((fault, load.now()));
+                sleep_for(Duration::from_millis(200 + (draw >> 16) % 2_500));
+            });
+
+            let before = load.acknowledged();
+            until("clients make progress after a fault", || {
+                (load.acknowledged() > before + 50).then_some(())
+            });
+            cluster.assert_alive();
+            sleep_for_async(Duration::from_millis((draw >> 32) % 2_000)).await;
+        }
+
+        let report = load.finish(cluster.address());
+        println!("chaos: the mirror of the bank stayed correct through {}", bank.stop().await);
+        cluster.wait_until_replicated(3);
+        cluster.stop();
+
+        let mut pauses: Vec<Duration> = happened
+            .iter()
+            .filter(|(fault, _)| *fault == Fault::LeaderKilled)
+            .filter_map(|(_, moment)| report.recovery_time_after(*moment))
+            .collect();
+        pauses.sort();
+        let checked = report.checked;
+        for fault in Fault::ALL {
+            let count = happened.iter().filter(|(other, _)| *other == fault).count();
+            println!("chaos: {fault:?}: {count} times");
+        }
+        println!(
+            "chaos: {} operations acknowledged, {} unknown, {} refused, on {} keys: every history is linearizable",
+            checked.done, checked.unknown, checked.refused, checked.keys
+        );
+
+        if let Some(longest) = pauses.last() {
+            let reference = format!(
+                "goal: at most 3 s; median of {}: {:.2?}",
+                pauses.len(),
+                pauses[pauses.len() / 2]
+            );
+            report_measurement(
+                "longest pause of writes after a leader is killed",
+                longest,
+                &reference,
+            );
+        }
+        report_measurement(
+            "operations per second under faults",
+            &(checked.done as u64 / seconds),
+            "goal: above 20",
+        );
+
+        assert!(checked.done > 50 * happened.len(), "too few operations to mean anything");
+    }
+
+    #[test]
+    fn idle_regions_stay_linearizable_under_pauses_partitions_and_kills() {
+        let mut run =
+            IdleRegions::start(Cluster::builder().separate_processes(1, 3).proxies().start());
+        let watch = Stopwatch::start();
+        while run.faults < LEASE_FAULTS.len() || watch.elapsed().as_secs() < chaos_seconds() {
+            run.inject_next_fault();
+        }
+        run.finish();
+    }
 }

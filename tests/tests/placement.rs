@@ -153,8 +153,6 @@ fn print_measurement(sentence: &str) {
     println!("placement: {sentence}");
 }
 
-// ---- A store dies -----------------------------------------------------------------------------------
-
 /// Waits until no replica is left on `dead`, and returns how long that took.
 fn until_healed(cluster: &Cluster, dead: u64) -> Duration {
     let watch = Stopwatch::start();
@@ -191,60 +189,6 @@ fn until_cleaned(cluster: &Cluster, number: usize) {
         own.iter().all(known).then_some(())
     });
 }
-
-#[test]
-fn replicas_of_a_dead_store_are_replaced() {
-    let size = Size::wanted();
-    let cluster = spread_cluster(size, size.regions);
-    let writers = steady_writers(&cluster).start();
-    let victim = 1;
-    let id = cluster.store_id(victim);
-    let held = Placement::fetch(cluster.address()).replica_counts()[&id];
-
-    cluster.store(victim).kill();
-    let healed = until_healed(&cluster, id);
-    print_measurement(&format!(
-        "killed a store with {held} of {} regions: all have three replicas on live stores after {healed:?} \
-         (a store counts as down after {} ms)",
-        size.regions, size.down_ms
-    ));
-    report_measurement(
-        "time to replace the replicas of a dead store",
-        &healed,
-        "goal: at most 60 s",
-    );
-
-    // It comes back with replicas that are not wanted any more.
-    let stale = Stopwatch::start();
-    cluster.store(victim).start();
-    until("it is up", || (state_of(&cluster, id) == "Up").then_some(()));
-    until_cleaned(&cluster, victim);
-    print_measurement(&format!(
-        "the killed store came back and had no stale replicas after {:?}",
-        stale.elapsed()
-    ));
-    assert_eq!(cluster.try_store_id(victim), Some(id), "it is the same store");
-    until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
-
-    // The same, and this time its disk is gone.
-    let wiped = Stopwatch::start();
-    cluster.store(victim).wipe();
-    until_healed(&cluster, id);
-    cluster.store(victim).start();
-    print_measurement(&format!(
-        "with an empty disk it rejoined {:?} after it was killed",
-        wiped.elapsed()
-    ));
-    let new = cluster.store_id(victim);
-    assert_ne!(new, id, "a store without its disk is another store");
-    assert_eq!(state_of(&cluster, id), "Tombstone");
-    until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
-    cluster.assert_alive();
-    writers.finish();
-    cluster.stop();
-}
-
-// ---- A store is empty -------------------------------------------------------------------------------
 
 /// Writes `bytes` into each of `parts` equal key ranges.
 fn fill(cluster: &Cluster, parts: usize, bytes: usize) {
@@ -286,82 +230,6 @@ fn count_finished_operators(cluster: &Cluster) -> BTreeMap<String, usize> {
     }
     counts
 }
-
-#[test]
-fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
-    let size = Size::wanted();
-    let cluster =
-        Cluster::builder().separate_processes(1, STORES).config(&size.configuration()).start();
-    let scheduler = cluster.address();
-
-    // Three stores have everything; the fourth has nothing until the balancers may begin.
-    ctl(scheduler, "scheduler pause all 3600").assert_success();
-    split_evenly(scheduler, size.regions_to_spread);
-    fill(&cluster, size.regions_to_spread, size.region_bytes);
-
-    let stores = all_up(&cluster);
-    assert_eq!(stores.len(), STORES);
-    until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
-
-    // Moves go at a fixed rate. Beside writers that fill the cores, their share would depend on the machine's speed.
-    let writers = steady_writers(&cluster).pause_ms(20).start();
-    sleep_for(size.measured / 3);
-    let rate_before = writers.rate_over(size.measured);
-
-    let before = Placement::fetch(scheduler);
-    let least = moves_needed(&before, &stores);
-
-    let watch = Stopwatch::start();
-    let written = writers.acknowledged();
-
-    ctl(scheduler, "scheduler pause all 0").assert_success();
-    until_within(MOVE_TIMEOUT, "stores are balanced within 10 %", || {
-        let (most, fewest) = next_look(&cluster).max_and_min_replicas(&stores);
-        ((most - fewest) * 10 <= (most + fewest) / 2).then_some(())
-    });
-
-    let even_after = watch.elapsed();
-    let rate = (writers.acknowledged() - written) as f64 / even_after.as_secs_f64();
-    let settled = until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
-    let moves = (settled.conf_changes() - before.conf_changes()) / CHANGES_PER_MOVE;
-
-    print_measurement(&format!(
-        "{} regions of {} KiB on three stores, a fourth empty: balanced within 10 % after {even_after:?}, {moves} moves \
-         (the fewest possible: {least}); held at the end: {:?}",
-        before.regions.len(),
-        size.region_bytes >> 10,
-        settled.replica_counts().values().collect::<Vec<_>>()
-    ));
-    report_measurement("time to fill an empty store", &even_after, "goal: at most 60 s");
-    report_measurement(
-        "writes per second while a store is filled",
-        &rate,
-        &format!("goal: 70 % of the {rate_before:.0} before"),
-    );
-
-    assert!(
-        moves * 10 <= least as u64 * 12,
-        "{moves} moves where {least} do: {:#?}",
-        count_finished_operators(&cluster)
-    );
-
-    let busy = steady_writers(&cluster).pause_ms(0).start();
-    sleep_for(size.rest);
-    let rested = Placement::fetch(scheduler);
-    assert_eq!(
-        rested.conf_changes(),
-        settled.conf_changes(),
-        "something moved without need: {:#?}",
-        count_finished_operators(&cluster)
-    );
-    print_measurement(&format!("then no replica moved for {:?}, under load", size.rest));
-
-    writers.finish();
-    busy.finish();
-    cluster.stop();
-}
-
-// ---- A store leaves ---------------------------------------------------------------------------------
 
 /// Opens a store's data, and returns its regions other than tombstones and whether it has any pair.
 fn found_on_disk(cluster: &Cluster, number: usize) -> (Vec<u64>, bool) {
@@ -425,8 +293,6 @@ fn an_offline_store_is_drained() {
     cluster.stop();
 }
 
-// ---- The scheduler dies -----------------------------------------------------------------------------
-
 /// Fetches timestamps in a loop until stopped. Returns their number and the highest.
 async fn take_timestamps(address: SocketAddr, is_over: Arc<AtomicBool>) -> (u64, Ts) {
     const BATCH: u32 = 100;
@@ -472,71 +338,202 @@ fn assert_no_voter_missing(placement: &Placement) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killing_the_scheduler_during_moves_loses_no_replica_or_write() {
-    let size = Size::wanted();
-    let cluster = spread_cluster(size, size.regions);
-    let scheduler = cluster.address();
+mod slow {
+    use super::*;
 
-    // There is always something to move.
-    for words in [
-        "config set region-schedule-limit 8",
-        "scheduler add shuffle-region",
-        "scheduler add shuffle-leader",
-    ] {
-        ctl(scheduler, words).assert_success();
-    }
+    #[test]
+    fn replicas_of_a_dead_store_are_replaced() {
+        let size = Size::wanted();
+        let cluster = spread_cluster(size, size.regions);
+        let writers = steady_writers(&cluster).start();
+        let victim = 1;
+        let id = cluster.store_id(victim);
+        let held = Placement::fetch(cluster.address()).replica_counts()[&id];
 
-    let writers = steady_writers(&cluster).start();
-    let is_over = Arc::new(AtomicBool::new(false));
-    let taking = tokio::spawn(take_timestamps(scheduler, is_over.clone()));
-    let before = Placement::fetch(scheduler);
+        cluster.store(victim).kill();
+        let healed = until_healed(&cluster, id);
+        print_measurement(&format!(
+            "killed a store with {held} of {} regions: all have three replicas on live stores after {healed:?} \
+         (a store counts as down after {} ms)",
+            size.regions, size.down_ms
+        ));
+        report_measurement(
+            "time to replace the replicas of a dead store",
+            &healed,
+            "goal: at most 60 s",
+        );
 
-    let mut draw = 2026;
-    let mut orphans = 0;
-    let mut written_alone = 0;
-    for _ in 0..size.scheduler_kills {
-        orphans += until("something is being moved", || {
-            let running = get_pd_json(scheduler, "/operators").as_array().map_or(0, Vec::len);
-            (running > 0).then_some(running)
-        });
-        draw = splitmix64(draw);
-        sleep_for_async(Duration::from_millis(draw % 300)).await;
+        // It comes back with replicas that are not wanted any more.
+        let stale = Stopwatch::start();
+        cluster.store(victim).start();
+        until("it is up", || (state_of(&cluster, id) == "Up").then_some(()));
+        until_cleaned(&cluster, victim);
+        print_measurement(&format!(
+            "the killed store came back and had no stale replicas after {:?}",
+            stale.elapsed()
+        ));
+        assert_eq!(cluster.try_store_id(victim), Some(id), "it is the same store");
+        until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
 
-        cluster.scheduler(0).kill();
-        let written = writers.acknowledged();
-        sleep_for_async(Duration::from_millis(100 + (draw >> 16) % 400)).await;
-        written_alone += writers.acknowledged() - written;
-
-        cluster.scheduler(0).start();
-        assert_no_voter_missing(&Placement::fetch(scheduler));
+        // The same, and this time its disk is gone.
+        let wiped = Stopwatch::start();
+        cluster.store(victim).wipe();
+        until_healed(&cluster, id);
+        cluster.store(victim).start();
+        print_measurement(&format!(
+            "with an empty disk it rejoined {:?} after it was killed",
+            wiped.elapsed()
+        ));
+        let new = cluster.store_id(victim);
+        assert_ne!(new, id, "a store without its disk is another store");
+        assert_eq!(state_of(&cluster, id), "Tombstone");
+        until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
         cluster.assert_alive();
+        writers.finish();
+        cluster.stop();
     }
 
-    for words in ["scheduler remove shuffle-region", "scheduler remove shuffle-leader"] {
-        ctl(scheduler, words).assert_success();
-    }
-    let after = until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
-    is_over.store(true, Ordering::Relaxed);
-    let (count, highest) = taking.await.expect("no timestamp went back");
+    #[test]
+    fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
+        let size = Size::wanted();
+        let cluster =
+            Cluster::builder().separate_processes(1, STORES).config(&size.configuration()).start();
+        let scheduler = cluster.address();
 
-    let kills = size.scheduler_kills;
-    print_measurement(&format!(
-        "killed the scheduler {kills} times while it moved replicas of {} regions ({orphans} operators under way at \
+        // Three stores have everything; the fourth has nothing until the balancers may begin.
+        ctl(scheduler, "scheduler pause all 3600").assert_success();
+        split_evenly(scheduler, size.regions_to_spread);
+        fill(&cluster, size.regions_to_spread, size.region_bytes);
+
+        let stores = all_up(&cluster);
+        assert_eq!(stores.len(), STORES);
+        until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
+
+        // Moves go at a fixed rate. Beside writers that fill the cores, their share would depend on the machine's
+        // speed.
+        let writers = steady_writers(&cluster).pause_ms(20).start();
+        sleep_for(size.measured / 3);
+        let rate_before = writers.rate_over(size.measured);
+
+        let before = Placement::fetch(scheduler);
+        let least = moves_needed(&before, &stores);
+
+        let watch = Stopwatch::start();
+        let written = writers.acknowledged();
+
+        ctl(scheduler, "scheduler pause all 0").assert_success();
+        until_within(MOVE_TIMEOUT, "stores are balanced within 10 %", || {
+            let (most, fewest) = next_look(&cluster).max_and_min_replicas(&stores);
+            ((most - fewest) * 10 <= (most + fewest) / 2).then_some(())
+        });
+
+        let even_after = watch.elapsed();
+        let rate = (writers.acknowledged() - written) as f64 / even_after.as_secs_f64();
+        let settled = until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
+        let moves = (settled.conf_changes() - before.conf_changes()) / CHANGES_PER_MOVE;
+
+        print_measurement(&format!(
+            "{} regions of {} KiB on three stores, a fourth empty: balanced within 10 % after {even_after:?}, {moves} moves \
+         (the fewest possible: {least}); held at the end: {:?}",
+            before.regions.len(),
+            size.region_bytes >> 10,
+            settled.replica_counts().values().collect::<Vec<_>>()
+        ));
+        report_measurement("time to fill an empty store", &even_after, "goal: at most 60 s");
+        report_measurement(
+            "writes per second while a store is filled",
+            &rate,
+            &format!("goal: 70 % of the {rate_before:.0} before"),
+        );
+
+        assert!(
+            moves * 10 <= least as u64 * 12,
+            "{moves} moves where {least} do: {:#?}",
+            count_finished_operators(&cluster)
+        );
+
+        let busy = steady_writers(&cluster).pause_ms(0).start();
+        sleep_for(size.rest);
+        let rested = Placement::fetch(scheduler);
+        assert_eq!(
+            rested.conf_changes(),
+            settled.conf_changes(),
+            "something moved without need: {:#?}",
+            count_finished_operators(&cluster)
+        );
+        print_measurement(&format!("then no replica moved for {:?}, under load", size.rest));
+
+        writers.finish();
+        busy.finish();
+        cluster.stop();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn killing_the_scheduler_during_moves_loses_no_replica_or_write() {
+        let size = Size::wanted();
+        let cluster = spread_cluster(size, size.regions);
+        let scheduler = cluster.address();
+
+        // There is always something to move.
+        for words in [
+            "config set region-schedule-limit 8",
+            "scheduler add shuffle-region",
+            "scheduler add shuffle-leader",
+        ] {
+            ctl(scheduler, words).assert_success();
+        }
+
+        let writers = steady_writers(&cluster).start();
+        let is_over = Arc::new(AtomicBool::new(false));
+        let taking = tokio::spawn(take_timestamps(scheduler, is_over.clone()));
+        let before = Placement::fetch(scheduler);
+
+        let mut draw = 2026;
+        let mut orphans = 0;
+        let mut written_alone = 0;
+        for _ in 0..size.scheduler_kills {
+            orphans += until("something is being moved", || {
+                let running = get_pd_json(scheduler, "/operators").as_array().map_or(0, Vec::len);
+                (running > 0).then_some(running)
+            });
+            draw = splitmix64(draw);
+            sleep_for_async(Duration::from_millis(draw % 300)).await;
+
+            cluster.scheduler(0).kill();
+            let written = writers.acknowledged();
+            sleep_for_async(Duration::from_millis(100 + (draw >> 16) % 400)).await;
+            written_alone += writers.acknowledged() - written;
+
+            cluster.scheduler(0).start();
+            assert_no_voter_missing(&Placement::fetch(scheduler));
+            cluster.assert_alive();
+        }
+
+        for words in ["scheduler remove shuffle-region", "scheduler remove shuffle-leader"] {
+            ctl(scheduler, words).assert_success();
+        }
+        let after = until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
+        is_over.store(true, Ordering::Relaxed);
+        let (count, highest) = taking.await.expect("no timestamp went back");
+
+        let kills = size.scheduler_kills;
+        print_measurement(&format!(
+            "killed the scheduler {kills} times while it moved replicas of {} regions ({orphans} operators under way at \
          the kills, {} changes of replicas in all): no region lost a replica",
-        size.regions,
-        after.conf_changes() - before.conf_changes()
-    ));
-    print_measurement(&format!(
-        "{count} timestamps, each above the one before; the highest {}",
-        highest.get()
-    ));
-    print_measurement(&format!(
-        "{written_alone} writes were acknowledged while the scheduler was away"
-    ));
+            size.regions,
+            after.conf_changes() - before.conf_changes()
+        ));
+        print_measurement(&format!(
+            "{count} timestamps, each above the one before; the highest {}",
+            highest.get()
+        ));
+        print_measurement(&format!(
+            "{written_alone} writes were acknowledged while the scheduler was away"
+        ));
 
-    assert!(written_alone > 0, "clients stood still without the scheduler");
+        assert!(written_alone > 0, "clients stood still without the scheduler");
 
-    writers.finish();
-    cluster.stop();
+        writers.finish();
+        cluster.stop();
+    }
 }

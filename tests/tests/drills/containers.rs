@@ -46,13 +46,17 @@ fn drill(name: &str, tools: &[&str]) {
     assert!(result.status.success(), "{}", String::from_utf8_lossy(&result.stderr));
 }
 
-#[test]
-fn the_chart_works_as_its_page_says() {
-    let control_plane = ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"];
-    drill("chart", &[control_plane, ["helm", "kubectl", "openssl", "weed"]].concat());
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn the_compose_file_makes_a_cluster() {
-    drill("compose", &["docker-compose"]);
+    #[test]
+    fn the_chart_works_as_its_page_says() {
+        let control_plane = ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"];
+        drill("chart", &[control_plane, ["helm", "kubectl", "openssl", "weed"]].concat());
+    }
+
+    #[test]
+    fn the_compose_file_makes_a_cluster() {
+        drill("compose", &["docker-compose"]);
+    }
 }

@@ -191,47 +191,52 @@ fn sections_with_blocks() -> VecDeque<String> {
     page.split("\n## ").filter(|section| section.contains("```")).map(String::from).collect()
 }
 
-#[test]
-fn the_production_page_works_as_written() {
-    if !skerry_tests::root::enter_root_namespaces() {
-        return;
-    }
-    let Some(machines) = Machines::boot(&["admin", "db1", "db2", "db3", "db4"]) else { return };
-    let mut sections = sections_with_blocks();
-    sections.retain(|section| !section.starts_with(OWN_AUTHORITY));
-    let mut operator = Operator { machines, sections };
-    operator.installs();
-    operator.monitors();
-    operator.backs_up();
-    operator.grows_and_shrinks();
-    assert!(operator.sections.is_empty(), "not typed: {:?}", operator.sections);
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn the_production_page_works_with_an_external_authority() {
-    if !skerry_tests::root::enter_root_namespaces() {
-        return;
+    #[test]
+    fn the_production_page_works_as_written() {
+        if !skerry_tests::root::enter_root_namespaces() {
+            return;
+        }
+        let Some(machines) = Machines::boot(&["admin", "db1", "db2", "db3", "db4"]) else { return };
+        let mut sections = sections_with_blocks();
+        sections.retain(|section| !section.starts_with(OWN_AUTHORITY));
+        let mut operator = Operator { machines, sections };
+        operator.installs();
+        operator.monitors();
+        operator.backs_up();
+        operator.grows_and_shrinks();
+        assert!(operator.sections.is_empty(), "not typed: {:?}", operator.sections);
     }
-    let Some(machines) = Machines::boot(&["admin", "db1", "db2", "db3"]) else { return };
-    let mut sections = sections_with_blocks();
-    sections
-        .retain(|section| section.starts_with("1. Install") || section.starts_with(OWN_AUTHORITY));
-    let mut operator = Operator { machines, sections };
-    operator.follow("1. Install");
-    operator.machines.run("admin", ISSUER);
-    assert!(operator.follow(OWN_AUTHORITY).ends_with("world\n"));
 
-    operator.machines.run("admin", ISSUER);
-    for host in ["db1", "db2", "db3"] {
-        let served = format!(
-            "openssl s_client -connect {host}:2379 < /dev/null 2> /dev/null | openssl x509"
-        );
-        operator.until(
-            &format!(
-                "[ \"$({served})\" = \"$(openssl x509 -in {host}/tls.crt)\" ] && echo renewed"
-            ),
-            "renewed",
-        );
+    #[test]
+    fn the_production_page_works_with_an_external_authority() {
+        if !skerry_tests::root::enter_root_namespaces() {
+            return;
+        }
+        let Some(machines) = Machines::boot(&["admin", "db1", "db2", "db3"]) else { return };
+        let mut sections = sections_with_blocks();
+        sections.retain(|section| {
+            section.starts_with("1. Install") || section.starts_with(OWN_AUTHORITY)
+        });
+        let mut operator = Operator { machines, sections };
+        operator.follow("1. Install");
+        operator.machines.run("admin", ISSUER);
+        assert!(operator.follow(OWN_AUTHORITY).ends_with("world\n"));
+
+        operator.machines.run("admin", ISSUER);
+        for host in ["db1", "db2", "db3"] {
+            let served = format!(
+                "openssl s_client -connect {host}:2379 < /dev/null 2> /dev/null | openssl x509"
+            );
+            operator.until(
+                &format!(
+                    "[ \"$({served})\" = \"$(openssl x509 -in {host}/tls.crt)\" ] && echo renewed"
+                ),
+                "renewed",
+            );
+        }
+        operator.until("skerry ctl health | grep -x healthy && echo passed", "passed");
     }
-    operator.until("skerry ctl health | grep -x healthy && echo passed", "passed");
 }

@@ -14,77 +14,85 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long clients may notice a slow disk.
 const NOTICED: Duration = Duration::from_secs(10);
 
-#[test]
-fn a_store_whose_disk_hangs_loses_leadership_and_exits() {
-    // A minute at full size, less in the smoke test.
-    let soon = if is_full_size() { "" } else { "[raftstore]\nhang-exit-timeout = '10s'\n" };
-    let Some(cluster) =
-        Cluster::builder().separate_processes(1, 3).config(soon).slow_disks().try_start()
-    else {
-        return;
-    };
+mod slow {
+    use super::*;
 
-    let writer = Workload::builder(cluster.address())
-        .writers(1)
-        .requests(RequestMode::WithoutRetries { timeout: Duration::from_secs(3) })
-        .start();
-    writer.wait_for_writes(1);
+    #[test]
+    fn a_store_whose_disk_hangs_loses_leadership_and_exits() {
+        // A minute at full size, less in the smoke test.
+        let soon = if is_full_size() { "" } else { "[raftstore]\nhang-exit-timeout = '10s'\n" };
+        let Some(cluster) =
+            Cluster::builder().separate_processes(1, 3).config(soon).slow_disks().try_start()
+        else {
+            return;
+        };
 
-    let leader = cluster.leader();
-    writer.reset_measurements();
-    let watch = Stopwatch::start();
-    cluster.store(leader).slow_disk().hang_syncs();
-    sleep_for(Duration::from_secs(1));
-    report_measurement(
-        "pause of writes when the leader's disk hangs",
-        &writer.longest_pause(),
-        "goal: at most 5 s",
-    );
-    if is_full_size() {
-        // Otherwise the exit alone, a minute later, could have caused the election.
-        assert!(cluster.store(leader).take_exit().is_none(), "writes resumed only after the exit");
+        let writer = Workload::builder(cluster.address())
+            .writers(1)
+            .requests(RequestMode::WithoutRetries { timeout: Duration::from_secs(3) })
+            .start();
+        writer.wait_for_writes(1);
+
+        let leader = cluster.leader();
+        writer.reset_measurements();
+        let watch = Stopwatch::start();
+        cluster.store(leader).slow_disk().hang_syncs();
+        sleep_for(Duration::from_secs(1));
+        report_measurement(
+            "pause of writes when the leader's disk hangs",
+            &writer.longest_pause(),
+            "goal: at most 5 s",
+        );
+        if is_full_size() {
+            // Otherwise the exit alone, a minute later, could have caused the election.
+            assert!(
+                cluster.store(leader).take_exit().is_none(),
+                "writes resumed only after the exit"
+            );
+        }
+
+        let output =
+            until_within(EXIT_TIMEOUT, "the process exits", || cluster.store(leader).take_exit());
+        output.assert_failed(&["hang-exit-timeout"]);
+        report_measurement(
+            "time until a store with a hanging disk exits",
+            &watch.elapsed(),
+            "goal: at most 90 s",
+        );
+
+        cluster.store(leader).slow_disk().set_sync_delay(Duration::ZERO);
+        cluster.store(leader).start();
+        cluster.wait_until_replicated(3);
+        println!("drill: {} writes by one client, none lost", writer.finish());
+        cluster.stop();
     }
 
-    let output =
-        until_within(EXIT_TIMEOUT, "the process exits", || cluster.store(leader).take_exit());
-    output.assert_failed(&["hang-exit-timeout"]);
-    report_measurement(
-        "time until a store with a hanging disk exits",
-        &watch.elapsed(),
-        "goal: at most 90 s",
-    );
+    #[test]
+    fn clients_keep_their_rate_while_one_disk_is_slow() {
+        let Some(cluster) = Cluster::builder().separate_processes(1, 3).slow_disks().try_start()
+        else {
+            return;
+        };
 
-    cluster.store(leader).slow_disk().set_sync_delay(Duration::ZERO);
-    cluster.store(leader).start();
-    cluster.wait_until_replicated(3);
-    println!("drill: {} writes by one client, none lost", writer.finish());
-    cluster.stop();
-}
+        let writers =
+            Workload::builder(cluster.address()).writers(8).value_size(1_000).pause_ms(0).start();
+        let window = Duration::from_secs(if is_full_size() { 10 } else { 2 });
+        sleep_for(window / 2);
+        let before = writers.rate_over(window);
 
-#[test]
-fn clients_keep_their_rate_while_one_disk_is_slow() {
-    let Some(cluster) = Cluster::builder().separate_processes(1, 3).slow_disks().try_start() else {
-        return;
-    };
+        let leader = cluster.leader();
 
-    let writers =
-        Workload::builder(cluster.address()).writers(8).value_size(1_000).pause_ms(0).start();
-    let window = Duration::from_secs(if is_full_size() { 10 } else { 2 });
-    sleep_for(window / 2);
-    let before = writers.rate_over(window);
+        for delay in [500, 4_000].map(Duration::from_millis) {
+            cluster.store(leader).slow_disk().set_sync_delay(delay);
+            sleep_for(NOTICED);
+            let rate = writers.rate_over(window);
+            let what = format!("writes per second while one disk takes {delay:?} to sync");
+            report_measurement(&what, &rate, &format!("goal: 70 % of the {before:.0} before"));
+        }
 
-    let leader = cluster.leader();
-
-    for delay in [500, 4_000].map(Duration::from_millis) {
-        cluster.store(leader).slow_disk().set_sync_delay(delay);
-        sleep_for(NOTICED);
-        let rate = writers.rate_over(window);
-        let what = format!("writes per second while one disk takes {delay:?} to sync");
-        report_measurement(&what, &rate, &format!("goal: 70 % of the {before:.0} before"));
+        until("another store leads", || (cluster.leader() != leader).then_some(()));
+        cluster.store(leader).slow_disk().set_sync_delay(Duration::ZERO);
+        writers.finish();
+        cluster.stop();
     }
-
-    until("another store leads", || (cluster.leader() != leader).then_some(()));
-    cluster.store(leader).slow_disk().set_sync_delay(Duration::ZERO);
-    writers.finish();
-    cluster.stop();
 }

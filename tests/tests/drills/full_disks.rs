@@ -123,49 +123,6 @@ fn free_space(cluster: &Cluster, ledger: &Ledger) {
     );
 }
 
-#[test]
-fn clients_fill_three_disks_and_no_store_exits() {
-    if !skerry_tests::root::enter_root_namespaces() {
-        return;
-    }
-    let large = number_from_environment("DRILL_DISK_MIB").unwrap_or(DISK_MIB);
-    let rounds = number_from_environment("DRILL_ROUNDS").unwrap_or(1);
-    let builder =
-        Cluster::builder().separate_processes(1, 3).small_disks(&[large, large * 3 / 4, large]);
-    let Some(cluster) = builder.try_start() else { return };
-    wait::until("the cluster is healthy", || cluster.ctl("health").status.success().then_some(()));
-
-    let ledger = Ledger::default();
-    for _ in 0..rounds {
-        fill_until_reported(&cluster, &ledger);
-        let pairs = ledger.acknowledged_keys().len();
-        assert!(pairs as u64 * VALUE_BYTES as u64 > large << 17, "full after only {pairs} pairs");
-        ledger.assert_no_lost_writes(cluster.address());
-        free_space(&cluster, &ledger);
-    }
-
-    fill(&cluster, &ledger);
-    for store in cluster.stores() {
-        store.kill();
-    }
-    for store in cluster.stores() {
-        store.start();
-    }
-    ledger.assert_no_lost_writes(cluster.address());
-    free_space(&cluster, &ledger);
-
-    // The smallest disk is still full of data whose deletion it has missed. It must recover without help.
-    let mut router = Router::new(cluster.address(), wait::WAIT_TIMEOUT);
-    for key in ledger.acknowledged_keys().into_iter().skip(10) {
-        assert_eq!(send(&mut router, &ledger, &ledger.begin_delete(key)), Written::Done);
-    }
-    wait::until_within(SPACE_TIMEOUT, "the smallest store has caught up", || {
-        wait::sleep_for(PAUSE);
-        ledger.verify_at_store(&cluster, 1)
-    });
-    cluster.assert_alive();
-}
-
 /// Starts three nodes on small disks. Also returns the number of the node that leads all regions and the schedulers.
 fn nodes_with_one_leader() -> Option<(Cluster, usize)> {
     if !skerry_tests::root::enter_root_namespaces() {
@@ -211,100 +168,6 @@ fn until_health_says(cluster: &Cluster, text: &str) -> String {
         let health = cluster.ctl("health").stdout;
         if health.contains(text) { Ok(health) } else { Err(health) }
     })
-}
-
-#[test]
-fn one_full_disk_of_three_stops_no_write_and_its_store_catches_up() {
-    let Some((cluster, full)) = nodes_with_one_leader() else { return };
-    let full_id = cluster.store_id(full);
-    let filler = cluster.store(full).small_disk().fill_leaving(10);
-    let health = until_health_says(&cluster, "has a full disk");
-    assert!(!health.contains("refuse"), "{health}");
-    wait::until("its leaders have moved", || {
-        let regions = cluster.regions().ok()?;
-        let has_moved = |leader: Option<Peer>| leader.is_some_and(|peer| peer.store_id != full_id);
-        regions.iter().all(|region| has_moved(region.leader)).then_some(())
-    });
-
-    // More than the free space of that disk.
-    let before = cluster.store(full).disk_bytes();
-    let ledger = Ledger::default();
-    ledger.write(cluster.address(), 0..400, VALUE_BYTES);
-    assert_all_apis_write(&cluster, full);
-    let growth = cluster.store(full).disk_bytes().saturating_sub(before);
-    assert!(growth < 4 << 20, "the full store has grown by {growth} bytes");
-
-    // It applies the writes that it has missed after the destruction, so it has the leader delete them.
-    cluster.ctl("raw put y1 missed");
-    assert!(cluster.ctl("raw get y1").stdout.contains("missed"));
-    let mut store =
-        TikvClient::new(EtcdTestClient::new(cluster.store(full).addresses().store).channel());
-    let destroy =
-        UnsafeDestroyRangeRequest { context: None, start_key: "y".into(), end_key: "z".into() };
-    let error = block_on(store.unsafe_destroy_range(destroy)).unwrap().into_inner().error;
-    assert_eq!(error, "");
-    assert!(!cluster.ctl("raw get y1").stdout.contains("missed"));
-
-    std::fs::remove_file(filler).expect("it is there");
-    wait::until("it has caught up", || ledger.verify_at_store(&cluster, full));
-    cluster.wait_until_replicated(3);
-    cluster.assert_alive();
-}
-
-#[test]
-fn a_full_and_a_dead_store_of_three_refuse_new_data_and_take_deletes() {
-    let Some((cluster, full)) = nodes_with_one_leader() else { return };
-    cluster.store(full).small_disk().fill_leaving(15);
-    until_health_says(&cluster, "has a full disk");
-    assert_all_apis_write(&cluster, full);
-
-    let dead = (full + 1) % 3;
-    let reason = format!(
-        "out of disk space on store {}, and no response from store {}",
-        cluster.store_id(full),
-        cluster.store_id(dead)
-    );
-    cluster.store(dead).kill();
-    until_health_says(&cluster, "regions refuse new data");
-    wait::until_ok("a put is refused", || {
-        let error = cluster.ctl("raw put apple green").stderr;
-        if error.contains(&reason) { Ok(()) } else { Err(error) }
-    });
-    cluster.ctl_ok("raw delete apple");
-    cluster.ctl_ok("txn delete alice");
-
-    cluster.store(dead).start();
-    assert_all_apis_write(&cluster, full);
-}
-
-/// The node restarts itself if it writes before it has released its reserve.
-#[test]
-fn writes_continue_when_the_leading_node_runs_out_of_disk() {
-    let Some((cluster, full)) = nodes_with_one_leader() else { return };
-    let other = (full + 1) % 3;
-    let address = cluster.store(other).scheduler_address();
-    let ledger = Ledger::default();
-
-    let filler = cluster.store(full).small_disk().fill();
-    ledger.write(address, 0..200, VALUE_BYTES);
-    assert_all_apis_write(&cluster, other);
-
-    std::fs::remove_file(filler).expect("it is there");
-    wait::until("it has caught up", || {
-        cluster.assert_alive();
-        ledger.verify_at_store(&cluster, full)
-    });
-}
-
-#[test]
-fn a_node_starts_on_a_disk_without_a_free_byte() {
-    let Some((cluster, full)) = nodes_with_one_leader() else { return };
-    cluster.store(full).kill();
-    cluster.store(full).small_disk().fill();
-
-    cluster.store(full).start();
-    assert_all_apis_write(&cluster, full);
-    cluster.assert_alive();
 }
 
 /// Another program, not a client, takes all the free space, and the stores are killed.
@@ -360,50 +223,203 @@ fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
     running.stop().assert_success();
 }
 
-/// The transactional keys exceed the budget of one attempt. One follower is sent no entries, so it needs the leaders to
-/// delete the raw keys too, which lie in several keyspaces.
-#[test]
-fn a_range_of_several_keyspaces_is_destroyed_on_exhausted_disks() {
-    if !skerry_tests::root::enter_root_namespaces() {
-        return;
-    }
-    let config = "[storage]\napi-version = 2\ndisk-reserve-size = '0B'\n";
-    let builder = Cluster::builder().separate_processes(1, 3).config(config).small_disks(&[500; 3]);
-    let Some(cluster) = builder.try_start() else { return };
-    cluster.wait_until_replicated(3);
+mod slow {
+    use super::*;
 
-    let client = block_on(Client::connect(&cluster.address().to_string())).unwrap();
-    let keyspaces = [0_u32, 7, 70_000].map(|id| client.in_keyspace(KeyspaceId::try_from(id).ok()));
-    block_on(async {
+    #[test]
+    fn clients_fill_three_disks_and_no_store_exits() {
+        if !skerry_tests::root::enter_root_namespaces() {
+            return;
+        }
+        let large = number_from_environment("DRILL_DISK_MIB").unwrap_or(DISK_MIB);
+        let rounds = number_from_environment("DRILL_ROUNDS").unwrap_or(1);
+        let builder =
+            Cluster::builder().separate_processes(1, 3).small_disks(&[large, large * 3 / 4, large]);
+        let Some(cluster) = builder.try_start() else { return };
+        wait::until("the cluster is healthy", || {
+            cluster.ctl("health").status.success().then_some(())
+        });
+
+        let ledger = Ledger::default();
+        for _ in 0..rounds {
+            fill_until_reported(&cluster, &ledger);
+            let pairs = ledger.acknowledged_keys().len();
+            assert!(
+                pairs as u64 * VALUE_BYTES as u64 > large << 17,
+                "full after only {pairs} pairs"
+            );
+            ledger.assert_no_lost_writes(cluster.address());
+            free_space(&cluster, &ledger);
+        }
+
+        fill(&cluster, &ledger);
+        for store in cluster.stores() {
+            store.kill();
+        }
+        for store in cluster.stores() {
+            store.start();
+        }
+        ledger.assert_no_lost_writes(cluster.address());
+        free_space(&cluster, &ledger);
+
+        // The smallest disk is still full of data whose deletion it has missed. It must recover without help.
+        let mut router = Router::new(cluster.address(), wait::WAIT_TIMEOUT);
+        for key in ledger.acknowledged_keys().into_iter().skip(10) {
+            assert_eq!(send(&mut router, &ledger, &ledger.begin_delete(key)), Written::Done);
+        }
+        wait::until_within(SPACE_TIMEOUT, "the smallest store has caught up", || {
+            wait::sleep_for(PAUSE);
+            ledger.verify_at_store(&cluster, 1)
+        });
+        cluster.assert_alive();
+    }
+
+    #[test]
+    fn one_full_disk_of_three_stops_no_write_and_its_store_catches_up() {
+        let Some((cluster, full)) = nodes_with_one_leader() else { return };
+        let full_id = cluster.store_id(full);
+        let filler = cluster.store(full).small_disk().fill_leaving(10);
+        let health = until_health_says(&cluster, "has a full disk");
+        assert!(!health.contains("refuse"), "{health}");
+        wait::until("its leaders have moved", || {
+            let regions = cluster.regions().ok()?;
+            let has_moved =
+                |leader: Option<Peer>| leader.is_some_and(|peer| peer.store_id != full_id);
+            regions.iter().all(|region| has_moved(region.leader)).then_some(())
+        });
+
+        // More than the free space of that disk.
+        let before = cluster.store(full).disk_bytes();
+        let ledger = Ledger::default();
+        ledger.write(cluster.address(), 0..400, VALUE_BYTES);
+        assert_all_apis_write(&cluster, full);
+        let growth = cluster.store(full).disk_bytes().saturating_sub(before);
+        assert!(growth < 4 << 20, "the full store has grown by {growth} bytes");
+
+        // It applies the writes that it has missed after the destruction, so it has the leader delete them.
+        cluster.ctl("raw put y1 missed");
+        assert!(cluster.ctl("raw get y1").stdout.contains("missed"));
+        let mut store =
+            TikvClient::new(EtcdTestClient::new(cluster.store(full).addresses().store).channel());
+        let destroy =
+            UnsafeDestroyRangeRequest { context: None, start_key: "y".into(), end_key: "z".into() };
+        let error = block_on(store.unsafe_destroy_range(destroy)).unwrap().into_inner().error;
+        assert_eq!(error, "");
+        assert!(!cluster.ctl("raw get y1").stdout.contains("missed"));
+
+        std::fs::remove_file(filler).expect("it is there");
+        wait::until("it has caught up", || ledger.verify_at_store(&cluster, full));
+        cluster.wait_until_replicated(3);
+        cluster.assert_alive();
+    }
+
+    #[test]
+    fn a_full_and_a_dead_store_of_three_refuse_new_data_and_take_deletes() {
+        let Some((cluster, full)) = nodes_with_one_leader() else { return };
+        cluster.store(full).small_disk().fill_leaving(15);
+        until_health_says(&cluster, "has a full disk");
+        assert_all_apis_write(&cluster, full);
+
+        let dead = (full + 1) % 3;
+        let reason = format!(
+            "out of disk space on store {}, and no response from store {}",
+            cluster.store_id(full),
+            cluster.store_id(dead)
+        );
+        cluster.store(dead).kill();
+        until_health_says(&cluster, "regions refuse new data");
+        wait::until_ok("a put is refused", || {
+            let error = cluster.ctl("raw put apple green").stderr;
+            if error.contains(&reason) { Ok(()) } else { Err(error) }
+        });
+        cluster.ctl_ok("raw delete apple");
+        cluster.ctl_ok("txn delete alice");
+
+        cluster.store(dead).start();
+        assert_all_apis_write(&cluster, full);
+    }
+
+    /// The node restarts itself if it writes before it has released its reserve.
+    #[test]
+    fn writes_continue_when_the_leading_node_runs_out_of_disk() {
+        let Some((cluster, full)) = nodes_with_one_leader() else { return };
+        let other = (full + 1) % 3;
+        let address = cluster.store(other).scheduler_address();
+        let ledger = Ledger::default();
+
+        let filler = cluster.store(full).small_disk().fill();
+        ledger.write(address, 0..200, VALUE_BYTES);
+        assert_all_apis_write(&cluster, other);
+
+        std::fs::remove_file(filler).expect("it is there");
+        wait::until("it has caught up", || {
+            cluster.assert_alive();
+            ledger.verify_at_store(&cluster, full)
+        });
+    }
+
+    #[test]
+    fn a_node_starts_on_a_disk_without_a_free_byte() {
+        let Some((cluster, full)) = nodes_with_one_leader() else { return };
+        cluster.store(full).kill();
+        cluster.store(full).small_disk().fill();
+
+        cluster.store(full).start();
+        assert_all_apis_write(&cluster, full);
+        cluster.assert_alive();
+    }
+
+    /// The transactional keys exceed the budget of one attempt. One follower is sent no entries, so it needs the
+    /// leaders to delete the raw keys too, which lie in several keyspaces.
+    #[test]
+    fn a_range_of_several_keyspaces_is_destroyed_on_exhausted_disks() {
+        if !skerry_tests::root::enter_root_namespaces() {
+            return;
+        }
+        let config = "[storage]\napi-version = 2\ndisk-reserve-size = '0B'\n";
+        let builder =
+            Cluster::builder().separate_processes(1, 3).config(config).small_disks(&[500; 3]);
+        let Some(cluster) = builder.try_start() else { return };
+        cluster.wait_until_replicated(3);
+
+        let client = block_on(Client::connect(&cluster.address().to_string())).unwrap();
+        let keyspaces =
+            [0_u32, 7, 70_000].map(|id| client.in_keyspace(KeyspaceId::try_from(id).ok()));
+        block_on(async {
+            for keyspace in &keyspaces {
+                keyspace.raw().put("apple", "red").await.unwrap();
+                keyspace.raw().put("pear", "green").await.unwrap();
+            }
+            let mut txn = client.begin().await.unwrap();
+            for number in 0..700 {
+                txn.put(format!("{number:01000}"), "value").unwrap();
+            }
+            txn.commit().await.unwrap();
+        });
+        // The scan waits until all keys are committed.
+        cluster.ctl_ok("txn count");
+
+        for store in cluster.stores() {
+            store.small_disk().fill_leaving(1);
+        }
+        wait::until("single deletes are refused", || block_on(client.raw().delete("plum")).err());
+
+        for store in cluster.stores() {
+            let mut store = TikvClient::new(EtcdTestClient::new(store.addresses().store).channel());
+            let start_key = "r\0\0\0b".into();
+            let request =
+                UnsafeDestroyRangeRequest { context: None, start_key, end_key: "y".into() };
+            assert_eq!(
+                block_on(store.unsafe_destroy_range(request)).unwrap().into_inner().error,
+                ""
+            );
+        }
+
+        assert_eq!(cluster.ctl("txn count").stdout, "0");
+        assert_eq!(cluster.ctl_ok("raw get apple"), "red");
         for keyspace in &keyspaces {
-            keyspace.raw().put("apple", "red").await.unwrap();
-            keyspace.raw().put("pear", "green").await.unwrap();
+            assert_eq!(block_on(keyspace.raw().get("pear")).unwrap(), None);
         }
-        let mut txn = client.begin().await.unwrap();
-        for number in 0..700 {
-            txn.put(format!("{number:01000}"), "value").unwrap();
-        }
-        txn.commit().await.unwrap();
-    });
-    // The scan waits until all keys are committed.
-    cluster.ctl_ok("txn count");
-
-    for store in cluster.stores() {
-        store.small_disk().fill_leaving(1);
+        cluster.assert_alive();
     }
-    wait::until("single deletes are refused", || block_on(client.raw().delete("plum")).err());
-
-    for store in cluster.stores() {
-        let mut store = TikvClient::new(EtcdTestClient::new(store.addresses().store).channel());
-        let start_key = "r\0\0\0b".into();
-        let request = UnsafeDestroyRangeRequest { context: None, start_key, end_key: "y".into() };
-        assert_eq!(block_on(store.unsafe_destroy_range(request)).unwrap().into_inner().error, "");
-    }
-
-    assert_eq!(cluster.ctl("txn count").stdout, "0");
-    assert_eq!(cluster.ctl_ok("raw get apple"), "red");
-    for keyspace in &keyspaces {
-        assert_eq!(block_on(keyspace.raw().get("pear")).unwrap(), None);
-    }
-    cluster.assert_alive();
 }

@@ -22,73 +22,6 @@ const FULL: &str = "snapshot-bytes-per-second = \"19200KiB\"";
 /// The clients write more than the log may keep while the snapshot is under way.
 const SHORT: &str = "snapshot-bytes-per-second = \"16MiB\"\nlog-gc-count-max = 50";
 
-#[test]
-fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
-    let (bytes, settings, timeout) = if is_full_size() {
-        (6 << 30, FULL, Duration::from_secs(1_800))
-    } else {
-        (40 << 20, SHORT, 3 * WAIT_TIMEOUT)
-    };
-
-    let configuration =
-        format!("[raftstore]\n{settings}\n[scheduler]\nregion-schedule-limit = 0\n");
-    let mut cluster = Cluster::builder().separate_processes(1, 3).config(&configuration).start();
-    let tenant = serde_json::json!({ "name": NAME, "quota_bytes": QUOTA_BYTES_MAX }).to_string();
-    assert_eq!(http_with_body(cluster.address(), "POST", "/pd/api/v1/etcd", &tenant).0, 200);
-
-    cluster.add_store().start();
-    let clients = [0, 1, 2, 3]
-        .map(|store| EtcdTestClient::new(cluster.store(store).etcd_address()).tenant(NAME));
-
-    let values = bytes / VALUE_BYTES;
-    for number in 0..values {
-        block_on(clients[0].kv().put(pair(number))).expect("the tenant is filled");
-    }
-
-    let before = tenant_region(&cluster);
-    let id = before.region.unwrap_or_default().id;
-    let from = before.leader.unwrap_or_default().store_id;
-    let to = cluster.store_id(3);
-
-    cluster.ctl(&format!("operator add transfer-peer {id} {from} {to}")).assert_success();
-    let watch = Stopwatch::start();
-    let has_moved = AtomicBool::new(false);
-
-    std::thread::scope(|scope| {
-        let should_continue = || !has_moved.load(Ordering::Relaxed) && watch.elapsed() < timeout;
-        for (store, client) in clients.iter().enumerate() {
-            scope.spawn(move || write_and_read(client, store, should_continue));
-        }
-        while should_continue() {
-            wait::sleep_for(Duration::from_millis(200));
-            let peers = tenant_region(&cluster).region.unwrap_or_default().peers;
-            has_moved.store(peers.iter().all(|peer| peer.store_id != from), Ordering::Relaxed);
-        }
-    });
-
-    assert!(has_moved.into_inner(), "the replica has not moved");
-    let memory = (0..4).map(|store| cluster.store(store).resident_bytes() >> 20).max().unwrap_or(0);
-    println!(
-        "drill: {} MiB moved in {:.0?}; the largest process has {memory} MiB",
-        bytes >> 20,
-        watch.elapsed()
-    );
-
-    assert_eq!(
-        cluster.store(3).log().matches("snapshot installed").count(),
-        1,
-        "{}",
-        cluster.store(3).log()
-    );
-
-    for PutRequest { key, value, .. } in (0..values).step_by(16).map(pair) {
-        let found =
-            clients[3].range(RangeRequest { key, serializable: true, ..Default::default() });
-        assert!(found.expect("the new replica reads").kvs[0].value == value);
-    }
-    cluster.stop();
-}
-
 /// Its value cannot be compressed.
 fn pair(number: usize) -> PutRequest {
     let mut rng = Rng::new(number as u64);
@@ -128,4 +61,79 @@ fn write_and_read(client: &EtcdTestClient, store: usize, should_continue: impl F
     println!(
         "drill: the client of store {store} wrote and read {count} times, the slowest in {longest:.2?}"
     );
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
+        let (bytes, settings, timeout) = if is_full_size() {
+            (6 << 30, FULL, Duration::from_secs(1_800))
+        } else {
+            (40 << 20, SHORT, 3 * WAIT_TIMEOUT)
+        };
+
+        let configuration =
+            format!("[raftstore]\n{settings}\n[scheduler]\nregion-schedule-limit = 0\n");
+        let mut cluster =
+            Cluster::builder().separate_processes(1, 3).config(&configuration).start();
+        let tenant =
+            serde_json::json!({ "name": NAME, "quota_bytes": QUOTA_BYTES_MAX }).to_string();
+        assert_eq!(http_with_body(cluster.address(), "POST", "/pd/api/v1/etcd", &tenant).0, 200);
+
+        cluster.add_store().start();
+        let clients = [0, 1, 2, 3]
+            .map(|store| EtcdTestClient::new(cluster.store(store).etcd_address()).tenant(NAME));
+
+        let values = bytes / VALUE_BYTES;
+        for number in 0..values {
+            block_on(clients[0].kv().put(pair(number))).expect("the tenant is filled");
+        }
+
+        let before = tenant_region(&cluster);
+        let id = before.region.unwrap_or_default().id;
+        let from = before.leader.unwrap_or_default().store_id;
+        let to = cluster.store_id(3);
+
+        cluster.ctl(&format!("operator add transfer-peer {id} {from} {to}")).assert_success();
+        let watch = Stopwatch::start();
+        let has_moved = AtomicBool::new(false);
+
+        std::thread::scope(|scope| {
+            let should_continue =
+                || !has_moved.load(Ordering::Relaxed) && watch.elapsed() < timeout;
+            for (store, client) in clients.iter().enumerate() {
+                scope.spawn(move || write_and_read(client, store, should_continue));
+            }
+            while should_continue() {
+                wait::sleep_for(Duration::from_millis(200));
+                let peers = tenant_region(&cluster).region.unwrap_or_default().peers;
+                has_moved.store(peers.iter().all(|peer| peer.store_id != from), Ordering::Relaxed);
+            }
+        });
+
+        assert!(has_moved.into_inner(), "the replica has not moved");
+        let memory =
+            (0..4).map(|store| cluster.store(store).resident_bytes() >> 20).max().unwrap_or(0);
+        println!(
+            "drill: {} MiB moved in {:.0?}; the largest process has {memory} MiB",
+            bytes >> 20,
+            watch.elapsed()
+        );
+
+        assert_eq!(
+            cluster.store(3).log().matches("snapshot installed").count(),
+            1,
+            "{}",
+            cluster.store(3).log()
+        );
+
+        for PutRequest { key, value, .. } in (0..values).step_by(16).map(pair) {
+            let found =
+                clients[3].range(RangeRequest { key, serializable: true, ..Default::default() });
+            assert!(found.expect("the new replica reads").kvs[0].value == value);
+        }
+        cluster.stop();
+    }
 }

@@ -123,84 +123,89 @@ async fn commit(client: &TransactionClient, number: u64) -> tikv_client::Result<
     txn.commit().await.map(drop)
 }
 
-#[test]
-fn clients_survive_transfers_and_kills_of_the_scheduler_leader() {
-    let cluster = Cluster::builder().separate_processes(3, 1).start();
-    cluster.ctl("ready --wait 60").assert_success();
+mod slow {
+    use super::*;
 
-    let clients = Clients::start(cluster.scheduler(1).scheduler_address().to_string());
-    let load = SchedulerLoad::start(cluster.scheduler(2).scheduler_address());
-    assert_eq!(clients.errors(), []);
+    #[test]
+    fn clients_survive_transfers_and_kills_of_the_scheduler_leader() {
+        let cluster = Cluster::builder().separate_processes(3, 1).start();
+        cluster.ctl("ready --wait 60").assert_success();
 
-    let rounds = if is_full_size() { 20 } else { 2 };
-    let mut hand_overs = Vec::new();
-    let mut kills = Vec::new();
-    for _ in 0..rounds {
-        load.wait_for_progress();
-        cluster.ctl("scheduler members transfer").assert_success();
-        hand_overs.push(load.wait_for_progress());
-        assert_eq!(clients.errors(), [], "at a hand-over");
-        sleep_for(BETWEEN / 3);
-    }
+        let clients = Clients::start(cluster.scheduler(1).scheduler_address().to_string());
+        let load = SchedulerLoad::start(cluster.scheduler(2).scheduler_address());
+        assert_eq!(clients.errors(), []);
 
-    for _ in 0..rounds {
-        let leader = cluster.scheduler_leader();
-        cluster.scheduler(leader).kill();
-        let pause = load.wait_for_progress();
-        let errors = clients.errors();
-        for (name, error) in errors.iter() {
-            println!("drill: in a pause of {pause:.2?}, {name}: {error}")
+        let rounds = if is_full_size() { 20 } else { 2 };
+        let mut hand_overs = Vec::new();
+        let mut kills = Vec::new();
+        for _ in 0..rounds {
+            load.wait_for_progress();
+            cluster.ctl("scheduler members transfer").assert_success();
+            hand_overs.push(load.wait_for_progress());
+            assert_eq!(clients.errors(), [], "at a hand-over");
+            sleep_for(BETWEEN / 3);
         }
-        assert!(errors.is_empty() || pause >= Duration::from_secs(1) || !is_full_size());
-        kills.push(pause);
-        cluster.scheduler(leader).spawn();
-        cluster.wait_until_schedulers_healthy();
-        sleep_for(BETWEEN);
+
+        for _ in 0..rounds {
+            let leader = cluster.scheduler_leader();
+            cluster.scheduler(leader).kill();
+            let pause = load.wait_for_progress();
+            let errors = clients.errors();
+            for (name, error) in errors.iter() {
+                println!("drill: in a pause of {pause:.2?}, {name}: {error}")
+            }
+            assert!(errors.is_empty() || pause >= Duration::from_secs(1) || !is_full_size());
+            kills.push(pause);
+            cluster.scheduler(leader).spawn();
+            cluster.wait_until_schedulers_healthy();
+            sleep_for(BETWEEN);
+        }
+
+        hand_overs.sort();
+        kills.sort();
+        println!(
+            "drill: {rounds} of each under {:?}; longest leader transfer {:.2?}",
+            clients.names,
+            hand_overs[rounds - 1]
+        );
+        report_measurement(
+            "median pause of timestamps at a leader transfer",
+            &hand_overs[rounds / 2],
+            "goal: at most 50 ms",
+        );
+        report_measurement(
+            "median pause of timestamps at a kill",
+            &kills[rounds / 2],
+            "goal: at most 1 s",
+        );
+        report_measurement(
+            "longest pause of timestamps at a kill",
+            &kills[rounds - 1],
+            "goal: at most 2 s",
+        );
+
+        println!("drill: {} commits, none lost", load.finish());
     }
 
-    hand_overs.sort();
-    kills.sort();
-    println!(
-        "drill: {rounds} of each under {:?}; longest leader transfer {:.2?}",
-        clients.names,
-        hand_overs[rounds - 1]
-    );
-    report_measurement(
-        "median pause of timestamps at a leader transfer",
-        &hand_overs[rounds / 2],
-        "goal: at most 50 ms",
-    );
-    report_measurement(
-        "median pause of timestamps at a kill",
-        &kills[rounds / 2],
-        "goal: at most 1 s",
-    );
-    report_measurement(
-        "longest pause of timestamps at a kill",
-        &kills[rounds - 1],
-        "goal: at most 2 s",
-    );
+    #[test]
+    fn a_scheduler_leader_whose_disk_hangs_is_replaced() {
+        let Some(cluster) = Cluster::builder().separate_processes(3, 1).slow_disks().try_start()
+        else {
+            return;
+        };
 
-    println!("drill: {} commits, none lost", load.finish());
-}
+        cluster.ctl(&format!("scheduler members transfer {}", cluster.address())).assert_success();
+        let load = SchedulerLoad::start(cluster.address());
+        load.wait_for_progress();
 
-#[test]
-fn a_scheduler_leader_whose_disk_hangs_is_replaced() {
-    let Some(cluster) = Cluster::builder().separate_processes(3, 1).slow_disks().try_start() else {
-        return;
-    };
+        cluster.scheduler(0).slow_disk().hang_syncs();
+        until("another member leads", || (cluster.scheduler_leader() != 0).then_some(()));
+        report_measurement(
+            "pause of timestamps when the leader's disk hangs",
+            &load.wait_for_progress(),
+            "goal: at most 2 s",
+        );
 
-    cluster.ctl(&format!("scheduler members transfer {}", cluster.address())).assert_success();
-    let load = SchedulerLoad::start(cluster.address());
-    load.wait_for_progress();
-
-    cluster.scheduler(0).slow_disk().hang_syncs();
-    until("another member leads", || (cluster.scheduler_leader() != 0).then_some(()));
-    report_measurement(
-        "pause of timestamps when the leader's disk hangs",
-        &load.wait_for_progress(),
-        "goal: at most 2 s",
-    );
-
-    load.finish();
+        load.finish();
+    }
 }

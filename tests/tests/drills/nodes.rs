@@ -26,78 +26,82 @@ fn until_healthy(cluster: &Cluster) {
     });
 }
 
-#[test]
-fn three_nodes_recover_from_faults_without_an_operator() {
-    let cluster =
-        Cluster::builder().proxies().config(if is_full_size() { "" } else { QUICK }).start();
-    until_healthy(&cluster);
-    let load = SchedulerLoad::start(cluster.address());
-    let outage = Duration::from_secs(if is_full_size() { 10 } else { 2 });
+mod slow {
+    use super::*;
 
-    let report = |what: &str, cluster: &Cluster| {
-        let healing = Stopwatch::start();
-        until_healthy(cluster);
-        println!(
-            "drill: {what}: healthy after {:.1?}, timestamps paused {:.2?}",
-            healing.elapsed(),
-            load.wait_for_progress()
-        );
-    };
+    #[test]
+    fn three_nodes_recover_from_faults_without_an_operator() {
+        let cluster =
+            Cluster::builder().proxies().config(if is_full_size() { "" } else { QUICK }).start();
+        until_healthy(&cluster);
+        let load = SchedulerLoad::start(cluster.address());
+        let outage = Duration::from_secs(if is_full_size() { 10 } else { 2 });
 
-    for offset in 0..if is_full_size() { 2 } else { 1 } {
-        let victim = |cluster: &Cluster| (cluster.scheduler_leader() + offset) % 3;
-        let role = ["leader", "follower"][offset];
-        let served = |what: &str| {
-            let watch = Stopwatch::start();
-            let pause = load.wait_for_progress();
+        let report = |what: &str, cluster: &Cluster| {
+            let healing = Stopwatch::start();
+            until_healthy(cluster);
             println!(
-                "drill: {role} {what}: commits after {:.2?}, timestamps paused {pause:.2?}",
-                watch.elapsed()
+                "drill: {what}: healthy after {:.1?}, timestamps paused {:.2?}",
+                healing.elapsed(),
+                load.wait_for_progress()
             );
         };
 
-        let killed = victim(&cluster);
-        cluster.store(killed).kill();
-        served("killed");
-        cluster.store(killed).spawn();
-        report("started again", &cluster);
+        for offset in 0..if is_full_size() { 2 } else { 1 } {
+            let victim = |cluster: &Cluster| (cluster.scheduler_leader() + offset) % 3;
+            let role = ["leader", "follower"][offset];
+            let served = |what: &str| {
+                let watch = Stopwatch::start();
+                let pause = load.wait_for_progress();
+                println!(
+                    "drill: {role} {what}: commits after {:.2?}, timestamps paused {pause:.2?}",
+                    watch.elapsed()
+                );
+            };
 
-        let frozen = victim(&cluster);
-        cluster.store(frozen).freeze();
-        served("frozen");
-        sleep_for(outage);
-        cluster.store(frozen).thaw();
-        report("thawed", &cluster);
+            let killed = victim(&cluster);
+            cluster.store(killed).kill();
+            served("killed");
+            cluster.store(killed).spawn();
+            report("started again", &cluster);
 
-        let isolated = victim(&cluster);
-        cluster.isolate(isolated);
-        sleep_for(outage);
-        served("cut off for a while");
-        cluster.heal_partitions();
-        report("connected again", &cluster);
+            let frozen = victim(&cluster);
+            cluster.store(frozen).freeze();
+            served("frozen");
+            sleep_for(outage);
+            cluster.store(frozen).thaw();
+            report("thawed", &cluster);
 
-        let wiped = victim(&cluster);
-        cluster.store(wiped).wipe();
-        cluster.store(wiped).spawn();
-        until("its new store runs", || {
-            cluster.store(wiped).log().contains("store serves").then_some(())
-        });
-        report("wiped and replaced", &cluster);
+            let isolated = victim(&cluster);
+            cluster.isolate(isolated);
+            sleep_for(outage);
+            served("cut off for a while");
+            cluster.heal_partitions();
+            report("connected again", &cluster);
+
+            let wiped = victim(&cluster);
+            cluster.store(wiped).wipe();
+            cluster.store(wiped).spawn();
+            until("its new store runs", || {
+                cluster.store(wiped).log().contains("store serves").then_some(())
+            });
+            report("wiped and replaced", &cluster);
+        }
+
+        for store in cluster.stores() {
+            store.kill();
+        }
+        for store in cluster.stores() {
+            store.spawn();
+        }
+        report("all killed", &cluster);
+
+        for number in 0..3 {
+            cluster.store(number).stop();
+            cluster.store(number).spawn();
+            report("rolling restart", &cluster);
+        }
+
+        println!("drill: {} commits, none lost", load.finish());
     }
-
-    for store in cluster.stores() {
-        store.kill();
-    }
-    for store in cluster.stores() {
-        store.spawn();
-    }
-    report("all killed", &cluster);
-
-    for number in 0..3 {
-        cluster.store(number).stop();
-        cluster.store(number).spawn();
-        report("rolling restart", &cluster);
-    }
-
-    println!("drill: {} commits, none lost", load.finish());
 }

@@ -99,41 +99,49 @@ async fn reads_wait_for_the_disk_together_while_the_only_network_thread_serves_c
     assert!(cold.join_all().await.into_iter().all(|result| result.expect("an answer")));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deleted_data_leaves_the_disk_and_later_gc_rounds_let_its_region_hibernate() {
-    let env = TestEnv::new();
-    let process =
-        env.replicated_playground().flag("--config", env.write_file("gc.toml", SHORT_LIFE)).start();
-    let client = connect(&process).await;
-    let tables = || metric(&process, "skerry_engine_table_bytes");
-    load(&client, 0..1_000, 4_000).await;
-    wait::until("the data is in tables", || (tables() > 3e6).then_some(()));
-    client.raw().delete_range(key(50)..).await.expect("a deletion");
-    let delete = async || {
-        client
-            .transaction(async |txn| (50..1_000).try_for_each(|number| txn.delete(key(number))))
-            .await
-            .ok()
-    };
-    wait::until_async("a commit", delete).await;
-    wait::until("the space has returned", || (tables() < 1e6).then_some(()));
+mod slow {
+    use super::*;
 
-    let scheduler = process.addresses().scheduler;
-    let number = |path: &str, field: &str| {
-        let page: serde_json::Value = serde_json::from_str(&http(scheduler, "GET", path).1).ok()?;
-        page.pointer(field)?.as_u64()
-    };
-    let sleeps = || metric(&process, "skerry_raft_sleeping_replicas") > 0.0;
-    // With a life time of one second, only a barrier keeps the safe point below the resolved timestamp.
-    let hold_at = |ts: u64| ctl(scheduler, &format!("gc barrier set test {ts} --ttl 600"));
-    wait::until_async("the region sleeps through a round", async || {
-        hold_at(client.timestamp().await.ok()?.get());
-        let ts = client.timestamp().await.ok()?.get();
-        let is_resolved = || number("/pd/api/v1/min-resolved-ts", "/min_resolved_ts") >= Some(ts);
-        wait::poll(wait::WAIT_TIMEOUT / 3, || (is_resolved() && sleeps()).then_some(()))?;
-        hold_at(ts);
-        let has_ended = || number("/pd/api/v1/gc/status", "/last_round/safe_point") >= Some(ts);
-        wait::until("a round ends", || has_ended().then(sleeps)).then_some(())
-    })
-    .await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn deleted_data_leaves_the_disk_and_later_gc_rounds_let_its_region_hibernate() {
+        let env = TestEnv::new();
+        let process = env
+            .replicated_playground()
+            .flag("--config", env.write_file("gc.toml", SHORT_LIFE))
+            .start();
+        let client = connect(&process).await;
+        let tables = || metric(&process, "skerry_engine_table_bytes");
+        load(&client, 0..1_000, 4_000).await;
+        wait::until("the data is in tables", || (tables() > 3e6).then_some(()));
+        client.raw().delete_range(key(50)..).await.expect("a deletion");
+        let delete = async || {
+            client
+                .transaction(async |txn| (50..1_000).try_for_each(|number| txn.delete(key(number))))
+                .await
+                .ok()
+        };
+        wait::until_async("a commit", delete).await;
+        wait::until("the space has returned", || (tables() < 1e6).then_some(()));
+
+        let scheduler = process.addresses().scheduler;
+        let number = |path: &str, field: &str| {
+            let page: serde_json::Value =
+                serde_json::from_str(&http(scheduler, "GET", path).1).ok()?;
+            page.pointer(field)?.as_u64()
+        };
+        let sleeps = || metric(&process, "skerry_raft_sleeping_replicas") > 0.0;
+        // With a life time of one second, only a barrier keeps the safe point below the resolved timestamp.
+        let hold_at = |ts: u64| ctl(scheduler, &format!("gc barrier set test {ts} --ttl 600"));
+        wait::until_async("the region sleeps through a round", async || {
+            hold_at(client.timestamp().await.ok()?.get());
+            let ts = client.timestamp().await.ok()?.get();
+            let is_resolved =
+                || number("/pd/api/v1/min-resolved-ts", "/min_resolved_ts") >= Some(ts);
+            wait::poll(wait::WAIT_TIMEOUT / 3, || (is_resolved() && sleeps()).then_some(()))?;
+            hold_at(ts);
+            let has_ended = || number("/pd/api/v1/gc/status", "/last_round/safe_point") >= Some(ts);
+            wait::until("a round ends", || has_ended().then(sleeps)).then_some(())
+        })
+        .await;
+    }
 }

@@ -123,22 +123,6 @@ async fn garbage_on_every_port_harms_only_its_sender() {
     process.stop().assert_success();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_connections_block_neither_clients_nor_shutdown() {
-    let env = TestEnv::new();
-    let process = env.playground().start();
-    let mut silent = Vec::new();
-    for port in ports(process.addresses()) {
-        for _ in 0..SILENT {
-            silent.push(TcpStream::connect(port).expect("a serving port accepts connections"));
-        }
-    }
-    let friend = Friend::start(&process).await;
-    friend.stop().await;
-    process.stop().assert_success();
-    drop(silent);
-}
-
 /// gRPC frames whose message is cut short, in text (see `call_with_body`): one byte of flags, four of
 /// length, the message.
 const BROKEN_BODIES: [(&str, &str); 6] = [
@@ -149,62 +133,6 @@ const BROKEN_BODIES: [(&str, &str); 6] = [
     ("a tag without a field", "\0\0\0\0\x01\x12"),
     ("a wire type that does not exist", "\0\0\0\0\x02\x17\x01"),
 ];
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn truncated_requests_fail_only_for_their_sender() {
-    let env = TestEnv::new();
-    let process = env.playground().start();
-    let friend = Friend::start(&process).await;
-    let addresses = process.addresses();
-
-    let methods = [
-        (addresses.scheduler, "/pdpb.PD/GetRegion"),
-        (addresses.scheduler, "/pdpb.PD/Bootstrap"),
-        (addresses.store, "/tikvpb.Tikv/RawPut"),
-        (addresses.store, "/tikvpb.Tikv/RawBatchGet"),
-        (addresses.store, "/tikvpb.Tikv/BatchCommands"),
-    ];
-
-    for (address, method) in methods {
-        for (scenario, body) in BROKEN_BODIES {
-            let code = client::call_with_body(address, method, body).await;
-            // An empty stream is valid.
-            if body.is_empty() && method.ends_with("BatchCommands") {
-                assert_eq!(code, Code::Ok, "{method} with {scenario}");
-                continue;
-            }
-            let is_error = !matches!(code, Code::Ok | Code::Unavailable);
-            assert!(is_error, "{method} with {scenario} was answered {code:?}");
-        }
-        friend.assert_progress().await;
-    }
-
-    friend.stop().await;
-    process.stop().assert_success();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_does_not_exist_is_unimplemented() {
-    let env = TestEnv::new();
-    let process = env.playground().start();
-    let Addresses { scheduler, store, .. } = process.addresses();
-
-    let empty = "\0\0\0\0\0";
-    for (address, method) in [
-        (scheduler, "/pdpb.PD/NoSuchCall"),
-        (scheduler, "/no.such.Service/Call"),
-        (scheduler, "/etcdserverpb.KV/Compact"),
-        (scheduler, "/tikvpb.Tikv/RawGet"),
-        (store, "/tikvpb.Tikv/NoSuchCall"),
-        (store, "/tikvpb.Tikv/KvGC"),
-        (store, "/pdpb.PD/GetMembers"),
-    ] {
-        let code = client::call_with_body(address, method, empty).await;
-        assert_eq!(code, Code::Unimplemented, "{method}");
-    }
-
-    process.stop().assert_success();
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_request_context_gets_a_region_error() {
@@ -240,36 +168,112 @@ async fn a_wrong_request_context_gets_a_region_error() {
     process.stop().assert_success();
 }
 
-#[tokio::test]
-async fn fast_path_and_routed_calls_fail_and_are_counted_alike() {
-    let env = TestEnv::new();
-    let process = env.playground().start();
-    let Addresses { store, status, .. } = process.addresses();
+mod slow {
+    use super::*;
 
-    for (flaw, body) in BROKEN_BODIES {
-        let code = client::call_with_body(store, "/tikvpb.Tikv/RawGet", body).await;
-        let routed = client::call_with_body(store, "/tikvpb.Tikv/RawGetKeyTTL", body).await;
-        assert_eq!(code, routed, "{flaw}");
-
-        let (_, metrics) = client::http(status, "GET", "/metrics");
-        for method in ["RawGet", "RawGetKeyTTL"] {
-            let labels = format!("code=\"{}\",method=\"{method}\"", i32::from(code));
-            assert!(metrics.contains(&labels), "{labels}");
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn idle_connections_block_neither_clients_nor_shutdown() {
+        let env = TestEnv::new();
+        let process = env.playground().start();
+        let mut silent = Vec::new();
+        for port in ports(process.addresses()) {
+            for _ in 0..SILENT {
+                silent.push(TcpStream::connect(port).expect("a serving port accepts connections"));
+            }
         }
+        let friend = Friend::start(&process).await;
+        friend.stop().await;
+        process.stop().assert_success();
+        drop(silent);
     }
 
-    process.stop().assert_success();
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn truncated_requests_fail_only_for_their_sender() {
+        let env = TestEnv::new();
+        let process = env.playground().start();
+        let friend = Friend::start(&process).await;
+        let addresses = process.addresses();
 
-#[tokio::test]
-async fn a_client_cannot_create_a_metric_label_value() {
-    let env = TestEnv::new();
-    let process = env.playground().start();
-    let Addresses { store, status, .. } = process.addresses();
-    for path in ["/tikvpb.Tikv/MadeUp", "/MadeUp/RawGet"] {
-        client::call_with_body(store, path, "\0\0\0\0\0").await;
+        let methods = [
+            (addresses.scheduler, "/pdpb.PD/GetRegion"),
+            (addresses.scheduler, "/pdpb.PD/Bootstrap"),
+            (addresses.store, "/tikvpb.Tikv/RawPut"),
+            (addresses.store, "/tikvpb.Tikv/RawBatchGet"),
+            (addresses.store, "/tikvpb.Tikv/BatchCommands"),
+        ];
+
+        for (address, method) in methods {
+            for (scenario, body) in BROKEN_BODIES {
+                let code = client::call_with_body(address, method, body).await;
+                // An empty stream is valid.
+                if body.is_empty() && method.ends_with("BatchCommands") {
+                    assert_eq!(code, Code::Ok, "{method} with {scenario}");
+                    continue;
+                }
+                let is_error = !matches!(code, Code::Ok | Code::Unavailable);
+                assert!(is_error, "{method} with {scenario} was answered {code:?}");
+            }
+            friend.assert_progress().await;
+        }
+
+        friend.stop().await;
+        process.stop().assert_success();
     }
-    let (_, metrics) = client::http(status, "GET", "/metrics");
-    assert!(metrics.contains("method=\"other\"") && !metrics.contains("MadeUp"), "{metrics}");
-    process.stop().assert_success();
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_call_that_does_not_exist_is_unimplemented() {
+        let env = TestEnv::new();
+        let process = env.playground().start();
+        let Addresses { scheduler, store, .. } = process.addresses();
+
+        let empty = "\0\0\0\0\0";
+        for (address, method) in [
+            (scheduler, "/pdpb.PD/NoSuchCall"),
+            (scheduler, "/no.such.Service/Call"),
+            (scheduler, "/etcdserverpb.KV/Compact"),
+            (scheduler, "/tikvpb.Tikv/RawGet"),
+            (store, "/tikvpb.Tikv/NoSuchCall"),
+            (store, "/tikvpb.Tikv/KvGC"),
+            (store, "/pdpb.PD/GetMembers"),
+        ] {
+            let code = client::call_with_body(address, method, empty).await;
+            assert_eq!(code, Code::Unimplemented, "{method}");
+        }
+
+        process.stop().assert_success();
+    }
+
+    #[tokio::test]
+    async fn fast_path_and_routed_calls_fail_and_are_counted_alike() {
+        let env = TestEnv::new();
+        let process = env.playground().start();
+        let Addresses { store, status, .. } = process.addresses();
+
+        for (flaw, body) in BROKEN_BODIES {
+            let code = client::call_with_body(store, "/tikvpb.Tikv/RawGet", body).await;
+            let routed = client::call_with_body(store, "/tikvpb.Tikv/RawGetKeyTTL", body).await;
+            assert_eq!(code, routed, "{flaw}");
+
+            let (_, metrics) = client::http(status, "GET", "/metrics");
+            for method in ["RawGet", "RawGetKeyTTL"] {
+                let labels = format!("code=\"{}\",method=\"{method}\"", i32::from(code));
+                assert!(metrics.contains(&labels), "{labels}");
+            }
+        }
+
+        process.stop().assert_success();
+    }
+
+    #[tokio::test]
+    async fn a_client_cannot_create_a_metric_label_value() {
+        let env = TestEnv::new();
+        let process = env.playground().start();
+        let Addresses { store, status, .. } = process.addresses();
+        for path in ["/tikvpb.Tikv/MadeUp", "/MadeUp/RawGet"] {
+            client::call_with_body(store, path, "\0\0\0\0\0").await;
+        }
+        let (_, metrics) = client::http(status, "GET", "/metrics");
+        assert!(metrics.contains("method=\"other\"") && !metrics.contains("MadeUp"), "{metrics}");
+        process.stop().assert_success();
+    }
 }

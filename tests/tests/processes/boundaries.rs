@@ -92,51 +92,6 @@ pub(crate) fn assert_clients_scan(env: &TestEnv, scheduler: SocketAddr) {
 }
 
 #[test]
-fn go_and_java_scan_keys_that_are_written_after_a_large_raw_prefix() {
-    let env = TestEnv::new();
-    let process = start_with_sessions(&env);
-    let scheduler = process.addresses().scheduler;
-
-    // This warning appears only after the last split that the prefix causes.
-    until_health_says(scheduler, "1 region is too large and cannot be split");
-    let region = regions(scheduler, "key session/5 --raw").remove(0);
-    assert_eq!(region["end_key"], "session/");
-    for flags in ["--policy scan", "--raw --key session/5"] {
-        let words = format!("operator add split-region {} {flags}", region["id"]);
-        ctl(scheduler, &words).assert_failed(&["raw-boundaries"]);
-    }
-
-    assert_clients_scan(&env, scheduler);
-    assert_eq!(count_unreadable_boundaries(scheduler), 0);
-}
-
-#[test]
-fn raw_boundaries_are_made_on_request_and_later_reported_and_removed() {
-    let env = TestEnv::new();
-    let process = start_with_sessions(&env);
-    let scheduler = process.addresses().scheduler;
-
-    ctl(scheduler, "config set raw-boundaries allow").assert_success();
-    until("the prefix is split", || (count_unreadable_boundaries(scheduler) >= 5).then_some(()));
-    split(scheduler, "messages/5 --raw", "messages/5 (raw)");
-    assert!(!ctl(scheduler, "health").stdout.contains("cannot"));
-
-    ctl(scheduler, "config unset raw-boundaries").assert_success();
-    until("the single boundary is gone", || {
-        (!ctl(scheduler, "region list").stdout.contains("messages/5")).then_some(())
-    });
-    until_health_says(scheduler, "clients cannot decode");
-
-    ctl(scheduler, "config set raw-boundaries remove").assert_success();
-    until("all are gone", || (count_unreadable_boundaries(scheduler) == 0).then_some(()));
-    assert_clients_scan(&env, scheduler);
-    assert_eq!(
-        ctl(scheduler, "--json raw scan --limit 0").stdout.matches("session/").count(),
-        SESSIONS
-    );
-}
-
-#[test]
 fn manual_splits_take_user_keys_and_make_only_encoded_boundaries() {
     let env = TestEnv::new();
     let process = env.playground().start();
@@ -170,4 +125,55 @@ fn manual_splits_in_a_keyspace_take_keys_without_its_prefix() {
     split(scheduler, "alice", "alice (keyspace 0, txn)");
     let region = regions(scheduler, "key bob --keyspace DEFAULT").remove(0);
     assert_eq!(region["encoded_key"], "78000000626F6200FE");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn go_and_java_scan_keys_that_are_written_after_a_large_raw_prefix() {
+        let env = TestEnv::new();
+        let process = start_with_sessions(&env);
+        let scheduler = process.addresses().scheduler;
+
+        // This warning appears only after the last split that the prefix causes.
+        until_health_says(scheduler, "1 region is too large and cannot be split");
+        let region = regions(scheduler, "key session/5 --raw").remove(0);
+        assert_eq!(region["end_key"], "session/");
+        for flags in ["--policy scan", "--raw --key session/5"] {
+            let words = format!("operator add split-region {} {flags}", region["id"]);
+            ctl(scheduler, &words).assert_failed(&["raw-boundaries"]);
+        }
+
+        assert_clients_scan(&env, scheduler);
+        assert_eq!(count_unreadable_boundaries(scheduler), 0);
+    }
+
+    #[test]
+    fn raw_boundaries_are_made_on_request_and_later_reported_and_removed() {
+        let env = TestEnv::new();
+        let process = start_with_sessions(&env);
+        let scheduler = process.addresses().scheduler;
+
+        ctl(scheduler, "config set raw-boundaries allow").assert_success();
+        until("the prefix is split", || {
+            (count_unreadable_boundaries(scheduler) >= 5).then_some(())
+        });
+        split(scheduler, "messages/5 --raw", "messages/5 (raw)");
+        assert!(!ctl(scheduler, "health").stdout.contains("cannot"));
+
+        ctl(scheduler, "config unset raw-boundaries").assert_success();
+        until("the single boundary is gone", || {
+            (!ctl(scheduler, "region list").stdout.contains("messages/5")).then_some(())
+        });
+        until_health_says(scheduler, "clients cannot decode");
+
+        ctl(scheduler, "config set raw-boundaries remove").assert_success();
+        until("all are gone", || (count_unreadable_boundaries(scheduler) == 0).then_some(()));
+        assert_clients_scan(&env, scheduler);
+        assert_eq!(
+            ctl(scheduler, "--json raw scan --limit 0").stdout.matches("session/").count(),
+            SESSIONS
+        );
+    }
 }

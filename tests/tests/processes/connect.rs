@@ -42,53 +42,57 @@ async fn transactions_survive_a_lost_leader_and_raw_pairs_also_a_lost_scheduler(
     assert_eq!(client.raw().get("k").await, Ok(Some(b"v".to_vec())));
 }
 
-#[test]
-fn a_connected_database_takes_large_transactions_and_knows_when_a_write_was_not_sent() {
-    let env = TestEnv::new();
-    let process = env.playground().start();
-    let address = process.addresses().scheduler.to_string();
-    let db = Db::connect(&address).expect("a cluster");
-    // More than a message, an entry of the log, or a response may have.
-    db.transaction(|txn| txn.put_many((1..=80).map(|key| ([key], vec![key; 1 << 20]))))
-        .expect("a commit");
-    let txn = db.begin().expect("a timestamp");
-    let barrier = db.keep(&txn, WAIT_TIMEOUT).expect("it has just begun");
-    assert!(txn.iter(..).map(|pair| pair.expect("a pair").1[0]).eq(1..=80));
-    assert!(matches!(db.raw().put("k", vec![0; 40 << 20]), Err(Error::Invalid(_))));
-    drop(barrier);
+mod slow {
+    use super::*;
 
-    let unused = Db::connect(&address).expect("a cluster");
-    unused
-        .as_async()
-        .region_cache()
-        .insert(db.as_async().region_cache().find(b"k").expect("it is cached"));
-    process.kill();
-    let refused = unused.with_deadline(std::time::Duration::from_secs(2)).raw().put("k", "v");
-    assert!(matches!(refused, Err(Error::Busy(_))), "{refused:?}");
-    assert!(matches!(Db::connect(&address), Err(Error::Open(_))));
-}
+    #[test]
+    fn a_connected_database_takes_large_transactions_and_knows_when_a_write_was_not_sent() {
+        let env = TestEnv::new();
+        let process = env.playground().start();
+        let address = process.addresses().scheduler.to_string();
+        let db = Db::connect(&address).expect("a cluster");
+        // More than a message, an entry of the log, or a response may have.
+        db.transaction(|txn| txn.put_many((1..=80).map(|key| ([key], vec![key; 1 << 20]))))
+            .expect("a commit");
+        let txn = db.begin().expect("a timestamp");
+        let barrier = db.keep(&txn, WAIT_TIMEOUT).expect("it has just begun");
+        assert!(txn.iter(..).map(|pair| pair.expect("a pair").1[0]).eq(1..=80));
+        assert!(matches!(db.raw().put("k", vec![0; 40 << 20]), Err(Error::Invalid(_))));
+        drop(barrier);
 
-#[tokio::test]
-async fn calls_to_the_scheduler_can_be_repeated() {
-    let env = TestEnv::new();
-    let process = env.playground().start();
-    let addresses = [process.addresses().scheduler.to_string()];
-    let scheduler = SchedulerClient::connect(&addresses).await.expect("it serves");
-
-    let store = scheduler.stores().await.expect("it serves").remove(0);
-    let region = scheduler.region(b"a").await.expect("it serves").region.expect("a region");
-    let ts = scheduler.timestamp().await.expect("a timestamp").get();
-
-    let mut ids = Vec::new();
-    for _ in 0..2 {
-        assert!(!scheduler.bootstrap(store.clone(), region.clone()).await.expect("an answer"));
-        scheduler.put_store(store.clone()).await.expect("it is the same store");
-        assert!(scheduler.set_barrier("twice", ts, 60).await.expect("it is set") <= ts);
-        ids.extend(scheduler.allocate_ids(2).await.expect("new ids"));
+        let unused = Db::connect(&address).expect("a cluster");
+        unused
+            .as_async()
+            .region_cache()
+            .insert(db.as_async().region_cache().find(b"k").expect("it is cached"));
+        process.kill();
+        let refused = unused.with_deadline(std::time::Duration::from_secs(2)).raw().put("k", "v");
+        assert!(matches!(refused, Err(Error::Busy(_))), "{refused:?}");
+        assert!(matches!(Db::connect(&address), Err(Error::Open(_))));
     }
 
-    assert!(ids.is_sorted_by(|one, next| one < next), "{ids:?}");
-    assert_eq!(scheduler.stores().await.expect("it serves").len(), 1);
+    #[tokio::test]
+    async fn calls_to_the_scheduler_can_be_repeated() {
+        let env = TestEnv::new();
+        let process = env.playground().start();
+        let addresses = [process.addresses().scheduler.to_string()];
+        let scheduler = SchedulerClient::connect(&addresses).await.expect("it serves");
 
-    process.stop().assert_success();
+        let store = scheduler.stores().await.expect("it serves").remove(0);
+        let region = scheduler.region(b"a").await.expect("it serves").region.expect("a region");
+        let ts = scheduler.timestamp().await.expect("a timestamp").get();
+
+        let mut ids = Vec::new();
+        for _ in 0..2 {
+            assert!(!scheduler.bootstrap(store.clone(), region.clone()).await.expect("an answer"));
+            scheduler.put_store(store.clone()).await.expect("it is the same store");
+            assert!(scheduler.set_barrier("twice", ts, 60).await.expect("it is set") <= ts);
+            ids.extend(scheduler.allocate_ids(2).await.expect("new ids"));
+        }
+
+        assert!(ids.is_sorted_by(|one, next| one < next), "{ids:?}");
+        assert_eq!(scheduler.stores().await.expect("it serves").len(), 1);
+
+        process.stop().assert_success();
+    }
 }

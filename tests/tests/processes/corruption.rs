@@ -129,148 +129,156 @@ fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
     scenario.end();
 }
 
-#[test]
-fn tables_corrupted_at_rest_are_found_when_they_are_read() {
-    for (config, part) in [(RAFT_ENGINE, "data"), (ROCKSDB, "raft/rocksdb")] {
-        let scenario = Scenario::begin(config);
-        scenario.cluster.store(VICTIM).stop();
-        let directory = scenario.directory().join(part);
-        let table = largest_file(&directory, "sst");
+mod slow {
+    use super::*;
 
-        for kind in [Corruption::BitInTheMiddle, Corruption::Truncated, Corruption::Removed] {
-            println!("{kind:?} of {}", table.display());
-            let corrupted = corrupt(&table, kind);
-            match scenario.start_victim() {
-                StartOutcome::Refused(output) => {
-                    output.assert_failed(&["[corruption=table ", &corrupted.name()]);
-                    scenario.assert_kept();
-                }
-                // Corruption in entries that are never read again is harmless.
-                StartOutcome::Serves => {
-                    assert_eq!((part, kind), ("raft/rocksdb", Corruption::BitInTheMiddle))
-                }
-            }
-
-            scenario.cluster.store(VICTIM).kill();
-            corrupted.undo();
-        }
-
-        scenario.end();
-    }
-}
-
-/// After a crash the store cannot know where its log ended. It may treat a missing tail as torn or refuse to start, but
-/// must not give a wrong answer.
-#[test]
-fn a_raft_log_corrupted_after_a_crash_is_refused_unless_only_its_tail_is_torn() {
-    for (config, log, ending) in
-        [(RAFT_ENGINE, "raft/raft-engine", "raftlog"), (ROCKSDB, "raft/rocksdb", "log")]
-    {
-        for kind in [Corruption::Truncated, Corruption::BitAtTheEnd, Corruption::BitInTheMiddle] {
+    #[test]
+    fn tables_corrupted_at_rest_are_found_when_they_are_read() {
+        for (config, part) in [(RAFT_ENGINE, "data"), (ROCKSDB, "raft/rocksdb")] {
             let scenario = Scenario::begin(config);
-            scenario.cluster.store(VICTIM).kill();
+            scenario.cluster.store(VICTIM).stop();
+            let directory = scenario.directory().join(part);
+            let table = largest_file(&directory, "sst");
 
-            let path = newest(files_with_extension(&scenario.directory().join(log), ending));
-            let corrupted = corrupt(&path, kind);
-
-            match scenario.start_victim() {
-                StartOutcome::Refused(output) => {
-                    println!("{kind:?} of {}: {:?}", corrupted.name(), output.error_messages());
-                    assert!(output.stderr.contains("[corruption="), "{output:#?}");
-                    if output.stderr.contains("[corruption=lost-entries") {
-                        assert!(scenario.directory().join("DAMAGED").exists(), "{output:#?}");
+            for kind in [Corruption::BitInTheMiddle, Corruption::Truncated, Corruption::Removed] {
+                println!("{kind:?} of {}", table.display());
+                let corrupted = corrupt(&table, kind);
+                match scenario.start_victim() {
+                    StartOutcome::Refused(output) => {
+                        output.assert_failed(&["[corruption=table ", &corrupted.name()]);
+                        scenario.assert_kept();
+                    }
+                    // Corruption in entries that are never read again is harmless.
+                    StartOutcome::Serves => {
+                        assert_eq!((part, kind), ("raft/rocksdb", Corruption::BitInTheMiddle))
                     }
                 }
-                StartOutcome::Serves => println!("{kind:?} of {}: serves", corrupted.name()),
+
+                scenario.cluster.store(VICTIM).kill();
+                corrupted.undo();
             }
 
-            scenario.assert_kept();
+            scenario.end();
         }
     }
-}
 
-/// A directory carries its store's identity, and the scheduler and the other stores know where that store belongs.
-#[test]
-fn the_directory_of_another_store_is_refused() {
-    let scenario = Scenario::begin(RAFT_ENGINE);
-    let other = scenario.cluster.store(0).directory();
-    scenario.cluster.store(VICTIM).stop();
-    scenario.cluster.store(0).stop();
-    let own = scenario.cluster.env().path("own");
-    let copy = scenario.cluster.env().path("copy-of-another");
-    copy_directory(&scenario.directory(), &own);
-    copy_directory(&other, &copy);
+    /// After a crash the store cannot know where its log ended. It may treat a missing tail as torn or refuse to start,
+    /// but must not give a wrong answer.
+    #[test]
+    fn a_raft_log_corrupted_after_a_crash_is_refused_unless_only_its_tail_is_torn() {
+        for (config, log, ending) in
+            [(RAFT_ENGINE, "raft/raft-engine", "raftlog"), (ROCKSDB, "raft/rocksdb", "log")]
+        {
+            for kind in [Corruption::Truncated, Corruption::BitAtTheEnd, Corruption::BitInTheMiddle]
+            {
+                let scenario = Scenario::begin(config);
+                scenario.cluster.store(VICTIM).kill();
 
-    println!("two stores have each other's directories");
-    swap_paths(&other, &scenario.directory());
-    for number in [0, VICTIM] {
-        let output = scenario
-            .cluster
-            .store(number)
-            .try_start()
-            .expect_err("an exchanged directory is refused");
-        output.assert_refused(&["has address", "exchanged", "put it back"]);
+                let path = newest(files_with_extension(&scenario.directory().join(log), ending));
+                let corrupted = corrupt(&path, kind);
+
+                match scenario.start_victim() {
+                    StartOutcome::Refused(output) => {
+                        println!("{kind:?} of {}: {:?}", corrupted.name(), output.error_messages());
+                        assert!(output.stderr.contains("[corruption="), "{output:#?}");
+                        if output.stderr.contains("[corruption=lost-entries") {
+                            assert!(scenario.directory().join("DAMAGED").exists(), "{output:#?}");
+                        }
+                    }
+                    StartOutcome::Serves => println!("{kind:?} of {}: serves", corrupted.name()),
+                }
+
+                scenario.assert_kept();
+            }
+        }
     }
-    swap_paths(&other, &scenario.directory());
-    for part in ["data", "raft"] {
-        println!("two stores have each other's {part}");
-        swap_paths(&other.join(part), &scenario.directory().join(part));
+
+    /// A directory carries its store's identity, and the scheduler and the other stores know where that store belongs.
+    #[test]
+    fn the_directory_of_another_store_is_refused() {
+        let scenario = Scenario::begin(RAFT_ENGINE);
+        let other = scenario.cluster.store(0).directory();
+        scenario.cluster.store(VICTIM).stop();
+        scenario.cluster.store(0).stop();
+        let own = scenario.cluster.env().path("own");
+        let copy = scenario.cluster.env().path("copy-of-another");
+        copy_directory(&scenario.directory(), &own);
+        copy_directory(&other, &copy);
+
+        println!("two stores have each other's directories");
+        swap_paths(&other, &scenario.directory());
         for number in [0, VICTIM] {
             let output = scenario
                 .cluster
                 .store(number)
                 .try_start()
-                .expect_err("an exchanged part is refused");
-            output.assert_refused(&["skerry-owner", "restore", part]);
+                .expect_err("an exchanged directory is refused");
+            output.assert_refused(&["has address", "exchanged", "put it back"]);
         }
-        swap_paths(&other.join(part), &scenario.directory().join(part));
+        swap_paths(&other, &scenario.directory());
+        for part in ["data", "raft"] {
+            println!("two stores have each other's {part}");
+            swap_paths(&other.join(part), &scenario.directory().join(part));
+            for number in [0, VICTIM] {
+                let output = scenario
+                    .cluster
+                    .store(number)
+                    .try_start()
+                    .expect_err("an exchanged part is refused");
+                output.assert_refused(&["skerry-owner", "restore", part]);
+            }
+            swap_paths(&other.join(part), &scenario.directory().join(part));
+        }
+
+        println!("a store has a copy of another's directory");
+        scenario.cluster.store(0).start();
+        scenario.put_back(&copy);
+        let output = scenario.cluster.store(VICTIM).try_start().expect_err("a copy is refused");
+        output.assert_refused(&["is running at", "is a copy", "--data-dir"]);
+        println!("a new store starts with the copied directory");
+        let scheduler = scenario.cluster.address();
+        let newcomer = scenario.cluster.env().named_server(scheduler, "copy-of-another");
+        newcomer.run_to_end().assert_refused(&["is running at", "is a copy", "--data-dir"]);
+
+        println!("a store has the directory of another cluster");
+        let env = scenario.cluster.env();
+        let launch = env.scheduler().flag("--data-dir", env.path("other-scheduler"));
+        let strangers = launch.start();
+        let member = env.named_server(launch.addresses().scheduler, "stranger");
+        member.start().stop().assert_success();
+        strangers.stop().assert_success();
+        scenario.put_back(&env.path("stranger"));
+        let output =
+            scenario.cluster.store(VICTIM).try_start().expect_err("another cluster's is refused");
+        output.assert_refused(&["belongs to cluster", "--data-dir"]);
+
+        scenario.put_back(&own);
+        scenario.end();
     }
 
-    println!("a store has a copy of another's directory");
-    scenario.cluster.store(0).start();
-    scenario.put_back(&copy);
-    let output = scenario.cluster.store(VICTIM).try_start().expect_err("a copy is refused");
-    output.assert_refused(&["is running at", "is a copy", "--data-dir"]);
-    println!("a new store starts with the copied directory");
-    let scheduler = scenario.cluster.address();
-    let newcomer = scenario.cluster.env().named_server(scheduler, "copy-of-another");
-    newcomer.run_to_end().assert_refused(&["is running at", "is a copy", "--data-dir"]);
+    /// The store's own files do not reveal these kinds of corruption, so only the marker keeps it from voting and
+    /// serving.
+    #[test]
+    fn a_marker_of_unsafe_corruption_stops_a_store_that_may_not_heal() {
+        let scenario = Scenario::begin(RAFT_ENGINE);
+        scenario.cluster.store(VICTIM).stop();
+        let marker = scenario.directory().join("DAMAGED");
+        let record = |kind: &str| {
+            let corruption = serde_json::json!({ "kind": kind, "region_id": 2, "message": "text" });
+            std::fs::write(&marker, format!("corrupted\t{corruption}"))
+                .expect("the marker is written");
+        };
 
-    println!("a store has the directory of another cluster");
-    let env = scenario.cluster.env();
-    let launch = env.scheduler().flag("--data-dir", env.path("other-scheduler"));
-    let strangers = launch.start();
-    let member = env.named_server(launch.addresses().scheduler, "stranger");
-    member.start().stop().assert_success();
-    strangers.stop().assert_success();
-    scenario.put_back(&env.path("stranger"));
-    let output =
-        scenario.cluster.store(VICTIM).try_start().expect_err("another cluster's is refused");
-    output.assert_refused(&["belongs to cluster", "--data-dir"]);
+        for kind in ["lost-entries", "outvoted", "diverged", "unknown"] {
+            record(kind);
+            let output =
+                scenario.cluster.store(VICTIM).try_start().expect_err("the start is refused");
+            output.assert_refused(&[&format!("[corruption={kind}"), "DAMAGED"]);
+            assert!(marker.exists(), "the marker of {kind} was removed");
+        }
 
-    scenario.put_back(&own);
-    scenario.end();
-}
-
-/// The store's own files do not reveal these kinds of corruption, so only the marker keeps it from voting and serving.
-#[test]
-fn a_marker_of_unsafe_corruption_stops_a_store_that_may_not_heal() {
-    let scenario = Scenario::begin(RAFT_ENGINE);
-    scenario.cluster.store(VICTIM).stop();
-    let marker = scenario.directory().join("DAMAGED");
-    let record = |kind: &str| {
-        let corruption = serde_json::json!({ "kind": kind, "region_id": 2, "message": "text" });
-        std::fs::write(&marker, format!("corrupted\t{corruption}")).expect("the marker is written");
-    };
-
-    for kind in ["lost-entries", "outvoted", "diverged", "unknown"] {
-        record(kind);
-        let output = scenario.cluster.store(VICTIM).try_start().expect_err("the start is refused");
-        output.assert_refused(&[&format!("[corruption={kind}"), "DAMAGED"]);
-        assert!(marker.exists(), "the marker of {kind} was removed");
+        // A corrupted raft log would be detected again, so its marker does not prevent a start.
+        record("raft-log");
+        scenario.end();
     }
-
-    // A corrupted raft log would be detected again, so its marker does not prevent a start.
-    record("raft-log");
-    scenario.end();
 }

@@ -67,35 +67,6 @@ fn start_and_check(launch: &Launcher, ledger: &Ledger) -> Process {
     process
 }
 
-#[test]
-fn fifty_kills_lose_no_acknowledged_write() {
-    let env = TestEnv::new();
-    let launch = env.playground();
-    let ledger = Ledger::default();
-    let mut slowest = Duration::ZERO;
-
-    for round in 0..KILLS {
-        println!("round {round}");
-        let mut process = start_and_check(&launch, &ledger);
-        slowest = slowest.max(process.startup_time());
-
-        let load = write_pairs(&process, &ledger);
-        // Some rounds die among their first writes, others after a hundred.
-        wait_for(&load, &mut process, 1 + splitmix64(round) % 120);
-
-        assert!(process.is_running(), "it died by itself: {}", process.stderr());
-        process.kill();
-        load.stop();
-    }
-
-    start_and_check(&launch, &ledger).stop().assert_success();
-    let writes = ledger.acknowledged_keys().len() as u64;
-    println!("{KILLS} kills, {writes} acknowledged writes kept");
-
-    assert!(writes > KILLS * 20, "too few writes to mean anything");
-    report_measurement("slowest start after a kill", &slowest, "goal: at most 10 s");
-}
-
 /// Writes until the process kills itself, or kills it after a few dozen writes.
 fn write_for_a_while(mut process: Process, round: u64, ledger: &Ledger) {
     let pairs = write_pairs(&process, ledger);
@@ -112,28 +83,11 @@ fn write_for_a_while(mut process: Process, round: u64, ledger: &Ledger) {
     }
 }
 
-/// The same with unsynced bytes lost. The process may kill itself between two file operations, often during startup:
-/// recovery must survive being interrupted.
-#[test]
-fn fifty_power_cuts_lose_no_acknowledged_write() {
-    let env = TestEnv::new();
-    let launch = env.playground();
-    cut_power(&env, &launch, crash_points(POWER_CUTS));
-}
-
 /// All three stores lose power at once, in the middle of writes to their logs and data.
 #[test]
 fn power_cuts_of_all_stores_lose_no_acknowledged_write() {
     let env = TestEnv::new();
     let launch = env.replicated_playground();
-    cut_power(&env, &launch, crash_points(CLUSTER_POWER_CUTS));
-}
-
-#[test]
-fn power_cuts_lose_no_write_with_rocksdb_log() {
-    let env = TestEnv::new();
-    let rocks = env.write_file("rocks.toml", "[raft-engine]\nenable = false\n");
-    let launch = env.replicated_playground().flag("--config", rocks);
     cut_power(&env, &launch, crash_points(CLUSTER_POWER_CUTS));
 }
 
@@ -249,4 +203,54 @@ fn a_full_disk_ends_the_process_with_a_clear_error_and_loses_no_write() {
     let process = start_and_check(&launch, &ledger);
     Router::new(scheduler, wait::WAIT_TIMEOUT).put("after", "space").expect("there is space again");
     process.stop().assert_success();
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn fifty_kills_lose_no_acknowledged_write() {
+        let env = TestEnv::new();
+        let launch = env.playground();
+        let ledger = Ledger::default();
+        let mut slowest = Duration::ZERO;
+
+        for round in 0..KILLS {
+            println!("round {round}");
+            let mut process = start_and_check(&launch, &ledger);
+            slowest = slowest.max(process.startup_time());
+
+            let load = write_pairs(&process, &ledger);
+            // Some rounds die among their first writes, others after a hundred.
+            wait_for(&load, &mut process, 1 + splitmix64(round) % 120);
+
+            assert!(process.is_running(), "it died by itself: {}", process.stderr());
+            process.kill();
+            load.stop();
+        }
+
+        start_and_check(&launch, &ledger).stop().assert_success();
+        let writes = ledger.acknowledged_keys().len() as u64;
+        println!("{KILLS} kills, {writes} acknowledged writes kept");
+
+        assert!(writes > KILLS * 20, "too few writes to mean anything");
+        report_measurement("slowest start after a kill", &slowest, "goal: at most 10 s");
+    }
+
+    /// The same with unsynced bytes lost. The process may kill itself between two file operations, often during
+    /// startup: recovery must survive being interrupted.
+    #[test]
+    fn fifty_power_cuts_lose_no_acknowledged_write() {
+        let env = TestEnv::new();
+        let launch = env.playground();
+        cut_power(&env, &launch, crash_points(POWER_CUTS));
+    }
+
+    #[test]
+    fn power_cuts_lose_no_write_with_rocksdb_log() {
+        let env = TestEnv::new();
+        let rocks = env.write_file("rocks.toml", "[raft-engine]\nenable = false\n");
+        let launch = env.replicated_playground().flag("--config", rocks);
+        cut_power(&env, &launch, crash_points(CLUSTER_POWER_CUTS));
+    }
 }

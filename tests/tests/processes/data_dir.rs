@@ -59,55 +59,65 @@ fn the_data_directory_can_be_given_by_flag_or_by_configuration_file() {
     }
 }
 
-#[test]
-fn a_new_store_beside_an_old_one_joins_only_its_cluster() {
-    let env = TestEnv::new();
-    let own = env.scheduler().start();
-    let foreign = env.scheduler().flag("--data-dir", env.path("foreign")).start();
-    env.named_server(own.addresses().scheduler, "disk/old").start().stop().assert_success();
+mod slow {
+    use super::*;
 
-    let refused = env.named_server(foreign.addresses().scheduler, "disk").run_to_end();
-    refused.assert_refused(&["disk/old", "join another cluster"]);
-    env.named_server(own.addresses().scheduler, "disk").start();
-}
+    #[test]
+    fn a_new_store_beside_an_old_one_joins_only_its_cluster() {
+        let env = TestEnv::new();
+        let own = env.scheduler().start();
+        let foreign = env.scheduler().flag("--data-dir", env.path("foreign")).start();
+        env.named_server(own.addresses().scheduler, "disk/old").start().stop().assert_success();
 
-#[test]
-fn nodes_without_their_schedulers_rejoin_but_create_no_new_cluster() {
-    let env = TestEnv::new();
-    let join: [SocketAddr; 3] = addresses();
-    let disk = |number: usize| env.path(&format!("disk{number}"));
-    let launches = [0, 1, 2]
-        .map(|number| node(&env, join[number], &join, "unused").flag("--data-dir", disk(number)));
-    let lose_scheduler = |number| std::fs::remove_dir_all(disk(number).join("scheduler")).unwrap();
-    let until_three_vote = || {
-        skerry_tests::wait::until("three schedulers vote", || {
-            (ctl(join[0], "scheduler members").stdout.matches("voter").count() == 2).then_some(())
+        let refused = env.named_server(foreign.addresses().scheduler, "disk").run_to_end();
+        refused.assert_refused(&["disk/old", "join another cluster"]);
+        env.named_server(own.addresses().scheduler, "disk").start();
+    }
+
+    #[test]
+    fn nodes_without_their_schedulers_rejoin_but_create_no_new_cluster() {
+        let env = TestEnv::new();
+        let join: [SocketAddr; 3] = addresses();
+        let disk = |number: usize| env.path(&format!("disk{number}"));
+        let launches = [0, 1, 2].map(|number| {
+            node(&env, join[number], &join, "unused").flag("--data-dir", disk(number))
         });
-    };
-    let mut nodes: Vec<_> = launches.iter().map(Launcher::spawn).collect();
-    for node in &mut nodes {
-        node.wait_until_ready();
-    }
-    until_three_vote();
+        let lose_scheduler =
+            |number| std::fs::remove_dir_all(disk(number).join("scheduler")).unwrap();
+        let until_three_vote = || {
+            skerry_tests::wait::until("three schedulers vote", || {
+                (ctl(join[0], "scheduler members").stdout.matches("voter").count() == 2)
+                    .then_some(())
+            });
+        };
+        let mut nodes: Vec<_> = launches.iter().map(Launcher::spawn).collect();
+        for node in &mut nodes {
+            node.wait_until_ready();
+        }
+        until_three_vote();
 
-    nodes.pop();
-    lose_scheduler(2);
-    nodes.push(launches[2].start_until_logged("this scheduler has joined a group"));
+        nodes.pop();
+        lose_scheduler(2);
+        nodes.push(launches[2].start_until_logged("this scheduler has joined a group"));
 
-    // The node with the lowest address, which would found the cluster, has no data at all.
-    nodes.clear();
-    for number in 0..3 {
-        lose_scheduler(number);
+        // The node with the lowest address, which would found the cluster, has no data at all.
+        nodes.clear();
+        for number in 0..3 {
+            lose_scheduler(number);
+        }
+        let founder = (0..3).min_by_key(|number| join[*number].to_string()).unwrap();
+        std::fs::remove_dir_all(disk(founder)).unwrap();
+        nodes.extend(launches.iter().map(Launcher::spawn));
+        let output = skerry_tests::wait::until("a node refuses", || {
+            nodes.iter_mut().position(|node| !node.is_running())
+        });
+        nodes
+            .remove(output)
+            .wait_for_exit()
+            .assert_failed(&["found an empty cluster", "--recover"]);
+        assert_eq!(
+            skerry_raftstore::engine::directory::inspect(&disk(founder).join("scheduler")),
+            None
+        );
     }
-    let founder = (0..3).min_by_key(|number| join[*number].to_string()).unwrap();
-    std::fs::remove_dir_all(disk(founder)).unwrap();
-    nodes.extend(launches.iter().map(Launcher::spawn));
-    let output = skerry_tests::wait::until("a node refuses", || {
-        nodes.iter_mut().position(|node| !node.is_running())
-    });
-    nodes.remove(output).wait_for_exit().assert_failed(&["found an empty cluster", "--recover"]);
-    assert_eq!(
-        skerry_raftstore::engine::directory::inspect(&disk(founder).join("scheduler")),
-        None
-    );
 }

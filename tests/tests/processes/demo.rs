@@ -102,46 +102,6 @@ fn number(facts: &Value, name: &str) -> u64 {
     facts[name].as_u64().unwrap_or_else(|| panic!("{name} was not noted: {facts}"))
 }
 
-#[test]
-fn load_splits_one_region_into_many() {
-    let facts = watch("split", 4, 11);
-    assert!(number(&facts, "regions_at_first") <= 2, "{facts}");
-    assert!(number(&facts, "regions") >= 32, "{facts}");
-    assert!(number(&facts, "keys_read_back") > 100, "{facts}");
-    assert_eq!(number(&facts, "lost"), 0, "{facts}");
-}
-
-#[test]
-fn regions_move_to_a_new_store_and_away_from_a_dead_one() {
-    let facts = watch("balance", 4, 12);
-    assert!(number(&facts, "moved_to_newcomer") >= 12, "{facts}");
-    assert!(number(&facts, "held_by_killed") > 0, "{facts}");
-    assert_eq!(number(&facts, "lost"), 0, "{facts}");
-    assert_eq!(number(&facts, "writes_given_up"), 0, "{facts}");
-}
-
-#[test]
-fn a_store_dies_and_nothing_acknowledged_is_lost() {
-    let facts = watch("failover", 5, 13);
-    assert!(number(&facts, "regions_led_by_killed") > 0, "{facts}");
-    assert!(number(&facts, "acknowledged_before") > 100, "{facts}");
-    assert!(number(&facts, "acknowledged_after") > 100, "{facts}");
-    assert!(number(&facts, "gap_ms") > 0, "{facts}");
-    assert_eq!(number(&facts, "lost"), 0, "{facts}");
-}
-
-#[test]
-fn the_leader_of_an_etcd_tenant_dies_and_no_watcher_misses_an_event() {
-    // One of four stores has no replica, and relays its watches.
-    let facts = watch("watch", 4, 14);
-    assert!(
-        number(&facts, "events") >= 16 * number(&facts, "writes_acknowledged").max(5),
-        "{facts}"
-    );
-    assert!(number(&facts, "watches_resumed") > 0, "{facts}");
-    assert_eq!((number(&facts, "missed"), number(&facts, "repeated")), (0, 0), "{facts}");
-}
-
 /// Leaves a demo in the middle by `leave`; the terminal, the processes and the disk must be as before.
 fn leave_by(leave: impl FnOnce(&mut Terminal)) {
     let env = TestEnv::new();
@@ -168,24 +128,68 @@ fn the_q_key_restores_the_terminal_and_removes_all_files() {
     leave_by(|terminal| terminal.press(b"q"));
 }
 
-#[test]
-fn signals_restore_the_terminal() {
-    leave_by(|terminal| terminal.press(b"\x03"));
-    leave_by(|terminal| terminal.signal(rustix::process::Signal::TERM));
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn the_leader_of_three_schedulers_is_killed_and_nothing_is_lost() {
-    let _env = TestEnv::new();
-    let mut process = Launcher::new("demo")
-        .arg("failover")
-        .arg("--scheduler")
-        .arg("--json")
-        .start_until_logged("");
-    wait::poll(TIMEOUT, || (!process.is_running()).then_some(()));
-    let report: Value = serde_json::from_str(&process.next_line()).expect("JSON");
-    assert!(
-        report["facts"]["lost"] == 0 && report["facts"]["gap_ms"].as_u64() > Some(0),
-        "{report}"
-    );
+    #[test]
+    fn load_splits_one_region_into_many() {
+        let facts = watch("split", 4, 11);
+        assert!(number(&facts, "regions_at_first") <= 2, "{facts}");
+        assert!(number(&facts, "regions") >= 32, "{facts}");
+        assert!(number(&facts, "keys_read_back") > 100, "{facts}");
+        assert_eq!(number(&facts, "lost"), 0, "{facts}");
+    }
+
+    #[test]
+    fn regions_move_to_a_new_store_and_away_from_a_dead_one() {
+        let facts = watch("balance", 4, 12);
+        assert!(number(&facts, "moved_to_newcomer") >= 12, "{facts}");
+        assert!(number(&facts, "held_by_killed") > 0, "{facts}");
+        assert_eq!(number(&facts, "lost"), 0, "{facts}");
+        assert_eq!(number(&facts, "writes_given_up"), 0, "{facts}");
+    }
+
+    #[test]
+    fn a_store_dies_and_nothing_acknowledged_is_lost() {
+        let facts = watch("failover", 5, 13);
+        assert!(number(&facts, "regions_led_by_killed") > 0, "{facts}");
+        assert!(number(&facts, "acknowledged_before") > 100, "{facts}");
+        assert!(number(&facts, "acknowledged_after") > 100, "{facts}");
+        assert!(number(&facts, "gap_ms") > 0, "{facts}");
+        assert_eq!(number(&facts, "lost"), 0, "{facts}");
+    }
+
+    #[test]
+    fn the_leader_of_an_etcd_tenant_dies_and_no_watcher_misses_an_event() {
+        // One of four stores has no replica, and relays its watches.
+        let facts = watch("watch", 4, 14);
+        assert!(
+            number(&facts, "events") >= 16 * number(&facts, "writes_acknowledged").max(5),
+            "{facts}"
+        );
+        assert!(number(&facts, "watches_resumed") > 0, "{facts}");
+        assert_eq!((number(&facts, "missed"), number(&facts, "repeated")), (0, 0), "{facts}");
+    }
+
+    #[test]
+    fn signals_restore_the_terminal() {
+        leave_by(|terminal| terminal.press(b"\x03"));
+        leave_by(|terminal| terminal.signal(rustix::process::Signal::TERM));
+    }
+
+    #[test]
+    fn the_leader_of_three_schedulers_is_killed_and_nothing_is_lost() {
+        let _env = TestEnv::new();
+        let mut process = Launcher::new("demo")
+            .arg("failover")
+            .arg("--scheduler")
+            .arg("--json")
+            .start_until_logged("");
+        wait::poll(TIMEOUT, || (!process.is_running()).then_some(()));
+        let report: Value = serde_json::from_str(&process.next_line()).expect("JSON");
+        assert!(
+            report["facts"]["lost"] == 0 && report["facts"]["gap_ms"].as_u64() > Some(0),
+            "{report}"
+        );
+    }
 }

@@ -14,59 +14,6 @@ use skerry_tests::report_skipped;
 use skerry_tests::wait::until;
 use tonic::transport::Endpoint;
 
-#[test]
-fn go_opens_the_profile_of_a_busy_process() {
-    if !cfg!(target_os = "linux") || Command::new("go").arg("version").output().is_err() {
-        return report_skipped("CPU profiles", "they need Linux and Go");
-    }
-
-    let env = TestEnv::new();
-    let process = env.playground().start();
-    let addresses = process.addresses();
-    let load = r#"{"action":"load","switch":"on"}"#;
-    assert_eq!(http_with_body(addresses.scheduler, "POST", "/page/playground", load).0, 200);
-
-    for address in [addresses.scheduler, addresses.status] {
-        for seconds in ["0", "61", "x"] {
-            assert_eq!(
-                http(address, "GET", &format!("/debug/pprof/profile?seconds={seconds}")).0,
-                400
-            );
-        }
-
-        until("a profile names our functions", || {
-            let url = format!("http://{address}/debug/pprof/profile?seconds=2");
-            let output = Command::new("go")
-                .args(["tool", "pprof", "-top", &url])
-                .env("PPROF_TMPDIR", env.path("profiles"))
-                .output()
-                .expect("Go is installed");
-            assert!(output.status.success(), "{output:?}");
-
-            let functions = String::from_utf8_lossy(&output.stdout);
-            assert!(!functions.contains("perf_signal_handler"), "{functions}");
-            functions.contains("skerry_raftstore::").then_some(())
-        });
-    }
-    process.stop().assert_success();
-}
-
-#[test]
-fn written_data_shows_as_the_memory_of_memtables() {
-    let env = TestEnv::new();
-    let process = env.playground().start();
-    let addresses = process.addresses();
-    ctl(addresses.scheduler, &format!("raw put key {}", "v".repeat(100_000))).assert_success();
-
-    until("the value is in a memtable", || {
-        let status: Value =
-            serde_json::from_str(&http(addresses.status, "GET", "/status").1).ok()?;
-        status["memory"]["components"]["memtables"].as_u64().filter(|bytes| *bytes >= 100_000)
-    });
-    let (_, metrics) = http(addresses.status, "GET", "/metrics");
-    assert!(metrics.contains(r#"skerry_memory_bytes{component="requests"}"#), "{metrics}");
-}
-
 /// The two kinds of reflection request that the test sends.
 #[derive(Message)]
 struct ReflectionRequest {
@@ -117,5 +64,62 @@ async fn each_port_lists_and_describes_its_own_services() {
             };
             assert!(reflect(address, version, describe).await.contains(method), "{service}");
         }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn go_opens_the_profile_of_a_busy_process() {
+        if !cfg!(target_os = "linux") || Command::new("go").arg("version").output().is_err() {
+            return report_skipped("CPU profiles", "they need Linux and Go");
+        }
+
+        let env = TestEnv::new();
+        let process = env.playground().start();
+        let addresses = process.addresses();
+        let load = r#"{"action":"load","switch":"on"}"#;
+        assert_eq!(http_with_body(addresses.scheduler, "POST", "/page/playground", load).0, 200);
+
+        for address in [addresses.scheduler, addresses.status] {
+            for seconds in ["0", "61", "x"] {
+                assert_eq!(
+                    http(address, "GET", &format!("/debug/pprof/profile?seconds={seconds}")).0,
+                    400
+                );
+            }
+
+            until("a profile names our functions", || {
+                let url = format!("http://{address}/debug/pprof/profile?seconds=2");
+                let output = Command::new("go")
+                    .args(["tool", "pprof", "-top", &url])
+                    .env("PPROF_TMPDIR", env.path("profiles"))
+                    .output()
+                    .expect("Go is installed");
+                assert!(output.status.success(), "{output:?}");
+
+                let functions = String::from_utf8_lossy(&output.stdout);
+                assert!(!functions.contains("perf_signal_handler"), "{functions}");
+                functions.contains("skerry_raftstore::").then_some(())
+            });
+        }
+        process.stop().assert_success();
+    }
+
+    #[test]
+    fn written_data_shows_as_the_memory_of_memtables() {
+        let env = TestEnv::new();
+        let process = env.playground().start();
+        let addresses = process.addresses();
+        ctl(addresses.scheduler, &format!("raw put key {}", "v".repeat(100_000))).assert_success();
+
+        until("the value is in a memtable", || {
+            let status: Value =
+                serde_json::from_str(&http(addresses.status, "GET", "/status").1).ok()?;
+            status["memory"]["components"]["memtables"].as_u64().filter(|bytes| *bytes >= 100_000)
+        });
+        let (_, metrics) = http(addresses.status, "GET", "/metrics");
+        assert!(metrics.contains(r#"skerry_memory_bytes{component="requests"}"#), "{metrics}");
     }
 }

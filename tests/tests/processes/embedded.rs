@@ -46,39 +46,6 @@ fn high(number: u64) -> Vec<u8> {
     [&[0xFF; 9][..], number.to_string().as_bytes()].concat()
 }
 
-#[test]
-fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
-    let env = TestEnv::new();
-    let directory = env.path("db");
-    let mut next = 0;
-
-    for life in 0..LIVES {
-        next = write_until_killed(&directory, next, 20 + 31 * life);
-
-        let db = Db::open(&directory).expect("a killed database opens");
-        let txn = db.begin().expect("a timestamp");
-        for number in 0..next {
-            let value = Some(number.to_string().into_bytes());
-            assert_eq!(
-                db.raw().get(format!("raw/{number}")),
-                Ok(value.clone()),
-                "raw key {number}"
-            );
-            assert_eq!(txn.get(format!("low/{number}")), Ok(value.clone()), "pair {number}");
-            assert_eq!(txn.get(high(number)), Ok(value), "pair {number} of the second region");
-        }
-
-        // The transaction in progress is there entirely or not at all.
-        let low = txn.get(format!("low/{next}"));
-        let high = txn.get(high(next));
-        assert_eq!(low, high, "half of transaction {next} is there");
-
-        println!("run {life}: {next} numbers are stored");
-        drop(txn);
-        db.close().expect("it closes");
-    }
-}
-
 /// Returns a configuration file for `servers` servers, and the port of their scheduler.
 fn config(env: &TestEnv, servers: u16) -> (std::path::PathBuf, u16) {
     let port = free_ports(2 * servers + 1);
@@ -149,30 +116,6 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
     assert!(refused.to_string().contains("more than 1 servers"), "{refused}");
 }
 
-#[test]
-fn databases_of_several_servers_live_side_by_side_on_any_ports() {
-    let env = TestEnv::new();
-
-    let open = |name: &str| {
-        let path = env.path(name);
-        let text =
-            format!("mode: config\nserversNum: 3\nport: 0\npersistPath: {}\n", path.display());
-        let file = env.write_file(&format!("{name}.yaml"), &text);
-        Db::from_config(&file).expect("it finds ports")
-    };
-
-    for _ in 0..2 {
-        let both = ["one", "other"].map(open);
-        for (db, value) in both.iter().zip(["1", "2"]) {
-            db.raw().put("key", value).expect("a put");
-        }
-        assert_eq!(both[0].raw().get("key").expect("a get").as_deref(), Some(&b"1"[..]));
-        for db in both {
-            db.close().expect("a clean end");
-        }
-    }
-}
-
 /// Reads the data and runs a transaction with the crate `tikv-client`, through the servers' ports.
 fn read_as_a_client(scheduler: u16) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime starts");
@@ -222,80 +165,141 @@ fn a_playground_serves_what_the_library_has_written() {
     assert!(fs::read_dir(env.path("data")).expect("it is there").count() >= 2);
 }
 
-#[test]
-fn a_database_of_one_server_can_grow_to_three() {
-    let env = TestEnv::new();
-    Db::open(env.path("data")).and_then(|db| db.raw().put("k", "v")).expect("a put");
-    let db = Db::from_config(config(&env, 3).0).expect("three servers start");
-    assert_eq!(db.raw().get("k"), Ok(Some(b"v".to_vec())));
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn an_embedded_cluster_runs_its_backup_schedule_also_after_it_is_opened_again() {
-    let env = TestEnv::new();
-    let location = env.path("backups").display().to_string();
-    let (file, port) = config(&env, 3);
-    let settings = Settings::read(&file).expect("the file is valid");
-    let scheduler = ([127, 0, 0, 1], port).into();
-    let db = Db::with_backups(&settings, BACKUPS).expect("three servers start");
-    ctl(scheduler, &format!("backup every 1s {location}")).assert_success();
-    db.close().expect("it closes");
+    #[test]
+    fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
+        let env = TestEnv::new();
+        let directory = env.path("db");
+        let mut next = 0;
 
-    let db = Db::with_backups(&settings, BACKUPS).expect("it opens again");
-    db.raw().put("apple", "red").expect("a put");
-    skerry_tests::wait::until("a backup has the key", || {
-        ctl(scheduler, &format!("backup describe {location}"))
-            .stdout
-            .contains("1 raw")
-            .then_some(())
-    });
-    ctl(scheduler, &format!("backup restore {location} --into-prefix copy/")).assert_success();
-    assert_eq!(db.raw().get("copy/apple"), Ok(Some(b"red".to_vec())));
-    db.close().expect("it closes");
-}
+        for life in 0..LIVES {
+            next = write_until_killed(&directory, next, 20 + 31 * life);
 
-#[test]
-fn an_embedded_cluster_without_backups_refuses_a_new_schedule_and_reports_an_existing_one() {
-    let env = TestEnv::new();
-    let (file, port) = config(&env, 3);
-    let settings = Settings::read(&file).expect("the file is valid");
-    let scheduler = ([127, 0, 0, 1], port).into();
-    let set_schedule = format!("backup every 1h {}", env.path("backups").display());
+            let db = Db::open(&directory).expect("a killed database opens");
+            let txn = db.begin().expect("a timestamp");
+            for number in 0..next {
+                let value = Some(number.to_string().into_bytes());
+                assert_eq!(
+                    db.raw().get(format!("raw/{number}")),
+                    Ok(value.clone()),
+                    "raw key {number}"
+                );
+                assert_eq!(txn.get(format!("low/{number}")), Ok(value.clone()), "pair {number}");
+                assert_eq!(txn.get(high(number)), Ok(value), "pair {number} of the second region");
+            }
 
-    let db = Db::with(&settings).expect("three servers start");
-    let refusal = ctl(scheduler, &set_schedule);
-    assert!(refusal.stderr.contains("Db::with_backups"), "{}", refusal.stderr);
-    // The command makes a manual backup itself.
-    ctl(scheduler, &format!("backup create {}", env.path("manual").display())).assert_success();
-    db.close().expect("it closes");
+            // The transaction in progress is there entirely or not at all.
+            let low = txn.get(format!("low/{next}"));
+            let high = txn.get(high(next));
+            assert_eq!(low, high, "half of transaction {next} is there");
 
-    let db = Db::with_backups(&settings, BACKUPS).expect("it opens with backups");
-    ctl(scheduler, &set_schedule).assert_success();
-    db.close().expect("it closes");
+            println!("run {life}: {next} numbers are stored");
+            drop(txn);
+            db.close().expect("it closes");
+        }
+    }
 
-    let db = Db::with(&settings).expect("a schedule does not keep it from opening");
-    skerry_tests::wait::until("the status says why no backups are made", || {
-        ctl(scheduler, "backup status").stdout.contains("Db::with_backups").then_some(())
-    });
-    db.close().expect("it closes");
-}
+    #[test]
+    fn databases_of_several_servers_live_side_by_side_on_any_ports() {
+        let env = TestEnv::new();
 
-#[test]
-fn an_embedded_cluster_has_a_profiler_once_its_application_installs_the_hooks() {
-    let env = TestEnv::new();
-    let (file, port) = config(&env, 3);
-    let scheduler = ([127, 0, 0, 1], port).into();
-    let db = Db::from_config(&file).expect("three servers start");
+        let open = |name: &str| {
+            let path = env.path(name);
+            let text =
+                format!("mode: config\nserversNum: 3\nport: 0\npersistPath: {}\n", path.display());
+            let file = env.write_file(&format!("{name}.yaml"), &text);
+            Db::from_config(&file).expect("it finds ports")
+        };
 
-    // Only a profiler knows that this duration is invalid, and it need not run to say so.
-    let request_profile =
-        || skerry_tests::client::http(scheduler, "GET", "/debug/pprof/profile?seconds=0");
-    let (status, body) = request_profile();
-    assert_eq!(status, 501, "{body}");
-    assert!(body.contains("install_hooks"), "{body}");
+        for _ in 0..2 {
+            let both = ["one", "other"].map(open);
+            for (db, value) in both.iter().zip(["1", "2"]) {
+                db.raw().put("key", value).expect("a put");
+            }
+            assert_eq!(both[0].raw().get("key").expect("a get").as_deref(), Some(&b"1"[..]));
+            for db in both {
+                db.close().expect("a clean end");
+            }
+        }
+    }
 
-    skerry_cli::process::install_hooks();
-    let (status, body) = request_profile();
-    assert_eq!(status, 400, "{body}");
-    db.close().expect("it closes");
+    #[test]
+    fn a_database_of_one_server_can_grow_to_three() {
+        let env = TestEnv::new();
+        Db::open(env.path("data")).and_then(|db| db.raw().put("k", "v")).expect("a put");
+        let db = Db::from_config(config(&env, 3).0).expect("three servers start");
+        assert_eq!(db.raw().get("k"), Ok(Some(b"v".to_vec())));
+    }
+
+    #[test]
+    fn an_embedded_cluster_runs_its_backup_schedule_also_after_it_is_opened_again() {
+        let env = TestEnv::new();
+        let location = env.path("backups").display().to_string();
+        let (file, port) = config(&env, 3);
+        let settings = Settings::read(&file).expect("the file is valid");
+        let scheduler = ([127, 0, 0, 1], port).into();
+        let db = Db::with_backups(&settings, BACKUPS).expect("three servers start");
+        ctl(scheduler, &format!("backup every 1s {location}")).assert_success();
+        db.close().expect("it closes");
+
+        let db = Db::with_backups(&settings, BACKUPS).expect("it opens again");
+        db.raw().put("apple", "red").expect("a put");
+        skerry_tests::wait::until("a backup has the key", || {
+            ctl(scheduler, &format!("backup describe {location}"))
+                .stdout
+                .contains("1 raw")
+                .then_some(())
+        });
+        ctl(scheduler, &format!("backup restore {location} --into-prefix copy/")).assert_success();
+        assert_eq!(db.raw().get("copy/apple"), Ok(Some(b"red".to_vec())));
+        db.close().expect("it closes");
+    }
+
+    #[test]
+    fn an_embedded_cluster_without_backups_refuses_a_new_schedule_and_reports_an_existing_one() {
+        let env = TestEnv::new();
+        let (file, port) = config(&env, 3);
+        let settings = Settings::read(&file).expect("the file is valid");
+        let scheduler = ([127, 0, 0, 1], port).into();
+        let set_schedule = format!("backup every 1h {}", env.path("backups").display());
+
+        let db = Db::with(&settings).expect("three servers start");
+        let refusal = ctl(scheduler, &set_schedule);
+        assert!(refusal.stderr.contains("Db::with_backups"), "{}", refusal.stderr);
+        // The command makes a manual backup itself.
+        ctl(scheduler, &format!("backup create {}", env.path("manual").display())).assert_success();
+        db.close().expect("it closes");
+
+        let db = Db::with_backups(&settings, BACKUPS).expect("it opens with backups");
+        ctl(scheduler, &set_schedule).assert_success();
+        db.close().expect("it closes");
+
+        let db = Db::with(&settings).expect("a schedule does not keep it from opening");
+        skerry_tests::wait::until("the status says why no backups are made", || {
+            ctl(scheduler, "backup status").stdout.contains("Db::with_backups").then_some(())
+        });
+        db.close().expect("it closes");
+    }
+
+    #[test]
+    fn an_embedded_cluster_has_a_profiler_once_its_application_installs_the_hooks() {
+        let env = TestEnv::new();
+        let (file, port) = config(&env, 3);
+        let scheduler = ([127, 0, 0, 1], port).into();
+        let db = Db::from_config(&file).expect("three servers start");
+
+        // Only a profiler knows that this duration is invalid, and it need not run to say so.
+        let request_profile =
+            || skerry_tests::client::http(scheduler, "GET", "/debug/pprof/profile?seconds=0");
+        let (status, body) = request_profile();
+        assert_eq!(status, 501, "{body}");
+        assert!(body.contains("install_hooks"), "{body}");
+
+        skerry_cli::process::install_hooks();
+        let (status, body) = request_profile();
+        assert_eq!(status, 400, "{body}");
+        db.close().expect("it closes");
+    }
 }

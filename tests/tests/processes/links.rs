@@ -68,47 +68,6 @@ fn assert_no_write_is_lost(shape: LinkShape) {
     assert_all_stores_have(&cluster, &ledger);
 }
 
-#[test]
-fn no_write_is_lost_on_delayed_links() {
-    assert_no_write_is_lost(LinkShape::default().round_trip_ms(200));
-}
-
-#[test]
-fn no_write_is_lost_on_thin_links() {
-    assert_no_write_is_lost(LinkShape::default().round_trip_ms(30).megabits_per_second(20));
-}
-
-#[test]
-fn no_write_is_lost_on_lossy_links() {
-    assert_no_write_is_lost(LinkShape::default().round_trip_ms(10).loss_percent(5));
-}
-
-#[test]
-fn no_write_is_lost_while_links_break() {
-    let ledger = Ledger::default();
-    let cluster = with_a_store_behind(&ledger);
-    cluster.shape_all_links(LinkShape::default().round_trip_ms(30).megabits_per_second(50));
-    let small = small_writes(&cluster, &ledger);
-    small.wait_for_writes(20);
-
-    // The leader loses the returning store, first in one direction and then in both.
-    cluster.store(2).start();
-    for (number, from, to) in [(400, 0, 2), (401, 2, 0)] {
-        cluster.block_link(from, to);
-        ledger.write(cluster.address(), number..number + 1, LARGE_VALUE_BYTES);
-        small.wait_for_writes(20);
-    }
-
-    // Now its successor can commit nothing before that store has caught up.
-    cluster.isolate(0);
-    wait_for_snapshot(&cluster);
-    small.wait_for_writes(20);
-
-    cluster.heal_partitions();
-    small.finish();
-    assert_all_stores_have(&cluster, &ledger);
-}
-
 /// Waits until the leading scheduler's response at `path` contains `text`.
 #[track_caller]
 fn until_reported(cluster: &Cluster, path: &str, text: &str) {
@@ -147,49 +106,98 @@ fn stores_report_the_delay_of_their_link() {
     assert!(seconds >= 0.02, "{seconds}");
 }
 
-#[test]
-fn a_node_with_a_slow_network_is_named_and_loses_its_leaders() {
-    let cluster = Cluster::builder().proxies().start();
-    let slow = cluster.scheduler_leader();
-    let id = cluster.store_id(slow);
-    cluster.transfer_all_leaders(slow);
-    cluster.ctl_ok("scheduler pause evict-slow-store 0");
-    let writes = small_writes(&cluster, &Ledger::default());
+mod slow {
+    use super::*;
 
-    cluster.shape_links_of(slow, LinkShape::default().round_trip_ms(150));
-    until_all_leaders_on(&cluster, &[(slow + 1) % 3, (slow + 2) % 3]);
+    #[test]
+    fn no_write_is_lost_on_delayed_links() {
+        assert_no_write_is_lost(LinkShape::default().round_trip_ms(200));
+    }
 
-    // The new scheduler leader knows the fault before it has confirmed it itself.
-    let leader = cluster.scheduler(cluster.scheduler_leader()).scheduler_address();
-    let (_, verdict) = http(leader, "GET", "/pd/api/v1/verdict");
-    assert!(verdict.contains(&format!("The network of store {id} is")), "{verdict}");
+    #[test]
+    fn no_write_is_lost_on_thin_links() {
+        assert_no_write_is_lost(LinkShape::default().round_trip_ms(30).megabits_per_second(20));
+    }
 
-    until_reported(&cluster, "/pd/api/v1/verdict", &format!("The network of store {id} is slow"));
-    until_reported(&cluster, "/metrics", &format!("store_bad_network{{store=\"{id}\"}} 1"));
-    until_reported(&cluster, "/page/overview", r#""fault":"slow""#);
-    writes.finish();
-}
+    #[test]
+    fn no_write_is_lost_on_lossy_links() {
+        assert_no_write_is_lost(LinkShape::default().round_trip_ms(10).loss_percent(5));
+    }
 
-#[test]
-fn leaders_leave_both_ends_of_a_broken_link() {
-    let cluster = Cluster::builder().proxies().start();
-    let leader = cluster.scheduler_leader();
-    let other = (leader + 1) % 3;
-    let writes = small_writes(&cluster, &Ledger::default());
+    #[test]
+    fn no_write_is_lost_while_links_break() {
+        let ledger = Ledger::default();
+        let cluster = with_a_store_behind(&ledger);
+        cluster.shape_all_links(LinkShape::default().round_trip_ms(30).megabits_per_second(50));
+        let small = small_writes(&cluster, &ledger);
+        small.wait_for_writes(20);
 
-    cluster.block_link(leader, other);
-    cluster.block_link(other, leader);
-    until_all_leaders_on(&cluster, &[(leader + 2) % 3]);
-    until_reported(&cluster, "/pd/api/v1/verdict", "The link between store");
-    until_reported(&cluster, "/metrics", r#"fault="broken""#);
+        // The leader loses the returning store, first in one direction and then in both.
+        cluster.store(2).start();
+        for (number, from, to) in [(400, 0, 2), (401, 2, 0)] {
+            cluster.block_link(from, to);
+            ledger.write(cluster.address(), number..number + 1, LARGE_VALUE_BYTES);
+            small.wait_for_writes(20);
+        }
 
-    // Every replica hears from its leader again.
-    let resolved_ts = || {
-        let (_, body) = http(cluster.address(), "GET", "/pd/api/v1/min-resolved-ts");
-        serde_json::from_str::<serde_json::Value>(&body).ok()?["min_resolved_ts"].as_u64()
-    };
-    let before = until("a timestamp is resolved", || resolved_ts().filter(|ts| *ts > 0));
-    until("the resolved timestamp advances", || resolved_ts().filter(|ts| *ts > before));
-    writes.wait_for_writes(10);
-    writes.finish();
+        // Now its successor can commit nothing before that store has caught up.
+        cluster.isolate(0);
+        wait_for_snapshot(&cluster);
+        small.wait_for_writes(20);
+
+        cluster.heal_partitions();
+        small.finish();
+        assert_all_stores_have(&cluster, &ledger);
+    }
+
+    #[test]
+    fn a_node_with_a_slow_network_is_named_and_loses_its_leaders() {
+        let cluster = Cluster::builder().proxies().start();
+        let slow = cluster.scheduler_leader();
+        let id = cluster.store_id(slow);
+        cluster.transfer_all_leaders(slow);
+        cluster.ctl_ok("scheduler pause evict-slow-store 0");
+        let writes = small_writes(&cluster, &Ledger::default());
+
+        cluster.shape_links_of(slow, LinkShape::default().round_trip_ms(150));
+        until_all_leaders_on(&cluster, &[(slow + 1) % 3, (slow + 2) % 3]);
+
+        // The new scheduler leader knows the fault before it has confirmed it itself.
+        let leader = cluster.scheduler(cluster.scheduler_leader()).scheduler_address();
+        let (_, verdict) = http(leader, "GET", "/pd/api/v1/verdict");
+        assert!(verdict.contains(&format!("The network of store {id} is")), "{verdict}");
+
+        until_reported(
+            &cluster,
+            "/pd/api/v1/verdict",
+            &format!("The network of store {id} is slow"),
+        );
+        until_reported(&cluster, "/metrics", &format!("store_bad_network{{store=\"{id}\"}} 1"));
+        until_reported(&cluster, "/page/overview", r#""fault":"slow""#);
+        writes.finish();
+    }
+
+    #[test]
+    fn leaders_leave_both_ends_of_a_broken_link() {
+        let cluster = Cluster::builder().proxies().start();
+        let leader = cluster.scheduler_leader();
+        let other = (leader + 1) % 3;
+        let writes = small_writes(&cluster, &Ledger::default());
+
+        cluster.block_link(leader, other);
+        cluster.block_link(other, leader);
+        until_all_leaders_on(&cluster, &[(leader + 2) % 3]);
+        until_reported(&cluster, "/pd/api/v1/verdict", "The link between store");
+        until_reported(&cluster, "/metrics", r#"fault="broken""#);
+
+        // Every replica hears from its leader again.
+        let resolved_ts = || {
+            let (_, body) = http(cluster.address(), "GET", "/pd/api/v1/min-resolved-ts");
+            serde_json::from_str::<serde_json::Value>(&body).ok()?["min_resolved_ts"].as_u64()
+        };
+        let before = until("a timestamp is resolved", || resolved_ts().filter(|ts| *ts > 0));
+        until("the resolved timestamp advances", || resolved_ts().filter(|ts| *ts > before));
+        writes.wait_for_writes(10);
+        writes.finish();
+    }
 }

@@ -23,86 +23,6 @@ use tonic::Streaming;
 /// What a node without data logs while it waits for the other nodes of its `--join` list.
 const WAITING_FOR_OTHER_NODES: &str = "may have a cluster already";
 
-#[test]
-fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
-    let mut cluster = Cluster::builder().separate_processes(1, 1).start();
-    let load = SchedulerLoad::start(cluster.address());
-    cluster.ctl_ok("config set store-limit 77");
-    cluster.ctl("scheduler members transfer").assert_refused(&["only scheduler", "--join"]);
-
-    // The group keeps its number of voters odd, so the second and the fourth member join as learners.
-    for expected_voters in [1, 3, 3, 5] {
-        cluster.add_scheduler().start();
-        cluster.wait_until_schedulers_healthy();
-        let members = cluster.members();
-        let voters = members.iter().filter(|member| member["role"] != "learner").count();
-        assert_eq!(voters, expected_voters);
-    }
-
-    // Make two temporary changes, which must survive the changes of leader below.
-    cluster.ctl_ok("scheduler pause balance-leader 600");
-    let (status, _) = http_with_body(
-        cluster.scheduler(2).scheduler_address(),
-        "POST",
-        "/pd/api/v1/config?ttlSecond=600",
-        r#"{"max-snapshot-count": 55}"#,
-    );
-    assert_eq!(status, 200);
-
-    cluster.ctl_ok("scheduler members priority scheduler-4 9");
-    until("the highest priority leads", || (cluster.scheduler_leader() == 3).then_some(()));
-
-    // Remove the first member and the leader.
-    let removed = [0, 3];
-    for number in removed {
-        remove_member(&cluster, cluster.scheduler(number).name());
-    }
-    assert!(!removed.contains(&cluster.scheduler_leader()));
-
-    // The load and these requests go to the first member, which still forwards them.
-    let first_member = cluster.address();
-    load.wait_for_progress();
-    load.finish();
-    assert!(ctl(first_member, "config get store-limit").stdout.contains("77"));
-    let (_, config) = http(first_member, "GET", "/pd/api/v1/config");
-    assert!(config.contains(r#""value": 55"#), "{config}");
-    let (_, paused) = http(first_member, "GET", "/pd/api/v1/schedulers?status=paused");
-    assert!(paused.contains("balance-leader"), "{paused}");
-
-    for number in removed {
-        cluster.scheduler(number).stop();
-    }
-    cluster.wait_until_schedulers_healthy();
-
-    // The store's command line names only the first member, so the store must remember the others.
-    cluster.store(0).stop();
-    cluster.store(0).start();
-    cluster.ctl_ok("txn put after all");
-}
-
-#[test]
-fn a_store_follows_the_last_member_and_refuses_another_cluster() {
-    let cluster = Cluster::builder().separate_processes(3, 1).start();
-    let leader = cluster.scheduler_leader();
-    let follower = (leader + 1) % 3;
-    let last_member = (leader + 2) % 3;
-    cluster.ctl_ok("ready --wait 60");
-
-    for number in [follower, leader] {
-        remove_member(&cluster, &cluster.scheduler(number).scheduler_address().to_string());
-    }
-    until("the last member leads", || (cluster.scheduler_leader() == last_member).then_some(()));
-    until("the store reports to the last member", || {
-        cluster.ctl("health").status.success().then_some(())
-    });
-
-    cluster.store(0).stop();
-    let other_cluster = cluster.env().scheduler().start();
-    let other_address = other_cluster.addresses().scheduler.to_string();
-    let misdirected_store = cluster.store(0).launch().flag("--scheduler-addr", other_address);
-    misdirected_store.run_to_end().assert_refused(&["cluster"]);
-}
-
 /// Removes the member with this name or address, and retries while the group refuses.
 fn remove_member(cluster: &Cluster, member: &str) {
     let command = format!("scheduler members remove {member}");
@@ -158,47 +78,6 @@ fn a_lost_majority_is_recovered_from_one_member() {
     cluster.scheduler(cluster.scheduler_leader()).kill();
     load.wait_for_progress();
     load.finish();
-}
-
-/// A leader that has lost its followers accepts heartbeats until it steps down, an election timeout later. It may have
-/// a successor meanwhile, so it must not respond with an instruction.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unconfirmed_scheduler_leader_sends_no_instruction() {
-    const ATTEMPTS_MAX: usize = 10;
-    const NEW_CONF_VER: u64 = FakeStore::JOINT_CONF_VER + 2;
-    // Strict timestamps turn the leader's lease off.
-    let config = "[scheduler]\nstrict-timestamps = true";
-
-    for _ in 0..ATTEMPTS_MAX {
-        let cluster = Cluster::builder().separate_processes(3, 0).config(config).start();
-        let (leader, store) = until_async("the leader sends an instruction", async || {
-            let leader = cluster.scheduler_leader();
-            let store = FakeStore::connect(cluster.scheduler(leader).scheduler_address()).await?;
-            Some((leader, store))
-        })
-        .await;
-
-        for follower in [(leader + 1) % 3, (leader + 2) % 3] {
-            cluster.scheduler(follower).kill();
-        }
-
-        // An accepted heartbeat is not acknowledged. So send an older one behind it, which the leader rejects as stale
-        // only if it has accepted the first.
-        store.send_heartbeat(NEW_CONF_VER).await;
-        store.send_heartbeat(FakeStore::JOINT_CONF_VER).await;
-        let responses = store.remaining_responses().await;
-
-        for response in &responses {
-            let conf_ver = response.region_epoch.map(|epoch| epoch.conf_ver);
-            assert_ne!(conf_ver, Some(NEW_CONF_VER), "an instruction was sent: {response:?}");
-        }
-        if responses.iter().any(is_rejected_as_stale) {
-            return;
-        }
-        // On a slow machine the leader may step down before the heartbeats arrive. Such an attempt proves nothing.
-    }
-
-    panic!("in {ATTEMPTS_MAX} attempts, no leader accepted a heartbeat before it stepped down");
 }
 
 fn is_rejected_as_stale(response: &RegionHeartbeatResponse) -> bool {
@@ -296,20 +175,6 @@ fn three_nodes_with_the_same_command_line_form_a_cluster() {
     launcher.run_to_end().assert_refused(&["--join", "in use"]);
 }
 
-#[tokio::test]
-async fn a_node_without_a_cluster_reports_no_cluster_id() {
-    let env = TestEnv::new();
-    let (launcher, addresses) = launcher_for_three_nodes(&env);
-    let node = launcher.start_until_logged(WAITING_FOR_OTHER_NODES);
-    assert!(TcpStream::connect(addresses[0]).is_ok(), "the node's port is not open");
-
-    // The request may wait, fail or return 0.
-    let mut scheduler = client::scheduler(addresses[0]);
-    let cluster_id = timeout(Duration::from_secs(2), client::cluster_id(&mut scheduler)).await;
-    assert!(!matches!(cluster_id, Ok(Ok(1..))), "{cluster_id:?}");
-    node.kill();
-}
-
 /// Returns a command line for all three nodes of a cluster, and the addresses in its `--join`. Each node takes the
 /// first of them that is free.
 fn launcher_for_three_nodes(env: &TestEnv) -> (Launcher, [SocketAddr; 3]) {
@@ -325,32 +190,174 @@ fn launcher_for_three_nodes(env: &TestEnv) -> (Launcher, [SocketAddr; 3]) {
     (launcher, addresses)
 }
 
-#[test]
-fn a_playground_keeps_its_three_schedulers_on_any_ports() {
-    let env = TestEnv::new();
-    let launcher = Launcher::new("playground")
-        .arg("--any-port")
-        .flag("--stores", "1")
-        .flag("--data-dir", env.path("data"));
-    let healthy_members =
-        |address| ctl(address, "scheduler members").stdout.matches("healthy").count();
-
-    let playground = launcher.clone().flag("--schedulers", "3").start();
-    let address = scheduler_address(&playground);
-    assert_eq!(healthy_members(address), 3);
-    ctl(address, "txn put k kept").assert_success();
-    playground.stop().assert_success();
-
-    // All members come back at other addresses, although `--schedulers` is not repeated.
-    let playground = launcher.start();
-    let address = scheduler_address(&playground);
-    assert_eq!(healthy_members(address), 3);
-    assert!(ctl(address, "txn get k").stdout.contains("kept"));
-    playground.stop().assert_success();
-}
-
 /// Returns the first address in the line `Ready: scheduler ADDRESS, ...`.
 fn scheduler_address(playground: &Process) -> SocketAddr {
     let address = playground.ready_line().split([' ', ',']).nth(2);
     address.and_then(|address| address.parse().ok()).expect("the ready line has an address")
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
+        let mut cluster = Cluster::builder().separate_processes(1, 1).start();
+        let load = SchedulerLoad::start(cluster.address());
+        cluster.ctl_ok("config set store-limit 77");
+        cluster.ctl("scheduler members transfer").assert_refused(&["only scheduler", "--join"]);
+
+        // The group keeps its number of voters odd, so the second and the fourth member join as learners.
+        for expected_voters in [1, 3, 3, 5] {
+            cluster.add_scheduler().start();
+            cluster.wait_until_schedulers_healthy();
+            let members = cluster.members();
+            let voters = members.iter().filter(|member| member["role"] != "learner").count();
+            assert_eq!(voters, expected_voters);
+        }
+
+        // Make two temporary changes, which must survive the changes of leader below.
+        cluster.ctl_ok("scheduler pause balance-leader 600");
+        let (status, _) = http_with_body(
+            cluster.scheduler(2).scheduler_address(),
+            "POST",
+            "/pd/api/v1/config?ttlSecond=600",
+            r#"{"max-snapshot-count": 55}"#,
+        );
+        assert_eq!(status, 200);
+
+        cluster.ctl_ok("scheduler members priority scheduler-4 9");
+        until("the highest priority leads", || (cluster.scheduler_leader() == 3).then_some(()));
+
+        // Remove the first member and the leader.
+        let removed = [0, 3];
+        for number in removed {
+            remove_member(&cluster, cluster.scheduler(number).name());
+        }
+        assert!(!removed.contains(&cluster.scheduler_leader()));
+
+        // The load and these requests go to the first member, which still forwards them.
+        let first_member = cluster.address();
+        load.wait_for_progress();
+        load.finish();
+        assert!(ctl(first_member, "config get store-limit").stdout.contains("77"));
+        let (_, config) = http(first_member, "GET", "/pd/api/v1/config");
+        assert!(config.contains(r#""value": 55"#), "{config}");
+        let (_, paused) = http(first_member, "GET", "/pd/api/v1/schedulers?status=paused");
+        assert!(paused.contains("balance-leader"), "{paused}");
+
+        for number in removed {
+            cluster.scheduler(number).stop();
+        }
+        cluster.wait_until_schedulers_healthy();
+
+        // The store's command line names only the first member, so the store must remember the others.
+        cluster.store(0).stop();
+        cluster.store(0).start();
+        cluster.ctl_ok("txn put after all");
+    }
+
+    #[test]
+    fn a_store_follows_the_last_member_and_refuses_another_cluster() {
+        let cluster = Cluster::builder().separate_processes(3, 1).start();
+        let leader = cluster.scheduler_leader();
+        let follower = (leader + 1) % 3;
+        let last_member = (leader + 2) % 3;
+        cluster.ctl_ok("ready --wait 60");
+
+        for number in [follower, leader] {
+            remove_member(&cluster, &cluster.scheduler(number).scheduler_address().to_string());
+        }
+        until("the last member leads", || {
+            (cluster.scheduler_leader() == last_member).then_some(())
+        });
+        until("the store reports to the last member", || {
+            cluster.ctl("health").status.success().then_some(())
+        });
+
+        cluster.store(0).stop();
+        let other_cluster = cluster.env().scheduler().start();
+        let other_address = other_cluster.addresses().scheduler.to_string();
+        let misdirected_store = cluster.store(0).launch().flag("--scheduler-addr", other_address);
+        misdirected_store.run_to_end().assert_refused(&["cluster"]);
+    }
+
+    /// A leader that has lost its followers accepts heartbeats until it steps down, an election timeout later. It may
+    /// have a successor meanwhile, so it must not respond with an instruction.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_unconfirmed_scheduler_leader_sends_no_instruction() {
+        const ATTEMPTS_MAX: usize = 10;
+        const NEW_CONF_VER: u64 = FakeStore::JOINT_CONF_VER + 2;
+        // Strict timestamps turn the leader's lease off.
+        let config = "[scheduler]\nstrict-timestamps = true";
+
+        for _ in 0..ATTEMPTS_MAX {
+            let cluster = Cluster::builder().separate_processes(3, 0).config(config).start();
+            let (leader, store) = until_async("the leader sends an instruction", async || {
+                let leader = cluster.scheduler_leader();
+                let store =
+                    FakeStore::connect(cluster.scheduler(leader).scheduler_address()).await?;
+                Some((leader, store))
+            })
+            .await;
+
+            for follower in [(leader + 1) % 3, (leader + 2) % 3] {
+                cluster.scheduler(follower).kill();
+            }
+
+            // An accepted heartbeat is not acknowledged. So send an older one behind it, which the leader rejects as
+            // stale only if it has accepted the first.
+            store.send_heartbeat(NEW_CONF_VER).await;
+            store.send_heartbeat(FakeStore::JOINT_CONF_VER).await;
+            let responses = store.remaining_responses().await;
+
+            for response in &responses {
+                let conf_ver = response.region_epoch.map(|epoch| epoch.conf_ver);
+                assert_ne!(conf_ver, Some(NEW_CONF_VER), "an instruction was sent: {response:?}");
+            }
+            if responses.iter().any(is_rejected_as_stale) {
+                return;
+            }
+            // On a slow machine the leader may step down before the heartbeats arrive. Such an attempt proves nothing.
+        }
+
+        panic!("in {ATTEMPTS_MAX} attempts, no leader accepted a heartbeat before it stepped down");
+    }
+
+    #[tokio::test]
+    async fn a_node_without_a_cluster_reports_no_cluster_id() {
+        let env = TestEnv::new();
+        let (launcher, addresses) = launcher_for_three_nodes(&env);
+        let node = launcher.start_until_logged(WAITING_FOR_OTHER_NODES);
+        assert!(TcpStream::connect(addresses[0]).is_ok(), "the node's port is not open");
+
+        // The request may wait, fail or return 0.
+        let mut scheduler = client::scheduler(addresses[0]);
+        let cluster_id = timeout(Duration::from_secs(2), client::cluster_id(&mut scheduler)).await;
+        assert!(!matches!(cluster_id, Ok(Ok(1..))), "{cluster_id:?}");
+        node.kill();
+    }
+
+    #[test]
+    fn a_playground_keeps_its_three_schedulers_on_any_ports() {
+        let env = TestEnv::new();
+        let launcher = Launcher::new("playground")
+            .arg("--any-port")
+            .flag("--stores", "1")
+            .flag("--data-dir", env.path("data"));
+        let healthy_members =
+            |address| ctl(address, "scheduler members").stdout.matches("healthy").count();
+
+        let playground = launcher.clone().flag("--schedulers", "3").start();
+        let address = scheduler_address(&playground);
+        assert_eq!(healthy_members(address), 3);
+        ctl(address, "txn put k kept").assert_success();
+        playground.stop().assert_success();
+
+        // All members come back at other addresses, although `--schedulers` is not repeated.
+        let playground = launcher.start();
+        let address = scheduler_address(&playground);
+        assert_eq!(healthy_members(address), 3);
+        assert!(ctl(address, "txn get k").stdout.contains("kept"));
+        playground.stop().assert_success();
+    }
 }

@@ -171,23 +171,8 @@ fn nothing_acknowledged_is_lost(engine: &str) {
 }
 
 #[test]
-fn the_data_engine_keeps_what_it_acknowledged() {
-    nothing_acknowledged_is_lost("data");
-}
-
-#[test]
-fn the_data_engine_with_blob_files_keeps_what_it_acknowledged() {
-    nothing_acknowledged_is_lost("blobs");
-}
-
-#[test]
 fn the_log_on_raft_engine_keeps_what_it_acknowledged() {
     nothing_acknowledged_is_lost("raft-engine");
-}
-
-#[test]
-fn the_log_on_rocks_keeps_what_it_acknowledged() {
-    nothing_acknowledged_is_lost("rocks-log");
 }
 
 #[test]
@@ -246,4 +231,23 @@ fn a_power_cut_leaves_exactly_what_was_synced() {
     );
 
     assert_eq!(loss.names, 5, "{loss}");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_data_engine_keeps_what_it_acknowledged() {
+        nothing_acknowledged_is_lost("data");
+    }
+
+    #[test]
+    fn the_data_engine_with_blob_files_keeps_what_it_acknowledged() {
+        nothing_acknowledged_is_lost("blobs");
+    }
+
+    #[test]
+    fn the_log_on_rocks_keeps_what_it_acknowledged() {
+        nothing_acknowledged_is_lost("rocks-log");
+    }
 }

@@ -68,37 +68,6 @@ fn the_document_has_each_public_call_once_and_a_reason_for_each_that_is_not_serv
     assert!(public.is_empty(), "not listed: {public:#?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn grpc_calls_are_answered_as_the_document_says() {
-    let env = TestEnv::new();
-    let process = env.replicated_playground().start();
-    let addresses = process.addresses();
-
-    let mut wrong = Vec::new();
-    for Row { call, answer, .. } in rows().iter().filter(|row| !row.call.contains(' ')) {
-        let path = format!("/{call}");
-        let address = match call.starts_with("tikvpb") {
-            true => addresses.store,
-            false if is_etcd_call(&path) => process.etcd_address(),
-            false => addresses.scheduler,
-        };
-
-        let empty_request = client::call_with_body(address, &path, "\0\0\0\0\0");
-        let code = if answer == "refused" {
-            empty_request.await
-        } else {
-            tokio::time::timeout(STREAM_TIMEOUT, empty_request).await.unwrap_or(Code::Ok)
-        };
-
-        if (code == Code::Unimplemented) != (answer == "refused") {
-            wrong.push(format!("{call} is listed as {answer}: {code:?}"));
-        }
-    }
-
-    assert!(wrong.is_empty(), "{wrong:#?}");
-    process.stop().assert_success();
-}
-
 #[test]
 fn http_paths_are_answered_as_the_document_says() {
     let env = TestEnv::new();
@@ -162,4 +131,39 @@ fn placeholders(address: SocketAddr) -> [(&'static str, String); 9] {
         ("{name}", "any".into()),
         ("{id}", "0".into()),
     ]
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn grpc_calls_are_answered_as_the_document_says() {
+        let env = TestEnv::new();
+        let process = env.replicated_playground().start();
+        let addresses = process.addresses();
+
+        let mut wrong = Vec::new();
+        for Row { call, answer, .. } in rows().iter().filter(|row| !row.call.contains(' ')) {
+            let path = format!("/{call}");
+            let address = match call.starts_with("tikvpb") {
+                true => addresses.store,
+                false if is_etcd_call(&path) => process.etcd_address(),
+                false => addresses.scheduler,
+            };
+
+            let empty_request = client::call_with_body(address, &path, "\0\0\0\0\0");
+            let code = if answer == "refused" {
+                empty_request.await
+            } else {
+                tokio::time::timeout(STREAM_TIMEOUT, empty_request).await.unwrap_or(Code::Ok)
+            };
+
+            if (code == Code::Unimplemented) != (answer == "refused") {
+                wrong.push(format!("{call} is listed as {answer}: {code:?}"));
+            }
+        }
+
+        assert!(wrong.is_empty(), "{wrong:#?}");
+        process.stop().assert_success();
+    }
 }

@@ -104,36 +104,40 @@ async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
     assert!(!process.stop().stderr.contains(KEY));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_scheduler_learns_rates_and_hot_keys_and_hides_keys_from_clients() {
-    let env = TestEnv::new();
-    let Some(disk) = SlowDisk::new(env.path("disk")) else { return };
-    let process = start(&env, &disk, "redact = false\n");
-    let address = process.addresses().scheduler;
-    let client = RawClient::connect_when_ready(address).await;
-    disk.set_sync_delay(SYNC);
-    client.put(KEY, "yellow").await.expect("it is written");
-    disk.set_sync_delay(Duration::ZERO);
-    assert_eq!(logged(&process, "RawPut", "log_ms")["key"], KEY);
+mod slow {
+    use super::*;
 
-    let seen = until_async("a step with reads is over, and the key is hot", async || {
-        for _ in 0..100 {
-            client.get(KEY).await.expect("it is read");
-        }
-        let seen = activity(&process, "?keys=show");
-        let has_reads = seen["samples"].as_array()?.last()?["reads"].as_f64()? > 0.0;
-        (has_reads && seen["hot_keys"][0]["key"] == KEY).then_some(seen)
-    });
-    let seen = seen.await;
-    let sample = seen["samples"].as_array().and_then(|all| all.last()).expect("found above");
-    let [p50, p99] = ["read_p50_us", "read_p99_us"].map(|name| sample[name].as_u64());
-    assert!(p50.is_some() && p50 <= p99, "{sample}");
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_scheduler_learns_rates_and_hot_keys_and_hides_keys_from_clients() {
+        let env = TestEnv::new();
+        let Some(disk) = SlowDisk::new(env.path("disk")) else { return };
+        let process = start(&env, &disk, "redact = false\n");
+        let address = process.addresses().scheduler;
+        let client = RawClient::connect_when_ready(address).await;
+        disk.set_sync_delay(SYNC);
+        client.put(KEY, "yellow").await.expect("it is written");
+        disk.set_sync_delay(Duration::ZERO);
+        assert_eq!(logged(&process, "RawPut", "log_ms")["key"], KEY);
 
-    let mut scheduler = client::scheduler(address);
-    let cluster_id = client::cluster_id(&mut scheduler).await.expect("an id");
-    let header = Some(RequestHeader { cluster_id, ..Default::default() });
-    let store = scheduler.get_store(GetStoreRequest { header, store_id: 1 }).await;
-    let stats = store.expect("an answer").into_inner().stats.expect("it has sent heartbeats");
-    assert_eq!(stats.activity, None);
-    process.stop().assert_success();
+        let seen = until_async("a step with reads is over, and the key is hot", async || {
+            for _ in 0..100 {
+                client.get(KEY).await.expect("it is read");
+            }
+            let seen = activity(&process, "?keys=show");
+            let has_reads = seen["samples"].as_array()?.last()?["reads"].as_f64()? > 0.0;
+            (has_reads && seen["hot_keys"][0]["key"] == KEY).then_some(seen)
+        });
+        let seen = seen.await;
+        let sample = seen["samples"].as_array().and_then(|all| all.last()).expect("found above");
+        let [p50, p99] = ["read_p50_us", "read_p99_us"].map(|name| sample[name].as_u64());
+        assert!(p50.is_some() && p50 <= p99, "{sample}");
+
+        let mut scheduler = client::scheduler(address);
+        let cluster_id = client::cluster_id(&mut scheduler).await.expect("an id");
+        let header = Some(RequestHeader { cluster_id, ..Default::default() });
+        let store = scheduler.get_store(GetStoreRequest { header, store_id: 1 }).await;
+        let stats = store.expect("an answer").into_inner().stats.expect("it has sent heartbeats");
+        assert_eq!(stats.activity, None);
+        process.stop().assert_success();
+    }
 }

@@ -123,22 +123,6 @@ fn data_that_the_oldest_release_has_upgraded_is_read_and_backed_up() {
 }
 
 #[test]
-fn a_schedule_quota_and_setting_that_the_oldest_release_has_upgraded_stay_in_effect() {
-    let env = unpack("records-upgraded-0.2.0");
-    let s3 = skerry_tests::s3::FakeS3::start();
-    let process = env.playground().flag("--api-version", "2").environment(s3.environment()).start();
-    let output = |words| ctl(process.addresses().scheduler, words).stdout;
-
-    assert!(output("--json quota list").contains(&(7_u64 << 30).to_string()));
-    wait::until("the store has the setting", || {
-        output("config show").contains("777").then_some(())
-    });
-    wait::until("the schedule makes a backup", || {
-        output("backup status").contains("recovery point").then_some(())
-    });
-}
-
-#[test]
 fn data_of_an_unsupported_format_is_refused_with_advice_and_left_unchanged() {
     let env = unpack("format-5");
     let data = env.path("data");
@@ -231,4 +215,25 @@ fn a_cluster_under_load_is_upgraded_and_goes_back_without_a_failed_operation() {
         refused.assert_refused(&["format"]);
     }
     cluster.stop();
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_schedule_quota_and_setting_that_the_oldest_release_has_upgraded_stay_in_effect() {
+        let env = unpack("records-upgraded-0.2.0");
+        let s3 = skerry_tests::s3::FakeS3::start();
+        let process =
+            env.playground().flag("--api-version", "2").environment(s3.environment()).start();
+        let output = |words| ctl(process.addresses().scheduler, words).stdout;
+
+        assert!(output("--json quota list").contains(&(7_u64 << 30).to_string()));
+        wait::until("the store has the setting", || {
+            output("config show").contains("777").then_some(())
+        });
+        wait::until("the schedule makes a backup", || {
+            output("backup status").contains("recovery point").then_some(())
+        });
+    }
 }

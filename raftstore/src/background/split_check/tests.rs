@@ -172,53 +172,6 @@ fn assert_equal_parts(case: &Case, keys: &[Bytes], weigh: impl Fn(&DataAmount) -
 }
 
 #[test]
-#[ignore = "slow"]
-fn a_large_region_is_cut_into_equal_parts_and_not_read_for_it() {
-    let names: [(&str, Name); 5] = [
-        ("ordered", ordered),
-        ("uniform", uniform),
-        ("clustered", clustered),
-        ("skewed", skewed),
-        ("mostly one prefix", mostly_one_prefix),
-    ];
-
-    for (shape, name) in names {
-        let filled = |engine: &dyn Engine| fill(engine, 0..52 << 10, name);
-        for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
-            let (keys, size) = case.run();
-            let whole = case.parts(FAMILY, &[])[0];
-
-            assert_eq!(keys.len(), 2, "52 MiB make three parts: {shape}");
-            assert_equal_parts(&case, &keys, |part| part.bytes, shape);
-            assert_within(size.region_size.bytes, whole.bytes, 5, shape);
-            assert_within(size.region_size.keys, whole.keys, 5, shape);
-            assert_eq!((case.scans(), case.samples()), (0, 1), "{shape}");
-            assert!(size.is_upper_bound);
-        }
-    }
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_region_a_little_below_the_limit_is_left_as_it_is_without_being_read() {
-    let filled = |engine: &dyn Engine| fill(engine, 0..22 << 10, uniform);
-    for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
-        let (keys, size) = case.run();
-
-        assert_eq!((keys.len(), case.scans()), (0, 0));
-        // Nothing is sampled here, and the engine's range sizes are less accurate during compaction.
-        assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 10, "its size");
-
-        // A measured region that has not grown is not measured again, whatever size the engine reports.
-        let other = Case {
-            config: RaftConfig { region_size_max: ByteSize::mib(23), ..case.config },
-            ..case
-        };
-        assert_eq!(other.check().run(size).expect("split check"), (Vec::new(), size));
-    }
-}
-
-#[test]
 fn data_that_is_only_in_memtables_is_counted_and_split() {
     let config = RocksConfig { write_buffer_size: ByteSize::mib(64), ..RocksConfig::default() };
     let case = rocks(&config, |engine| fill(engine, 0..32 << 10, ordered), |_| ());
@@ -241,64 +194,6 @@ fn data_in_memtables_beyond_the_last_table_file_is_counted() {
     assert_eq!((case.scans(), case.samples()), (0, 1));
     assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 5, "with the buffers");
     assert_equal_parts(&case, &keys, |part| part.bytes, "with the buffers");
-}
-
-#[test]
-#[ignore = "slow"]
-fn versions_that_were_overwritten_and_not_merged_away_yet_do_not_make_a_region_large() {
-    let config = RocksConfig { write_buffer_size: ByteSize::mib(64), ..RocksConfig::default() };
-    let again = |engine: &RocksEngine| {
-        engine.flush(FAMILY);
-        for _ in 0..2 {
-            fill(engine, 0..20 << 10, uniform);
-            engine.flush(FAMILY);
-        }
-    };
-
-    let case = rocks(&config, |engine| fill(engine, 0..20 << 10, uniform), again);
-    let whole = case.check().family_ranges().next().expect("the first range").range;
-    assert!(case.engine.table_size(FAMILY, &whole).expect("a size") > 55 * MIB);
-
-    let (keys, size) = case.run();
-    assert_eq!((keys.len(), case.scans()), (0, 0), "20 MiB of 24: {size:?}");
-    assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 15, "its size");
-}
-
-#[test]
-#[ignore = "slow"]
-fn what_was_removed_and_compressed_does_not_count_as_it_lies_in_the_files() {
-    let config = RocksConfig { write_buffer_size: ByteSize::mib(64), ..RocksConfig::default() };
-    let filled = |engine: &dyn Engine| {
-        let value = |number: u64| [noise(number, 500), vec![b'v'; 500]].concat();
-        let pairs = (0..100 << 10).map(|number| (version(&ordered(number), 1), value(number)));
-        write(engine, FAMILY, pairs);
-    };
-
-    let remove = |engine: &RocksEngine| {
-        engine.compact_fully(FAMILY);
-        let mut batch = WriteBatch::new();
-        let ends = [0, 50 << 10].map(|number| version(&ordered(number), 1));
-        batch.delete_range(FAMILY, KeyRange::new(ends[0].clone(), ends[1].clone()));
-        engine.write(batch, Durability::Buffered).expect("write");
-    };
-
-    let case = rocks(&config, filled, remove);
-
-    let (keys, size) = case.run();
-    assert_eq!((keys.len(), case.scans()), (2, 0));
-    assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 10, "its size");
-    assert_equal_parts(&case, &keys, |part| part.bytes, "what is left");
-}
-
-#[test]
-#[ignore = "slow"]
-fn half_of_a_large_region_is_found_without_reading_it() {
-    let filled = |engine: &dyn Engine| fill(engine, 0..20 << 10, clustered);
-    for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
-        let (keys, _) = case.check().find_middle_key().expect("split check");
-        assert_eq!((keys.len(), case.scans()), (1, 0));
-        assert_equal_parts(&case, &keys, |part| part.bytes, "halves");
-    }
 }
 
 /// A store in memory whose region is from `start` to `end`, and has this many raw pairs of 1 KiB with one prefix.
@@ -360,30 +255,6 @@ fn a_small_region_is_halved_at_a_raw_key_only_if_it_has_such_a_boundary() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn a_large_region_with_too_many_records_is_cut_by_their_number() {
-    const WRITE: ColumnFamily = ColumnFamily::Write;
-    let filled = |engine: &dyn Engine| {
-        let pairs = (0..100_000).map(|number| (version(&ordered(number), 1), noise(number, 200)));
-        write(engine, WRITE, pairs);
-    };
-
-    for mut case in Case::each(filled, |engine| engine.flush(WRITE)) {
-        case.config.region_size_max = ByteSize::gib(1);
-        (case.config.region_keys_max, case.config.split_keys) = (60_000, 25_000);
-
-        let (keys, size) = case.run();
-        assert_within(size.region_size.commit_records, 100_000, 5, "records");
-        assert!((2..=3).contains(&keys.len()), "{} keys", keys.len());
-        let share = 100_000 / (keys.len() as u64 + 1);
-        for part in case.parts(WRITE, &keys) {
-            assert_within(part.commit_records, share, 25, "records of a part");
-        }
-        assert_eq!(case.scans(), 0);
-    }
-}
-
-#[test]
 fn a_size_distribution_has_marks_between_large_pairs_that_follow_many_small_ones() {
     let mut distribution = SizeDistribution::default();
     let bytes = |number: u64| if number < 100_000 { 20 } else { 100_000 };
@@ -430,29 +301,6 @@ fn a_run_of_zeros_in_a_sample_does_not_multiply_the_live_bytes() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn blobs_among_small_values_count_where_they_are() {
-    let mixed = |engine: &dyn Engine| {
-        fill(engine, 0..17_000, ordered);
-        let large = |number| (version(&ordered(number), 2), noise(number, 64 << 10));
-        write(engine, FAMILY, (3_000..3_600).map(large));
-    };
-
-    let case =
-        rocks(&RocksConfig { enable_blob_files: true, ..RocksConfig::small() }, mixed, |_| ());
-
-    let (keys, size) = case.run();
-    assert!((50..61).contains(&(size.region_size.bytes / MIB)), "{size:?}");
-
-    let parts = case.parts(FAMILY, &keys);
-    assert!(
-        parts.len() == 3 && parts.iter().all(|part| (15..22).contains(&(part.bytes / MIB))),
-        "{parts:?}"
-    );
-    assert_eq!((case.scans(), case.samples()), (0, 1));
-}
-
-#[test]
 fn no_boundary_is_the_encoded_empty_key() {
     let version = [&codec::encode_bytes(b"")[..], &[7; 8]].concat();
     for key in [&[][..], &version] {
@@ -486,4 +334,161 @@ fn samples_of_large_values_are_limited_by_bytes() {
     let read = VALUE_BYTES_READ.get();
     assert!((1..=256 * MIB).contains(&read), "{read} bytes read");
     assert_within(size.region_size.bytes, 2048 * MIB, 5, "its size");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_large_region_is_cut_into_equal_parts_and_not_read_for_it() {
+        let names: [(&str, Name); 5] = [
+            ("ordered", ordered),
+            ("uniform", uniform),
+            ("clustered", clustered),
+            ("skewed", skewed),
+            ("mostly one prefix", mostly_one_prefix),
+        ];
+
+        for (shape, name) in names {
+            let filled = |engine: &dyn Engine| fill(engine, 0..52 << 10, name);
+            for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
+                let (keys, size) = case.run();
+                let whole = case.parts(FAMILY, &[])[0];
+
+                assert_eq!(keys.len(), 2, "52 MiB make three parts: {shape}");
+                assert_equal_parts(&case, &keys, |part| part.bytes, shape);
+                assert_within(size.region_size.bytes, whole.bytes, 5, shape);
+                assert_within(size.region_size.keys, whole.keys, 5, shape);
+                assert_eq!((case.scans(), case.samples()), (0, 1), "{shape}");
+                assert!(size.is_upper_bound);
+            }
+        }
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_region_a_little_below_the_limit_is_left_as_it_is_without_being_read() {
+        let filled = |engine: &dyn Engine| fill(engine, 0..22 << 10, uniform);
+        for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
+            let (keys, size) = case.run();
+
+            assert_eq!((keys.len(), case.scans()), (0, 0));
+            // Nothing is sampled here, and the engine's range sizes are less accurate during compaction.
+            assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 10, "its size");
+
+            // A measured region that has not grown is not measured again, whatever size the engine reports.
+            let other = Case {
+                config: RaftConfig { region_size_max: ByteSize::mib(23), ..case.config },
+                ..case
+            };
+            assert_eq!(other.check().run(size).expect("split check"), (Vec::new(), size));
+        }
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn versions_that_were_overwritten_and_not_merged_away_yet_do_not_make_a_region_large() {
+        let config = RocksConfig { write_buffer_size: ByteSize::mib(64), ..RocksConfig::default() };
+        let again = |engine: &RocksEngine| {
+            engine.flush(FAMILY);
+            for _ in 0..2 {
+                fill(engine, 0..20 << 10, uniform);
+                engine.flush(FAMILY);
+            }
+        };
+
+        let case = rocks(&config, |engine| fill(engine, 0..20 << 10, uniform), again);
+        let whole = case.check().family_ranges().next().expect("the first range").range;
+        assert!(case.engine.table_size(FAMILY, &whole).expect("a size") > 55 * MIB);
+
+        let (keys, size) = case.run();
+        assert_eq!((keys.len(), case.scans()), (0, 0), "20 MiB of 24: {size:?}");
+        assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 15, "its size");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn what_was_removed_and_compressed_does_not_count_as_it_lies_in_the_files() {
+        let config = RocksConfig { write_buffer_size: ByteSize::mib(64), ..RocksConfig::default() };
+        let filled = |engine: &dyn Engine| {
+            let value = |number: u64| [noise(number, 500), vec![b'v'; 500]].concat();
+            let pairs = (0..100 << 10).map(|number| (version(&ordered(number), 1), value(number)));
+            write(engine, FAMILY, pairs);
+        };
+
+        let remove = |engine: &RocksEngine| {
+            engine.compact_fully(FAMILY);
+            let mut batch = WriteBatch::new();
+            let ends = [0, 50 << 10].map(|number| version(&ordered(number), 1));
+            batch.delete_range(FAMILY, KeyRange::new(ends[0].clone(), ends[1].clone()));
+            engine.write(batch, Durability::Buffered).expect("write");
+        };
+
+        let case = rocks(&config, filled, remove);
+
+        let (keys, size) = case.run();
+        assert_eq!((keys.len(), case.scans()), (2, 0));
+        assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 10, "its size");
+        assert_equal_parts(&case, &keys, |part| part.bytes, "what is left");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn half_of_a_large_region_is_found_without_reading_it() {
+        let filled = |engine: &dyn Engine| fill(engine, 0..20 << 10, clustered);
+        for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
+            let (keys, _) = case.check().find_middle_key().expect("split check");
+            assert_eq!((keys.len(), case.scans()), (1, 0));
+            assert_equal_parts(&case, &keys, |part| part.bytes, "halves");
+        }
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_large_region_with_too_many_records_is_cut_by_their_number() {
+        const WRITE: ColumnFamily = ColumnFamily::Write;
+        let filled = |engine: &dyn Engine| {
+            let pairs =
+                (0..100_000).map(|number| (version(&ordered(number), 1), noise(number, 200)));
+            write(engine, WRITE, pairs);
+        };
+
+        for mut case in Case::each(filled, |engine| engine.flush(WRITE)) {
+            case.config.region_size_max = ByteSize::gib(1);
+            (case.config.region_keys_max, case.config.split_keys) = (60_000, 25_000);
+
+            let (keys, size) = case.run();
+            assert_within(size.region_size.commit_records, 100_000, 5, "records");
+            assert!((2..=3).contains(&keys.len()), "{} keys", keys.len());
+            let share = 100_000 / (keys.len() as u64 + 1);
+            for part in case.parts(WRITE, &keys) {
+                assert_within(part.commit_records, share, 25, "records of a part");
+            }
+            assert_eq!(case.scans(), 0);
+        }
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn blobs_among_small_values_count_where_they_are() {
+        let mixed = |engine: &dyn Engine| {
+            fill(engine, 0..17_000, ordered);
+            let large = |number| (version(&ordered(number), 2), noise(number, 64 << 10));
+            write(engine, FAMILY, (3_000..3_600).map(large));
+        };
+
+        let case =
+            rocks(&RocksConfig { enable_blob_files: true, ..RocksConfig::small() }, mixed, |_| ());
+
+        let (keys, size) = case.run();
+        assert!((50..61).contains(&(size.region_size.bytes / MIB)), "{size:?}");
+
+        let parts = case.parts(FAMILY, &keys);
+        assert!(
+            parts.len() == 3 && parts.iter().all(|part| (15..22).contains(&(part.bytes / MIB))),
+            "{parts:?}"
+        );
+        assert_eq!((case.scans(), case.samples()), (0, 1));
+    }
 }

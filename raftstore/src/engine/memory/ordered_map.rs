@@ -205,52 +205,6 @@ mod tests {
         map.range(Position::default(), map.end()).cloned().collect()
     }
 
-    proptest! {
-        #[test]
-        #[ignore = "slow"]
-        fn an_ordered_map_behaves_like_a_btree_map_and_its_clones_never_change(
-            changes in prop::collection::vec(change(), 0..1500),
-        ) {
-            let mut map = OrderedMap::default();
-            let mut model = BTreeMap::new();
-            let mut copies = Vec::new();
-
-            for (step, change) in changes.into_iter().enumerate() {
-                match change {
-                    Change::Insert(key, value) => {
-                        map.insert(bytes(key), Bytes::copy_from_slice(&[value]));
-                        model.insert(bytes(key), Bytes::copy_from_slice(&[value]));
-                    }
-                    Change::Remove(key) => {
-                        map.remove(&bytes(key));
-                        model.remove(&bytes(key));
-                    }
-                    Change::RemoveRange(start, end) => {
-                        let low = map.at_or_after(&bytes(start));
-                        map.remove_range(low, map.at_or_after(&bytes(end)));
-                        model.retain(|key, _| *key < bytes(start) || *key >= bytes(end));
-                    }
-                }
-
-                if step % 100 == 0 {
-                    copies.push((map.clone(), model.clone()));
-                }
-            }
-            copies.push((map, model));
-
-            for (map, model) in copies {
-                let expected: Vec<_> = model.clone().into_iter().collect();
-                prop_assert_eq!(pairs(&map), expected);
-                for key in 0..600 {
-                    prop_assert_eq!(map.get(&bytes(key)), model.get(&bytes(key)));
-                    let above = map.pair(map.after(&bytes(key))).map(|pair| &pair.0);
-                    let expected = model.range(bytes(key + 1)..).next().map(|(key, _)| key);
-                    prop_assert_eq!(above, expected);
-                }
-            }
-        }
-    }
-
     #[test]
     fn dropping_whole_chunks_spares_those_that_reach_out_of_the_range() {
         let mut map = OrderedMap::default();
@@ -269,5 +223,55 @@ mod tests {
         );
         assert!(left.contains(&bytes(999)), "so does the last");
         assert!(!left.contains(&bytes(500)), "one in the middle does not");
+    }
+
+    mod slow {
+        use super::*;
+
+        proptest! {
+            #[test]
+            #[ignore = "slow"]
+            fn an_ordered_map_behaves_like_a_btree_map_and_its_clones_never_change(
+                changes in prop::collection::vec(change(), 0..1500),
+            ) {
+                let mut map = OrderedMap::default();
+                let mut model = BTreeMap::new();
+                let mut copies = Vec::new();
+
+                for (step, change) in changes.into_iter().enumerate() {
+                    match change {
+                        Change::Insert(key, value) => {
+                            map.insert(bytes(key), Bytes::copy_from_slice(&[value]));
+                            model.insert(bytes(key), Bytes::copy_from_slice(&[value]));
+                        }
+                        Change::Remove(key) => {
+                            map.remove(&bytes(key));
+                            model.remove(&bytes(key));
+                        }
+                        Change::RemoveRange(start, end) => {
+                            let low = map.at_or_after(&bytes(start));
+                            map.remove_range(low, map.at_or_after(&bytes(end)));
+                            model.retain(|key, _| *key < bytes(start) || *key >= bytes(end));
+                        }
+                    }
+
+                    if step % 100 == 0 {
+                        copies.push((map.clone(), model.clone()));
+                    }
+                }
+                copies.push((map, model));
+
+                for (map, model) in copies {
+                    let expected: Vec<_> = model.clone().into_iter().collect();
+                    prop_assert_eq!(pairs(&map), expected);
+                    for key in 0..600 {
+                        prop_assert_eq!(map.get(&bytes(key)), model.get(&bytes(key)));
+                        let above = map.pair(map.after(&bytes(key))).map(|pair| &pair.0);
+                        let expected = model.range(bytes(key + 1)..).next().map(|(key, _)| key);
+                        prop_assert_eq!(above, expected);
+                    }
+                }
+            }
+        }
     }
 }

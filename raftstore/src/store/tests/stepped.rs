@@ -257,22 +257,26 @@ fn run(seed: u64) -> (u64, u64) {
     (counters.messages_refused.load(Ordering::Relaxed), stops_seen)
 }
 
-#[test]
-#[ignore = "slow"]
-fn arbitrary_raft_messages_do_not_break_a_store() {
-    let mut refused = 0;
-    let mut stops = 0;
+mod slow {
+    use super::*;
 
-    for seed in 0..SEEDS {
-        let counts = run(seed);
-        assert!(counts.0 > 0, "seed {seed}: nothing was refused");
-        (refused, stops) = (refused + counts.0, stops + counts.1);
+    #[test]
+    #[ignore = "slow"]
+    fn arbitrary_raft_messages_do_not_break_a_store() {
+        let mut refused = 0;
+        let mut stops = 0;
+
+        for seed in 0..SEEDS {
+            let counts = run(seed);
+            assert!(counts.0 > 0, "seed {seed}: nothing was refused");
+            (refused, stops) = (refused + counts.0, stops + counts.1);
+        }
+
+        println!("{} messages: {refused} refused, {stops} would stop a store", SEEDS * MESSAGES);
+        let all = SEEDS * MESSAGES;
+        assert!(
+            (all / 10..all * 9 / 10).contains(&refused),
+            "{refused} of {all}: both ways must be tried"
+        );
     }
-
-    println!("{} messages: {refused} refused, {stops} would stop a store", SEEDS * MESSAGES);
-    let all = SEEDS * MESSAGES;
-    assert!(
-        (all / 10..all * 9 / 10).contains(&refused),
-        "{refused} of {all}: both ways must be tried"
-    );
 }

@@ -741,15 +741,19 @@ fn unsettled_operators(world: &mut World) -> Vec<String> {
         .collect()
 }
 
-/// Each script produces its recorded output, and leaves a cluster that settles.
-#[test]
-#[ignore = "slow"]
-fn scripts_of_placement() {
-    for script in scripts() {
-        println!("{}", script.display());
-        let mut world = World::new();
-        goldenscript::run(&mut world, &script).expect("the script is as recorded");
-        let found = unsettled_operators(&mut world);
-        assert!(found.is_empty(), "{}: {found:#?}", script.display());
+mod slow {
+    use super::*;
+
+    /// Each script produces its recorded output, and leaves a cluster that settles.
+    #[test]
+    #[ignore = "slow"]
+    fn scripts_of_placement() {
+        for script in scripts() {
+            println!("{}", script.display());
+            let mut world = World::new();
+            goldenscript::run(&mut world, &script).expect("the script is as recorded");
+            let found = unsettled_operators(&mut world);
+            assert!(found.is_empty(), "{}: {found:#?}", script.display());
+        }
     }
 }

@@ -170,31 +170,35 @@ fn no_placement_is_stuck_if_role_changes_would_fill_a_slot() {
     }
 }
 
-proptest! {
-    // A case takes a second, and is small enough to read as it is.
-    #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 0, ..ProptestConfig::default() })]
+mod slow {
+    use super::*;
 
-    #[test]
-    #[ignore = "slow"]
-    fn satisfiable_rules_are_satisfied_and_scheduling_comes_to_rest(
-        rule_sets in prop::collection::vec(
-            (
-                any_rule(&["leader", "voter"]),
-                prop::collection::vec(any_rule(&["voter", "follower", "learner"]), 0..=2),
+    proptest! {
+        // A case takes a second, and is small enough to read as it is.
+        #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 0, ..ProptestConfig::default() })]
+
+        #[test]
+        #[ignore = "slow"]
+        fn satisfiable_rules_are_satisfied_and_scheduling_comes_to_rest(
+            rule_sets in prop::collection::vec(
+                (
+                    any_rule(&["leader", "voter"]),
+                    prop::collection::vec(any_rule(&["voter", "follower", "learner"]), 0..=2),
+                ),
+                2,
             ),
-            2,
-        ),
-    ) {
-        let mut world = seven_stores(5);
+        ) {
+            let mut world = seven_stores(5);
 
-        for (first, others) in rule_sets {
-            set_rules(&mut world, &[vec![first], others].concat());
-            world.run_for(10);
+            for (first, others) in rule_sets {
+                set_rules(&mut world, &[vec![first], others].concat());
+                world.run_for(10);
 
-            assert_eq!(world.run_for(3), "", "the cluster comes to rest");
-            for record in world.cluster.placement.region_tree().scan(KeyBounds::ALL, usize::MAX) {
-                let explained = || world.cluster.placement.explain(record.id(), world.now());
-                assert!(!is_misplaced(&world, &record), "{:#?}", explained());
+                assert_eq!(world.run_for(3), "", "the cluster comes to rest");
+                for record in world.cluster.placement.region_tree().scan(KeyBounds::ALL, usize::MAX) {
+                    let explained = || world.cluster.placement.explain(record.id(), world.now());
+                    assert!(!is_misplaced(&world, &record), "{:#?}", explained());
+                }
             }
         }
     }

@@ -35,31 +35,36 @@ fn between<'a>(text: &'a str, start: &str, end: char) -> &'a str {
     rest.split(end).next().unwrap_or_default()
 }
 
-#[test]
-#[ignore = "slow"]
-fn classic_bugs_fail_as_their_page_says() {
-    let sections: Vec<&str> = PAGE.split("\n## ").skip(1).collect();
-    assert_eq!(sections.len(), BUGS.len());
+mod slow {
+    use super::*;
 
-    for ((bug, kind), section) in BUGS.into_iter().zip(sections) {
-        let name = between(section, "PLANTED=", '\n');
-        let rule = between(section, "The failure says `", '`');
-        assert!(format!("{bug:?}").ends_with(&format!("({name})")), "{bug:?} is not {name}");
-        if text_from_environment("PLANTED").is_some_and(|selected| selected != name) {
-            continue;
+    #[test]
+    #[ignore = "slow"]
+    fn classic_bugs_fail_as_their_page_says() {
+        let sections: Vec<&str> = PAGE.split("\n## ").skip(1).collect();
+        assert_eq!(sections.len(), BUGS.len());
+
+        for ((bug, kind), section) in BUGS.into_iter().zip(sections) {
+            let name = between(section, "PLANTED=", '\n');
+            let rule = between(section, "The failure says `", '`');
+            assert!(format!("{bug:?}").ends_with(&format!("({name})")), "{bug:?} is not {name}");
+            if text_from_environment("PLANTED").is_some_and(|selected| selected != name) {
+                continue;
+            }
+
+            let settings = |seed| Settings { fault_duration: 25 * SECOND, ..(kind.settings)(seed) };
+            let found = (1..=SEEDS_MAX).find_map(|seed| {
+                let failure = run(bug.planted_in(settings(seed))).err()?;
+                failure.contains(rule).then_some((seed, failure))
+            });
+            let (seed, failure) =
+                found.unwrap_or_else(|| panic!("{name} never fails with: {rule}"));
+            if let Err(failure) = run(settings(seed)) {
+                panic!("seed {seed} also fails without {name}: {failure}");
+            }
+
+            println!("\n{name} is found by {} {failure}", kind.name);
+            show_planted_bug(bug.planted_in(settings(seed)));
         }
-
-        let settings = |seed| Settings { fault_duration: 25 * SECOND, ..(kind.settings)(seed) };
-        let found = (1..=SEEDS_MAX).find_map(|seed| {
-            let failure = run(bug.planted_in(settings(seed))).err()?;
-            failure.contains(rule).then_some((seed, failure))
-        });
-        let (seed, failure) = found.unwrap_or_else(|| panic!("{name} never fails with: {rule}"));
-        if let Err(failure) = run(settings(seed)) {
-            panic!("seed {seed} also fails without {name}: {failure}");
-        }
-
-        println!("\n{name} is found by {} {failure}", kind.name);
-        show_planted_bug(bug.planted_in(settings(seed)));
     }
 }

@@ -68,75 +68,82 @@ fn an_old_copy_of_the_scheduler_does_not_erase_a_promoted_standby() {
     check_nothing_is_erased(&standby, scheduler, &location);
 }
 
-#[test]
-fn a_standby_stays_closed_when_its_scheduler_goes_back_to_before_it_followed() {
-    let standby = Cluster::builder().separate_processes(1, 1).start();
-    let scheduler = standby.scheduler(0);
-    let copy = standby.env().path("copy");
-    scheduler.stop();
-    copy_directory(&scheduler.directory(), &copy);
-    scheduler.start();
-    let location = follow_and_lose_primary(&standby);
+mod slow {
+    use super::*;
 
-    standby.store(0).stop();
-    scheduler.wipe();
-    copy_directory(&copy, &scheduler.directory());
-    scheduler.start();
-    standby.store(0).start();
-    until("clients are refused", || {
-        standby.ctl("txn get old").stderr.contains("is a standby").then_some(())
-    });
-    standby.ctl("backup promote").assert_failed(&["--restart --force"]);
+    #[test]
+    fn a_standby_stays_closed_when_its_scheduler_goes_back_to_before_it_followed() {
+        let standby = Cluster::builder().separate_processes(1, 1).start();
+        let scheduler = standby.scheduler(0);
+        let copy = standby.env().path("copy");
+        scheduler.stop();
+        copy_directory(&scheduler.directory(), &copy);
+        scheduler.start();
+        let location = follow_and_lose_primary(&standby);
 
-    let restart = format!("backup restore {location} --restart --force");
-    let _follower = follow(ctl_launcher(standby.address(), &restart));
-    until("it has a complete copy", || {
-        standby.ctl("backup promote --as-is").status.success().then_some(())
-    });
-    assert_eq!(standby.ctl_ok("raw count"), "0", "no marker is left");
-    assert_eq!(standby.ctl_ok("etcd kv count"), "1");
-}
+        standby.store(0).stop();
+        scheduler.wipe();
+        copy_directory(&copy, &scheduler.directory());
+        scheduler.start();
+        standby.store(0).start();
+        until("clients are refused", || {
+            standby.ctl("txn get old").stderr.contains("is a standby").then_some(())
+        });
+        standby.ctl("backup promote").assert_failed(&["--restart --force"]);
 
-#[test]
-fn a_surviving_scheduler_that_missed_the_promotion_erases_nothing() {
-    let standby = Cluster::builder().separate_processes(3, 1).start();
-    standby.wait_until_schedulers_healthy();
-    let location = follow_and_lose_primary(&standby);
-    let survivor = standby.scheduler(2);
-    survivor.stop();
+        let restart = format!("backup restore {location} --restart --force");
+        let _follower = follow(ctl_launcher(standby.address(), &restart));
+        until("it has a complete copy", || {
+            standby.ctl("backup promote --as-is").status.success().then_some(())
+        });
+        assert_eq!(standby.ctl_ok("raw count"), "0", "no marker is left");
+        assert_eq!(standby.ctl_ok("etcd kv count"), "1");
+    }
 
-    promote_and_write(&standby);
-    standby.scheduler(0).kill();
-    standby.scheduler(1).kill();
-    Launcher::new("scheduler")
-        .args("--lost-majority --yes")
-        .flag("--data-dir", survivor.directory())
-        .run_to_end()
-        .assert_success();
-    check_nothing_is_erased(&standby, survivor, &location);
-}
+    #[test]
+    fn a_surviving_scheduler_that_missed_the_promotion_erases_nothing() {
+        let standby = Cluster::builder().separate_processes(3, 1).start();
+        standby.wait_until_schedulers_healthy();
+        let location = follow_and_lose_primary(&standby);
+        let survivor = standby.scheduler(2);
+        survivor.stop();
 
-#[test]
-fn the_promotion_record_moves_with_its_region_and_is_hidden_from_clients() {
-    let mut standby = Cluster::builder()
-        .separate_processes(1, 1)
-        .config("[scheduler]\nreplicas-max = 1\n")
-        .start();
-    let location = follow_and_lose_primary(&standby);
-    standby.ctl_ok("backup promote --force");
-    standby.ctl_ok("txn delete old");
-    standby.ctl_ok("etcd delete default --yes");
+        promote_and_write(&standby);
+        standby.scheduler(0).kill();
+        standby.scheduler(1).kill();
+        Launcher::new("scheduler")
+            .args("--lost-majority --yes")
+            .flag("--data-dir", survivor.directory())
+            .run_to_end()
+            .assert_success();
+        check_nothing_is_erased(&standby, survivor, &location);
+    }
 
-    let client = skerry_tests::etcd::block_on(connect(standby.address()));
-    skerry_tests::etcd::block_on(client.raw().delete_range(..)).unwrap();
-    let refusal =
-        skerry_tests::etcd::block_on(client.has_keys_in(skerry_proto::STANDBY_FAMILY, b"", b""));
-    assert!(refusal.unwrap_err().to_string().contains("is not served"));
+    #[test]
+    fn the_promotion_record_moves_with_its_region_and_is_hidden_from_clients() {
+        let mut standby = Cluster::builder()
+            .separate_processes(1, 1)
+            .config("[scheduler]\nreplicas-max = 1\n")
+            .start();
+        let location = follow_and_lose_primary(&standby);
+        standby.ctl_ok("backup promote --force");
+        standby.ctl_ok("txn delete old");
+        standby.ctl_ok("etcd delete default --yes");
 
-    standby.add_store().start();
-    standby.ctl_ok(&format!("store offline {}", standby.store_id(0)));
-    standby
-        .ctl(&format!("backup restore {location} --follow"))
-        .assert_failed(&["was promoted cannot become a standby again"]);
-    standby.ctl_ok("txn put open 1");
+        let client = skerry_tests::etcd::block_on(connect(standby.address()));
+        skerry_tests::etcd::block_on(client.raw().delete_range(..)).unwrap();
+        let refusal = skerry_tests::etcd::block_on(client.has_keys_in(
+            skerry_proto::STANDBY_FAMILY,
+            b"",
+            b"",
+        ));
+        assert!(refusal.unwrap_err().to_string().contains("is not served"));
+
+        standby.add_store().start();
+        standby.ctl_ok(&format!("store offline {}", standby.store_id(0)));
+        standby
+            .ctl(&format!("backup restore {location} --follow"))
+            .assert_failed(&["was promoted cannot become a standby again"]);
+        standby.ctl_ok("txn put open 1");
+    }
 }

@@ -50,38 +50,6 @@ fn a_schedule_is_refused_unless_all_schedulers_share_its_location() {
     schedule(&shared).assert_failed(&["must be running"]);
 }
 
-#[test]
-fn a_scheduled_backup_waits_for_a_share_that_is_not_mounted() {
-    let env = TestEnv::new();
-    let location = path_text(&env, "backups");
-    let (source, from) = start_cluster(&env, "source");
-    ctl_ok(from, &format!("backup every 1s {location} --log"));
-
-    source.kill();
-    std::fs::rename(&location, env.path("unmounted")).unwrap();
-    let (_source, from) = start_cluster(&env, "source");
-    until_health_reports(from, "does not exist");
-    assert!(!Path::new(&location).exists());
-
-    std::fs::create_dir(&location).unwrap();
-    until_health_reports(from, "lacks the file `shared`");
-    assert_eq!(file_names(&location), [""; 0]);
-
-    std::fs::rename(env.path("unmounted"), &location).unwrap();
-    until("it is healthy", || ctl(from, "health").status.success().then_some(()));
-}
-
-#[tokio::test]
-async fn a_write_does_not_create_a_directory_that_has_vanished_since_it_was_opened() {
-    let env = TestEnv::new();
-    let location = path_text(&env, "backups");
-    let repository = Repository::open_or_create(&location).unwrap();
-    std::fs::remove_dir(&location).unwrap();
-
-    assert!(run_step(&repository, 1, ProbeStep::Create).await.is_err());
-    assert!(!Path::new(&location).exists());
-}
-
 /// Makes a backup that shares no file with earlier ones, and expires as much as possible. Returns the oldest backup.
 fn supersede_and_expire(source: SocketAddr, location: &str) -> Value {
     ctl_ok(source, "raw put key-00000 changed");
@@ -89,67 +57,105 @@ fn supersede_and_expire(source: SocketAddr, location: &str) -> Value {
     ctl_json(source, &format!("backup expire {location} --keep 0s"))["oldest"].take()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn expiry_keeps_the_backup_of_a_restore_until_that_has_ended() {
-    let env = TestEnv::new();
-    let location = path_text(&env, "backups");
-    let (_source, from) = start_cluster(&env, "source");
-    let (_target, to) = start_cluster(&env, "target");
-    fill_raw(&connect(from).await, 4_000).await;
-    let expected = raw_pairs(&connect(from).await).await;
-    ctl_ok(from, &format!("backup create {location}"));
+mod slow {
+    use super::*;
 
-    let slow = ctl_launcher(to, &format!("backup restore {location} --rate 1")).spawn();
-    until("it writes", || ctl(to, "raw get key-00000").stdout.starts_with('0').then_some(()));
-    slow.kill();
-    assert_eq!(supersede_and_expire(from, &location), 1);
+    #[test]
+    fn a_scheduled_backup_waits_for_a_share_that_is_not_mounted() {
+        let env = TestEnv::new();
+        let location = path_text(&env, "backups");
+        let (source, from) = start_cluster(&env, "source");
+        ctl_ok(from, &format!("backup every 1s {location} --log"));
 
-    ctl_ok(to, &format!("backup restore {location} --resume"));
-    assert!(raw_pairs(&connect(to).await).await == expected);
-    assert_eq!(supersede_and_expire(from, &location), 3);
-}
+        source.kill();
+        std::fs::rename(&location, env.path("unmounted")).unwrap();
+        let (_source, from) = start_cluster(&env, "source");
+        until_health_reports(from, "does not exist");
+        assert!(!Path::new(&location).exists());
 
-#[test]
-fn expiry_keeps_what_a_standby_needs_until_it_is_promoted() {
-    let env = TestEnv::new();
-    let location = path_text(&env, "backups");
-    let (_source, from) = start_cluster(&env, "source");
-    let (_standby, to) = start_cluster(&env, "standby");
-    ctl_ok(from, &format!("backup every 1h {location} --log"));
-    let follower = follow(ctl_launcher(to, &format!("backup restore {location}")));
-    reach(to, "standby", now(from));
-    follower.kill();
+        std::fs::create_dir(&location).unwrap();
+        until_health_reports(from, "lacks the file `shared`");
+        assert_eq!(file_names(&location), [""; 0]);
 
-    let oldest = supersede_and_expire(from, &location);
-    assert!(
-        oldest.as_u64() < ctl_json(from, &format!("backup describe {location}"))["number"].as_u64()
-    );
-    ctl_ok(to, "backup promote --detach");
-    assert_ne!(supersede_and_expire(from, &location), oldest);
-}
+        std::fs::rename(env.path("unmounted"), &location).unwrap();
+        until("it is healthy", || ctl(from, "health").status.success().then_some(()));
+    }
 
-#[test]
-fn the_mistaken_claim_of_another_cluster_blocks_no_restore_and_no_promotion() {
-    let env = TestEnv::new();
-    let location = path_text(&env, "backups");
-    let (source, from) = start_cluster(&env, "source");
-    ctl_ok(from, &format!("backup every 1h {location} --log"));
-    reach(from, "log", 0);
-    ctl_ok(from, "txn put only-in-the-log 1");
-    reach(from, "log", now(from));
-    source.kill();
+    #[tokio::test]
+    async fn a_write_does_not_create_a_directory_that_has_vanished_since_it_was_opened() {
+        let env = TestEnv::new();
+        let location = path_text(&env, "backups");
+        let repository = Repository::open_or_create(&location).unwrap();
+        std::fs::remove_dir(&location).unwrap();
 
-    let (_stranger, stranger) = start_cluster(&env, "stranger");
-    ctl_ok(stranger, &format!("backup create {}", path_text(&env, "other")));
-    std::fs::copy(env.path("other/owner"), env.path("backups/owner")).unwrap();
+        assert!(run_step(&repository, 1, ProbeStep::Create).await.is_err());
+        assert!(!Path::new(&location).exists());
+    }
 
-    ctl_ok(stranger, &format!("backup verify {location}"));
-    ctl_ok(stranger, &format!("backup restore {location}"));
-    assert_eq!(ctl_ok(stranger, "txn get only-in-the-log"), "1");
-    ctl(stranger, &format!("backup create {location}")).assert_failed(&["choose another location"]);
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn expiry_keeps_the_backup_of_a_restore_until_that_has_ended() {
+        let env = TestEnv::new();
+        let location = path_text(&env, "backups");
+        let (_source, from) = start_cluster(&env, "source");
+        let (_target, to) = start_cluster(&env, "target");
+        fill_raw(&connect(from).await, 4_000).await;
+        let expected = raw_pairs(&connect(from).await).await;
+        ctl_ok(from, &format!("backup create {location}"));
 
-    let (_standby, to) = start_cluster(&env, "standby");
-    let _follower = follow(ctl_launcher(to, &format!("backup restore {location}")));
-    ctl_ok(to, "backup promote --force");
-    assert_eq!(ctl_ok(to, "txn get only-in-the-log"), "1");
+        let slow = ctl_launcher(to, &format!("backup restore {location} --rate 1")).spawn();
+        until("it writes", || ctl(to, "raw get key-00000").stdout.starts_with('0').then_some(()));
+        slow.kill();
+        assert_eq!(supersede_and_expire(from, &location), 1);
+
+        ctl_ok(to, &format!("backup restore {location} --resume"));
+        assert!(raw_pairs(&connect(to).await).await == expected);
+        assert_eq!(supersede_and_expire(from, &location), 3);
+    }
+
+    #[test]
+    fn expiry_keeps_what_a_standby_needs_until_it_is_promoted() {
+        let env = TestEnv::new();
+        let location = path_text(&env, "backups");
+        let (_source, from) = start_cluster(&env, "source");
+        let (_standby, to) = start_cluster(&env, "standby");
+        ctl_ok(from, &format!("backup every 1h {location} --log"));
+        let follower = follow(ctl_launcher(to, &format!("backup restore {location}")));
+        reach(to, "standby", now(from));
+        follower.kill();
+
+        let oldest = supersede_and_expire(from, &location);
+        assert!(
+            oldest.as_u64()
+                < ctl_json(from, &format!("backup describe {location}"))["number"].as_u64()
+        );
+        ctl_ok(to, "backup promote --detach");
+        assert_ne!(supersede_and_expire(from, &location), oldest);
+    }
+
+    #[test]
+    fn the_mistaken_claim_of_another_cluster_blocks_no_restore_and_no_promotion() {
+        let env = TestEnv::new();
+        let location = path_text(&env, "backups");
+        let (source, from) = start_cluster(&env, "source");
+        ctl_ok(from, &format!("backup every 1h {location} --log"));
+        reach(from, "log", 0);
+        ctl_ok(from, "txn put only-in-the-log 1");
+        reach(from, "log", now(from));
+        source.kill();
+
+        let (_stranger, stranger) = start_cluster(&env, "stranger");
+        ctl_ok(stranger, &format!("backup create {}", path_text(&env, "other")));
+        std::fs::copy(env.path("other/owner"), env.path("backups/owner")).unwrap();
+
+        ctl_ok(stranger, &format!("backup verify {location}"));
+        ctl_ok(stranger, &format!("backup restore {location}"));
+        assert_eq!(ctl_ok(stranger, "txn get only-in-the-log"), "1");
+        ctl(stranger, &format!("backup create {location}"))
+            .assert_failed(&["choose another location"]);
+
+        let (_standby, to) = start_cluster(&env, "standby");
+        let _follower = follow(ctl_launcher(to, &format!("backup restore {location}")));
+        ctl_ok(to, "backup promote --force");
+        assert_eq!(ctl_ok(to, "txn get only-in-the-log"), "1");
+    }
 }

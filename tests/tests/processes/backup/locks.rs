@@ -84,17 +84,6 @@ fn back_up_and_restore(source: &Cluster, target: &Cluster) {
     target.ctl_ok(&format!("backup restore {location}"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_resolves_the_locks_that_it_cannot_push() {
-    let source = one_node();
-    let target = one_node();
-    leave_locks(&source).await;
-
-    back_up_and_restore(&source, &target);
-    assert_eq!(contents(&connect(target.address()).await).await, "b=1 y=1 | ");
-    assert_eq!(locked_keys(&source, ""), ["pushed"]);
-}
-
 /// Follows the transactional keys as the log does, while `before` runs and for `time` more. Returns the committed keys.
 async fn follow_log(
     address: SocketAddr,
@@ -119,56 +108,6 @@ async fn follow_log(
             }
             _ => {}
         }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_backup_log_resolves_the_locks_that_it_cannot_push() {
-    let cluster = one_node();
-    let committed = follow_log(cluster.address(), Duration::ZERO, leave_locks(&cluster)).await;
-    assert_eq!(committed, [b"b", b"y"]);
-    assert_eq!(locked_keys(&cluster, ""), ["pushed"]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operator_finds_and_aborts_an_old_lock() {
-    let cluster = one_node();
-    let now = cluster.timestamp();
-    let old = now - Ts::compose(60_000, 0).get();
-    for (key, start_ts) in [("a", now), ("b", now), ("secret", old)] {
-        assert!(send(cluster.address(), prewrite(key, key, start_ts)).await);
-    }
-
-    until("health names the key", || cluster.ctl("health").stdout.contains("secret").then_some(()));
-    let (_, overview) = http(cluster.address(), "GET", "/page/overview");
-    assert!(!overview.contains("secret"), "{overview}");
-    assert_eq!(locked_keys(&cluster, "--limit 1"), ["secret"]);
-    assert_eq!(locked_keys(&cluster, &format!("--after {old}")), ["a", "b"]);
-
-    assert!(cluster.ctl_ok(&format!("txn locks --abort {old}")).contains("is rolled back"));
-    cluster.ctl(&format!("txn locks --abort {now}")).assert_failed(&["--primary"]);
-    cluster.ctl_ok(&format!("txn locks --abort {now} --primary a"));
-    assert_eq!(locked_keys(&cluster, ""), ["b"]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn constant_range_deletions_stop_neither_a_backup_nor_the_log() {
-    let cluster = one_node();
-    let address = cluster.address();
-    fill_txn(&connect(address).await, 2_000).await;
-    let deleters = [false, true].map(|is_unsafe| {
-        tokio::spawn(async move {
-            loop {
-                delete(address, "a/", "a0", is_unsafe).await;
-            }
-        })
-    });
-
-    ctl_ok(address, &format!("backup create {}", path_text(cluster.env(), "backups")));
-    follow_log(address, Duration::from_secs(3), async {}).await;
-    for deleter in deleters {
-        assert!(!deleter.is_finished(), "a deletion has failed");
-        deleter.abort();
     }
 }
 
@@ -205,4 +144,71 @@ async fn the_largest_pairs_restore_with_the_same_settings() {
     assert_eq!(transactional[&b"large"[..]].len(), length);
     assert!(transactional == txn_pairs(&client).await);
     assert!(raw_pairs(&restored).await == raw_pairs(&client).await);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_backup_resolves_the_locks_that_it_cannot_push() {
+        let source = one_node();
+        let target = one_node();
+        leave_locks(&source).await;
+
+        back_up_and_restore(&source, &target);
+        assert_eq!(contents(&connect(target.address()).await).await, "b=1 y=1 | ");
+        assert_eq!(locked_keys(&source, ""), ["pushed"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_backup_log_resolves_the_locks_that_it_cannot_push() {
+        let cluster = one_node();
+        let committed = follow_log(cluster.address(), Duration::ZERO, leave_locks(&cluster)).await;
+        assert_eq!(committed, [b"b", b"y"]);
+        assert_eq!(locked_keys(&cluster, ""), ["pushed"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_operator_finds_and_aborts_an_old_lock() {
+        let cluster = one_node();
+        let now = cluster.timestamp();
+        let old = now - Ts::compose(60_000, 0).get();
+        for (key, start_ts) in [("a", now), ("b", now), ("secret", old)] {
+            assert!(send(cluster.address(), prewrite(key, key, start_ts)).await);
+        }
+
+        until("health names the key", || {
+            cluster.ctl("health").stdout.contains("secret").then_some(())
+        });
+        let (_, overview) = http(cluster.address(), "GET", "/page/overview");
+        assert!(!overview.contains("secret"), "{overview}");
+        assert_eq!(locked_keys(&cluster, "--limit 1"), ["secret"]);
+        assert_eq!(locked_keys(&cluster, &format!("--after {old}")), ["a", "b"]);
+
+        assert!(cluster.ctl_ok(&format!("txn locks --abort {old}")).contains("is rolled back"));
+        cluster.ctl(&format!("txn locks --abort {now}")).assert_failed(&["--primary"]);
+        cluster.ctl_ok(&format!("txn locks --abort {now} --primary a"));
+        assert_eq!(locked_keys(&cluster, ""), ["b"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn constant_range_deletions_stop_neither_a_backup_nor_the_log() {
+        let cluster = one_node();
+        let address = cluster.address();
+        fill_txn(&connect(address).await, 2_000).await;
+        let deleters = [false, true].map(|is_unsafe| {
+            tokio::spawn(async move {
+                loop {
+                    delete(address, "a/", "a0", is_unsafe).await;
+                }
+            })
+        });
+
+        ctl_ok(address, &format!("backup create {}", path_text(cluster.env(), "backups")));
+        follow_log(address, Duration::from_secs(3), async {}).await;
+        for deleter in deleters {
+            assert!(!deleter.is_finished(), "a deletion has failed");
+            deleter.abort();
+        }
+    }
 }

@@ -9,7 +9,7 @@ use skerry_tests::etcd::{EtcdTestClient, block_on};
 use skerry_tests::wait::until;
 
 use super::log::{follow, now, reach};
-use super::{ctl_launcher, ctl_ok, path_text};
+use super::{ctl_launcher, ctl_ok, path_text, start_cluster};
 
 #[track_caller]
 fn change_backups(cluster: &Cluster, change: &Value) {
@@ -26,31 +26,6 @@ fn rebuild_scheduler(cluster: &Cluster) {
     until("the regions have reported", || {
         (!cluster.ctl("txn get a").stderr.contains("not ready")).then_some(())
     });
-}
-
-#[test]
-fn a_standby_stays_closed_when_its_scheduler_is_rebuilt() {
-    let standby = Cluster::builder().separate_processes(1, 1).start();
-    let (_source, from) = super::start_cluster(standby.env(), "source");
-    let location = path_text(standby.env(), "backups");
-    let follow_once = |flags: &str| {
-        let _follower =
-            follow(ctl_launcher(standby.address(), &format!("backup restore {location}{flags}")));
-        reach(standby.address(), "standby", now(from));
-    };
-    ctl_ok(from, &format!("backup every 1h {location} --log"));
-    reach(from, "log", 0);
-    follow_once("");
-
-    rebuild_scheduler(&standby);
-    standby.ctl("backup promote --as-is").assert_failed(&["no complete copy"]);
-    standby.ctl("txn put a 0").assert_failed(&["is a standby"]);
-    ctl_ok(from, "txn put a later");
-    follow_once(" --restart --force");
-
-    rebuild_scheduler(&standby);
-    standby.ctl_ok("backup promote --as-is --force");
-    assert!(standby.ctl_ok("txn get a").contains("later"));
 }
 
 #[test]
@@ -106,4 +81,35 @@ fn a_replaced_cluster_refuses_writes_even_after_a_restart_without_a_scheduler() 
     until("writes are accepted", || cluster.ctl("txn put a new").status.success().then_some(()));
     let shop = EtcdTestClient::new(store.etcd_address()).tenant("shop");
     until("the tenant accepts writes", || shop.put("a", "new").ok());
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_standby_stays_closed_when_its_scheduler_is_rebuilt() {
+        let standby = Cluster::builder().separate_processes(1, 1).start();
+        let (_source, from) = start_cluster(standby.env(), "source");
+        let location = path_text(standby.env(), "backups");
+        let follow_once = |flags: &str| {
+            let _follower = follow(ctl_launcher(
+                standby.address(),
+                &format!("backup restore {location}{flags}"),
+            ));
+            reach(standby.address(), "standby", now(from));
+        };
+        ctl_ok(from, &format!("backup every 1h {location} --log"));
+        reach(from, "log", 0);
+        follow_once("");
+
+        rebuild_scheduler(&standby);
+        standby.ctl("backup promote --as-is").assert_failed(&["no complete copy"]);
+        standby.ctl("txn put a 0").assert_failed(&["is a standby"]);
+        ctl_ok(from, "txn put a later");
+        follow_once(" --restart --force");
+
+        rebuild_scheduler(&standby);
+        standby.ctl_ok("backup promote --as-is --force");
+        assert!(standby.ctl_ok("txn get a").contains("later"));
+    }
 }

@@ -45,46 +45,52 @@ fn serve_around_the_leader(client: impl Fn(&str, &str)) {
     });
 }
 
-#[test]
-fn java_is_served_without_the_leading_store() {
-    let Some(java) = java::installed() else { return };
-    serve_around_the_leader(|scheduler, store| {
-        java::session(&java, &[scheduler, "1", store]);
-    });
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn go_is_served_without_the_leading_store() {
-    let program = match go::build_client() {
-        Ok(program) => program,
-        Err(reason) => return report_skipped("the Go client", &reason),
-    };
-    serve_around_the_leader(|scheduler, store| {
-        snippets::checked_output(Command::new(&program).arg(scheduler).env("UNREACHABLE", store));
-    });
-}
+    #[test]
+    fn java_is_served_without_the_leading_store() {
+        let Some(java) = java::installed() else { return };
+        serve_around_the_leader(|scheduler, store| {
+            java::session(&java, &[scheduler, "1", store]);
+        });
+    }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_follows_a_proxy_and_a_store_that_move_and_retries_if_the_store_is_removed() {
-    let env = TestEnv::new();
-    let config = env.write_file("one.toml", "[scheduler]\nreplicas-max = 1\n");
-    let scheduler = env.scheduler().flag("--config", config).start();
-    let at = scheduler.addresses().scheduler;
-    let running = ["a", "b"].map(|name| env.named_server(at, name).start());
-    let client = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");
-    let transport = GrpcTransport::new(client.into(), GrpcOptions::UNARY);
-    let stores: Vec<_> = transport.stores().await.expect("a list").into_iter().collect();
-    let forward = || transport.forward(stores[0], stores[1], RawGetRequest::default().into());
-    until_async("the store responds", async || forward().await.ok()).await;
+    #[test]
+    fn go_is_served_without_the_leading_store() {
+        let program = match go::build_client() {
+            Ok(program) => program,
+            Err(reason) => return report_skipped("the Go client", &reason),
+        };
+        serve_around_the_leader(|scheduler, store| {
+            snippets::checked_output(
+                Command::new(&program).arg(scheduler).env("UNREACHABLE", store),
+            );
+        });
+    }
 
-    drop(running);
-    let _moved = ["a", "b"].map(|name| env.named_server(at, name).start());
-    until_async("both are found on their new ports", async || forward().await.ok()).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_follows_a_proxy_and_a_store_that_move_and_retries_if_the_store_is_removed() {
+        let env = TestEnv::new();
+        let config = env.write_file("one.toml", "[scheduler]\nreplicas-max = 1\n");
+        let scheduler = env.scheduler().flag("--config", config).start();
+        let at = scheduler.addresses().scheduler;
+        let running = ["a", "b"].map(|name| env.named_server(at, name).start());
+        let client = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");
+        let transport = GrpcTransport::new(client.into(), GrpcOptions::UNARY);
+        let stores: Vec<_> = transport.stores().await.expect("a list").into_iter().collect();
+        let forward = || transport.forward(stores[0], stores[1], RawGetRequest::default().into());
+        until_async("the store responds", async || forward().await.ok()).await;
 
-    // With any other error a node would give up its request, and keep the route that leads there.
-    ctl(at, &format!("store offline {}", stores[1].get())).assert_success();
-    let refusal =
-        async || forward().await.err().filter(|error| error.to_string().contains("no store"));
-    let error = until_async("the proxy refuses", refusal).await;
-    assert!(matches!(error, Error::Busy(_)), "{error:?}");
+        drop(running);
+        let _moved = ["a", "b"].map(|name| env.named_server(at, name).start());
+        until_async("both are found on their new ports", async || forward().await.ok()).await;
+
+        // With any other error a node would give up its request, and keep the route that leads there.
+        ctl(at, &format!("store offline {}", stores[1].get())).assert_success();
+        let refusal =
+            async || forward().await.err().filter(|error| error.to_string().contains("no store"));
+        let error = until_async("the proxy refuses", refusal).await;
+        assert!(matches!(error, Error::Busy(_)), "{error:?}");
+    }
 }

@@ -20,14 +20,18 @@ pub(super) fn session(java: &Java, arguments: &[&str]) -> String {
     log
 }
 
-#[test]
-fn a_java_session_opens_without_a_retry() {
-    let Some(java) = installed() else { return };
-    for version in ["1", "2"] {
-        let env = TestEnv::new();
-        let process = env.playground().flag("--api-version", version).start();
-        let log = session(&java, &[&process.addresses().scheduler.to_string(), version]);
-        assert!(log.contains("warm up duration"), "{log}");
-        assert!(!log.contains("Retry for") && !log.contains("warm up fails"), "{log}");
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_java_session_opens_without_a_retry() {
+        let Some(java) = installed() else { return };
+        for version in ["1", "2"] {
+            let env = TestEnv::new();
+            let process = env.playground().flag("--api-version", version).start();
+            let log = session(&java, &[&process.addresses().scheduler.to_string(), version]);
+            assert!(log.contains("warm up duration"), "{log}");
+            assert!(!log.contains("Retry for") && !log.contains("warm up fails"), "{log}");
+        }
     }
 }

@@ -85,27 +85,6 @@ async fn assert_all(client: &TransactionClient, text: &str) {
     assert!(some == (170..200).rev().map(name).collect::<Vec<Key>>(), "{some:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_keys_change_atomically_while_their_regions_split() {
-    let env = TestEnv::new();
-    let cluster = start(&env).await;
-    let client = client(&cluster).await;
-
-    put_all(&client, "first").await;
-    until_regions(&cluster, REGIONS_MIN).await;
-
-    // Regions keep splitting meanwhile.
-    put_all(&client, "second").await;
-    assert_all(&client, "second").await;
-
-    let mut now = snapshot(&client).await;
-    let found = now.batch_get((0..KEYS).step_by(7).map(name)).await.expect("a batch get");
-    assert_eq!(found.count(), KEYS.div_ceil(7) as usize);
-
-    println!("{} regions", region_count(&cluster));
-    cluster.process.stop().assert_success();
-}
-
 /// Adds one to each of three counters that lie in different regions; another client may be quicker.
 async fn add_one_to_all(client: &TransactionClient, counters: [u32; 3]) -> tikv_client::Result<()> {
     let options = TransactionOptions::new_optimistic().drop_check(CheckLevel::None);
@@ -127,102 +106,135 @@ async fn add_one_to_all(client: &TransactionClient, counters: [u32; 3]) -> tikv_
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn conflicting_transactions_across_regions_lose_no_update() {
-    const CLIENTS: u32 = 4;
-    const STEPS: u32 = 8;
+mod slow {
+    use super::*;
 
-    let env = TestEnv::new();
-    let cluster = start(&env).await;
-    let client = std::sync::Arc::new(client(&cluster).await);
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn ten_thousand_keys_change_atomically_while_their_regions_split() {
+        let env = TestEnv::new();
+        let cluster = start(&env).await;
+        let client = client(&cluster).await;
 
-    let mut txn = client.begin_optimistic().await.expect("a transaction");
-    for number in 0..300 {
-        txn.put(name(number), "0").await.expect("a put is kept");
+        put_all(&client, "first").await;
+        until_regions(&cluster, REGIONS_MIN).await;
+
+        // Regions keep splitting meanwhile.
+        put_all(&client, "second").await;
+        assert_all(&client, "second").await;
+
+        let mut now = snapshot(&client).await;
+        let found = now.batch_get((0..KEYS).step_by(7).map(name)).await.expect("a batch get");
+        assert_eq!(found.count(), KEYS.div_ceil(7) as usize);
+
+        println!("{} regions", region_count(&cluster));
+        cluster.process.stop().assert_success();
     }
-    txn.commit().await.expect("there is no conflict");
-    until_regions(&cluster, 10).await;
 
-    let counters = [10, 150, 290];
-    let clients: Vec<_> = (0..CLIENTS)
-        .map(|_| std::sync::Arc::clone(&client))
-        .map(|client| {
-            tokio::spawn(async move {
-                for _ in 0..STEPS {
-                    let watch = wait::Stopwatch::start();
-                    while let Err(error) = add_one_to_all(&client, counters).await {
-                        assert!(watch.elapsed() < wait::WAIT_TIMEOUT, "it never wins: {error}");
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn conflicting_transactions_across_regions_lose_no_update() {
+        const CLIENTS: u32 = 4;
+        const STEPS: u32 = 8;
+
+        let env = TestEnv::new();
+        let cluster = start(&env).await;
+        let client = std::sync::Arc::new(client(&cluster).await);
+
+        let mut txn = client.begin_optimistic().await.expect("a transaction");
+        for number in 0..300 {
+            txn.put(name(number), "0").await.expect("a put is kept");
+        }
+        txn.commit().await.expect("there is no conflict");
+        until_regions(&cluster, 10).await;
+
+        let counters = [10, 150, 290];
+        let clients: Vec<_> = (0..CLIENTS)
+            .map(|_| std::sync::Arc::clone(&client))
+            .map(|client| {
+                tokio::spawn(async move {
+                    for _ in 0..STEPS {
+                        let watch = wait::Stopwatch::start();
+                        while let Err(error) = add_one_to_all(&client, counters).await {
+                            assert!(watch.elapsed() < wait::WAIT_TIMEOUT, "it never wins: {error}");
+                        }
                     }
-                }
+                })
             })
+            .collect();
+        for client in clients {
+            client.await.expect("a client does not panic");
+        }
+
+        let mut now = snapshot(&client).await;
+        for counter in counters {
+            let found = now.get(name(counter)).await.expect("a get");
+            assert_eq!(found, value(&(CLIENTS * STEPS).to_string()), "counter {counter}");
+        }
+
+        cluster.process.stop().assert_success();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_its_lock_lives()
+    {
+        const TTL: Duration = Duration::from_secs(2);
+
+        let env = TestEnv::new();
+        let cluster = Cluster::start(&env, ApiVersion::V1).await;
+        let client = client(&cluster).await;
+        let direct_client = cluster.direct_client().await;
+
+        let start_version = client.current_timestamp().await.expect("a timestamp").version();
+        let locked = wait::Stopwatch::start();
+        let put = Mutation { key: "victim".into(), value: "lost".into(), ..Default::default() };
+        let prewrite = PrewriteRequest {
+            context: direct_client.context(),
+            mutations: vec![put],
+            primary_lock: "victim".into(),
+            start_version,
+            lock_ttl: TTL.as_millis() as u64,
+            ..Default::default()
+        };
+        let answer =
+            direct_client.store().kv_prewrite(prewrite).await.expect("an answer").into_inner();
+        assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
+
+        wait::until_async("the lock is over", async || {
+            let options = TransactionOptions::new_optimistic().drop_check(CheckLevel::None);
+            let mut txn = client.begin_with_options(options).await.ok()?;
+            txn.put(key("victim"), "saved").await.ok()?;
+            txn.commit().await.ok()
         })
-        .collect();
-    for client in clients {
-        client.await.expect("a client does not panic");
+        .await;
+        let blocked = locked.elapsed();
+
+        assert!(
+            blocked + Duration::from_millis(500) >= TTL,
+            "its lock was not respected: {blocked:?}"
+        );
+        skerry_tests::report_measurement(
+            "time that an abandoned lock blocks",
+            &blocked,
+            &format!("its TTL: {TTL:?}"),
+        );
+
+        assert_eq!(
+            snapshot(&client).await.get(key("victim")).await.expect("a get"),
+            value("saved")
+        );
+        cluster.process.stop().assert_success();
     }
 
-    let mut now = snapshot(&client).await;
-    for counter in counters {
-        let found = now.get(name(counter)).await.expect("a get");
-        assert_eq!(found, value(&(CLIENTS * STEPS).to_string()), "counter {counter}");
+    /// Raw pairs are not commit records: common clients read them backwards only within a region.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn raw_pairs_do_not_split_a_region_by_their_count() {
+        let env = TestEnv::new();
+        let cluster = start(&env).await;
+        let before = region_count(&cluster);
+        let pairs = (0..500).map(|number| KvPair::new(name(number), "v"));
+        cluster.client.batch_put(pairs).await.expect("a batch is put");
+        let found = cluster.client.scan_reverse(name(0)..name(500), 500).await.expect("a scan");
+        assert_eq!(found.len(), 500);
+        assert_eq!(region_count(&cluster), before);
+        cluster.process.stop().assert_success();
     }
-
-    cluster.process.stop().assert_success();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_its_lock_lives() {
-    const TTL: Duration = Duration::from_secs(2);
-
-    let env = TestEnv::new();
-    let cluster = Cluster::start(&env, ApiVersion::V1).await;
-    let client = client(&cluster).await;
-    let direct_client = cluster.direct_client().await;
-
-    let start_version = client.current_timestamp().await.expect("a timestamp").version();
-    let locked = wait::Stopwatch::start();
-    let put = Mutation { key: "victim".into(), value: "lost".into(), ..Default::default() };
-    let prewrite = PrewriteRequest {
-        context: direct_client.context(),
-        mutations: vec![put],
-        primary_lock: "victim".into(),
-        start_version,
-        lock_ttl: TTL.as_millis() as u64,
-        ..Default::default()
-    };
-    let answer = direct_client.store().kv_prewrite(prewrite).await.expect("an answer").into_inner();
-    assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
-
-    wait::until_async("the lock is over", async || {
-        let options = TransactionOptions::new_optimistic().drop_check(CheckLevel::None);
-        let mut txn = client.begin_with_options(options).await.ok()?;
-        txn.put(key("victim"), "saved").await.ok()?;
-        txn.commit().await.ok()
-    })
-    .await;
-    let blocked = locked.elapsed();
-
-    assert!(blocked + Duration::from_millis(500) >= TTL, "its lock was not respected: {blocked:?}");
-    skerry_tests::report_measurement(
-        "time that an abandoned lock blocks",
-        &blocked,
-        &format!("its TTL: {TTL:?}"),
-    );
-
-    assert_eq!(snapshot(&client).await.get(key("victim")).await.expect("a get"), value("saved"));
-    cluster.process.stop().assert_success();
-}
-
-/// Raw pairs are not commit records: common clients read them backwards only within a region.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn raw_pairs_do_not_split_a_region_by_their_count() {
-    let env = TestEnv::new();
-    let cluster = start(&env).await;
-    let before = region_count(&cluster);
-    let pairs = (0..500).map(|number| KvPair::new(name(number), "v"));
-    cluster.client.batch_put(pairs).await.expect("a batch is put");
-    let found = cluster.client.scan_reverse(name(0)..name(500), 500).await.expect("a scan");
-    assert_eq!(found.len(), 500);
-    assert_eq!(region_count(&cluster), before);
-    cluster.process.stop().assert_success();
 }

@@ -56,33 +56,38 @@ async fn count_pairs(address: &str) -> (usize, usize) {
     (raw.len(), txn.stream(&all).try_collect::<Vec<_>>().await.expect("a scan").len())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn raw_keys_with_one_prefix_are_split_restored_and_merged_beside_transactions() {
-    let env = TestEnv::new();
-    let config = env.write_file("small.toml", CONFIGURATION);
-    let [source, copy] = ["source", "copy"].map(|name| {
-        env.playground().flag("--config", &config).flag("--data-dir", env.path(name)).start()
-    });
-    let [from, to] = [&source, &copy].map(|cluster| cluster.addresses().scheduler);
-    let lines = (0..PAIRS).map(|number| format!("session/{number}\t{number:01000}\n"));
-    let pairs = env.write_file("pairs", &lines.collect::<String>());
-    let backups = env.path("b");
-    ctl(from, &format!("raw load {}", pairs.display())).assert_success();
-    until_raw_boundaries(&from.to_string(), |count| count >= 5).await;
-    use_neighbours(&from.to_string()).await;
+mod slow {
+    use super::*;
 
-    ctl(from, &format!("backup create {}", backups.display())).assert_success();
-    ctl(to, &format!("backup restore {}", backups.display())).assert_success();
-    let address = to.to_string();
-    until_raw_boundaries(&address, |count| count >= 5).await;
-    assert_eq!(count_pairs(&address).await, (PAIRS, NEIGHBOURS.len()));
-    use_neighbours(&address).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn raw_keys_with_one_prefix_are_split_restored_and_merged_beside_transactions() {
+        let env = TestEnv::new();
+        let config = env.write_file("small.toml", CONFIGURATION);
+        let [source, copy] = ["source", "copy"].map(|name| {
+            env.playground().flag("--config", &config).flag("--data-dir", env.path(name)).start()
+        });
+        let [from, to] = [&source, &copy].map(|cluster| cluster.addresses().scheduler);
+        let lines = (0..PAIRS).map(|number| format!("session/{number}\t{number:01000}\n"));
+        let pairs = env.write_file("pairs", &lines.collect::<String>());
+        let backups = env.path("b");
+        ctl(from, &format!("raw load {}", pairs.display())).assert_success();
+        until_raw_boundaries(&from.to_string(), |count| count >= 5).await;
+        use_neighbours(&from.to_string()).await;
 
-    let keys: Vec<_> = (0..PAIRS).map(|number| format!("session/{number}")).collect();
-    ctl(to, &format!("raw delete {}", keys.join(" "))).assert_success();
-    until_raw_boundaries(&address, |count| count == 0).await;
-    let mut txn = use_neighbours(&address).await.begin_optimistic().await.expect("a transaction");
-    let found = txn.scan_keys(key("a")..key("u"), 9).await.expect("a scan across them");
-    assert_eq!(key_texts(found.collect()), NEIGHBOURS);
-    txn.rollback().await.expect("it wrote nothing");
+        ctl(from, &format!("backup create {}", backups.display())).assert_success();
+        ctl(to, &format!("backup restore {}", backups.display())).assert_success();
+        let address = to.to_string();
+        until_raw_boundaries(&address, |count| count >= 5).await;
+        assert_eq!(count_pairs(&address).await, (PAIRS, NEIGHBOURS.len()));
+        use_neighbours(&address).await;
+
+        let keys: Vec<_> = (0..PAIRS).map(|number| format!("session/{number}")).collect();
+        ctl(to, &format!("raw delete {}", keys.join(" "))).assert_success();
+        until_raw_boundaries(&address, |count| count == 0).await;
+        let mut txn =
+            use_neighbours(&address).await.begin_optimistic().await.expect("a transaction");
+        let found = txn.scan_keys(key("a")..key("u"), 9).await.expect("a scan across them");
+        assert_eq!(key_texts(found.collect()), NEIGHBOURS);
+        txn.rollback().await.expect("it wrote nothing");
+    }
 }

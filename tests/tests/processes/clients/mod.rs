@@ -131,36 +131,6 @@ async fn a_raw_pair_is_written_read_overwritten_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn empty_and_large_values_are_read_back_unchanged() {
-    on_both_versions(async |Cluster { client, .. }| {
-        client.put(key("empty"), "").await.expect("a put");
-        assert_eq!(client.get(key("empty")).await.expect("a get"), value(""));
-        let found = client.batch_get([key("empty"), key("nothing")]).await.expect("a batch get");
-        assert_eq!(texts(found), ["empty="]);
-
-        let large: Vec<u8> = (0..1 << 20).map(|index: u32| (index % 251) as u8).collect();
-        client.put(key("large"), large.clone()).await.expect("a put of a megabyte");
-        assert!(client.get(key("large")).await.expect("a get of a megabyte") == Some(large));
-        let keys = client.scan_keys(key("empty")..key("m"), 2).await.expect("a scan");
-        assert_eq!(key_texts(keys), ["empty", "large"]);
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batches_are_answered_in_the_order_of_the_keys() {
-    on_both_versions(async |Cluster { client, .. }| {
-        put_letters(client).await;
-        let found = client.batch_get(["d", "x", "a"].map(key)).await.expect("a batch get");
-        assert_eq!(texts(found), ["a=aa", "d=dd"]);
-        client.batch_delete(["a", "d", "x"].map(key)).await.expect("a batch delete");
-        let found = client.batch_get(["a", "b", "d"].map(key)).await.expect("a batch get");
-        assert_eq!(texts(found), ["b=bb"]);
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scans_go_both_ways_and_stop_at_their_limit() {
     on_both_versions(async |Cluster { client, .. }| {
         put_letters(client).await;
@@ -188,127 +158,6 @@ async fn scans_go_both_ways_and_stop_at_their_limit() {
 
         let found = client.batch_scan([key("a")..key("c"), key("d")..key("f")], 1).await;
         assert_eq!(texts(found.expect("a batch scan")), ["a=aa", "d=dd"]);
-    })
-    .await;
-}
-
-/// An open scan terminates only within a keyspace: see the head of this file.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_open_scan_of_a_keyspace_ends_with_its_data() {
-    let env = TestEnv::new();
-    let cluster = Cluster::start(&env, ApiVersion::V2).await;
-    put_letters(&cluster.client).await;
-    let found = cluster.client.scan(.., 1_000).await.expect("a scan of everything");
-    assert_eq!(texts(found), ["a=aa", "b=bb", "c=cc", "d=dd", "e=ee"]);
-    let found = cluster.client.scan(key("d").., 1_000).await.expect("a scan to the end");
-    assert_eq!(texts(found), ["d=dd", "e=ee"]);
-    let found = cluster.client.scan_keys_reverse(.., 2).await.expect("a scan from the end");
-    assert_eq!(key_texts(found), ["e", "d"]);
-    cluster.process.stop().assert_success();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scan_that_ends_outside_its_region_is_cut_at_the_region() {
-    let env = TestEnv::new();
-    let cluster = Cluster::start(&env, ApiVersion::V2).await;
-    put_letters(&cluster.client).await;
-
-    let direct_client = cluster.direct_client().await;
-    let above = Bytes::from_static(b"r\0\0\x01");
-    let scan = kvrpcpb::RawScanRequest {
-        context: direct_client.context(),
-        start_key: direct_client.key("d"),
-        end_key: above.clone(),
-        limit: 100,
-        ..Default::default()
-    };
-    let found = direct_client.scan_with(scan.clone()).await.expect("an end is cut, not refused");
-    assert_eq!(found.len(), 2);
-
-    let start_key = above;
-    let end_key = direct_client.key("b");
-    let reverse = kvrpcpb::RawScanRequest { start_key, end_key, reverse: true, ..scan };
-    let found = direct_client.scan_with(reverse).await.expect("an upper bound is cut, not refused");
-    let keys: Vec<&[u8]> = found.iter().map(|(key, _)| &key[..]).collect();
-    assert_eq!(keys, [b"e", b"d", b"c", b"b"]);
-
-    cluster.process.stop().assert_success();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scans_with_limit_zero_or_an_empty_range_return_nothing() {
-    on_both_versions(async |cluster| {
-        put_letters(&cluster.client).await;
-        let direct_client = cluster.direct_client().await;
-
-        assert!(direct_client.scan("a", "e", 0).await.expect("a scan of nothing").is_empty());
-        assert!(direct_client.scan("b", "b", 9).await.expect("an empty range").is_empty());
-        assert!(direct_client.scan("d", "b", 9).await.expect("an inverted range").is_empty());
-        assert_eq!(direct_client.scan("a", "e", 9).await.expect("a scan").len(), 4);
-
-        let scan = kvrpcpb::RawScanRequest {
-            context: direct_client.context(),
-            start_key: direct_client.key("a"),
-            end_key: direct_client.key("c"),
-            limit: 9,
-            key_only: true,
-            ..Default::default()
-        };
-        let found = direct_client.scan_with(scan).await.expect("a scan of keys");
-        assert!(found.len() == 2 && found.iter().all(|(_, value)| value.is_empty()), "{found:?}");
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_request_reads_a_hundred_thousand_keys() {
-    const KEYS: u32 = 100_000;
-
-    on_both_versions(async |Cluster { client, .. }| {
-        let name = |index: u32| key(&format!("{index:06}"));
-        client.batch_put((0..KEYS).map(|index| KvPair::new(name(index), "v"))).await.expect("puts");
-
-        let found = client.batch_get((0..KEYS).map(name)).await.expect("one large batch get");
-        assert_eq!(found.len(), KEYS as usize);
-        for (index, KvPair(found, value)) in (0..KEYS).zip(found) {
-            assert!(found == name(index) && value == b"v", "{index} is wrong");
-        }
-
-        let keys = client.scan_keys(name(0)..name(KEYS), 10_240).await.expect("the largest scan");
-        assert_eq!(keys.len(), 10_240);
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_empty_key_is_a_valid_key() {
-    on_both_versions(async |cluster| {
-        let client = &cluster.client;
-        client.put(Key::EMPTY, "v").await.expect("a put");
-        assert_eq!(client.get(Key::EMPTY).await.expect("a get"), value("v"));
-        assert_eq!(key_texts(client.scan_keys(..key("a"), 2).await.expect("a scan")), [""]);
-        client.delete(Key::EMPTY).await.expect("a delete");
-        assert_eq!(client.get(Key::EMPTY).await.expect("a get"), None);
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn compare_and_swap_swaps_only_what_was_expected() {
-    on_both_versions(async |Cluster { client, .. }| {
-        let atomic = client.with_atomic_for_cas();
-        let swap = async |before: Option<Value>, after: &str| {
-            atomic.compare_and_swap(key("k"), before, after).await.expect("a swap is answered")
-        };
-
-        assert_eq!(swap(value("x"), "y").await, (None, false));
-        assert_eq!(swap(None, "one").await, (None, true));
-        assert_eq!(swap(None, "two").await, (value("one"), false));
-        assert_eq!(swap(value("one"), "").await, (value("one"), true));
-        assert_eq!(swap(None, "three").await, (value(""), false), "empty is not missing");
-        assert_eq!(swap(value(""), "four").await, (value(""), true));
-
-        assert_eq!(client.get(key("k")).await.expect("a get"), value("four"));
     })
     .await;
 }
@@ -344,129 +193,6 @@ async fn concurrent_compare_and_swap_loses_no_increment() {
         assert_eq!(client.get(key("counter")).await.expect("a get"), value("120"));
     })
     .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pair_with_a_ttl_reports_its_remaining_time_and_expires() {
-    on_both_versions(async |cluster| {
-        let client = &cluster.client;
-        client.put(key("stays"), "v").await.expect("a put");
-        client.put_with_ttl(key("later"), "v", 1_000).await.expect("a put");
-        client.put_with_ttl(key("soon"), "v", 1).await.expect("a put");
-        let ttl = async |name| client.get_key_ttl_secs(key(name)).await.expect("a TTL");
-        assert_eq!(ttl("stays").await, Some(0), "no TTL is zero");
-        assert_eq!(ttl("nothing").await, None);
-        let left = ttl("later").await.expect("it is there");
-        assert!((900..=1_000).contains(&left), "{left}");
-
-        wait::until_async("the pair has expired", async || {
-            client.get(key("soon")).await.expect("a get").is_none().then_some(())
-        })
-        .await;
-        assert_eq!(ttl("soon").await, None);
-        let found = client.batch_get(["later", "soon", "stays"].map(key)).await.expect("a get");
-        assert_eq!(texts(found), ["later=v", "stays=v"]);
-        let found = cluster.direct_client().await.scan("a", "z", 9).await.expect("a scan");
-        assert_eq!(found.len(), 2, "{found:?}");
-        let swap = client.with_atomic_for_cas().compare_and_swap(key("soon"), None, "again").await;
-        assert_eq!(swap.expect("a swap"), (None, true), "expired is missing");
-        // Written again without a TTL it stays.
-        client.put(key("later"), "v").await.expect("a put");
-        assert_eq!(ttl("later").await, Some(0));
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_deletion_excludes_its_end_key() {
-    on_both_versions(async |Cluster { client, .. }| {
-        put_letters(client).await;
-        client.put_with_ttl(key("bb"), "v", 1_000).await.expect("a put");
-        client.delete_range(key("b")..key("d")).await.expect("a range is deleted");
-        let all = ["a", "b", "bb", "c", "d", "e"].map(key);
-        let found = client.batch_get(all.clone()).await.expect("a batch get");
-        assert_eq!(texts(found), ["a=aa", "d=dd", "e=ee"]);
-        client.delete_range(key("d")..=key("e")).await.expect("a range is deleted");
-        let found = client.batch_get(all).await.expect("a batch get");
-        assert_eq!(texts(found), ["a=aa"]);
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn timestamps_are_unique_and_grow() {
-    on_both_versions(async |cluster| {
-        let config = config(cluster.api_version);
-        let client = TransactionClient::new_with_config(endpoints(&cluster.process), config).await;
-        let client = std::sync::Arc::new(client.expect("a ready cluster is found"));
-
-        let mut last = 0;
-        for _ in 0..20 {
-            let next = client.current_timestamp().await.expect("a timestamp").version();
-            assert!(next > last, "{next} after {last}");
-            last = next;
-        }
-
-        let asking: Vec<_> = (0..256)
-            .map(|_| std::sync::Arc::clone(&client))
-            .map(|client| tokio::spawn(async move { client.current_timestamp().await }))
-            .collect();
-
-        let mut seen = BTreeSet::new();
-        for asked in asking {
-            let timestamp = asked.await.expect("a client does not panic").expect("a timestamp");
-            assert!(timestamp.version() > last, "older than one handed out before");
-            seen.insert(timestamp.version());
-        }
-        assert_eq!(seen.len(), 256, "two clients were given one timestamp");
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_of_the_wrong_api_version_is_refused_with_the_reason() {
-    on_both_versions(async |cluster| {
-        let (other, its_name) = match cluster.api_version {
-            ApiVersion::V2 => (ApiVersion::V1, "V1"),
-            _ => (ApiVersion::V2, "V2"),
-        };
-
-        let direct_client = cluster.direct_client().await;
-        let mut context = direct_client.context().expect("a region was found");
-        context.api_version = other as i32;
-        let key = Bytes::from([DEFAULT_KEYSPACE, b"k"].concat());
-        let get = kvrpcpb::RawGetRequest { context: Some(context), key, ..Default::default() };
-
-        let answer = direct_client.store().raw_get(get).await.expect("an answer").into_inner();
-        assert!(answer.error.contains(its_name), "{answer:?}");
-
-        // A client with the right API version still works.
-        cluster.client.put("k".to_string(), "v").await.expect("a put");
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_outlives_a_restart_of_the_cluster() {
-    let env = TestEnv::new();
-    let launch = env.replicated_playground();
-    let process = launch.start();
-    let client = RawClient::new_with_config(endpoints(&process), config(ApiVersion::V1)).await;
-    let client = client.expect("a ready cluster is found");
-
-    client.put(key("before"), "kept").await.expect("a put");
-
-    process.kill();
-    let process = launch.start();
-
-    // The first requests hit broken connections; the client reconnects by itself.
-    let found =
-        wait::until_async("the client is back", async || client.get(key("before")).await.ok())
-            .await;
-    assert_eq!(found, value("kept"));
-    client.put(key("after"), "written").await.expect("a put");
-
-    process.stop().assert_success();
 }
 
 #[test]
@@ -510,4 +236,294 @@ fn the_python_client_reads_and_writes() {
     }
 
     process.stop().assert_success();
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn empty_and_large_values_are_read_back_unchanged() {
+        on_both_versions(async |Cluster { client, .. }| {
+            client.put(key("empty"), "").await.expect("a put");
+            assert_eq!(client.get(key("empty")).await.expect("a get"), value(""));
+            let found =
+                client.batch_get([key("empty"), key("nothing")]).await.expect("a batch get");
+            assert_eq!(texts(found), ["empty="]);
+
+            let large: Vec<u8> = (0..1 << 20).map(|index: u32| (index % 251) as u8).collect();
+            client.put(key("large"), large.clone()).await.expect("a put of a megabyte");
+            assert!(client.get(key("large")).await.expect("a get of a megabyte") == Some(large));
+            let keys = client.scan_keys(key("empty")..key("m"), 2).await.expect("a scan");
+            assert_eq!(key_texts(keys), ["empty", "large"]);
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn batches_are_answered_in_the_order_of_the_keys() {
+        on_both_versions(async |Cluster { client, .. }| {
+            put_letters(client).await;
+            let found = client.batch_get(["d", "x", "a"].map(key)).await.expect("a batch get");
+            assert_eq!(texts(found), ["a=aa", "d=dd"]);
+            client.batch_delete(["a", "d", "x"].map(key)).await.expect("a batch delete");
+            let found = client.batch_get(["a", "b", "d"].map(key)).await.expect("a batch get");
+            assert_eq!(texts(found), ["b=bb"]);
+        })
+        .await;
+    }
+
+    /// An open scan terminates only within a keyspace: see the head of this file.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_open_scan_of_a_keyspace_ends_with_its_data() {
+        let env = TestEnv::new();
+        let cluster = Cluster::start(&env, ApiVersion::V2).await;
+        put_letters(&cluster.client).await;
+        let found = cluster.client.scan(.., 1_000).await.expect("a scan of everything");
+        assert_eq!(texts(found), ["a=aa", "b=bb", "c=cc", "d=dd", "e=ee"]);
+        let found = cluster.client.scan(key("d").., 1_000).await.expect("a scan to the end");
+        assert_eq!(texts(found), ["d=dd", "e=ee"]);
+        let found = cluster.client.scan_keys_reverse(.., 2).await.expect("a scan from the end");
+        assert_eq!(key_texts(found), ["e", "d"]);
+        cluster.process.stop().assert_success();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_scan_that_ends_outside_its_region_is_cut_at_the_region() {
+        let env = TestEnv::new();
+        let cluster = Cluster::start(&env, ApiVersion::V2).await;
+        put_letters(&cluster.client).await;
+
+        let direct_client = cluster.direct_client().await;
+        let above = Bytes::from_static(b"r\0\0\x01");
+        let scan = kvrpcpb::RawScanRequest {
+            context: direct_client.context(),
+            start_key: direct_client.key("d"),
+            end_key: above.clone(),
+            limit: 100,
+            ..Default::default()
+        };
+        let found =
+            direct_client.scan_with(scan.clone()).await.expect("an end is cut, not refused");
+        assert_eq!(found.len(), 2);
+
+        let start_key = above;
+        let end_key = direct_client.key("b");
+        let reverse = kvrpcpb::RawScanRequest { start_key, end_key, reverse: true, ..scan };
+        let found =
+            direct_client.scan_with(reverse).await.expect("an upper bound is cut, not refused");
+        let keys: Vec<&[u8]> = found.iter().map(|(key, _)| &key[..]).collect();
+        assert_eq!(keys, [b"e", b"d", b"c", b"b"]);
+
+        cluster.process.stop().assert_success();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn scans_with_limit_zero_or_an_empty_range_return_nothing() {
+        on_both_versions(async |cluster| {
+            put_letters(&cluster.client).await;
+            let direct_client = cluster.direct_client().await;
+
+            assert!(direct_client.scan("a", "e", 0).await.expect("a scan of nothing").is_empty());
+            assert!(direct_client.scan("b", "b", 9).await.expect("an empty range").is_empty());
+            assert!(direct_client.scan("d", "b", 9).await.expect("an inverted range").is_empty());
+            assert_eq!(direct_client.scan("a", "e", 9).await.expect("a scan").len(), 4);
+
+            let scan = kvrpcpb::RawScanRequest {
+                context: direct_client.context(),
+                start_key: direct_client.key("a"),
+                end_key: direct_client.key("c"),
+                limit: 9,
+                key_only: true,
+                ..Default::default()
+            };
+            let found = direct_client.scan_with(scan).await.expect("a scan of keys");
+            assert!(
+                found.len() == 2 && found.iter().all(|(_, value)| value.is_empty()),
+                "{found:?}"
+            );
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn one_request_reads_a_hundred_thousand_keys() {
+        const KEYS: u32 = 100_000;
+
+        on_both_versions(async |Cluster { client, .. }| {
+            let name = |index: u32| key(&format!("{index:06}"));
+            client
+                .batch_put((0..KEYS).map(|index| KvPair::new(name(index), "v")))
+                .await
+                .expect("puts");
+
+            let found = client.batch_get((0..KEYS).map(name)).await.expect("one large batch get");
+            assert_eq!(found.len(), KEYS as usize);
+            for (index, KvPair(found, value)) in (0..KEYS).zip(found) {
+                assert!(found == name(index) && value == b"v", "{index} is wrong");
+            }
+
+            let keys =
+                client.scan_keys(name(0)..name(KEYS), 10_240).await.expect("the largest scan");
+            assert_eq!(keys.len(), 10_240);
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_empty_key_is_a_valid_key() {
+        on_both_versions(async |cluster| {
+            let client = &cluster.client;
+            client.put(Key::EMPTY, "v").await.expect("a put");
+            assert_eq!(client.get(Key::EMPTY).await.expect("a get"), value("v"));
+            assert_eq!(key_texts(client.scan_keys(..key("a"), 2).await.expect("a scan")), [""]);
+            client.delete(Key::EMPTY).await.expect("a delete");
+            assert_eq!(client.get(Key::EMPTY).await.expect("a get"), None);
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn compare_and_swap_swaps_only_what_was_expected() {
+        on_both_versions(async |Cluster { client, .. }| {
+            let atomic = client.with_atomic_for_cas();
+            let swap = async |before: Option<Value>, after: &str| {
+                atomic.compare_and_swap(key("k"), before, after).await.expect("a swap is answered")
+            };
+
+            assert_eq!(swap(value("x"), "y").await, (None, false));
+            assert_eq!(swap(None, "one").await, (None, true));
+            assert_eq!(swap(None, "two").await, (value("one"), false));
+            assert_eq!(swap(value("one"), "").await, (value("one"), true));
+            assert_eq!(swap(None, "three").await, (value(""), false), "empty is not missing");
+            assert_eq!(swap(value(""), "four").await, (value(""), true));
+
+            assert_eq!(client.get(key("k")).await.expect("a get"), value("four"));
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_pair_with_a_ttl_reports_its_remaining_time_and_expires() {
+        on_both_versions(async |cluster| {
+            let client = &cluster.client;
+            client.put(key("stays"), "v").await.expect("a put");
+            client.put_with_ttl(key("later"), "v", 1_000).await.expect("a put");
+            client.put_with_ttl(key("soon"), "v", 1).await.expect("a put");
+            let ttl = async |name| client.get_key_ttl_secs(key(name)).await.expect("a TTL");
+            assert_eq!(ttl("stays").await, Some(0), "no TTL is zero");
+            assert_eq!(ttl("nothing").await, None);
+            let left = ttl("later").await.expect("it is there");
+            assert!((900..=1_000).contains(&left), "{left}");
+
+            wait::until_async("the pair has expired", async || {
+                client.get(key("soon")).await.expect("a get").is_none().then_some(())
+            })
+            .await;
+            assert_eq!(ttl("soon").await, None);
+            let found = client.batch_get(["later", "soon", "stays"].map(key)).await.expect("a get");
+            assert_eq!(texts(found), ["later=v", "stays=v"]);
+            let found = cluster.direct_client().await.scan("a", "z", 9).await.expect("a scan");
+            assert_eq!(found.len(), 2, "{found:?}");
+            let swap =
+                client.with_atomic_for_cas().compare_and_swap(key("soon"), None, "again").await;
+            assert_eq!(swap.expect("a swap"), (None, true), "expired is missing");
+            // Written again without a TTL it stays.
+            client.put(key("later"), "v").await.expect("a put");
+            assert_eq!(ttl("later").await, Some(0));
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_range_deletion_excludes_its_end_key() {
+        on_both_versions(async |Cluster { client, .. }| {
+            put_letters(client).await;
+            client.put_with_ttl(key("bb"), "v", 1_000).await.expect("a put");
+            client.delete_range(key("b")..key("d")).await.expect("a range is deleted");
+            let all = ["a", "b", "bb", "c", "d", "e"].map(key);
+            let found = client.batch_get(all.clone()).await.expect("a batch get");
+            assert_eq!(texts(found), ["a=aa", "d=dd", "e=ee"]);
+            client.delete_range(key("d")..=key("e")).await.expect("a range is deleted");
+            let found = client.batch_get(all).await.expect("a batch get");
+            assert_eq!(texts(found), ["a=aa"]);
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn timestamps_are_unique_and_grow() {
+        on_both_versions(async |cluster| {
+            let config = config(cluster.api_version);
+            let client =
+                TransactionClient::new_with_config(endpoints(&cluster.process), config).await;
+            let client = std::sync::Arc::new(client.expect("a ready cluster is found"));
+
+            let mut last = 0;
+            for _ in 0..20 {
+                let next = client.current_timestamp().await.expect("a timestamp").version();
+                assert!(next > last, "{next} after {last}");
+                last = next;
+            }
+
+            let asking: Vec<_> = (0..256)
+                .map(|_| std::sync::Arc::clone(&client))
+                .map(|client| tokio::spawn(async move { client.current_timestamp().await }))
+                .collect();
+
+            let mut seen = BTreeSet::new();
+            for asked in asking {
+                let timestamp = asked.await.expect("a client does not panic").expect("a timestamp");
+                assert!(timestamp.version() > last, "older than one handed out before");
+                seen.insert(timestamp.version());
+            }
+            assert_eq!(seen.len(), 256, "two clients were given one timestamp");
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_client_of_the_wrong_api_version_is_refused_with_the_reason() {
+        on_both_versions(async |cluster| {
+            let (other, its_name) = match cluster.api_version {
+                ApiVersion::V2 => (ApiVersion::V1, "V1"),
+                _ => (ApiVersion::V2, "V2"),
+            };
+
+            let direct_client = cluster.direct_client().await;
+            let mut context = direct_client.context().expect("a region was found");
+            context.api_version = other as i32;
+            let key = Bytes::from([DEFAULT_KEYSPACE, b"k"].concat());
+            let get = kvrpcpb::RawGetRequest { context: Some(context), key, ..Default::default() };
+
+            let answer = direct_client.store().raw_get(get).await.expect("an answer").into_inner();
+            assert!(answer.error.contains(its_name), "{answer:?}");
+
+            // A client with the right API version still works.
+            cluster.client.put("k".to_string(), "v").await.expect("a put");
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_client_outlives_a_restart_of_the_cluster() {
+        let env = TestEnv::new();
+        let launch = env.replicated_playground();
+        let process = launch.start();
+        let client = RawClient::new_with_config(endpoints(&process), config(ApiVersion::V1)).await;
+        let client = client.expect("a ready cluster is found");
+
+        client.put(key("before"), "kept").await.expect("a put");
+
+        process.kill();
+        let process = launch.start();
+
+        // The first requests hit broken connections; the client reconnects by itself.
+        let found =
+            wait::until_async("the client is back", async || client.get(key("before")).await.ok())
+                .await;
+        assert_eq!(found, value("kept"));
+        client.put(key("after"), "written").await.expect("a put");
+
+        process.stop().assert_success();
+    }
 }

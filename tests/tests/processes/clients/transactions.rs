@@ -38,68 +38,6 @@ async fn put_all(client: &TransactionClient, options: TransactionOptions, pairs:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_become_visible_at_commit() {
-    on_both_versions(async |cluster| {
-        let client = client(cluster).await;
-        let mut txn = client.begin_optimistic().await.expect("a transaction");
-        txn.put(key("a"), "aa").await.expect("a put");
-        txn.put(key("b"), "bb").await.expect("a put");
-        txn.put(key("c"), vec![7; 10_000]).await.expect("a put");
-        assert_eq!(txn.get(key("a")).await.expect("a get"), value("aa"), "it sees what it wrote");
-        assert_eq!(get(&client, "a").await, None, "other transactions do not");
-        txn.commit().await.expect("a commit").expect("it has a timestamp");
-        assert_eq!(get(&client, "a").await, value("aa"));
-        assert_eq!(get(&client, "c").await, Some(vec![7; 10_000]));
-
-        let before = snapshot(&client).await;
-        let mut txn = client.begin_optimistic().await.expect("a transaction");
-        txn.delete(key("a")).await.expect("a delete");
-        txn.put(key("d"), "dd").await.expect("a put");
-        let found = txn.scan(key("a")..key("z"), 10).await.expect("a scan");
-        let found = found.map(|pair| pair.0).collect();
-        assert_eq!(key_texts(found), ["b", "c", "d"], "its own changes are in its scan");
-        txn.commit().await.expect("a commit");
-
-        let mut before = before;
-        assert_eq!(before.get(key("a")).await.expect("a get"), value("aa"), "the past stays");
-        let found = before.scan_keys(key("a")..key("z"), 10).await.expect("a scan");
-        assert_eq!(key_texts(found.collect()), ["a", "b", "c"]);
-        let mut now = snapshot(&client).await;
-        let found = now.scan(key("b")..key("c"), 10).await.expect("a scan");
-        assert_eq!(texts(found.collect()), ["b=bb"]);
-        let found = now.scan_keys_reverse(key("a")..key("z"), 2).await.expect("a scan");
-        assert_eq!(key_texts(found.collect()), ["d", "c"]);
-        let found = now.batch_get(["d", "a", "b"].map(key)).await.expect("a batch get");
-        let mut found = texts(found.collect());
-        found.sort();
-        assert_eq!(found, ["b=bb", "d=dd"]);
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn transactions_see_neither_rolled_back_writes_nor_raw_pairs() {
-    on_both_versions(async |cluster| {
-        let client = client(cluster).await;
-        cluster.client.put(key("k"), "raw").await.expect("a raw put");
-
-        for mut txn in [
-            client.begin_optimistic().await.expect("a transaction"),
-            client.begin_pessimistic().await.expect("a transaction"),
-        ] {
-            txn.put(key("k"), "never").await.expect("a put");
-            txn.rollback().await.expect("a rollback");
-            assert_eq!(get(&client, "k").await, None);
-        }
-
-        put_all(&client, TransactionOptions::new_optimistic(), &[("k", "txn")]).await;
-        assert_eq!(cluster.client.get(key("k")).await.expect("a raw get"), value("raw"));
-        assert_eq!(get(&client, "k").await, value("txn"));
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_second_of_two_conflicting_transactions_fails() {
     on_both_versions(async |cluster| {
         let client = client(cluster).await;
@@ -121,75 +59,6 @@ async fn the_second_of_two_conflicting_transactions_fails() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn async_and_one_phase_commits_write_all_their_keys() {
-    on_both_versions(async |cluster| {
-        let client = client(cluster).await;
-        let ways = [
-            TransactionOptions::new_optimistic().use_async_commit(),
-            TransactionOptions::new_optimistic().try_one_pc(),
-            TransactionOptions::new_pessimistic().use_async_commit(),
-            TransactionOptions::new_pessimistic().try_one_pc(),
-        ];
-
-        for (round, way) in ways.into_iter().enumerate() {
-            let text = format!("round {round}");
-            put_all(&client, way, &[("a", &text), ("b", &text), ("c", &text)]).await;
-            for name in ["a", "b", "c"] {
-                assert_eq!(get(&client, name).await, value(&text), "{name} in {text}");
-            }
-        }
-    })
-    .await;
-}
-
-/// This client uses async commit for any number of keys, and SurrealDB asks for it by default.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_async_commit_may_have_ten_thousand_keys() {
-    on_both_versions(async |cluster| {
-        let client = client(cluster).await;
-        let names: Vec<_> = (0..10_000).map(|number| format!("record/{number:05}")).collect();
-        let pairs: Vec<_> = names.iter().map(|name| (&name[..], "v")).collect();
-        put_all(&client, TransactionOptions::new_optimistic().use_async_commit(), &pairs).await;
-        let found = snapshot(&client).await.scan_keys(key("record/")..key("record0"), 10_001).await;
-        assert_eq!(found.expect("a scan").count(), 10_000);
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pessimistic_transaction_waits_for_a_locked_key() {
-    on_both_versions(async |cluster| {
-        let client = std::sync::Arc::new(client(cluster).await);
-        put_all(&client, TransactionOptions::new_optimistic(), &[("k", "before")]).await;
-
-        let mut first = client.begin_pessimistic().await.expect("a transaction");
-        assert_eq!(first.get_for_update(key("k")).await.expect("a lock"), value("before"));
-
-        let waits = std::sync::Arc::clone(&client);
-        let second = tokio::spawn(async move {
-            let mut txn = waits.begin_pessimistic().await.expect("a transaction");
-            let mut locked = txn.get_for_update(key("k")).await;
-            // A request that had to wait gets a retry error, as with TiKV.
-            if locked.as_ref().err().and_then(conflict_reason) == Some(Reason::PessimisticRetry) {
-                txn.rollback().await.expect("a rollback");
-                txn = waits.begin_pessimistic().await.expect("a transaction");
-                locked = txn.get_for_update(key("k")).await;
-            }
-
-            let found = locked.expect("the lock is gone in time");
-            txn.put(key("k"), "second").await.expect("a put");
-            txn.commit().await.expect("it has the lock");
-            found
-        });
-
-        first.rollback().await.expect("a rollback");
-        assert_eq!(second.await.expect("a client does not panic"), value("before"));
-        assert_eq!(get(&client, "k").await, value("second"));
-    })
-    .await;
-}
-
 /// Adds one to a number under its lock, as often as it takes.
 async fn add_one(client: &TransactionClient) {
     loop {
@@ -207,30 +76,6 @@ async fn add_one_in(txn: &mut Transaction) -> tikv_client::Result<()> {
     let number: u32 = String::from_utf8_lossy(&text).parse().unwrap_or(0);
     txn.put(key("counter"), (number + 1).to_string()).await?;
     txn.commit().await.map(|_| ())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn concurrent_pessimistic_transactions_lose_no_increment() {
-    on_both_versions(async |cluster| {
-        let client = std::sync::Arc::new(client(cluster).await);
-
-        let counters: Vec<_> = (0..4)
-            .map(|_| std::sync::Arc::clone(&client))
-            .map(|client| {
-                tokio::spawn(async move {
-                    for _ in 0..5 {
-                        add_one(&client).await;
-                    }
-                })
-            })
-            .collect();
-        for counter in counters {
-            counter.await.expect("a client does not panic");
-        }
-
-        assert_eq!(get(&client, "counter").await, value("20"));
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -274,4 +119,169 @@ async fn a_client_that_dies_between_its_phases_blocks_others_no_longer_than_its_
     put_all(&client, options, &[("a", "new"), ("b", "new")]).await;
     assert_eq!(get(&client, "a").await, value("new"));
     cluster.process.stop().assert_success();
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn writes_become_visible_at_commit() {
+        on_both_versions(async |cluster| {
+            let client = client(cluster).await;
+            let mut txn = client.begin_optimistic().await.expect("a transaction");
+            txn.put(key("a"), "aa").await.expect("a put");
+            txn.put(key("b"), "bb").await.expect("a put");
+            txn.put(key("c"), vec![7; 10_000]).await.expect("a put");
+            assert_eq!(
+                txn.get(key("a")).await.expect("a get"),
+                value("aa"),
+                "it sees what it wrote"
+            );
+            assert_eq!(get(&client, "a").await, None, "other transactions do not");
+            txn.commit().await.expect("a commit").expect("it has a timestamp");
+            assert_eq!(get(&client, "a").await, value("aa"));
+            assert_eq!(get(&client, "c").await, Some(vec![7; 10_000]));
+
+            let before = snapshot(&client).await;
+            let mut txn = client.begin_optimistic().await.expect("a transaction");
+            txn.delete(key("a")).await.expect("a delete");
+            txn.put(key("d"), "dd").await.expect("a put");
+            let found = txn.scan(key("a")..key("z"), 10).await.expect("a scan");
+            let found = found.map(|pair| pair.0).collect();
+            assert_eq!(key_texts(found), ["b", "c", "d"], "its own changes are in its scan");
+            txn.commit().await.expect("a commit");
+
+            let mut before = before;
+            assert_eq!(before.get(key("a")).await.expect("a get"), value("aa"), "the past stays");
+            let found = before.scan_keys(key("a")..key("z"), 10).await.expect("a scan");
+            assert_eq!(key_texts(found.collect()), ["a", "b", "c"]);
+            let mut now = snapshot(&client).await;
+            let found = now.scan(key("b")..key("c"), 10).await.expect("a scan");
+            assert_eq!(texts(found.collect()), ["b=bb"]);
+            let found = now.scan_keys_reverse(key("a")..key("z"), 2).await.expect("a scan");
+            assert_eq!(key_texts(found.collect()), ["d", "c"]);
+            let found = now.batch_get(["d", "a", "b"].map(key)).await.expect("a batch get");
+            let mut found = texts(found.collect());
+            found.sort();
+            assert_eq!(found, ["b=bb", "d=dd"]);
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn transactions_see_neither_rolled_back_writes_nor_raw_pairs() {
+        on_both_versions(async |cluster| {
+            let client = client(cluster).await;
+            cluster.client.put(key("k"), "raw").await.expect("a raw put");
+
+            for mut txn in [
+                client.begin_optimistic().await.expect("a transaction"),
+                client.begin_pessimistic().await.expect("a transaction"),
+            ] {
+                txn.put(key("k"), "never").await.expect("a put");
+                txn.rollback().await.expect("a rollback");
+                assert_eq!(get(&client, "k").await, None);
+            }
+
+            put_all(&client, TransactionOptions::new_optimistic(), &[("k", "txn")]).await;
+            assert_eq!(cluster.client.get(key("k")).await.expect("a raw get"), value("raw"));
+            assert_eq!(get(&client, "k").await, value("txn"));
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn async_and_one_phase_commits_write_all_their_keys() {
+        on_both_versions(async |cluster| {
+            let client = client(cluster).await;
+            let ways = [
+                TransactionOptions::new_optimistic().use_async_commit(),
+                TransactionOptions::new_optimistic().try_one_pc(),
+                TransactionOptions::new_pessimistic().use_async_commit(),
+                TransactionOptions::new_pessimistic().try_one_pc(),
+            ];
+
+            for (round, way) in ways.into_iter().enumerate() {
+                let text = format!("round {round}");
+                put_all(&client, way, &[("a", &text), ("b", &text), ("c", &text)]).await;
+                for name in ["a", "b", "c"] {
+                    assert_eq!(get(&client, name).await, value(&text), "{name} in {text}");
+                }
+            }
+        })
+        .await;
+    }
+
+    /// This client uses async commit for any number of keys, and SurrealDB asks for it by default.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_async_commit_may_have_ten_thousand_keys() {
+        on_both_versions(async |cluster| {
+            let client = client(cluster).await;
+            let names: Vec<_> = (0..10_000).map(|number| format!("record/{number:05}")).collect();
+            let pairs: Vec<_> = names.iter().map(|name| (&name[..], "v")).collect();
+            put_all(&client, TransactionOptions::new_optimistic().use_async_commit(), &pairs).await;
+            let found =
+                snapshot(&client).await.scan_keys(key("record/")..key("record0"), 10_001).await;
+            assert_eq!(found.expect("a scan").count(), 10_000);
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_pessimistic_transaction_waits_for_a_locked_key() {
+        on_both_versions(async |cluster| {
+            let client = std::sync::Arc::new(client(cluster).await);
+            put_all(&client, TransactionOptions::new_optimistic(), &[("k", "before")]).await;
+
+            let mut first = client.begin_pessimistic().await.expect("a transaction");
+            assert_eq!(first.get_for_update(key("k")).await.expect("a lock"), value("before"));
+
+            let waits = std::sync::Arc::clone(&client);
+            let second = tokio::spawn(async move {
+                let mut txn = waits.begin_pessimistic().await.expect("a transaction");
+                let mut locked = txn.get_for_update(key("k")).await;
+                // A request that had to wait gets a retry error, as with TiKV.
+                if locked.as_ref().err().and_then(conflict_reason) == Some(Reason::PessimisticRetry)
+                {
+                    txn.rollback().await.expect("a rollback");
+                    txn = waits.begin_pessimistic().await.expect("a transaction");
+                    locked = txn.get_for_update(key("k")).await;
+                }
+
+                let found = locked.expect("the lock is gone in time");
+                txn.put(key("k"), "second").await.expect("a put");
+                txn.commit().await.expect("it has the lock");
+                found
+            });
+
+            first.rollback().await.expect("a rollback");
+            assert_eq!(second.await.expect("a client does not panic"), value("before"));
+            assert_eq!(get(&client, "k").await, value("second"));
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn concurrent_pessimistic_transactions_lose_no_increment() {
+        on_both_versions(async |cluster| {
+            let client = std::sync::Arc::new(client(cluster).await);
+
+            let counters: Vec<_> = (0..4)
+                .map(|_| std::sync::Arc::clone(&client))
+                .map(|client| {
+                    tokio::spawn(async move {
+                        for _ in 0..5 {
+                            add_one(&client).await;
+                        }
+                    })
+                })
+                .collect();
+            for counter in counters {
+                counter.await.expect("a client does not panic");
+            }
+
+            assert_eq!(get(&client, "counter").await, value("20"));
+        })
+        .await;
+    }
 }

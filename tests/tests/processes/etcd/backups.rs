@@ -125,178 +125,184 @@ fn tenants_are_backed_up_by_their_changes_and_restored_with_their_cluster() {
     );
 }
 
-#[test]
-fn a_restore_overwrites_no_tenant_and_serves_no_partial_one() {
-    let env = TestEnv::new();
-    let cluster = env.playground().start();
-    let at = cluster.addresses().scheduler;
-    let etcd = EtcdTestClient::new(cluster.etcd_address());
-    let original = fill(&etcd, 60);
-    let location = env.path("backups").display().to_string();
-    json(at, &format!("backup every 1h {location}"));
-    until_shown(at, "backup status", "backup 1, taken");
-    ctl(at, &format!("backup restore {location}")).assert_failed(&["default exists already"]);
+mod slow {
+    use super::*;
 
-    let restore =
-        format!("backup restore {location} --etcd-tenant default --into-etcd-tenant copy");
-    let slow = format!("ctl --scheduler-addr {at} {restore} --rate 1");
-    let running = Running::start(&mut Command::new(binary()), &slow).unwrap();
-    until_shown(at, "etcd list", "loading");
-    drop(running);
-    assert_eq!(etcd.tenant("copy").get("key-0").unwrap_err().code(), Code::Unavailable);
-    ctl(at, &restore).assert_failed(&["has not ended"]);
+    #[test]
+    fn a_restore_overwrites_no_tenant_and_serves_no_partial_one() {
+        let env = TestEnv::new();
+        let cluster = env.playground().start();
+        let at = cluster.addresses().scheduler;
+        let etcd = EtcdTestClient::new(cluster.etcd_address());
+        let original = fill(&etcd, 60);
+        let location = env.path("backups").display().to_string();
+        json(at, &format!("backup every 1h {location}"));
+        until_shown(at, "backup status", "backup 1, taken");
+        ctl(at, &format!("backup restore {location}")).assert_failed(&["default exists already"]);
 
-    let file = std::fs::read_dir(env.path("backups/data")).unwrap().next().unwrap().unwrap();
-    std::fs::remove_file(file.path()).unwrap();
-    ctl(at, &format!("{restore} --restart"))
-        .assert_failed(&["[corruption=backup-file]", "Nothing was written"]);
-    ctl(at, &format!("backup restore {location} --etcd-tenant default --replace"))
-        .assert_failed(&["[corruption=backup-file]", "Nothing was written"]);
-    assert_eq!(etcd.range(all_keys_request()).unwrap().count, original.count);
-    let repaired = json(at, &format!("backup create {location}"));
-    assert_eq!(repaired["etcd_tenants"].as_array().unwrap().len(), 1);
-    json(at, &format!("{restore} --restart"));
-    assert_copy(&etcd.tenant("copy"), &original);
+        let restore =
+            format!("backup restore {location} --etcd-tenant default --into-etcd-tenant copy");
+        let slow = format!("ctl --scheduler-addr {at} {restore} --rate 1");
+        let running = Running::start(&mut Command::new(binary()), &slow).unwrap();
+        until_shown(at, "etcd list", "loading");
+        drop(running);
+        assert_eq!(etcd.tenant("copy").get("key-0").unwrap_err().code(), Code::Unavailable);
+        ctl(at, &restore).assert_failed(&["has not ended"]);
 
-    // A client of the first copy must not take the second for its continuation.
-    let revision = etcd.tenant("copy").put("a", "").unwrap();
-    json(at, "etcd delete copy");
-    json(at, &restore);
-    let seen = etcd.tenant("copy").range(RangeRequest { revision, ..all_keys_request() });
-    assert!(seen.unwrap_err().message().contains("compacted"));
-}
+        let file = std::fs::read_dir(env.path("backups/data")).unwrap().next().unwrap().unwrap();
+        std::fs::remove_file(file.path()).unwrap();
+        ctl(at, &format!("{restore} --restart"))
+            .assert_failed(&["[corruption=backup-file]", "Nothing was written"]);
+        ctl(at, &format!("backup restore {location} --etcd-tenant default --replace"))
+            .assert_failed(&["[corruption=backup-file]", "Nothing was written"]);
+        assert_eq!(etcd.range(all_keys_request()).unwrap().count, original.count);
+        let repaired = json(at, &format!("backup create {location}"));
+        assert_eq!(repaired["etcd_tenants"].as_array().unwrap().len(), 1);
+        json(at, &format!("{restore} --restart"));
+        assert_copy(&etcd.tenant("copy"), &original);
 
-#[test]
-fn a_resumed_restore_keeps_complete_tenants_and_restarts_the_others() {
-    let env = TestEnv::new();
-    let cluster = env.playground().start();
-    let at = cluster.addresses().scheduler;
-    let etcd = EtcdTestClient::new(cluster.etcd_address());
-    json(at, "etcd create first");
-    json(at, "etcd create second");
-    let original = fill(&etcd.tenant("second"), 60);
-    let location = env.path("backups").display().to_string();
-    json(at, &format!("backup create {location}"));
-    json(at, "etcd delete first");
-    json(at, "etcd delete second");
-
-    let slow = format!("ctl --scheduler-addr {at} backup restore {location} --rate 1");
-    let running = Running::start(&mut Command::new(binary()), &slow).unwrap();
-    until("the second has begun", || (listed(at) == ["first:3", "second:4"]).then_some(()));
-    drop(running);
-    json(at, &format!("backup restore {location} --resume"));
-    assert_eq!(listed(at), ["first:3", "second:5"]);
-    assert_copy(&etcd.tenant("second"), &original);
-}
-
-#[test]
-fn an_export_stays_at_its_revision_through_a_change_of_leader_and_a_compaction() {
-    let cluster = forwarding::start();
-    let etcd = forwarding::client(cluster.store(0));
-    // More than the stream's buffers hold.
-    let original = fill(&etcd, 150);
-
-    let leader = forwarding::leader(&cluster, &etcd);
-    let client =
-        BackupClient::new(EtcdTestClient::new(cluster.store(leader).addresses().store).channel());
-    let request = ExportRequest { tenant_id: 1, known: Vec::new() };
-    let mut parts = block_on(client.max_decoding_message_size(usize::MAX).export(request)).unwrap();
-    let mut response = next_response(parts.get_mut()).unwrap();
-    let mut kvs = Vec::new();
-
-    forwarding::move_leader(&cluster, leader);
-    let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
-    block_on(etcd.kv().delete_range(all)).unwrap();
-    let revision = etcd.put("later", "").unwrap();
-    block_on(etcd.kv().compact(CompactionRequest { revision, physical: true })).unwrap();
-
-    while response.revision == 0 {
-        kvs.extend(Load::decode(response.part).unwrap().kvs);
-        response = next_response(parts.get_mut()).unwrap();
+        // A client of the first copy must not take the second for its continuation.
+        let revision = etcd.tenant("copy").put("a", "").unwrap();
+        json(at, "etcd delete copy");
+        json(at, &restore);
+        let seen = etcd.tenant("copy").range(RangeRequest { revision, ..all_keys_request() });
+        assert!(seen.unwrap_err().message().contains("compacted"));
     }
-    assert!(kvs == original.kvs && response.revision == revision - 2);
-}
 
-#[test]
-fn a_real_etcd_is_imported_with_its_leases() {
-    let env = TestEnv::new();
-    let address = format!("127.0.0.1:{}", free_port());
-    let peers = free_port();
-    let flags = format!(
-        "--data-dir={} --listen-client-urls=http://{address} --advertise-client-urls=http://{address} \
-         --listen-peer-urls=http://127.0.0.1:{peers} --max-request-bytes=3000000",
-        env.path("etcd").display()
-    );
-    let Ok(_etcd) = Running::start(&mut Command::new("etcd"), &flags) else {
-        return report_skipped("an import from etcd", "etcd is not installed");
-    };
-    let cluster = env.playground().start();
-    let source = EtcdTestClient::new(&address);
-    let at = cluster.addresses().scheduler;
-    let ours = EtcdTestClient::new(cluster.etcd_address());
-    until("etcd serves", || source.get("a").ok());
-    let original = fill(&source, 30);
-    let import =
-        |name: &str| json(at, &format!("etcd import {name} http://{address}"))["import"].take();
-    assert_eq!(import("quiet")["missed_revisions"], 0);
-    assert_copy(&ours.tenant("quiet"), &original);
+    #[test]
+    fn a_resumed_restore_keeps_complete_tenants_and_restarts_the_others() {
+        let env = TestEnv::new();
+        let cluster = env.playground().start();
+        let at = cluster.addresses().scheduler;
+        let etcd = EtcdTestClient::new(cluster.etcd_address());
+        json(at, "etcd create first");
+        json(at, "etcd create second");
+        let original = fill(&etcd.tenant("second"), 60);
+        let location = env.path("backups").display().to_string();
+        json(at, &format!("backup create {location}"));
+        json(at, "etcd delete first");
+        json(at, "etcd delete second");
 
-    let report = std::thread::scope(|scope| {
-        let importing = scope.spawn(|| import("busy"));
-        while !importing.is_finished() {
-            source.put("written", "meanwhile").unwrap();
+        let slow = format!("ctl --scheduler-addr {at} backup restore {location} --rate 1");
+        let running = Running::start(&mut Command::new(binary()), &slow).unwrap();
+        until("the second has begun", || (listed(at) == ["first:3", "second:4"]).then_some(()));
+        drop(running);
+        json(at, &format!("backup restore {location} --resume"));
+        assert_eq!(listed(at), ["first:3", "second:5"]);
+        assert_copy(&etcd.tenant("second"), &original);
+    }
+
+    #[test]
+    fn an_export_stays_at_its_revision_through_a_change_of_leader_and_a_compaction() {
+        let cluster = forwarding::start();
+        let etcd = forwarding::client(cluster.store(0));
+        // More than the stream's buffers hold.
+        let original = fill(&etcd, 150);
+
+        let leader = forwarding::leader(&cluster, &etcd);
+        let client = BackupClient::new(
+            EtcdTestClient::new(cluster.store(leader).addresses().store).channel(),
+        );
+        let request = ExportRequest { tenant_id: 1, known: Vec::new() };
+        let mut parts =
+            block_on(client.max_decoding_message_size(usize::MAX).export(request)).unwrap();
+        let mut response = next_response(parts.get_mut()).unwrap();
+        let mut kvs = Vec::new();
+
+        forwarding::move_leader(&cluster, leader);
+        let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
+        block_on(etcd.kv().delete_range(all)).unwrap();
+        let revision = etcd.put("later", "").unwrap();
+        block_on(etcd.kv().compact(CompactionRequest { revision, physical: true })).unwrap();
+
+        while response.revision == 0 {
+            kvs.extend(Load::decode(response.part).unwrap().kvs);
+            response = next_response(parts.get_mut()).unwrap();
         }
-        importing.join().unwrap()
-    });
-    assert_ne!(report["missed_revisions"], 0);
-    let revision = report["source_revision"].as_i64().unwrap();
-    let then = source.range(RangeRequest { revision, ..all_keys_request() }).unwrap();
-    assert!(ours.tenant("busy").range(all_keys_request()).unwrap().kvs == then.kvs);
-
-    ctl(at, &format!("etcd import none 127.0.0.1:{}", free_port()))
-        .assert_failed(&["cannot be read"]);
-    source.put("huge", &"x".repeat(2_900_000)).unwrap();
-    ctl(at, &format!("etcd import none {address}"))
-        .assert_failed(&[r#"the key "huge""#, "server.etcd-request-size-max"]);
-    assert_eq!(listed(at), ["quiet:1", "busy:2"]);
-
-    source.put("huge", "").unwrap();
-    for (path, body) in [
-        ("user/add", r#"{"name": "root", "password": "secret"}"#),
-        ("user/grant", r#"{"user": "root", "role": "root"}"#),
-        ("enable", "{}"),
-    ] {
-        let (status, response) =
-            http_with_body(address.parse().unwrap(), "POST", &format!("/v3/auth/{path}"), body);
-        assert_eq!(status, 200, "{response}");
+        assert!(kvs == original.kvs && response.revision == revision - 2);
     }
-    assert_eq!(report["dropped_permissions"], false);
-    assert_eq!(import("guarded --user root:secret")["dropped_permissions"], false);
-    let guarded = ours.tenant("guarded");
-    assert_eq!(guarded.get("leased").unwrap_err().message(), "etcdserver: user name is empty");
-    super::auth::log_in(&guarded, "root", "secret").unwrap();
-}
 
-#[test]
-fn an_interrupted_restore_in_place_leaves_the_tenant_serving() {
-    let env = TestEnv::new();
-    let cluster = env.playground().start();
-    let at = cluster.addresses().scheduler;
-    let etcd = EtcdTestClient::new(cluster.etcd_address());
-    let directory = env.path("backups").display().to_string();
-    etcd.put("key", "saved").unwrap();
-    // Enough data that a restore at 1 MiB/s can be interrupted.
-    fill(&etcd, 100);
-    json(at, &format!("backup create {directory}"));
+    #[test]
+    fn a_real_etcd_is_imported_with_its_leases() {
+        let env = TestEnv::new();
+        let address = format!("127.0.0.1:{}", free_port());
+        let peers = free_port();
+        let flags = format!(
+            "--data-dir={} --listen-client-urls=http://{address} --advertise-client-urls=http://{address} \
+         --listen-peer-urls=http://127.0.0.1:{peers} --max-request-bytes=3000000",
+            env.path("etcd").display()
+        );
+        let Ok(_etcd) = Running::start(&mut Command::new("etcd"), &flags) else {
+            return report_skipped("an import from etcd", "etcd is not installed");
+        };
+        let cluster = env.playground().start();
+        let source = EtcdTestClient::new(&address);
+        let at = cluster.addresses().scheduler;
+        let ours = EtcdTestClient::new(cluster.etcd_address());
+        until("etcd serves", || source.get("a").ok());
+        let original = fill(&source, 30);
+        let import =
+            |name: &str| json(at, &format!("etcd import {name} http://{address}"))["import"].take();
+        assert_eq!(import("quiet")["missed_revisions"], 0);
+        assert_copy(&ours.tenant("quiet"), &original);
 
-    let replace = format!("backup restore {directory} --etcd-tenant default --replace");
-    let slow = format!("ctl --scheduler-addr {at} {replace} --rate 1");
-    let running = Running::start(&mut Command::new(binary()), &slow).unwrap();
-    until_shown(at, "etcd list", "loading");
-    drop(running);
-    etcd.put("key", "a mistake").unwrap();
+        let report = std::thread::scope(|scope| {
+            let importing = scope.spawn(|| import("busy"));
+            while !importing.is_finished() {
+                source.put("written", "meanwhile").unwrap();
+            }
+            importing.join().unwrap()
+        });
+        assert_ne!(report["missed_revisions"], 0);
+        let revision = report["source_revision"].as_i64().unwrap();
+        let then = source.range(RangeRequest { revision, ..all_keys_request() }).unwrap();
+        assert!(ours.tenant("busy").range(all_keys_request()).unwrap().kvs == then.kvs);
 
-    json(at, &format!("{replace} --restart"));
-    assert_eq!(etcd.get("key").unwrap().unwrap(), "saved");
-    assert!(!ctl(at, "etcd list").stdout.contains("restoring"));
+        ctl(at, &format!("etcd import none 127.0.0.1:{}", free_port()))
+            .assert_failed(&["cannot be read"]);
+        source.put("huge", &"x".repeat(2_900_000)).unwrap();
+        ctl(at, &format!("etcd import none {address}"))
+            .assert_failed(&[r#"the key "huge""#, "server.etcd-request-size-max"]);
+        assert_eq!(listed(at), ["quiet:1", "busy:2"]);
+
+        source.put("huge", "").unwrap();
+        for (path, body) in [
+            ("user/add", r#"{"name": "root", "password": "secret"}"#),
+            ("user/grant", r#"{"user": "root", "role": "root"}"#),
+            ("enable", "{}"),
+        ] {
+            let (status, response) =
+                http_with_body(address.parse().unwrap(), "POST", &format!("/v3/auth/{path}"), body);
+            assert_eq!(status, 200, "{response}");
+        }
+        assert_eq!(report["dropped_permissions"], false);
+        assert_eq!(import("guarded --user root:secret")["dropped_permissions"], false);
+        let guarded = ours.tenant("guarded");
+        assert_eq!(guarded.get("leased").unwrap_err().message(), "etcdserver: user name is empty");
+        crate::etcd::auth::log_in(&guarded, "root", "secret").unwrap();
+    }
+
+    #[test]
+    fn an_interrupted_restore_in_place_leaves_the_tenant_serving() {
+        let env = TestEnv::new();
+        let cluster = env.playground().start();
+        let at = cluster.addresses().scheduler;
+        let etcd = EtcdTestClient::new(cluster.etcd_address());
+        let directory = env.path("backups").display().to_string();
+        etcd.put("key", "saved").unwrap();
+        // Enough data that a restore at 1 MiB/s can be interrupted.
+        fill(&etcd, 100);
+        json(at, &format!("backup create {directory}"));
+
+        let replace = format!("backup restore {directory} --etcd-tenant default --replace");
+        let slow = format!("ctl --scheduler-addr {at} {replace} --rate 1");
+        let running = Running::start(&mut Command::new(binary()), &slow).unwrap();
+        until_shown(at, "etcd list", "loading");
+        drop(running);
+        etcd.put("key", "a mistake").unwrap();
+
+        json(at, &format!("{replace} --restart"));
+        assert_eq!(etcd.get("key").unwrap().unwrap(), "saved");
+        assert!(!ctl(at, "etcd list").stdout.contains("restoring"));
+    }
 }

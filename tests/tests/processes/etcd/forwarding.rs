@@ -74,31 +74,6 @@ pub(super) fn move_leader(cluster: &Cluster, from: usize) -> usize {
     to
 }
 
-#[test]
-fn a_read_fails_when_its_leader_is_lost_but_not_for_a_transfer() {
-    let cluster = start();
-    let first = leader(&cluster, &client(cluster.store(OUTSIDER)));
-    let clients: Vec<_> = cluster.stores().take(3).map(client).collect();
-    std::thread::scope(|scope| {
-        let moving = scope.spawn(|| (0..5).fold(first, |from, _| move_leader(&cluster, from)));
-        for etcd in clients.iter().cycle().take_while(|_| !moving.is_finished()) {
-            etcd.get("a").unwrap();
-        }
-        moving.join().unwrap()
-    });
-
-    // On a busy machine, the election may be over before the read begins. Then the next leader is paused.
-    until("a read fails because it has waited for a lost leader", || {
-        let paused = leader(&cluster, &clients[0]);
-        let follower = &clients[(paused + 1) % 3];
-        follower.get("a").ok()?;
-        pause(cluster.store(paused));
-        let read = follower.get("a");
-        cluster.store(paused).thaw();
-        read.err().filter(|status| status.message() == "etcdserver: leader changed")
-    });
-}
-
 fn pause(store: &Instance) {
     store.freeze();
     waitpid(Pid::from_raw(store.pid().expect("it runs") as i32), WaitOptions::UNTRACED)
@@ -130,7 +105,7 @@ fn a_store_without_a_replica_serves_everything_also_without_schedulers() {
     assert!(next_response(&mut watch).unwrap().events[0].len() > large.len());
     let mut chunks = block_on(etcd.kv().range_stream(all_keys_request())).unwrap().into_inner();
     assert_eq!(next_response(&mut chunks).unwrap().range_response.unwrap().count, 2);
-    assert!(super::snapshots::save(&etcd).len() > large.len());
+    assert!(crate::etcd::snapshots::save(&etcd).len() > large.len());
     let swap = PutRequest { key: "a".into(), prev_kv: true, ..Default::default() };
     let swapped = block_on(etcd.kv().put(swap)).unwrap().into_inner();
     assert!(swapped.prev_kv.unwrap().value == large && swapped.header.unwrap().revision == 4);
@@ -167,29 +142,58 @@ fn a_store_without_a_replica_serves_everything_also_without_schedulers() {
     assert_eq!(next_response(&mut watch).unwrap_err().message(), "etcdserver: server stopped");
 }
 
-#[test]
-fn a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated() {
-    let cluster = start();
-    let etcd = client(cluster.store(OUTSIDER));
-    etcd.put("a", "1").unwrap();
-    let mut relayed = etcd.watch("a").unwrap();
-    let paused = leader(&cluster, &etcd);
-    pause(cluster.store(paused));
-    let watch = Stopwatch::start();
-    assert_eq!(etcd.put("a", "2").unwrap_err().message(), "etcdserver: request timed out");
-    report_measurement(
-        "time until an etcd write to a paused leader fails",
-        &watch.elapsed(),
-        "goal: under 6 s",
-    );
-    assert_eq!(until("a new leader is found", || etcd.get("a").ok()?), "1");
-    assert_eq!(next_response(&mut relayed).unwrap_err().code(), Code::Unavailable);
-    println!("the watch ended after {:?}", watch.elapsed());
+mod slow {
+    use super::*;
 
-    let last = cluster.store((paused + 1) % 3);
-    let other = cluster.store((paused + 2) % 3);
-    let mut watch = client(last).watch("a").unwrap();
-    other.kill();
-    assert_eq!(next_response(&mut watch).unwrap_err().message(), "etcdserver: no leader");
-    assert_eq!(client(last).watch("a").unwrap_err().message(), "etcdserver: no leader");
+    #[test]
+    fn a_read_fails_when_its_leader_is_lost_but_not_for_a_transfer() {
+        let cluster = start();
+        let first = leader(&cluster, &client(cluster.store(OUTSIDER)));
+        let clients: Vec<_> = cluster.stores().take(3).map(client).collect();
+        std::thread::scope(|scope| {
+            let moving = scope.spawn(|| (0..5).fold(first, |from, _| move_leader(&cluster, from)));
+            for etcd in clients.iter().cycle().take_while(|_| !moving.is_finished()) {
+                etcd.get("a").unwrap();
+            }
+            moving.join().unwrap()
+        });
+
+        // On a busy machine, the election may be over before the read begins. Then the next leader is paused.
+        until("a read fails because it has waited for a lost leader", || {
+            let paused = leader(&cluster, &clients[0]);
+            let follower = &clients[(paused + 1) % 3];
+            follower.get("a").ok()?;
+            pause(cluster.store(paused));
+            let read = follower.get("a");
+            cluster.store(paused).thaw();
+            read.err().filter(|status| status.message() == "etcdserver: leader changed")
+        });
+    }
+
+    #[test]
+    fn a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated() {
+        let cluster = start();
+        let etcd = client(cluster.store(OUTSIDER));
+        etcd.put("a", "1").unwrap();
+        let mut relayed = etcd.watch("a").unwrap();
+        let paused = leader(&cluster, &etcd);
+        pause(cluster.store(paused));
+        let watch = Stopwatch::start();
+        assert_eq!(etcd.put("a", "2").unwrap_err().message(), "etcdserver: request timed out");
+        report_measurement(
+            "time until an etcd write to a paused leader fails",
+            &watch.elapsed(),
+            "goal: under 6 s",
+        );
+        assert_eq!(until("a new leader is found", || etcd.get("a").ok()?), "1");
+        assert_eq!(next_response(&mut relayed).unwrap_err().code(), Code::Unavailable);
+        println!("the watch ended after {:?}", watch.elapsed());
+
+        let last = cluster.store((paused + 1) % 3);
+        let other = cluster.store((paused + 2) % 3);
+        let mut watch = client(last).watch("a").unwrap();
+        other.kill();
+        assert_eq!(next_response(&mut watch).unwrap_err().message(), "etcdserver: no leader");
+        assert_eq!(client(last).watch("a").unwrap_err().message(), "etcdserver: no leader");
+    }
 }

@@ -99,85 +99,89 @@ fn move_replica(cluster: &Cluster, from: usize, to: usize) {
     });
 }
 
-#[test]
-fn a_large_response_arrives_whole_from_any_store() {
-    let cluster = start_with(SMALL_MEMORY);
-    let leading = leader(&cluster, &client(cluster.store(OUTSIDER)));
-    let follower = (leading + 1) % 3;
-    fill(&client(cluster.store(leading)));
+mod slow {
+    use super::*;
 
-    for store in [leading, follower, OUTSIDER] {
-        let etcd = client(cluster.store(store));
-        let mut compressing = etcd
-            .kv()
-            .send_compressed(CompressionEncoding::Gzip)
-            .accept_compressed(CompressionEncoding::Gzip);
-        let listed = block_on(compressing.range(all_keys_request())).unwrap().into_inner();
-        assert_values(&listed.kvs, 0..PAIRS);
-        assert_eq!(listed.header.unwrap().member_id, cluster.store_id(store));
+    #[test]
+    fn a_large_response_arrives_whole_from_any_store() {
+        let cluster = start_with(SMALL_MEMORY);
+        let leading = leader(&cluster, &client(cluster.store(OUTSIDER)));
+        let follower = (leading + 1) % 3;
+        fill(&client(cluster.store(leading)));
 
-        let newest = RangeRequest {
-            sort_order: range_request::SortOrder::Descend.into(),
-            sort_target: range_request::SortTarget::Mod.into(),
-            limit: 50,
-            ..all_keys_request()
-        };
-        let put = PutRequest { key: "000".into(), value: value(0), ..Default::default() };
-        let operations = [Op::RequestPut(put), Op::RequestRange(newest)];
-        let success = operations.map(|operation| RequestOp { request: Some(operation) }).into();
-        let written =
-            block_on(etcd.kv().txn(TxnRequest { success, ..Default::default() })).unwrap();
-        let Some(OpResponse::ResponseRange(sorted)) = &written.get_ref().responses[1].response
-        else {
-            panic!("the second operation is a Range")
-        };
-        assert_values(&sorted.kvs, [0].into_iter().chain((0..PAIRS).rev()).take(50));
-        assert_eq!(sorted.kvs[0].version, listed.kvs[0].version + 1, "it was written once");
-    }
-    assert_eq!(finish_list(begin_list(cluster.store(OUTSIDER))), Some(PAIRS));
+        for store in [leading, follower, OUTSIDER] {
+            let etcd = client(cluster.store(store));
+            let mut compressing = etcd
+                .kv()
+                .send_compressed(CompressionEncoding::Gzip)
+                .accept_compressed(CompressionEncoding::Gzip);
+            let listed = block_on(compressing.range(all_keys_request())).unwrap().into_inner();
+            assert_values(&listed.kvs, 0..PAIRS);
+            assert_eq!(listed.header.unwrap().member_id, cluster.store_id(store));
 
-    let etcd = client(cluster.store(follower));
-    let deleted = delete_everything(&etcd);
-    assert_values(&deleted.prev_kvs, 0..PAIRS);
-    assert_eq!(
-        etcd.range(RangeRequest { serializable: true, ..all_keys_request() }).unwrap().count,
-        0
-    );
-    let past =
-        RangeRequest { revision: deleted.header.unwrap().revision - 1, ..all_keys_request() };
-    std::thread::scope(|scope| {
-        for _ in 0..6 {
-            scope.spawn(|| assert_values(&etcd.range(past.clone()).unwrap().kvs, 0..PAIRS));
+            let newest = RangeRequest {
+                sort_order: range_request::SortOrder::Descend.into(),
+                sort_target: range_request::SortTarget::Mod.into(),
+                limit: 50,
+                ..all_keys_request()
+            };
+            let put = PutRequest { key: "000".into(), value: value(0), ..Default::default() };
+            let operations = [Op::RequestPut(put), Op::RequestRange(newest)];
+            let success = operations.map(|operation| RequestOp { request: Some(operation) }).into();
+            let written =
+                block_on(etcd.kv().txn(TxnRequest { success, ..Default::default() })).unwrap();
+            let Some(OpResponse::ResponseRange(sorted)) = &written.get_ref().responses[1].response
+            else {
+                panic!("the second operation is a Range")
+            };
+            assert_values(&sorted.kvs, [0].into_iter().chain((0..PAIRS).rev()).take(50));
+            assert_eq!(sorted.kvs[0].version, listed.kvs[0].version + 1, "it was written once");
         }
-    });
-}
+        assert_eq!(finish_list(begin_list(cluster.store(OUTSIDER))), Some(PAIRS));
 
-#[test]
-fn an_unread_response_holds_up_no_other_and_outlasts_its_keys_and_its_replica() {
-    let cluster = start_with(SMALL_MEMORY);
-    let leading = leader(&cluster, &client(cluster.store(OUTSIDER)));
-    let store = cluster.store(leading);
-    let etcd = client(store);
-    fill(&etcd);
+        let etcd = client(cluster.store(follower));
+        let deleted = delete_everything(&etcd);
+        assert_values(&deleted.prev_kvs, 0..PAIRS);
+        assert_eq!(
+            etcd.range(RangeRequest { serializable: true, ..all_keys_request() }).unwrap().count,
+            0
+        );
+        let past =
+            RangeRequest { revision: deleted.header.unwrap().revision - 1, ..all_keys_request() };
+        std::thread::scope(|scope| {
+            for _ in 0..6 {
+                scope.spawn(|| assert_values(&etcd.range(past.clone()).unwrap().kvs, 0..PAIRS));
+            }
+        });
+    }
 
-    let unread: Vec<_> = [leading, OUTSIDER]
-        .repeat(3)
-        .into_iter()
-        .map(|number| begin_list(cluster.store(number)))
-        .collect();
-    assert_values(&etcd.range(all_keys_request()).unwrap().kvs, 0..PAIRS);
-    until("each list holds a view", || (open_views(store) >= unread.len()).then_some(()));
-    drop(unread);
-    until("the views are released", || (open_views(store) == 0).then_some(()));
+    #[test]
+    fn an_unread_response_holds_up_no_other_and_outlasts_its_keys_and_its_replica() {
+        let cluster = start_with(SMALL_MEMORY);
+        let leading = leader(&cluster, &client(cluster.store(OUTSIDER)));
+        let store = cluster.store(leading);
+        let etcd = client(store);
+        fill(&etcd);
 
-    let slow = begin_list(store);
-    let relayed = begin_list(cluster.store(OUTSIDER));
-    let revision = delete_everything(&etcd).header.unwrap().revision;
-    block_on(etcd.kv().compact(CompactionRequest { revision, physical: true })).unwrap();
-    move_replica(&cluster, leading, OUTSIDER);
-    assert_eq!(finish_list(slow), Some(PAIRS));
+        let unread: Vec<_> = [leading, OUTSIDER]
+            .repeat(3)
+            .into_iter()
+            .map(|number| begin_list(cluster.store(number)))
+            .collect();
+        assert_values(&etcd.range(all_keys_request()).unwrap().kvs, 0..PAIRS);
+        until("each list holds a view", || (open_views(store) >= unread.len()).then_some(()));
+        drop(unread);
+        until("the views are released", || (open_views(store) == 0).then_some(()));
 
-    // The store can close its engine although a client does not read, and that client sees a failure.
-    store.stop();
-    assert_eq!(finish_list(relayed), None);
+        let slow = begin_list(store);
+        let relayed = begin_list(cluster.store(OUTSIDER));
+        let revision = delete_everything(&etcd).header.unwrap().revision;
+        block_on(etcd.kv().compact(CompactionRequest { revision, physical: true })).unwrap();
+        move_replica(&cluster, leading, OUTSIDER);
+        assert_eq!(finish_list(slow), Some(PAIRS));
+
+        // The store can close its engine although a client does not read, and that client sees a failure.
+        store.stop();
+        assert_eq!(finish_list(relayed), None);
+    }
 }

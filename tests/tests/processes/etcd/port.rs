@@ -117,110 +117,119 @@ fn check_main_port(store: SocketAddr, dialer: impl Fn(&'static str) -> Dialer) {
     }
 }
 
-#[test]
-fn refusals_use_etcds_messages_or_give_advice() {
-    let env = TestEnv::new();
-    let process = env.playground().start();
-    let address = process.etcd_address();
-    let others = process.addresses();
-    let etcd = EtcdTestClient::new(address);
+mod slow {
+    use super::*;
 
-    let put = |bytes| {
-        etcd.put("a", &"x".repeat(bytes))
-            .map_err(|status| (status.code(), status.message().to_string()))
-    };
-    assert_eq!(put(1_500 << 10), Ok(2));
-    assert_eq!(
-        put(1_600 << 10),
-        Err((Code::InvalidArgument, "etcdserver: request is too large".into()))
-    );
-    let too_long = "grpc: received message larger than max (2097160 vs. 2097152)";
-    assert_eq!(put(2 << 20), Err((Code::ResourceExhausted, too_long.into())));
+    #[test]
+    fn refusals_use_etcds_messages_or_give_advice() {
+        let env = TestEnv::new();
+        let process = env.playground().start();
+        let address = process.etcd_address();
+        let others = process.addresses();
+        let etcd = EtcdTestClient::new(address);
 
-    let garbled =
-        block_on(etcd.kv().range(with_header(all_keys_request(), "client-api-version", b"\xff")));
-    assert_eq!(garbled.unwrap_err().message(), "etcdserver: invalid client api version");
+        let put = |bytes| {
+            etcd.put("a", &"x".repeat(bytes))
+                .map_err(|status| (status.code(), status.message().to_string()))
+        };
+        assert_eq!(put(1_500 << 10), Ok(2));
+        assert_eq!(
+            put(1_600 << 10),
+            Err((Code::InvalidArgument, "etcdserver: request is too large".into()))
+        );
+        let too_long = "grpc: received message larger than max (2097160 vs. 2097152)";
+        assert_eq!(put(2 << 20), Err((Code::ResourceExhausted, too_long.into())));
 
-    let mut auth = auth_client::AuthClient::new(etcd.channel());
-    let refusal = block_on(auth.authenticate(AuthenticateRequest::default())).unwrap_err();
-    assert_eq!(refusal.message(), "etcdserver: authentication is not enabled");
+        let garbled = block_on(etcd.kv().range(with_header(
+            all_keys_request(),
+            "client-api-version",
+            b"\xff",
+        )));
+        assert_eq!(garbled.unwrap_err().message(), "etcdserver: invalid client api version");
 
-    block_on(HealthClient::new(etcd.channel()).check(Request::new(Default::default()))).unwrap();
+        let mut auth = auth_client::AuthClient::new(etcd.channel());
+        let refusal = block_on(auth.authenticate(AuthenticateRequest::default())).unwrap_err();
+        assert_eq!(refusal.message(), "etcdserver: authentication is not enabled");
 
-    let foreign = block_on(async {
-        HttpConnection::open_plaintext(address)
-            .await
-            .request("POST /v3/kv/put\nOrigin: http://evil", b"{}")
-            .await
-    });
-    assert_eq!(foreign.unwrap().status, 403);
+        block_on(HealthClient::new(etcd.channel()).check(Request::new(Default::default())))
+            .unwrap();
 
-    for wrong in [others.scheduler, others.store].map(EtcdTestClient::new) {
-        for refusal in
-            [wrong.watch("a").unwrap_err(), wrong.put("a", &"x".repeat(70_000)).unwrap_err()]
-        {
-            assert!(
-                refusal.message().contains(&format!("etcd's API is at {address}")),
-                "{refusal}"
+        let foreign = block_on(async {
+            HttpConnection::open_plaintext(address)
+                .await
+                .request("POST /v3/kv/put\nOrigin: http://evil", b"{}")
+                .await
+        });
+        assert_eq!(foreign.unwrap().status, 403);
+
+        for wrong in [others.scheduler, others.store].map(EtcdTestClient::new) {
+            for refusal in
+                [wrong.watch("a").unwrap_err(), wrong.put("a", &"x".repeat(70_000)).unwrap_err()]
+            {
+                assert!(
+                    refusal.message().contains(&format!("etcd's API is at {address}")),
+                    "{refusal}"
+                );
+            }
+        }
+
+        create(others.scheduler, "shop");
+        let shop = etcd.tenant("shop");
+        let list =
+            block_on(ClusterClient::new(shop.channel()).member_list(MemberListRequest::default()));
+        assert_eq!(
+            list.unwrap().get_ref().members[0].client_ur_ls,
+            [format!("http://shop.localhost:{}", address.port())]
+        );
+
+        let mut watch = shop.watch("a").unwrap();
+        let metrics = || http(others.status, "GET", "/metrics").1;
+        for line in [
+            r#"requests_total{tenant="shop"} 2"#,
+            r#"streams{tenant="shop"} 1"#,
+            r#"failures_total{tenant="default"} 1"#,
+        ] {
+            assert!(metrics().contains(&format!("skerry_etcd_{line}\n")), "{line}");
+        }
+
+        http(others.scheduler, "DELETE", "/pd/api/v1/etcd/shop");
+        assert_eq!(next_response(&mut watch).unwrap_err().code(), Code::NotFound);
+        assert!(!metrics().contains("shop"));
+        process.stop().assert_success();
+    }
+
+    #[test]
+    fn a_tenant_that_does_not_read_or_opens_many_streams_takes_only_its_share() {
+        let env = TestEnv::new();
+        let small = "server = { request-size-max = '16MiB', requests-in-flight-size-max = '16MiB' }\n\
+                 security.etcd-connections-max = 100";
+        let process =
+            env.playground().flag("--config", env.write_file("small.toml", small)).start();
+        create(process.addresses().scheduler, "quiet");
+        let noisy = EtcdTestClient::new(process.etcd_address());
+        let quiet = noisy.tenant("quiet");
+        let large = "x".repeat(1 << 20);
+        assert_eq!([&noisy, &quiet].map(|tenant| tenant.put("a", &large).unwrap()), [2, 2]);
+
+        let streams: Vec<_> = (0..1_000).map_while(|_| noisy.watch("a").ok()).collect();
+        assert_eq!(noisy.watch("a").unwrap_err().message(), "etcdserver: too many requests");
+        assert!(streams.len() > 500 && noisy.get("b").is_ok() && quiet.watch("a").is_ok());
+
+        // This connection accepts no byte of a response.
+        let slow = Endpoint::from_shared(format!("http://{}", process.etcd_address())).unwrap();
+        let slow = block_on(slow.initial_stream_window_size(0).connect()).unwrap();
+        let mut unread = tokio::task::JoinSet::new();
+        for _ in 0..30 {
+            let mut kv = kv_client::KvClient::new(slow.clone());
+            unread.spawn_on(
+                async move { kv.range(all_keys_request()).await },
+                skerry_client_core::blocking::runtime(),
             );
         }
+        let refusal = until("its share is used up", || unread.try_join_next());
+        assert_eq!(refusal.unwrap().unwrap_err().message(), "etcdserver: too many requests");
+        assert!(quiet.get("a").unwrap() == Some(large));
+        drop(unread);
+        noisy.get("a").unwrap();
     }
-
-    create(others.scheduler, "shop");
-    let shop = etcd.tenant("shop");
-    let list =
-        block_on(ClusterClient::new(shop.channel()).member_list(MemberListRequest::default()));
-    assert_eq!(
-        list.unwrap().get_ref().members[0].client_ur_ls,
-        [format!("http://shop.localhost:{}", address.port())]
-    );
-
-    let mut watch = shop.watch("a").unwrap();
-    let metrics = || http(others.status, "GET", "/metrics").1;
-    for line in [
-        r#"requests_total{tenant="shop"} 2"#,
-        r#"streams{tenant="shop"} 1"#,
-        r#"failures_total{tenant="default"} 1"#,
-    ] {
-        assert!(metrics().contains(&format!("skerry_etcd_{line}\n")), "{line}");
-    }
-
-    http(others.scheduler, "DELETE", "/pd/api/v1/etcd/shop");
-    assert_eq!(next_response(&mut watch).unwrap_err().code(), Code::NotFound);
-    assert!(!metrics().contains("shop"));
-    process.stop().assert_success();
-}
-
-#[test]
-fn a_tenant_that_does_not_read_or_opens_many_streams_takes_only_its_share() {
-    let env = TestEnv::new();
-    let small = "server = { request-size-max = '16MiB', requests-in-flight-size-max = '16MiB' }\n\
-                 security.etcd-connections-max = 100";
-    let process = env.playground().flag("--config", env.write_file("small.toml", small)).start();
-    create(process.addresses().scheduler, "quiet");
-    let noisy = EtcdTestClient::new(process.etcd_address());
-    let quiet = noisy.tenant("quiet");
-    let large = "x".repeat(1 << 20);
-    assert_eq!([&noisy, &quiet].map(|tenant| tenant.put("a", &large).unwrap()), [2, 2]);
-
-    let streams: Vec<_> = (0..1_000).map_while(|_| noisy.watch("a").ok()).collect();
-    assert_eq!(noisy.watch("a").unwrap_err().message(), "etcdserver: too many requests");
-    assert!(streams.len() > 500 && noisy.get("b").is_ok() && quiet.watch("a").is_ok());
-
-    // This connection accepts no byte of a response.
-    let slow = Endpoint::from_shared(format!("http://{}", process.etcd_address())).unwrap();
-    let slow = block_on(slow.initial_stream_window_size(0).connect()).unwrap();
-    let mut unread = tokio::task::JoinSet::new();
-    for _ in 0..30 {
-        let mut kv = kv_client::KvClient::new(slow.clone());
-        unread.spawn_on(
-            async move { kv.range(all_keys_request()).await },
-            skerry_client_core::blocking::runtime(),
-        );
-    }
-    let refusal = until("its share is used up", || unread.try_join_next());
-    assert_eq!(refusal.unwrap().unwrap_err().message(), "etcdserver: too many requests");
-    assert!(quiet.get("a").unwrap() == Some(large));
-    drop(unread);
-    noisy.get("a").unwrap();
 }

@@ -84,145 +84,6 @@ fn a_tenant_is_created_filled_enlarged_and_deleted() {
 }
 
 #[test]
-fn a_wall_clock_that_jumps_moves_neither_leases_nor_compaction() {
-    let env = TestEnv::new();
-    let Some(clock) = SkewedClock::new(&env) else { return };
-    let scheduler = env.scheduler().start();
-    let at = scheduler.addresses().scheduler;
-    let server = clock.apply_to(env.server(scheduler.addresses().scheduler));
-    let mut store = server.start();
-
-    json(at, "etcd create default --auto-compaction-retention 1h");
-    let hold = |etcd: &EtcdTestClient, key: &'static str, ttl| {
-        let granted = block_on(
-            LeaseClient::new(etcd.channel()).lease_grant(LeaseGrantRequest { id: 0, ttl }),
-        );
-        let put = PutRequest {
-            key: key.into(),
-            lease: granted.unwrap().get_ref().id,
-            ..Default::default()
-        };
-        block_on(etcd.kv().put(put)).unwrap();
-    };
-
-    hold(&EtcdTestClient::new(store.etcd_address()), "long", 3_600);
-    let oldest = RangeRequest { revision: 1, ..all_keys_request() };
-
-    for (hours, restarts) in [(48, false), (96, true), (-48, false)] {
-        hold(&EtcdTestClient::new(store.etcd_address()), "short", 2);
-        clock.set_offset_hours(hours);
-        if restarts {
-            store.stop();
-            store = server.start();
-        }
-
-        let etcd = EtcdTestClient::new(store.etcd_address());
-        until("the short lease ends", || etcd.get("short").ok().filter(Option::is_none));
-        assert!(etcd.get("long").unwrap().is_some() && etcd.range(oldest.clone()).is_ok());
-    }
-
-    json(at, "etcd set default --auto-compaction-retention 1s");
-    let error = until("it compacts", || {
-        EtcdTestClient::new(store.etcd_address()).range(oldest.clone()).err()
-    });
-    assert!(error.message().contains("compacted"));
-}
-
-#[test]
-fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
-    let env = TestEnv::new();
-    let certs = env.path("certs");
-    let cert = |verb: &str| Launcher::new("cert").flag("--dir", &certs).arg(verb);
-    cert("create").run_to_end().assert_success();
-    let cluster = env.playground().flag("--certs", &certs).flag("--log-level", "info").start();
-    let at = cluster.addresses().scheduler;
-    let admin = |words: &str| json(at, &format!("--certs {} {words}", certs.display()));
-    let dialer = |issued: &Value| {
-        let [ca, cert, key] =
-            ["cacert", "cert", "key"].map(|field| issued[field].as_str().unwrap());
-        Dialer::with_files(ca, cert, key).unwrap()
-    };
-    let issued = [admin("etcd create shop"), admin("etcd cert shop --holder till")];
-    let [first, till] = issued
-        .each_ref()
-        .map(|files| EtcdTestClient::with_dialer(cluster.etcd_address(), dialer(files)));
-    assert_eq!([&first, &till].map(|client| client.put("a", "1").unwrap()), [2, 3]);
-    let refused = block_on(SchedulerClient::connect_with(&[at.to_string()], dialer(&issued[0])));
-    assert!(refused.err().unwrap().to_string().contains("lacks the role"));
-
-    cert("revoke").arg(issued[1]["cert"].as_str().unwrap()).run_to_end().assert_success();
-    until("it is revoked", || till.get("a").err());
-    first.get("a").unwrap();
-
-    let location = env.path("backups").display().to_string();
-    admin(&format!("backup create {location}"));
-    admin("etcd delete shop");
-    admin(&format!("backup restore {location} --etcd-tenant shop"));
-    first.put("a", "a mistake").unwrap();
-    let replace = format!("backup restore {location} --etcd-tenant shop --replace");
-    assert!(!admin(&replace)["notes"].to_string().contains("new certificate"));
-    assert_eq!(first.get("a").unwrap().unwrap(), "1");
-    assert_eq!(admin("etcd show shop")["common_name"], "etcd:shop:1");
-
-    // An unrelated tenant of the same name has its own certificates, and keeps them when it is replaced.
-    admin("etcd delete shop");
-    let later =
-        EtcdTestClient::with_dialer(cluster.etcd_address(), dialer(&admin("etcd create shop")));
-    assert_eq!(first.get("a").unwrap_err().code(), Code::NotFound);
-    admin(&replace);
-    assert_eq!(first.get("a").unwrap_err().code(), Code::NotFound);
-    assert_eq!(later.get("a").unwrap().unwrap(), "1");
-
-    std::fs::remove_dir_all(env.path("certs-authority")).unwrap();
-    let unsigned = admin("etcd create other");
-    assert!(unsigned["cert"].is_null() && unsigned["common_name"] == "etcd:other:6");
-    until("the audit", || cluster.stderr().find("DELETE /pd/api/v1/etcd/shop"));
-}
-
-#[test]
-fn tenants_survive_a_scheduler_that_is_down_rolled_back_or_lost() {
-    let env = TestEnv::new();
-    let launch = env.scheduler();
-    let data = env.path("scheduler");
-    let copy = env.path("copy");
-    let at = launch.addresses().scheduler;
-    let scheduler = launch.start();
-    let server = env.server(at);
-    let store = server.start();
-    json(at, "etcd create old");
-    scheduler.stop();
-    assert!(Command::new("cp").arg("-R").args([&data, &copy]).status().unwrap().success());
-    let scheduler = launch.start();
-    for words in ["create shop --quota 1MiB", "create last", "delete last", "delete old"] {
-        json(at, &format!("etcd {words}"));
-    }
-    EtcdTestClient::new(store.etcd_address()).tenant("shop").put("a", "1").unwrap();
-
-    scheduler.stop();
-    let etcd_address = store.etcd_address();
-    store.stop();
-    let store = server.start();
-    assert_eq!(store.etcd_address(), etcd_address);
-    let shop = EtcdTestClient::new(store.etcd_address()).tenant("shop");
-    assert_eq!(shop.put("a", "2").unwrap(), 3);
-
-    std::fs::remove_dir_all(&data).unwrap();
-    std::fs::rename(&copy, &data).unwrap();
-    let scheduler = launch.start();
-    assert_eq!(json(at, "etcd create new")["id"], 4);
-    json(at, "etcd delete new");
-    until("the deletions are known", || (listed(at) == ["shop:2"]).then_some(()));
-
-    scheduler.stop();
-    std::fs::remove_dir_all(&data).unwrap();
-    let _scheduler = launch.flag("--recover", server.addresses().status.to_string()).start();
-    assert_eq!(listed(at), ["shop:2"]);
-    assert_eq!(json(at, "etcd show shop")["quota_bytes"], 1 << 20);
-    assert_eq!(json(at, "etcd create new")["id"], 5);
-    assert_eq!(shop.put("a", "3").unwrap(), 4);
-}
-
-#[test]
 fn the_limit_of_operations_and_the_metrics_belong_to_one_tenant() {
     let env = TestEnv::new();
     let cluster = env.playground().start();
@@ -248,5 +109,149 @@ fn the_limit_of_operations_and_the_metrics_belong_to_one_tenant() {
         r#""InvalidArgument",grpc_method="Txn",grpc_service="etcdserverpb.KV",grpc_type="unary"} 1"#,
     ] {
         assert!(page.contains(line), "{page}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_wall_clock_that_jumps_moves_neither_leases_nor_compaction() {
+        let env = TestEnv::new();
+        let Some(clock) = SkewedClock::new(&env) else { return };
+        let scheduler = env.scheduler().start();
+        let at = scheduler.addresses().scheduler;
+        let server = clock.apply_to(env.server(scheduler.addresses().scheduler));
+        let mut store = server.start();
+
+        json(at, "etcd create default --auto-compaction-retention 1h");
+        let hold = |etcd: &EtcdTestClient, key: &'static str, ttl| {
+            let granted = block_on(
+                LeaseClient::new(etcd.channel()).lease_grant(LeaseGrantRequest { id: 0, ttl }),
+            );
+            let put = PutRequest {
+                key: key.into(),
+                lease: granted.unwrap().get_ref().id,
+                ..Default::default()
+            };
+            block_on(etcd.kv().put(put)).unwrap();
+        };
+
+        hold(&EtcdTestClient::new(store.etcd_address()), "long", 3_600);
+        let oldest = RangeRequest { revision: 1, ..all_keys_request() };
+
+        for (hours, restarts) in [(48, false), (96, true), (-48, false)] {
+            hold(&EtcdTestClient::new(store.etcd_address()), "short", 2);
+            clock.set_offset_hours(hours);
+            if restarts {
+                store.stop();
+                store = server.start();
+            }
+
+            let etcd = EtcdTestClient::new(store.etcd_address());
+            until("the short lease ends", || etcd.get("short").ok().filter(Option::is_none));
+            assert!(etcd.get("long").unwrap().is_some() && etcd.range(oldest.clone()).is_ok());
+        }
+
+        json(at, "etcd set default --auto-compaction-retention 1s");
+        let error = until("it compacts", || {
+            EtcdTestClient::new(store.etcd_address()).range(oldest.clone()).err()
+        });
+        assert!(error.message().contains("compacted"));
+    }
+
+    #[test]
+    fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
+        let env = TestEnv::new();
+        let certs = env.path("certs");
+        let cert = |verb: &str| Launcher::new("cert").flag("--dir", &certs).arg(verb);
+        cert("create").run_to_end().assert_success();
+        let cluster = env.playground().flag("--certs", &certs).flag("--log-level", "info").start();
+        let at = cluster.addresses().scheduler;
+        let admin = |words: &str| json(at, &format!("--certs {} {words}", certs.display()));
+        let dialer = |issued: &Value| {
+            let [ca, cert, key] =
+                ["cacert", "cert", "key"].map(|field| issued[field].as_str().unwrap());
+            Dialer::with_files(ca, cert, key).unwrap()
+        };
+        let issued = [admin("etcd create shop"), admin("etcd cert shop --holder till")];
+        let [first, till] = issued
+            .each_ref()
+            .map(|files| EtcdTestClient::with_dialer(cluster.etcd_address(), dialer(files)));
+        assert_eq!([&first, &till].map(|client| client.put("a", "1").unwrap()), [2, 3]);
+        let refused =
+            block_on(SchedulerClient::connect_with(&[at.to_string()], dialer(&issued[0])));
+        assert!(refused.err().unwrap().to_string().contains("lacks the role"));
+
+        cert("revoke").arg(issued[1]["cert"].as_str().unwrap()).run_to_end().assert_success();
+        until("it is revoked", || till.get("a").err());
+        first.get("a").unwrap();
+
+        let location = env.path("backups").display().to_string();
+        admin(&format!("backup create {location}"));
+        admin("etcd delete shop");
+        admin(&format!("backup restore {location} --etcd-tenant shop"));
+        first.put("a", "a mistake").unwrap();
+        let replace = format!("backup restore {location} --etcd-tenant shop --replace");
+        assert!(!admin(&replace)["notes"].to_string().contains("new certificate"));
+        assert_eq!(first.get("a").unwrap().unwrap(), "1");
+        assert_eq!(admin("etcd show shop")["common_name"], "etcd:shop:1");
+
+        // An unrelated tenant of the same name has its own certificates, and keeps them when it is replaced.
+        admin("etcd delete shop");
+        let later =
+            EtcdTestClient::with_dialer(cluster.etcd_address(), dialer(&admin("etcd create shop")));
+        assert_eq!(first.get("a").unwrap_err().code(), Code::NotFound);
+        admin(&replace);
+        assert_eq!(first.get("a").unwrap_err().code(), Code::NotFound);
+        assert_eq!(later.get("a").unwrap().unwrap(), "1");
+
+        std::fs::remove_dir_all(env.path("certs-authority")).unwrap();
+        let unsigned = admin("etcd create other");
+        assert!(unsigned["cert"].is_null() && unsigned["common_name"] == "etcd:other:6");
+        until("the audit", || cluster.stderr().find("DELETE /pd/api/v1/etcd/shop"));
+    }
+
+    #[test]
+    fn tenants_survive_a_scheduler_that_is_down_rolled_back_or_lost() {
+        let env = TestEnv::new();
+        let launch = env.scheduler();
+        let data = env.path("scheduler");
+        let copy = env.path("copy");
+        let at = launch.addresses().scheduler;
+        let scheduler = launch.start();
+        let server = env.server(at);
+        let store = server.start();
+        json(at, "etcd create old");
+        scheduler.stop();
+        assert!(Command::new("cp").arg("-R").args([&data, &copy]).status().unwrap().success());
+        let scheduler = launch.start();
+        for words in ["create shop --quota 1MiB", "create last", "delete last", "delete old"] {
+            json(at, &format!("etcd {words}"));
+        }
+        EtcdTestClient::new(store.etcd_address()).tenant("shop").put("a", "1").unwrap();
+
+        scheduler.stop();
+        let etcd_address = store.etcd_address();
+        store.stop();
+        let store = server.start();
+        assert_eq!(store.etcd_address(), etcd_address);
+        let shop = EtcdTestClient::new(store.etcd_address()).tenant("shop");
+        assert_eq!(shop.put("a", "2").unwrap(), 3);
+
+        std::fs::remove_dir_all(&data).unwrap();
+        std::fs::rename(&copy, &data).unwrap();
+        let scheduler = launch.start();
+        assert_eq!(json(at, "etcd create new")["id"], 4);
+        json(at, "etcd delete new");
+        until("the deletions are known", || (listed(at) == ["shop:2"]).then_some(()));
+
+        scheduler.stop();
+        std::fs::remove_dir_all(&data).unwrap();
+        let _scheduler = launch.flag("--recover", server.addresses().status.to_string()).start();
+        assert_eq!(listed(at), ["shop:2"]);
+        assert_eq!(json(at, "etcd show shop")["quota_bytes"], 1 << 20);
+        assert_eq!(json(at, "etcd create new")["id"], 5);
+        assert_eq!(shop.put("a", "3").unwrap(), 4);
     }
 }

@@ -90,25 +90,30 @@ fn a_revision_beyond_the_memory_for_watches_arrives_as_one_response() {
     }
 }
 
-#[test]
-fn unread_watches_fail_no_list_and_starve_no_watcher() {
-    let cluster = start(40, 300_000);
-    let mut unread = Vec::new();
-    for store in cluster.stores() {
-        unread.extend((0..5).map(|_| (watch_by_grpc(store, 2), watch_by_json(store, 2))));
-    }
+mod slow {
+    use super::*;
 
-    for store in cluster.stores() {
-        // A relayed watch shares its connection with the unread ones, so it may have to resume.
-        let mut revision = 2;
-        until("a watcher gets all events", || {
-            let mut watch = watch_by_grpc(store, revision);
-            while revision < 42 {
-                revision += next_response(&mut watch).ok()?.events.len() as i64;
-            }
-            Some(())
-        });
-        let list = client(store).range(RangeRequest { limit: 16, ..all_keys_request() }).unwrap();
-        assert_eq!(list.kvs.len(), 16);
+    #[test]
+    fn unread_watches_fail_no_list_and_starve_no_watcher() {
+        let cluster = start(40, 300_000);
+        let mut unread = Vec::new();
+        for store in cluster.stores() {
+            unread.extend((0..5).map(|_| (watch_by_grpc(store, 2), watch_by_json(store, 2))));
+        }
+
+        for store in cluster.stores() {
+            // A relayed watch shares its connection with the unread ones, so it may have to resume.
+            let mut revision = 2;
+            until("a watcher gets all events", || {
+                let mut watch = watch_by_grpc(store, revision);
+                while revision < 42 {
+                    revision += next_response(&mut watch).ok()?.events.len() as i64;
+                }
+                Some(())
+            });
+            let list =
+                client(store).range(RangeRequest { limit: 16, ..all_keys_request() }).unwrap();
+            assert_eq!(list.kvs.len(), 16);
+        }
     }
 }

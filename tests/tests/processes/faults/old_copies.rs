@@ -82,58 +82,64 @@ fn an_old_store_is_replaced_before_it_votes() {
     assert_eq!(cluster.ctl_ok("raw get key"), "new");
 }
 
-#[test]
-fn an_old_store_without_other_replicas_runs_only_after_an_operator_allows_it() {
-    let cluster = start_paused(builder(1).build());
+mod slow {
+    use super::*;
 
-    cluster.ctl_ok("raw put key old");
-    take_copy(cluster.store(0));
-    cluster.ctl_ok("raw put key new");
+    #[test]
+    fn an_old_store_without_other_replicas_runs_only_after_an_operator_allows_it() {
+        let cluster = start_paused(builder(1).build());
 
-    kill_and_put_back(cluster.store(0));
-    for _ in 0..2 {
-        let refused = cluster.store(0).launch().run_to_end();
-        assert!(refused.stderr.contains("[corruption=old-copy]"), "{refused:?}");
-    }
-    until_health(cluster.address(), false, "[corruption=old-copy]");
-
-    remove(&cluster.store(0).directory(), "generation");
-    cluster.store(0).start();
-    assert_eq!(cluster.ctl_ok("raw get key"), "old");
-    until_health(cluster.address(), true, "healthy");
-}
-
-#[test]
-fn the_only_copy_of_acknowledged_writes_is_kept_and_can_be_recovered() {
-    let [good, copied, lagging] = [0, 1, 2];
-    let cluster = start_paused(builder(3).build());
-    cluster.transfer_all_leaders(good);
-    cluster.ctl_ok("raw put key old");
-    take_copy(cluster.store(copied));
-    cluster.store(lagging).kill();
-    for _ in 0..5 {
+        cluster.ctl_ok("raw put key old");
+        take_copy(cluster.store(0));
         cluster.ctl_ok("raw put key new");
-    }
-    cluster.store(good).stop();
-    kill_and_put_back(cluster.store(copied));
-    // As if the copy were too recent for the scheduler to notice.
-    remove(&cluster.store(copied).directory(), "generation");
-    for number in [copied, lagging] {
-        cluster.store(number).start();
-    }
-    until("the others serve", || (cluster.ctl("raw get key").stdout.trim() == "old").then_some(()));
-    let output = cluster.store(good).launch().run_to_end();
-    assert!(output.stderr.contains("[corruption=diverged "), "{output:?}");
-    until_health(cluster.address(), false, "[corruption=diverged ");
 
-    let lost = format!("{},{}", cluster.store_id(copied), cluster.store_id(lagging));
-    for number in [copied, lagging] {
-        cluster.store(number).kill();
+        kill_and_put_back(cluster.store(0));
+        for _ in 0..2 {
+            let refused = cluster.store(0).launch().run_to_end();
+            assert!(refused.stderr.contains("[corruption=old-copy]"), "{refused:?}");
+        }
+        until_health(cluster.address(), false, "[corruption=old-copy]");
+
+        remove(&cluster.store(0).directory(), "generation");
+        cluster.store(0).start();
+        assert_eq!(cluster.ctl_ok("raw get key"), "old");
+        until_health(cluster.address(), true, "healthy");
     }
-    remove(&cluster.store(good).directory(), "DAMAGED");
-    cluster.store(good).start();
-    until("it is recovered", || {
-        cluster.ctl(&format!("recover --lost {lost} --yes")).status.success().then_some(())
-    });
-    assert_eq!(cluster.ctl_ok("raw get key"), "new");
+
+    #[test]
+    fn the_only_copy_of_acknowledged_writes_is_kept_and_can_be_recovered() {
+        let [good, copied, lagging] = [0, 1, 2];
+        let cluster = start_paused(builder(3).build());
+        cluster.transfer_all_leaders(good);
+        cluster.ctl_ok("raw put key old");
+        take_copy(cluster.store(copied));
+        cluster.store(lagging).kill();
+        for _ in 0..5 {
+            cluster.ctl_ok("raw put key new");
+        }
+        cluster.store(good).stop();
+        kill_and_put_back(cluster.store(copied));
+        // As if the copy were too recent for the scheduler to notice.
+        remove(&cluster.store(copied).directory(), "generation");
+        for number in [copied, lagging] {
+            cluster.store(number).start();
+        }
+        until("the others serve", || {
+            (cluster.ctl("raw get key").stdout.trim() == "old").then_some(())
+        });
+        let output = cluster.store(good).launch().run_to_end();
+        assert!(output.stderr.contains("[corruption=diverged "), "{output:?}");
+        until_health(cluster.address(), false, "[corruption=diverged ");
+
+        let lost = format!("{},{}", cluster.store_id(copied), cluster.store_id(lagging));
+        for number in [copied, lagging] {
+            cluster.store(number).kill();
+        }
+        remove(&cluster.store(good).directory(), "DAMAGED");
+        cluster.store(good).start();
+        until("it is recovered", || {
+            cluster.ctl(&format!("recover --lost {lost} --yes")).status.success().then_some(())
+        });
+        assert_eq!(cluster.ctl_ok("raw get key"), "new");
+    }
 }

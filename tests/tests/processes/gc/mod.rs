@@ -288,123 +288,134 @@ async fn gc_resolves_abandoned_locks_whose_primary_keys_are_in_other_regions() {
     process.stop().assert_success();
 }
 
-/// Scans drop a list of secondary keys this long. Without it, the second transaction would seem to have all its locks.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_async_commit_is_resolved_by_all_of_its_secondary_keys() {
-    let env = TestEnv::new();
-    let process = launch(&env, BY_HAND).start();
-    let address = process.addresses().scheduler;
-    let client = transactions(&process).await;
+mod slow {
+    use super::*;
 
-    split_at_keys(address, &["m"]).await.expect("two regions");
-    let mut left = leader(address, "a").await;
-    let mut right = leader(address, "z").await;
+    /// Scans drop a list of secondary keys this long. Without it, the second transaction would seem to have all its
+    /// locks.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_large_async_commit_is_resolved_by_all_of_its_secondary_keys() {
+        let env = TestEnv::new();
+        let process = launch(&env, BY_HAND).start();
+        let address = process.addresses().scheduler;
+        let client = transactions(&process).await;
 
-    for (primary, locked, expected) in [("z1", 100, Some("new")), ("z2", 99, None)] {
-        let keys: Vec<_> = (0..100).map(|number| format!("a{primary}{number:04000}")).collect();
-        let keys: Vec<_> = keys.iter().map(String::as_str).collect();
-        let start = now(&client).await;
-        right.prewrite_async(primary, primary, start, &keys).await;
-        for key in &keys[..locked] {
-            left.prewrite_async(key, primary, start, &[key]).await;
+        split_at_keys(address, &["m"]).await.expect("two regions");
+        let mut left = leader(address, "a").await;
+        let mut right = leader(address, "z").await;
+
+        for (primary, locked, expected) in [("z1", 100, Some("new")), ("z2", 99, None)] {
+            let keys: Vec<_> = (0..100).map(|number| format!("a{primary}{number:04000}")).collect();
+            let keys: Vec<_> = keys.iter().map(String::as_str).collect();
+            let start = now(&client).await;
+            right.prewrite_async(primary, primary, start, &keys).await;
+            for key in &keys[..locked] {
+                left.prewrite_async(key, primary, start, &[key]).await;
+            }
+
+            collect(address, start);
+            assert_eq!((left.locks(start).await, right.locks(start).await), (0, 0));
+            let after = now(&client).await;
+            for key in [primary, keys[0], keys[99]] {
+                assert_eq!(get(&client, key, after).await.as_deref(), expected, "{primary}");
+            }
         }
 
-        collect(address, start);
-        assert_eq!((left.locks(start).await, right.locks(start).await), (0, 0));
-        let after = now(&client).await;
-        for key in [primary, keys[0], keys[99]] {
-            assert_eq!(get(&client, key, after).await.as_deref(), expected, "{primary}");
-        }
+        process.stop().assert_success();
     }
 
-    process.stop().assert_success();
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_service_safe_point_keeps_old_versions() {
+        let env = TestEnv::new();
+        let process = launch(&env, BY_HAND).start();
+        let address = process.addresses().scheduler;
+        let client = transactions(&process).await;
+        put(&client, "k", Some("one")).await;
+        put(&client, "k", Some("two")).await;
+        let needed = now(&client).await;
+        let mut pd = scheduler(address);
+        let cluster_id = cluster_id(&mut pd).await.expect("a scheduler");
+        let header = Some(RequestHeader { cluster_id, ..Default::default() });
+        let mut service = UpdateServiceGcSafePointRequest {
+            header,
+            service_id: "backup".into(),
+            ttl: 3_600,
+            safe_point: needed,
+        };
+        let answer = pd.update_service_gc_safe_point(service.clone()).await.expect("an answer");
+        assert_eq!(
+            answer.into_inner().service_id,
+            Bytes::from("gc_worker"),
+            "nothing was collected"
+        );
+        put(&client, "k", Some("three")).await;
+        let mut store = leader(address, "k").await;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_safe_point_keeps_old_versions() {
-    let env = TestEnv::new();
-    let process = launch(&env, BY_HAND).start();
-    let address = process.addresses().scheduler;
-    let client = transactions(&process).await;
-    put(&client, "k", Some("one")).await;
-    put(&client, "k", Some("two")).await;
-    let needed = now(&client).await;
-    let mut pd = scheduler(address);
-    let cluster_id = cluster_id(&mut pd).await.expect("a scheduler");
-    let header = Some(RequestHeader { cluster_id, ..Default::default() });
-    let mut service = UpdateServiceGcSafePointRequest {
-        header,
-        service_id: "backup".into(),
-        ttl: 3_600,
-        safe_point: needed,
-    };
-    let answer = pd.update_service_gc_safe_point(service.clone()).await.expect("an answer");
-    assert_eq!(answer.into_inner().service_id, Bytes::from("gc_worker"), "nothing was collected");
-    put(&client, "k", Some("three")).await;
-    let mut store = leader(address, "k").await;
+        let status = collect(address, needed);
+        assert_eq!(status["gc_safe_point"], needed, "{status}");
+        assert!(status["held_back_by"].as_str().expect("a reason").contains("backup"), "{status}");
+        assert!(ctl(address, "status").stdout.contains("barrier backup"));
+        assert_eq!(store.records("k").await, 2, "the one before is gone, that is all");
+        assert_eq!(get(&client, "k", needed).await, Some("two".to_string()));
 
-    let status = collect(address, needed);
-    assert_eq!(status["gc_safe_point"], needed, "{status}");
-    assert!(status["held_back_by"].as_str().expect("a reason").contains("backup"), "{status}");
-    assert!(ctl(address, "status").stdout.contains("barrier backup"));
-    assert_eq!(store.records("k").await, 2, "the one before is gone, that is all");
-    assert_eq!(get(&client, "k", needed).await, Some("two".to_string()));
+        service.ttl = 0;
+        pd.update_service_gc_safe_point(service).await.expect("an answer");
+        collect(address, needed + 1);
+        assert_eq!(store.records("k").await, 1);
+        assert_eq!(get(&client, "k", now(&client).await).await, Some("three".to_string()));
+        process.stop().assert_success();
+    }
 
-    service.ttl = 0;
-    pd.update_service_gc_safe_point(service).await.expect("an answer");
-    collect(address, needed + 1);
-    assert_eq!(store.records("k").await, 1);
-    assert_eq!(get(&client, "k", now(&client).await).await, Some("three".to_string()));
-    process.stop().assert_success();
-}
+    /// The GC life time is short, and collection is throttled so that the kills hit it in mid-round.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_gc_round_resumes_after_a_kill_and_loses_nothing() {
+        const KEYS: usize = 1_000;
 
-/// The GC life time is short, and collection is throttled so that the kills hit it in mid-round.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gc_round_resumes_after_a_kill_and_loses_nothing() {
-    const KEYS: usize = 1_000;
-
-    let env = TestEnv::new();
-    let config = "[scheduler]\nleader-schedule-limit = 0\ngc-life-time = '0s'\n\n\
+        let env = TestEnv::new();
+        let config = "[scheduler]\nleader-schedule-limit = 0\ngc-life-time = '0s'\n\n\
                   [gc]\npoll-interval = '100ms'\nio-bytes-per-second = \"80KiB\"\n";
-    let launch = launch(&env, config);
-    let process = launch.start();
-    let address = process.addresses().scheduler;
-    let client = transactions(&process).await;
+        let launch = launch(&env, config);
+        let process = launch.start();
+        let address = process.addresses().scheduler;
+        let client = transactions(&process).await;
 
-    for version in 0..8 {
-        let mut txn = client.begin_optimistic().await.expect("a transaction");
-        for number in 0..KEYS {
-            txn.put(format!("k{number:03}"), format!("{number}.{version}")).await.expect("a put");
+        for version in 0..8 {
+            let mut txn = client.begin_optimistic().await.expect("a transaction");
+            for number in 0..KEYS {
+                txn.put(format!("k{number:03}"), format!("{number}.{version}"))
+                    .await
+                    .expect("a put");
+            }
+            txn.commit().await.expect("there is no conflict");
         }
-        txn.commit().await.expect("there is no conflict");
+        let last = now(&client).await;
+        let mut store = leader(address, "k000").await;
+
+        ctl(address, "run").assert_success();
+        wait::until_async("something is dropped", async || {
+            (store.records("k000").await == 1).then_some(())
+        })
+        .await;
+        assert!(store.records("k999").await > 1, "it is in the middle");
+
+        process.kill();
+
+        let process = launch.start();
+        let client = transactions(&process).await;
+        let mut store = leader(address, "k000").await;
+
+        wait::until("it ends by itself what it had begun", || {
+            let reached = status(address)["last_round"]["safe_point"].as_u64();
+            reached.is_some_and(|reached| reached >= last).then_some(())
+        });
+
+        let after = now(&client).await;
+        for number in (0..KEYS).step_by(23).chain([KEYS - 1]) {
+            let key = format!("k{number:03}");
+            assert_eq!(store.records(&key).await, 1, "{key}");
+            assert_eq!(get(&client, &key, after).await, Some(format!("{number}.7")));
+        }
+
+        process.stop().assert_success();
     }
-    let last = now(&client).await;
-    let mut store = leader(address, "k000").await;
-
-    ctl(address, "run").assert_success();
-    wait::until_async("something is dropped", async || {
-        (store.records("k000").await == 1).then_some(())
-    })
-    .await;
-    assert!(store.records("k999").await > 1, "it is in the middle");
-
-    process.kill();
-
-    let process = launch.start();
-    let client = transactions(&process).await;
-    let mut store = leader(address, "k000").await;
-
-    wait::until("it ends by itself what it had begun", || {
-        let reached = status(address)["last_round"]["safe_point"].as_u64();
-        reached.is_some_and(|reached| reached >= last).then_some(())
-    });
-
-    let after = now(&client).await;
-    for number in (0..KEYS).step_by(23).chain([KEYS - 1]) {
-        let key = format!("k{number:03}");
-        assert_eq!(store.records(&key).await, 1, "{key}");
-        assert_eq!(get(&client, &key, after).await, Some(format!("{number}.7")));
-    }
-
-    process.stop().assert_success();
 }

@@ -102,61 +102,6 @@ impl Cluster {
     }
 }
 
-/// SurrealDB's client and the Python client resolve locks like this.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cleanup_does_not_roll_back_an_acknowledged_commit() {
-    let mut cluster = Cluster::start().await;
-    for (primary, start, is_committed) in cluster.dead_clients().await {
-        let Cluster { client, left, right, .. } = &mut cluster;
-        let alive = right.cleanup(primary, start, now(client).await).await;
-        assert!(
-            alive.error.is_some_and(|error| error.locked.is_some()),
-            "{primary} has not expired"
-        );
-
-        let answer = right.cleanup(primary, start, 0).await;
-        assert!(answer.error.is_none() && answer.region_error.is_none(), "{answer:?}");
-        assert_eq!(answer.commit_version > start, is_committed, "{primary}");
-        assert_eq!(right.cleanup(primary, start, 0).await, answer);
-        left.resolve(start, answer.commit_version).await;
-        right.resolve(start, answer.commit_version).await;
-    }
-    cluster.ends_with(&["a1", "y1", "z1", "z4"]).await;
-}
-
-/// This client overlooks a missing secondary lock, and the `min_commit_ts` of the primary one.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_rust_clients_collector_neither_loses_a_commit_nor_commits_a_part() {
-    let mut cluster = Cluster::start().await;
-    cluster.dead_clients().await;
-    let safe_point = cluster.client.current_timestamp().await.expect("a timestamp");
-    let cleaned = cluster.client.cleanup_locks(.., &safe_point, ResolveLocksOptions::default());
-    cleaned.await.expect("all locks are resolved");
-    cluster.ends_with(&["a1", "y1", "z1", "z4"]).await;
-}
-
-/// A Rust client that has checked a pessimistic lock takes its removal for the rollback of the whole transaction.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_are_resolved_by_the_outcome_of_their_primary_keys() {
-    let mut cluster = Cluster::start().await;
-    let Cluster { client, left, right, .. } = &mut cluster;
-
-    let start = now(client).await;
-    left.reserve("abandoned", start).await;
-    left.prewrite("a1", "z1", start).await;
-    right.prewrite("z1", "z1", start).await;
-    right.commit("z1", start, now(client).await).await;
-    left.resolve(start, 0).await;
-
-    // This one has not committed, so it must not commit later.
-    let start = now(client).await;
-    left.prewrite("a2", "z2", start).await;
-    right.prewrite("z2", "z2", start).await;
-    left.resolve(start, 0).await;
-
-    cluster.ends_with(&["a1", "z1"]).await;
-}
-
 /// Leaves the lock of a committed transaction on a store that cannot reach the primary key, and checks that `resolve`
 /// commits it. That gets the scheduler's address and the start timestamp.
 async fn across_a_broken_link(resolve: impl AsyncFnOnce(SocketAddr, u64)) {
@@ -187,97 +132,158 @@ async fn across_a_broken_link(resolve: impl AsyncFnOnce(SocketAddr, u64)) {
     assert_eq!(get(&client, "a", now(&client).await).await.as_deref(), Some("new"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_is_resolved_while_its_store_cannot_reach_that_of_the_primary_key() {
-    across_a_broken_link(async |address, start_version| {
-        wait::until_async("the lock is resolved", async || {
-            let mut left = leader(address, "a").await;
-            let context = left.context();
-            let request = ResolveLockRequest { context, start_version, ..Default::default() };
-            (left.0.store.kv_resolve_lock(request).await.ok()?.into_inner() == Default::default())
+mod slow {
+    use super::*;
+
+    /// SurrealDB's client and the Python client resolve locks like this.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn cleanup_does_not_roll_back_an_acknowledged_commit() {
+        let mut cluster = Cluster::start().await;
+        for (primary, start, is_committed) in cluster.dead_clients().await {
+            let Cluster { client, left, right, .. } = &mut cluster;
+            let alive = right.cleanup(primary, start, now(client).await).await;
+            assert!(
+                alive.error.is_some_and(|error| error.locked.is_some()),
+                "{primary} has not expired"
+            );
+
+            let answer = right.cleanup(primary, start, 0).await;
+            assert!(answer.error.is_none() && answer.region_error.is_none(), "{answer:?}");
+            assert_eq!(answer.commit_version > start, is_committed, "{primary}");
+            assert_eq!(right.cleanup(primary, start, 0).await, answer);
+            left.resolve(start, answer.commit_version).await;
+            right.resolve(start, answer.commit_version).await;
+        }
+        cluster.ends_with(&["a1", "y1", "z1", "z4"]).await;
+    }
+
+    /// This client overlooks a missing secondary lock, and the `min_commit_ts` of the primary one.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_rust_clients_collector_neither_loses_a_commit_nor_commits_a_part() {
+        let mut cluster = Cluster::start().await;
+        cluster.dead_clients().await;
+        let safe_point = cluster.client.current_timestamp().await.expect("a timestamp");
+        let cleaned = cluster.client.cleanup_locks(.., &safe_point, ResolveLocksOptions::default());
+        cleaned.await.expect("all locks are resolved");
+        cluster.ends_with(&["a1", "y1", "z1", "z4"]).await;
+    }
+
+    /// A Rust client that has checked a pessimistic lock takes its removal for the rollback of the whole transaction.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn locks_are_resolved_by_the_outcome_of_their_primary_keys() {
+        let mut cluster = Cluster::start().await;
+        let Cluster { client, left, right, .. } = &mut cluster;
+
+        let start = now(client).await;
+        left.reserve("abandoned", start).await;
+        left.prewrite("a1", "z1", start).await;
+        right.prewrite("z1", "z1", start).await;
+        right.commit("z1", start, now(client).await).await;
+        left.resolve(start, 0).await;
+
+        // This one has not committed, so it must not commit later.
+        let start = now(client).await;
+        left.prewrite("a2", "z2", start).await;
+        right.prewrite("z2", "z2", start).await;
+        left.resolve(start, 0).await;
+
+        cluster.ends_with(&["a1", "z1"]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_lock_is_resolved_while_its_store_cannot_reach_that_of_the_primary_key() {
+        across_a_broken_link(async |address, start_version| {
+            wait::until_async("the lock is resolved", async || {
+                let mut left = leader(address, "a").await;
+                let context = left.context();
+                let request = ResolveLockRequest { context, start_version, ..Default::default() };
+                (left.0.store.kv_resolve_lock(request).await.ok()?.into_inner()
+                    == Default::default())
                 .then_some(())
+            })
+            .await;
         })
         .await;
-    })
-    .await;
-}
+    }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_is_collected_while_a_store_cannot_reach_a_primary_key() {
-    across_a_broken_link(async |address, start| drop(collect(address, start + 1))).await;
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn garbage_is_collected_while_a_store_cannot_reach_a_primary_key() {
+        across_a_broken_link(async |address, start| drop(collect(address, start + 1))).await;
+    }
 
-/// SurrealDB rolls back after any error of a commit, even a timeout.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rollback_after_a_commit_of_unknown_outcome_undoes_all_or_nothing() {
-    let mut cluster = Cluster::start().await;
-    let Cluster { client, left, right, .. } = &mut cluster;
+    /// SurrealDB rolls back after any error of a commit, even a timeout.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_rollback_after_a_commit_of_unknown_outcome_undoes_all_or_nothing() {
+        let mut cluster = Cluster::start().await;
+        let Cluster { client, left, right, .. } = &mut cluster;
 
-    for (a, z, is_async, is_committed) in [
-        ("a1", "z1", false, true),
-        ("a2", "z2", false, false),
-        ("a3", "z3", true, true),
-        ("a4", "z4", true, false),
-    ] {
-        let start = now(client).await;
-        left.prewrite_as(a, z, start, is_async.then_some(&[])).await;
-        right.prewrite_as(z, z, start, is_async.then_some(&[a])).await;
-        match (is_committed, is_async) {
-            (true, false) => right.commit(z, start, now(client).await).await,
-            // A reader resolves one region only.
-            (true, true) => left.resolve(start, 0).await,
-            (false, _) => {}
+        for (a, z, is_async, is_committed) in [
+            ("a1", "z1", false, true),
+            ("a2", "z2", false, false),
+            ("a3", "z3", true, true),
+            ("a4", "z4", true, false),
+        ] {
+            let start = now(client).await;
+            left.prewrite_as(a, z, start, is_async.then_some(&[])).await;
+            right.prewrite_as(z, z, start, is_async.then_some(&[a])).await;
+            match (is_committed, is_async) {
+                (true, false) => right.commit(z, start, now(client).await).await,
+                // A reader resolves one region only.
+                (true, true) => left.resolve(start, 0).await,
+                (false, _) => {}
+            }
+
+            assert_eq!(left.roll_back(&[a], start, "").await, !is_committed, "{a}");
+            assert_eq!(right.locks(start).await, 0, "{z} has ended");
+            left.resolve(start, 0).await;
         }
 
-        assert_eq!(left.roll_back(&[a], start, "").await, !is_committed, "{a}");
-        assert_eq!(right.locks(start).await, 0, "{z} has ended");
+        // A faulty client has two primary keys, and only the second has committed.
+        let start = now(client).await;
+        left.prewrite("a5", "z5", start).await;
+        left.prewrite("a6", "z6", start).await;
+        right.prewrite("z6", "z6", start).await;
+        right.commit("z6", start, now(client).await).await;
+
+        assert!(!left.roll_back(&["a5", "a6"], start, "").await);
         left.resolve(start, 0).await;
+
+        cluster.ends_with(&["a1", "a3", "a6", "z1", "z3", "z6"]).await;
     }
 
-    // A faulty client has two primary keys, and only the second has committed.
-    let start = now(client).await;
-    left.prewrite("a5", "z5", start).await;
-    left.prewrite("a6", "z6", start).await;
-    right.prewrite("z6", "z6", start).await;
-    right.commit("z6", start, now(client).await).await;
-
-    assert!(!left.roll_back(&["a5", "a6"], start, "").await);
-    left.resolve(start, 0).await;
-
-    cluster.ends_with(&["a1", "a3", "a6", "z1", "z3", "z6"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn skerrys_client_rolls_back_without_the_primary_key() {
-    let mut cluster = Cluster::start().await;
-    let start = now(&cluster.client).await;
-    cluster.left.prewrite("a", "z", start).await;
-    cluster.right.prewrite("z", "z", start).await;
-    assert!(cluster.left.roll_back(&["a"], start, REQUEST_SOURCE).await);
-    assert_eq!(cluster.locks().await, (0, 1));
-}
-
-/// For a key that it inserts and deletes, the client sends a check. It still lists the key, and commits it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_async_commit_may_have_a_key_that_is_only_checked() {
-    let mut cluster = Cluster::start().await;
-    let options = TransactionOptions::new_optimistic().use_async_commit();
-
-    let mut txn = cluster.client.begin_with_options(options.clone()).await.expect("a transaction");
-    for key in ["a1", "b1", "z1"] {
-        txn.insert(key.to_string(), "new").await.expect("it is buffered");
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn skerrys_client_rolls_back_without_the_primary_key() {
+        let mut cluster = Cluster::start().await;
+        let start = now(&cluster.client).await;
+        cluster.left.prewrite("a", "z", start).await;
+        cluster.right.prewrite("z", "z", start).await;
+        assert!(cluster.left.roll_back(&["a"], start, REQUEST_SOURCE).await);
+        assert_eq!(cluster.locks().await, (0, 1));
     }
-    txn.delete("b1".to_string()).await.expect("it is buffered");
-    txn.commit().await.expect("there is no conflict");
-    wait::until_async("the client has committed every lock", async || {
-        (cluster.locks().await == (0, 0)).then_some(())
-    })
-    .await;
 
-    let mut txn = cluster.client.begin_with_options(options).await.expect("a transaction");
-    txn.insert("a1".to_string(), "again").await.expect("it is buffered");
-    txn.delete("a1".to_string()).await.expect("it is buffered");
-    assert!(txn.commit().await.is_err(), "the key exists");
+    /// For a key that it inserts and deletes, the client sends a check. It still lists the key, and commits it.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_async_commit_may_have_a_key_that_is_only_checked() {
+        let mut cluster = Cluster::start().await;
+        let options = TransactionOptions::new_optimistic().use_async_commit();
 
-    cluster.ends_with(&["a1", "z1"]).await;
+        let mut txn =
+            cluster.client.begin_with_options(options.clone()).await.expect("a transaction");
+        for key in ["a1", "b1", "z1"] {
+            txn.insert(key.to_string(), "new").await.expect("it is buffered");
+        }
+        txn.delete("b1".to_string()).await.expect("it is buffered");
+        txn.commit().await.expect("there is no conflict");
+        wait::until_async("the client has committed every lock", async || {
+            (cluster.locks().await == (0, 0)).then_some(())
+        })
+        .await;
+
+        let mut txn = cluster.client.begin_with_options(options).await.expect("a transaction");
+        txn.insert("a1".to_string(), "again").await.expect("it is buffered");
+        txn.delete("a1".to_string()).await.expect("it is buffered");
+        assert!(txn.commit().await.is_err(), "the key exists");
+
+        cluster.ends_with(&["a1", "z1"]).await;
+    }
 }

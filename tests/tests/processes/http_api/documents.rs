@@ -36,26 +36,30 @@ fn the_curl_lines_print_what_the_page_says() {
     }
 }
 
-#[test]
-fn schemathesis_finds_nothing() {
-    let interpreter = match python::install_schemathesis() {
-        Ok(interpreter) => interpreter,
-        Err(reason) => return report_skipped("the OpenAPI description", &reason),
-    };
+mod slow {
+    use super::*;
 
-    let env = TestEnv::new();
-    let cluster = env.playground().flag("--api-version", "2").start();
+    #[test]
+    fn schemathesis_finds_nothing() {
+        let interpreter = match python::install_schemathesis() {
+            Ok(interpreter) => interpreter,
+            Err(reason) => return report_skipped("the OpenAPI description", &reason),
+        };
 
-    let mut run = Command::new(interpreter);
-    let config = concat!(env!("CARGO_MANIFEST_DIR"), "/python/schemathesis.toml");
-    run.args(["-m", "schemathesis.cli", "--config-file", config, "run", "--checks=all"]);
-    run.arg(format!("http://{}/kv/openapi.json", cluster.addresses().scheduler));
-    // It would wait for the end of a watch.
-    run.arg("--exclude-path-regex=^/kv/watch/");
-    if !is_full_size() {
-        run.args(["--max-examples=5", "--generation-deterministic"]);
+        let env = TestEnv::new();
+        let cluster = env.playground().flag("--api-version", "2").start();
+
+        let mut run = Command::new(interpreter);
+        let config = concat!(env!("CARGO_MANIFEST_DIR"), "/python/schemathesis.toml");
+        run.args(["-m", "schemathesis.cli", "--config-file", config, "run", "--checks=all"]);
+        run.arg(format!("http://{}/kv/openapi.json", cluster.addresses().scheduler));
+        // It would wait for the end of a watch.
+        run.arg("--exclude-path-regex=^/kv/watch/");
+        if !is_full_size() {
+            run.args(["--max-examples=5", "--generation-deterministic"]);
+        }
+
+        println!("{}", checked_output(run.env("no_proxy", "*").current_dir(env.path(""))));
+        cluster.stop().assert_success();
     }
-
-    println!("{}", checked_output(run.env("no_proxy", "*").current_dir(env.path(""))));
-    cluster.stop().assert_success();
 }

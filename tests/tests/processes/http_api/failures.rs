@@ -13,51 +13,6 @@ use super::*;
 
 const ACCOUNTS: usize = 6;
 
-#[tokio::test]
-async fn the_status_code_distinguishes_failed_writes_from_unknown_outcomes() {
-    let env = TestEnv::new();
-    let scheduler = env.scheduler().start();
-    let mut http = HttpConnection::open_plaintext(scheduler.addresses().scheduler).await;
-    http.expect_status(503, "PUT /kv/raw/early?timeout=1", "").await;
-
-    let launch = env.server(scheduler.addresses().scheduler);
-    let store = launch.start();
-
-    // Returns the key of the first put that gets `status`.
-    let mut number = 0;
-    let mut put_until = async |status, mode| {
-        let put = async || {
-            number += 1;
-            let key = format!("/kv/{mode}/{number}");
-            (http.request_with_long_timeout(&format!("PUT {key}?timeout=1"), b"").await.status
-                == status)
-                .then_some(key)
-        };
-        until_async(&format!("a put gets {status}"), put).await
-    };
-
-    put_until(204, "raw").await;
-
-    // A stopped store may still carry out what it was sent, so the outcome is unknown.
-    store.signal(Signal::STOP);
-    put_until(504, "raw").await;
-    put_until(504, "txn").await;
-    HttpConnection::open_plaintext(scheduler.addresses().scheduler)
-        .await
-        .expect_status(503, "GET /kv/raw/k?timeout=1", "")
-        .await;
-
-    // A dead store refuses connections, so these puts are known not to be done.
-    store.kill();
-    let refused = [put_until(503, "raw").await, put_until(503, "txn").await];
-
-    let _store = launch.start();
-    put_until(204, "raw").await;
-    for key in refused {
-        http.expect_status(404, &format!("GET {key}"), "").await;
-    }
-}
-
 /// Returns the status, which is 504 too if there is no response, and the body.
 async fn post(node: SocketAddr, body: Value) -> (u16, Value) {
     let Ok(mut http) = HttpConnection::open(&Dialer::default(), node).await else {
@@ -98,68 +53,120 @@ async fn transfer(node: SocketAddr, rng: &mut Rng, receipt: &str) -> Option<bool
     (status != 504).then(|| outcome["succeeded"] == true)
 }
 
-#[tokio::test]
-async fn the_bank_holds_its_sum_while_nodes_are_killed() {
-    let cluster = Cluster::builder().start();
-    let addresses = [0, 1, 2].map(|node| cluster.scheduler(node).scheduler_address());
-    until_async("it splits", async || split_at_keys(addresses[0], &["2", "4"]).await.ok()).await;
+mod slow {
+    use super::*;
 
-    let puts: Vec<_> = (0..ACCOUNTS).map(|account| put(account, 100)).collect();
-    let opening = json!({"if": [{"key": "0", "exists": false}], "then": puts});
-    until_async("the bank opens", async || {
-        (post(addresses[0], opening.clone()).await.0 == 200).then_some(())
-    })
-    .await;
+    #[tokio::test]
+    async fn the_status_code_distinguishes_failed_writes_from_unknown_outcomes() {
+        let env = TestEnv::new();
+        let scheduler = env.scheduler().start();
+        let mut http = HttpConnection::open_plaintext(scheduler.addresses().scheduler).await;
+        http.expect_status(503, "PUT /kv/raw/early?timeout=1", "").await;
 
-    // One teller at each node, so two of them are at followers.
-    let is_over = Cell::new(false);
-    let done = [0; 3].map(Cell::new);
+        let launch = env.server(scheduler.addresses().scheduler);
+        let store = launch.start();
 
-    let teller = async |node: usize| {
-        let mut rng = Rng::new(node as u64);
-        let mut outcomes = Vec::new();
-        while !is_over.get() {
-            let receipt = format!("receipt/{node}/{}", outcomes.len());
-            let outcome = transfer(addresses[node], &mut rng, &receipt).await;
-            done[node].update(|count| count + u32::from(outcome == Some(true)));
-            outcomes.push((receipt, outcome));
-            sleep_for_async(std::time::Duration::from_millis(rng.below(30))).await;
-        }
-        outcomes
-    };
+        // Returns the key of the first put that gets `status`.
+        let mut number = 0;
+        let mut put_until = async |status, mode| {
+            let put = async || {
+                number += 1;
+                let key = format!("/kv/{mode}/{number}");
+                (http.request_with_long_timeout(&format!("PUT {key}?timeout=1"), b"").await.status
+                    == status)
+                    .then_some(key)
+            };
+            until_async(&format!("a put gets {status}"), put).await
+        };
 
-    let until_served = async |node: usize| {
-        let goal = done[node].get() + 2;
-        until_async("transfers go on", async || (done[node].get() >= goal).then_some(())).await;
-    };
+        put_until(204, "raw").await;
 
-    let kills = if is_full_size() { 30 } else { 3 };
-    let killer = async {
-        let mut rng = Rng::new(7);
-        for victim in (0..3).cycle().take(kills) {
-            until_served(victim).await;
-            // Otherwise the victim's teller would always be between two transfers.
-            sleep_for_async(std::time::Duration::from_millis(rng.below(200))).await;
-            cluster.scheduler(victim).kill();
-            until_served((victim + 1) % 3).await;
-            cluster.scheduler(victim).spawn();
-            until_served(victim).await;
-        }
-        is_over.set(true);
-    };
-
-    let outcomes = tokio::join!(join_all((0..3).map(teller)), killer).0.concat();
-
-    until_async("the last audit is done", async || audit(addresses[0]).await).await;
-    let receipts =
-        pages(&mut HttpConnection::open_plaintext(addresses[1]).await, "/kv/txn?prefix=receipt/")
+        // A stopped store may still carry out what it was sent, so the outcome is unknown.
+        store.signal(Signal::STOP);
+        put_until(504, "raw").await;
+        put_until(504, "txn").await;
+        HttpConnection::open_plaintext(scheduler.addresses().scheduler)
             .await
-            .to_string();
-    for (receipt, outcome) in &outcomes {
-        assert_ne!(*outcome, Some(!receipts.contains(&format!("\"{receipt}\""))), "{receipt}");
+            .expect_status(503, "GET /kv/raw/k?timeout=1", "")
+            .await;
+
+        // A dead store refuses connections, so these puts are known not to be done.
+        store.kill();
+        let refused = [put_until(503, "raw").await, put_until(503, "txn").await];
+
+        let _store = launch.start();
+        put_until(204, "raw").await;
+        for key in refused {
+            http.expect_status(404, &format!("GET {key}"), "").await;
+        }
     }
 
-    let counts = [Some(true), Some(false), None]
-        .map(|kind| outcomes.iter().filter(|(_, outcome)| *outcome == kind).count());
-    println!("{kills} kills; transfers committed, failed and unknown: {counts:?}");
+    #[tokio::test]
+    async fn the_bank_holds_its_sum_while_nodes_are_killed() {
+        let cluster = Cluster::builder().start();
+        let addresses = [0, 1, 2].map(|node| cluster.scheduler(node).scheduler_address());
+        until_async("it splits", async || split_at_keys(addresses[0], &["2", "4"]).await.ok())
+            .await;
+
+        let puts: Vec<_> = (0..ACCOUNTS).map(|account| put(account, 100)).collect();
+        let opening = json!({"if": [{"key": "0", "exists": false}], "then": puts});
+        until_async("the bank opens", async || {
+            (post(addresses[0], opening.clone()).await.0 == 200).then_some(())
+        })
+        .await;
+
+        // One teller at each node, so two of them are at followers.
+        let is_over = Cell::new(false);
+        let done = [0; 3].map(Cell::new);
+
+        let teller = async |node: usize| {
+            let mut rng = Rng::new(node as u64);
+            let mut outcomes = Vec::new();
+            while !is_over.get() {
+                let receipt = format!("receipt/{node}/{}", outcomes.len());
+                let outcome = transfer(addresses[node], &mut rng, &receipt).await;
+                done[node].update(|count| count + u32::from(outcome == Some(true)));
+                outcomes.push((receipt, outcome));
+                sleep_for_async(std::time::Duration::from_millis(rng.below(30))).await;
+            }
+            outcomes
+        };
+
+        let until_served = async |node: usize| {
+            let goal = done[node].get() + 2;
+            until_async("transfers go on", async || (done[node].get() >= goal).then_some(())).await;
+        };
+
+        let kills = if is_full_size() { 30 } else { 3 };
+        let killer = async {
+            let mut rng = Rng::new(7);
+            for victim in (0..3).cycle().take(kills) {
+                until_served(victim).await;
+                // Otherwise the victim's teller would always be between two transfers.
+                sleep_for_async(std::time::Duration::from_millis(rng.below(200))).await;
+                cluster.scheduler(victim).kill();
+                until_served((victim + 1) % 3).await;
+                cluster.scheduler(victim).spawn();
+                until_served(victim).await;
+            }
+            is_over.set(true);
+        };
+
+        let outcomes = tokio::join!(join_all((0..3).map(teller)), killer).0.concat();
+
+        until_async("the last audit is done", async || audit(addresses[0]).await).await;
+        let receipts = pages(
+            &mut HttpConnection::open_plaintext(addresses[1]).await,
+            "/kv/txn?prefix=receipt/",
+        )
+        .await
+        .to_string();
+        for (receipt, outcome) in &outcomes {
+            assert_ne!(*outcome, Some(!receipts.contains(&format!("\"{receipt}\""))), "{receipt}");
+        }
+
+        let counts = [Some(true), Some(false), None]
+            .map(|kind| outcomes.iter().filter(|(_, outcome)| *outcome == kind).count());
+        println!("{kills} kills; transfers committed, failed and unknown: {counts:?}");
+    }
 }

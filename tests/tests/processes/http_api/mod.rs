@@ -94,100 +94,6 @@ async fn any_bytes_are_keys_and_values_that_other_clients_see() {
 }
 
 #[tokio::test]
-async fn scans_are_paged_by_count_and_by_size_across_regions() {
-    let env = TestEnv::new();
-    let cluster = env.playground().start();
-    let (mut http, _) = connect(&cluster).await;
-
-    for (mode, boundary) in [("raw", "b1"), ("txn", "b2")] {
-        for key in ["", "a", "b1", "b2", "b3", "c"] {
-            http.expect_status(204, &format!("PUT /kv/{mode}/{key}"), key).await;
-        }
-        until_async("it splits", async || {
-            split_at_keys(cluster.addresses().scheduler, &[boundary]).await.ok()
-        })
-        .await;
-
-        for (query, expected) in [
-            ("limit=3", json!([["", "a", "b1"], ["b2", "b3", "c"]])),
-            ("limit=1&end=b", json!([[""], ["a"]])),
-            ("limit=5&reverse=true", json!([["c", "b3", "b2", "b1", "a"], [""]])),
-            ("prefix=b&start=b2&end=z", json!([["b2", "b3"]])),
-            ("prefix=b&start=a&end=b2", json!([["b1"]])),
-            ("start=c&end=a", json!([[]])),
-        ] {
-            assert_eq!(pages(&mut http, &format!("/kv/{mode}?{query}")).await, expected, "{query}");
-        }
-
-        for (key, bytes) in [("x1", MIB / 2), ("x2", MIB / 2), ("x3", 1), ("x4", 2 * MIB)] {
-            http.expect_status(204, &format!("PUT /kv/{mode}/{key}"), vec![b'v'; bytes]).await;
-            assert_eq!(
-                http.expect_status(200, &format!("GET /kv/{mode}/{key}"), "").await.body.len(),
-                bytes
-            );
-        }
-        let large = format!("/kv/{mode}?prefix=x");
-        assert_eq!(pages(&mut http, &large).await, json!([["x1"], ["x2", "x3"], ["x4"]]));
-        let keys = http.expect_status(200, &format!("GET {large}&keys_only=true"), "").await.json();
-        assert_eq!(keys["items"][3], json!({"key": "x4"}));
-    }
-
-    let mut steps = vec![json!({"op": "get", "key": "x4"}); 10];
-    steps[0] = json!({"op": "delete", "key": "a"});
-    http.expect_status(413, "POST /kv/txn", json!({"then": steps}).to_string()).await;
-    http.expect_status(200, "GET /kv/txn/a", "").await;
-
-    // The limit holds at the store, before a value takes the memory of this node.
-    let client = connect(&cluster).await.1.with_response_limit(MIB as u32);
-    assert!(client.raw().get("x1").await.is_ok() && client.raw().get("x4").await.is_err());
-    assert!(client.begin().await.unwrap().get("x4").await.is_err());
-}
-
-#[tokio::test]
-async fn conditional_requests_are_enforced_and_raw_keys_expire() {
-    let env = TestEnv::new();
-    let cluster = env.playground().start();
-    let (mut http, _) = connect(&cluster).await;
-
-    for mode in ["raw", "txn"] {
-        let value = vec![1; 20_000];
-        let tag =
-            http.expect_status(204, &format!("PUT /kv/{mode}/k\nIf-None-Match: *"), value).await;
-        for (status, method, header) in [
-            (412, "PUT", "If-None-Match: *"),
-            (412, "PUT", "If-Match: W/TAG"),
-            (400, "PUT", "If-Match: "),
-            (400, "PUT", "If-None-Match: "),
-            (400, "PUT", "If-None-Match: TAG, junk"),
-            (200, "GET", "If-Match: BARE"),
-            (412, "DELETE", "If-Match: \"other\""),
-            (412, "GET", "If-Match: \"other\""),
-            (304, "GET", "If-None-Match: W/TAG"),
-            (204, "PUT", "If-Match: \"other\", TAG"),
-            (412, "PUT", "If-Match: TAG"),
-            (200, "GET", "If-None-Match: TAG"),
-            (204, "DELETE", "If-Match: *"),
-            (412, "PUT", "If-Match: *"),
-        ] {
-            let header = header.replace("TAG", tag.header("etag"));
-            let header = header.replace("BARE", tag.header("etag").trim_matches('"'));
-            http.expect_status(status, &format!("{method} /kv/{mode}/k\n{header}"), "").await;
-        }
-    }
-
-    http.expect_status(204, "PUT /kv/raw/k?ttl=9000\nIf-None-Match: *", "").await;
-    http.expect_status(204, "PUT /kv/raw/k\nIf-Match: *", "keeps the expiry").await;
-    let left = http.expect_status(200, "GET /kv/raw/k?with_ttl=true", "").await;
-    assert!((8_000..=9_001).contains(&left.header("skerry-ttl").parse::<u32>().unwrap()));
-
-    http.expect_status(204, "PUT /kv/raw/k?ttl=1", "").await;
-    let is_gone = async || {
-        (http.request_with_long_timeout("GET /kv/raw/k", b"").await.status == 404).then_some(())
-    };
-    until_async("it expires", is_gone).await;
-}
-
-#[tokio::test]
 async fn one_swap_wins_and_none_overwrites_a_plain_put() {
     let env = TestEnv::new();
     let cluster = env.playground().start();
@@ -213,183 +119,6 @@ async fn one_swap_wins_and_none_overwrites_a_plain_put() {
         let value = callers[0].expect_status(200, &format!("GET {path}"), "").await.text();
         assert_eq!(value, ["swapped", "put"][round % 2]);
     }
-}
-
-#[tokio::test]
-async fn a_transaction_conflicts_on_keys_that_it_only_reads() {
-    let env = TestEnv::new();
-    let cluster = env.playground().start();
-    let (mut http, client) = connect(&cluster).await;
-    let mut other = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
-
-    // Write skew: each writes its own key and reads the other's, so only one may find that missing.
-    for round in 0..20 {
-        let [one, two] = [("a", "b"), ("b", "a")].map(|(own, read)| {
-            let put = json!({"op": "put", "key": format!("{own}{round}"), "value": ""});
-            let key = format!("{read}{round}");
-            match round % 2 {
-                0 => json!({"if": [{"key": key, "exists": false}], "then": [put]}).to_string(),
-                _ => json!({"then": [{"op": "get", "key": key}, put]}).to_string(),
-            }
-        });
-
-        let both = tokio::join!(
-            http.expect_status(200, "POST /kv/txn", one),
-            other.expect_status(200, "POST /kv/txn", two)
-        );
-        assert_ne!(both.0.json(), both.1.json());
-    }
-
-    // A reader passes a lock; a writer gives up. Repeated, because a slow machine may let the lock expire.
-    until_async("a transaction loses", async || {
-        let mut holder = client.begin().await.ok()?;
-        holder.get_for_update("held").await.ok()?;
-
-        let mut body = json!({"if": [{"key": "held", "exists": false}]});
-        http.expect_status(200, "POST /kv/txn", body.to_string()).await;
-        body["then"] = json!([{"op": "delete", "key": "free"}]);
-        (http
-            .request_with_long_timeout("POST /kv/txn?timeout=1", body.to_string().as_bytes())
-            .await
-            .status
-            == 409)
-            .then_some(())
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_write_outlives_its_caller_but_half_a_body_writes_nothing() {
-    let env = TestEnv::new();
-    let cluster = env.playground().start();
-    let (mut http, client) = connect(&cluster).await;
-
-    let vanish = async |head| {
-        let mut caller = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
-        caller.send(head, b"value").await.unwrap();
-        sleep_for_async(std::time::Duration::from_millis(200)).await;
-    };
-
-    until_async("the write is done", async || {
-        let mut holder = client.begin().await.ok()?;
-        holder.get_for_update("whole").await.ok()?;
-        vanish("PUT /kv/txn/whole?timeout=60").await;
-        vanish("PUT /kv/raw/half\nContent-Length: 10").await;
-        holder.rollback().await;
-        sleep_for_async(std::time::Duration::from_millis(300)).await;
-        client.begin().await.ok()?.get("whole").await.ok()?
-    })
-    .await;
-
-    http.expect_status(404, "GET /kv/raw/half", "").await;
-}
-
-#[tokio::test]
-async fn the_smallest_memory_budget_holds_seven_of_the_largest_bodies() {
-    let env = TestEnv::new();
-    let file = env.write_file("small.toml", "storage.memory-usage-limit = '512MiB'");
-    let cluster = env.playground().flag("--config", file).start();
-
-    let announce = async || {
-        let mut http = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
-        http.send("PUT /kv/raw/k\nContent-Length: 4194304\nExpect: 100-continue", b"")
-            .await
-            .unwrap();
-        assert_eq!(http.receive_head().await.unwrap().status, 100);
-        http
-    };
-
-    let stalled = join_all((0..7).map(|_| announce())).await;
-    let put = async || {
-        connect(&cluster).await.0.expect_status(204, "PUT /kv/raw/k", vec![7; 4 * MIB]).await
-    };
-    let waits = async || tokio::time::timeout(std::time::Duration::from_secs(2), put()).await.err();
-    until_async("the eighth waits", waits).await;
-
-    drop(stalled);
-    put().await;
-    let (mut http, _) = connect(&cluster).await;
-    assert_eq!(http.expect_status(200, "GET /kv/raw/k", "").await.body.len(), 4 * MIB);
-}
-
-#[tokio::test]
-async fn keyspaces_are_chosen_by_name_while_they_are_enabled() {
-    let env = TestEnv::new();
-    let cluster = env.playground().flag("--api-version", "2").start();
-    let (mut http, client) = connect(&cluster).await;
-
-    let admin = |method, path: &str, body| {
-        let path = format!("/pd/api/v2/keyspaces{path}");
-        assert_eq!(http_with_body(cluster.addresses().scheduler, method, &path, body).0, 200);
-    };
-
-    http.expect_status(403, "GET /kv/raw/k?keyspace=shop", "").await;
-    admin("POST", "", r#"{"name": "shop"}"#);
-
-    for mode in ["raw", "txn"] {
-        http.expect_status(204, &format!("PUT /kv/{mode}/default"), "").await;
-        http.expect_status(204, &format!("PUT /kv/{mode}/?keyspace=shop"), "mine").await;
-        assert_eq!(
-            pages(&mut http, &format!("/kv/{mode}?keyspace=DEFAULT")).await,
-            json!([["default"]])
-        );
-        assert_eq!(
-            pages(&mut http, &format!("/kv/{mode}?keyspace=shop&reverse=true")).await,
-            json!([[""]])
-        );
-    }
-    assert_eq!(
-        client.in_keyspace(KeyspaceId::try_from(1).ok()).raw().get("").await,
-        Ok(Some("mine".into()))
-    );
-
-    admin("PUT", "/shop/state", r#"{"state": "DISABLED"}"#);
-    let is_refused = async || {
-        (http.request_with_long_timeout("GET /kv/raw?keyspace=shop", b"").await.status == 403)
-            .then_some(())
-    };
-    until_async("it is disabled", is_refused).await;
-}
-
-#[tokio::test]
-async fn browsers_cannot_execute_values_and_other_sites_cannot_read_them() {
-    let env = TestEnv::new();
-    let cluster = env.playground().start();
-
-    let ask = async |status, head: &str, body| {
-        HttpConnection::open_plaintext(cluster.addresses().scheduler)
-            .await
-            .expect_status(status, head, body)
-            .await
-    };
-    ask(204, "PUT /kv/txn/a.html\nContent-Type: text/html", "<script>alert(1)</script>").await;
-
-    for headers in [
-        "Origin: https://evil.example",
-        "Origin: null",
-        "Sec-Fetch-Site: cross-site\nSec-Fetch-Mode: no-cors\nSec-Fetch-Dest: script",
-        // DNS rebinding.
-        "Host: evil.example\nOrigin: http://evil.example",
-        "Host: evil.example\nUser-Agent: node\nAccept-Language: *",
-    ] {
-        for line in
-            ["GET /kv/txn/a.html", "DELETE /kv/txn/a.html", "POST /kv/txn", "OPTIONS /kv/txn"]
-        {
-            ask(403, &format!("{line}\n{headers}"), "").await;
-        }
-    }
-
-    let value =
-        ask(200, "GET /kv/txn/a.html\nAccept: text/html\nOrigin: http://localhost", "").await;
-    assert_eq!(
-        ["content-type", "x-content-type-options", "content-security-policy"]
-            .map(|name| value.header(name)),
-        ["application/octet-stream", "nosniff", "default-src 'none'; sandbox"]
-    );
-
-    // What Node's `fetch` sends to a service of Kubernetes.
-    ask(200, "GET /kv/txn\nHost: skerry.default.svc\nAccept-Language: *\nSec-Fetch-Mode: cors", "")
-        .await;
 }
 
 #[tokio::test]
@@ -463,4 +192,290 @@ async fn bad_input_gets_a_4xx_with_one_sentence() {
         json!({"if": [{"key": "", "value": "\",{".repeat(9_000)}]}).to_string(),
     )
     .await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn scans_are_paged_by_count_and_by_size_across_regions() {
+        let env = TestEnv::new();
+        let cluster = env.playground().start();
+        let (mut http, _) = connect(&cluster).await;
+
+        for (mode, boundary) in [("raw", "b1"), ("txn", "b2")] {
+            for key in ["", "a", "b1", "b2", "b3", "c"] {
+                http.expect_status(204, &format!("PUT /kv/{mode}/{key}"), key).await;
+            }
+            until_async("it splits", async || {
+                split_at_keys(cluster.addresses().scheduler, &[boundary]).await.ok()
+            })
+            .await;
+
+            for (query, expected) in [
+                ("limit=3", json!([["", "a", "b1"], ["b2", "b3", "c"]])),
+                ("limit=1&end=b", json!([[""], ["a"]])),
+                ("limit=5&reverse=true", json!([["c", "b3", "b2", "b1", "a"], [""]])),
+                ("prefix=b&start=b2&end=z", json!([["b2", "b3"]])),
+                ("prefix=b&start=a&end=b2", json!([["b1"]])),
+                ("start=c&end=a", json!([[]])),
+            ] {
+                assert_eq!(
+                    pages(&mut http, &format!("/kv/{mode}?{query}")).await,
+                    expected,
+                    "{query}"
+                );
+            }
+
+            for (key, bytes) in [("x1", MIB / 2), ("x2", MIB / 2), ("x3", 1), ("x4", 2 * MIB)] {
+                http.expect_status(204, &format!("PUT /kv/{mode}/{key}"), vec![b'v'; bytes]).await;
+                assert_eq!(
+                    http.expect_status(200, &format!("GET /kv/{mode}/{key}"), "").await.body.len(),
+                    bytes
+                );
+            }
+            let large = format!("/kv/{mode}?prefix=x");
+            assert_eq!(pages(&mut http, &large).await, json!([["x1"], ["x2", "x3"], ["x4"]]));
+            let keys =
+                http.expect_status(200, &format!("GET {large}&keys_only=true"), "").await.json();
+            assert_eq!(keys["items"][3], json!({"key": "x4"}));
+        }
+
+        let mut steps = vec![json!({"op": "get", "key": "x4"}); 10];
+        steps[0] = json!({"op": "delete", "key": "a"});
+        http.expect_status(413, "POST /kv/txn", json!({"then": steps}).to_string()).await;
+        http.expect_status(200, "GET /kv/txn/a", "").await;
+
+        // The limit holds at the store, before a value takes the memory of this node.
+        let client = connect(&cluster).await.1.with_response_limit(MIB as u32);
+        assert!(client.raw().get("x1").await.is_ok() && client.raw().get("x4").await.is_err());
+        assert!(client.begin().await.unwrap().get("x4").await.is_err());
+    }
+
+    #[tokio::test]
+    async fn conditional_requests_are_enforced_and_raw_keys_expire() {
+        let env = TestEnv::new();
+        let cluster = env.playground().start();
+        let (mut http, _) = connect(&cluster).await;
+
+        for mode in ["raw", "txn"] {
+            let value = vec![1; 20_000];
+            let tag = http
+                .expect_status(204, &format!("PUT /kv/{mode}/k\nIf-None-Match: *"), value)
+                .await;
+            for (status, method, header) in [
+                (412, "PUT", "If-None-Match: *"),
+                (412, "PUT", "If-Match: W/TAG"),
+                (400, "PUT", "If-Match: "),
+                (400, "PUT", "If-None-Match: "),
+                (400, "PUT", "If-None-Match: TAG, junk"),
+                (200, "GET", "If-Match: BARE"),
+                (412, "DELETE", "If-Match: \"other\""),
+                (412, "GET", "If-Match: \"other\""),
+                (304, "GET", "If-None-Match: W/TAG"),
+                (204, "PUT", "If-Match: \"other\", TAG"),
+                (412, "PUT", "If-Match: TAG"),
+                (200, "GET", "If-None-Match: TAG"),
+                (204, "DELETE", "If-Match: *"),
+                (412, "PUT", "If-Match: *"),
+            ] {
+                let header = header.replace("TAG", tag.header("etag"));
+                let header = header.replace("BARE", tag.header("etag").trim_matches('"'));
+                http.expect_status(status, &format!("{method} /kv/{mode}/k\n{header}"), "").await;
+            }
+        }
+
+        http.expect_status(204, "PUT /kv/raw/k?ttl=9000\nIf-None-Match: *", "").await;
+        http.expect_status(204, "PUT /kv/raw/k\nIf-Match: *", "keeps the expiry").await;
+        let left = http.expect_status(200, "GET /kv/raw/k?with_ttl=true", "").await;
+        assert!((8_000..=9_001).contains(&left.header("skerry-ttl").parse::<u32>().unwrap()));
+
+        http.expect_status(204, "PUT /kv/raw/k?ttl=1", "").await;
+        let is_gone = async || {
+            (http.request_with_long_timeout("GET /kv/raw/k", b"").await.status == 404).then_some(())
+        };
+        until_async("it expires", is_gone).await;
+    }
+
+    #[tokio::test]
+    async fn a_transaction_conflicts_on_keys_that_it_only_reads() {
+        let env = TestEnv::new();
+        let cluster = env.playground().start();
+        let (mut http, client) = connect(&cluster).await;
+        let mut other = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
+
+        // Write skew: each writes its own key and reads the other's, so only one may find that missing.
+        for round in 0..20 {
+            let [one, two] = [("a", "b"), ("b", "a")].map(|(own, read)| {
+                let put = json!({"op": "put", "key": format!("{own}{round}"), "value": ""});
+                let key = format!("{read}{round}");
+                match round % 2 {
+                    0 => json!({"if": [{"key": key, "exists": false}], "then": [put]}).to_string(),
+                    _ => json!({"then": [{"op": "get", "key": key}, put]}).to_string(),
+                }
+            });
+
+            let both = tokio::join!(
+                http.expect_status(200, "POST /kv/txn", one),
+                other.expect_status(200, "POST /kv/txn", two)
+            );
+            assert_ne!(both.0.json(), both.1.json());
+        }
+
+        // A reader passes a lock; a writer gives up. Repeated, because a slow machine may let the lock expire.
+        until_async("a transaction loses", async || {
+            let mut holder = client.begin().await.ok()?;
+            holder.get_for_update("held").await.ok()?;
+
+            let mut body = json!({"if": [{"key": "held", "exists": false}]});
+            http.expect_status(200, "POST /kv/txn", body.to_string()).await;
+            body["then"] = json!([{"op": "delete", "key": "free"}]);
+            (http
+                .request_with_long_timeout("POST /kv/txn?timeout=1", body.to_string().as_bytes())
+                .await
+                .status
+                == 409)
+                .then_some(())
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn a_write_outlives_its_caller_but_half_a_body_writes_nothing() {
+        let env = TestEnv::new();
+        let cluster = env.playground().start();
+        let (mut http, client) = connect(&cluster).await;
+
+        let vanish = async |head| {
+            let mut caller = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
+            caller.send(head, b"value").await.unwrap();
+            sleep_for_async(std::time::Duration::from_millis(200)).await;
+        };
+
+        until_async("the write is done", async || {
+            let mut holder = client.begin().await.ok()?;
+            holder.get_for_update("whole").await.ok()?;
+            vanish("PUT /kv/txn/whole?timeout=60").await;
+            vanish("PUT /kv/raw/half\nContent-Length: 10").await;
+            holder.rollback().await;
+            sleep_for_async(std::time::Duration::from_millis(300)).await;
+            client.begin().await.ok()?.get("whole").await.ok()?
+        })
+        .await;
+
+        http.expect_status(404, "GET /kv/raw/half", "").await;
+    }
+
+    #[tokio::test]
+    async fn the_smallest_memory_budget_holds_seven_of_the_largest_bodies() {
+        let env = TestEnv::new();
+        let file = env.write_file("small.toml", "storage.memory-usage-limit = '512MiB'");
+        let cluster = env.playground().flag("--config", file).start();
+
+        let announce = async || {
+            let mut http = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
+            http.send("PUT /kv/raw/k\nContent-Length: 4194304\nExpect: 100-continue", b"")
+                .await
+                .unwrap();
+            assert_eq!(http.receive_head().await.unwrap().status, 100);
+            http
+        };
+
+        let stalled = join_all((0..7).map(|_| announce())).await;
+        let put = async || {
+            connect(&cluster).await.0.expect_status(204, "PUT /kv/raw/k", vec![7; 4 * MIB]).await
+        };
+        let waits =
+            async || tokio::time::timeout(std::time::Duration::from_secs(2), put()).await.err();
+        until_async("the eighth waits", waits).await;
+
+        drop(stalled);
+        put().await;
+        let (mut http, _) = connect(&cluster).await;
+        assert_eq!(http.expect_status(200, "GET /kv/raw/k", "").await.body.len(), 4 * MIB);
+    }
+
+    #[tokio::test]
+    async fn keyspaces_are_chosen_by_name_while_they_are_enabled() {
+        let env = TestEnv::new();
+        let cluster = env.playground().flag("--api-version", "2").start();
+        let (mut http, client) = connect(&cluster).await;
+
+        let admin = |method, path: &str, body| {
+            let path = format!("/pd/api/v2/keyspaces{path}");
+            assert_eq!(http_with_body(cluster.addresses().scheduler, method, &path, body).0, 200);
+        };
+
+        http.expect_status(403, "GET /kv/raw/k?keyspace=shop", "").await;
+        admin("POST", "", r#"{"name": "shop"}"#);
+
+        for mode in ["raw", "txn"] {
+            http.expect_status(204, &format!("PUT /kv/{mode}/default"), "").await;
+            http.expect_status(204, &format!("PUT /kv/{mode}/?keyspace=shop"), "mine").await;
+            assert_eq!(
+                pages(&mut http, &format!("/kv/{mode}?keyspace=DEFAULT")).await,
+                json!([["default"]])
+            );
+            assert_eq!(
+                pages(&mut http, &format!("/kv/{mode}?keyspace=shop&reverse=true")).await,
+                json!([[""]])
+            );
+        }
+        assert_eq!(
+            client.in_keyspace(KeyspaceId::try_from(1).ok()).raw().get("").await,
+            Ok(Some("mine".into()))
+        );
+
+        admin("PUT", "/shop/state", r#"{"state": "DISABLED"}"#);
+        let is_refused = async || {
+            (http.request_with_long_timeout("GET /kv/raw?keyspace=shop", b"").await.status == 403)
+                .then_some(())
+        };
+        until_async("it is disabled", is_refused).await;
+    }
+
+    #[tokio::test]
+    async fn browsers_cannot_execute_values_and_other_sites_cannot_read_them() {
+        let env = TestEnv::new();
+        let cluster = env.playground().start();
+
+        let ask = async |status, head: &str, body| {
+            HttpConnection::open_plaintext(cluster.addresses().scheduler)
+                .await
+                .expect_status(status, head, body)
+                .await
+        };
+        ask(204, "PUT /kv/txn/a.html\nContent-Type: text/html", "<script>alert(1)</script>").await;
+
+        for headers in [
+            "Origin: https://evil.example",
+            "Origin: null",
+            "Sec-Fetch-Site: cross-site\nSec-Fetch-Mode: no-cors\nSec-Fetch-Dest: script",
+            // DNS rebinding.
+            "Host: evil.example\nOrigin: http://evil.example",
+            "Host: evil.example\nUser-Agent: node\nAccept-Language: *",
+        ] {
+            for line in
+                ["GET /kv/txn/a.html", "DELETE /kv/txn/a.html", "POST /kv/txn", "OPTIONS /kv/txn"]
+            {
+                ask(403, &format!("{line}\n{headers}"), "").await;
+            }
+        }
+
+        let value =
+            ask(200, "GET /kv/txn/a.html\nAccept: text/html\nOrigin: http://localhost", "").await;
+        assert_eq!(
+            ["content-type", "x-content-type-options", "content-security-policy"]
+                .map(|name| value.header(name)),
+            ["application/octet-stream", "nosniff", "default-src 'none'; sandbox"]
+        );
+
+        // What Node's `fetch` sends to a service of Kubernetes.
+        ask(
+            200,
+            "GET /kv/txn\nHost: skerry.default.svc\nAccept-Language: *\nSec-Fetch-Mode: cors",
+            "",
+        )
+        .await;
+    }
 }

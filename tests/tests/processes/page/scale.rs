@@ -139,39 +139,45 @@ fn measure(page: &mut Page, count: u64) {
     browser.screenshot("body", "body", &target_directory().join(format!("pictures/{count}.png")));
 }
 
-#[test]
-fn the_web_ui_can_select_one_of_very_many_regions() {
-    let wanted = number_from_environment("REGIONS");
-    // More than fit into one response.
-    let count = wanted.unwrap_or(12_000);
-    let env = TestEnv::new();
-    let Some(browser) = browser(&env) else { return };
-    let process = env.scheduler().flag("--config", env.write_file("still.toml", STILL)).start();
-    let address = process.addresses().scheduler;
-    tokio::runtime::Runtime::new().expect("a runtime").block_on(populate(address, count));
-    let mut page = Page::open(browser, address);
-    page.browser.wait_until(&format!("document.querySelector('#strip').ariaValueMax == {count}"));
-    page.until_text_contains("#verdict", "All is well");
-    page.until_text_contains(".store h3", "Store 2 on 10.0.0.2");
-    page.browser.wait_until("document.querySelectorAll('.store:not(details *)').length <= 12");
-    page.browser.evaluate("document.querySelector('#strip').focus()");
-    if wanted.is_some() {
-        measure(&mut page, count);
-    }
+mod slow {
+    use super::*;
 
-    for key in ["End", "ArrowLeft"].into_iter().chain(["+"; 20]) {
-        page.browser.press(key);
+    #[test]
+    fn the_web_ui_can_select_one_of_very_many_regions() {
+        let wanted = number_from_environment("REGIONS");
+        // More than fit into one response.
+        let count = wanted.unwrap_or(12_000);
+        let env = TestEnv::new();
+        let Some(browser) = browser(&env) else { return };
+        let process = env.scheduler().flag("--config", env.write_file("still.toml", STILL)).start();
+        let address = process.addresses().scheduler;
+        tokio::runtime::Runtime::new().expect("a runtime").block_on(populate(address, count));
+        let mut page = Page::open(browser, address);
+        page.browser
+            .wait_until(&format!("document.querySelector('#strip').ariaValueMax == {count}"));
+        page.until_text_contains("#verdict", "All is well");
+        page.until_text_contains(".store h3", "Store 2 on 10.0.0.2");
+        page.browser.wait_until("document.querySelectorAll('.store:not(details *)').length <= 12");
+        page.browser.evaluate("document.querySelector('#strip').focus()");
+        if wanted.is_some() {
+            measure(&mut page, count);
+        }
+
+        for key in ["End", "ArrowLeft"].into_iter().chain(["+"; 20]) {
+            page.browser.press(key);
+        }
+        page.until_text_contains("#region h3", &format!("Region {}", FIRST_ID + count - 2));
+        let position = page.browser.evaluate(&format!("({count} - 1).toLocaleString('en')"));
+        page.until_text_contains(
+            "#strip-caption",
+            &format!("{0} to {0} of", position.as_str().expect("text")),
+        );
+        page.browser.click("#zoom-all");
+        page.browser.click("#strip");
+        let middle = format!(
+            "Math.abs(document.querySelector('#strip').ariaValueNow / {count} - 0.5) < 0.05"
+        );
+        page.browser.wait_until(&middle);
+        assert_eq!(page.browser.errors, [""; 0]);
     }
-    page.until_text_contains("#region h3", &format!("Region {}", FIRST_ID + count - 2));
-    let position = page.browser.evaluate(&format!("({count} - 1).toLocaleString('en')"));
-    page.until_text_contains(
-        "#strip-caption",
-        &format!("{0} to {0} of", position.as_str().expect("text")),
-    );
-    page.browser.click("#zoom-all");
-    page.browser.click("#strip");
-    let middle =
-        format!("Math.abs(document.querySelector('#strip').ariaValueNow / {count} - 0.5) < 0.05");
-    page.browser.wait_until(&middle);
-    assert_eq!(page.browser.errors, [""; 0]);
 }

@@ -59,76 +59,90 @@ fn a_browser_without_a_certificate_sees_the_page_through_ctl() {
     assert_eq!(page.browser.errors, [""; 0]);
 }
 
-#[test]
-fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
-    let env = TestEnv::new();
-    let cluster = cluster(&env);
+mod slow {
+    use super::*;
 
-    ctl_page(&env, &cluster, "client").run_to_end().assert_failed(&["metrics"]);
+    #[test]
+    fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
+        let env = TestEnv::new();
+        let cluster = cluster(&env);
 
-    let launch = ctl_page(&env, &cluster, "admin");
-    let proxy = launch.start();
-    let other = launch.start();
-    let [own, others] = [&proxy, &other].map(|process| url(process).split('/').collect::<Vec<_>>());
-    let address = own[2];
-    let token = own[3];
-    assert!(address.starts_with("127.0.0.1:") && token.len() == 32, "{own:?}");
+        ctl_page(&env, &cluster, "client").run_to_end().assert_failed(&["metrics"]);
 
-    let ask = |request: &str, headers: &str| {
-        let request = request.replace("TOKEN", token).replace("OTHER", others[3]);
-        let mut stream = TcpStream::connect(address).expect("it listens");
-        let mut response = String::new();
-        stream
-            .write_all(format!("{request} HTTP/1.0\r\n{headers}\r\n").as_bytes())
-            .expect("it reads");
-        stream.read_to_string(&mut response).expect("it responds");
-        response
-    };
+        let launch = ctl_page(&env, &cluster, "admin");
+        let proxy = launch.start();
+        let other = launch.start();
+        let [own, others] =
+            [&proxy, &other].map(|process| url(process).split('/').collect::<Vec<_>>());
+        let address = own[2];
+        let token = own[3];
+        assert!(address.starts_with("127.0.0.1:") && token.len() == 32, "{own:?}");
 
-    assert!(ask("GET /TOKEN/", "").contains("content-security-policy: default-src 'none'"));
-    assert!(ask("GET /TOKEN/page/activity?keys=show", "").contains("hot_keys"));
+        let ask = |request: &str, headers: &str| {
+            let request = request.replace("TOKEN", token).replace("OTHER", others[3]);
+            let mut stream = TcpStream::connect(address).expect("it listens");
+            let mut response = String::new();
+            stream
+                .write_all(format!("{request} HTTP/1.0\r\n{headers}\r\n").as_bytes())
+                .expect("it reads");
+            stream.read_to_string(&mut response).expect("it responds");
+            response
+        };
 
-    for (request, headers, reason) in [
-        ("GET /page/overview", "", "the full URL"),
-        ("GET /OTHER/page/overview", "", "the full URL"),
-        ("GET /TOKEN", "", "the full URL"),
-        ("POST /TOKEN/page/overview", "", "only GET requests for the web UI"),
-        ("GET /TOKEN/pd/api/v1/stores", "", "only GET requests for the web UI"),
-        ("GET /TOKEN/kv/raw/secret", "", "only GET requests for the web UI"),
-        ("GET /TOKEN/kv/raw/?key=secret", "", "with --data read"),
-        ("GET /TOKEN/page/../metrics", "", "only GET requests for the web UI"),
-        ("GET /TOKEN/page/%2e%2e/metrics", "", "only GET requests for the web UI"),
-        ("GET /TOKEN/", "Host: evil.test\r\nAccept-Language: en\r\n", "under the name evil.test"),
-        ("GET /TOKEN/", "Host: 127.0.0.1:1\r\nOrigin: http://127.0.0.1:2\r\n", "other web sites"),
-    ] {
-        let response = ask(request, headers);
-        assert!(
-            response.starts_with("HTTP/1.0 403") && response.contains(reason),
-            "{request}: {response}"
-        );
+        assert!(ask("GET /TOKEN/", "").contains("content-security-policy: default-src 'none'"));
+        assert!(ask("GET /TOKEN/page/activity?keys=show", "").contains("hot_keys"));
+
+        for (request, headers, reason) in [
+            ("GET /page/overview", "", "the full URL"),
+            ("GET /OTHER/page/overview", "", "the full URL"),
+            ("GET /TOKEN", "", "the full URL"),
+            ("POST /TOKEN/page/overview", "", "only GET requests for the web UI"),
+            ("GET /TOKEN/pd/api/v1/stores", "", "only GET requests for the web UI"),
+            ("GET /TOKEN/kv/raw/secret", "", "only GET requests for the web UI"),
+            ("GET /TOKEN/kv/raw/?key=secret", "", "with --data read"),
+            ("GET /TOKEN/page/../metrics", "", "only GET requests for the web UI"),
+            ("GET /TOKEN/page/%2e%2e/metrics", "", "only GET requests for the web UI"),
+            (
+                "GET /TOKEN/",
+                "Host: evil.test\r\nAccept-Language: en\r\n",
+                "under the name evil.test",
+            ),
+            (
+                "GET /TOKEN/",
+                "Host: 127.0.0.1:1\r\nOrigin: http://127.0.0.1:2\r\n",
+                "other web sites",
+            ),
+        ] {
+            let response = ask(request, headers);
+            assert!(
+                response.starts_with("HTTP/1.0 403") && response.contains(reason),
+                "{request}: {response}"
+            );
+        }
+
+        let port = address.trim_start_matches("127.0.0.1:");
+        launch.flag("--port", port).run_to_end().assert_failed(&["cannot listen", address]);
+        proxy.stop().assert_success();
     }
 
-    let port = address.trim_start_matches("127.0.0.1:");
-    launch.flag("--port", port).run_to_end().assert_failed(&["cannot listen", address]);
-    proxy.stop().assert_success();
-}
+    #[test]
+    fn the_documented_line_makes_a_p12_that_opens_the_page() {
+        if ["openssl", "curl"].iter().any(|tool| Command::new(tool).arg("--help").output().is_err())
+        {
+            return report_skipped("the .p12 file", "openssl or curl is not installed");
+        }
 
-#[test]
-fn the_documented_line_makes_a_p12_that_opens_the_page() {
-    if ["openssl", "curl"].iter().any(|tool| Command::new(tool).arg("--help").output().is_err()) {
-        return report_skipped("the .p12 file", "openssl or curl is not installed");
+        let env = TestEnv::new();
+        let cluster = cluster(&env);
+
+        let text = include_str!("../../../../docs/operate/web_ui.md");
+        let line = text.lines().find(|line| line.starts_with("    openssl ")).expect("it is there");
+        shell(&env, &format!("{line} -passout pass:typed"));
+
+        let curl =
+            "curl -sSf --noproxy '*' --cacert certs/ca.crt --cert-type P12 --cert skerry.p12:typed";
+        let overview =
+            shell(&env, &format!("{curl} https://{}/page/overview", cluster.addresses().scheduler));
+        assert!(overview.contains("machines"), "{overview}");
     }
-
-    let env = TestEnv::new();
-    let cluster = cluster(&env);
-
-    let text = include_str!("../../../../docs/operate/web_ui.md");
-    let line = text.lines().find(|line| line.starts_with("    openssl ")).expect("it is there");
-    shell(&env, &format!("{line} -passout pass:typed"));
-
-    let curl =
-        "curl -sSf --noproxy '*' --cacert certs/ca.crt --cert-type P12 --cert skerry.p12:typed";
-    let overview =
-        shell(&env, &format!("{curl} https://{}/page/overview", cluster.addresses().scheduler));
-    assert!(overview.contains("machines"), "{overview}");
 }

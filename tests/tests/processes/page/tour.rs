@@ -174,37 +174,6 @@ impl Page {
     }
 }
 
-#[test]
-fn each_step_of_the_tour_shows_on_the_page() {
-    let env = TestEnv::new();
-    let Some(browser) = browser(&env) else { return };
-    let mut reader = Reader::new(&env);
-    reader.types("playground");
-    let mut page = Page::open(browser, reader.scheduler);
-    page.until_text_contains("#verdict", "All is well");
-    page.until_text_contains("#totals", "3 stores · 2 regions · 1 scheduler");
-    page.agrees_with_ctl();
-
-    split(&mut reader, &mut page);
-    let mut shells = conflict(&mut reader);
-    let mut page = browse(&mut reader, &mut shells, page);
-    load(&mut page);
-    let mut page = browse_sample(page);
-    balance(&mut page);
-
-    reader.types_in_shell(&mut shells);
-    page.until_text_contains("#verdict", "All is well");
-    isolate(&mut reader, &mut page);
-    collect_garbage(&mut reader, &mut page);
-    remove_store(&mut page);
-    crate::boundaries::assert_clients_scan(&env, reader.scheduler);
-
-    assert!(reader.types("ctl top").contains("store  address"));
-    reader.types("kill");
-    page.until_text_contains("#verdict", "No contact with the cluster");
-    assert_eq!(reader.blocks, [""; 0], "the tour has steps that this test does not take");
-}
-
 fn split(reader: &mut Reader<'_>, page: &mut Page) {
     reader.types("split-region");
     page.until_text_contains("#totals", "3 regions");
@@ -376,4 +345,39 @@ fn collect_garbage(reader: &mut Reader<'_>, page: &mut Page) {
     reader.types("gc run");
     page.until_text_contains("#collection", "Barrier tour keeps versions");
     page.agrees_with_ctl();
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn each_step_of_the_tour_shows_on_the_page() {
+        let env = TestEnv::new();
+        let Some(browser) = browser(&env) else { return };
+        let mut reader = Reader::new(&env);
+        reader.types("playground");
+        let mut page = Page::open(browser, reader.scheduler);
+        page.until_text_contains("#verdict", "All is well");
+        page.until_text_contains("#totals", "3 stores · 2 regions · 1 scheduler");
+        page.agrees_with_ctl();
+
+        split(&mut reader, &mut page);
+        let mut shells = conflict(&mut reader);
+        let mut page = browse(&mut reader, &mut shells, page);
+        load(&mut page);
+        let mut page = browse_sample(page);
+        balance(&mut page);
+
+        reader.types_in_shell(&mut shells);
+        page.until_text_contains("#verdict", "All is well");
+        isolate(&mut reader, &mut page);
+        collect_garbage(&mut reader, &mut page);
+        remove_store(&mut page);
+        crate::boundaries::assert_clients_scan(&env, reader.scheduler);
+
+        assert!(reader.types("ctl top").contains("store  address"));
+        reader.types("kill");
+        page.until_text_contains("#verdict", "No contact with the cluster");
+        assert_eq!(reader.blocks, [""; 0], "the tour has steps that this test does not take");
+    }
 }

@@ -105,93 +105,99 @@ fn short_lived_certificates_are_healthy_and_roles_change_without_a_restart() {
     ctl_as("shop", "txn put a 1").assert_success();
 }
 
-#[test]
-fn health_names_a_node_that_refuses_a_new_store() {
-    let env = authorities();
-    issue(&env, "old", "root", P256, NODE);
-    issue(&env, "new", "root", P256, NODE);
-    let both = "[security]\nnode-names = ['old', 'new']";
-    let start = |launch: Launcher, name, config| {
-        launch.args(&flags(&env, name)).flag("--config", config).start()
-    };
-    let scheduler = start(env.scheduler(), "old", env.write_file("both.toml", both));
-    let address = scheduler.addresses().scheduler;
-    let admin = |words: &str| ctl(address, &format!("{words} {}", flags(&env, "old")));
-    let _old = start(
-        env.named_server(address, "one"),
-        "old",
-        env.write_file("late.toml", "[security]\nnode-names = ['old']"),
-    );
-    let _new = start(env.named_server(address, "two"), "new", env.path("both.toml"));
+mod slow {
+    use super::*;
 
-    until("health says why", || {
-        admin("health").stdout.contains("a certificate is refused between").then_some(())
-    });
-    env.write_file("late.toml", both);
-    admin("ready --wait 60 --replicas 2").assert_success();
-}
+    #[test]
+    fn health_names_a_node_that_refuses_a_new_store() {
+        let env = authorities();
+        issue(&env, "old", "root", P256, NODE);
+        issue(&env, "new", "root", P256, NODE);
+        let both = "[security]\nnode-names = ['old', 'new']";
+        let start = |launch: Launcher, name, config| {
+            launch.args(&flags(&env, name)).flag("--config", config).start()
+        };
+        let scheduler = start(env.scheduler(), "old", env.write_file("both.toml", both));
+        let address = scheduler.addresses().scheduler;
+        let admin = |words: &str| ctl(address, &format!("{words} {}", flags(&env, "old")));
+        let _old = start(
+            env.named_server(address, "one"),
+            "old",
+            env.write_file("late.toml", "[security]\nnode-names = ['old']"),
+        );
+        let _new = start(env.named_server(address, "two"), "new", env.path("both.toml"));
 
-#[test]
-fn a_start_and_config_check_explain_an_unusable_certificate() {
-    let env = authorities();
-    let mut cases = vec![
-        ("below-p521", "p521", P256, NODE, "\"CN=p521\" has a P-521 key"),
-        ("own-p521", "root", P521, NODE, "\"CN=own-p521\" has a P-521 key"),
-        ("short", "root", "RSA -pkeyopt rsa_keygen_bits:1024", NODE, "RSA key of 1024 bits"),
-        ("encrypted", "root", P256, NODE, "encrypted with a password"),
-        ("mismatch", "root", P256, NODE, "does not belong to the first certificate"),
-        ("usage", "root", P256, "extendedKeyUsage=serverAuth", "serverAuth and clientAuth"),
-        ("incomplete", "issuing", P256, NODE, "\"CN=issuing\": if that is an intermediate"),
-        ("authority", "root", P256, AUTHORITY, "the certificate of an authority"),
-        ("elsewhere", "root", P256, "subjectAltName=DNS:b.db.example", "host 127.0.0.1"),
-        ("roleless", "root", P256, "subjectAltName=IP:127.0.0.1", "security.node-names"),
-        ("version-1", "root", P256, "", "X.509 version 1"),
-    ];
-
-    for (name, issuer, key, extensions, _) in &cases {
-        issue(&env, name, issuer, key, extensions);
-    }
-    shell(
-        &env,
-        "openssl pkey -in encrypted.key -aes128 -passout pass:secret -out new; mv new encrypted.key",
-    );
-    shell(&env, "cp usage.key mismatch.key");
-
-    // Since release 3.2, OpenSSL always writes version 3.
-    if !shell(&env, "openssl x509 -in version-1.crt -text").contains("Version: 1") {
-        cases.pop();
+        until("health says why", || {
+            admin("health").stdout.contains("a certificate is refused between").then_some(())
+        });
+        env.write_file("late.toml", both);
+        admin("ready --wait 60 --replicas 2").assert_success();
     }
 
-    let config_of = |name: &str| {
-        let [ca, cert, key] = files(&env, name);
-        let paths = format!("ca-path = {ca:?}\ncert-path = {cert:?}\nkey-path = {key:?}");
-        env.write_file(
-            "skerry.toml",
-            &format!("[scheduler]\njoin = ['127.0.0.1']\n[security]\n{ROLES}\n{paths}"),
-        )
-    };
-    let check = |name| Launcher::new("config").arg("check").arg(config_of(name)).run_to_end();
+    #[test]
+    fn a_start_and_config_check_explain_an_unusable_certificate() {
+        let env = authorities();
+        let mut cases = vec![
+            ("below-p521", "p521", P256, NODE, "\"CN=p521\" has a P-521 key"),
+            ("own-p521", "root", P521, NODE, "\"CN=own-p521\" has a P-521 key"),
+            ("short", "root", "RSA -pkeyopt rsa_keygen_bits:1024", NODE, "RSA key of 1024 bits"),
+            ("encrypted", "root", P256, NODE, "encrypted with a password"),
+            ("mismatch", "root", P256, NODE, "does not belong to the first certificate"),
+            ("usage", "root", P256, "extendedKeyUsage=serverAuth", "serverAuth and clientAuth"),
+            ("incomplete", "issuing", P256, NODE, "\"CN=issuing\": if that is an intermediate"),
+            ("authority", "root", P256, AUTHORITY, "the certificate of an authority"),
+            ("elsewhere", "root", P256, "subjectAltName=DNS:b.db.example", "host 127.0.0.1"),
+            ("roleless", "root", P256, "subjectAltName=IP:127.0.0.1", "security.node-names"),
+            ("version-1", "root", P256, "", "X.509 version 1"),
+        ];
 
-    for (name, .., words) in cases {
-        env.scheduler()
-            .flag("--config", config_of(name))
-            .run_to_end()
-            .assert_refused(&[name, words]);
-        let checked = check(name);
-        checked.assert_failed(&["1 problem"]);
-        assert!(checked.stdout.contains(words), "{checked:?}");
+        for (name, issuer, key, extensions, _) in &cases {
+            issue(&env, name, issuer, key, extensions);
+        }
+        shell(
+            &env,
+            "openssl pkey -in encrypted.key -aes128 -passout pass:secret -out new; mv new encrypted.key",
+        );
+        shell(&env, "cp usage.key mismatch.key");
+
+        // Since release 3.2, OpenSSL always writes version 3.
+        if !shell(&env, "openssl x509 -in version-1.crt -text").contains("Version: 1") {
+            cases.pop();
+        }
+
+        let config_of = |name: &str| {
+            let [ca, cert, key] = files(&env, name);
+            let paths = format!("ca-path = {ca:?}\ncert-path = {cert:?}\nkey-path = {key:?}");
+            env.write_file(
+                "skerry.toml",
+                &format!("[scheduler]\njoin = ['127.0.0.1']\n[security]\n{ROLES}\n{paths}"),
+            )
+        };
+        let check = |name| Launcher::new("config").arg("check").arg(config_of(name)).run_to_end();
+
+        for (name, .., words) in cases {
+            env.scheduler()
+                .flag("--config", config_of(name))
+                .run_to_end()
+                .assert_refused(&[name, words]);
+            let checked = check(name);
+            checked.assert_failed(&["1 problem"]);
+            assert!(checked.stdout.contains(words), "{checked:?}");
+        }
+
+        issue(&env, "good", "root", P256, NODE);
+        check("good").assert_success();
     }
 
-    issue(&env, "good", "root", P256, NODE);
-    check("good").assert_success();
-}
-
-#[test]
-fn config_check_reports_a_new_directory_on_an_open_port() {
-    let env = TestEnv::new();
-    let text =
-        format!("[scheduler]\njoin = ['192.0.2.1']\n[storage]\ndata-dir = {:?}", env.path("data"));
-    let check = Launcher::new("config").arg("check").arg(env.write_file("skerry.toml", &text));
-    assert!(check.run_to_end().stdout.contains("without TLS"));
-    check.arg("--insecure").run_to_end().assert_success();
+    #[test]
+    fn config_check_reports_a_new_directory_on_an_open_port() {
+        let env = TestEnv::new();
+        let text = format!(
+            "[scheduler]\njoin = ['192.0.2.1']\n[storage]\ndata-dir = {:?}",
+            env.path("data")
+        );
+        let check = Launcher::new("config").arg("check").arg(env.write_file("skerry.toml", &text));
+        assert!(check.run_to_end().stdout.contains("without TLS"));
+        check.arg("--insecure").run_to_end().assert_success();
+    }
 }

@@ -100,122 +100,129 @@ async fn delete_range(at: SocketAddr, is_unsafe: bool) -> Result<(), tonic::Stat
     Ok(())
 }
 
-#[test]
-fn range_deletions_and_a_restore_reach_open_watches_and_resumed_ones() {
-    let env = TestEnv::new();
-    let (_process, at, client) = start(&env, "");
+mod slow {
+    use super::*;
 
-    put(&client, "k1 k2 k9", "old");
-    let backups = env.path("backups").display().to_string();
-    run(at, &format!("backup create {backups}"));
+    #[test]
+    fn range_deletions_and_a_restore_reach_open_watches_and_resumed_ones() {
+        let env = TestEnv::new();
+        let (_process, at, client) = start(&env, "");
 
-    let [mut open, mut away] = [(); 2].map(|()| Mirror::both(&client, Start::Snapshot));
-    let mut check = || {
-        for mirror in &mut away {
-            mirror.catch_up();
-            mirror.close();
+        put(&client, "k1 k2 k9", "old");
+        let backups = env.path("backups").display().to_string();
+        run(at, &format!("backup create {backups}"));
+
+        let [mut open, mut away] = [(); 2].map(|()| Mirror::both(&client, Start::Snapshot));
+        let mut check = || {
+            for mirror in &mut away {
+                mirror.catch_up();
+                mirror.close();
+            }
+            open.each_mut().map(|mirror| (mirror.catch_up(), mirror.pairs.len()))
+        };
+
+        check();
+
+        for is_unsafe in [false, true] {
+            block_on(delete_range(at, is_unsafe)).unwrap();
+            put(&client, "k2", "new");
+            let seen = check();
+            assert_eq!(seen[0].1, 2, "{seen:?}");
+            assert!(
+                is_unsafe || seen.iter().all(|(changes, _)| changes == "delete k..k5; k2=new"),
+                "{seen:?}"
+            );
+
+            run(at, &format!("backup restore {backups} --overwrite"));
+            assert_eq!(check().map(|(_, key_count)| key_count), [3, 3]);
         }
-        open.each_mut().map(|mirror| (mirror.catch_up(), mirror.pairs.len()))
-    };
-
-    check();
-
-    for is_unsafe in [false, true] {
-        block_on(delete_range(at, is_unsafe)).unwrap();
-        put(&client, "k2", "new");
-        let seen = check();
-        assert_eq!(seen[0].1, 2, "{seen:?}");
-        assert!(
-            is_unsafe || seen.iter().all(|(changes, _)| changes == "delete k..k5; k2=new"),
-            "{seen:?}"
-        );
-
-        run(at, &format!("backup restore {backups} --overwrite"));
-        assert_eq!(check().map(|(_, key_count)| key_count), [3, 3]);
     }
-}
 
-#[test]
-fn after_log_truncation_raw_watches_reload_and_transactional_ones_stay_exact() {
-    let env = TestEnv::new();
-    let config = "[raftstore]\nlog-gc-count-max = 4";
-    let launch = env.playground().flag("--config", env.write_file("skerry.toml", config));
+    #[test]
+    fn after_log_truncation_raw_watches_reload_and_transactional_ones_stay_exact() {
+        let env = TestEnv::new();
+        let config = "[raftstore]\nlog-gc-count-max = 4";
+        let launch = env.playground().flag("--config", env.write_file("skerry.toml", config));
 
-    let mut process = Some(launch.start());
-    let client = connect(launch.addresses().scheduler);
-    let mut mirrors = Mirror::both(&client, Start::Now);
+        let mut process = Some(launch.start());
+        let client = connect(launch.addresses().scheduler);
+        let mut mirrors = Mirror::both(&client, Start::Now);
 
-    until("the log has passed", || {
-        put(&client, "k1", "a");
-        for mirror in &mut mirrors {
-            mirror.catch_up();
-            mirror.close();
-        }
+        until("the log has passed", || {
+            put(&client, "k1", "a");
+            for mirror in &mut mirrors {
+                mirror.catch_up();
+                mirror.close();
+            }
 
-        client.transaction(|txn| txn.delete("k1")).and(client.raw().remove("k1")).unwrap();
-        put(&client, "k2", "b");
-        put(&client, "k2", "c");
-        for _ in 0..20 {
-            put(&client, "other", "");
-        }
+            client.transaction(|txn| txn.delete("k1")).and(client.raw().remove("k1")).unwrap();
+            put(&client, "k2", "b");
+            put(&client, "k2", "c");
+            for _ in 0..20 {
+                put(&client, "other", "");
+            }
 
-        // A store keeps recent entries in memory too.
-        process.take().unwrap().stop().assert_success();
-        process = Some(launch.start());
+            // A store keeps recent entries in memory too.
+            process.take().unwrap().stop().assert_success();
+            process = Some(launch.start());
 
-        let [txn, raw] = mirrors.each_mut().map(Mirror::catch_up);
-        assert_eq!(txn, "k1=-; k2=b; k2=c");
-        raw.contains("reload").then_some(())
-    });
-}
-
-#[test]
-fn a_watch_token_expires_unless_its_watch_is_named() {
-    let env = TestEnv::new();
-    let config =
-        "scheduler = { gc-life-time = '3s', gc-interval = '200ms' }\ngc.poll-interval = '100ms'";
-    let (_process, at, client) = start(&env, config);
-    let options = WatchOptions::prefix("k");
-    let token =
-        until("it opens in time", || client.watch(options.clone().named("rust")).ok()?.token());
-    put(&client, "k", "1");
-    put(&client, "k", "2");
-    let resume = format!("txn watch k --from {token} --limit 2");
-    let target = format!("GET /kv/watch/txn?from={token}");
-    run(at, &format!("{resume} --name ctl"));
-    block_on(async {
-        HttpConnection::open_plaintext(at)
-            .await
-            .watch(&format!("{target}\nSkerry-Watch-Name: http"))
-            .await
-    });
-    assert!(matches!(client.watch(options.clone().raw().named("raw")), Err(Error::Invalid(_))));
-    ctl(at, "txn watch k --name a/b").assert_failed(&["letters"]);
-
-    // Only the watch that is read moves on.
-    let mut running = client.watch(options.clone().named("rust")).unwrap();
-    until("the others lag", || {
-        running.next_timeout(WAIT_TIMEOUT).unwrap();
-        let listed = parsed(&run(at, "--json watches"));
-        assert_eq!([0, 1, 2].map(|index| listed[index]["name"].clone()), ["ctl", "http", "rust"]);
-        (listed[0]["lag_seconds"].as_u64()? >= listed[2]["lag_seconds"].as_u64()? + 4).then_some(())
-    });
-    drop(running);
-    assert_eq!(run(at, &resume).matches("\tput\tk\t").count(), 2);
-
-    run(at, "watches remove ctl");
-    for name in ["http", "rust"].iter() {
-        client.remove_watch(name).unwrap();
+            let [txn, raw] = mirrors.each_mut().map(Mirror::catch_up);
+            assert_eq!(txn, "k1=-; k2=b; k2=c");
+            raw.contains("reload").then_some(())
+        });
     }
-    let late = options.from(Start::Token(token));
-    let error = until("it is too old", || client.watch(late.clone()).err());
-    assert!(matches!(error, Error::TooOld(_)), "{error}");
-    ctl(at, &format!("{resume} --name late")).assert_failed(&["snapshot"]);
-    assert_eq!(run(at, "--json watches"), "[]");
-    block_on(async {
-        HttpConnection::open_plaintext(at)
-            .await
-            .expect_status(410, &format!("{target}\nAccept: text/event-stream"), "")
-            .await
-    });
+
+    #[test]
+    fn a_watch_token_expires_unless_its_watch_is_named() {
+        let env = TestEnv::new();
+        let config = "scheduler = { gc-life-time = '3s', gc-interval = '200ms' }\ngc.poll-interval = '100ms'";
+        let (_process, at, client) = start(&env, config);
+        let options = WatchOptions::prefix("k");
+        let token =
+            until("it opens in time", || client.watch(options.clone().named("rust")).ok()?.token());
+        put(&client, "k", "1");
+        put(&client, "k", "2");
+        let resume = format!("txn watch k --from {token} --limit 2");
+        let target = format!("GET /kv/watch/txn?from={token}");
+        run(at, &format!("{resume} --name ctl"));
+        block_on(async {
+            HttpConnection::open_plaintext(at)
+                .await
+                .watch(&format!("{target}\nSkerry-Watch-Name: http"))
+                .await
+        });
+        assert!(matches!(client.watch(options.clone().raw().named("raw")), Err(Error::Invalid(_))));
+        ctl(at, "txn watch k --name a/b").assert_failed(&["letters"]);
+
+        // Only the watch that is read moves on.
+        let mut running = client.watch(options.clone().named("rust")).unwrap();
+        until("the others lag", || {
+            running.next_timeout(WAIT_TIMEOUT).unwrap();
+            let listed = parsed(&run(at, "--json watches"));
+            assert_eq!(
+                [0, 1, 2].map(|index| listed[index]["name"].clone()),
+                ["ctl", "http", "rust"]
+            );
+            (listed[0]["lag_seconds"].as_u64()? >= listed[2]["lag_seconds"].as_u64()? + 4)
+                .then_some(())
+        });
+        drop(running);
+        assert_eq!(run(at, &resume).matches("\tput\tk\t").count(), 2);
+
+        run(at, "watches remove ctl");
+        for name in ["http", "rust"].iter() {
+            client.remove_watch(name).unwrap();
+        }
+        let late = options.from(Start::Token(token));
+        let error = until("it is too old", || client.watch(late.clone()).err());
+        assert!(matches!(error, Error::TooOld(_)), "{error}");
+        ctl(at, &format!("{resume} --name late")).assert_failed(&["snapshot"]);
+        assert_eq!(run(at, "--json watches"), "[]");
+        block_on(async {
+            HttpConnection::open_plaintext(at)
+                .await
+                .expect_status(410, &format!("{target}\nAccept: text/event-stream"), "")
+                .await
+        });
+    }
 }

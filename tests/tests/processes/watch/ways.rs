@@ -30,32 +30,6 @@ fn watches_work(db: &Db) {
 }
 
 #[test]
-fn an_embedded_database_is_watched_until_it_is_closed() {
-    let env = TestEnv::new();
-
-    for servers in [1, 3] {
-        let settings =
-            Settings::at(env.path(&servers.to_string())).with_servers(servers).with_port(0);
-        let db = Db::with(&settings).unwrap();
-        watches_work(&db);
-
-        let [waiting, mut unread] = [(); 2].map(|()| db.watch(WatchOptions::prefix("")).unwrap());
-        let waiting = skerry_base::time::spawn("watch", || waiting.last());
-        until("a wait runs out", || {
-            unread.next_timeout(Duration::from_millis(20)).unwrap().is_none().then_some(())
-        });
-
-        db.close().unwrap();
-        // No watch keeps the directory.
-        Db::with(&settings).unwrap();
-
-        for last in [waiting.join().unwrap(), unread.last()] {
-            assert!(matches!(last, Some(Err(Error::Open(_)))), "{last:?}");
-        }
-    }
-}
-
-#[test]
 fn a_cluster_is_watched_by_the_library_and_by_ctl() {
     let env = TestEnv::new();
     let (_process, at, client) = start(&env, "");
@@ -72,28 +46,64 @@ fn a_cluster_is_watched_by_the_library_and_by_ctl() {
     ctl(at, "txn watch k --keyspace shop").assert_failed(&["API version 2"]);
 }
 
-#[test]
-fn the_commands_print_what_the_page_says() {
-    let env = TestEnv::new();
-    let (_process, at, _) = start(&env, "");
+mod slow {
+    use super::*;
 
-    let session = snippets::blocks("docs/use/watch.md", "console")
-        .concat()
-        .replace(DOCUMENTED_SCHEDULER_ADDRESS, &at.to_string());
-    let (commands, expected): (Vec<_>, Vec<_>) =
-        session.lines().partition(|line| line.starts_with("$ "));
-    let script: String = commands.iter().map(|line| format!("{}\n", &line[2..])).collect();
+    #[test]
+    fn an_embedded_database_is_watched_until_it_is_closed() {
+        let env = TestEnv::new();
 
-    let mut shell = Command::new("sh");
-    shell.args([
-        "-ec",
-        &script
-            .replace("skerry ctl", &format!("'{}' ctl --scheduler-addr {at}", binary().display())),
-    ]);
+        for servers in [1, 3] {
+            let settings =
+                Settings::at(env.path(&servers.to_string())).with_servers(servers).with_port(0);
+            let db = Db::with(&settings).unwrap();
+            watches_work(&db);
 
-    // Timestamps differ.
-    let plain = |text: &str| {
-        text.replace(|character: char| character.is_ascii_digit() || character.is_whitespace(), "")
-    };
-    assert_eq!(plain(&checked_output(shell.env("no_proxy", "*"))), plain(&expected.concat()));
+            let [waiting, mut unread] =
+                [(); 2].map(|()| db.watch(WatchOptions::prefix("")).unwrap());
+            let waiting = skerry_base::time::spawn("watch", || waiting.last());
+            until("a wait runs out", || {
+                unread.next_timeout(Duration::from_millis(20)).unwrap().is_none().then_some(())
+            });
+
+            db.close().unwrap();
+            // No watch keeps the directory.
+            Db::with(&settings).unwrap();
+
+            for last in [waiting.join().unwrap(), unread.last()] {
+                assert!(matches!(last, Some(Err(Error::Open(_)))), "{last:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_commands_print_what_the_page_says() {
+        let env = TestEnv::new();
+        let (_process, at, _) = start(&env, "");
+
+        let session = snippets::blocks("docs/use/watch.md", "console")
+            .concat()
+            .replace(DOCUMENTED_SCHEDULER_ADDRESS, &at.to_string());
+        let (commands, expected): (Vec<_>, Vec<_>) =
+            session.lines().partition(|line| line.starts_with("$ "));
+        let script: String = commands.iter().map(|line| format!("{}\n", &line[2..])).collect();
+
+        let mut shell = Command::new("sh");
+        shell.args([
+            "-ec",
+            &script.replace(
+                "skerry ctl",
+                &format!("'{}' ctl --scheduler-addr {at}", binary().display()),
+            ),
+        ]);
+
+        // Timestamps differ.
+        let plain = |text: &str| {
+            text.replace(
+                |character: char| character.is_ascii_digit() || character.is_whitespace(),
+                "",
+            )
+        };
+        assert_eq!(plain(&checked_output(shell.env("no_proxy", "*"))), plain(&expected.concat()));
+    }
 }

@@ -119,125 +119,6 @@ async fn a_thousand_commands_on_one_stream_are_each_answered_once() {
     cluster.stop();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_that_waits_for_a_lock_holds_up_none_behind_it() {
-    let cluster = Cluster::start().await;
-    let context = cluster.client.context();
-    let mut stream = CommandStream::open(cluster.client.store()).await.expect("a stream");
-    let first = stream.send([lock(&context, 10)]).await;
-    let answers = stream.take(1).await.expect("an answer");
-    assert!(matches!(&answers[..], [(id, Some(Answer::PessimisticLock(_)))] if *id == first));
-
-    let waits = stream.send([lock(&context, 11)]).await;
-    let fast = stream.send((0..500).map(|number| any(&context, number))).await;
-    let answers = stream.take(500).await.expect("answers");
-    let ids: BTreeSet<u64> = answers.iter().map(|(id, _)| *id).collect();
-    assert!(ids.into_iter().eq(fast..fast + 500), "all but the one that waits");
-
-    let release = PessimisticRollbackRequest {
-        context,
-        start_version: 10,
-        for_update_ts: 10,
-        keys: vec!["locked".into()],
-    };
-    let release = stream.send([Command::PessimisticRollback(Box::new(release))]).await;
-    let mut answers = stream.take(2).await.expect("answers");
-    answers.sort_by_key(|(id, _)| *id);
-    assert_eq!((answers[0].0, answers[1].0), (waits, release));
-    let Some(Answer::PessimisticLock(locked)) = &answers[0].1 else { panic!("{answers:?}") };
-    assert!(locked.errors[0].conflict.is_some(), "it is to ask again: {locked:?}");
-    drop(stream);
-    cluster.stop();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_leader_move_each_command_gets_not_leader_and_the_stream_stays_open() {
-    let cluster = Cluster::start().await;
-    let context = cluster.client.context();
-    let mut stream = CommandStream::open(cluster.client.store()).await.expect("a stream");
-
-    let sent = stream.send((0..200).map(|number| put(&context, format!("{number}"), "v"))).await;
-    cluster.move_leader().await;
-    let after = stream.send((0..200).map(|number| put(&context, format!("{number}"), "w"))).await;
-    stream.send([nothing(1)]).await;
-
-    let answers = stream.take(401).await.expect("the stream goes on");
-    let ids: BTreeSet<u64> = answers.iter().map(|(id, _)| *id).collect();
-    assert!(ids.into_iter().eq(sent..sent + 401), "each is answered once");
-    for (id, answer) in answers.iter().filter(|(id, _)| (after..after + 200).contains(id)) {
-        let Some(Answer::RawPut(answer)) = answer else { panic!("{id}: {answer:?}") };
-        let error = answer.region_error.as_ref().expect("another one leads");
-        assert!(error.not_leader.is_some(), "{id}: {error:?}");
-    }
-
-    let now = connect(&cluster.process).await;
-    let mut stream = CommandStream::open(now.store()).await.expect("a stream");
-    stream.send([put(&now.context(), "0", "x")]).await;
-    let answers = stream.take(1).await.expect("an answer");
-    assert_eq!(answers[0].1, Some(Answer::RawPut(Box::default())));
-
-    drop(stream);
-    cluster.stop();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broken_or_malformed_stream_disturbs_no_other() {
-    let cluster = Cluster::start().await;
-    let context = cluster.client.context();
-    let mut well = CommandStream::open(cluster.client.store()).await.expect("a stream");
-
-    for round in 0..20_u64 {
-        let mut gone = CommandStream::open(cluster.client.store()).await.expect("a stream");
-        gone.send((0..200).map(|number| any(&context, number))).await;
-        drop(gone);
-
-        let mut broken = CommandStream::open(cluster.client.store()).await.expect("a stream");
-        let request_ids = vec![round];
-        broken.send_frame(BatchCommandsRequest { request_ids, ..Default::default() }).await;
-        let end = broken.next().await.expect_err("an error ends it");
-        assert_eq!(end.code(), Code::InvalidArgument);
-
-        let first = well.send((0..50).map(|number| any(&context, 1_000 + number))).await;
-        let answers = well.take(50).await.expect("answers");
-        let ids: BTreeSet<u64> = answers.iter().map(|(id, _)| *id).collect();
-        assert!(ids.into_iter().eq(first..first + 50));
-    }
-
-    drop(well);
-    cluster.stop();
-}
-
-/// Sixteen megabytes in sixteen commands, and thirty thousand commands: both fit, and neither is kept.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_huge_frame_is_served_like_small_ones() {
-    let cluster = Cluster::start().await;
-    let context = cluster.client.context();
-    let mut stream = CommandStream::open(cluster.client.store()).await.expect("a stream");
-    let value = Bytes::from(vec![7; 1 << 20]);
-    stream.send((0..16).map(|number| put(&context, format!("{number}"), value.clone()))).await;
-    let answers = stream.take(16).await.expect("answers");
-    assert!(answers.iter().all(|(_, answer)| *answer == Some(Answer::RawPut(Default::default()))));
-    stream.send((0..16).map(|number| get(&context, format!("{number}")))).await;
-    let answers = stream.take(16).await.expect("answers");
-    let is_complete =
-        |answer: &Option<Answer>| matches!(answer, Some(Answer::RawGet(got)) if got.value == value);
-    assert!(answers.iter().all(|(_, answer)| is_complete(answer)));
-
-    let before = resident(&cluster);
-    let count = 30_000;
-    let requests = vec![Request { cmd: None }; count];
-    let request_ids = (0..count as u64).collect();
-    let frame = BatchCommandsRequest { requests, request_ids, ..Default::default() };
-    stream.send_frame(frame).await;
-    let answers = stream.take(count).await.expect("answers");
-    assert!(answers.iter().all(|(_, answer)| answer.is_none()), "there is no such command");
-    let grown = resident(&cluster).saturating_sub(before);
-    println!("{count} commands in a frame: {} MiB more", grown >> 20);
-    assert!(grown < 256 << 20, "{grown} bytes more");
-    drop(stream);
-    cluster.stop();
-}
-
 /// The playground's resident memory, from its metrics page.
 fn resident(cluster: &Cluster) -> u64 {
     let (_, page) = client::http(cluster.process.addresses().status, "GET", "/metrics");
@@ -245,36 +126,162 @@ fn resident(cluster: &Cluster) -> u64 {
     line.and_then(|number| number.parse::<f64>().ok()).expect("the page has it") as u64
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_streams_cost_bounded_memory_and_are_all_served() {
-    let cluster = Cluster::start().await;
-    let address = cluster.process.addresses().store;
-    let before = resident(&cluster);
+mod slow {
+    use super::*;
 
-    let watch = Stopwatch::start();
-    let mut streams = Vec::new();
-    while streams.len() < STREAMS {
-        let connection = client::store(address);
-        for _ in 0..STREAMS_PER_CONNECTION {
-            let stream = CommandStream::open(connection.clone()).await;
-            streams.push(stream.expect("a connection may have so many"));
-        }
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_command_that_waits_for_a_lock_holds_up_none_behind_it() {
+        let cluster = Cluster::start().await;
+        let context = cluster.client.context();
+        let mut stream = CommandStream::open(cluster.client.store()).await.expect("a stream");
+        let first = stream.send([lock(&context, 10)]).await;
+        let answers = stream.take(1).await.expect("an answer");
+        assert!(matches!(&answers[..], [(id, Some(Answer::PessimisticLock(_)))] if *id == first));
+
+        let waits = stream.send([lock(&context, 11)]).await;
+        let fast = stream.send((0..500).map(|number| any(&context, number))).await;
+        let answers = stream.take(500).await.expect("answers");
+        let ids: BTreeSet<u64> = answers.iter().map(|(id, _)| *id).collect();
+        assert!(ids.into_iter().eq(fast..fast + 500), "all but the one that waits");
+
+        let release = PessimisticRollbackRequest {
+            context,
+            start_version: 10,
+            for_update_ts: 10,
+            keys: vec!["locked".into()],
+        };
+        let release = stream.send([Command::PessimisticRollback(Box::new(release))]).await;
+        let mut answers = stream.take(2).await.expect("answers");
+        answers.sort_by_key(|(id, _)| *id);
+        assert_eq!((answers[0].0, answers[1].0), (waits, release));
+        let Some(Answer::PessimisticLock(locked)) = &answers[0].1 else { panic!("{answers:?}") };
+        assert!(locked.errors[0].conflict.is_some(), "it is to ask again: {locked:?}");
+        drop(stream);
+        cluster.stop();
     }
 
-    for round in 0..2 {
-        for stream in &mut streams {
-            stream.send([nothing(round)]).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn after_a_leader_move_each_command_gets_not_leader_and_the_stream_stays_open() {
+        let cluster = Cluster::start().await;
+        let context = cluster.client.context();
+        let mut stream = CommandStream::open(cluster.client.store()).await.expect("a stream");
+
+        let sent =
+            stream.send((0..200).map(|number| put(&context, format!("{number}"), "v"))).await;
+        cluster.move_leader().await;
+        let after =
+            stream.send((0..200).map(|number| put(&context, format!("{number}"), "w"))).await;
+        stream.send([nothing(1)]).await;
+
+        let answers = stream.take(401).await.expect("the stream goes on");
+        let ids: BTreeSet<u64> = answers.iter().map(|(id, _)| *id).collect();
+        assert!(ids.into_iter().eq(sent..sent + 401), "each is answered once");
+        for (id, answer) in answers.iter().filter(|(id, _)| (after..after + 200).contains(id)) {
+            let Some(Answer::RawPut(answer)) = answer else { panic!("{id}: {answer:?}") };
+            let error = answer.region_error.as_ref().expect("another one leads");
+            assert!(error.not_leader.is_some(), "{id}: {error:?}");
         }
-        for stream in &mut streams {
-            assert_eq!(stream.take(1).await.expect("an answer").len(), 1);
-        }
+
+        let now = connect(&cluster.process).await;
+        let mut stream = CommandStream::open(now.store()).await.expect("a stream");
+        stream.send([put(&now.context(), "0", "x")]).await;
+        let answers = stream.take(1).await.expect("an answer");
+        assert_eq!(answers[0].1, Some(Answer::RawPut(Box::default())));
+
+        drop(stream);
+        cluster.stop();
     }
 
-    let each = resident(&cluster).saturating_sub(before) / STREAMS as u64;
-    println!("{STREAMS} streams in {:?}: {each} bytes each", watch.elapsed());
-    assert!(each < STREAM_BYTES_MAX, "{each} bytes for a silent stream");
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_broken_or_malformed_stream_disturbs_no_other() {
+        let cluster = Cluster::start().await;
+        let context = cluster.client.context();
+        let mut well = CommandStream::open(cluster.client.store()).await.expect("a stream");
 
-    cluster.client.put("a friend", "is served").await.expect("a put");
-    drop(streams);
-    cluster.stop();
+        for round in 0..20_u64 {
+            let mut gone = CommandStream::open(cluster.client.store()).await.expect("a stream");
+            gone.send((0..200).map(|number| any(&context, number))).await;
+            drop(gone);
+
+            let mut broken = CommandStream::open(cluster.client.store()).await.expect("a stream");
+            let request_ids = vec![round];
+            broken.send_frame(BatchCommandsRequest { request_ids, ..Default::default() }).await;
+            let end = broken.next().await.expect_err("an error ends it");
+            assert_eq!(end.code(), Code::InvalidArgument);
+
+            let first = well.send((0..50).map(|number| any(&context, 1_000 + number))).await;
+            let answers = well.take(50).await.expect("answers");
+            let ids: BTreeSet<u64> = answers.iter().map(|(id, _)| *id).collect();
+            assert!(ids.into_iter().eq(first..first + 50));
+        }
+
+        drop(well);
+        cluster.stop();
+    }
+
+    /// Sixteen megabytes in sixteen commands, and thirty thousand commands: both fit, and neither is kept.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_huge_frame_is_served_like_small_ones() {
+        let cluster = Cluster::start().await;
+        let context = cluster.client.context();
+        let mut stream = CommandStream::open(cluster.client.store()).await.expect("a stream");
+        let value = Bytes::from(vec![7; 1 << 20]);
+        stream.send((0..16).map(|number| put(&context, format!("{number}"), value.clone()))).await;
+        let answers = stream.take(16).await.expect("answers");
+        assert!(
+            answers.iter().all(|(_, answer)| *answer == Some(Answer::RawPut(Default::default())))
+        );
+        stream.send((0..16).map(|number| get(&context, format!("{number}")))).await;
+        let answers = stream.take(16).await.expect("answers");
+        let is_complete = |answer: &Option<Answer>| matches!(answer, Some(Answer::RawGet(got)) if got.value == value);
+        assert!(answers.iter().all(|(_, answer)| is_complete(answer)));
+
+        let before = resident(&cluster);
+        let count = 30_000;
+        let requests = vec![Request { cmd: None }; count];
+        let request_ids = (0..count as u64).collect();
+        let frame = BatchCommandsRequest { requests, request_ids, ..Default::default() };
+        stream.send_frame(frame).await;
+        let answers = stream.take(count).await.expect("answers");
+        assert!(answers.iter().all(|(_, answer)| answer.is_none()), "there is no such command");
+        let grown = resident(&cluster).saturating_sub(before);
+        println!("{count} commands in a frame: {} MiB more", grown >> 20);
+        assert!(grown < 256 << 20, "{grown} bytes more");
+        drop(stream);
+        cluster.stop();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn ten_thousand_streams_cost_bounded_memory_and_are_all_served() {
+        let cluster = Cluster::start().await;
+        let address = cluster.process.addresses().store;
+        let before = resident(&cluster);
+
+        let watch = Stopwatch::start();
+        let mut streams = Vec::new();
+        while streams.len() < STREAMS {
+            let connection = client::store(address);
+            for _ in 0..STREAMS_PER_CONNECTION {
+                let stream = CommandStream::open(connection.clone()).await;
+                streams.push(stream.expect("a connection may have so many"));
+            }
+        }
+
+        for round in 0..2 {
+            for stream in &mut streams {
+                stream.send([nothing(round)]).await;
+            }
+            for stream in &mut streams {
+                assert_eq!(stream.take(1).await.expect("an answer").len(), 1);
+            }
+        }
+
+        let each = resident(&cluster).saturating_sub(before) / STREAMS as u64;
+        println!("{STREAMS} streams in {:?}: {each} bytes each", watch.elapsed());
+        assert!(each < STREAM_BYTES_MAX, "{each} bytes for a silent stream");
+
+        cluster.client.put("a friend", "is served").await.expect("a put");
+        drop(streams);
+        cluster.stop();
+    }
 }

@@ -58,33 +58,6 @@ async fn flood_until_closed(address: SocketAddr, flood: Flood) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn floods_of_frames_end_their_connections_at_every_port() {
-    let site = Site::start("").await;
-    let store = site.store.addresses();
-    let scheduler = site.scheduler.addresses().scheduler;
-    let plain = Dialer::default();
-
-    for (port, metrics) in [
-        (store.store, store.status),
-        (store.status, store.status),
-        (site.store.etcd_address(), store.status),
-        (scheduler, scheduler),
-    ] {
-        for (name, flood) in FLOODS {
-            let before = refusals(&plain, metrics, "http2").await;
-            let flooding = tokio::time::timeout(WAIT_TIMEOUT, flood_until_closed(port, flood));
-            let (closed, ()) = tokio::join!(flooding, site.assert_friend_is_served());
-            assert!(closed.is_ok(), "{name} at {port}");
-            assert_eq!(refusals(&plain, metrics, "http2").await, before + 1, "{name} at {port}");
-        }
-    }
-
-    for process in [&site.store, &site.scheduler] {
-        assert!(peak_mib(process) < 256, "{} MiB", peak_mib(process));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousands_of_streams_share_a_connection_and_can_be_cancelled_at_once() {
     let site = Site::start("").await;
     let store = site.store.addresses();
@@ -106,5 +79,40 @@ async fn thousands_of_streams_share_a_connection_and_can_be_cancelled_at_once() 
     }
     for metrics in [store.status, scheduler] {
         assert_eq!(refusals(&Dialer::default(), metrics, "http2").await, 0);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn floods_of_frames_end_their_connections_at_every_port() {
+        let site = Site::start("").await;
+        let store = site.store.addresses();
+        let scheduler = site.scheduler.addresses().scheduler;
+        let plain = Dialer::default();
+
+        for (port, metrics) in [
+            (store.store, store.status),
+            (store.status, store.status),
+            (site.store.etcd_address(), store.status),
+            (scheduler, scheduler),
+        ] {
+            for (name, flood) in FLOODS {
+                let before = refusals(&plain, metrics, "http2").await;
+                let flooding = tokio::time::timeout(WAIT_TIMEOUT, flood_until_closed(port, flood));
+                let (closed, ()) = tokio::join!(flooding, site.assert_friend_is_served());
+                assert!(closed.is_ok(), "{name} at {port}");
+                assert_eq!(
+                    refusals(&plain, metrics, "http2").await,
+                    before + 1,
+                    "{name} at {port}"
+                );
+            }
+        }
+
+        for process in [&site.store, &site.scheduler] {
+            assert!(peak_mib(process) < 256, "{} MiB", peak_mib(process));
+        }
     }
 }

@@ -174,226 +174,6 @@ async fn a_small_request_that_would_take_much_memory_is_refused_by_the_name_of_a
     assert!(peak_mib(&site.store) < 768, "{} MiB", peak_mib(&site.store));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_that_accept_no_responses_take_only_their_shares_and_are_cut_off() {
-    let site = Site::start("security.write-timeout = '5s'").await;
-    let get = RawGetRequest { context: site.context(), key: "big".into(), ..Default::default() };
-    let mut calls = JoinSet::new();
-    let channel = site.non_reading_channel();
-    for _ in 0..300 {
-        calls.spawn(send(channel.clone(), at_store("RawGet"), framed(&get.encode_to_vec()), false));
-    }
-    let frame = commands(Cmd::RawGet(Box::new(get)), 300).encode_to_vec();
-    calls.spawn(send(site.non_reading_channel(), at_store("BatchCommands"), framed(&frame), true));
-
-    until_async("both are cut off", async || {
-        site.assert_friend_is_served().await;
-        assert!(peak_mib(&site.store) < 1_024, "{} MiB", peak_mib(&site.store));
-        (refusals(&Dialer::default(), site.store.addresses().status, "slow-reader").await >= 2)
-            .then_some(())
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_never_arrive_or_never_end_hold_up_no_other_group() {
-    let site = Site::start("").await;
-    let mut calls = JoinSet::new();
-    let channel = client::channel(site.store.addresses().store);
-
-    let mut frame = commands(
-        Cmd::Empty(Box::new(BatchCommandsEmptyRequest { test_id: 0, delay_time: 60_000 })),
-        4_000,
-    );
-    frame.requests[1..].fill(Request { cmd: None });
-    let frames = framed(&frame.encode_to_vec()).repeat(70).into();
-    let sleepers = send(
-        client::channel(site.store.addresses().store),
-        at_store("BatchCommands"),
-        frames,
-        true,
-    )
-    .await;
-    tokio::spawn(axum::body::to_bytes(
-        axum::body::Body::new(sleepers.expect("a stream").into_body()),
-        usize::MAX,
-    ));
-
-    for _ in 0..5 {
-        // The header of a message of 64 MiB.
-        calls.spawn(send(
-            channel.clone(),
-            at_store("RawPut"),
-            Bytes::from_static(&[0, 4, 0, 0, 0]),
-            true,
-        ));
-    }
-    let refused = calls.join_next().await.expect("five").expect("no panic").expect("a response");
-    assert!(refused.headers().contains_key(skerry_proto::grpc::RETRY_HEADER), "{refused:?}");
-
-    site.assert_friend_is_served().await;
-
-    let ping = tokio_stream::once(commands(Cmd::Empty(Box::default()), 1));
-    let mut answers =
-        site.leader.store.clone().batch_commands(ping).await.expect("a stream").into_inner();
-    assert!(answers.message().await.expect("an answer").is_some());
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_exceeds_its_memory_share_is_served_gradually() {
-    let site = Site::start(
-        "server.request-size-max = '16MiB'\nserver.requests-in-flight-size-max = '16MiB'",
-    )
-    .await;
-
-    let mut tasks = JoinSet::new();
-    for number in 0..12 {
-        let client = site.friend.clone();
-        tasks.spawn(async move {
-            client.raw().put(format!("k{number}"), vec![number; 2 * MIB]).await.expect("a put");
-            assert_eq!(
-                client.raw().get("big").await.expect("a get").map(|value| value.len()),
-                Some(4 * MIB)
-            );
-        });
-    }
-
-    tasks.join_all().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_whose_requests_wait_unread_are_closed_beyond_a_budget() {
-    let site = Site::start(
-        "server.request-size-max = '16MiB'\nserver.requests-in-flight-size-max = '16MiB'",
-    )
-    .await;
-
-    let addresses = site.store.addresses();
-    let half = framed(&vec![0; 8 * MIB]).slice(..4 * MIB);
-    let begin = |_| send(client::channel(addresses.store), at_store("RawPut"), half.clone(), true);
-    let _calls: JoinSet<_> = (0..90).map(begin).collect();
-
-    until_async("some are closed", async || {
-        (refusals(&Dialer::default(), addresses.status, "backlog").await > 5).then_some(())
-    })
-    .await;
-    site.assert_friend_is_served().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
-    let mut cluster = Cluster::builder().separate_processes(1, 0).start();
-    let config = cluster.env().write_file("follower.toml", "security.write-timeout = '10m'");
-    let follower = cluster.add_scheduler();
-    follower.set_flag("--config", &config.to_string_lossy());
-    follower.start();
-    cluster.wait_until_schedulers_healthy();
-
-    let mut friend = KvClient::new(client::channel(cluster.scheduler(1).scheduler_address()));
-    let put = etcdserverpb::PutRequest {
-        key: "/tidb/k".into(),
-        value: vec![7; 60_000].into(),
-        ..Default::default()
-    };
-    friend.put(put).await.expect("a put");
-
-    let range = etcdserverpb::RangeRequest { key: "/tidb/k".into(), ..Default::default() };
-    let non_reading_channel = endpoint(&cluster.scheduler(1).scheduler_address().to_string())
-        .expect("an address")
-        .initial_stream_window_size(0)
-        .connect_lazy();
-
-    let all = async {
-        let mut unread = Vec::new();
-        for _ in 0..200 {
-            unread.push(
-                send(
-                    non_reading_channel.clone(),
-                    "/etcdserverpb.KV/Range".into(),
-                    framed(&range.encode_to_vec()),
-                    false,
-                )
-                .await,
-            );
-            friend.range(range.clone()).await.expect("a friend's read");
-        }
-    };
-
-    tokio::time::timeout(WAIT_TIMEOUT, all).await.expect("the friend is served");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_with_huge_bounds_is_not_destroyed_and_blocks_no_write() {
-    let site = Site::start("").await;
-
-    for bytes in [MIB, 5 * MIB] {
-        let end_key = vec![b'z'; bytes].into();
-        let request =
-            UnsafeDestroyRangeRequest { start_key: "a".into(), end_key, ..Default::default() };
-        let mut store = site.leader.store.clone();
-        let response =
-            tokio::time::timeout(WAIT_TIMEOUT, store.unsafe_destroy_range(request)).await;
-        let error = match response.expect("the request ends") {
-            Ok(response) => response.into_inner().error,
-            Err(status) => status.message().to_string(),
-        };
-        assert!(error.contains("the limit"), "{error:.300}");
-    }
-
-    let mut txn = site.friend.begin().await.expect("a timestamp");
-    assert!(txn.get("big").await.expect("a get").is_some());
-    txn.put("big", "small").expect("a put");
-    txn.commit().await.expect("a commit");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn splits_and_scatters_by_clients_are_limited() {
-    let site = Site::start("storage.key-size-max = '64KiB'").await;
-    let address = site.scheduler.addresses().scheduler;
-
-    // With keys as long as the first, a store may have 300 replicas.
-    let keys = |count| {
-        (0..count)
-            .map(|index| {
-                Bytes::from(if index == 0 { "k".repeat(51_000) } else { format!("k{index}") })
-            })
-            .collect::<Vec<_>>()
-    };
-
-    let split =
-        SplitRegionRequest { context: site.context(), split_keys: keys(300), ..Default::default() };
-    let response = site.leader.store.clone().split_region(split).await.expect("a response");
-    let error = &response.get_ref().errors.first().expect("the split is refused").abort;
-    assert!(error.contains("the limit for clients"), "{error:.300}");
-
-    let mut scheduler = client::scheduler(address);
-    let cluster_id = client::cluster_id(&mut scheduler).await.expect("an id");
-    let header = || Some(pdpb::RequestHeader { cluster_id, ..Default::default() });
-    let error_in = |header: Option<pdpb::ResponseHeader>| {
-        header.and_then(|header| header.error).expect("the request is refused").message
-    };
-    for (count, words) in [(300, "the limit for clients"), (4_097, "too many to split at")] {
-        let split =
-            pdpb::SplitRegionsRequest { header: header(), split_keys: keys(count), retry_limit: 0 };
-        let response = scheduler.split_regions(split).await.expect("a response");
-        let error = error_in(response.into_inner().header);
-        assert!(error.contains(words), "{error:.300}");
-    }
-
-    let scatter = pdpb::SplitAndScatterRegionsRequest {
-        header: header(),
-        split_keys: vec![skerry_proto::codec::encode_bytes(b"m").into()],
-        group: "g".repeat(2_000),
-        ..Default::default()
-    };
-    let response = scheduler.split_and_scatter_regions(scatter).await.expect("a response");
-    let error = error_in(response.into_inner().header);
-    assert!(error.contains("the name of a group"), "{error:.300}");
-
-    let now = RegionLeader::for_key(address, b"big", ApiVersion::V1).await.expect("a leader");
-    assert_eq!(now.context.region_epoch, site.leader.context.region_epoch, "nothing was split");
-}
-
 /// Returns requests for `message`: a short one, one with the longest value, and for each list the longest that
 /// admission accepts, with distinct keys and with the key `big` throughout. `first` is the context or header.
 fn worst_requests(
@@ -549,4 +329,247 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
     }
 
     assert!(beyond.is_empty(), "{beyond:?}");
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn clients_that_accept_no_responses_take_only_their_shares_and_are_cut_off() {
+        let site = Site::start("security.write-timeout = '5s'").await;
+        let get =
+            RawGetRequest { context: site.context(), key: "big".into(), ..Default::default() };
+        let mut calls = JoinSet::new();
+        let channel = site.non_reading_channel();
+        for _ in 0..300 {
+            calls.spawn(send(
+                channel.clone(),
+                at_store("RawGet"),
+                framed(&get.encode_to_vec()),
+                false,
+            ));
+        }
+        let frame = commands(Cmd::RawGet(Box::new(get)), 300).encode_to_vec();
+        calls.spawn(send(
+            site.non_reading_channel(),
+            at_store("BatchCommands"),
+            framed(&frame),
+            true,
+        ));
+
+        until_async("both are cut off", async || {
+            site.assert_friend_is_served().await;
+            assert!(peak_mib(&site.store) < 1_024, "{} MiB", peak_mib(&site.store));
+            (refusals(&Dialer::default(), site.store.addresses().status, "slow-reader").await >= 2)
+                .then_some(())
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn requests_that_never_arrive_or_never_end_hold_up_no_other_group() {
+        let site = Site::start("").await;
+        let mut calls = JoinSet::new();
+        let channel = client::channel(site.store.addresses().store);
+
+        let mut frame = commands(
+            Cmd::Empty(Box::new(BatchCommandsEmptyRequest { test_id: 0, delay_time: 60_000 })),
+            4_000,
+        );
+        frame.requests[1..].fill(Request { cmd: None });
+        let frames = framed(&frame.encode_to_vec()).repeat(70).into();
+        let sleepers = send(
+            client::channel(site.store.addresses().store),
+            at_store("BatchCommands"),
+            frames,
+            true,
+        )
+        .await;
+        tokio::spawn(axum::body::to_bytes(
+            axum::body::Body::new(sleepers.expect("a stream").into_body()),
+            usize::MAX,
+        ));
+
+        for _ in 0..5 {
+            // The header of a message of 64 MiB.
+            calls.spawn(send(
+                channel.clone(),
+                at_store("RawPut"),
+                Bytes::from_static(&[0, 4, 0, 0, 0]),
+                true,
+            ));
+        }
+        let refused =
+            calls.join_next().await.expect("five").expect("no panic").expect("a response");
+        assert!(refused.headers().contains_key(skerry_proto::grpc::RETRY_HEADER), "{refused:?}");
+
+        site.assert_friend_is_served().await;
+
+        let ping = tokio_stream::once(commands(Cmd::Empty(Box::default()), 1));
+        let mut answers =
+            site.leader.store.clone().batch_commands(ping).await.expect("a stream").into_inner();
+        assert!(answers.message().await.expect("an answer").is_some());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_client_that_exceeds_its_memory_share_is_served_gradually() {
+        let site = Site::start(
+            "server.request-size-max = '16MiB'\nserver.requests-in-flight-size-max = '16MiB'",
+        )
+        .await;
+
+        let mut tasks = JoinSet::new();
+        for number in 0..12 {
+            let client = site.friend.clone();
+            tasks.spawn(async move {
+                client.raw().put(format!("k{number}"), vec![number; 2 * MIB]).await.expect("a put");
+                assert_eq!(
+                    client.raw().get("big").await.expect("a get").map(|value| value.len()),
+                    Some(4 * MIB)
+                );
+            });
+        }
+
+        tasks.join_all().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn connections_whose_requests_wait_unread_are_closed_beyond_a_budget() {
+        let site = Site::start(
+            "server.request-size-max = '16MiB'\nserver.requests-in-flight-size-max = '16MiB'",
+        )
+        .await;
+
+        let addresses = site.store.addresses();
+        let half = framed(&vec![0; 8 * MIB]).slice(..4 * MIB);
+        let begin =
+            |_| send(client::channel(addresses.store), at_store("RawPut"), half.clone(), true);
+        let _calls: JoinSet<_> = (0..90).map(begin).collect();
+
+        until_async("some are closed", async || {
+            (refusals(&Dialer::default(), addresses.status, "backlog").await > 5).then_some(())
+        })
+        .await;
+        site.assert_friend_is_served().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
+        let mut cluster = Cluster::builder().separate_processes(1, 0).start();
+        let config = cluster.env().write_file("follower.toml", "security.write-timeout = '10m'");
+        let follower = cluster.add_scheduler();
+        follower.set_flag("--config", &config.to_string_lossy());
+        follower.start();
+        cluster.wait_until_schedulers_healthy();
+
+        let mut friend = KvClient::new(client::channel(cluster.scheduler(1).scheduler_address()));
+        let put = etcdserverpb::PutRequest {
+            key: "/tidb/k".into(),
+            value: vec![7; 60_000].into(),
+            ..Default::default()
+        };
+        friend.put(put).await.expect("a put");
+
+        let range = etcdserverpb::RangeRequest { key: "/tidb/k".into(), ..Default::default() };
+        let non_reading_channel = endpoint(&cluster.scheduler(1).scheduler_address().to_string())
+            .expect("an address")
+            .initial_stream_window_size(0)
+            .connect_lazy();
+
+        let all = async {
+            let mut unread = Vec::new();
+            for _ in 0..200 {
+                unread.push(
+                    send(
+                        non_reading_channel.clone(),
+                        "/etcdserverpb.KV/Range".into(),
+                        framed(&range.encode_to_vec()),
+                        false,
+                    )
+                    .await,
+                );
+                friend.range(range.clone()).await.expect("a friend's read");
+            }
+        };
+
+        tokio::time::timeout(WAIT_TIMEOUT, all).await.expect("the friend is served");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_range_with_huge_bounds_is_not_destroyed_and_blocks_no_write() {
+        let site = Site::start("").await;
+
+        for bytes in [MIB, 5 * MIB] {
+            let end_key = vec![b'z'; bytes].into();
+            let request =
+                UnsafeDestroyRangeRequest { start_key: "a".into(), end_key, ..Default::default() };
+            let mut store = site.leader.store.clone();
+            let response =
+                tokio::time::timeout(WAIT_TIMEOUT, store.unsafe_destroy_range(request)).await;
+            let error = match response.expect("the request ends") {
+                Ok(response) => response.into_inner().error,
+                Err(status) => status.message().to_string(),
+            };
+            assert!(error.contains("the limit"), "{error:.300}");
+        }
+
+        let mut txn = site.friend.begin().await.expect("a timestamp");
+        assert!(txn.get("big").await.expect("a get").is_some());
+        txn.put("big", "small").expect("a put");
+        txn.commit().await.expect("a commit");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn splits_and_scatters_by_clients_are_limited() {
+        let site = Site::start("storage.key-size-max = '64KiB'").await;
+        let address = site.scheduler.addresses().scheduler;
+
+        // With keys as long as the first, a store may have 300 replicas.
+        let keys = |count| {
+            (0..count)
+                .map(|index| {
+                    Bytes::from(if index == 0 { "k".repeat(51_000) } else { format!("k{index}") })
+                })
+                .collect::<Vec<_>>()
+        };
+
+        let split = SplitRegionRequest {
+            context: site.context(),
+            split_keys: keys(300),
+            ..Default::default()
+        };
+        let response = site.leader.store.clone().split_region(split).await.expect("a response");
+        let error = &response.get_ref().errors.first().expect("the split is refused").abort;
+        assert!(error.contains("the limit for clients"), "{error:.300}");
+
+        let mut scheduler = client::scheduler(address);
+        let cluster_id = client::cluster_id(&mut scheduler).await.expect("an id");
+        let header = || Some(pdpb::RequestHeader { cluster_id, ..Default::default() });
+        let error_in = |header: Option<pdpb::ResponseHeader>| {
+            header.and_then(|header| header.error).expect("the request is refused").message
+        };
+        for (count, words) in [(300, "the limit for clients"), (4_097, "too many to split at")] {
+            let split = pdpb::SplitRegionsRequest {
+                header: header(),
+                split_keys: keys(count),
+                retry_limit: 0,
+            };
+            let response = scheduler.split_regions(split).await.expect("a response");
+            let error = error_in(response.into_inner().header);
+            assert!(error.contains(words), "{error:.300}");
+        }
+
+        let scatter = pdpb::SplitAndScatterRegionsRequest {
+            header: header(),
+            split_keys: vec![skerry_proto::codec::encode_bytes(b"m").into()],
+            group: "g".repeat(2_000),
+            ..Default::default()
+        };
+        let response = scheduler.split_and_scatter_regions(scatter).await.expect("a response");
+        let error = error_in(response.into_inner().header);
+        assert!(error.contains("the name of a group"), "{error:.300}");
+
+        let now = RegionLeader::for_key(address, b"big", ApiVersion::V1).await.expect("a leader");
+        assert_eq!(now.context.region_epoch, site.leader.context.region_epoch, "nothing was split");
+    }
 }
