@@ -237,8 +237,8 @@ fn found_on_disk(cluster: &Cluster, number: usize) -> (Vec<u64>, bool) {
     let engine = RocksEngine::open(&path, &RocksConfig::small(), None).expect("it was stopped");
     let view = engine.view();
 
-    let (start, end) = keys::region_state_range();
-    let mut cursor = view.cursor(ColumnFamily::Raft, &KeyRange { start, end }).expect("readable");
+    let range = keys::region_state_range();
+    let mut cursor = view.cursor(ColumnFamily::Raft, &range).expect("readable");
 
     let mut alive = Vec::new();
     let mut stands = cursor.seek_to_first().expect("readable");

@@ -9,7 +9,7 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::keys::data_range;
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange};
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine};
 use skerry_storage::mvcc::{
     Changes, Key, Mvcc, MvccReader, ReadRules, RecordKind, Scanner, WriteRecord,
 };
@@ -106,8 +106,7 @@ fn scans(criterion: &mut Criterion, history: &History) {
     let name = format!("mvcc scan of {SCANNED} keys, {} versions", history.versions);
     let mut group = criterion.benchmark_group(name);
     group.throughput(Throughput::Elements(SCANNED as u64));
-    let (start, end) = data_range(b"", b"");
-    let range = KeyRange { start, end };
+    let range = data_range(b"", b"");
 
     group.bench_function("newest", |bencher| {
         bencher.iter(|| {

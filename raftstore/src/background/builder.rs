@@ -9,8 +9,8 @@ use raft::eraftpb::Snapshot;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 
 use super::snapshot_gc::discard_snapshot;
+use crate::engine::ColumnFamily;
 use crate::engine::keys::DataSpace;
-use crate::engine::{ColumnFamily, KeyRange};
 use crate::message::effects::Effects;
 use crate::message::{BackgroundTask, SnapshotBuildTask, WorkerMessage};
 use crate::region::state::conf_state;
@@ -120,8 +120,8 @@ impl SnapshotBuilder {
             return Err(BuildError::NotLeader);
         }
 
-        let (start, end) = DataSpace::Reserved.range(&region.start_key, &region.end_key);
-        let total_bytes = engine.table_size(ColumnFamily::Raw, &KeyRange { start, end })?;
+        let range = DataSpace::Reserved.range(&region.start_key, &region.end_key);
+        let total_bytes = engine.table_size(ColumnFamily::Raw, &range)?;
         snapshot::check_space(snapshots.directory(), total_bytes, written_bytes)?;
         Ok(())
     }

@@ -12,8 +12,8 @@ use skerry_proto::metapb;
 use super::TICK_INTERVAL;
 use super::split_check::SplitCheck;
 use crate::Result;
+use crate::engine::ColumnFamily;
 use crate::engine::keys::DataSpace;
-use crate::engine::{ColumnFamily, KeyRange};
 use crate::message::WorkerMessage;
 use crate::message::effects::Effects;
 use crate::region::size::DataAmount;
@@ -43,8 +43,8 @@ impl MeasurementQueue {
         // keep it from being merged.
         let StoreContext { engine, policies, .. } = context;
         if policies.for_region(&region).is_sized_by_engine && !context.is_range_deleted(&region) {
-            let (start, end) = DataSpace::Reserved.range(&region.start_key, &region.end_key);
-            let bytes = engine.approximate_size(ColumnFamily::Raw, &KeyRange { start, end })?;
+            let range = DataSpace::Reserved.range(&region.start_key, &region.end_key);
+            let bytes = engine.approximate_size(ColumnFamily::Raw, &range)?;
             let size = DataAmount { bytes, ..DataAmount::default() };
             effects.workers.push(WorkerMessage::Measured { region, size });
             return Ok(());

@@ -26,9 +26,8 @@ use self::snapshot_gc::{SnapshotSweeper, discard_snapshot};
 use self::split_check::SplitCheck;
 pub use self::split_check::live_bytes;
 use crate::Result;
-use crate::engine::keys::{self, DataSpace};
 use crate::engine::log::LogOperation;
-use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
+use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, keys};
 use crate::message::effects::Effects;
 use crate::message::{BackgroundTask, LogTask, PeerSerial, SplitCheckKind, WorkerMessage};
 use crate::planted::planted_bug;
@@ -276,14 +275,10 @@ pub fn clean_range(context: &StoreContext, range: &KeyRange) -> Result<()> {
     let view = context.engine.view();
     let mut batch = WriteBatch::new();
     for gap in gaps {
-        for family in ColumnFamily::DATA {
-            for space in DataSpace::ALL {
-                let (start, end) = space.range(&gap.start, &gap.end);
-                let range = KeyRange { start, end };
-                // Skip empty ranges: every range tombstone slows later reads.
-                if view.cursor(family, &range)?.seek_to_first()? {
-                    batch.delete_range(family, range);
-                }
+        for (family, range) in keys::all_data_ranges(&gap.start, &gap.end) {
+            // Skip empty ranges: every range tombstone slows later reads.
+            if view.cursor(family, &range)?.seek_to_first()? {
+                batch.delete_range(family, range);
             }
         }
     }

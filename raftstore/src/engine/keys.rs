@@ -29,6 +29,8 @@
 
 use bytes::Bytes;
 
+use super::{ColumnFamily, KeyRange};
+
 /// A namespace of user data, identified by a key's first byte. The main one spans from `z` up to `{`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DataSpace {
@@ -73,20 +75,17 @@ impl DataSpace {
 
     /// Returns the data key for `key` in this space.
     pub fn key(self, key: &[u8]) -> Bytes {
-        let mut bytes = Vec::with_capacity(1 + key.len());
-        bytes.push(self.prefix());
-        bytes.extend_from_slice(key);
-        bytes.into()
+        [&[self.prefix()][..], key].concat().into()
     }
 
     /// Converts a half-open range to data keys. An empty `end` means the end of this space, not of the family.
-    pub fn range(self, start: &[u8], end: &[u8]) -> (Bytes, Bytes) {
-        let end_key = if end.is_empty() {
+    pub fn range(self, start: &[u8], end: &[u8]) -> KeyRange {
+        let end = if end.is_empty() {
             Bytes::copy_from_slice(&[self.prefix() + 1])
         } else {
             self.key(end)
         };
-        (self.key(start), end_key)
+        KeyRange { start: self.key(start), end }
     }
 }
 
@@ -126,8 +125,15 @@ pub fn region_key(data_key: &[u8]) -> Option<&[u8]> {
 }
 
 /// Converts a half-open range to data keys in the main space. An empty `end` means the end of that space.
-pub fn data_range(start: &[u8], end: &[u8]) -> (Bytes, Bytes) {
+pub fn data_range(start: &[u8], end: &[u8]) -> KeyRange {
     DataSpace::Main.range(start, end)
+}
+
+/// Converts a half-open range to data keys in every space, for every family of user data.
+pub fn all_data_ranges(start: &[u8], end: &[u8]) -> impl Iterator<Item = (ColumnFamily, KeyRange)> {
+    ColumnFamily::DATA
+        .into_iter()
+        .flat_map(move |family| DataSpace::ALL.map(|space| (family, space.range(start, end))))
 }
 
 /// The key of a region's `RegionLocalState`.
@@ -152,11 +158,7 @@ pub fn store_address(store_id: u64) -> Bytes {
 
 /// Builds the local key of the given kind for a region or store id.
 fn encode_id_key(kind: u8, id: u64) -> Bytes {
-    let prefix = [LOCAL_PREFIX, kind];
-    let mut bytes = Vec::with_capacity(prefix.len() + size_of::<u64>());
-    bytes.extend_from_slice(&prefix);
-    bytes.extend_from_slice(&id.to_be_bytes());
-    bytes.into()
+    [&[LOCAL_PREFIX, kind][..], &id.to_be_bytes()].concat().into()
 }
 
 /// Returns the region id in a region-state key, or `None` for any other key.
@@ -176,17 +178,17 @@ fn decode_id_key(kind: u8, key: &[u8]) -> Option<u64> {
 }
 
 /// The half-open range of all region-state keys.
-pub fn region_state_range() -> (Bytes, Bytes) {
-    let start = &[LOCAL_PREFIX, KIND_REGION_STATE];
-    let end = &[LOCAL_PREFIX, KIND_REGION_STATE + 1];
-    (Bytes::from_static(start), Bytes::from_static(end))
+pub fn region_state_range() -> KeyRange {
+    range_of_kind(KIND_REGION_STATE)
 }
 
 /// The half-open range of all address keys.
-pub fn store_address_range() -> (Bytes, Bytes) {
-    let start = &[LOCAL_PREFIX, KIND_STORE_ADDRESS];
-    let end = &[LOCAL_PREFIX, KIND_STORE_ADDRESS + 1];
-    (Bytes::from_static(start), Bytes::from_static(end))
+pub fn store_address_range() -> KeyRange {
+    range_of_kind(KIND_STORE_ADDRESS)
+}
+
+fn range_of_kind(kind: u8) -> KeyRange {
+    KeyRange::new(vec![LOCAL_PREFIX, kind], vec![LOCAL_PREFIX, kind + 1])
 }
 
 #[cfg(test)]
@@ -242,7 +244,8 @@ mod tests {
             command: &Command,
             _: &goldenscript::Context,
         ) -> Result<String, Box<dyn Error>> {
-            let range = |(start, end)| format!("{}\n{}", hexadecimal(&start), hexadecimal(&end));
+            let range =
+                |KeyRange { start, end }| format!("{}\n{}", hexadecimal(&start), hexadecimal(&end));
             Ok(match command {
                 Command::DataKey(key) => hexadecimal(&data_key(key.as_bytes())),
                 Command::DataRange(start, end) => {
@@ -305,7 +308,7 @@ mod tests {
         fn a_data_range_holds_exactly_the_keys_of_its_range(
             start: Vec<u8>, end: Vec<u8>, key: Vec<u8>,
         ) {
-            let (start_key, end_key) = data_range(&start, &end);
+            let KeyRange { start: start_key, end: end_key } = data_range(&start, &end);
             let inside = key >= start && (end.is_empty() || key < end);
             let data = data_key(&key);
             prop_assert_eq!(data >= start_key && data < end_key, inside);
@@ -317,7 +320,7 @@ mod tests {
         fn region_states_scan_in_the_order_of_ids(a: u64, b: u64) {
             prop_assert_eq!(decode_region_state_key(&region_state(a)), Some(a));
             prop_assert_eq!(region_state(a).cmp(&region_state(b)), a.cmp(&b));
-            let (start_key, end_key) = region_state_range();
+            let KeyRange { start: start_key, end: end_key } = region_state_range();
             prop_assert!(region_state(a) >= start_key && region_state(a) < end_key);
             prop_assert!(end_key < data_key(b""), "local keys come before data");
         }

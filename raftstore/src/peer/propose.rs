@@ -351,8 +351,9 @@ fn key_outside_region(region: &Arc<metapb::Region>, operation: &Operation) -> Op
         Operation::DeleteRange(_, range) => {
             let space =
                 keys::DataSpace::from_key(&range.start).expect("user data has a data prefix");
-            let (start, end) = space.range(&region.start_key, &region.end_key);
-            let is_outside = range.start < start || range.end > end || range.end.is_empty();
+            let allowed = space.range(&region.start_key, &region.end_key);
+            let is_outside =
+                range.start < allowed.start || range.end > allowed.end || range.end.is_empty();
             if is_outside { Some(range.start.slice(1..)) } else { None }
         }
     }

@@ -15,8 +15,7 @@ use slog::warn;
 
 use super::Peer;
 use super::full_disk::is_receiving_snapshot;
-use crate::engine::keys::DataSpace;
-use crate::engine::{ColumnFamily, KeyRange};
+use crate::engine::keys;
 use crate::{Result, snapshot};
 
 /// One part in this many is added to a region's size in table files, for its data in write buffers.
@@ -112,11 +111,8 @@ impl Peer {
     fn table_bytes(&self) -> Result<u64> {
         let region = self.region();
         let mut bytes = 0;
-        for family in ColumnFamily::DATA {
-            for space in DataSpace::ALL {
-                let (start, end) = space.range(&region.start_key, &region.end_key);
-                bytes += self.store_context.engine.table_size(family, &KeyRange { start, end })?;
-            }
+        for (family, range) in keys::all_data_ranges(&region.start_key, &region.end_key) {
+            bytes += self.store_context.engine.table_size(family, &range)?;
         }
         Ok(bytes)
     }

@@ -110,8 +110,7 @@ impl TableMeta {
 /// the region has a range in each of four data spaces, with other regions in between.
 pub(super) fn parts(region: &metapb::Region) -> Vec<Part> {
     let range_in = |space: DataSpace| {
-        let (start, end) = space.range(&region.start_key, &region.end_key);
-        let range = KeyRange::new(start, end);
+        let range = space.range(&region.start_key, &region.end_key);
         assert!(!range.is_empty(), "a region has an empty range: {region}");
         range
     };

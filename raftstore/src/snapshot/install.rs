@@ -64,9 +64,8 @@ fn append(
 ) -> Result<()> {
     stored.verify_table(table)?;
 
-    let (start, end) = DataSpace::Reserved.range(&region.start_key, &region.end_key);
+    let mut range = DataSpace::Reserved.range(&region.start_key, &region.end_key);
     let view = engine.view();
-    let mut range = KeyRange { start, end };
 
     // The engine may read all of the range that it is given, so leave out the earlier tables.
     let mut cursor = view.cursor(table.family, &range)?;

@@ -111,9 +111,9 @@ pub(crate) fn recover(store_context: &StoreContext) -> Result<Vec<NewPeer>> {
 
 /// Reads the stored state of every region, including tombstones.
 pub(super) fn region_states(engine: &dyn Engine) -> Result<Vec<RegionLocalState>> {
-    let (start, end) = keys::region_state_range();
+    let range = keys::region_state_range();
     let view = engine.view();
-    let mut cursor = view.cursor(RAFT, &KeyRange { start, end })?;
+    let mut cursor = view.cursor(RAFT, &range)?;
 
     let mut states = Vec::new();
     let mut is_valid = cursor.seek_to_first()?;

@@ -22,8 +22,7 @@ use slog::warn;
 use super::handle::StoreHandle;
 use super::recover::{region_states, stored_apply_state};
 use crate::Result;
-use crate::engine::keys::DataSpace;
-use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
+use crate::engine::{Durability, Engine, WriteBatch, keys};
 use crate::message::effects::Effects;
 use crate::message::{NewPeer, PeerOrigin, WorkerMessage};
 use crate::region::has_sole_voter_on;
@@ -168,11 +167,8 @@ fn create_empty(
 
     // An earlier replica's data may not have been cleared yet.
     let mut batch = WriteBatch::new();
-    for family in ColumnFamily::DATA {
-        for space in DataSpace::ALL {
-            let (start, end) = space.range(&region.start_key, &region.end_key);
-            batch.delete_range(family, KeyRange { start, end });
-        }
+    for (family, range) in keys::all_data_ranges(&region.start_key, &region.end_key) {
+        batch.delete_range(family, range);
     }
     super::bootstrap::write(&*store_context.engine, &*store_context.log, &region, batch)?;
 

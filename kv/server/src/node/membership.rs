@@ -19,7 +19,7 @@ use skerry_proto::metapb;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::directory::{DataDirectory, DirectoryIdentity};
 use skerry_raftstore::engine::log::LogEngine;
-use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange, keys};
+use skerry_raftstore::engine::{ColumnFamily, Engine, keys};
 use skerry_raftstore::store::bootstrap;
 use skerry_scheduler::state::keyspace::VERSION_LABEL;
 use skerry_storage::storage::ApiVersion;
@@ -159,9 +159,9 @@ async fn is_bootstrapped_with(
 
 /// Whether the engine holds the state of any region.
 pub(super) fn has_regions(engine: &dyn Engine) -> Result<bool> {
-    let (start, end) = keys::region_state_range();
+    let range = keys::region_state_range();
     let view = engine.view();
-    let mut cursor = view.cursor(ColumnFamily::Raft, &KeyRange { start, end })?;
+    let mut cursor = view.cursor(ColumnFamily::Raft, &range)?;
     Ok(cursor.seek_to_first()?)
 }
 

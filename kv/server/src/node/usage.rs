@@ -217,8 +217,8 @@ impl UsageMeter {
             let spaces: &[DataSpace] = if is_plain { &DataSpace::RAW } else { &[DataSpace::Main] };
             for space in spaces {
                 for bounds in user_ranges {
-                    let (start, end) = space.range(&encode(bounds.start), &encode(bounds.end));
-                    ranges.push((family, KeyRange { start, end }));
+                    let range = space.range(&encode(bounds.start), &encode(bounds.end));
+                    ranges.push((family, range));
                 }
             }
         }

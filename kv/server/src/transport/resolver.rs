@@ -17,7 +17,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use skerry_proto::metapb::NodeState;
 use skerry_proto::types::StoreId;
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, keys};
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch, keys};
 use tokio::runtime::Handle;
 
 use crate::scheduler_client::{SchedulerClient, SchedulerError, SchedulerResult};
@@ -170,9 +170,9 @@ impl AddressCache {
 fn load_addresses(
     engine: &dyn Engine,
 ) -> skerry_raftstore::Result<BTreeMap<StoreId, CachedAddress>> {
-    let (start, end) = keys::store_address_range();
+    let range = keys::store_address_range();
     let view = engine.view();
-    let mut cursor = view.cursor(ColumnFamily::Raft, &KeyRange { start, end })?;
+    let mut cursor = view.cursor(ColumnFamily::Raft, &range)?;
 
     let mut addresses = BTreeMap::new();
     let mut is_valid = cursor.seek_to_first()?;

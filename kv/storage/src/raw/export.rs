@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skerry_proto::backuppb::{ExportRequest, ExportResponse, Position, Record, Space};
 use skerry_proto::region::KeyBounds;
+use skerry_raftstore::engine::ColumnFamily;
 use skerry_raftstore::engine::keys::{DataSpace, region_key};
-use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::shared::changes::ChangeLog;
 
 use super::key::RawKeyCodec;
@@ -74,9 +74,8 @@ impl ReadJob for ExportJob {
         let mut changed_keys = changed_keys.unwrap_or_default();
         let mut position = incremental.position.unwrap_or_default();
 
-        let (start, end) = self.codec.space.range(bounds.start, bounds.end);
-        let mut cursor =
-            self.view.data.uncached_cursor(ColumnFamily::Raw, &KeyRange { start, end })?;
+        let range = self.codec.space.range(bounds.start, bounds.end);
+        let mut cursor = self.view.data.uncached_cursor(ColumnFamily::Raw, &range)?;
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid && !page.is_full() {
             let key = cursor.key();

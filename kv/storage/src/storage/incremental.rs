@@ -11,8 +11,8 @@ use skerry_proto::backuppb::{ExportResponse, Position, Span};
 use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::Result;
+use skerry_raftstore::engine::ColumnFamily;
 use skerry_raftstore::engine::keys::{self, DataSpace};
-use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::shared::changes::ChangeLog;
 
 use crate::storage::RegionView;
@@ -88,8 +88,7 @@ impl<'a> IncrementalExport<'a> {
             return None;
         }
 
-        let (start, end) = self.space.range(bounds.start, bounds.end);
-        let range = KeyRange { start, end };
+        let range = self.space.range(bounds.start, bounds.end);
         self.log.keys_since(region.region_id(), earlier.applied_index, self.family, &range)
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crossbeam_channel::{Receiver, Sender};
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::{StoreId, Term};
-use skerry_raftstore::engine::{Durability, Engine, Operation};
+use skerry_raftstore::engine::{Durability, Engine, KeyRange, Operation};
 use skerry_raftstore::region::size::FlowCounter;
 
 use super::*;
@@ -129,7 +129,7 @@ impl LocalStorage {
                 Operation::Put(_, key, _) | Operation::Delete(_, key) => check_key(region, key)?,
                 Operation::DeleteRange(_, range) => {
                     let space = DataSpace::from_key(&range.start).expect("user data has a space");
-                    let (start, end) = space.range(&region.start_key, &region.end_key);
+                    let KeyRange { start, end } = space.range(&region.start_key, &region.end_key);
                     let is_inside =
                         range.start >= start && !range.end.is_empty() && range.end <= end;
                     assert!(is_inside, "the caller must clamp a range");

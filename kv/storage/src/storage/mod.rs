@@ -179,6 +179,5 @@ pub fn clamp_to_region(
     bounds: &KeyBounds<'_>,
 ) -> Option<KeyRange> {
     let inside = region.bounds().clamp(bounds)?;
-    let (start, end) = space.range(inside.start, inside.end);
-    Some(KeyRange { start, end })
+    Some(space.range(inside.start, inside.end))
 }

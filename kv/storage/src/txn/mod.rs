@@ -218,8 +218,7 @@ impl<A> WriteEffect<A> {
 pub(crate) fn encode_range(start: &[u8], end: &[u8]) -> KeyRange {
     let start = encode_bound(start);
     let end = encode_bound(end);
-    let (start, end) = data_range(&start, &end);
-    KeyRange { start, end }
+    data_range(&start, &end)
 }
 
 /// Converts a range of user keys to data keys, clamped to the view's region. Returns `None` if it lies outside.

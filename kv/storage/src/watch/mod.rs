@@ -122,8 +122,7 @@ impl WatchRange {
 
     /// Converts region boundaries to data keys in the watch's data space.
     pub fn data_range(&self, bounds: KeyBounds<'_>) -> KeyRange {
-        let (start, end) = self.codec.space.range(bounds.start, bounds.end);
-        KeyRange { start, end }
+        self.codec.space.range(bounds.start, bounds.end)
     }
 
     /// Returns the part of `start..end` that lies in both the watch and `region`. Fails unless `start` lies in both.

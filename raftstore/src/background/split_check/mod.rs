@@ -24,8 +24,7 @@ use skerry_proto::{boundary, codec, metapb};
 use self::distribution::SizeDistribution;
 use crate::Result;
 use crate::config::RaftConfig;
-use crate::engine::keys::{self, DataSpace};
-use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, View};
+use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, View, keys};
 use crate::region::policy::RegionPolicies;
 use crate::region::size::{DataAmount, SizeEstimate};
 use crate::shared::store_context::StoreCounters;
@@ -55,7 +54,7 @@ pub(super) struct SplitCheck<'a> {
     pub(super) region: &'a metapb::Region,
 }
 
-/// A region's keys in one column family and one [`DataSpace`].
+/// A region's keys in one column family and one [`keys::DataSpace`].
 #[derive(Clone)]
 struct FamilyRange {
     family: ColumnFamily,
@@ -122,11 +121,8 @@ impl SplitCheck<'_> {
     /// Returns the engine's estimate of the bytes between two region boundaries.
     fn engine_bytes(&self, start_key: &[u8], end_key: &[u8]) -> Result<u64> {
         let mut bytes = 0;
-        for family in ColumnFamily::DATA {
-            for space in DataSpace::ALL {
-                let (start, end) = space.range(start_key, end_key);
-                bytes += self.engine.approximate_size(family, &KeyRange { start, end })?;
-            }
+        for (family, range) in keys::all_data_ranges(start_key, end_key) {
+            bytes += self.engine.approximate_size(family, &range)?;
         }
         Ok(bytes)
     }
@@ -182,12 +178,8 @@ impl SplitCheck<'_> {
 
     /// Returns the region's range in every column family and data space.
     fn family_ranges(&self) -> impl Iterator<Item = FamilyRange> {
-        ColumnFamily::DATA.into_iter().flat_map(move |family| {
-            DataSpace::ALL.into_iter().map(move |space| {
-                let (start, end) = space.range(&self.region.start_key, &self.region.end_key);
-                FamilyRange { family, range: KeyRange { start, end } }
-            })
-        })
+        keys::all_data_ranges(&self.region.start_key, &self.region.end_key)
+            .map(|(family, range)| FamilyRange { family, range })
     }
 
     /// Returns the size distribution of each of the region's ranges.

@@ -81,8 +81,8 @@ impl Case {
         let starts = std::iter::once(Bytes::new()).chain(keys.iter().cloned());
         let ends = keys.iter().cloned().chain(std::iter::once(Bytes::new()));
         let part = |(start, end): (Bytes, Bytes)| {
-            let (start, end) = DataSpace::Main.range(&start, &end);
-            let family_range = FamilyRange { family, range: KeyRange { start, end } };
+            let range = DataSpace::Main.range(&start, &end);
+            let family_range = FamilyRange { family, range };
             SizeDistribution::from_scan(view.as_ref(), &family_range).expect("scan").total()
         };
         starts.zip(ends).map(part).collect()

@@ -32,8 +32,8 @@ impl CorruptedTable {
     /// Whether dropping the table may change the region's data.
     pub fn overlaps(&self, region: &Region) -> bool {
         DataSpace::ALL.into_iter().any(|space| {
-            let (start, end) = space.range(&region.start_key, &region.end_key);
-            start <= self.last && end > self.first
+            let range = space.range(&region.start_key, &region.end_key);
+            range.start <= self.last && range.end > self.first
         })
     }
 }

@@ -9,7 +9,6 @@ use skerry_proto::types::Ts;
 use crate::in_any_order;
 use crate::kv::mvcc::{Key, Lock, LockKind, ReadRules};
 use crate::kv::txn::timestamps::concurrency::ConcurrencyManager;
-use crate::raftstore::engine::KeyRange;
 use crate::raftstore::engine::keys::data_range;
 use crate::raftstore::message::external::ReadGuard;
 
@@ -64,8 +63,8 @@ fn a_read_of_a_key_meets_the_lock_or_lies_below_the_commit() {
 fn a_read_of_a_range_meets_the_lock_or_lies_below_the_commit() {
     no_read_misses_a_commit_below_it(|concurrency, ts| {
         concurrency.raise_max_ts(ts);
-        let (start, end) = data_range(b"", b"");
-        concurrency.check_range(&KeyRange { start, end }, &ReadRules::at(ts)).is_ok()
+        let range = data_range(b"", b"");
+        concurrency.check_range(&range, &ReadRules::at(ts)).is_ok()
     });
 }
 

@@ -11,7 +11,7 @@ use skerry_backup::standby::{FollowOptions, PromoteOptions};
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::engine::keys::DataSpace;
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine as _, KeyRange, WriteBatch};
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine as _, WriteBatch};
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 use skerry_scheduler::persist::Change;
 use skerry_scheduler::state::backup::StandbyRecord;
@@ -224,8 +224,8 @@ async fn check_kept(site: &Arc<Site>, expected: &ClusterContents) {
 
 /// Makes the site look as if version 0.2.0 had promoted it.
 fn delete_promotion_record(site: &Site) {
-    let (start, end) = DataSpace::Reserved.range(b"", b"");
+    let range = DataSpace::Reserved.range(b"", b"");
     let mut batch = WriteBatch::new();
-    batch.delete_range(ColumnFamily::Raw, KeyRange { start, end });
+    batch.delete_range(ColumnFamily::Raw, range);
     site.engine().write(batch, Durability::Synced).expect("in-memory writes succeed");
 }

@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use skerry_etcd::{Request, TenantId};
 use skerry_proto::etcdserverpb::CompactionRequest;
+use skerry_raftstore::engine::ColumnFamily;
 use skerry_raftstore::engine::keys::DataSpace;
-use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::peer::PeerStatus;
 use skerry_storage::storage::ApiVersion;
 use skerry_storage::txn::commands::delete_range::UnsafeDestroyRange;
@@ -256,8 +256,7 @@ impl World {
     fn tenant_row_keys(&self, tenant: TenantId) -> Vec<Bytes> {
         let (node, _) = self.tenant_leader(tenant).expect("a hibernating tenant has a leader");
         let view = self.nodes[node].disk().engine().view();
-        let (start, end) = DataSpace::Reserved.range(&tenant.start_key(), &tenant.end_key());
-        let range = KeyRange::new(start, end);
+        let range = DataSpace::Reserved.range(&tenant.start_key(), &tenant.end_key());
 
         let mut keys = Vec::new();
         let mut cursor = view.cursor(ColumnFamily::Raw, &range).expect("in-memory reads succeed");

@@ -3,7 +3,7 @@
 use prost::Message as _;
 use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RegionLocalState};
 use skerry_raftstore::engine::keys::{self, DataSpace};
-use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
+use skerry_raftstore::engine::{ColumnFamily, View};
 
 use super::replicas::{describe_replica, has_region_data};
 use super::*;
@@ -83,8 +83,7 @@ pub(crate) fn apply_state(view: &dyn View, region_id: u64) -> RaftApplyState {
 
 /// Returns every initialised region in the normal state, with a digest of its data and its applied index.
 pub(crate) fn region_digests(view: &dyn View) -> Vec<(Region, u64, u64)> {
-    let (start, end) = keys::region_state_range();
-    let range = KeyRange::new(start, end);
+    let range = keys::region_state_range();
     let mut cursor = view.cursor(ColumnFamily::Raft, &range).expect("in-memory reads succeed");
 
     let mut is_valid = cursor.seek_to_first().expect("in-memory reads succeed");
@@ -109,8 +108,7 @@ fn region_digest(view: &dyn View, region: &Region) -> u64 {
 
     for family in ColumnFamily::DATA {
         for space in DataSpace::ALL {
-            let (start, end) = space.range(&region.start_key, &region.end_key);
-            let range = KeyRange::new(start, end);
+            let range = space.range(&region.start_key, &region.end_key);
             let mut cursor = view.cursor(family, &range).expect("in-memory reads succeed");
             let mut is_valid = cursor.seek_to_first().expect("in-memory reads succeed");
             while is_valid {

@@ -27,8 +27,8 @@ use skerry_proto::kvrpcpb::{
 use skerry_proto::metapb::Region;
 use skerry_proto::txn_status::{StatusError, StatusResult, TxnStatusClient};
 use skerry_proto::types::Ts;
+use skerry_raftstore::engine::ColumnFamily;
 use skerry_raftstore::engine::keys::{data_range, region_key};
-use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::message::reply::Refusal;
 use skerry_storage::Error as StorageError;
 use skerry_storage::mvcc::key::split_version;
@@ -311,11 +311,10 @@ impl World {
 
     /// Scans one replica for the records that [`World::has_garbage_in_led_regions`] looks for.
     fn has_garbage(&self, node: usize, region: &Region, safe_point: Ts) -> bool {
-        let (start, end) = data_range(&region.start_key, &region.end_key);
+        let range = data_range(&region.start_key, &region.end_key);
         let view = self.nodes[node].disk().engine().view();
-        let mut cursor = view
-            .cursor(ColumnFamily::Write, &KeyRange { start, end })
-            .expect("in-memory reads do not fail");
+        let mut cursor =
+            view.cursor(ColumnFamily::Write, &range).expect("in-memory reads do not fail");
 
         let mut previous_key = Vec::new();
         let mut is_valid = cursor.seek_to_first();

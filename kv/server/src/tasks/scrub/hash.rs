@@ -53,7 +53,7 @@ pub(crate) fn digest_requests(region: &Arc<Region>, expiry_min: u64) -> Vec<Dige
         };
 
         for space in spaces {
-            let (start, end) = space.range(&region.start_key, &region.end_key);
+            let KeyRange { start, end } = space.range(&region.start_key, &region.end_key);
             requests.push(DigestRequest {
                 receiver: None,
                 region_id: region.id,

@@ -27,8 +27,7 @@ fn range_of(from: &str, to: &str) -> KeyRange {
         "" => Vec::new(),
         user => skerry_proto::codec::encode_bytes(user.as_bytes()),
     };
-    let (start, end) = data_range(&encode(from), &encode(to));
-    KeyRange { start, end }
+    data_range(&encode(from), &encode(to))
 }
 
 #[derive(goldenscript::Command)]

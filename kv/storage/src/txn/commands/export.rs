@@ -67,8 +67,7 @@ impl ReadCommand for Export {
     }
 
     fn scan_range(&self) -> Option<KeyRange> {
-        let (start, end) = data_range(&self.start, &self.end);
-        Some(KeyRange { start, end })
+        Some(data_range(&self.start, &self.end))
     }
 
     fn required_max_ts(&self) -> Ts {
@@ -76,8 +75,8 @@ impl ReadCommand for Export {
     }
 
     fn check_memory_locks(&mut self, concurrency: &ConcurrencyManager) -> Result<()> {
-        let (start, end) = data_range(&self.start, &self.end);
-        self.memory_locks = concurrency.locks_in(&KeyRange { start, end });
+        let range = data_range(&self.start, &self.end);
+        self.memory_locks = concurrency.locks_in(&range);
         Ok(())
     }
 
@@ -99,8 +98,8 @@ impl ReadCommand for Export {
         )?;
         let (page, range) = match incremental.skip_unchanged(&self.start, &self.spans) {
             Some(skipped) => {
-                let (start, end) = data_range(&self.start, &skipped.next);
-                (skipped, KeyRange { start, end })
+                let range = data_range(&self.start, &skipped.next);
+                (skipped, range)
             }
             None => self.read(&*view.data, bounds, incremental.position)?,
         };
@@ -123,9 +122,8 @@ impl Export {
         bounds: KeyBounds<'_>,
         mut position: Option<Position>,
     ) -> Result<(ExportResponse, KeyRange)> {
-        let (start, end) = data_range(bounds.start, bounds.end);
         let mut page = ExportPage::default();
-        let mut range = KeyRange { start, end };
+        let mut range = data_range(bounds.start, bounds.end);
 
         let mut next = Bytes::copy_from_slice(bounds.end);
         let mut resume_ts = None;

@@ -173,9 +173,9 @@ impl ResolvedTs {
     fn scan_locks(&self, region_id: RegionId) -> Result<Option<(u64, Locks)>> {
         let Some(replica) = self.replicas.replica(region_id)? else { return Ok(None) };
         let RegionView { data: view, region, .. } = &replica.view;
-        let (start, end) = data_range(&region.start_key, &region.end_key);
+        let range = data_range(&region.start_key, &region.end_key);
 
-        let mut cursor = view.cursor(ColumnFamily::Lock, &KeyRange { start, end })?;
+        let mut cursor = view.cursor(ColumnFamily::Lock, &range)?;
         let mut is_valid = cursor.seek_to_first()?;
         let mut locks = Vec::new();
         let mut bytes = 0;
@@ -200,9 +200,9 @@ impl ResolvedTs {
         for region_id in regions {
             let Some(replica) = self.replicas.replica(region_id)? else { continue };
             let RegionView { data: view, region, .. } = &replica.view;
-            let (start, end) = data_range(&region.start_key, &region.end_key);
+            let range = data_range(&region.start_key, &region.end_key);
 
-            let mut cursor = view.cursor(ColumnFamily::Lock, &KeyRange { start, end })?;
+            let mut cursor = view.cursor(ColumnFamily::Lock, &range)?;
             let mut is_valid = cursor.seek_to_first()?;
             while is_valid {
                 let lock = Lock::decode(cursor.value())?;

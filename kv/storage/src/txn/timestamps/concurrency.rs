@@ -154,8 +154,8 @@ impl ReadGuard for ConcurrencyManager {
     fn prepare(&self, region: &metapb::Region, timestamp: u64) -> bool {
         let ts = Ts::from(timestamp);
         self.raise_max_ts(ts);
-        let (start, end) = data_range(&region.start_key, &region.end_key);
-        !self.may_commit_below(&KeyRange { start, end }, ts)
+        let range = data_range(&region.start_key, &region.end_key);
+        !self.may_commit_below(&range, ts)
     }
 }
 

@@ -160,10 +160,7 @@ fn a_range_deletion_that_reaches_beyond_its_region_is_refused() {
         || keys.iter().filter(|key| engine.get(RAW, key).expect("in memory").is_some()).count();
 
     for space in DataSpace::ALL {
-        let range = |start: &str, end: &str| {
-            let (start, end) = space.range(start.as_bytes(), end.as_bytes());
-            KeyRange { start, end }
-        };
+        let range = |start: &str, end: &str| space.range(start.as_bytes(), end.as_bytes());
         let beyond_the_space = KeyRange { end: Default::default(), ..range("m", "") };
         let deletions = [
             (LEFT, range("a", "ma")),
@@ -180,12 +177,12 @@ fn a_range_deletion_that_reaches_beyond_its_region_is_refused() {
     }
 
     // A deletion of exactly a region's range is accepted, and removes that region's key in the main space.
-    let (start, end) = data_range(b"", b"m");
-    done(cluster.delete_range(LEFT, KeyRange { start, end }));
+    let range = data_range(b"", b"m");
+    done(cluster.delete_range(LEFT, range));
     assert_eq!(remaining_keys(), keys.len() - 1);
 
-    let (start, end) = data_range(b"m", b"");
-    done(cluster.delete_range(RIGHT, KeyRange { start, end }));
+    let range = data_range(b"m", b"");
+    done(cluster.delete_range(RIGHT, range));
     assert_eq!(remaining_keys(), keys.len() - 2);
 }
 

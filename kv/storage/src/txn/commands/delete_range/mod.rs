@@ -113,10 +113,7 @@ impl UnsafeDestroyRange {
             ApiVersion::V1 => (self.start.to_vec(), self.end.to_vec()),
             ApiVersion::V2 => (encode_bound(&self.start), encode_bound(&self.end)),
         };
-        let ranges = DataSpace::RAW.into_iter().map(|space| {
-            let (start, end) = space.range(&start, &end);
-            KeyRange { start, end }
-        });
+        let ranges = DataSpace::RAW.into_iter().map(|space| space.range(&start, &end));
         Ok(ranges.filter(|range| !range.is_empty()).collect())
     }
 
