@@ -11,14 +11,6 @@ use super::{RaftEngineConfig, RocksConfig};
 
 /// The smallest disk that has space for the defaults.
 const FULL_SIZE_DISK_BYTES_MIN: u64 = 4 << 30;
-/// The disk's capacity divided by this number limits one file or write buffer.
-const FILE_DIVISOR: u64 = 128;
-/// The disk's capacity divided by this number limits one compaction, and the first level below level 0.
-const COMPACTION_DIVISOR: u64 = 32;
-/// The disk's capacity divided by this number limits all write-ahead logs.
-const WAL_DIVISOR: u64 = 16;
-/// The disk's capacity divided by this number limits the raft log.
-const RAFT_LOG_DIVISOR: u64 = 8;
 
 /// Caps `size` at `disk_share` bytes, but does not reduce it below `minimum`, the setting's smallest valid value.
 fn at_most(size: ByteSize, disk_share: u64, minimum: ByteSize) -> ByteSize {
@@ -29,18 +21,15 @@ impl RocksConfig {
     /// Scales the settings down for a disk of `capacity` bytes.
     pub fn scaled_for_disk(mut self, capacity: u64) -> RocksConfig {
         self.write_buffer_size =
-            at_most(self.write_buffer_size, capacity / FILE_DIVISOR, ByteSize::kib(256));
-        self.target_file_size =
-            at_most(self.target_file_size, capacity / FILE_DIVISOR, ByteSize::mib(1));
+            at_most(self.write_buffer_size, capacity / 128, ByteSize::kib(256));
+        self.target_file_size = at_most(self.target_file_size, capacity / 128, ByteSize::mib(1));
 
         // The minimums of these settings depend on the two sizes above.
-        self.level_base_size =
-            at_most(self.level_base_size, capacity / COMPACTION_DIVISOR, self.target_file_size);
+        self.level_base_size = at_most(self.level_base_size, capacity / 32, self.target_file_size);
         self.wal_total_size_max =
-            at_most(self.wal_total_size_max, capacity / WAL_DIVISOR, self.write_buffer_size);
+            at_most(self.wal_total_size_max, capacity / 16, self.write_buffer_size);
         if capacity < FULL_SIZE_DISK_BYTES_MIN {
-            self.merge_size_max =
-                Some(ByteSize(capacity / COMPACTION_DIVISOR).max(self.target_file_size));
+            self.merge_size_max = Some(ByteSize(capacity / 32).max(self.target_file_size));
         }
         self
     }
@@ -49,11 +38,9 @@ impl RocksConfig {
 impl RaftEngineConfig {
     /// Scales the settings down for a disk of `capacity` bytes.
     pub fn scaled_for_disk(mut self, capacity: u64) -> RaftEngineConfig {
-        self.target_file_size =
-            at_most(self.target_file_size, capacity / FILE_DIVISOR, ByteSize::kib(64));
+        self.target_file_size = at_most(self.target_file_size, capacity / 128, ByteSize::kib(64));
         let two_files = ByteSize(2 * self.target_file_size.bytes());
-        self.purge_threshold =
-            at_most(self.purge_threshold, capacity / RAFT_LOG_DIVISOR, two_files);
+        self.purge_threshold = at_most(self.purge_threshold, capacity / 8, two_files);
         self
     }
 }

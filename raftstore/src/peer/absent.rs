@@ -19,9 +19,6 @@ use skerry_proto::types::PeerId;
 use super::Peer;
 use crate::region::has_quorum;
 
-/// An absence is reported again when one part in this many of its duration is news.
-const REPORT_GROWTH_DIVISOR: u64 = 3;
-
 /// A leader's absent members.
 #[derive(Debug, Default)]
 pub(super) struct Absences(BTreeMap<PeerId, Absence>);
@@ -101,15 +98,14 @@ impl Peer {
         self.absent_members().next().is_some()
     }
 
-    /// Whether a member's absence is new, or has grown considerably since the last report. A store that stays down
-    /// would otherwise make all its regions report at every request.
+    /// Whether a member's absence is new, or a third of its duration has passed since the last report. A store that
+    /// stays down would otherwise make all its regions report at every request.
     pub fn has_absence_to_report(&self) -> bool {
         let Some(leader) = self.role.leader() else { return false };
         let ticks_since_report = self.ticks_since(leader.reports.reported_at());
         self.absent_members().any(|member| {
             let absent_ticks = self.absent_ticks(member).unwrap_or(0);
-            !leader.reports.unhealthy().contains(&member)
-                || ticks_since_report >= absent_ticks / REPORT_GROWTH_DIVISOR
+            !leader.reports.unhealthy().contains(&member) || ticks_since_report >= absent_ticks / 3
         })
     }
 

@@ -48,9 +48,6 @@ const PAUSED: u64 = u64::MAX;
 /// ([`super::log_size`]).
 const EXHAUSTED_BACKLOG_BYTES_MAX: u64 = 512 << 10;
 
-/// Catching up counts as freeing space (step 5) only if it saves one part in this many, because sizes are estimates.
-const SAVING_DIVISOR: u64 = 8;
-
 /// A follower that lacks no more bytes than this still counts as caught up.
 const CAUGHT_UP_BYTES_MAX: u64 = 64 << 10;
 
@@ -453,10 +450,11 @@ impl Peer {
             return self.measure(effects);
         }
 
-        // The snapshot must also fit in the free space, because the old copy stays until it is installed.
+        // Sizes are estimates, so catching up must save at least an eighth. The snapshot must also fit in the free
+        // space, because the old copy stays until it is installed.
         let local_bytes = self.size.bytes();
         let free_bytes = self.store_context.disk_space.receive_bytes_max();
-        let bytes_max = (local_bytes - local_bytes / SAVING_DIVISOR).min(free_bytes);
+        let bytes_max = (local_bytes - local_bytes / 8).min(free_bytes);
         self.send_extra_message(leader, SpaceReport::CatchUpLimit(bytes_max).encode(), effects);
     }
 

@@ -40,9 +40,6 @@ use crate::shared::store_context::StoreContext;
 /// The largest factor by which the limit on the number of entries is scaled. The log engine indexes every entry in
 /// memory.
 const COUNT_SCALE_MAX: u64 = 32;
-/// To install a snapshot and catch up, a follower gets this multiple of the time that it took to build and send the
-/// snapshot, and at least an election timeout.
-const HOLD_FACTOR: u64 = 2;
 /// How long a watch may pause and still resume from the log.
 const RETENTION: Duration = Duration::from_secs(30);
 
@@ -93,11 +90,12 @@ impl Peer {
     pub(super) fn retain_log_for(&mut self, follower: PeerId) {
         let Some(progress) = self.raft_group.raft.prs().get(follower.get()) else { return };
 
+        // To install the snapshot and catch up, the follower gets twice the time that building and sending it took.
         let elapsed_ticks = self.ticks - self.log_retention.snapshot_requested_at;
         let election_ticks = self.store_context.config.election_ticks as u64;
         let hold = SnapshotHold {
             snapshot_index: progress.pending_snapshot,
-            expires_at: self.ticks + (HOLD_FACTOR * elapsed_ticks).max(election_ticks),
+            expires_at: self.ticks + (2 * elapsed_ticks).max(election_ticks),
         };
         self.log_retention.followers.insert(follower.get(), hold);
     }

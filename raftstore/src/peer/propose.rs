@@ -29,9 +29,6 @@ use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminResult, Proposal, RequestContext, Waiters, WriteReceipt};
 use crate::planted::planted_bug;
 
-/// Writes share an entry up to `entry-size-max` divided by this number. A larger write gets its own entry.
-const SHARED_ENTRY_DIVISOR: usize = 2;
-
 /// The approximate overhead of an entry.
 const HEADER_BYTES: usize = 128;
 /// The approximate overhead of each operation in an entry.
@@ -138,8 +135,8 @@ impl Peer {
             return reply.refuse(refusal);
         }
 
-        let batch_bytes_max =
-            self.store_context.config.entry_size_max.as_usize() / SHARED_ENTRY_DIVISOR;
+        // Writes share an entry up to half of the limit. A larger write gets its own entry.
+        let batch_bytes_max = self.store_context.config.entry_size_max.as_usize() / 2;
         let bytes = entry_bytes(&batch);
         if self.proposals.unproposed.bytes + bytes > batch_bytes_max {
             self.propose_writes();

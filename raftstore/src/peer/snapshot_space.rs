@@ -18,9 +18,6 @@ use super::full_disk::is_receiving_snapshot;
 use crate::engine::keys;
 use crate::{Result, snapshot};
 
-/// One part in this many is added to a region's size in table files, for its data in write buffers.
-const MARGIN_DIVISOR: u64 = 8;
-
 impl Peer {
     /// Whether a follower is paused because its snapshot does not fit.
     pub(super) fn lacks_snapshot_space(&self, peer_id: u64) -> bool {
@@ -101,7 +98,8 @@ impl Peer {
         }
 
         match self.table_bytes() {
-            Ok(bytes) => bytes + bytes / MARGIN_DIVISOR <= bytes_max,
+            // Add an eighth for the data in write buffers.
+            Ok(bytes) => bytes + bytes / 8 <= bytes_max,
             // The build reads the same files, and reports the error.
             Err(_) => true,
         }

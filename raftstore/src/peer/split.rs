@@ -31,9 +31,6 @@ use crate::message::{
 };
 use crate::region::size::{DataAmount, SizeEstimate};
 
-/// The factor by which the size of a region without a split key must change before a check reads it again.
-const RECHECK_FACTOR: u64 = 2;
-
 /// What a replica remembers about its split checks.
 #[derive(Debug, Default)]
 pub(super) struct SplitCheckState {
@@ -245,13 +242,13 @@ impl Peer {
         });
     }
 
-    /// Whether a check has found no split key, and the region has changed too little since to be read again.
+    /// Whether a check has found no split key, and the region's size has neither halved nor doubled since.
     fn is_still_unsplittable(&self) -> bool {
         let Some(Unsplittable { version, bytes }) = self.size.split_check.unsplittable else {
             return false;
         };
         let size = self.size.estimate.region_size;
-        let similar_sizes = bytes / RECHECK_FACTOR..bytes.saturating_mul(RECHECK_FACTOR);
+        let similar_sizes = bytes / 2..bytes.saturating_mul(2);
 
         version == self.region().epoch().version
             && size.needs_split(&self.store_context.config)

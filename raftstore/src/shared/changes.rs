@@ -27,8 +27,6 @@ use crate::region_map::RegionMap;
 const REGION_BYTES_MAX: usize = 512 << 10;
 /// The memory limit for the keys of all regions together.
 const STORE_BYTES_MAX: usize = 16 << 20;
-/// Keys that exceed a limit are cut to that limit divided by this number, because each truncation copies them.
-const TRUNCATION_DIVISOR: usize = 2;
 
 /// The recently written keys of all replicas on a store.
 #[derive(Debug, Default)]
@@ -190,9 +188,9 @@ impl ChangeLog {
         *bytes += log.keys.len();
 
         if *bytes > STORE_BYTES_MAX {
-            // With equal shares, quiet regions keep their keys. A backup gains the most from those.
+            // Cut to half of the limit, in equal shares. Quiet regions keep their keys, and backups gain most there.
             let regions_with_keys = regions.values().filter(|log| !log.keys.is_empty()).count();
-            let bytes_per_region = STORE_BYTES_MAX / TRUNCATION_DIVISOR / regions_with_keys;
+            let bytes_per_region = STORE_BYTES_MAX / 2 / regions_with_keys;
             #[expect(clippy::iter_over_hash_type, reason = "the logs are independent")]
             for log in regions.values_mut() {
                 log.truncate(bytes_per_region);
@@ -218,7 +216,8 @@ impl RegionLog {
         self.keys.put_slice(key);
 
         if self.keys.len() > REGION_BYTES_MAX {
-            self.truncate(REGION_BYTES_MAX / TRUNCATION_DIVISOR);
+            // Cut to half of the limit, because each truncation copies the keys.
+            self.truncate(REGION_BYTES_MAX / 2);
         }
     }
 

@@ -22,14 +22,10 @@ use std::time::Duration;
 use crate::message::credits::{Credits, StageProgress};
 use crate::planted::planted_bug;
 
-/// Each sync has a weight of `1 / SMOOTHING_DIVISOR` in the moving average.
-const SMOOTHING_DIVISOR: u64 = 8;
 /// Ticks without a sync after which the mean is halved, because it is out of date.
 const STALE_TICKS: u64 = 100;
 /// A mean below this is never slow, however fast other disks are.
 const SLOW_SYNC_MIN: Duration = Duration::from_millis(100);
-/// A disk is slow if its syncs take this many times as long as another's.
-const SLOW_FACTOR: u32 = 4;
 
 /// The disk's health, shared by all actors of a store.
 #[derive(Debug)]
@@ -61,11 +57,11 @@ impl DiskHealth {
         Duration::from_micros(self.sync_us.load(Ordering::Relaxed))
     }
 
-    /// Records the duration of a sync. Only the log writer calls this.
+    /// Adds the duration of a sync to the moving average, with a weight of an eighth. Only the log writer calls this.
     pub(crate) fn record_sync(&self, latency: Duration) {
-        let latency_us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX / SMOOTHING_DIVISOR);
+        let latency_us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX / 8);
         let old_mean = self.sync_us.load(Ordering::Relaxed);
-        let new_mean = (old_mean * (SMOOTHING_DIVISOR - 1) + latency_us) / SMOOTHING_DIVISOR;
+        let new_mean = (old_mean * 7 + latency_us) / 8;
 
         self.sync_us.store(new_mean, Ordering::Relaxed);
         self.ticks_since_sync.store(0, Ordering::Relaxed);
@@ -82,9 +78,9 @@ impl DiskHealth {
     }
 }
 
-/// Whether a mean sync time of `latency` is slow compared with another disk's. A hung disk's time counts as infinite.
+/// Whether a mean sync time of `latency` is slow: over four times another disk's. A hung disk's counts as infinite.
 pub(crate) fn is_slow(latency: Duration, other_latency: Duration) -> bool {
-    latency >= SLOW_SYNC_MIN && other_latency < latency / SLOW_FACTOR
+    latency >= SLOW_SYNC_MIN && other_latency < latency / 4
 }
 
 /// Tracks whether one raft worker's log and apply tasks make progress.

@@ -28,12 +28,8 @@ use crate::shared::disk_health::DiskHealth;
 
 /// The sync latency that a store reports while its disk hangs.
 const HUNG_DISK_SYNC_US: u64 = u64::MAX;
-/// Each round trip has a weight of `1 / SMOOTHING_DIVISOR` in the moving average.
-const SMOOTHING_DIVISOR: u32 = 8;
 /// How many round trips are kept. By default they cover 15 seconds, which is enough to estimate packet loss.
 const RECENT_ROUND_TRIPS: usize = 75;
-/// A link is slow if a round trip takes more than the election timeout divided by this number.
-const SLOW_LINK_DIVISOR: u32 = 8;
 /// The most releases in one heartbeat, which must stay small.
 const RELEASES_MAX: usize = 64;
 /// With this many stores known, heartbeats from unknown ones are ignored. No cluster has that many.
@@ -109,6 +105,7 @@ impl Link {
         region_ids.filter_map(|region_id| self.releases.remove(&region_id)).collect()
     }
 
+    /// Keeps a sample, and adds it to the moving average with a weight of an eighth.
     fn record_round_trip(&mut self, sample: Duration) {
         if self.recent_round_trips.len() == RECENT_ROUND_TRIPS {
             self.recent_round_trips.pop_front();
@@ -116,7 +113,7 @@ impl Link {
         self.recent_round_trips.push_back(sample);
 
         let mean = self.round_trip.unwrap_or(sample);
-        self.round_trip = Some((mean * (SMOOTHING_DIVISOR - 1) + sample) / SMOOTHING_DIVISOR);
+        self.round_trip = Some((mean * 7 + sample) / 8);
     }
 }
 
@@ -377,8 +374,9 @@ impl StoreLiveness {
         for (store, link) in self.links.write().iter_mut() {
             self.update(link, |link| self.count_silence(link, now));
 
-            // A lease must outlast a round trip and a heartbeat interval at each end, so shorten those on a slow link.
-            let is_slow = link.round_trip > Some(self.support_duration() / SLOW_LINK_DIVISOR);
+            // A lease must outlast a round trip and a heartbeat interval at each end, so send at every tick if the
+            // round trip exceeds an eighth of the election timeout.
+            let is_slow = link.round_trip > Some(self.support_duration() / 8);
             if link.is_in_use() && !is_silent && (is_due || is_slow) {
                 heartbeats.push(self.heartbeat_to(*store, link, now, sync_us, snapshot_bytes_max));
             }

@@ -16,8 +16,6 @@ pub const QUEUE_BYTES_MAX: usize = 72 << 20;
 /// The part of [`QUEUE_BYTES_MAX`] that is reserved for regions with a small backlog.
 const RESERVED_BYTES: usize = 8 << 20;
 const SMALL_BACKLOG_BYTES: usize = 64 << 10;
-/// A region's backlog may grow to this multiple of the free space, so that it always leaves some for others.
-const BACKLOG_PER_FREE_BYTE: usize = 8;
 /// The region id of messages that concern a whole store, such as its liveness.
 const NO_REGION: u64 = 0;
 
@@ -85,7 +83,8 @@ impl FairQueue {
         let bytes = message_bytes(&message);
         let backlog_bytes = self.regions.get(&region_id).map_or(0, |backlog| backlog.bytes);
         let free_bytes = (QUEUE_BYTES_MAX - RESERVED_BYTES).saturating_sub(self.shared_bytes);
-        let fits_shared_space = backlog_bytes < BACKLOG_PER_FREE_BYTE * free_bytes;
+        // A region's backlog may grow to eight times the free space, so that it always leaves some for others.
+        let fits_shared_space = backlog_bytes < 8 * free_bytes;
         let is_in_reserved_space = backlog_bytes + bytes <= SMALL_BACKLOG_BYTES
             && self.reserved_bytes + bytes <= RESERVED_BYTES;
         let has_space = if self.messages < QUEUE_MESSAGES_MAX {

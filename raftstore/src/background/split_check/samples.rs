@@ -36,8 +36,6 @@ const SAMPLE_PAIRS: u64 = 16;
 /// A sample ends at this size, however few pairs it has. That is more than its share of a region of the default maximum
 /// size, so it costs no accuracy where a split is decided.
 const SAMPLE_BYTES_MAX: u64 = 8 << 20;
-/// A boundary may miss its target offset by the size of a part divided by this number.
-const TOLERANCE_DIVISOR: u64 = 8;
 /// The most bisection steps to find one key.
 const STEPS_MAX: u32 = 64;
 /// One step in this many probes existing keys instead of the midpoint.
@@ -177,7 +175,8 @@ impl<'a> Bisector<'a> {
 
     /// Finds a position at or after the key `start` that has about `target` table file bytes before it.
     fn find_offset(&mut self, target: u64, start: &Bytes) -> Result<KeyOffset> {
-        let tolerance = self.table_bytes / PARTS / TOLERANCE_DIVISOR;
+        // A boundary may miss its target by an eighth of a part.
+        let tolerance = self.table_bytes / PARTS / 8;
         for step in 1..=STEPS_MAX {
             let [low, high] = self.bracket(target, start);
             if low.bytes_before.abs_diff(target) <= tolerance {

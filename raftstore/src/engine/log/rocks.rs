@@ -28,9 +28,6 @@ use crate::engine::rocks::options::{BYTES_PER_SYNC, WAL_BYTES_PER_SYNC};
 use crate::engine::{Durability, files, torn_manifest, torn_wal};
 use crate::{Error, Result};
 
-/// The log's limit on open files is the data engine's limit divided by this number.
-const OPEN_FILES_DIVISOR: u32 = 4;
-
 /// The length of the region id and the kind, with which every key begins.
 const KEY_PREFIX_BYTES: usize = size_of::<u64>() + 1;
 
@@ -279,10 +276,8 @@ fn options(config: &RocksConfig) -> Options {
     options.set_max_bytes_for_level_base(config.level_base_size.bytes());
     options.set_wal_bytes_per_sync(WAL_BYTES_PER_SYNC);
     options.set_bytes_per_sync(BYTES_PER_SYNC);
-    // The log is much smaller than the data, so a fraction of the limit keeps all its files open.
-    options.set_max_open_files(
-        i32::try_from(config.open_files_max / OPEN_FILES_DIVISOR).unwrap_or(i32::MAX),
-    );
+    // The log is much smaller than the data, so a quarter of the limit keeps all its files open.
+    options.set_max_open_files(i32::try_from(config.open_files_max / 4).unwrap_or(i32::MAX));
     options.set_compression_type(DBCompressionType::Lz4);
 
     options.set_keep_log_file_num(2);

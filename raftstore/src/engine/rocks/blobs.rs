@@ -6,7 +6,7 @@
 //!    shorter than the value. RocksDB's size of a range there, times [`SCALE`], is the size of the range's blobs.
 //! 2. A counter adds up the bytes of deleted blobs. Once it is high, a *pass* compacts all tables of the family in
 //!    steps. That drops the references to those blobs, so RocksDB counts them as garbage.
-//! 3. While more than a quarter of all bytes ([`GARBAGE_DIVISOR`]) is such garbage, RocksDB's blob garbage collection
+//! 3. While more than a quarter of all bytes is such garbage, RocksDB's blob garbage collection
 //!    is enabled and passes repeat. Each compaction then moves the live values out of the oldest blob files.
 //!
 //! **Invariant.** No read depends on [`SIZES_FAMILY`]: a wrong entry only makes an estimate wrong. Checked by
@@ -39,12 +39,6 @@ pub(super) const SIZES_FAMILY: &str = "blob-sizes";
 pub(super) const BLOB_BYTES_MIN: usize = 32 << 10;
 /// The number of value bytes that one byte of padding represents.
 pub(super) const SCALE: usize = 128;
-/// Garbage is collected when it exceeds the size of the family divided by this number.
-const GARBAGE_DIVISOR: u64 = 4;
-/// Replaces [`GARBAGE_DIVISOR`] while the disk is full.
-const GARBAGE_DIVISOR_WHEN_FULL: u64 = 32;
-/// Reduces the weight of blob files in the threshold for a pass that only rewrites tables.
-const BLOB_WEIGHT_DIVISOR: u64 = 4;
 /// The batch size for recording the sizes of existing values.
 const BATCH_BYTES: usize = 1 << 20;
 /// The RocksDB property for the total size of a family's blob files, including their garbage.
@@ -195,7 +189,8 @@ impl RocksEngine {
         let table_bytes = property(LIVE_SST_FILES_SIZE.as_str())?;
         let blob_bytes = property(LIVE_BLOB_FILES_SIZE)?;
         let garbage_bytes = property("rocksdb.live-blob-file-garbage-size")?;
-        let divisor = if is_disk_full { GARBAGE_DIVISOR_WHEN_FULL } else { GARBAGE_DIVISOR };
+        // A quarter of the family may be garbage, but much less while the disk is full.
+        let divisor = if is_disk_full { 32 } else { 4 };
 
         // A pass rewrites all tables anyway, so let it move as many bytes of blobs. The amount is capped, because the
         // moved blobs need free space.
@@ -217,10 +212,9 @@ impl RocksEngine {
         }
 
         // A pass that moves no blobs only rewrites the tables. So it is due long before enough has been deleted to
-        // justify moving blobs.
+        // justify moving blobs: they count with only a quarter of their size.
         let deleted_bytes = self.blobs.deleted_bytes.load(Relaxed);
-        let is_due = has_garbage
-            || deleted_bytes > (table_bytes + blob_bytes / BLOB_WEIGHT_DIVISOR) / divisor;
+        let is_due = has_garbage || deleted_bytes > (table_bytes + blob_bytes / 4) / divisor;
         let pass = match gc.pass.take() {
             Some(pass) => pass,
             None if is_due => Pass { next_key: Bytes::new(), deleted_bytes },

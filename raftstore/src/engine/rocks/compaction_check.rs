@@ -40,10 +40,6 @@ const SPANS_PER_STEP: usize = 64;
 const SPANS_PER_COMPACTION: usize = 4;
 /// A span is halved this many times, and each resulting part is sampled.
 const HALVINGS: u32 = 3;
-/// The search for the middle of a range ends once the lower part has this many eighths of its bytes.
-const LOWER_EIGHTHS_MIN: u64 = 3;
-/// A span that is larger than this many table files is halved, so that each half is about one file.
-const SPAN_FILES_MAX: u64 = 2;
 /// A sample ends after this many pairs.
 const SAMPLE_PAIRS: usize = 32;
 /// A sample ends after this many bytes.
@@ -265,7 +261,8 @@ impl RocksEngine {
         let bytes = self.size_without_blobs(family, &range);
         let file_bytes = self.config.target_file_size.bytes();
 
-        if bytes > SPAN_FILES_MAX * file_bytes
+        // Halve a span of more than two files, so that each half is about one file.
+        if bytes > 2 * file_bytes
             && let Some(halves) = self.halve(family, &range, bytes)
         {
             let starts = halves.map(|half| half.start);
@@ -350,9 +347,9 @@ impl RocksEngine {
             self.size_without_blobs(family, &KeyRange::new(range.start.clone(), end))
         };
 
-        // Extend the bound byte by byte, until the lower part is close enough to half of the range.
+        // Extend the bound byte by byte, until the lower part has 3/8 of the range, which is close enough to half.
         let half_bytes = bytes / 2;
-        let lower_bytes_min = bytes * LOWER_EIGHTHS_MIN / 8;
+        let lower_bytes_min = bytes * 3 / 8;
         let mut bound = Vec::new();
         let mut lower_bytes = 0;
         while lower_bytes < lower_bytes_min

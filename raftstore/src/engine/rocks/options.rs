@@ -11,13 +11,6 @@ use super::expiry::{ExpiryFilterFactory, RawExpiry};
 use crate::config::{Compression, RocksConfig};
 use crate::engine::{ColumnFamily, TIMESTAMP_BYTES};
 
-/// Divides `write-buffer-size` for family `lock`. [`online`] explains why its memtable is small.
-const LOCK_BUFFER_DIVISOR: u64 = 16;
-/// Divides `write-buffer-size` for family `raft`.
-const RAFT_BUFFER_DIVISOR: u64 = 32;
-/// The fewest allocation units per memtable. RocksDB measures how full a memtable is by its allocated memory.
-const ARENA_BLOCKS_MIN: u64 = 8;
-
 /// The write buffers of a column family. Writers wait when all but the one being filled are still being flushed.
 const WRITE_BUFFERS_MAX: i32 = 4;
 /// The files in level 0 of one column family at which writers are slowed down. This is RocksDB's default.
@@ -107,16 +100,17 @@ pub(super) fn online(config: &RocksConfig, family: ColumnFamily) -> [(&'static s
     let write_buffer = match family {
         // Locks are short-lived: a put and its delete cancel out in the memtable or the next flush. Both are inserts,
         // which are faster in a memtable that nearly fits in the CPU cache.
-        ColumnFamily::Lock => ByteSize(config.write_buffer_size.bytes() / LOCK_BUFFER_DIVISOR),
+        ColumnFamily::Lock => ByteSize(config.write_buffer_size.bytes() / 16),
         // A few hot keys: every batch of every region writes its applied index. A memtable that fits in the CPU cache
         // makes these inserts much faster, and a flush keeps only one version of each key.
-        ColumnFamily::Raft => ByteSize(config.write_buffer_size.bytes() / RAFT_BUFFER_DIVISOR),
+        ColumnFamily::Raft => ByteSize(config.write_buffer_size.bytes() / 32),
         _ => config.write_buffer_size,
     };
 
+    // RocksDB measures how full a memtable is by its allocated memory, so it needs at least eight allocation units.
     [
         ("write_buffer_size", write_buffer.bytes()),
-        ("arena_block_size", ARENA_BLOCK_BYTES_MAX.min(write_buffer.bytes() / ARENA_BLOCKS_MIN)),
+        ("arena_block_size", ARENA_BLOCK_BYTES_MAX.min(write_buffer.bytes() / 8)),
     ]
     .map(|(name, value)| (name, value.to_string()))
 }
