@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 /// The result of everything in this crate that can fail.
-pub type Result<T> = std::result::Result<T, Error>;
+pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// An error of the store. It is displayed as a full sentence, suitable for a terminal.
 #[derive(Debug, thiserror::Error)]
@@ -90,6 +90,11 @@ impl Error {
         Error::Corrupted(Box::new(Corruption { kind, message }))
     }
 
+    /// Corruption of a stored key or value.
+    pub(crate) fn corrupted_record(what: impl Display, reason: impl Display) -> Error {
+        Error::corrupted(CorruptionKind::Record, what, reason)
+    }
+
     /// Corruption of the file or directory at `path`.
     pub(crate) fn corrupted_file(path: &Path, reason: impl Display) -> Error {
         let kind = CorruptionKind::File { path: path.display().to_string() };
@@ -103,7 +108,8 @@ impl Error {
     }
 
     /// Returns what is corrupted, or `None` if this error is not corruption.
-    pub fn corruption_kind(&self) -> Option<&CorruptionKind> {
+    #[cfg(test)]
+    pub(crate) fn corruption_kind(&self) -> Option<&CorruptionKind> {
         match self {
             Error::Corrupted(corruption) => Some(&corruption.kind),
             _ => None,

@@ -21,7 +21,7 @@ use crate::{Error, Result};
 
 /// The outcome of an entry: a change of the region, `None` for a write or an empty entry, or a refusal. It is the same
 /// on every replica.
-pub(super) type EntryResult = std::result::Result<Option<RegionChange>, Refusal>;
+pub(super) type EntryResult = Result<Option<RegionChange>, Refusal>;
 
 /// One region's state as of its applied index.
 pub(super) struct Applier {

@@ -19,14 +19,13 @@
 //!
 //! Ingestion does not bypass the raft log.
 
-use std::io::ErrorKind;
 use std::path::Path;
 
 use bytes::Bytes;
 use skerry_proto::types::RegionId;
 use slog::warn;
 
-use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, Operation, WriteBatch};
+use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, Operation, WriteBatch, files};
 use crate::shared::store_context::{StoreContext, StoreCounters};
 use crate::{Error, Result};
 
@@ -67,11 +66,8 @@ pub(super) fn ingest(
                         engine.write(std::mem::take(&mut remainder), Durability::Buffered)?;
                     }
 
-                    engine.ingest_within(
-                        family,
-                        std::slice::from_ref(&path),
-                        &[range_of(&pairs)],
-                    )?;
+                    let range = range_of(&pairs);
+                    engine.ingest_within(family, std::slice::from_ref(&path), &[range])?;
                     StoreCounters::add(&context.counters.tables_ingested, 1);
                     remove(&path)?;
                     continue;
@@ -161,12 +157,8 @@ fn write_table(
 
 /// Removes a table file, if it exists.
 fn remove(path: &Path) -> Result<()> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(Error::engine("removing a table file", path, error))
-        }
-        _ => Ok(()),
-    }
+    files::remove_if_exists(path)
+        .map_err(|error| Error::engine("removing a table file", path, error))
 }
 
 #[cfg(test)]

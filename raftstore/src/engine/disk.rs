@@ -90,13 +90,8 @@ impl ReserveFile {
 
     /// Removes the reserve, if it exists.
     pub fn release(&self) -> io::Result<()> {
-        for path in [files::temporary_path(&self.path), self.path.clone()] {
-            match fs::remove_file(path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
-        }
-        Ok(())
+        files::remove_if_exists(&files::temporary_path(&self.path))?;
+        files::remove_if_exists(&self.path)
     }
 }
 

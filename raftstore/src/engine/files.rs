@@ -4,15 +4,35 @@
 //! still exists after a power loss.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use crate::{Error, Result};
+
+/// The size of the read buffer for computing a file's checksum.
+const READ_BYTES: usize = 256 << 10;
 
 /// The length and CRC-32 of a file.
 pub(crate) struct FileDigest {
     pub(crate) size: u64,
     pub(crate) checksum: u32,
+}
+
+/// Reads a whole file, and returns its length and CRC-32.
+pub(crate) fn digest(path: &Path) -> io::Result<FileDigest> {
+    let mut file = File::open(path)?;
+    let mut hasher = crc32fast::Hasher::new();
+    let mut buffer = vec![0; READ_BYTES];
+    let mut size = 0;
+
+    loop {
+        let count = file.read(&mut buffer)?;
+        if count == 0 {
+            return Ok(FileDigest { size, checksum: hasher.finalize() });
+        }
+        hasher.update(&buffer[..count]);
+        size += count as u64;
+    }
 }
 
 /// Makes the names in `directory` durable: files created, renamed and removed there before this call.
@@ -27,24 +47,19 @@ pub(crate) fn create_directory(directory: &Path) -> io::Result<()> {
 
     fs::create_dir_all(directory)?;
     for created in missing {
-        sync_directory(&parent(created))?;
+        sync_directory(parent(created))?;
     }
     Ok(())
 }
 
 /// Returns the directory that contains `path`, which is `.` for a bare file name.
-fn parent(path: &Path) -> PathBuf {
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent.to_path_buf(),
-        _ => PathBuf::from("."),
-    }
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Returns the temporary path that [`replace_file`] writes to, before it renames the file to `path`.
 pub(crate) fn temporary_path(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_os_string();
-    name.push(".tmp");
-    PathBuf::from(name)
+    path.with_added_extension("tmp")
 }
 
 /// Atomically and durably replaces the contents of `path`. A crash leaves the old or the new contents, and possibly an
@@ -57,7 +72,7 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     drop(file);
 
     fs::rename(&temporary, path)?;
-    sync_directory(&parent(path))
+    sync_directory(parent(path))
 }
 
 /// Atomically and durably creates the directory `path`. `fill` populates a staging directory, and must sync the files
@@ -77,13 +92,28 @@ pub(crate) fn create_directory_atomically(
     sync_directory(&staging).map_err(io_error)?;
 
     fs::rename(&staging, path).map_err(io_error)?;
-    sync_directory(&parent(path)).map_err(io_error)
+    sync_directory(parent(path)).map_err(io_error)
+}
+
+/// Durably cuts a file to `length` bytes.
+pub(crate) fn truncate(path: &Path, length: u64) -> io::Result<()> {
+    let file = File::options().write(true).open(path)?;
+    file.set_len(length)?;
+    file.sync_all()
+}
+
+/// Removes a file, if it exists. The removal is not durable until the directory is synced.
+pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 /// Durably removes a file. Succeeds if it does not exist.
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
-        Ok(()) => sync_directory(&parent(path)),
+        Ok(()) => sync_directory(parent(path)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
     }
@@ -92,7 +122,7 @@ pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
 /// Durably removes a directory and its contents. Succeeds if it does not exist.
 pub(crate) fn remove_directory(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
-        Ok(()) => sync_directory(&parent(path)),
+        Ok(()) => sync_directory(parent(path)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
     }

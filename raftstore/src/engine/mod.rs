@@ -32,7 +32,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skerry_proto::region::KeyBounds;
 
-use crate::Result;
+use crate::{Error, Result};
 
 pub mod cache_only;
 pub mod directory;
@@ -358,4 +358,9 @@ pub trait TableWriter: Send {
 
     /// Syncs and closes the file. Returns its size in bytes.
     fn finish(self: Box<Self>) -> Result<u64>;
+}
+
+/// Converts a failure to read or write the table file at `path`.
+fn table_error(path: &Path, error: impl std::fmt::Display) -> Error {
+    Error::engine("accessing a table file", path, error)
 }

@@ -16,15 +16,14 @@
 //! The repair cannot distinguish a synced sector that was zeroed later from an unwritten one. Valid records after it
 //! prove nothing: RocksDB syncs several records at once, and their pages reach the disk in any order.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 
+use super::files;
+use super::torn_wal::{BLOCK, HEADER};
 use crate::{Error, Result};
 
-/// The block size of RocksDB's log format. Records are split at block boundaries.
-const BLOCK: usize = 32 << 10;
-/// The size of a record header: the checksum (4 bytes), the payload length (2 bytes) and the kind (1 byte).
-const HEADER: usize = 7;
+// The offsets of a record's fields within its header.
 const LENGTH_OFFSET: usize = 4;
 const KIND_OFFSET: usize = 6;
 /// The unit that a disk writes atomically.
@@ -37,12 +36,7 @@ pub(crate) fn truncate_torn_tail(directory: &Path) -> Result<()> {
     let Ok(bytes) = fs::read(&path) else { return Ok(()) };
     let Some(length) = find_torn_record(&bytes) else { return Ok(()) };
 
-    let truncate = || -> std::io::Result<()> {
-        let file = File::options().write(true).open(&path)?;
-        file.set_len(length as u64)?;
-        file.sync_all()
-    };
-    truncate().map_err(|error| Error::directory(&path, error))
+    files::truncate(&path, length as u64).map_err(|error| Error::directory(&path, error))
 }
 
 /// Returns the path of the manifest that the file `CURRENT` names.

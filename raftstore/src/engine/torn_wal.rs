@@ -19,16 +19,16 @@
 //! a record boundary goes undetected. That would take a power loss between starting a new log and syncing the old one,
 //! which RocksDB does before it relies on the new log's order.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::files::sync_directory;
+use super::files;
 use crate::{Error, Result};
 
-/// The block size of RocksDB's log format. Records are split at block boundaries.
-const BLOCK: usize = 32 << 10;
+/// The block size of RocksDB's log format, which its manifest uses too. Records are split at block boundaries.
+pub(super) const BLOCK: usize = 32 << 10;
 /// The size of a record header: the checksum (4 bytes), the payload length (2 bytes) and the kind (1 byte).
-const HEADER: usize = 7;
+pub(super) const HEADER: usize = 7;
 
 /// Removes everything from the first hole onwards from the logs in `directory`.
 pub(crate) fn truncate_at_first_hole(directory: &Path) -> Result<()> {
@@ -41,14 +41,10 @@ pub(crate) fn truncate_at_first_hole(directory: &Path) -> Result<()> {
         for newer in logs {
             fs::remove_file(&newer).map_err(|error| Error::directory(&newer, error))?;
         }
-        sync_directory(directory).map_err(|error| Error::directory(directory, error))?;
+        files::sync_directory(directory).map_err(|error| Error::directory(directory, error))?;
 
-        let truncate = || -> std::io::Result<()> {
-            let file = File::options().write(true).open(&path)?;
-            file.set_len(length as u64)?;
-            file.sync_all()
-        };
-        return truncate().map_err(|error| Error::directory(&path, error));
+        return files::truncate(&path, length as u64)
+            .map_err(|error| Error::directory(&path, error));
     }
     Ok(())
 }

@@ -72,7 +72,7 @@ pub enum WorkerMessage {
     SnapshotBuilt {
         region_id: RegionId,
         serial: PeerSerial,
-        built: std::result::Result<Box<eraftpb::Snapshot>, BuildError>,
+        built: Result<Box<eraftpb::Snapshot>, BuildError>,
     },
     /// The accepted snapshot is now in the data engine.
     SnapshotInstalled { region_id: RegionId, serial: PeerSerial },

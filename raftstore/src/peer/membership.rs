@@ -58,7 +58,7 @@ impl Peer {
         &self,
         epoch: &metapb::RegionEpoch,
         request: &ChangePeerV2Request,
-    ) -> std::result::Result<(), Refusal> {
+    ) -> Result<(), Refusal> {
         if epoch.conf_ver != self.region().epoch().conf_ver {
             return Err(epoch_not_match(self.region()));
         }
@@ -91,7 +91,7 @@ impl Peer {
     /// Checks that every new voter is a learner that needs no snapshot; otherwise the group might be unable to commit
     /// for a long time. An uninitialised replica must not vote either: its vote can be lost when a split initialises
     /// it, or when a restart finds an earlier replica's tombstone.
-    fn check_promoted(&self, new_region: &metapb::Region) -> std::result::Result<(), Refusal> {
+    fn check_promoted(&self, new_region: &metapb::Region) -> Result<(), Refusal> {
         let raft = &self.raft_group.raft;
         for peer in new_region.peers.iter().filter(|peer| !peer.is_learner()) {
             let Some(member) = self.region().peer_by_id(peer.peer_id()) else {
@@ -113,7 +113,7 @@ impl Peer {
     }
 
     /// Checks that a majority of the resulting voters has been heard from recently.
-    fn check_quorum_after(&self, new_region: &metapb::Region) -> std::result::Result<(), Refusal> {
+    fn check_quorum_after(&self, new_region: &metapb::Region) -> Result<(), Refusal> {
         let timeout = 2 * self.store_context.config.election_ticks as u64;
         let voters = new_region
             .peers

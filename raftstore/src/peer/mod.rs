@@ -508,7 +508,7 @@ fn epoch_not_match(region: &Arc<metapb::Region>) -> Refusal {
 }
 
 /// Checks a command's peer id and term. The caller checks the epoch.
-fn check_context(peer: &Peer, context: &RequestContext) -> std::result::Result<(), Refusal> {
+fn check_context(peer: &Peer, context: &RequestContext) -> Result<(), Refusal> {
     let requested = context.peer_id;
     let actual = peer.peer.peer_id();
     if requested != PeerId::default() && requested != actual {

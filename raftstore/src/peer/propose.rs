@@ -151,11 +151,7 @@ impl Peer {
     }
 
     /// Checks that this replica may propose `batch`, and that all its keys are in the region.
-    fn check_write(
-        &self,
-        context: &RequestContext,
-        batch: &WriteBatch,
-    ) -> std::result::Result<(), Refusal> {
+    fn check_write(&self, context: &RequestContext, batch: &WriteBatch) -> Result<(), Refusal> {
         check_context(self, context)?;
         if !self.is_leader() {
             return Err(self.not_leader());
@@ -321,13 +317,13 @@ impl Peer {
     }
 
     /// Allows a region change only if the applied region is known to be the latest, and no merge forbids it.
-    pub(super) fn check_region_change_allowed(&self) -> std::result::Result<(), Refusal> {
+    pub(super) fn check_region_change_allowed(&self) -> Result<(), Refusal> {
         self.check_no_pending_change()?;
         self.check_not_merging()
     }
 
     /// Checks that the log holds no region change that is not applied yet.
-    pub(super) fn check_no_pending_change(&self) -> std::result::Result<(), Refusal> {
+    pub(super) fn check_no_pending_change(&self) -> Result<(), Refusal> {
         if self.apply.applied_term() != self.raft_group.raft.term {
             return Err(Refusal::Busy("the leader has not applied an entry of its term yet"));
         }

@@ -185,7 +185,7 @@ impl Peer {
         &self,
         context: &RequestContext,
         consistency: Consistency,
-    ) -> std::result::Result<(), Refusal> {
+    ) -> Result<(), Refusal> {
         check_context(self, context)?;
         if consistency == Consistency::Leader && !self.is_leader() {
             return Err(self.not_leader());

@@ -85,10 +85,7 @@ impl Peer {
     }
 
     /// Handles the result of a snapshot build.
-    pub fn on_snapshot_built(
-        &mut self,
-        result: std::result::Result<Box<raft::eraftpb::Snapshot>, BuildError>,
-    ) {
+    pub fn on_snapshot_built(&mut self, result: Result<Box<raft::eraftpb::Snapshot>, BuildError>) {
         if let Err(reason) = &result {
             warn!(self.store_context.logger, "a snapshot could not be built";
                 "region" => self.region().id, "reason" => %reason);

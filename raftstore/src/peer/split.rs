@@ -97,7 +97,7 @@ impl Peer {
         &self,
         epoch: &metapb::RegionEpoch,
         request: &BatchSplitRequest,
-    ) -> std::result::Result<(), Refusal> {
+    ) -> Result<(), Refusal> {
         let region = self.region();
         if *epoch != region.epoch() {
             return Err(epoch_not_match(region));

@@ -325,7 +325,7 @@ impl Peer {
                 "it has lost acknowledged entries: it ends with {last}, the leader knows that it had {commit}"
             );
             let kind = CorruptionKind::LostEntries { region_id: self.region_id().get() };
-            return Err(corrupted_log(kind, self.region_id(), &reason));
+            return Err(corrupted_log(kind, self.region_id(), reason));
         }
 
         // From any sender but the current leader, such an index proves no loss. Raft would panic on it.

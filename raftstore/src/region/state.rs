@@ -4,6 +4,8 @@
 //! ([`INITIAL_INDEX`], [`INITIAL_TERM`]). So a leader can never catch up an empty replica from the log, and sends a
 //! snapshot instead. Checked by `a_new_member_catches_up_by_snapshot_and_an_old_one_leaves_nothing_behind`.
 
+use std::fmt::Display;
+
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::{
@@ -93,9 +95,10 @@ pub(crate) fn region_state(
     region_id: RegionId,
 ) -> Result<Option<RegionLocalState>> {
     let stored = engine.get(ColumnFamily::Raft, &keys::region_state(region_id.get()))?;
-    stored.map(RegionLocalState::decode).transpose().map_err(|error| {
-        Error::corrupted(CorruptionKind::Record, format!("the state of {region_id}"), error)
-    })
+    stored
+        .map(RegionLocalState::decode)
+        .transpose()
+        .map_err(|error| Error::corrupted_record(format!("the state of {region_id}"), error))
 }
 
 /// The hard state of a new region. Keeps any vote cast by an uninitialised predecessor on this store.
@@ -146,12 +149,16 @@ pub(crate) fn conf_state(region: &metapb::Region) -> ConfState {
 }
 
 /// The error for a corrupt raft log.
-pub(crate) fn corrupted(region_id: RegionId, reason: String) -> Error {
-    corrupted_log(CorruptionKind::RaftLog { region_id: region_id.get() }, region_id, &reason)
+pub(crate) fn corrupted(region_id: RegionId, reason: impl Display) -> Error {
+    corrupted_log(CorruptionKind::RaftLog { region_id: region_id.get() }, region_id, reason)
 }
 
 /// The error for a corrupt raft log, with a kind that the caller chooses.
-pub(crate) fn corrupted_log(kind: CorruptionKind, region_id: RegionId, reason: &str) -> Error {
+pub(crate) fn corrupted_log(
+    kind: CorruptionKind,
+    region_id: RegionId,
+    reason: impl Display,
+) -> Error {
     let reason = format!(
         "{reason}; put its current files back, or move the data directory aside and let it join again"
     );

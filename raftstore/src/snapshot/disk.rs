@@ -2,16 +2,13 @@
 //! loss before any of them.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, Write};
 use std::path::Path;
 
 use super::InsufficientSpace;
 use crate::engine::disk::DiskStats;
 use crate::engine::files::{self, FileDigest, temporary_path};
 use crate::{Error, Result};
-
-/// The size of the read buffer for computing a file's checksum.
-const READ_BYTES: usize = 256 << 10;
 
 /// A snapshot below this size needs no space check, because it fits in the space that a store keeps free.
 const CHECKED_BYTES_MIN: u64 = 256 << 20;
@@ -27,7 +24,7 @@ pub(crate) fn check_space(
     directory: &Path,
     total_bytes: u64,
     written_bytes: u64,
-) -> std::result::Result<(), InsufficientSpace> {
+) -> Result<(), InsufficientSpace> {
     if total_bytes < CHECKED_BYTES_MIN {
         return Ok(());
     }
@@ -94,27 +91,12 @@ pub(super) fn sync(path: &Path, file: &File) -> Result<()> {
 /// Removes a file, if it exists.
 pub(super) fn remove(path: &Path) -> Result<()> {
     fault_point(FileOperation::Remove, path)?;
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(io_error(path, error)),
-        _ => Ok(()),
-    }
+    files::remove_if_exists(path).map_err(|error| io_error(path, error))
 }
 
 /// Reads a whole file, and returns its size and CRC-32.
 pub(super) fn size_and_checksum(path: &Path) -> Result<FileDigest> {
-    let mut file = File::open(path).map_err(|error| io_error(path, error))?;
-    let mut hasher = crc32fast::Hasher::new();
-    let mut buffer = vec![0; READ_BYTES];
-    let mut size = 0;
-
-    loop {
-        let count = file.read(&mut buffer).map_err(|error| io_error(path, error))?;
-        if count == 0 {
-            return Ok(FileDigest { size, checksum: hasher.finalize() });
-        }
-        hasher.update(&buffer[..count]);
-        size += count as u64;
-    }
+    files::digest(path).map_err(|error| io_error(path, error))
 }
 
 /// Converts an I/O error. A missing file counts as corruption, since the caller expected it to exist.

@@ -88,11 +88,7 @@ impl TableMeta {
     }
 
     /// Checks a file's size and checksum against this entry.
-    pub(super) fn verify(
-        &self,
-        size: u64,
-        checksum: u32,
-    ) -> std::result::Result<(), InvalidSnapshot> {
+    pub(super) fn verify(&self, size: u64, checksum: u32) -> Result<(), InvalidSnapshot> {
         if size != self.size {
             return Err(InvalidSnapshot::TableSize { found: size, expected: self.size });
         }
@@ -218,7 +214,7 @@ pub(super) fn build_meta(region: &metapb::Region, tables: &[TableMeta]) -> RaftS
 pub(super) fn validate_meta(
     id: SnapshotId,
     data: &RaftSnapshotData,
-) -> std::result::Result<Vec<TableMeta>, InvalidSnapshot> {
+) -> Result<Vec<TableMeta>, InvalidSnapshot> {
     if data.version != VERSION {
         return Err(InvalidSnapshot::Version { found: data.version, supported: VERSION });
     }
@@ -262,7 +258,7 @@ pub(super) fn encode_meta(data: &RaftSnapshotData) -> Vec<u8> {
 }
 
 /// Verifies the checksum of a `.meta` file, and decodes its file list.
-fn decode_meta(bytes: &[u8]) -> std::result::Result<RaftSnapshotData, InvalidSnapshot> {
+fn decode_meta(bytes: &[u8]) -> Result<RaftSnapshotData, InvalidSnapshot> {
     let (data, checksum) =
         bytes.split_last_chunk::<CRC_BYTES>().ok_or(InvalidSnapshot::ListTruncated)?;
     if crc32fast::hash(data) != u32::from_le_bytes(*checksum) {

@@ -160,7 +160,7 @@ impl SnapManager {
         self: &Arc<SnapManager>,
         id: SnapshotId,
         activity: Activity,
-    ) -> std::result::Result<ActivityGuard, Busy> {
+    ) -> Result<ActivityGuard, Busy> {
         let mut registry = self.registry.lock();
         if registry.collecting.contains(&(id, activity.side())) {
             return Err(Busy::Collecting(id));
@@ -286,7 +286,7 @@ impl SnapManager {
 
 impl Registry {
     /// Fails if an activity in progress conflicts with starting `activity` on snapshot `id`.
-    fn check_conflicts(&self, id: SnapshotId, activity: Activity) -> std::result::Result<(), Busy> {
+    fn check_conflicts(&self, id: SnapshotId, activity: Activity) -> Result<(), Busy> {
         for &(other_id, other_activity) in self.active.values() {
             let is_duplicate = other_id.region_id == id.region_id
                 && other_activity == activity

@@ -53,7 +53,7 @@ impl Progress {
     }
 
     /// Checks that the transferred bytes are exactly `table`.
-    fn verify(self, table: &TableMeta) -> std::result::Result<(), InvalidSnapshot> {
+    fn verify(self, table: &TableMeta) -> Result<(), InvalidSnapshot> {
         table.verify(self.bytes, self.hasher.finalize())
     }
 }

@@ -18,7 +18,7 @@ use skerry_proto::metapb;
 use crate::engine::log::{LogEngine, LogOperation};
 use crate::engine::{ColumnFamily, Durability, Engine, WriteBatch, keys};
 use crate::region::state::{INITIAL_INDEX, initial_hard_state, local_state, put_new_region};
-use crate::{CorruptionKind, Error, Result};
+use crate::{Error, Result};
 
 const RAFT: ColumnFamily = ColumnFamily::Raft;
 const PREPARED_MARKER: Bytes = Bytes::from_static(keys::PREPARED_FIRST_REGION);
@@ -67,9 +67,8 @@ fn init_log(log: &dyn LogEngine, region_id: u64) -> Result<()> {
 /// Returns the region that was prepared but not yet confirmed or withdrawn, and writes its log if there is none.
 pub fn prepared(engine: &dyn Engine, log: &dyn LogEngine) -> Result<Option<metapb::Region>> {
     let Some(stored) = engine.get(RAFT, &PREPARED_MARKER)? else { return Ok(None) };
-    let region = metapb::Region::decode(stored).map_err(|error| {
-        Error::corrupted(CorruptionKind::Record, "the prepared first region", error)
-    })?;
+    let region = metapb::Region::decode(stored)
+        .map_err(|error| Error::corrupted_record("the prepared first region", error))?;
 
     if log.state(region.id)?.is_none() {
         init_log(log, region.id)?;

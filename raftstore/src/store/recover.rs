@@ -28,7 +28,7 @@ use crate::planted::planted_bug;
 use crate::region::state::hard_state;
 use crate::shared::store_context::StoreContext;
 use crate::snapshot::{Side, SnapshotId};
-use crate::{CorruptionKind, Error, Result};
+use crate::{Error, Result};
 
 const RAFT: ColumnFamily = ColumnFamily::Raft;
 
@@ -118,9 +118,8 @@ pub(super) fn region_states(engine: &dyn Engine) -> Result<Vec<RegionLocalState>
     let mut states = Vec::new();
     let mut is_valid = cursor.seek_to_first()?;
     while is_valid {
-        let state = RegionLocalState::decode(cursor.value()).map_err(|error| {
-            Error::corrupted(CorruptionKind::Record, "the state of a region", error)
-        })?;
+        let state = RegionLocalState::decode(cursor.value())
+            .map_err(|error| Error::corrupted_record("the state of a region", error))?;
         states.push(state);
         is_valid = cursor.next()?;
     }
@@ -134,8 +133,7 @@ fn new_peer(
     merge: Option<mergepb::Step>,
 ) -> Result<NewPeer> {
     let peer = region.peer_on_store(store_context.store_id).copied().ok_or_else(|| {
-        Error::corrupted(
-            CorruptionKind::Record,
+        Error::corrupted_record(
             format!("the state of {}", region.region_id()),
             format!("{region} has no replica on {}", store_context.store_id),
         )
@@ -186,11 +184,7 @@ fn restore_raft_state(store_context: &StoreContext, region_id: RegionId, index: 
     let copy = store_context.engine.get(RAFT, &keys::snapshot_raft_state(region_id.get()))?;
     let Some(copy) = copy else { return Ok(()) };
     let copy = RaftLocalState::decode(copy).map_err(|error| {
-        Error::corrupted(
-            CorruptionKind::Record,
-            format!("the raft state of {region_id}'s snapshot"),
-            error,
-        )
+        Error::corrupted_record(format!("the raft state of {region_id}'s snapshot"), error)
     })?;
 
     let stored = store_context.log.state(region_id.get())?;
@@ -226,9 +220,8 @@ pub(crate) fn stored_apply_state(
     region_id: RegionId,
 ) -> Result<(RaftApplyState, u64)> {
     let stored = store_context.engine.get(RAFT, &keys::apply_state(region_id.get()))?;
-    let corrupted = |reason: &str| {
-        Error::corrupted(CorruptionKind::Record, format!("the apply state of {region_id}"), reason)
-    };
+    let corrupted =
+        |reason: &str| Error::corrupted_record(format!("the apply state of {region_id}"), reason);
     let stored = stored.ok_or_else(|| corrupted("it is missing"))?;
     let state = RaftApplyState::decode(stored).map_err(|error| corrupted(&error.to_string()))?;
 

@@ -21,7 +21,7 @@ use crate::message::RegionView;
 use crate::region::state::hard_state;
 use crate::shared::replica_table::{Operations, ReplicaTable};
 use crate::shared::store_context::StoreContext;
-use crate::{CorruptionKind, Error, Result};
+use crate::{Error, Result};
 
 /// A consistent view of one replica's stored state.
 pub struct StoredReplica {
@@ -124,7 +124,5 @@ fn read<T: Message + Default>(
     key: &[u8],
 ) -> Result<Option<T>> {
     let decoded = view.get(ColumnFamily::Raft, key)?.map(T::decode).transpose();
-    decoded.map_err(|error| {
-        Error::corrupted(CorruptionKind::Record, format!("the state of {region_id}"), error)
-    })
+    decoded.map_err(|error| Error::corrupted_record(format!("the state of {region_id}"), error))
 }

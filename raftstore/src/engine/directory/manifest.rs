@@ -8,7 +8,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DirectoryIdentity, DirectoryKind, LogEngineKind, ReplicationMode};
+use super::{DirectoryIdentity, DirectoryKind, LogEngineKind, MANIFEST, ReplicationMode, mismatch};
 use crate::engine::format;
 use crate::{Error, Result};
 
@@ -96,10 +96,9 @@ impl Manifest {
 
         let fields: ManifestFile =
             toml::from_str(body).map_err(|error| unknown_contents_error(path, error.message()))?;
-        let parse_id = |text: Option<String>| match text.map(|digits| digits.parse()) {
-            Some(Err(_)) => Err(corrupted("it contains an id that is not a number")),
-            Some(Ok(id)) => Ok(Some(id)),
-            None => Ok(None),
+        let parse_id = |text: Option<String>| {
+            let id = text.map(|digits| digits.parse()).transpose();
+            id.map_err(|_| corrupted("it contains an id that is not a number"))
         };
         let identity = DirectoryIdentity {
             cluster_id: parse_id(fields.cluster_id)?,
@@ -123,19 +122,18 @@ fn check_version(text: &str, path: &Path) -> Result<()> {
     let version = table.as_ref().and_then(|table| table.get("format-version")?.as_integer());
 
     match version.map(|version| u32::try_from(version).unwrap_or(u32::MAX)) {
-        Some(old) if format::is_too_old(old) => Err(Error::DirectoryMismatch {
-            path: directory_of(path),
-            reason: format::too_old_reason(old),
-        }),
+        Some(old) if format::is_too_old(old) => {
+            Err(mismatch(directory_of(path), format::too_old_reason(old)))
+        }
         Some(..=format::NEWEST) => Ok(()),
-        Some(other) => Err(Error::DirectoryMismatch {
-            path: directory_of(path),
-            reason: format!(
+        Some(other) => Err(mismatch(
+            directory_of(path),
+            format!(
                 "its format version is {other} and this skerry knows only those up to {}; start the \
                  skerry that wrote it, or a newer one",
                 format::NEWEST
             ),
-        }),
+        )),
         None => Err(Error::corrupted_file(
             path,
             "it has no format version; restore the file from a copy of this directory",
@@ -145,17 +143,13 @@ fn check_version(text: &str, path: &Path) -> Result<()> {
 
 /// The error for an intact file with unknown contents, which a newer version must have written.
 fn unknown_contents_error(path: &Path, message: &str) -> Error {
-    Error::DirectoryMismatch {
-        path: directory_of(path),
-        reason: format!(
-            "its {} has contents that this version does not understand: {message}",
-            super::MANIFEST
-        ),
-    }
+    let reason =
+        format!("its {MANIFEST} has contents that this version does not understand: {message}");
+    mismatch(directory_of(path), reason)
 }
 
-fn directory_of(path: &Path) -> std::path::PathBuf {
-    path.parent().unwrap_or(path).to_path_buf()
+fn directory_of(path: &Path) -> &Path {
+    path.parent().unwrap_or(path)
 }
 
 fn checksum_line(body: &[u8]) -> String {

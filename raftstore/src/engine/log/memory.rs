@@ -11,7 +11,7 @@ use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::RaftLocalState;
 
 use super::pending_bounds::PendingBounds;
-use super::{LogBounds, LogEngine, LogOperation, out_of_bounds_error};
+use super::{LogBounds, LogEngine, LogOperation, check_present};
 use crate::Result;
 use crate::engine::Durability;
 
@@ -138,9 +138,7 @@ impl LogEngine for MemoryLog {
 
         let content = self.content.lock();
         let bounds = content.visible.get(&region).and_then(RegionLog::bounds);
-        if !bounds.is_some_and(|bounds| bounds.covers(low, high)) {
-            return Err(out_of_bounds_error(region, low, high, bounds));
-        }
+        check_present(region, low, high, bounds)?;
 
         let mut entries = Vec::new();
         let mut bytes = 0;
@@ -175,8 +173,7 @@ fn apply(regions: &mut BTreeMap<u64, RegionLog>, batch: &[LogOperation]) {
                 if let Some(first) = entries.first()
                     && log.bounds().is_some_and(|bounds| first.index <= bounds.last)
                 {
-                    let overwritten = log.entries.split_off(&first.index);
-                    drop(overwritten);
+                    drop(log.entries.split_off(&first.index));
                 }
                 log.entries.extend(entries.iter().map(|entry| (entry.index, entry.clone())));
             }

@@ -18,6 +18,8 @@
 //!
 //! The log engine does not know terms, votes or which entries are committed.
 
+use std::fmt::Display;
+
 use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::RaftLocalState;
 
@@ -53,13 +55,6 @@ pub struct LogBounds {
     pub last: u64,
 }
 
-impl LogBounds {
-    /// Whether all entries in `low..high` are within the bounds.
-    fn covers(self, low: u64, high: u64) -> bool {
-        low >= self.first && high <= self.last + 1
-    }
-}
-
 /// The log engine, read by all threads and written by one. Implementations must follow the [contract](self).
 pub trait LogEngine: Send + Sync {
     /// Applies `batch` atomically. Returns the bytes written, for the write amplification in `/metrics`.
@@ -86,18 +81,19 @@ pub trait LogEngine: Send + Sync {
     fn purge(&self) -> Result<Vec<u64>>;
 }
 
-/// The error of [`LogEngine::entries`] for a range that is not fully present. Either the caller requested compacted
+/// Checks the range of [`LogEngine::entries`]. If it is not fully present, either the caller has requested compacted
 /// entries, or acknowledged entries were lost.
-fn out_of_bounds_error(region: u64, low: u64, high: u64, bounds: Option<LogBounds>) -> Error {
+fn check_present(region: u64, low: u64, high: u64, bounds: Option<LogBounds>) -> Result<()> {
     let present = match bounds {
+        Some(LogBounds { first, last }) if low >= first && high <= last + 1 => return Ok(()),
         Some(LogBounds { first, last }) => format!("{first}..={last}"),
         None => "none".to_string(),
     };
-    corrupted(region, &format!("entries {low}..{high} are needed and {present} are present"))
+    Err(corrupted(region, format!("entries {low}..{high} are needed and {present} are present")))
 }
 
 /// Returns the error for corruption in the log of `region`.
-fn corrupted(region: u64, reason: &str) -> Error {
+fn corrupted(region: u64, reason: impl Display) -> Error {
     let what = format!("the raft log of region {region}");
     Error::corrupted(CorruptionKind::RaftLog { region_id: region }, what, reason)
 }

@@ -22,7 +22,7 @@ use rocksdb::{DB, DBCompressionType, DBRecoveryMode, Options, ReadOptions, Write
 use skerry_proto::raft_serverpb::RaftLocalState;
 
 use super::pending_bounds::PendingBounds;
-use super::{LogBounds, LogEngine, LogOperation, corrupted, out_of_bounds_error};
+use super::{LogBounds, LogEngine, LogOperation, check_present, corrupted};
 use crate::config::RocksConfig;
 use crate::engine::rocks::options::{BYTES_PER_SYNC, WAL_BYTES_PER_SYNC};
 use crate::engine::{Durability, files, torn_manifest, torn_wal};
@@ -169,7 +169,7 @@ impl LogEngine for RocksLog {
         let Some(value) = value else { return Ok(None) };
 
         let state = RaftLocalState::decode(&value[..])
-            .map_err(|error| corrupted(region, &format!("invalid raft state: {error}")))?;
+            .map_err(|error| corrupted(region, format!("invalid raft state: {error}")))?;
         Ok(Some(state))
     }
 
@@ -189,26 +189,20 @@ impl LogEngine for RocksLog {
         if low >= high {
             return Ok(Vec::new());
         }
-
-        let bounds = self.current_bounds(region);
-        if !bounds.is_some_and(|bounds| bounds.covers(low, high)) {
-            return Err(out_of_bounds_error(region, low, high, bounds));
-        }
+        check_present(region, low, high, self.current_bounds(region))?;
 
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut iterator = self.database.raw_iterator_opt(region_read_options(region));
         iterator.seek(entry_key(region, low));
         for index in low..high {
-            let Some((key, value)) = iterator.item() else {
+            let Some((_, value)) = iterator.item().filter(|(key, _)| index_of(key) == Some(index))
+            else {
                 iterator
                     .status()
                     .map_err(|error| self.engine_error("reading raft entries", error))?;
-                return Err(corrupted(region, &format!("entry {index} is missing")));
+                return Err(corrupted(region, format!("entry {index} is missing")));
             };
-            if index_of(key) != Some(index) {
-                return Err(corrupted(region, &format!("entry {index} is missing")));
-            }
 
             bytes += value.len();
             if bytes > bytes_max && !entries.is_empty() {
@@ -295,24 +289,16 @@ fn region_read_options(region: u64) -> ReadOptions {
 }
 
 fn state_key(region: u64) -> Vec<u8> {
-    let mut key = region.to_be_bytes().to_vec();
-    key.push(STATE);
-    key
+    [&region.to_be_bytes()[..], &[STATE]].concat()
 }
 
 fn entry_key(region: u64, index: u64) -> Vec<u8> {
-    let mut key = Vec::with_capacity(KEY_PREFIX_BYTES + size_of::<u64>());
-    key.extend_from_slice(&region.to_be_bytes());
-    key.push(ENTRY);
-    key.extend_from_slice(&index.to_be_bytes());
-    key
+    [&region.to_be_bytes()[..], &[ENTRY], &index.to_be_bytes()].concat()
 }
 
 /// The first key after all keys of a region.
 fn region_end(region: u64) -> Vec<u8> {
-    let mut key = region.to_be_bytes().to_vec();
-    key.push(REGION_END);
-    key
+    [&region.to_be_bytes()[..], &[REGION_END]].concat()
 }
 
 /// Returns the region id in a key, or `None` if the key is too short.
@@ -328,12 +314,9 @@ fn index_of(key: &[u8]) -> Option<u64> {
 /// Decodes the entry stored under `index`, and checks that its index matches.
 fn decode_entry(region: u64, index: u64, bytes: &[u8]) -> Result<Entry> {
     let entry = Entry::parse_from_bytes(bytes)
-        .map_err(|error| corrupted(region, &format!("entry {index}: {error}")))?;
+        .map_err(|error| corrupted(region, format!("entry {index}: {error}")))?;
     if entry.index != index {
-        return Err(corrupted(
-            region,
-            &format!("entry {} is stored at index {index}", entry.index),
-        ));
+        return Err(corrupted(region, format!("entry {} is stored at index {index}", entry.index)));
     }
     Ok(entry)
 }

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use bytes::{Buf, Bytes};
 
 use super::ordered_map::Pair;
-use crate::engine::{KEYS_END, KeyRange, TableWriter};
+use crate::engine::{KEYS_END, KeyRange, TableWriter, table_error};
 use crate::{Error, Result};
 
 const MAGIC: &[u8] = b"skrytab1";
@@ -140,7 +140,7 @@ impl Table {
         Table::decode(bytes.into()).map_err(|reason| Error::corrupted_file(path, reason))
     }
 
-    fn decode(mut bytes: Bytes) -> std::result::Result<Table, DecodeError> {
+    fn decode(mut bytes: Bytes) -> Result<Table, DecodeError> {
         if bytes.len() < MAGIC.len() + CRC_BYTES || !bytes.starts_with(MAGIC) {
             return Err(DecodeError::NotATable);
         }
@@ -171,10 +171,6 @@ impl Table {
         }
         Ok(table)
     }
-}
-
-fn table_error(path: &Path, error: impl std::fmt::Display) -> Error {
-    Error::engine("accessing a table file", path, error)
 }
 
 #[cfg(test)]

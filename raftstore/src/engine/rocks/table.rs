@@ -6,7 +6,7 @@ use rocksdb::{DB, IngestExternalFileOptions, Options, SstFileWriter};
 use self_cell::self_cell;
 
 use super::view::family_handle;
-use crate::engine::{ColumnFamily, KEYS_END, KeyRange, TableWriter};
+use crate::engine::{ColumnFamily, KEYS_END, KeyRange, TableWriter, table_error};
 use crate::{Error, Result};
 
 // RocksDB's writer borrows its options, so they are stored together.
@@ -41,7 +41,7 @@ impl RocksTableWriter {
     /// Runs one operation on the writer.
     fn with_writer(
         &mut self,
-        write: impl FnOnce(&mut SstFileWriter<'_>) -> std::result::Result<(), rocksdb::Error>,
+        write: impl FnOnce(&mut SstFileWriter<'_>) -> Result<(), rocksdb::Error>,
     ) -> Result<()> {
         self.has_written = true;
         let result = self.writer.with_dependent_mut(|_, writer| write(writer));
@@ -94,9 +94,7 @@ struct HardLink {
 
 impl HardLink {
     fn create(table: &Path) -> Result<HardLink> {
-        let mut path = table.as_os_str().to_owned();
-        path.push(".ingest");
-        let link = HardLink { path: path.into() };
+        let link = HardLink { path: table.with_added_extension("ingest") };
 
         // A crash may have left a link with this name.
         let _ = std::fs::remove_file(&link.path);
@@ -113,8 +111,4 @@ impl Drop for HardLink {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.path);
     }
-}
-
-fn table_error(path: &Path, error: impl std::fmt::Display) -> Error {
-    Error::engine("accessing a table file", path, error)
 }

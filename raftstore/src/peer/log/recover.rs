@@ -82,15 +82,12 @@ fn check_complete(
 ) -> Result<()> {
     let truncated = applied.truncated_state.unwrap_or_default();
     if applied.applied_index < truncated.index {
-        return Err(corrupted(
-            region_id,
-            "entries were truncated before they were applied".to_string(),
-        ));
+        return Err(corrupted(region_id, "entries were truncated before they were applied"));
     }
 
     // The raft state may be missing only if no entry of the log has been applied.
     if !has_state && applied.applied_index != truncated.index {
-        return Err(corrupted(region_id, "its raft state is missing".to_string()));
+        return Err(corrupted(region_id, "its raft state is missing"));
     }
 
     // The log must reach the last entry known to be committed...

@@ -95,8 +95,10 @@ pub(super) fn record_clean_stop(directory: &Path) -> Result<()> {
     for queue in QUEUES {
         let Some(last) = file_numbers(directory, queue)?.last().copied() else { continue };
         let name = file_name(last, queue);
-        let FileDigest { size: length, checksum } = size_and_checksum(&directory.join(&name))?;
-        lines.push_str(&format!("{name} {length} {checksum:08x}\n"));
+        let path = directory.join(&name);
+        let FileDigest { size, checksum } =
+            files::digest(&path).map_err(|error| Error::directory(&path, error))?;
+        lines.push_str(&format!("{name} {size} {checksum:08x}\n"));
     }
 
     let record = directory.join(CLEAN_STOP);
@@ -133,26 +135,19 @@ fn check_clean_stop(directory: &Path) -> Result<()> {
             return Err(corrupted(&path, "the file has disappeared since the log was closed"));
         }
 
-        let FileDigest { size: actual_length, checksum: actual_checksum } =
-            size_and_checksum(&path)?;
-        if actual_length != length {
+        let actual = files::digest(&path).map_err(|error| Error::directory(&path, error))?;
+        if actual.size != length {
             let reason = format!(
-                "it had {length} bytes when the log was closed and has {actual_length} now"
+                "it had {length} bytes when the log was closed and has {} now",
+                actual.size
             );
             return Err(corrupted(&path, &reason));
         }
-        if actual_checksum != checksum {
+        if actual.checksum != checksum {
             return Err(corrupted(&path, "its contents have changed since the log was closed"));
         }
     }
     Ok(())
-}
-
-/// Returns the length and CRC-32 of a file.
-fn size_and_checksum(path: &Path) -> Result<FileDigest> {
-    // A log file is only a few dozen megabytes, so read it whole.
-    let bytes = fs::read(path).map_err(|error| Error::directory(path, error))?;
-    Ok(FileDigest { size: bytes.len() as u64, checksum: crc32fast::hash(&bytes) })
 }
 
 /// The numbers of a queue's files, ascending.

@@ -31,7 +31,7 @@ use skerry_proto::raft_serverpb::RaftLocalState;
 use skerry_proto::types::RegionId;
 
 use super::pending_bounds::PendingBounds;
-use super::{LogBounds, LogEngine, LogOperation, corrupted, out_of_bounds_error};
+use super::{LogBounds, LogEngine, LogOperation, check_present, corrupted};
 use crate::config::RaftEngineConfig;
 use crate::engine::Durability;
 use crate::region_map::RegionMap;
@@ -130,18 +130,18 @@ impl RaftEngineLog {
         pending_bounds: &mut PendingBounds<'_>,
         target: &mut raft_engine::LogBatch,
     ) -> raft_engine::Result<()> {
+        // Records where the log now starts, for `redo_compactions`.
+        let put_first_index = |target: &mut raft_engine::LogBatch, region, index: u64| {
+            target.put(region, FIRST_INDEX_KEY.to_vec(), index.to_be_bytes().to_vec())
+        };
+
         match operation {
             LogOperation::Append(region, entries) => {
                 let was_empty = pending_bounds.bounds(*region).is_none();
                 pending_bounds.append(*region, entries);
 
-                // Record where the log now starts, for `redo_compactions`.
                 if was_empty && let Some(first) = entries.first() {
-                    target.put(
-                        *region,
-                        FIRST_INDEX_KEY.to_vec(),
-                        first.index.to_be_bytes().to_vec(),
-                    )?;
+                    put_first_index(target, *region, first.index)?;
                 }
                 target.add_entries::<EntryFormat>(*region, entries)
             }
@@ -153,7 +153,7 @@ impl RaftEngineLog {
                     return Ok(());
                 }
                 target.add_command(*region, Command::Compact { index: *index });
-                target.put(*region, FIRST_INDEX_KEY.to_vec(), index.to_be_bytes().to_vec())
+                put_first_index(target, *region, *index)
             }
             LogOperation::Clean(region) => {
                 pending_bounds.clean(*region);
@@ -161,15 +161,6 @@ impl RaftEngineLog {
                 Ok(())
             }
         }
-    }
-
-    /// Calls `read`, and retries once if it fails: a purge may move an entry and remove its file between the index
-    /// lookup and the read.
-    fn read_with_retry<T>(
-        &self,
-        read: impl Fn() -> raft_engine::Result<T>,
-    ) -> std::result::Result<T, raft_engine::Error> {
-        read().or_else(|_| read())
     }
 }
 
@@ -210,7 +201,7 @@ impl LogEngine for RaftEngineLog {
     fn state(&self, region: u64) -> Result<Option<RaftLocalState>> {
         let Some(bytes) = self.engine.get(region, STATE_KEY) else { return Ok(None) };
         let state = RaftLocalState::decode(&bytes[..])
-            .map_err(|error| corrupted(region, &format!("invalid raft state: {error}")))?;
+            .map_err(|error| corrupted(region, format!("invalid raft state: {error}")))?;
         Ok(Some(state))
     }
 
@@ -219,21 +210,17 @@ impl LogEngine for RaftEngineLog {
     }
 
     fn entry(&self, region: u64, index: u64) -> Result<Option<Entry>> {
-        let entry = self.read_with_retry(|| self.engine.get_entry::<EntryFormat>(region, index));
-        entry.map_err(|error| corrupted(region, &format!("entry {index}: {error}")))
+        let entry = read_with_retry(|| self.engine.get_entry::<EntryFormat>(region, index));
+        entry.map_err(|error| corrupted(region, format!("entry {index}: {error}")))
     }
 
     fn entries(&self, region: u64, low: u64, high: u64, bytes_max: usize) -> Result<Vec<Entry>> {
         if low >= high {
             return Ok(Vec::new());
         }
+        check_present(region, low, high, self.current_bounds(region))?;
 
-        let bounds = self.current_bounds(region);
-        if !bounds.is_some_and(|bounds| bounds.covers(low, high)) {
-            return Err(out_of_bounds_error(region, low, high, bounds));
-        }
-
-        let result = self.read_with_retry(|| {
+        let result = read_with_retry(|| {
             let mut entries = Vec::new();
             self.engine.fetch_entries_to::<EntryFormat>(
                 region,
@@ -244,7 +231,7 @@ impl LogEngine for RaftEngineLog {
             )?;
             Ok(entries)
         });
-        result.map_err(|error| corrupted(region, &format!("entries {low}..{high}: {error}")))
+        result.map_err(|error| corrupted(region, format!("entries {low}..{high}: {error}")))
     }
 
     fn regions(&self) -> Result<Vec<u64>> {
@@ -266,6 +253,12 @@ impl LogEngine for RaftEngineLog {
         regions.sort_unstable();
         Ok(regions)
     }
+}
+
+/// Calls `read`, and retries once if it fails: a purge may move an entry and remove its file between the index lookup
+/// and the read.
+fn read_with_retry<T>(read: impl Fn() -> raft_engine::Result<T>) -> raft_engine::Result<T> {
+    read().or_else(|_| read())
 }
 
 /// Writes the clean-stop record when the log is dropped normally.
