@@ -15,7 +15,7 @@
 //! Raw values stay in the tables, because the filter for expiry would read every blob in every
 //! compaction. After corruption in a blob file or in either family, the store heals as a whole.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -25,7 +25,6 @@ use rocksdb::ColumnFamily as Handle;
 use rocksdb::properties::LIVE_SST_FILES_SIZE;
 
 use super::RocksEngine;
-use super::view::{family_handle, int_property};
 use crate::engine::{ColumnFamily, Engine, KEYS_END, KeyRange, Operation, WriteBatch};
 use crate::planted::planted_bug;
 use crate::{Error, Result};
@@ -185,7 +184,7 @@ impl RocksEngine {
         let Some(sizes) = self.blob_sizes(FAMILY) else { return Ok(0) };
         let mut gc = self.blobs.gc.lock();
 
-        let property = |name: &str| int_property(&self.database, FAMILY, name);
+        let property = |name: &str| self.property(FAMILY, name);
         let table_bytes = property(LIVE_SST_FILES_SIZE.as_str())?;
         let blob_bytes = property(LIVE_BLOB_FILES_SIZE)?;
         let garbage_bytes = property("rocksdb.live-blob-file-garbage-size")?;
@@ -202,7 +201,7 @@ impl RocksEngine {
         let age_cutoff =
             if has_garbage { age_cutoff_for(self.database.path(), bytes_to_move)? } else { 0.0 };
 
-        let values = family_handle(&self.database, FAMILY);
+        let values = self.handle(FAMILY);
         if age_cutoff != gc.age_cutoff {
             let option = ("blob_garbage_collection_age_cutoff", &*age_cutoff.to_string());
             self.database
@@ -248,7 +247,7 @@ impl RocksEngine {
 pub(super) fn age_cutoff_for(directory: &Path, bytes: u64) -> Result<f64> {
     let entries =
         std::fs::read_dir(directory).map_err(|error| Error::directory(directory, error))?;
-    let files: BTreeSet<(u64, u64)> = entries
+    let file_sizes: BTreeMap<u64, u64> = entries
         .flatten()
         .filter_map(|entry| {
             let number: u64 = entry.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?;
@@ -259,7 +258,7 @@ pub(super) fn age_cutoff_for(directory: &Path, bytes: u64) -> Result<f64> {
 
     let mut remaining_bytes = bytes;
     let mut selected_files: usize = 0;
-    for &(_, size) in &files {
+    for &size in file_sizes.values() {
         if size > remaining_bytes {
             break;
         }
@@ -268,7 +267,7 @@ pub(super) fn age_cutoff_for(directory: &Path, bytes: u64) -> Result<f64> {
     }
 
     // Add half a file, because RocksDB rounds down.
-    let cutoff = (selected_files.max(1) as f64 + 0.5) / files.len() as f64;
+    let cutoff = (selected_files.max(1) as f64 + 0.5) / file_sizes.len() as f64;
     Ok(cutoff.min(1.0))
 }
 

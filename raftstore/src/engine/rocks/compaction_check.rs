@@ -23,7 +23,7 @@ use rocksdb::properties::LIVE_SST_FILES_SIZE;
 use rocksdb::{ErrorKind, ReadOptions};
 
 use super::RocksEngine;
-use super::view::{family_handle, int_property, tombstones_skipped};
+use super::view::tombstones_skipped;
 use crate::Result;
 use crate::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
 
@@ -193,25 +193,21 @@ impl RocksEngine {
             self.check_spans(family)?;
             if let Some(range) = self.take_due(family) {
                 let bytes_before = self.size_without_blobs(family, &range);
-                self.compact(
-                    family_handle(&self.database, family),
-                    &range.start,
-                    range.end_or_max(),
-                );
+                self.compact(self.handle(family), &range.start, range.end_or_max());
                 freed_bytes += bytes_before.saturating_sub(self.size_without_blobs(family, &range));
             }
         }
         Ok(freed_bytes)
     }
 
-    fn size_without_blobs(&self, family: ColumnFamily, range: &KeyRange) -> u64 {
-        self.size_in_tables(family_handle(&self.database, family), range)
+    pub(super) fn size_without_blobs(&self, family: ColumnFamily, range: &KeyRange) -> u64 {
+        self.size_in_tables(self.handle(family), range)
     }
 
     /// Checks the spans that may have changed, least recently checked first. Spans with many deletes have priority, but
     /// take at most half of a step.
     fn check_spans(&self, family: ColumnFamily) -> Result<()> {
-        let family_bytes = int_property(&self.database, family, LIVE_SST_FILES_SIZE)?;
+        let family_bytes = self.property(family, LIVE_SST_FILES_SIZE)?;
 
         let mut urgent = Vec::new();
         let mut others = Vec::new();
@@ -419,8 +415,7 @@ impl RocksEngine {
         options.set_total_order_seek(true);
         options.set_max_skippable_internal_keys(SAMPLE_SKIPS);
         options.set_iterate_upper_bound(range.end_or_max());
-        let mut iterator =
-            self.database.raw_iterator_cf_opt(family_handle(&self.database, family), options);
+        let mut iterator = self.database.raw_iterator_cf_opt(self.handle(family), options);
         let expiry = self.raw_expiry.as_ref().filter(|_| family == ColumnFamily::Raw);
 
         // The first block counts for this range, even if its last value lies before it.
@@ -445,11 +440,8 @@ impl RocksEngine {
         // Estimate the fraction of the range that is not deleted.
         let live_share = match iterator.status() {
             Err(error) if error.kind() != ErrorKind::Incomplete => {
-                return Err(self.corruption_policy.handle_error(
-                    "sampling",
-                    self.database.path(),
-                    error,
-                ));
+                let path = self.database.path();
+                return Err(self.corruption_policy.handle_error("sampling", path, error));
             }
             // The sample hit too many tombstones in a row, or found no pairs.
             Err(_) => 0.0,

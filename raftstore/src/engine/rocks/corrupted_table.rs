@@ -7,7 +7,6 @@ use rocksdb::LiveFile;
 use skerry_proto::metapb::Region;
 
 use super::RocksEngine;
-use super::view::family_handle;
 use crate::engine::ColumnFamily;
 use crate::engine::keys::DataSpace;
 use crate::{Error, Result};
@@ -76,7 +75,7 @@ impl RocksEngine {
     /// Drops `table`. Older values of its keys may reappear, so the store must have given up all its replicas that
     /// overlap the table.
     pub fn drop_table(&self, table: &CorruptedTable) -> Result<()> {
-        let handle = family_handle(&self.database, table.family);
+        let handle = self.handle(table.family);
         self.database
             .delete_file_in_range_cf(handle, &table.first, &table.last)
             .map_err(|error| self.engine_error("dropping a table", error))?;

@@ -10,7 +10,6 @@
 //! * Like all compaction filters it ignores views, so an expired pair may vanish from one.
 
 use std::ffi::CStr;
-use std::fmt;
 use std::sync::Arc;
 
 use rocksdb::CompactionDecision;
@@ -30,29 +29,13 @@ pub struct RawExpiry {
     pub expiry_seconds: fn(&[u8]) -> Option<u64>,
 }
 
-impl fmt::Debug for RawExpiry {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("RawExpiry")
-    }
-}
-
 /// Creates one filter per compaction.
-pub(super) struct ExpiryFilterFactory {
-    expiry: RawExpiry,
-}
-
-impl ExpiryFilterFactory {
-    pub(super) fn new(expiry: RawExpiry) -> ExpiryFilterFactory {
-        ExpiryFilterFactory { expiry }
-    }
-}
-
-impl CompactionFilterFactory for ExpiryFilterFactory {
+impl CompactionFilterFactory for RawExpiry {
     type Filter = ExpiryFilter;
 
     fn create(&mut self, _: CompactionFilterContext) -> ExpiryFilter {
-        let now_seconds = self.expiry.clock.wall_ms() / 1000;
-        ExpiryFilter { now_seconds, expiry_seconds: self.expiry.expiry_seconds }
+        let now_seconds = self.clock.wall_ms() / 1000;
+        ExpiryFilter { now_seconds, expiry_seconds: self.expiry_seconds }
     }
 
     fn name(&self) -> &CStr {
@@ -61,7 +44,7 @@ impl CompactionFilterFactory for ExpiryFilterFactory {
 }
 
 /// The filter of one compaction.
-pub(super) struct ExpiryFilter {
+pub struct ExpiryFilter {
     /// The time at which the compaction started, in Unix seconds.
     now_seconds: u64,
     expiry_seconds: fn(&[u8]) -> Option<u64>,

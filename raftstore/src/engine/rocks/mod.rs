@@ -25,17 +25,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rocksdb::properties::{ESTIMATE_PENDING_COMPACTION_BYTES, PropName, num_files_at_level};
+use rocksdb::properties::{ESTIMATE_PENDING_COMPACTION_BYTES, num_files_at_level};
 use rocksdb::{
-    BottommostLevelCompaction, ColumnFamily as Handle, ColumnFamilyDescriptor, CompactOptions, DB,
-    ErrorKind, FlushOptions, LiveFile, Options, Range, ReadOptions, ReadTier, WriteOptions,
+    BottommostLevelCompaction, CStrLike, ColumnFamily as Handle, ColumnFamilyDescriptor,
+    CompactOptions, DB, ErrorKind, FlushOptions, LiveFile, Options, Range, ReadOptions, ReadTier,
+    WriteOptions,
 };
 
 pub use self::corrupted_table::CorruptedTable;
 pub use self::expiry::RawExpiry;
 pub use self::read_only::ReadOnlyEngine;
 pub use self::statistics::{FamilyStatistics, Statistics};
-use self::view::{CorruptionPolicy, OpenViews, RocksView, family_handle, get, int_property};
+use self::view::{CorruptionPolicy, OpenViews, RocksView, family_handle, get};
 use super::empty_ranges::EmptyRangeCache;
 use super::{
     ColumnFamily, Durability, Engine, KeyRange, Operation, TableWriter, View, WriteBatch,
@@ -156,7 +157,7 @@ impl RocksEngine {
         self.open_views.wait_until_empty(timeout)?;
         self.sync()?;
 
-        let handles = ColumnFamily::ALL.map(|family| family_handle(&self.database, family));
+        let handles = ColumnFamily::ALL.map(|family| self.handle(family));
         let handles: Vec<_> = handles.into_iter().chain(self.blob_sizes(blobs::FAMILY)).collect();
         self.database
             .flush_cfs_opt(&handles, &FlushOptions::default())
@@ -182,27 +183,22 @@ impl RocksEngine {
             let options = options::online(&config, family);
             let options = options.each_ref().map(|(name, value)| (*name, value.as_str()));
             self.database
-                .set_options_cf(family_handle(&self.database, family), &options)
+                .set_options_cf(self.handle(family), &options)
                 .map_err(|error| self.engine_error("changing options", error))?;
         }
         Ok(())
     }
 
-    /// Returns the engine's current statistics, for `/metrics`.
-    pub fn statistics(&self) -> Result<Statistics> {
-        statistics::collect(&self.database, &self.shared, self.open_views.count())
-    }
-
     /// Flushes a family's memtables to level 0.
     #[cfg(test)]
     pub(crate) fn flush(&self, family: ColumnFamily) {
-        self.database.flush_cf(family_handle(&self.database, family)).expect("flush");
+        self.database.flush_cf(self.handle(family)).expect("flush");
     }
 
     /// Compacts a whole family into the last level.
     #[cfg(test)]
     pub(crate) fn compact_fully(&self, family: ColumnFamily) {
-        let handle = family_handle(&self.database, family);
+        let handle = self.handle(family);
         let unbounded = None::<&[u8]>;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
@@ -222,15 +218,17 @@ impl RocksEngine {
         for operation in batch.operations() {
             match operation {
                 Operation::Put(family, key, value) => {
-                    target.put_cf(family_handle(&self.database, *family), key, value);
+                    target.put_cf(self.handle(*family), key, value);
                 }
                 Operation::Delete(family, key) => {
-                    target.delete_cf(family_handle(&self.database, *family), key);
+                    target.delete_cf(self.handle(*family), key);
                 }
                 Operation::DeleteRange(family, range) if !range.is_empty() => {
-                    let start = &range.start[..];
-                    let end = range.end_or_max();
-                    target.delete_range_cf(family_handle(&self.database, *family), start, end);
+                    target.delete_range_cf(
+                        self.handle(*family),
+                        &range.start[..],
+                        range.end_or_max(),
+                    );
                 }
                 // RocksDB refuses a reversed range.
                 Operation::DeleteRange(..) => {}
@@ -289,6 +287,16 @@ impl RocksEngine {
         self.database.compact_range_cf_opt(family, Some(first), Some(last), &options);
     }
 
+    fn handle(&self, family: ColumnFamily) -> &Handle {
+        family_handle(&self.database, family)
+    }
+
+    /// Reads an integer property of `family`. Returns 0 if RocksDB has no value for it.
+    fn property(&self, family: ColumnFamily, name: impl CStrLike) -> Result<u64> {
+        let value = self.database.property_int_value_cf(self.handle(family), name);
+        Ok(value.map_err(|error| self.engine_error("reading a property", error))?.unwrap_or(0))
+    }
+
     /// Lists the table files of all families.
     fn live_files(&self) -> Result<Vec<LiveFile>> {
         self.database.live_files().map_err(|error| self.engine_error("listing table files", error))
@@ -306,12 +314,7 @@ impl Engine for RocksEngine {
     }
 
     fn view(&self) -> Arc<dyn View> {
-        Arc::new(RocksView::new(
-            self.database.clone(),
-            self.open_views.clone(),
-            self.empty_ranges.for_view(),
-            self.corruption_policy,
-        ))
+        Arc::new(RocksView::new(self))
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
@@ -334,7 +337,7 @@ impl Engine for RocksEngine {
         let has_blobs = self.blob_sizes(family).is_some();
         planted_bug!(TableWithBlobsDropped, let has_blobs = false);
         if range.start[..] <= last[..] && !has_blobs {
-            let handle = family_handle(&self.database, family);
+            let handle = self.handle(family);
             self.database
                 .delete_file_in_range_cf(handle, &range.start[..], &last[..])
                 .map_err(|error| self.engine_error("dropping files of a range", error))?;
@@ -369,7 +372,7 @@ impl Engine for RocksEngine {
         }
 
         let _write_guard = self.empty_ranges.begin_ingest(family, ranges);
-        table::ingest(&self.database, family, tables)?;
+        table::ingest(self, family, tables)?;
 
         planted_bug!(IngestedBlobsNotSized, return Ok(()));
         for range in ranges {
@@ -379,23 +382,20 @@ impl Engine for RocksEngine {
     }
 
     fn is_behind_with_compaction(&self, family: ColumnFamily) -> Result<bool> {
-        let property = |name: &PropName| int_property(&self.database, family, name);
-
         // The limits are half of those at which RocksDB slows writes down. The file limit is still high enough to
         // trigger a compaction, or the engine would never catch up.
         let files_max = options::LEVEL0_SLOWDOWN_FILES.unsigned_abs() / 2;
         let pending_bytes_max = options::PENDING_COMPACTION_SLOWDOWN_SIZE.bytes() / 2;
-        Ok(property(&num_files_at_level(0))? >= u64::from(files_max)
-            || property(ESTIMATE_PENDING_COMPACTION_BYTES)? > pending_bytes_max)
+        Ok(self.property(family, &num_files_at_level(0))? >= u64::from(files_max)
+            || self.property(family, ESTIMATE_PENDING_COMPACTION_BYTES)? > pending_bytes_max)
     }
 
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        let table_bytes = self.size_in_tables(family_handle(&self.database, family), range);
-        Ok(table_bytes + self.blob_size(family, range)?)
+        Ok(self.size_without_blobs(family, range) + self.blob_size(family, range)?)
     }
 
     fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        self.size_in_memtables(family_handle(&self.database, family), range)
+        self.size_in_memtables(self.handle(family), range)
     }
 }
 

@@ -7,7 +7,7 @@ use rocksdb::{
 use skerry_base::config::ByteSize;
 
 use super::blobs;
-use super::expiry::{ExpiryFilterFactory, RawExpiry};
+use super::expiry::RawExpiry;
 use crate::config::{Compression, RocksConfig};
 use crate::engine::{ColumnFamily, TIMESTAMP_BYTES};
 
@@ -161,7 +161,7 @@ pub(super) fn family(
         set_blob_files(&mut options, config, shared);
     }
     if let (ColumnFamily::Raw, Some(expiry)) = (family, raw_expiry) {
-        options.set_compaction_filter_factory(ExpiryFilterFactory::new(expiry.clone()));
+        options.set_compaction_filter_factory(expiry.clone());
         options.set_periodic_compaction_seconds(RAW_PERIODIC_COMPACTION_SECONDS);
     }
     options

@@ -11,7 +11,6 @@ use rocksdb::LiveFile;
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
 
 use super::RocksEngine;
-use super::view::{family_handle, int_property};
 use crate::Result;
 use crate::engine::ColumnFamily;
 
@@ -33,7 +32,7 @@ impl RocksEngine {
         let Some((family, file)) = densest else { return self.flush_deletions() };
 
         let key = file.start_key.as_deref().unwrap_or_default();
-        self.compact(family_handle(&self.database, family), key, key);
+        self.compact(self.handle(family), key, key);
         Ok(true)
     }
 
@@ -41,9 +40,9 @@ impl RocksEngine {
     fn flush_deletions(&self) -> Result<bool> {
         let mut has_flushed = false;
         for family in ColumnFamily::DATA {
-            if int_property(&self.database, family, NUM_DELETES_ACTIVE_MEM_TABLE)? > 0 {
+            if self.property(family, NUM_DELETES_ACTIVE_MEM_TABLE)? > 0 {
                 self.database
-                    .flush_cf(family_handle(&self.database, family))
+                    .flush_cf(self.handle(family))
                     .map_err(|error| self.engine_error("flush", error))?;
                 has_flushed = true;
             }

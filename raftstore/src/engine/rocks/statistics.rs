@@ -1,15 +1,13 @@
 //! RocksDB statistics, for `/metrics` and for diagnosing slow writes.
 
-use rocksdb::DB;
 use rocksdb::properties::{
     ACTUAL_DELAYED_WRITE_RATE, BACKGROUND_ERRORS, CUR_SIZE_ALL_MEM_TABLES, ESTIMATE_NUM_KEYS,
     ESTIMATE_PENDING_COMPACTION_BYTES, IS_WRITE_STOPPED, NUM_RUNNING_COMPACTIONS,
     NUM_RUNNING_FLUSHES, PropName, TOTAL_SST_FILES_SIZE, num_files_at_level,
 };
 
+use super::RocksEngine;
 use super::blobs::LIVE_BLOB_FILES_SIZE;
-use super::options::SharedMemory;
-use super::view::int_property;
 use crate::Result;
 use crate::engine::ColumnFamily;
 
@@ -48,35 +46,37 @@ pub struct FamilyStatistics {
     pub estimated_keys: u64,
 }
 
-/// Reads the statistics of `database`. `views` is the number of its open views.
-pub(super) fn collect(database: &DB, shared: &SharedMemory, views: usize) -> Result<Statistics> {
-    let families = ColumnFamily::ALL.into_iter().map(|family| family_statistics(database, family));
-    // These properties describe the whole database, so any family returns them.
-    let property = |name: &PropName| int_property(database, ColumnFamily::Default, name);
+impl RocksEngine {
+    /// Returns the engine's current statistics, for `/metrics`.
+    pub fn statistics(&self) -> Result<Statistics> {
+        let families = ColumnFamily::ALL.into_iter().map(|family| self.family_statistics(family));
+        // These properties describe the whole database, so any family returns them.
+        let property = |name: &PropName| self.property(ColumnFamily::Default, name);
 
-    Ok(Statistics {
-        families: families.collect::<Result<_>>()?,
-        block_cache_bytes: shared.block_cache.get_usage() as u64,
-        write_buffers_bytes: shared.write_buffers.get_usage() as u64,
-        views: views as u64,
-        running_flushes: property(NUM_RUNNING_FLUSHES)?,
-        running_compactions: property(NUM_RUNNING_COMPACTIONS)?,
-        background_errors: property(BACKGROUND_ERRORS)?,
-        delayed_write_bytes_per_second: property(ACTUAL_DELAYED_WRITE_RATE)?,
-        write_stopped: property(IS_WRITE_STOPPED)? != 0,
-    })
-}
+        Ok(Statistics {
+            families: families.collect::<Result<_>>()?,
+            block_cache_bytes: self.shared.block_cache.get_usage() as u64,
+            write_buffers_bytes: self.shared.write_buffers.get_usage() as u64,
+            views: self.open_views.count() as u64,
+            running_flushes: property(NUM_RUNNING_FLUSHES)?,
+            running_compactions: property(NUM_RUNNING_COMPACTIONS)?,
+            background_errors: property(BACKGROUND_ERRORS)?,
+            delayed_write_bytes_per_second: property(ACTUAL_DELAYED_WRITE_RATE)?,
+            write_stopped: property(IS_WRITE_STOPPED)? != 0,
+        })
+    }
 
-fn family_statistics(database: &DB, family: ColumnFamily) -> Result<FamilyStatistics> {
-    let blob_bytes = int_property(database, family, LIVE_BLOB_FILES_SIZE)?;
-    let property = |name: &PropName| int_property(database, family, name);
+    fn family_statistics(&self, family: ColumnFamily) -> Result<FamilyStatistics> {
+        let blob_bytes = self.property(family, LIVE_BLOB_FILES_SIZE)?;
+        let property = |name: &PropName| self.property(family, name);
 
-    Ok(FamilyStatistics {
-        family,
-        memtable_bytes: property(CUR_SIZE_ALL_MEM_TABLES)?,
-        table_bytes: property(TOTAL_SST_FILES_SIZE)? + blob_bytes,
-        level0_files: property(&num_files_at_level(0))?,
-        pending_compaction_bytes: property(ESTIMATE_PENDING_COMPACTION_BYTES)?,
-        estimated_keys: property(ESTIMATE_NUM_KEYS)?,
-    })
+        Ok(FamilyStatistics {
+            family,
+            memtable_bytes: property(CUR_SIZE_ALL_MEM_TABLES)?,
+            table_bytes: property(TOTAL_SST_FILES_SIZE)? + blob_bytes,
+            level0_files: property(&num_files_at_level(0))?,
+            pending_compaction_bytes: property(ESTIMATE_PENDING_COMPACTION_BYTES)?,
+            estimated_keys: property(ESTIMATE_NUM_KEYS)?,
+        })
+    }
 }

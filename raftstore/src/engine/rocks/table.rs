@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use rocksdb::{DB, IngestExternalFileOptions, Options, SstFileWriter};
+use rocksdb::{IngestExternalFileOptions, Options, SstFileWriter};
 use self_cell::self_cell;
 
-use super::view::family_handle;
+use super::RocksEngine;
 use crate::engine::{ColumnFamily, KEYS_END, KeyRange, TableWriter, table_error};
 use crate::{Error, Result};
 
@@ -73,7 +73,7 @@ impl TableWriter for RocksTableWriter {
 
 /// Atomically adds table files to a family. The caller must sync the WAL first, or earlier writes could be lost while
 /// the tables survive.
-pub(super) fn ingest(database: &DB, family: ColumnFamily, tables: &[PathBuf]) -> Result<()> {
+pub(super) fn ingest(engine: &RocksEngine, family: ColumnFamily, tables: &[PathBuf]) -> Result<()> {
     let links: Vec<HardLink> =
         tables.iter().map(|table| HardLink::create(table)).collect::<Result<_>>()?;
     let paths: Vec<&Path> = links.iter().map(|link| link.path.as_path()).collect();
@@ -81,10 +81,10 @@ pub(super) fn ingest(database: &DB, family: ColumnFamily, tables: &[PathBuf]) ->
     let mut options = IngestExternalFileOptions::default();
     // RocksDB moves our links, which costs nothing, and the originals stay.
     options.set_move_files(true);
-    let handle = family_handle(database, family);
-    database
-        .ingest_external_file_cf_opts(handle, &options, paths)
-        .map_err(|error| Error::engine("ingest", database.path(), error))
+    engine
+        .database
+        .ingest_external_file_cf_opts(engine.handle(family), &options, paths)
+        .map_err(|error| engine.engine_error("ingest", error))
 }
 
 /// A hard link to a table file, for RocksDB to consume. Removed on drop if it still exists.

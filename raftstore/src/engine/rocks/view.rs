@@ -13,11 +13,12 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::{
-    CStrLike, ColumnFamily as Handle, DB, DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot,
+    ColumnFamily as Handle, DB, DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot,
 };
 use self_cell::self_cell;
 use skerry_base::time::fatal;
 
+use super::RocksEngine;
 use crate::corruption::raise_alarm;
 use crate::engine::empty_ranges::EmptyRangeView;
 use crate::engine::{ColumnFamily, Cursor, KeyRange, View, cache_only};
@@ -70,18 +71,6 @@ impl GetOptions {
 /// Returns RocksDB's handle for `family`.
 pub(super) fn family_handle(database: &DB, family: ColumnFamily) -> &Handle {
     database.cf_handle(family.name()).expect("every family was opened with the database")
-}
-
-/// Reads an integer property of `family`. Returns 0 if RocksDB has no value for it.
-pub(super) fn int_property(
-    database: &DB,
-    family: ColumnFamily,
-    name: impl CStrLike,
-) -> Result<u64> {
-    let value = database.property_int_value_cf(family_handle(database, family), name);
-    let value =
-        value.map_err(|error| Error::engine("reading a property", database.path(), error))?;
-    Ok(value.unwrap_or(0))
 }
 
 /// What a read does when a block fails its checksum.
@@ -158,18 +147,21 @@ pub(super) struct RocksView {
 
 impl RocksView {
     /// Takes a view. Registers it first, so that `close` cannot miss a view that is being created.
-    pub(super) fn new(
-        database: Arc<DB>,
-        open_views: Arc<OpenViews>,
-        empty_ranges: EmptyRangeView,
-        corruption: CorruptionPolicy,
-    ) -> RocksView {
+    pub(super) fn new(engine: &RocksEngine) -> RocksView {
+        let empty_ranges = engine.empty_ranges.for_view();
+        let open_views = engine.open_views.clone();
         let view_id = open_views.register();
-        let pinned = Pinned::new(database, |database| SnapshotReader {
+        let pinned = Pinned::new(engine.database.clone(), |database| SnapshotReader {
             snapshot: database.snapshot(),
             options: GetOptions::default(),
         });
-        RocksView { pinned, empty_ranges, open_views, view_id, corruption }
+        RocksView {
+            pinned,
+            empty_ranges,
+            open_views,
+            view_id,
+            corruption: engine.corruption_policy,
+        }
     }
 }
 
