@@ -49,10 +49,13 @@ impl Applier {
 
     /// Returns a result with the current state and no changes.
     pub(super) fn empty_result(&self) -> ApplyResult {
+        let Applier { serial, state, term, .. } = *self;
         ApplyResult {
-            state: self.state,
-            term: self.term,
-            ..ApplyResult::empty(self.region.region_id(), self.serial)
+            region_id: self.region.region_id(),
+            serial,
+            state,
+            term,
+            ..Default::default()
         }
     }
 

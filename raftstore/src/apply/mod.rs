@@ -32,7 +32,7 @@ use skerry_proto::watchpb::{Cursor, Position};
 
 use self::applier::Applier;
 use self::pending_replies::PendingReplies;
-use self::range_deletions::CostlyRanges;
+use self::range_deletions::{CostlyRanges, to_point_deletes};
 use crate::Result;
 use crate::engine::{ColumnFamily, Durability, Operation, WriteBatch, keys};
 use crate::message::credits::Credit;
@@ -45,7 +45,7 @@ use crate::planted::planted_bug;
 use crate::region::state::INITIAL_INDEX;
 use crate::region_map::{RegionMap, sorted_ids};
 use crate::shared::changes::ChangeLog;
-use crate::shared::replica_table::{ApplyUpdate, LastWriteIndexes, space_of};
+use crate::shared::replica_table::{ApplyUpdate, LastWriteIndexes, RegionVersion, space_of};
 use crate::shared::store_context::StoreContext;
 use crate::snapshot::SnapshotId;
 
@@ -285,21 +285,15 @@ impl ApplyWorker {
     }
 
     fn write_batch(&mut self) -> Result<()> {
-        if !self.batch.is_empty() {
-            let durability = if std::mem::take(&mut self.must_sync) {
-                Durability::Synced
-            } else {
-                Durability::Buffered
-            };
-            let batch = std::mem::take(&mut self.batch);
-            let batch = range_deletions::to_point_deletes(
-                &*self.context.engine,
-                batch,
-                &mut self.costly_ranges,
-            );
-            self.context.engine.write(batch, durability)?;
+        if self.batch.is_empty() {
+            return Ok(());
         }
-        Ok(())
+
+        let must_sync = std::mem::take(&mut self.must_sync);
+        let durability = if must_sync { Durability::Synced } else { Durability::Buffered };
+        let engine = &*self.context.engine;
+        let batch = std::mem::take(&mut self.batch);
+        engine.write(to_point_deletes(engine, batch, &mut self.costly_ranges), durability)
     }
 
     /// Publishes the entries of a batch that has been written, replies to clients and reports to raft workers.
@@ -366,7 +360,7 @@ impl ApplyWorker {
 
     /// Removes a replica's applier, abandons its proposals, and confirms the removal to the raft worker.
     fn remove(&mut self, region_id: RegionId, serial: PeerSerial, effects: &mut Effects) {
-        let mut report = ApplyResult::empty(region_id, serial);
+        let mut report = ApplyResult { region_id, serial, ..ApplyResult::default() };
         if self.appliers.get(&region_id).is_some_and(|applier| applier.serial == serial) {
             let applier = self.appliers.remove(&region_id).expect("the applier was just found");
             self.context.read_delegates.changes.unregister(region_id);
@@ -414,8 +408,7 @@ fn build_update(
         written: last_write_indexes,
         operations: published_operations,
         cached_bytes,
-        children: Vec::new(),
-        source: None,
+        ..ApplyUpdate::default()
     }
 }
 
@@ -438,7 +431,8 @@ fn record_moved_keys(changes: &ChangeLog, update: &mut ApplyUpdate, change: &Reg
                 && let Some(source) = &step.other
             {
                 changes.inherit(source.region_id(), region_id);
-                update.source = Some((source.id, source.epoch().version));
+                update.source =
+                    Some(RegionVersion { region_id: source.id, version: source.epoch().version });
             }
         }
         RegionChange::Membership { .. } | RegionChange::Compacted { .. } => {}

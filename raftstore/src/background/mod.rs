@@ -1,6 +1,6 @@
 //! The background worker does the slow work: it installs snapshots, clears abandoned ranges, runs split
-//! checks, truncates logs and removes old snapshot files. Results come back as messages. The [`SnapshotBuilder`]
-//! is a separate actor.
+//! checks, truncates logs and removes old snapshot files. Results come back as messages. The snapshot builder
+//! ([`build_snapshot`]) is a separate actor.
 //!
 //! **Invariants.**
 //!
@@ -20,7 +20,7 @@ use skerry_proto::metapb;
 use skerry_proto::types::RegionId;
 use slog::{debug, info};
 
-pub use self::builder::SnapshotBuilder;
+pub use self::builder::build_snapshot;
 use self::measurements::MeasurementQueue;
 use self::snapshot_gc::{SnapshotSweeper, discard_snapshot};
 use self::split_check::SplitCheck;
@@ -29,7 +29,7 @@ use crate::Result;
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, keys};
 use crate::message::effects::Effects;
-use crate::message::{BackgroundTask, LogTask, PeerSerial, SplitCheckKind, WorkerMessage};
+use crate::message::{BackgroundTask, LogTask, SplitCheckKind, WorkerMessage};
 use crate::planted::planted_bug;
 use crate::region::size::SizeEstimate;
 use crate::region::state::{normal_state, put_region_state, region_state};
@@ -43,13 +43,6 @@ mod split_check;
 
 /// Store ticks per background tick. Nothing here is urgent.
 pub const TICK_INTERVAL: u64 = 10;
-
-/// A request to delete a replica's log entries before `first_index`.
-struct LogTruncation {
-    region_id: RegionId,
-    serial: PeerSerial,
-    first_index: u64,
-}
 
 /// A store's background worker.
 pub struct BackgroundWorker {
@@ -88,7 +81,7 @@ impl BackgroundWorker {
                 BackgroundTask::Tick => {
                     effects.background.append(&mut self.postponed);
                     self.run_ordered_tasks(effects)?;
-                    self.snapshot_sweeper.tick(&self.context, TICK_INTERVAL);
+                    self.snapshot_sweeper.tick(&self.context);
                     self.purge_log(effects)?;
                     self.measurements.tick(&self.context, effects)?;
                 }
@@ -116,12 +109,18 @@ impl BackgroundWorker {
                     self.measurements.add(region, &self.context, effects)?;
                 }
                 BackgroundTask::CompactLog { region_id, serial, first } => {
-                    truncations.push(LogTruncation { region_id, serial, first_index: first });
+                    let operations = vec![LogOperation::CompactTo(region_id.get(), first)];
+                    truncations.push(LogTask::untracked(region_id, serial, operations));
                 }
             }
         }
 
-        self.truncate_logs(truncations, effects)
+        // One sync of the data engine serves all truncations (invariant 1).
+        if !truncations.is_empty() {
+            self.sync_data()?;
+            effects.log.extend(truncations);
+        }
+        Ok(())
     }
 
     /// Periodically frees log files, and asks the regions whose old entries pin files to compact their logs.
@@ -229,21 +228,6 @@ impl BackgroundWorker {
         planted_bug!(TruncatePastDurable, return Ok(()));
         self.context.engine.write(WriteBatch::new(), Durability::Synced)
     }
-
-    /// Truncates logs, after one sync of the data engine for all of them (invariant 1).
-    fn truncate_logs(&self, truncations: Vec<LogTruncation>, effects: &mut Effects) -> Result<()> {
-        if truncations.is_empty() {
-            return Ok(());
-        }
-
-        self.sync_data()?;
-        for LogTruncation { region_id, serial, first_index } in truncations {
-            let operations = vec![LogOperation::CompactTo(region_id.get(), first_index)];
-            let task = LogTask::new(region_id, serial, LogTask::UNTRACKED, operations);
-            effects.log.push(LogTask { must_sync: false, ..task });
-        }
-        Ok(())
-    }
 }
 
 /// Loads an accepted snapshot and marks the region as normal. Idempotent.
@@ -253,8 +237,7 @@ pub fn install_snapshot(
     region: &metapb::Region,
 ) -> Result<()> {
     let engine = context.engine.as_ref();
-    let directory = context.snapshots.directory();
-    snapshot::install(directory, id, region, engine)?;
+    snapshot::install(context.snapshots.directory(), id, region, engine)?;
     mark_installed(engine, region)
 }
 

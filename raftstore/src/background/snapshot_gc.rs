@@ -38,9 +38,9 @@ impl SnapshotSweeper {
         self.last_used_at.insert((id, Side::Sender), self.ticks);
     }
 
-    /// Advances by `ticks` and sweeps if due. Files that cannot be removed only cost space, and are retried next time.
-    pub(super) fn tick(&mut self, context: &StoreContext, ticks: u64) {
-        self.ticks += ticks;
+    /// Counts a background tick and sweeps if due. Files that cannot be removed only cost space until the next sweep.
+    pub(super) fn tick(&mut self, context: &StoreContext) {
+        self.ticks += super::TICK_INTERVAL;
 
         // An error can be ignored here, because the next sweep tries the same files and logs it.
         let _ = context.snapshots.gc_leftovers();

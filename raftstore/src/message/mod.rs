@@ -202,6 +202,13 @@ pub struct NewPeer {
     pub messages: Vec<RaftMessage>,
 }
 
+impl NewPeer {
+    /// A replica without a merge step or messages.
+    pub fn new(region: Arc<metapb::Region>, peer: metapb::Peer, origin: PeerOrigin) -> NewPeer {
+        NewPeer { region, peer, origin, merge: None, messages: Vec::new() }
+    }
+}
+
 /// Where a new replica comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerOrigin {
@@ -229,7 +236,7 @@ impl PeerOrigin {
 }
 
 /// Changes of one replica that the log writer makes durable, together with those of others.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct LogTask {
     pub region_id: RegionId,
     pub serial: PeerSerial,
@@ -244,9 +251,6 @@ pub struct LogTask {
 }
 
 impl LogTask {
-    /// The number of a task that no replica waits for. Replicas number their own tasks from 1.
-    pub const UNTRACKED: u64 = 0;
-
     /// A synced task without acknowledgements or credit.
     pub fn new(
         region_id: RegionId,
@@ -254,15 +258,16 @@ impl LogTask {
         number: u64,
         operations: Vec<LogOperation>,
     ) -> LogTask {
-        LogTask {
-            region_id,
-            serial,
-            number,
-            operations,
-            must_sync: true,
-            acknowledgements: Vec::new(),
-            credit: Credit::default(),
-        }
+        LogTask { region_id, serial, number, operations, must_sync: true, ..LogTask::default() }
+    }
+
+    /// An unsynced task that no replica waits for. Its number is 0, while replicas number their tasks from 1.
+    pub fn untracked(
+        region_id: RegionId,
+        serial: PeerSerial,
+        operations: Vec<LogOperation>,
+    ) -> LogTask {
+        LogTask { region_id, serial, operations, ..LogTask::default() }
     }
 }
 
@@ -373,7 +378,7 @@ impl Waiters {
 }
 
 /// An apply worker's result for one replica.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ApplyResult {
     pub region_id: RegionId,
     pub serial: PeerSerial,
@@ -393,20 +398,6 @@ impl ApplyResult {
     /// Whether the result does more than advance the applied index.
     pub fn is_significant(&self) -> bool {
         self.removed || !self.changes.is_empty()
-    }
-
-    /// An empty result, for a replica that has applied nothing.
-    pub fn empty(region_id: RegionId, serial: PeerSerial) -> ApplyResult {
-        ApplyResult {
-            region_id,
-            serial,
-            state: RaftApplyState::default(),
-            term: 0,
-            changes: Vec::new(),
-            written: DataAmount::default(),
-            has_deletes: false,
-            removed: false,
-        }
     }
 }
 

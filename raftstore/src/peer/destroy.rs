@@ -206,8 +206,11 @@ impl Peer {
         // Register the successors under the same lock, so that no cleanup mistakes their data for a leftover.
         if let DestroyPlan::Successors { regions, .. } = &mut self.lifecycle.plan {
             for region in std::mem::take(regions) {
-                meta.set_region(region.clone(), region.peers[0].peer_id());
-                effects.workers.push(create_peer_message(region));
+                let peer = region.peers[0];
+                meta.set_region(region.clone(), peer.peer_id());
+                let origin = PeerOrigin::Split { campaign: true, size: SizeEstimate::default() };
+                let new_peer = NewPeer::new(region, peer, origin);
+                effects.workers.push(WorkerMessage::Create(Box::new(new_peer)));
             }
         }
         drop(meta);
@@ -254,16 +257,4 @@ impl Peer {
             effects.orphaned.push(OrphanedPeer { region_id: self.region_id(), peer: self.peer });
         }
     }
-}
-
-/// The message that starts a new region whose states are on disk.
-fn create_peer_message(region: Arc<metapb::Region>) -> WorkerMessage {
-    let peer = region.peers[0];
-    WorkerMessage::Create(Box::new(NewPeer {
-        region,
-        peer,
-        origin: PeerOrigin::Split { campaign: true, size: SizeEstimate::default() },
-        merge: None,
-        messages: Vec::new(),
-    }))
 }

@@ -36,7 +36,7 @@ use std::sync::Arc;
 use raft::eraftpb::HardState;
 use raft::{RawNode, StateRole};
 use skerry_base::time::MonotonicTime;
-use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
+use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId, Term};
 use skerry_proto::{mergepb, metapb};
 use slog::{Drain as _, Level, LevelFilter, Logger, debug};
@@ -66,7 +66,7 @@ use crate::message::{
     ApplyMessage, ApplyRegistration, ApplyResult, BackgroundTask, Command, CommandKind, NewPeer,
     PeerOrigin, PeerSerial, RegionChange, RequestContext,
 };
-use crate::region::state::conf_state;
+use crate::region::state::{StoredApplyState, conf_state};
 use crate::shared::store_context::StoreContext;
 
 mod absent;
@@ -180,20 +180,20 @@ pub struct PeerStatus {
 impl Peer {
     /// Creates a replica. `applied` is its apply state in the data engine. `split_hard_state` is the hard state of a
     /// replica just created by a split, which is still being written.
-    pub fn new(
+    pub(crate) fn new(
         store_context: &StoreContext,
         serial: PeerSerial,
         new: &NewPeer,
-        (applied, applied_term): (RaftApplyState, u64),
+        applied: StoredApplyState,
         split_hard_state: Option<HardState>,
         effects: &mut Effects,
     ) -> Result<Peer> {
         let engine = store_context.log.clone();
         let cache = EntryCache::new(&store_context.counters);
         let region_id = new.region.region_id();
-        let log = ReplicaLog::open(region_id, engine, &applied, split_hard_state, cache)?;
+        let log = ReplicaLog::open(region_id, engine, &applied.state, split_hard_state, cache)?;
         let storage = PeerStorage::new(new.region.clone(), log, store_context.credits.clone());
-        let raft_group = new_raft_group(store_context, new, storage, applied.applied_index)?;
+        let raft_group = new_raft_group(store_context, new, storage, applied.state.applied_index)?;
 
         let mut peer = Peer {
             store_context: store_context.clone(),
@@ -209,7 +209,7 @@ impl Peer {
             proposals: Proposals::default(),
             reads: Reads::default(),
             unpersisted: Unpersisted::default(),
-            apply: ApplyProgress::new(applied, applied_term),
+            apply: ApplyProgress::new(applied.state, applied.term),
             log_retention: LogRetention::default(),
             installing: None,
             size: RegionSize::new(new.origin.size_estimate()),
@@ -231,10 +231,6 @@ impl Peer {
 
     pub fn region_id(&self) -> RegionId {
         self.region().region_id()
-    }
-
-    pub fn peer(&self) -> metapb::Peer {
-        self.peer
     }
 
     pub fn serial(&self) -> PeerSerial {

@@ -154,13 +154,8 @@ impl Peer {
 
         for child in created {
             let peer = *child.peer_on_store(store).expect("children have the parent's stores");
-            effects.workers.push(WorkerMessage::Create(Box::new(NewPeer {
-                region: child.clone(),
-                peer,
-                origin: PeerOrigin::Split { campaign, size },
-                merge: None,
-                messages: Vec::new(),
-            })));
+            let new_peer = NewPeer::new(child.clone(), peer, PeerOrigin::Split { campaign, size });
+            effects.workers.push(WorkerMessage::Create(Box::new(new_peer)));
         }
         for child in skipped {
             effects.background.push(BackgroundTask::CleanRange { range: child.bounds().into() });

@@ -27,6 +27,13 @@ pub(crate) const INITIAL_INDEX: u64 = 5;
 /// The term at [`INITIAL_INDEX`].
 pub(crate) const INITIAL_TERM: u64 = 5;
 
+/// A replica's apply state in the data engine, and the term of its last applied entry.
+#[derive(Default)]
+pub(crate) struct StoredApplyState {
+    pub(crate) state: RaftApplyState,
+    pub(crate) term: u64,
+}
+
 /// The apply state of a region that was bootstrapped or split off just now.
 pub(crate) fn initial_apply_state() -> RaftApplyState {
     let truncated = RaftTruncatedState { index: INITIAL_INDEX, term: INITIAL_TERM };

@@ -99,8 +99,22 @@ pub struct ApplyUpdate {
     pub cached_bytes: Option<usize>,
     /// The first log positions of the regions that the entry splits off.
     pub children: Vec<Cursor>,
-    /// The id and version of the region that the entry merges into this one.
-    pub source: Option<(u64, u64)>,
+    /// The region that the entry merges into this one.
+    pub source: Option<RegionVersion>,
+}
+
+/// One version of a region, which a split or a merge ends.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RegionVersion {
+    pub region_id: u64,
+    pub version: u64,
+}
+
+/// Identifies an entry among the logs of all regions.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct EntryId {
+    region_id: u64,
+    index: u64,
 }
 
 /// Returns the space whose watches an operation concerns.
@@ -141,12 +155,12 @@ struct State {
     changed_leaders: BTreeSet<RegionId>,
     /// The task that waits in [`ReplicaTable::poll_changed_leaders`].
     waker: Option<Waker>,
-    /// The entries that leaders have recently applied, by region id and index.
-    cache: FifoCache<Operations>,
+    /// The entries that leaders have recently applied.
+    cache: FifoCache<EntryId, Operations>,
     /// How many entries leaders have applied since the last [`ReplicaTable::take_entries`].
     unread_entries: usize,
-    /// Recent splits and merges, by region id and the version that they ended.
-    transitions: FifoCache<RegionTransition>,
+    /// Recent splits and merges, by the version that they ended.
+    transitions: FifoCache<RegionVersion, RegionTransition>,
 }
 
 impl ReplicaTable {
@@ -201,12 +215,13 @@ impl ReplicaTable {
 
     /// Returns the transition that ended the region version of `position`, if there was one and it is still cached.
     pub fn transition(&self, position: &Position) -> Option<RegionTransition> {
-        self.state.lock().transitions.values.get(&(position.region_id, position.version)).cloned()
+        let ended = RegionVersion { region_id: position.region_id, version: position.version };
+        self.state.lock().transitions.values.get(&ended).cloned()
     }
 
     /// Returns the operations of an applied entry, if it is in the cache.
     pub(crate) fn cached(&self, region_id: u64, index: u64) -> Option<Operations> {
-        self.state.lock().cache.values.get(&(region_id, index)).cloned()
+        self.state.lock().cache.values.get(&EntryId { region_id, index }).cloned()
     }
 
     /// Returns the replicas whose term or epoch has changed since the last call.
@@ -357,12 +372,8 @@ impl State {
                 let source_transition = RegionTransition { written: [0; 4], ..transition.clone() };
                 self.transitions.push(source, size, source_transition, SUCCESSORS_MAX);
             }
-            self.transitions.push(
-                (region.id, former_epoch.version),
-                size,
-                transition,
-                SUCCESSORS_MAX,
-            );
+            let ended = RegionVersion { region_id: region.id, version: former_epoch.version };
+            self.transitions.push(ended, size, transition, SUCCESSORS_MAX);
         }
 
         let written = std::array::from_fn(|space| written[space].max(applied.written[space]));
@@ -379,7 +390,8 @@ impl State {
 
         if let Some(entry_bytes) = cached_bytes {
             let bytes = entry_bytes + OPERATION_BYTES * (1 + operations.len());
-            self.cache.push((id.get(), index), bytes, operations.into(), CACHE_BYTES_MAX);
+            let entry = EntryId { region_id: id.get(), index };
+            self.cache.push(entry, bytes, operations.into(), CACHE_BYTES_MAX);
         } else {
             // The store is not watched, so free the cache.
             self.cache = FifoCache::default();
@@ -391,15 +403,15 @@ impl State {
 
 /// A map of limited total size that evicts its oldest values first.
 #[derive(Default)]
-struct FifoCache<T> {
-    values: BTreeMap<(u64, u64), T>,
+struct FifoCache<K, T> {
+    values: BTreeMap<K, T>,
     /// The key and size of each value, oldest first.
-    order: VecDeque<((u64, u64), usize)>,
+    order: VecDeque<(K, usize)>,
     size: usize,
 }
 
-impl<T> FifoCache<T> {
-    fn push(&mut self, key: (u64, u64), size: usize, value: T, size_max: usize) {
+impl<K: Copy + Ord, T> FifoCache<K, T> {
+    fn push(&mut self, key: K, size: usize, value: T, size_max: usize) {
         self.values.insert(key, value);
         self.order.push_back((key, size));
         self.size += size;

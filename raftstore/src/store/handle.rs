@@ -176,12 +176,9 @@ impl StoreHandle {
             return;
         }
 
-        let size = SizeEstimate::default();
-        self.router.background.push([BackgroundTask::CheckSplit {
-            region,
-            kind: SplitCheckKind::Halve,
-            size,
-        }]);
+        let kind = SplitCheckKind::Halve;
+        let task = BackgroundTask::CheckSplit { region, kind, size: SizeEstimate::default() };
+        self.router.background.push([task]);
     }
 
     /// Makes the leaders on this store report to the scheduler, at a pace that the scheduler can handle.

@@ -344,9 +344,7 @@ impl<T> Inbox<T> {
 
     /// Takes the remaining messages after the owner has stopped.
     pub(super) fn drain(&self) -> Vec<T> {
-        let mut state = self.state.lock();
-        state.bytes = 0;
-        state.messages.drain(..).map(|(message, _)| message).collect()
+        self.take_now(usize::MAX)
     }
 }
 

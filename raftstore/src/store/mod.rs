@@ -17,7 +17,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crossbeam_channel::{Sender, bounded};
-use parking_lot::Mutex;
 use skerry_base::time::Clock;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::StoreId;
@@ -32,7 +31,7 @@ use self::router::Router;
 pub use self::snapshot_precheck::SnapshotPrecheck;
 use self::store_worker::StoreWorker;
 use crate::apply::ApplyWorker;
-use crate::background::{BackgroundWorker, SnapshotBuilder};
+use crate::background::{BackgroundWorker, build_snapshot};
 use crate::config::RaftConfig;
 use crate::engine::Engine;
 use crate::engine::log::LogEngine;
@@ -44,8 +43,6 @@ use crate::region::policy::RegionPolicies;
 use crate::shared::disk_health::DiskHealth;
 use crate::shared::disk_space::DiskSpace;
 use crate::shared::liveness::StoreLiveness;
-use crate::shared::local_reader::ReadDelegates;
-use crate::shared::meta::StoreMeta;
 use crate::shared::store_context::StoreContext;
 use crate::{Result, snapshot};
 
@@ -119,13 +116,8 @@ impl Store {
         let start = StartRecord::next(options.engine.as_ref(), config.election_ms())?;
         let incarnation = start.incarnation;
         let now = options.clock.monotonic();
-        let liveness = StoreLiveness::new(
-            options.store_id,
-            incarnation,
-            &config,
-            now,
-            start.earlier_support(),
-        );
+        let support = start.earlier_support();
+        let liveness = StoreLiveness::new(options.store_id, incarnation, &config, now, support);
         let snapshots = snapshot::SnapManager::open(&options.snapshots, snapshot_limits(&config))?;
         let rate = config.snapshot_bytes_per_second.bytes();
         let snapshot_rates = snapshot::RateLimits::new(&options.clock, rate);
@@ -142,8 +134,8 @@ impl Store {
             config: Arc::new(config),
             engine: options.engine,
             log: options.log,
-            meta: Arc::new(Mutex::new(StoreMeta::default())),
-            read_delegates: Arc::new(ReadDelegates::default()),
+            meta: Arc::default(),
+            read_delegates: Arc::default(),
             replicas: Arc::default(),
             policies: options.policies,
             published: Arc::default(),
@@ -247,8 +239,7 @@ impl Store {
             Actor::Builder => {
                 for task in router.snapshot_builds.take_now(1) {
                     // Without a thread of its own, the builder does not pause for the rate limit.
-                    let builder = SnapshotBuilder::new(&router.store_context);
-                    builder.build(task, &mut |_| {}, &mut effects);
+                    build_snapshot(&router.store_context, task, &mut |_| {}, &mut effects);
                 }
             }
         }

@@ -1,14 +1,13 @@
 //! Buffers the output of a store that runs without threads, until its driver collects it.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use skerry_proto::raft_serverpb::RaftMessage;
 
 use crate::message::effects::{AskSplit, OrphanedPeer, RegionReport};
 use crate::message::external::{ReportSink, Transport};
 
 /// Stands in for the network and the scheduler, and keeps everything that is sent to them.
-#[derive(Default)]
-pub(super) struct Outbox(Mutex<Output>);
+pub(super) type Outbox = Mutex<Output>;
 
 /// The messages and requests that the driver has not collected yet.
 #[derive(Default)]
@@ -17,12 +16,6 @@ pub(super) struct Output {
     pub(super) reports: Vec<RegionReport>,
     pub(super) split_requests: Vec<AskSplit>,
     pub(super) orphaned: Vec<OrphanedPeer>,
-}
-
-impl Outbox {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Output> {
-        self.0.lock()
-    }
 }
 
 impl Transport for Outbox {

@@ -43,8 +43,8 @@ use crate::message::{
 use crate::peer::{Peer, PeerStatus, release_for};
 use crate::planted::planted_bug;
 use crate::region::state::{
-    INITIAL_INDEX, INITIAL_TERM, hard_state, initial_apply_state, initial_hard_state, local_state,
-    newest_commit,
+    INITIAL_INDEX, INITIAL_TERM, StoredApplyState, hard_state, initial_apply_state,
+    initial_hard_state, local_state, newest_commit,
 };
 use crate::shared::disk_health::{ProgressMonitor, is_slow};
 use crate::shared::store_context::{StoreContext, StoreCounters};
@@ -74,7 +74,6 @@ pub(super) struct RaftWorker {
     disk_usage: DiskUsage,
     /// Serials are unique across workers: each of n workers takes every n-th number.
     next_serial: u64,
-    serial_step: u64,
 }
 
 impl RaftWorker {
@@ -100,7 +99,6 @@ impl RaftWorker {
             is_disk_hung: false,
             disk_usage: DiskUsage::Enough,
             next_serial: index as u64 + 1,
-            serial_step: store_context.config.workers as u64,
         }
     }
 
@@ -565,7 +563,7 @@ impl RaftWorker {
 
         let applied = self.stored_apply_state(&new_peer)?;
         let serial = PeerSerial(self.next_serial);
-        self.next_serial += self.serial_step;
+        self.next_serial += self.store_context.config.workers as u64;
         let child_hard_state = match new_peer.origin {
             PeerOrigin::Split { .. } => {
                 Some(self.init_child_log(&new_peer, serial, &former_state, effects)?)
@@ -608,23 +606,22 @@ impl RaftWorker {
 
         let state = initial_hard_state(&newest);
         let operation = LogOperation::State(region_id.get(), local_state(&state, INITIAL_INDEX));
-        let task = LogTask::new(region_id, serial, LogTask::UNTRACKED, vec![operation]);
-        effects.log.push(LogTask { must_sync: false, ..task });
+        effects.log.push(LogTask::untracked(region_id, serial, vec![operation]));
         Ok(state)
     }
 
     /// Returns the apply state that a new replica starts from, and the term of its last applied entry.
-    fn stored_apply_state(&self, new_peer: &NewPeer) -> Result<(RaftApplyState, u64)> {
+    fn stored_apply_state(&self, new_peer: &NewPeer) -> Result<StoredApplyState> {
         // An uninitialised replica has applied nothing.
         if new_peer.region.peers.is_empty() {
-            return Ok((RaftApplyState::default(), 0));
+            return Ok(StoredApplyState::default());
         }
 
         if matches!(new_peer.origin, PeerOrigin::Split { .. }) {
             let newest_commit =
                 newest_commit(&*self.store_context.engine, new_peer.region.region_id())?;
             let state = RaftApplyState { newest_commit, ..initial_apply_state() };
-            return Ok((state, INITIAL_TERM));
+            return Ok(StoredApplyState { state, term: INITIAL_TERM });
         }
 
         super::recover::stored_apply_state(&self.store_context, new_peer.region.region_id())
@@ -665,13 +662,6 @@ pub(super) fn refuse(kind: CommandKind, refusal: Refusal) {
         CommandKind::Write { reply, .. } => reply.refuse(refusal),
         CommandKind::Read { reply, .. } => reply.refuse(refusal),
         CommandKind::Admin { reply, .. } => reply.refuse(refusal),
-    }
-}
-
-/// Discards a message left in a queue at shutdown, refusing it if it is a command.
-pub(super) fn refuse_command(message: WorkerMessage) {
-    if let WorkerMessage::Command(command) = message {
-        refuse(command.kind, Refusal::Busy("the store is stopping"));
     }
 }
 

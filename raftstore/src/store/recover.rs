@@ -25,7 +25,7 @@ use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, keys};
 use crate::message::{NewPeer, PeerOrigin};
 use crate::planted::planted_bug;
-use crate::region::state::hard_state;
+use crate::region::state::{StoredApplyState, hard_state};
 use crate::shared::store_context::StoreContext;
 use crate::snapshot::{Side, SnapshotId};
 use crate::{Error, Result};
@@ -76,14 +76,14 @@ pub(crate) fn recover(store_context: &StoreContext) -> Result<Vec<NewPeer>> {
             PeerState::Tombstone => clean_up_tombstone(store_context, &region)?,
             // Installing such a snapshot may take minutes, and the other regions must not wait for it.
             PeerState::Applying if policy.installs_snapshots_in_background => {
-                let (applied, _) = stored_apply_state(store_context, region.region_id())?;
-                restore_raft_state(store_context, region.region_id(), applied.applied_index)?;
+                restore_raft_state(store_context, region.region_id())?;
                 let replica = new_peer(store_context, region, state.merge)?;
                 store_context.meta.lock().accept_snapshot(replica.region.clone());
                 peers.push(replica);
             }
             PeerState::Applying => {
-                reinstall_snapshot(store_context, &region)?;
+                let id = restore_raft_state(store_context, region.region_id())?;
+                install_snapshot(store_context, id, &region)?;
                 peers.push(new_peer(store_context, region, state.merge)?);
             }
             PeerState::Normal => peers.push(new_peer(store_context, region, state.merge)?),
@@ -140,13 +140,7 @@ fn new_peer(
     })?;
 
     planted_bug!(FreezeForgotten, let merge = None);
-    Ok(NewPeer {
-        region: Arc::new(region),
-        peer,
-        origin: PeerOrigin::Disk,
-        merge,
-        messages: Vec::new(),
-    })
+    Ok(NewPeer { merge, ..NewPeer::new(Arc::new(region), peer, PeerOrigin::Disk) })
 }
 
 /// Deletes any apply state and log that a crash left behind after the tombstone was written.
@@ -167,22 +161,17 @@ fn clean_up_tombstone(store_context: &StoreContext, region: &metapb::Region) -> 
     Ok(())
 }
 
-/// Installs a snapshot that was accepted but not fully installed before a crash.
-fn reinstall_snapshot(store_context: &StoreContext, region: &metapb::Region) -> Result<()> {
-    let region_id = region.region_id();
-    let (applied, _) = stored_apply_state(store_context, region_id)?;
-    restore_raft_state(store_context, region_id, applied.applied_index)?;
-
+/// Resets the log to the accepted snapshot's raft state, unless that was already done. Returns the snapshot's id.
+fn restore_raft_state(store_context: &StoreContext, region_id: RegionId) -> Result<SnapshotId> {
+    let applied = stored_apply_state(store_context, region_id)?.state;
     let truncated = applied.truncated_state.unwrap_or_default();
-    let id = SnapshotId { region_id: region.id, term: truncated.term, index: truncated.index };
-    install_snapshot(store_context, id, region)
-}
+    let id =
+        SnapshotId { region_id: region_id.get(), term: truncated.term, index: truncated.index };
+    let index = applied.applied_index;
 
-/// Resets the log to the accepted snapshot's raft state, unless that was already done.
-fn restore_raft_state(store_context: &StoreContext, region_id: RegionId, index: u64) -> Result<()> {
     // The data engine keeps a copy of the raft state, for a crash before the log is replaced.
     let copy = store_context.engine.get(RAFT, &keys::snapshot_raft_state(region_id.get()))?;
-    let Some(copy) = copy else { return Ok(()) };
+    let Some(copy) = copy else { return Ok(id) };
     let copy = RaftLocalState::decode(copy).map_err(|error| {
         Error::corrupted_record(format!("the raft state of {region_id}'s snapshot"), error)
     })?;
@@ -194,31 +183,26 @@ fn restore_raft_state(store_context: &StoreContext, region_id: RegionId, index: 
             let copy_term = hard_state(region_id, &copy)?.term;
             stored.last_index >= index
                 && log_term >= copy_term
-                && log_begins_at(store_context, region_id, index)?
+                && store_context
+                    .log
+                    .bounds(region_id.get())?
+                    .is_none_or(|bounds| bounds.first > index)
         }
         None => false,
     };
-    if is_log_replaced {
-        return Ok(());
+    if !is_log_replaced {
+        let batch =
+            vec![LogOperation::Clean(region_id.get()), LogOperation::State(region_id.get(), copy)];
+        store_context.log.write(batch, Durability::Synced)?;
     }
-
-    let batch =
-        vec![LogOperation::Clean(region_id.get()), LogOperation::State(region_id.get(), copy)];
-    store_context.log.write(batch, Durability::Synced)?;
-    Ok(())
-}
-
-/// Whether the log holds no entry at or below the snapshot's `index`.
-fn log_begins_at(store_context: &StoreContext, region_id: RegionId, index: u64) -> Result<bool> {
-    let bounds = store_context.log.bounds(region_id.get())?;
-    Ok(bounds.is_none_or(|bounds| bounds.first > index))
+    Ok(id)
 }
 
 /// Returns a region's apply state and the term of its last applied entry.
 pub(crate) fn stored_apply_state(
     store_context: &StoreContext,
     region_id: RegionId,
-) -> Result<(RaftApplyState, u64)> {
+) -> Result<StoredApplyState> {
     let stored = store_context.engine.get(RAFT, &keys::apply_state(region_id.get()))?;
     let corrupted =
         |reason: &str| Error::corrupted_record(format!("the apply state of {region_id}"), reason);
@@ -230,5 +214,5 @@ pub(crate) fn stored_apply_state(
         Some(entry) => entry.term,
         None => truncated.term,
     };
-    Ok((state, term))
+    Ok(StoredApplyState { state, term })
 }

@@ -122,8 +122,8 @@ fn describe(store_context: &StoreContext, stored: RegionLocalState) -> Result<Re
         return Ok(replica);
     }
 
-    let (applied, applied_term) = match stored_apply_state(store_context, region_id) {
-        Ok(state_and_term) => state_and_term,
+    let applied = match stored_apply_state(store_context, region_id) {
+        Ok(applied) => applied,
         // The replica may have been destroyed since its region state was read.
         Err(error) => match region_state(&*store_context.engine, region_id)? {
             Some(current) if current.state() == PeerState::Tombstone => {
@@ -135,12 +135,12 @@ fn describe(store_context: &StoreContext, stored: RegionLocalState) -> Result<Re
 
     let last_log_index =
         store_context.log.state(region_id.get())?.map_or(0, |state| state.last_index);
-    let last_index = last_log_index.max(applied.applied_index);
+    let last_index = last_log_index.max(applied.state.applied_index);
     let last_entry = store_context.log.entry(region_id.get(), last_index)?;
     Ok(Replica {
-        applied_index: applied.applied_index,
+        applied_index: applied.state.applied_index,
         last_index,
-        last_term: last_entry.map_or(applied_term, |entry| entry.term),
+        last_term: last_entry.map_or(applied.term, |entry| entry.term),
         leads: store_context.read_delegates.get(region_id).is_some(),
         ..replica
     })
@@ -172,9 +172,7 @@ fn create_empty(
     }
     super::bootstrap::write(&*store_context.engine, &*store_context.log, &region, batch)?;
 
-    let new_peer =
-        NewPeer { region, peer, origin: PeerOrigin::Disk, merge: None, messages: Vec::new() };
-    Ok(Some(WorkerMessage::Create(Box::new(new_peer))))
+    Ok(Some(WorkerMessage::Create(Box::new(NewPeer::new(region, peer, PeerOrigin::Disk)))))
 }
 
 /// Marks a tombstone's region as gone. If a lost store comes back, its replica is destroyed once it contacts this one.

@@ -23,6 +23,7 @@ use crate::config::RawBoundaries;
 use crate::corruption::Alarm;
 use crate::message::effects::Effects;
 use crate::message::external::{ReportSink, Transport};
+use crate::message::reply::Refusal;
 use crate::message::{
     ApplyMessage, ApplyResult, BackgroundTask, LogTask, Persisted, SnapshotBuildTask, StoreMessage,
     WorkerMessage,
@@ -265,7 +266,9 @@ impl Router {
     /// Refuses or abandons the requests still queued after the actors have stopped.
     pub(super) fn refuse_all(&self) {
         for message in self.workers.iter().flat_map(Inbox::drain) {
-            raft_worker::refuse_command(message);
+            if let WorkerMessage::Command(command) = message {
+                raft_worker::refuse(command.kind, Refusal::Busy("the store is stopping"));
+            }
         }
         for message in self.appliers.iter().flat_map(Inbox::drain) {
             apply::abandon(message);

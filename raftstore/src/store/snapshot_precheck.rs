@@ -54,7 +54,7 @@ pub(super) fn precheck(
         return Ok(SnapshotPrecheck::Needed);
     }
 
-    let (applied, _) = stored_apply_state(store_context, region_id)?;
+    let applied = stored_apply_state(store_context, region_id)?.state;
     if message.get_snapshot().get_metadata().index <= applied.applied_index {
         Ok(SnapshotPrecheck::AlreadyApplied)
     } else {

@@ -69,7 +69,10 @@ impl StoreWorker {
         // A stored state means that the region had a replica here, or that one is about to start.
         if let Some(state) = region_state(&*self.store_context.engine, region_id)? {
             if state.is_region_gone {
-                reply_region_gone(&message, from, to, effects);
+                if !message.is_tombstone {
+                    let tombstone = tombstone_for(from, &message, to, Default::default());
+                    effects.send.push(RaftMessage { is_region_gone: true, ..tombstone });
+                }
                 return Ok(());
             }
             if state.state() != PeerState::Tombstone {
@@ -161,26 +164,9 @@ impl StoreWorker {
         drop(meta);
 
         let region = metapb::Region { id: message.region_id, ..metapb::Region::default() };
-        effects.workers.push(WorkerMessage::Create(Box::new(NewPeer {
-            region: Arc::new(region),
-            peer: to,
-            origin: PeerOrigin::Message,
-            merge: None,
-            messages: vec![message],
-        })));
-    }
-}
-
-/// Sends a tombstone to the sender of a message for a region that no longer exists.
-fn reply_region_gone(
-    message: &RaftMessage,
-    from: metapb::Peer,
-    to: metapb::Peer,
-    effects: &mut Effects,
-) {
-    if !message.is_tombstone {
-        let tombstone = tombstone_for(from, message, to, metapb::RegionEpoch::default());
-        effects.send.push(RaftMessage { is_region_gone: true, ..tombstone });
+        let mut new_peer = NewPeer::new(Arc::new(region), to, PeerOrigin::Message);
+        new_peer.messages.push(message);
+        effects.workers.push(WorkerMessage::Create(Box::new(new_peer)));
     }
 }
 

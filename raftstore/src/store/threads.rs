@@ -41,7 +41,7 @@ use super::store_worker::StoreWorker;
 use super::watchdog::Watchdog;
 use super::{Store, log_writer};
 use crate::apply::ApplyWorker;
-use crate::background::{BackgroundWorker, SnapshotBuilder};
+use crate::background::{BackgroundWorker, build_snapshot};
 use crate::corruption;
 use crate::message::effects::Effects;
 use crate::message::external::{ReportSink, Transport};
@@ -264,7 +264,6 @@ impl Router {
     /// Runs the only actor that may sleep during a round, to rate-limit building a snapshot. Stopping the store
     /// interrupts the sleep.
     fn run_builder(&self) {
-        let builder = SnapshotBuilder::new(&self.store_context);
         let mut pause = |wait| {
             // Nothing is ever received: this sleeps until the timeout, or until the store stops.
             let _ = self.stopping.recv_timeout(wait);
@@ -273,7 +272,7 @@ impl Router {
         self.serve(&self.snapshot_builds, 1, |tasks| {
             self.run_turn(|effects| {
                 for task in tasks {
-                    builder.build(task, &mut pause, effects);
+                    build_snapshot(&self.store_context, task, &mut pause, effects);
                 }
                 Ok(())
             })

@@ -17,8 +17,8 @@ const POINTS_MAX: usize = 1024;
 #[derive(Default)]
 pub(super) struct SizeDistribution {
     /// The points, sorted by key.
-    points: Vec<SizePoint>,
-    total: DataAmount,
+    pub(super) points: Vec<SizePoint>,
+    pub(super) total: DataAmount,
     /// The minimum bytes between two points.
     spacing: u64,
 }
@@ -62,15 +62,6 @@ impl SizeDistribution {
         if self.points.len() > POINTS_MAX {
             self.downsample();
         }
-    }
-
-    /// Returns the points, sorted by key.
-    pub(super) fn points(&self) -> &[SizePoint] {
-        &self.points
-    }
-
-    pub(super) fn total(&self) -> DataAmount {
-        self.total
     }
 
     /// Widens the spacing, and removes the points that are now too close to their predecessor.

@@ -149,7 +149,7 @@ impl SplitCheck<'_> {
             if is_by_record_count { region_size.commit_records } else { region_size.bytes }
         };
         let heaviest =
-            distributions.into_iter().max_by_key(|(_, distribution)| weigh(distribution.total()));
+            distributions.into_iter().max_by_key(|(_, distribution)| weigh(distribution.total));
         let Some((family_range, distribution)) = heaviest else {
             return Ok((Vec::new(), size));
         };
@@ -162,7 +162,7 @@ impl SplitCheck<'_> {
             total.bytes / config.split_size.bytes()
         };
         let parts = parts.clamp(2, PARTS_MAX);
-        let step = (weigh(distribution.total()) / parts).max(1);
+        let step = (weigh(distribution.total) / parts).max(1);
 
         // Transactional clients cannot scan across a raw boundary. Halving a small region is not worth that, unless it
         // already has such a boundary.
@@ -214,7 +214,7 @@ impl SplitCheck<'_> {
         let may_be_raw = may_be_raw && family_range.family == ColumnFamily::Raw;
         let mut cursor = view.uncached_cursor(family_range.family, &family_range.range)?;
 
-        for point in distribution.points() {
+        for point in &distribution.points {
             let weight = weigh(point.size_before);
             if keys.len() == count_max {
                 break;
@@ -248,11 +248,11 @@ pub fn live_bytes(engine: &dyn Engine, family: ColumnFamily, range: &KeyRange) -
     let distribution =
         size_distribution(engine, engine.view().as_ref(), &family_range, table_bytes)?;
     if table_bytes < SAMPLED_TABLE_BYTES {
-        return Ok(distribution.total().bytes);
+        return Ok(distribution.total.bytes);
     }
 
-    let points = distribution.points();
-    let ends = points.iter().skip(1).map(|point| point.size_before).chain([distribution.total()]);
+    let points = &distribution.points;
+    let ends = points.iter().skip(1).map(|point| point.size_before).chain([distribution.total]);
     let mut part_sizes: Vec<_> =
         points.iter().zip(ends).map(|(start, end)| end.bytes - start.size_before.bytes).collect();
     part_sizes.sort_unstable();
@@ -283,7 +283,7 @@ fn size_distribution(
 fn total_size(distributions: &[(FamilyRange, SizeDistribution)]) -> DataAmount {
     distributions
         .iter()
-        .fold(DataAmount::default(), |sum, (_, distribution)| sum + distribution.total())
+        .fold(DataAmount::default(), |sum, (_, distribution)| sum + distribution.total)
 }
 
 /// Returns an upper bound on the size of a region that takes `engine_bytes` bytes in the engine.

@@ -54,13 +54,8 @@ pub(super) fn estimate_distribution(
     let boundaries = Bisector::new(engine, view, family_range, table_bytes)?.part_boundaries()?;
     for first in (0..boundaries.len() - 1).step_by(SAMPLED_PARTS) {
         let last = (first + SAMPLED_PARTS).min(boundaries.len() - 1);
-        add_sampled_parts(
-            &mut distribution,
-            engine,
-            view,
-            family_range,
-            &boundaries[first..=last],
-        )?;
+        let parts = &boundaries[first..=last];
+        add_sampled_parts(&mut distribution, engine, view, family_range, parts)?;
     }
     Ok(distribution)
 }
@@ -139,37 +134,28 @@ impl<'a> Bisector<'a> {
         table_bytes: u64,
     ) -> Result<Bisector<'a>> {
         let cursor = view.uncached_cursor(family_range.family, &family_range.range)?;
-        let ends =
-            [(family_range.range.start.clone(), 0), (family_range.range.end.clone(), table_bytes)];
-        let mut bisector = Bisector {
-            engine,
-            family_range,
-            cursor,
-            known_offsets: BTreeMap::from(ends),
-            table_bytes,
-        };
+        let KeyRange { start, end } = &family_range.range;
+        let known_offsets = BTreeMap::from([(start.clone(), 0), (end.clone(), table_bytes)]);
+        let mut bisector = Bisector { engine, family_range, cursor, known_offsets, table_bytes };
 
         // A range's keys are often clustered far from both ends of its range.
-        bisector.probe_keys_between(&family_range.range.start, &family_range.range.end)?;
+        bisector.probe_keys_between(start, end)?;
         Ok(bisector)
     }
 
     /// Returns the boundaries of the parts, including both ends of the range.
     fn part_boundaries(mut self) -> Result<Vec<KeyOffset>> {
-        let mut boundaries =
-            vec![KeyOffset { key: self.family_range.range.start.clone(), bytes_before: 0 }];
+        let KeyRange { start, end } = self.family_range.range.clone();
+        let mut boundaries = vec![KeyOffset { key: start, bytes_before: 0 }];
         for part in 1..PARTS {
             let last = boundaries[boundaries.len() - 1].key.clone();
             let boundary = self.find_offset(self.table_bytes / PARTS * part, &last)?;
-            if boundary.key > last && boundary.key < self.family_range.range.end {
+            if boundary.key > last && boundary.key < end {
                 boundaries.push(boundary);
             }
         }
 
-        boundaries.push(KeyOffset {
-            key: self.family_range.range.end.clone(),
-            bytes_before: self.table_bytes,
-        });
+        boundaries.push(KeyOffset { key: end, bytes_before: self.table_bytes });
         Ok(boundaries)
     }
 

@@ -83,7 +83,7 @@ impl Case {
         let part = |(start, end): (Bytes, Bytes)| {
             let range = DataSpace::Main.range(&start, &end);
             let family_range = FamilyRange { family, range };
-            SizeDistribution::from_scan(view.as_ref(), &family_range).expect("scan").total()
+            SizeDistribution::from_scan(view.as_ref(), &family_range).expect("scan").total
         };
         starts.zip(ends).map(part).collect()
     }
@@ -261,8 +261,8 @@ fn a_size_distribution_has_marks_between_large_pairs_that_follow_many_small_ones
     for number in 0..100_100 {
         distribution.add(&u64::to_be_bytes(number), DataAmount::from_pair(FAMILY, bytes(number)));
     }
-    assert_eq!(distribution.total().bytes, 100_000 * 20 + 100 * 100_000);
-    let points = distribution.points();
+    assert_eq!(distribution.total.bytes, 100_000 * 20 + 100 * 100_000);
+    let points = &distribution.points;
     assert!(points.len() <= 1024, "{} points", points.len());
     let gap =
         |pair: &[distribution::SizePoint]| pair[1].size_before.bytes - pair[0].size_before.bytes;

@@ -119,7 +119,7 @@ fn build(cluster: &mut Cluster) -> Duration {
         paused += wait;
         clock.advance_ms(u64::try_from(wait.as_millis()).expect("it fits") + 1);
     };
-    SnapshotBuilder::new(store.store_context()).build(order, &mut pause, &mut Effects::default());
+    build_snapshot(store.store_context(), order, &mut pause, &mut Effects::default());
     let built = store.handle().snapshots().stored().expect("a directory");
     assert_eq!(built, [(id, Side::Sender)].into(), "it is built");
     paused
