@@ -161,19 +161,9 @@ fn encode_id_key(kind: u8, id: u64) -> Bytes {
     [&[LOCAL_PREFIX, kind][..], &id.to_be_bytes()].concat().into()
 }
 
-/// Returns the region id in a region-state key, or `None` for any other key.
-pub fn decode_region_state_key(key: &[u8]) -> Option<u64> {
-    decode_id_key(KIND_REGION_STATE, key)
-}
-
 /// Returns the store id in an address key, or `None` for any other key.
 pub fn decode_store_address_key(key: &[u8]) -> Option<u64> {
-    decode_id_key(KIND_STORE_ADDRESS, key)
-}
-
-/// Returns the id in a local key of the given kind, or `None` for any other key.
-fn decode_id_key(kind: u8, key: &[u8]) -> Option<u64> {
-    let id = key.strip_prefix(&[LOCAL_PREFIX, kind])?;
+    let id = key.strip_prefix(&[LOCAL_PREFIX, KIND_STORE_ADDRESS])?;
     Some(u64::from_be_bytes(id.try_into().ok()?))
 }
 
@@ -290,9 +280,9 @@ mod tests {
     fn keys_of_another_kind_are_not_parsed() {
         assert_eq!(region_key(&region_state(1)), None);
         assert_eq!(region_key(b""), None);
-        assert_eq!(decode_region_state_key(&data_key(b"12345678")), None);
-        assert_eq!(decode_region_state_key(&region_state(1)[..9]), None);
-        assert_eq!(decode_region_state_key(&store_address(1)), None);
+        assert_eq!(decode_store_address_key(&data_key(b"12345678")), None);
+        assert_eq!(decode_store_address_key(&store_address(1)[..9]), None);
+        assert_eq!(decode_store_address_key(&region_state(1)), None);
         assert_eq!(decode_store_address_key(&store_address(1)), Some(1));
     }
 
@@ -318,7 +308,6 @@ mod tests {
 
         #[test]
         fn region_states_scan_in_the_order_of_ids(a: u64, b: u64) {
-            prop_assert_eq!(decode_region_state_key(&region_state(a)), Some(a));
             prop_assert_eq!(region_state(a).cmp(&region_state(b)), a.cmp(&b));
             let KeyRange { start: start_key, end: end_key } = region_state_range();
             prop_assert!(region_state(a) >= start_key && region_state(a) < end_key);

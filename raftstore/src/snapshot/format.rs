@@ -18,6 +18,7 @@
 //! into tables of limited size. Those after the first are *continuations*: they are numbered from 5, and delete no
 //! range.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -93,10 +94,8 @@ impl TableMeta {
             return Err(InvalidSnapshot::TableSize { found: size, expected: self.size });
         }
         if checksum != self.checksum {
-            return Err(InvalidSnapshot::TableChecksum {
-                found: checksum,
-                expected: self.checksum,
-            });
+            let expected = self.checksum;
+            return Err(InvalidSnapshot::TableChecksum { found: checksum, expected });
         }
         Ok(())
     }
@@ -313,11 +312,9 @@ impl StoredSnapshot {
         region: &metapb::Region,
     ) -> Result<Option<StoredSnapshot>> {
         let verified = match StoredSnapshot::find(directory, side, id) {
-            Ok(Some(stored)) if stored.data.region.as_ref() == Some(region) => {
-                stored.verify().map(|()| Some(stored))
-            }
-            Ok(_) => Ok(None),
-            Err(error) => Err(error),
+            Ok(Some(stored)) if stored.data.region.as_ref() != Some(region) => Ok(None),
+            Ok(Some(stored)) => stored.verify().map(|()| Some(stored)),
+            other => other,
         };
 
         match verified {
@@ -398,16 +395,15 @@ pub(super) fn remove_up_to(
 }
 
 /// Lists the snapshot files in a directory by name, each with its snapshot. Ignores other files.
-pub(super) fn list_files(directory: &Path) -> Result<Vec<(String, (SnapshotId, Side))>> {
+pub(super) fn list_files(directory: &Path) -> Result<BTreeMap<String, (SnapshotId, Side)>> {
     let to_error = |error| disk::io_error(directory, error);
-    let mut files = Vec::new();
+    let mut files = BTreeMap::new();
     for entry in fs::read_dir(directory).map_err(to_error)? {
         let name = entry.map_err(to_error)?.file_name().to_string_lossy().into_owned();
         if let Some(owner) = parse_file_name(&name) {
-            files.push((name, owner));
+            files.insert(name, owner);
         }
     }
-    files.sort();
     Ok(files)
 }
 

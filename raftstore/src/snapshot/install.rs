@@ -47,10 +47,8 @@ pub fn install_step(
     } else if let Some(table) = continuations.get(step - 1) {
         append(&stored, table, region, engine)?;
     } else {
-        return Err(Error::corrupted_file(
-            &stored.meta_path(),
-            "it changed during the installation",
-        ));
+        let reason = "it changed during the installation";
+        return Err(Error::corrupted_file(&stored.meta_path(), reason));
     }
     Ok(step == continuations.len())
 }

@@ -1,13 +1,11 @@
 //! Raft messages that carry a snapshot. The message goes to raft; the files are transferred separately.
 
-use std::path::Path;
-
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use skerry_proto::raft_serverpb::{RaftMessage, RaftSnapshotData};
 
-use super::{SnapshotId, copy};
+use super::SnapshotId;
 
 /// Whether a message carries a snapshot. Cheap: it reads only the first encoded field, the type.
 pub fn is_snapshot(message: &RaftMessage) -> bool {
@@ -29,13 +27,6 @@ pub fn from_message(message: &RaftMessage) -> Option<(SnapshotId, RaftSnapshotDa
         SnapshotId { region_id: message.region_id, term: metadata.term, index: metadata.index };
     let data = RaftSnapshotData::decode(snapshot.data.clone()).ok()?;
     Some((id, data))
-}
-
-/// Copies the files of a message's snapshot between directories. Returns whether that succeeded, or `None` if the
-/// message has no snapshot.
-pub fn copy_for_message(from: &Path, to: &Path, message: &RaftMessage) -> Option<bool> {
-    let (id, data) = from_message(message)?;
-    Some(copy(from, to, id, &data).is_ok())
 }
 
 #[cfg(test)]

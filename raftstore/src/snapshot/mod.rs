@@ -44,11 +44,9 @@ pub(crate) use self::disk::{check_space, large_bytes_max};
 pub use self::error::{BuildError, InsufficientSpace};
 pub use self::format::VERSION;
 pub use self::install::{install, install_step};
-pub use self::message::{copy_for_message, from_message, is_snapshot};
+pub use self::message::{from_message, is_snapshot};
 pub use self::rate::{RateLimits, SLOWDOWN_FACTOR};
-pub use self::snap_manager::{
-    Activity, ActivityCounts, ActivityGuard, ActivityLimits, Busy, SnapManager,
-};
+pub use self::snap_manager::{Activity, ActivityGuard, ActivityLimits, Busy, SnapManager};
 pub use self::transfer::{CHUNK_BYTES_MAX, SnapshotReader, SnapshotWriter, copy};
 
 mod build;

@@ -92,15 +92,6 @@ impl ActivityLimits {
     }
 }
 
-/// How many snapshots are in each activity now.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ActivityCounts {
-    pub generating: usize,
-    pub sending: usize,
-    pub receiving: usize,
-    pub applying: usize,
-}
-
 /// Why an activity cannot begin now. The caller tries again later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Busy {
@@ -143,11 +134,8 @@ impl SnapManager {
     pub fn open(directory: &Path, limits: ActivityLimits) -> Result<Arc<SnapManager>> {
         files::create_directory(directory)
             .map_err(|error| crate::Error::directory(directory, error))?;
-        Ok(Arc::new(SnapManager {
-            directory: directory.to_path_buf(),
-            limits,
-            registry: Mutex::default(),
-        }))
+        let directory = directory.to_path_buf();
+        Ok(Arc::new(SnapManager { directory, limits, registry: Mutex::default() }))
     }
 
     pub fn directory(&self) -> &Path {
@@ -178,15 +166,9 @@ impl SnapManager {
         Ok(ActivityGuard { manager: self.clone(), ticket })
     }
 
-    /// Returns how many snapshots are in each activity, including those that are exempt from the limits.
-    pub fn counts(&self) -> ActivityCounts {
-        let registry = self.registry.lock();
-        ActivityCounts {
-            generating: registry.count(Activity::Generating),
-            sending: registry.count(Activity::Sending),
-            receiving: registry.count(Activity::Receiving),
-            applying: registry.count(Activity::Applying),
-        }
+    /// Returns how many snapshots are in `activity`, including those that are exempt from its limit.
+    pub fn count(&self, activity: Activity) -> usize {
+        self.registry.lock().active.values().filter(|(_, active)| *active == activity).count()
     }
 
     /// Returns the registered activities, sorted by region.
@@ -198,8 +180,7 @@ impl SnapManager {
 
     /// Returns all snapshots that have files on disk, finished or not.
     pub fn stored(&self) -> Result<BTreeSet<(SnapshotId, Side)>> {
-        let entries = format::list_files(&self.directory)?;
-        Ok(entries.into_iter().map(|(_, owner)| owner).collect())
+        Ok(format::list_files(&self.directory)?.into_values().collect())
     }
 
     /// Whether a snapshot is complete and safe from collection. The caller must first ensure that the `needed` callback
@@ -213,7 +194,7 @@ impl SnapManager {
     /// The total size of all snapshot files, finished or not.
     pub fn total_bytes(&self) -> Result<u64> {
         let mut total = 0;
-        for (name, _) in format::list_files(&self.directory)? {
+        for name in format::list_files(&self.directory)?.into_keys() {
             let path = self.directory.join(name);
             match std::fs::metadata(&path) {
                 Ok(metadata) => total += metadata.len(),
@@ -307,10 +288,6 @@ impl Registry {
             .iter()
             .filter(|(ticket, (_, active))| *active == activity && !self.exempt.contains(*ticket))
             .count()
-    }
-
-    fn count(&self, activity: Activity) -> usize {
-        self.active.values().filter(|(_, active)| *active == activity).count()
     }
 }
 

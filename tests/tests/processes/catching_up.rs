@@ -78,7 +78,7 @@ fn read_store_contents(directory: &Path) -> StoreContents {
         let mut cursor = view.cursor(family, &KeyRange::default()).expect("it reads");
         let mut standing = cursor.seek_to_first().expect("it reads");
         while standing {
-            if keys::decode_region_state_key(cursor.key()).is_some() {
+            if keys::region_state_range().contains(cursor.key()) {
                 let state = RegionLocalState::decode(cursor.value()).expect("a state");
                 regions += usize::from(state.state() != PeerState::Tombstone);
             }

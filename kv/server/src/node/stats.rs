@@ -14,6 +14,7 @@ use skerry_raftstore::engine::directory::DataDirectory;
 use skerry_raftstore::engine::disk::{DiskStats, ReserveFile};
 use skerry_raftstore::engine::format;
 use skerry_raftstore::engine::rocks::{FamilyStatistics, RocksEngine, Statistics};
+use skerry_raftstore::snapshot::Activity;
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_scheduler::state::keyspace::VERSION_LABEL;
 use skerry_storage::storage::{ApiVersion, DiskSpace, Storage};
@@ -256,7 +257,8 @@ impl StoreStatsSource {
             let bytes = |family: &FamilyStatistics| family.table_bytes + family.memtable_bytes;
             statistics.families.iter().map(bytes).sum()
         });
-        let snapshots = self.store().map(|store| store.snapshots().counts()).unwrap_or_default();
+        let snapshots =
+            |activity| self.store().map_or(0, |store| store.snapshots().count(activity));
         let raft = self.settings.subscribe().borrow().raftstore.clone();
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
 
@@ -269,9 +271,11 @@ impl StoreStatsSource {
             used_size,
             used_memory: metrics::resident_bytes().unwrap_or(0),
             region_count: count(self.store().map_or(0, |store| store.region_count())),
-            sending_snap_count: count(snapshots.generating + snapshots.sending),
-            receiving_snap_count: count(snapshots.receiving),
-            applying_snap_count: count(snapshots.applying),
+            sending_snap_count: count(
+                snapshots(Activity::Generating) + snapshots(Activity::Sending),
+            ),
+            receiving_snap_count: count(snapshots(Activity::Receiving)),
+            applying_snap_count: count(snapshots(Activity::Applying)),
             slow_score: u64::from(slow_score(self.storage.as_ref(), self.store().as_ref())),
             format: self.data_format(),
             split_size: raft.split_size.bytes(),

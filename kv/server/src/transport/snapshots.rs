@@ -603,12 +603,12 @@ mod tests {
 
         let (chunks, answer) = begin_transfer(&receiver, &data);
         let manager = receiver.handle().snapshots();
-        wait_until("it has a place", || manager.counts().receiving == 1).await;
+        wait_until("it has a place", || manager.count(Activity::Receiving) == 1).await;
         let time = PausedTime::new();
         time.advance(Duration::from_secs(30)).await;
-        assert_eq!(manager.counts().receiving, 1, "it may be slow");
+        assert_eq!(manager.count(Activity::Receiving), 1, "it may be slow");
         time.advance(Duration::from_secs(120)).await;
-        wait_until("it has none", || manager.counts().receiving == 0).await;
+        wait_until("it has none", || manager.count(Activity::Receiving) == 0).await;
         let refused = answer.await.expect("no panic").expect_err("it was not sent");
         assert!(matches!(refused, SnapshotRefusal::Stalled), "{refused}");
         drop(chunks);
@@ -631,7 +631,7 @@ mod tests {
         space.set_snapshot_bytes_max(2 * data.file_size);
         let (chunks, answer) = begin_transfer(&receiver, &data);
         let manager = receiver.handle().snapshots();
-        wait_until("it has begun", || manager.counts().receiving == 1).await;
+        wait_until("it has begun", || manager.count(Activity::Receiving) == 1).await;
 
         space.set_snapshot_bytes_max(0);
         let piece = SnapshotChunk { message: None, data: pieces(from.path()).remove(0) };

@@ -46,7 +46,7 @@ fn each_snapshot_activity_is_limited_and_the_next_waits_until_one_ends() {
         drop(manager.register(id(99), activity).expect("space again"));
     }
 
-    assert_eq!(manager.counts(), ActivityCounts::default());
+    assert_eq!(Activity::ALL.map(|activity| manager.count(activity)), [0; 4]);
 }
 
 #[test]
@@ -59,8 +59,7 @@ fn counts_and_list_show_the_current_snapshot_activities() {
         manager.register(id(7), Activity::Sending).expect("to another store"),
     ];
 
-    let counts = ActivityCounts { generating: 1, sending: 2, receiving: 1, applying: 0 };
-    assert_eq!(manager.counts(), counts);
+    assert_eq!(Activity::ALL.map(|activity| manager.count(activity)), [1, 2, 1, 0]);
 
     let list: Vec<String> =
         manager.list().iter().map(|(id, activity)| format!("{id} {activity}")).collect();

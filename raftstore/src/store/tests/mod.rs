@@ -243,7 +243,9 @@ impl Cluster {
         let carried = if is_refused {
             Some(false)
         } else {
-            crate::snapshot::copy_for_message(directory(from), directory(to), &message)
+            crate::snapshot::from_message(&message).map(|(id, data)| {
+                crate::snapshot::copy(directory(from), directory(to), id, &data).is_ok()
+            })
         };
         if let Some(arrived) = carried {
             let region_id = message.region_id;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::engine::memory::SimulatedCondition;
+use crate::snapshot::Activity;
 
 impl Cluster {
     /// Gives the hanging actor so many turns.
@@ -86,9 +87,9 @@ fn a_former_leader_stops_building() {
     cluster.overtake();
     cluster.cut_off_only(&[leader]);
     cluster.run(25);
-    assert_eq!(cluster.handle(leader).snapshots().counts().generating, 1);
+    assert_eq!(cluster.handle(leader).snapshots().count(Activity::Generating), 1);
     cluster.step(1);
-    assert_eq!(cluster.handle(leader).snapshots().counts().generating, 0);
+    assert_eq!(cluster.handle(leader).snapshots().count(Activity::Generating), 0);
 }
 
 #[test]
