@@ -184,15 +184,10 @@ impl Peer {
         activity.stalled_ticks >= self.store_context.config.heartbeat_ticks as u64 + round_trip
     }
 
-    /// Whether all members get `MsgCommit`, as far as they are present.
+    /// Whether all members that are present have promised in this term, and so get `MsgCommit`.
     pub(super) fn can_announce_commits(&self) -> bool {
-        self.other_members()
-            .all(|member| self.is_absent(member.peer_id()) || self.gets_commits(member))
-    }
-
-    /// Whether a member has promised in this term.
-    fn gets_commits(&self, member: &metapb::Peer) -> bool {
-        self.promise_of(member.peer_id()).is_some()
+        let mut members = self.other_members().map(metapb::Peer::peer_id);
+        members.all(|id| self.is_absent(id) || self.promise_of(id).is_some())
     }
 
     /// On a leader, sends a new commit index to the followers that have promised. The others get heartbeats.
@@ -208,7 +203,7 @@ impl Peer {
         for member in &region.peers {
             let id = member.peer_id();
             let receives_entries = !self.is_absent(id) && !self.is_follower_paused(member.id);
-            if receives_entries && self.gets_commits(member) {
+            if receives_entries && self.promise_of(id).is_some() {
                 self.send_commit(*member, effects);
             }
         }

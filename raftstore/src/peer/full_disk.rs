@@ -168,10 +168,8 @@ impl Peer {
     pub fn transfer_leader_off_full_disk(&mut self) {
         planted_bug!(FullLeaderStays, return);
         if self.is_active() && self.raft_group.raft.lead_transferee.is_none() {
-            self.try_transfer_leader(
-                &self.voters_with_more_space(),
-                "the disk of this store is full",
-            );
+            let candidates = self.voters_with_more_space();
+            self.try_transfer_leader(&candidates, "the disk of this store is full");
         }
     }
 

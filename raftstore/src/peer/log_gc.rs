@@ -59,14 +59,20 @@ pub(super) struct LogRetention {
     snapshot_requested_at: u64,
     /// The followers that have just received a snapshot, by peer id.
     followers: BTreeMap<u64, SnapshotHold>,
-    /// Recent applied indexes, each with the time at which it was sampled, oldest first.
-    recent: VecDeque<(u64, MonotonicTime)>,
+    /// Recent samples of the applied index, oldest first.
+    recent: VecDeque<AppliedSample>,
     /// The highest applied index that was sampled at least [`RETENTION`] ago, or 0 if there is none.
     expired: u64,
     /// The last index at the previous tick.
     last_index: u64,
     /// For how many ticks `last_index` has not changed.
     idle_ticks: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct AppliedSample {
+    index: u64,
+    sampled_at: MonotonicTime,
 }
 
 impl LogRetention {
@@ -166,11 +172,11 @@ impl Peer {
         let index = self.apply.applied_index();
         let now = self.store_context.clock.monotonic();
         let LogRetention { recent, expired, .. } = &mut self.log_retention;
-        if recent.back().map_or(*expired, |(index, _)| *index) < index {
-            recent.push_back((index, now));
+        if recent.back().map_or(*expired, |sample| sample.index) < index {
+            recent.push_back(AppliedSample { index, sampled_at: now });
         }
 
-        while let Some(&(index, sampled_at)) = recent.front()
+        while let Some(&AppliedSample { index, sampled_at }) = recent.front()
             && sampled_at + RETENTION <= now
         {
             *expired = index;
@@ -215,11 +221,8 @@ impl Peer {
             }
         }
 
-        self.store_context.lag_tracker.record(
-            self.region_id(),
-            lags,
-            self.store_context.clock.monotonic(),
-        );
+        let now = self.store_context.clock.monotonic();
+        self.store_context.lag_tracker.record(self.region_id(), lags, now);
     }
 
     /// Returns the index to truncate up to, if compaction is due.

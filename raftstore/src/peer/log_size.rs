@@ -26,7 +26,7 @@ struct Checkpoint {
 }
 
 /// The size estimate of one log. *Pre-existing* entries are those that the log had when tracking started.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct LogSize {
     /// Bytes that were appended so far.
     appended: u64,
@@ -41,12 +41,7 @@ pub(super) struct LogSize {
 impl LogSize {
     /// Starts tracking a log that ends at index `last`.
     pub(super) fn new(last: u64) -> LogSize {
-        LogSize {
-            appended: 0,
-            checkpoints: VecDeque::new(),
-            preexisting_last_index: last,
-            preexisting_entry_bytes: OnceCell::new(),
-        }
+        LogSize { preexisting_last_index: last, ..LogSize::default() }
     }
 
     /// Accounts for new entries, which may overwrite others.

@@ -241,11 +241,8 @@ impl Peer {
             // still exist elsewhere, so this must not become a tombstone that destroys other replicas.
             self.start_destroy("other regions have all its keys", effects);
         } else {
-            self.start_destroy_with(
-                DestroyPlan::RegionGone,
-                "its region no longer exists",
-                effects,
-            );
+            let reason = "its region no longer exists";
+            self.start_destroy_with(DestroyPlan::RegionGone, reason, effects);
         }
     }
 

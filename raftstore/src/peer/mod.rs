@@ -59,7 +59,6 @@ use self::read::Reads;
 use self::ready::Unpersisted;
 use self::role::Role;
 use self::snapshot::InstallingSnapshot;
-use crate::Result;
 use crate::message::effects::Effects;
 use crate::message::reply::Refusal;
 use crate::message::{
@@ -68,6 +67,7 @@ use crate::message::{
 };
 use crate::region::state::{StoredApplyState, conf_state};
 use crate::shared::store_context::StoreContext;
+use crate::{Error, Result};
 
 mod absent;
 mod apply_progress;
@@ -193,7 +193,9 @@ impl Peer {
         let region_id = new.region.region_id();
         let log = ReplicaLog::open(region_id, engine, &applied.state, split_hard_state, cache)?;
         let storage = PeerStorage::new(new.region.clone(), log, store_context.credits.clone());
-        let raft_group = new_raft_group(store_context, new, storage, applied.state.applied_index)?;
+        let config = raft_config(store_context, new.peer.id, applied.state.applied_index);
+        let raft_group = RawNode::new(&config, storage, &raft_logger(store_context, new))
+            .map_err(|error| Error::Config(format!("raft: {error}")))?;
 
         let mut peer = Peer {
             store_context: store_context.clone(),
@@ -456,18 +458,6 @@ impl Peer {
         }
         Ok(())
     }
-}
-
-fn new_raft_group(
-    store_context: &StoreContext,
-    new: &NewPeer,
-    storage: PeerStorage,
-    applied_index: u64,
-) -> Result<RawNode<PeerStorage>> {
-    let config = raft_config(store_context, new.peer.id, applied_index);
-    let logger = raft_logger(store_context, new);
-    RawNode::new(&config, storage, &logger)
-        .map_err(|error| crate::Error::Config(format!("raft: {error}")))
 }
 
 /// The raft crate's logger, limited to warnings and errors. This crate logs leader and membership changes itself.

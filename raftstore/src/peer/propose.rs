@@ -200,12 +200,7 @@ impl Peer {
             self.prepare_for_put();
         }
 
-        let command = RaftCmdRequest {
-            header: Some(self.header()),
-            requests: writes.requests,
-            admin_request: None,
-        };
-        self.propose(command.encode_to_vec(), waiters);
+        self.propose(self.encode(writes.requests, None), waiters);
     }
 
     /// Refuses the writes that were collected but not proposed, which certainly had no effect.
@@ -265,14 +260,15 @@ impl Peer {
         }
     }
 
-    /// Returns the header for a command that is proposed now.
-    pub(super) fn header(&self) -> RaftRequestHeader {
-        RaftRequestHeader {
+    /// Encodes a command that is proposed now as the data of an entry.
+    fn encode(&self, requests: Vec<Request>, admin_request: Option<AdminRequest>) -> Vec<u8> {
+        let header = RaftRequestHeader {
             region_id: self.region().id,
             peer: Some(self.peer),
             region_epoch: Some(self.region().epoch()),
             term: self.raft_group.raft.term,
-        }
+        };
+        RaftCmdRequest { header: Some(header), requests, admin_request }.encode_to_vec()
     }
 
     /// Handles an admin command, which changes the region itself.
@@ -308,12 +304,7 @@ impl Peer {
 
     /// Encodes an admin command as the data of an entry.
     pub(super) fn encode_admin(&self, command: admin_request::Command) -> Vec<u8> {
-        let request = RaftCmdRequest {
-            header: Some(self.header()),
-            requests: Vec::new(),
-            admin_request: Some(AdminRequest { command: Some(command) }),
-        };
-        request.encode_to_vec()
+        self.encode(Vec::new(), Some(AdminRequest { command: Some(command) }))
     }
 
     /// Allows a region change only if the applied region is known to be the latest, and no merge forbids it.

@@ -40,6 +40,7 @@ use skerry_proto::types::Term;
 
 use super::peer_storage::PeerStorage;
 use super::{Peer, check_context, epoch_not_match};
+use crate::engine::View;
 use crate::message::effects::Effects;
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{Consistency, RegionView, RequestContext};
@@ -145,16 +146,16 @@ impl Peer {
         let view = self.store_context.engine.view();
         let now = self.store_context.clock.monotonic();
         if timestamp_of(consistency).is_none() && self.has_lease(now, applied) {
-            return reply.done(RegionView {
-                data: view,
-                region: self.region().clone(),
-                term: Term::new(self.raft_group.raft.term),
-                reads: self.reads.flow.clone(),
-            });
+            return reply.done(self.region_view(view));
         }
 
         let read = PendingRead { context: *context, consistency, reply, ticks: 0 };
         self.reads.queued.push(read);
+    }
+
+    fn region_view(&self, data: Arc<dyn View>) -> RegionView {
+        let term = Term::new(self.raft_group.raft.term);
+        RegionView { data, region: self.region().clone(), term, reads: self.reads.flow.clone() }
     }
 
     /// Whether any read waits for a read index, or for that index to be applied.
@@ -321,29 +322,18 @@ impl Peer {
 
         let rounds = std::mem::take(&mut self.reads.rounds);
         let view = self.store_context.engine.view();
-        let region = self.region().clone();
 
         // Read the clock after taking the view: the leader's read floor no longer covers late rounds (invariant 3).
         let now = self.store_context.clock.monotonic();
         let is_late = |round: &ReadIndexRound| now.saturating_sub(round.sent_at) > ROUND_AGE_MAX;
-        let (late, rounds): (VecDeque<ReadIndexRound>, VecDeque<ReadIndexRound>) =
-            rounds.into_iter().partition(is_late);
-        let (ready, waiting): (VecDeque<ReadIndexRound>, VecDeque<ReadIndexRound>) =
-            rounds.into_iter().partition(is_ready);
+        let (late, rounds): (VecDeque<_>, VecDeque<_>) = rounds.into_iter().partition(is_late);
+        let (ready, waiting): (VecDeque<_>, VecDeque<_>) = rounds.into_iter().partition(is_ready);
         self.reads.rounds = waiting;
         self.reads.queued.extend(late.into_iter().flat_map(|round| round.reads));
 
-        let term = Term::new(self.raft_group.raft.term);
         for read in ready.into_iter().flat_map(|round| round.reads) {
             match self.check_read(&read.context, read.consistency) {
-                Ok(()) => {
-                    read.reply.done(RegionView {
-                        data: view.clone(),
-                        region: region.clone(),
-                        term,
-                        reads: self.reads.flow.clone(),
-                    });
-                }
+                Ok(()) => read.reply.done(self.region_view(view.clone())),
                 Err(refusal) => read.reply.refuse(refusal),
             }
         }

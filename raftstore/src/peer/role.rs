@@ -67,6 +67,7 @@ pub(super) struct PreCandidate {
 }
 
 /// The state of a leader, for one term.
+#[derive(Default)]
 pub(super) struct Leader {
     /// The tick at which it was elected.
     pub(super) since: u64,
@@ -87,13 +88,9 @@ impl Leader {
         Leader {
             since: tick,
             transfer_started_at: tick,
-            lease: LeaderLease::default(),
-            follower_reads: FollowerReads::default(),
-            followers: Followers::default(),
-            absences: Absences::default(),
-            catch_up: CatchUpBatches::default(),
             full_disks: FullDisks::new(first_index),
             reports: Reports::new(now),
+            ..Leader::default()
         }
     }
 }

@@ -207,8 +207,7 @@ impl Peer {
         let has_files = self.store_context.snapshots.contains(id, Side::Receiver);
         if !has_files {
             info!(self.store_context.logger, "the files of a snapshot are gone"; "snapshot" => %id);
-            let mut meta = self.store_context.meta.lock();
-            meta.release_snapshot(self.region_id());
+            self.store_context.meta.lock().release_snapshot(self.region_id());
         }
         has_files
     }
@@ -217,8 +216,7 @@ impl Peer {
     pub(super) fn release_refused_snapshot(&mut self) {
         // Raft also ignores a duplicate of the snapshot being installed, whose range must stay reserved.
         if self.raft_group.snap().is_none() && self.installing.is_none() {
-            let mut meta = self.store_context.meta.lock();
-            meta.release_snapshot(self.region_id());
+            self.store_context.meta.lock().release_snapshot(self.region_id());
         }
     }
 
@@ -255,7 +253,7 @@ impl Peer {
         let storage = self.raft_group.mut_store();
         let operations =
             storage.restore(region.clone(), RaftTruncatedState { index, term }, ready.hs());
-        let raft_state = local_state(storage.log.hard_state(), index);
+        let raft_state = local_state(storage.log.hard_state(), index).encode_to_vec();
 
         let mut batch = WriteBatch::new();
         let region_state = RegionLocalState {
@@ -273,15 +271,14 @@ impl Peer {
 
         // With these states, recovery can reset the log and repeat the installation after a crash.
         batch.put(ColumnFamily::Raft, keys::apply_state(region.id), state.encode_to_vec());
-        batch.put(
-            ColumnFamily::Raft,
-            keys::snapshot_raft_state(region.id),
-            raft_state.encode_to_vec(),
-        );
+        batch.put(ColumnFamily::Raft, keys::snapshot_raft_state(region.id), raft_state);
 
         let id = SnapshotId { region_id: region.id, term, index };
         self.drop_delegate();
-        self.abandon_proposals_up_to(index);
+
+        // The snapshot may or may not include these proposals, and their entries will never be applied here.
+        let reason = "its entry was superseded by a snapshot";
+        self.proposals.abandon_while(|proposal| proposal.index <= index, reason);
         self.installing = Some(InstallingSnapshot {
             task,
             id,
@@ -303,13 +300,6 @@ impl Peer {
             let held = messages.extract_if(.., |message| is_append_response(message));
             installing.acknowledgements.extend(held);
         }
-    }
-
-    /// Replies *unknown* to proposals up to `index`. The snapshot may or may not include them, and their entries will
-    /// never be applied here.
-    fn abandon_proposals_up_to(&mut self, index: u64) {
-        let reason = "its entry was superseded by a snapshot";
-        self.proposals.abandon_while(|proposal| proposal.index <= index, reason);
     }
 
     /// Starts loading the snapshot's files (step 4), if `task` is the one that made its acceptance durable.

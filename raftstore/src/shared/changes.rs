@@ -120,15 +120,9 @@ impl ChangeLog {
             .filter(|log| log.id.is_none() && applied_index == INITIAL_INDEX);
         let raw_sequence = inherited_log.map_or(state.sequence, |log| log.raw_sequence);
 
-        state.regions.insert(
-            region_id,
-            RegionLog {
-                id: Some(id),
-                complete_after: applied_index,
-                keys: Vec::new(),
-                raw_sequence,
-            },
-        );
+        let complete_after = applied_index;
+        let log = RegionLog { id: Some(id), complete_after, keys: Vec::new(), raw_sequence };
+        state.regions.insert(region_id, log);
     }
 
     pub(crate) fn unregister(&self, region_id: RegionId) {

@@ -28,7 +28,7 @@ const STALE_TICKS: u64 = 100;
 const SLOW_SYNC_MIN: Duration = Duration::from_millis(100);
 
 /// The disk's health, shared by all actors of a store.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct DiskHealth {
     /// Ticks without progress, as seen by each raft worker.
     stalled_ticks: Vec<AtomicU64>,
@@ -40,11 +40,8 @@ pub struct DiskHealth {
 
 impl DiskHealth {
     pub fn new(workers: usize) -> DiskHealth {
-        DiskHealth {
-            stalled_ticks: (0..workers).map(|_| AtomicU64::new(0)).collect(),
-            sync_us: AtomicU64::new(0),
-            ticks_since_sync: AtomicU64::new(0),
-        }
+        let stalled_ticks = (0..workers).map(|_| AtomicU64::new(0)).collect();
+        DiskHealth { stalled_ticks, ..DiskHealth::default() }
     }
 
     /// Returns for how many ticks the disk has had work and completed none.

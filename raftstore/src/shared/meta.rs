@@ -89,7 +89,7 @@ impl StoreMeta {
     pub fn set_region(&mut self, region: Arc<metapb::Region>, peer: PeerId) {
         let region_id = region.region_id();
         self.remove_range(region_id);
-        if let Some(other) = self.overlapping(&region.bounds()) {
+        if let Some(other) = self.in_range(&region.bounds()).next() {
             panic!("{region} overlaps {other}");
         }
 
@@ -279,10 +279,6 @@ impl StoreMeta {
             .range((Excluded(position), Unbounded))
             .map(|(_, region_id)| &self.regions[region_id])
             .take_while(|region| bounds.end.is_empty() || region.start_key < bounds.end)
-    }
-
-    fn overlapping(&self, bounds: &KeyBounds<'_>) -> Option<Arc<metapb::Region>> {
-        self.in_range(bounds).next().cloned()
     }
 
     /// Removes a region from `ranges`, unless another region has taken over its end key.

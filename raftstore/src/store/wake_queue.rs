@@ -27,14 +27,19 @@ const TURN_TIMEOUTS: u64 = 2;
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<RegionId>,
-    /// The woken replicas that have not finished, each with the ticks that it has left.
-    running: Vec<(RegionId, u64)>,
+    running: Vec<Turn>,
+}
+
+/// A woken replica that has not finished.
+struct Turn {
+    region_id: RegionId,
+    ticks_left: u64,
 }
 
 impl Queue {
     /// Counts a tick, and returns how many replicas are still unfinished.
     fn tick(&mut self, peers: &PeerTable) -> usize {
-        self.running.retain_mut(|(region_id, ticks_left)| {
+        self.running.retain_mut(|Turn { region_id, ticks_left }| {
             *ticks_left -= 1;
             *ticks_left > 0 && peers.get(region_id).is_some_and(Peer::is_restoring_contact)
         });
@@ -49,7 +54,7 @@ impl Queue {
             let Some(peer) = peers.get_mut(&region_id) else { continue };
             if peer.is_hibernating() && peer.on_liveness_change().is_some() {
                 peer.wake_in_turn();
-                self.running.push((region_id, ticks));
+                self.running.push(Turn { region_id, ticks_left: ticks });
                 started.push(region_id);
             }
         }

@@ -13,8 +13,15 @@ enum BuildState {
     /// Raft asked for one, but the build has not been requested yet.
     Requested,
     Building,
-    /// Ready for raft to take. The number counts how many times it was already sent.
-    Built(Box<Snapshot>, u32),
+    /// Ready for raft to take.
+    Built(BuiltSnapshot),
+}
+
+#[derive(Debug)]
+struct BuiltSnapshot {
+    snapshot: Box<Snapshot>,
+    /// How many times it was sent.
+    attempts: u32,
 }
 
 /// How many times a snapshot is sent before it is rebuilt: the follower may be refusing it because it is corrupt.
@@ -24,8 +31,8 @@ const SEND_ATTEMPTS_MAX: u32 = 5;
 #[derive(Default)]
 pub(crate) struct OutgoingSnapshot {
     build: RefCell<BuildState>,
-    /// The last snapshot that raft took, and how many times it was sent. Kept to retry a failed transfer.
-    taken: RefCell<Option<(Box<Snapshot>, u32)>>,
+    /// The last snapshot that raft took. Kept to retry a failed transfer.
+    taken: RefCell<Option<BuiltSnapshot>>,
     /// The index of the newest snapshot whose files are on disk.
     pub(crate) stored_index: Option<u64>,
 }
@@ -34,9 +41,10 @@ impl OutgoingSnapshot {
     /// Returns the built snapshot if it `is_usable`. Otherwise requests a new one, unless a build is running.
     pub(super) fn take(&self, is_usable: impl Fn(&Snapshot) -> bool) -> Option<Snapshot> {
         let next = match self.build.take() {
-            BuildState::Built(snapshot, attempts) if is_usable(&snapshot) => {
-                self.taken.replace(Some((snapshot.clone(), attempts + 1)));
-                return Some(*snapshot);
+            BuildState::Built(built) if is_usable(&built.snapshot) => {
+                let snapshot = Snapshot::clone(&built.snapshot);
+                self.taken.replace(Some(BuiltSnapshot { attempts: built.attempts + 1, ..built }));
+                return Some(snapshot);
             }
             BuildState::Building => BuildState::Building,
             _ => BuildState::Requested,
@@ -61,21 +69,21 @@ impl OutgoingSnapshot {
 
     /// Records the result of a build. After a failure (`None`), raft may ask again.
     pub(crate) fn on_built(&self, snapshot: Option<Box<Snapshot>>) {
-        let state = match snapshot {
-            Some(snapshot) => BuildState::Built(snapshot, 0),
-            None => BuildState::Idle,
-        };
-        self.build.replace(state);
+        let built = snapshot.map(|snapshot| BuiltSnapshot { snapshot, attempts: 0 });
+        self.build.replace(built.map_or(BuildState::Idle, BuildState::Built));
     }
 
     /// After a failed transfer, offers raft the same snapshot again if it still `is_usable`. A large one is offered for
     /// as long as its files are kept: a busy receiver must not cause minutes of building.
     pub(crate) fn offer_again(&self, is_large: bool, is_usable: impl Fn(&Snapshot) -> bool) {
-        let Some((snapshot, attempts)) = self.taken.take() else { return };
+        let Some(taken) = self.taken.take() else { return };
         let has_newer =
             matches!(*self.build.borrow(), BuildState::Building | BuildState::Built(..));
-        if is_usable(&snapshot) && (is_large || attempts < SEND_ATTEMPTS_MAX) && !has_newer {
-            self.build.replace(BuildState::Built(snapshot, attempts));
+        if is_usable(&taken.snapshot)
+            && (is_large || taken.attempts < SEND_ATTEMPTS_MAX)
+            && !has_newer
+        {
+            self.build.replace(BuildState::Built(taken));
         }
     }
 
