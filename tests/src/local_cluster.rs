@@ -28,6 +28,7 @@ use skerry_raftstore::message::effects::{AskSplit, RegionReport};
 use skerry_raftstore::message::external::{ReportSink, Transport};
 use skerry_raftstore::message::reply::ReplyTracker;
 use skerry_raftstore::message::{Command, CommandKind, RequestContext};
+use skerry_raftstore::snapshot;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
 use skerry_raftstore::store::{Store, StoreOptions};
@@ -221,8 +222,8 @@ impl Transport for LocalNetwork {
             let Some((_, target)) = stores.get(&to.store_id) else { continue };
 
             if let Some((sender, source)) = stores.get(&from.store_id) {
-                let carried =
-                    skerry_raftstore::snapshot::copy_for_message(source, target, &message);
+                let carried = snapshot::from_message(&message)
+                    .map(|(id, data)| snapshot::copy(source, target, id, &data).is_ok());
                 if let Some(arrived) = carried {
                     let region_id = RegionId::new(message.region_id);
                     sender.report_snapshot_sent(region_id, PeerId::new(to.id), arrived);

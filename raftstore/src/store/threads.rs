@@ -487,7 +487,11 @@ mod tests {
             read: DataAmount::default(),
             interval: Duration::ZERO..Duration::ZERO,
         };
-        let applied = |region_id: &RegionId| ApplyResult::empty(*region_id, serial);
+        let applied = |region_id: &RegionId| ApplyResult {
+            region_id: *region_id,
+            serial,
+            ..ApplyResult::default()
+        };
         let wake = |region_id: &RegionId| WorkerMessage::Wake { region_id: *region_id };
         let snapshot =
             |region_id: &RegionId| ApplyMessage::Snapshot { region_id: *region_id, serial };

@@ -158,7 +158,7 @@ fn results_for_a_former_replica_are_ignored_by_the_current_one() {
 
     let persisted = Persisted { region_id, serial, number: 1_000 };
     store.handle.router.workers[0].push([WorkerMessage::Persisted(vec![persisted])]);
-    let applied = ApplyResult::empty(region_id, serial);
+    let applied = ApplyResult { region_id, serial, ..ApplyResult::default() };
     store.handle.router.workers[0].push([WorkerMessage::Applied(vec![applied])]);
     store.handle.router.workers[0].push([WorkerMessage::SnapshotInstalled { region_id, serial }]);
     store.run_actor(worker).expect("it works");

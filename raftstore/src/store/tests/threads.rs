@@ -111,10 +111,9 @@ fn workers_that_share_a_round_write_all_their_regions_before_they_reply() {
         let value = context.engine.get(RAW, &data_key(key.as_bytes())).expect("a get");
         assert_eq!(value.as_deref(), Some(&b"1"[..]), "{key}");
 
-        let (state, _) =
-            crate::store::recover::stored_apply_state(&context, RegionId::new(region_id))
-                .expect("an apply state");
-        assert!(state.applied_index >= receipt.index, "{key}");
+        let applied = crate::store::recover::stored_apply_state(&context, RegionId::new(region_id))
+            .expect("an apply state");
+        assert!(applied.state.applied_index >= receipt.index, "{key}");
     }
     running.stop();
 }
