@@ -14,10 +14,10 @@ use skerry_proto::raft_cmdpb::{
 use skerry_proto::raft_serverpb::RaftTruncatedState;
 
 use super::Region;
-use super::applier::{Applier, EntryResult};
+use super::applier::EntryResult;
 use crate::engine::WriteBatch;
-use crate::message::RegionChange;
 use crate::message::reply::Refusal;
+use crate::message::{Applier, RegionChange};
 use crate::planted::planted_bug;
 use crate::region;
 use crate::region::state::{

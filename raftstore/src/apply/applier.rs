@@ -4,15 +4,14 @@ use std::sync::Arc;
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType};
+use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::{self, RaftRequestHeader, Request, admin_request, request};
-use skerry_proto::raft_serverpb::RaftApplyState;
-use skerry_proto::{mergepb, metapb};
 
 use super::Region;
 use super::decode::{corrupted, decode};
 use crate::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
 use crate::message::reply::Refusal;
-use crate::message::{ApplyRegistration, ApplyResult, ApplyTask, PeerSerial, RegionChange};
+use crate::message::{Applier, ApplyResult, ApplyTask, RegionChange};
 use crate::planted::planted_bug;
 use crate::region::size::DataAmount;
 use crate::region::state::to_conf_change;
@@ -23,25 +22,7 @@ use crate::{Error, Result};
 /// on every replica.
 pub(super) type EntryResult = Result<Option<RegionChange>, Refusal>;
 
-/// One region's state as of its applied index.
-pub(super) struct Applier {
-    /// Distinguishes this replica from earlier and later replicas of the region on this store.
-    pub(super) serial: PeerSerial,
-    pub(super) peer: metapb::Peer,
-    pub(super) region: Region,
-    /// The merge step that is stored with the region.
-    pub(super) merge: Option<mergepb::Step>,
-    pub(super) state: RaftApplyState,
-    /// The term of the last applied entry.
-    pub(super) term: u64,
-}
-
 impl Applier {
-    pub(super) fn new(registration: ApplyRegistration) -> Applier {
-        let ApplyRegistration { serial, peer, region, merge, state, term } = registration;
-        Applier { serial, peer, region, merge, state, term }
-    }
-
     /// Whether an applied entry has removed this replica. Later entries must not be applied.
     pub(super) fn is_removed(&self) -> bool {
         self.region.peer_by_id(self.peer.peer_id()).is_none()

@@ -14,10 +14,10 @@ use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::RaftRequestHeader;
 use skerry_proto::raft_serverpb::PeerState;
 
-use super::applier::{Applier, EntryResult};
+use super::applier::EntryResult;
 use crate::engine::WriteBatch;
-use crate::message::RegionChange;
 use crate::message::reply::Refusal;
+use crate::message::{Applier, RegionChange};
 use crate::planted::planted_bug;
 use crate::region::state::{
     newest_commit, normal_state, put_region_state, region_gone_state, region_state,

@@ -30,7 +30,6 @@ use skerry_proto::mergepb::step::Kind;
 use skerry_proto::types::RegionId;
 use skerry_proto::watchpb::{Cursor, Position};
 
-use self::applier::Applier;
 use self::pending_replies::PendingReplies;
 use self::range_deletions::{CostlyRanges, to_point_deletes};
 use crate::Result;
@@ -38,7 +37,7 @@ use crate::engine::{ColumnFamily, Durability, Operation, WriteBatch, keys};
 use crate::message::credits::Credit;
 use crate::message::effects::Effects;
 use crate::message::{
-    AdminResult, ApplyMessage, ApplyRegistration, ApplyResult, ApplyTask, PeerSerial, RegionChange,
+    AdminResult, Applier, ApplyMessage, ApplyResult, ApplyTask, PeerSerial, RegionChange,
     SnapshotBuildTask,
 };
 use crate::planted::planted_bug;
@@ -118,7 +117,7 @@ impl ApplyWorker {
     ) -> Result<()> {
         for message in messages {
             match message {
-                ApplyMessage::Register(registration) => self.register(*registration),
+                ApplyMessage::Register(applier) => self.register(*applier),
                 ApplyMessage::Apply(task) => self.apply(*task, effects)?,
                 ApplyMessage::Snapshot { region_id, serial } => {
                     // The snapshot's view must contain every entry up to the applied index.
@@ -142,19 +141,19 @@ impl ApplyWorker {
         Ok(())
     }
 
-    /// Creates the applier of a replica that has started or installed a snapshot, replacing any earlier one.
-    fn register(&mut self, registration: ApplyRegistration) {
-        let region_id = registration.region.region_id();
+    /// Takes over the applier of a replica that has started or installed a snapshot, replacing any earlier one.
+    fn register(&mut self, applier: Applier) {
+        let region_id = applier.region.region_id();
         let StoreContext { seed, incarnation, read_delegates, .. } = &self.context;
-        let applied_index = registration.state.applied_index;
+        let applied_index = applier.state.applied_index;
 
         // The change log starts empty, so it gets an id that tells it apart from the region's other change logs.
-        let id_parts = [*seed, *incarnation, registration.peer.id, applied_index];
+        let id_parts = [*seed, *incarnation, applier.peer.id, applied_index];
         let change_log_id = id_parts.into_iter().fold(0, |hash, part| splitmix64(hash ^ part));
         read_delegates.changes.register(region_id, change_log_id, applied_index);
 
-        self.context.replicas.register(registration.region.clone(), &registration.state);
-        self.appliers.insert(region_id, Applier::new(registration));
+        self.context.replicas.register(applier.region.clone(), &applier.state);
+        self.appliers.insert(region_id, applier);
     }
 
     /// Adds a task's entries to the batch, and flushes the batch if it is full.
@@ -461,7 +460,7 @@ pub fn abandon(message: ApplyMessage) {
 /// Returns the region that a message is addressed to.
 pub fn region_of(message: &ApplyMessage) -> RegionId {
     match message {
-        ApplyMessage::Register(registration) => registration.region.region_id(),
+        ApplyMessage::Register(applier) => applier.region.region_id(),
         ApplyMessage::Apply(task) => task.region_id,
         ApplyMessage::SyncDataThenLog { task, .. } => task.region_id,
         ApplyMessage::Snapshot { region_id, .. } | ApplyMessage::Remove { region_id, .. } => {

@@ -4,9 +4,10 @@ use raft::eraftpb::{Entry, EntryType};
 use skerry_proto::metapb::Region;
 use skerry_proto::raft_cmdpb::ChangePeerV2Request;
 
-use super::applier::{Applier, add_request_to_batch};
+use super::applier::add_request_to_batch;
 use super::decode::decode;
 use crate::engine::WriteBatch;
+use crate::message::Applier;
 
 /// Increments `conf_ver` a second time, for `ConfChangeTwice`.
 pub(super) fn count_again(region: Region) -> Region {

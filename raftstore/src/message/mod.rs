@@ -284,7 +284,7 @@ pub struct Persisted {
 #[derive(Debug)]
 pub enum ApplyMessage {
     /// Starts applying for a replica from this state. Replaces any earlier registration of the region.
-    Register(Box<ApplyRegistration>),
+    Register(Box<Applier>),
     /// Applies committed entries.
     Apply(Box<ApplyTask>),
     /// Takes a view for a snapshot, after all earlier tasks are applied.
@@ -296,9 +296,9 @@ pub enum ApplyMessage {
     Remove { region_id: RegionId, serial: PeerSerial },
 }
 
-/// The state from which an apply worker starts for a replica.
-#[derive(Clone, Debug)]
-pub struct ApplyRegistration {
+/// A replica's state as of its applied index. The replica creates it, and its apply worker advances it.
+#[derive(Debug)]
+pub struct Applier {
     pub serial: PeerSerial,
     pub peer: metapb::Peer,
     /// The region as of the applied index.

@@ -62,8 +62,8 @@ use self::snapshot::InstallingSnapshot;
 use crate::message::effects::Effects;
 use crate::message::reply::Refusal;
 use crate::message::{
-    ApplyMessage, ApplyRegistration, ApplyResult, BackgroundTask, Command, CommandKind, NewPeer,
-    PeerOrigin, PeerSerial, RegionChange, RequestContext,
+    Applier, ApplyMessage, ApplyResult, BackgroundTask, Command, CommandKind, NewPeer, PeerOrigin,
+    PeerSerial, RegionChange, RequestContext,
 };
 use crate::region::state::{StoredApplyState, conf_state};
 use crate::shared::store_context::StoreContext;
@@ -380,7 +380,7 @@ impl Peer {
             return;
         }
 
-        effects.apply.push(ApplyMessage::Register(Box::new(ApplyRegistration {
+        effects.apply.push(ApplyMessage::Register(Box::new(Applier {
             serial: self.serial,
             peer: self.peer,
             region: self.region().clone(),
