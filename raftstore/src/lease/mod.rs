@@ -83,6 +83,7 @@ impl Support {
 
     /// Starts or extends the support. Returns `false` if the heartbeat is ignored.
     pub fn on_heartbeat(&mut self, heartbeat: Heartbeat, now: MonotonicTime) -> bool {
+        // A reordered heartbeat may be from before a restart, and must not begin another epoch.
         if self.is_withdrawn || self.newest.is_some_and(|(newest, _)| heartbeat < newest) {
             return false;
         }
@@ -311,6 +312,7 @@ impl Lease {
         let deadlines: Vec<(u64, MonotonicTime)> =
             region.peers.iter().filter_map(|peer| Some((peer.id, bound_until(peer)?))).collect();
 
+        // The lease ends at the latest deadline until which a quorum is still bound.
         let is_quorum_bound = |time: &MonotonicTime| {
             planted_bug!(LeaseIgnoresMembership if *time < Duration::MAX, return true);
             has_quorum(region, |peer| {

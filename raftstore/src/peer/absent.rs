@@ -68,6 +68,7 @@ impl Peer {
             return;
         }
 
+        // Ticks pause during hibernation, but an unreachable store has been silent for more than a timeout.
         let awake_ticks = self.contacts.last_heard(member).map_or(0, |tick| self.ticks - tick);
         let absence = Absence {
             noticed_at: self.store_context.clock.monotonic(),

@@ -116,6 +116,7 @@ impl Peer {
             return self.raft_group.raft.become_follower(term, raft::INVALID_ID);
         }
 
+        // Filter only the heartbeats of this tick. Earlier ones were requested, for example to confirm a read.
         let first_new = self.raft_group.raft.msgs.len();
         self.raft_group.tick();
 
@@ -179,6 +180,7 @@ impl Peer {
             return false;
         }
 
+        // No acknowledgement can arrive sooner than a round trip, so a distant follower gets that much longer.
         activity.stalled_ticks += 1;
         let round_trip = self.store_context.liveness.round_trip_ticks(member.store());
         activity.stalled_ticks >= self.store_context.config.heartbeat_ticks as u64 + round_trip

@@ -4,7 +4,7 @@
 //!   stores are left out ([`super::absent`]), provided that the others form a quorum. It keeps its lease.
 //! * A follower hibernates when it is bound by its promise and has applied its whole log. It then *relies* on its
 //!   leader's store.
-//! * A candidate hibernates when a member tells it that the region has a live leader. It relies on that member's
+//! * A candidate hibernates when a member reports that the region has a live leader. It relies on that member's
 //!   store, and tries again at the next *sweep*: the raft worker's visit to all its replicas, once per report interval.
 //!
 //! A command, a message, or a result from another actor wakes a replica. So does a change of
@@ -245,7 +245,7 @@ impl Peer {
         }
     }
 
-    /// Tells a hibernating replica that the status of some store has changed. Returns whether it must wake.
+    /// Notifies a hibernating replica that the status of some store has changed. Returns whether it must wake.
     pub fn on_liveness_change(&mut self) -> Option<WakeReason> {
         if !self.is_leader() {
             let has_lost_store = self.has_lost_its_store();
@@ -366,7 +366,7 @@ impl Peer {
         self.hibernation.begin(relies_on, self.store_context.liveness.ticks());
     }
 
-    /// The store of the member that has told this candidate that the region has a live leader.
+    /// The store of the member that has notified this candidate that the region has a live leader.
     fn dismissed_by(&self) -> Option<StoreId> {
         self.role.pre_candidate()?.dismissed_by
     }

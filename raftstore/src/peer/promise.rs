@@ -96,14 +96,17 @@ impl Peer {
     pub(super) fn check_for_release(&mut self, message: &Message) {
         let previous_term = message.term.saturating_sub(1);
         match message.get_msg_type() {
+            // Only a leader sends these, and it could not be elected while an earlier one had a lease.
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot => {
                 self.following.promise.release(previous_term);
             }
+            // A leader revokes its lease before it starts a transfer, and so before the target campaigns.
             MessageType::MsgTimeoutNow => self.following.promise.release(message.term),
             MessageType::MsgRequestVote if message.context == CAMPAIGN_TRANSFER => {
                 self.following.promise.release(previous_term);
             }
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                // A leader that campaigns has stepped down.
                 self.on_release(message.from, previous_term);
                 // Any other candidate may know of a release that was lost on its way here.
                 self.check_leader_soon();

@@ -25,7 +25,7 @@ impl Peer {
         leader.full_disks.without_snapshot_space.contains(&peer_id)
     }
 
-    /// Tells this leader and its store whether a follower's snapshot does not fit.
+    /// Records in this leader and its store whether a follower's snapshot does not fit.
     fn set_lacks_snapshot_space(&mut self, peer_id: u64, lacks_space: bool) {
         let Some(leader) = self.role.leader_mut() else { return };
         if lacks_space {
@@ -62,7 +62,7 @@ impl Peer {
         }
     }
 
-    /// Withdraws what a leader has told its store about its followers, before it steps down or is destroyed.
+    /// Withdraws what a leader has recorded in its store about followers, before it steps down or is destroyed.
     pub(super) fn forget_snapshot_space(&mut self) {
         let Some(leader) = self.role.leader() else { return };
         for id in leader.full_disks.without_snapshot_space.clone() {

@@ -339,10 +339,12 @@ impl StoreLiveness {
             epoch: Epoch(liveness.support_epoch),
             duration: Duration::from_millis(extra.election_ms),
         };
+        // No epoch is 0, so that means no support. Only a new acknowledgement proves that both directions work.
         if liveness.support_epoch != 0
             && link.grant.on_acknowledgement(acknowledgement, self.incarnation, now)
         {
             link.ticks_since_acknowledgement = 0;
+            // The acknowledgement has waited for the other store's next heartbeat, which is not the link's delay.
             let delay = Duration::from_micros(liveness.acknowledgement_delay_us);
             link.record_round_trip(now.saturating_sub(heartbeat.sent_at + delay));
         }
@@ -388,6 +390,7 @@ impl StoreLiveness {
         planted_bug!(SilenceOverheard, return);
         link.ticks_since_heartbeat += 1;
         link.ticks_since_acknowledgement += 1;
+        // The ticks and the clock must both have run out. After a pause of this process, only the clock has.
         if link.ticks_since_heartbeat > self.timeout_ticks() {
             link.support.expire(now);
         }

@@ -332,7 +332,7 @@ impl RaftWorker {
             self.wake(region_id, effects);
         }
 
-        // Hibernating replicas run no election timer, so they must be told when a store goes silent.
+        // Hibernating replicas run no election timer, so they must be notified when a store goes silent.
         for region_id in self.wake_queue.tick(&mut self.peers, &self.store_context) {
             self.wake(region_id, effects);
         }

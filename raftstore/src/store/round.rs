@@ -71,6 +71,7 @@ impl<'a, T: Cost> Round<'a, T> {
         while cost < FULL_ROUND_COST
             && let Some(index) = searcher.pop()
         {
+            // Another thread may be running the worker, or may already have taken its messages.
             let Some(guard) = inboxes[index].acquire_if_due() else { continue };
             let messages = guard.take(batch_size);
             cost += messages.iter().map(T::cost).sum::<usize>();

@@ -153,7 +153,7 @@ impl Router {
         }
     }
 
-    /// Tells each worker's inbox to expect one `Persisted` result per log task.
+    /// Makes each worker's inbox expect one `Persisted` result per log task.
     fn expect_persisted(&self, tasks: &[LogTask]) {
         let owner_of = |task: &LogTask| self.store_context.worker_of(task.region_id);
         for run in tasks.chunk_by(|one, next| owner_of(one) == owner_of(next)) {

@@ -49,6 +49,7 @@ impl Searcher<'_> {
         let mut state = queue.state.lock();
         state.is_waking = false;
         while state.workers.is_empty() && !state.is_closed {
+            // A sleeping thread must not count as a searcher, or `wake` would never notify it.
             state.searchers -= 1;
             queue.wakeup.wait(&mut state);
             state.searchers += 1;

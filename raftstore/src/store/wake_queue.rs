@@ -52,6 +52,7 @@ impl Queue {
         while started.len() < count {
             let Some(region_id) = self.waiting.pop_front() else { break };
             let Some(peer) = peers.get_mut(&region_id) else { continue };
+            // While it was queued, a message may have woken the replica, or the store may have returned.
             if peer.is_hibernating() && peer.on_liveness_change().is_some() {
                 peer.wake_in_turn();
                 self.running.push(Turn { region_id, ticks_left: ticks });

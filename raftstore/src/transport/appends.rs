@@ -59,6 +59,7 @@ impl EntryRange {
         message: &mut RaftMessage,
         earlier: impl Iterator<Item = EntryRange>,
     ) {
+        // The entries of an append are consecutive, so only a prefix can be removed.
         let mut first_new = self.first;
         for range in earlier {
             let is_same_log = range.to == self.to && range.term == self.term;

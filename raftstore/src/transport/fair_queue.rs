@@ -66,6 +66,7 @@ impl FairQueue {
 
     /// Whether `messages` may be sent as one batch without being queued, as they usually may on a fast link.
     pub fn may_bypass(&self, messages: &[RaftMessage], limit: BatchLimit) -> bool {
+        // Nothing may overtake queued messages, and only `push` removes the entries that are still in flight.
         self.is_empty()
             && self.in_flight.is_empty()
             && messages.len() <= BATCH_MESSAGES_MAX
@@ -75,6 +76,7 @@ impl FairQueue {
     /// Adds a message. Returns it if there is no space.
     pub fn push(&mut self, mut message: RaftMessage, now: Duration) -> Option<RaftMessage> {
         let region_id = message.region_id;
+        // Remove repeated entries first, so that they take no space.
         let mut entries = EntryRange::of(&message);
         if let Some(entries) = &mut entries {
             entries.remove_repeated(&mut message, self.undelivered_entries(region_id, now));
@@ -99,6 +101,7 @@ impl FairQueue {
 
         self.messages += 1;
         *self.used_bytes(is_in_reserved_space) += bytes;
+        // A region with a backlog already has its turn.
         if backlog_bytes == 0 {
             self.schedule_turn(region_id);
         }
@@ -119,6 +122,7 @@ impl FairQueue {
     pub fn take_batch(&mut self, limit: BatchLimit, now: Duration) -> Vec<RaftMessage> {
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
+        // The waiting regions get equal shares of the batch.
         let turn_bytes = (limit.bytes / self.turns.len().max(1)).max(TURN_BYTES_MIN);
         let mut turn_end = turn_bytes;
 
@@ -129,11 +133,13 @@ impl FairQueue {
             let next = &mut backlog.messages[0].message;
             let is_split = limit.allows_fragments && message_bytes(next) > turn_bytes;
             batch_bytes += if is_split { turn_bytes } else { message_bytes(next) };
+            // The first message leaves even if it exceeds the limit, or it would block the queue forever.
             if batch_bytes > limit.bytes && !batch.is_empty() {
                 break;
             }
 
             if is_split {
+                // The rest stays first in its backlog: the receiver joins fragments to the region's next message.
                 batch.push(fragments::split_off(next, turn_bytes - ENVELOPE_BYTES));
             } else {
                 batch.push(self.pop(region_id, now));
@@ -180,6 +186,7 @@ impl FairQueue {
     }
 
     fn schedule_turn(&mut self, region_id: u64) {
+        // Liveness heartbeats go first, because the leases of all regions depend on them.
         if region_id == NO_REGION {
             self.turns.push_front(region_id);
         } else {

@@ -63,6 +63,8 @@ impl Reassembler {
         if !self.incomplete.contains_key(&fragment.region_id) {
             self.bytes += OVERHEAD_BYTES;
         }
+
+        // Check the limit before copying, because the sender decides how much arrives.
         self.bytes += fragment.message.len();
         if self.bytes > self.bytes_max {
             return Err(TooManyFragments { bytes_max: self.bytes_max });

@@ -82,7 +82,10 @@ impl Default for SendWindow {
 impl SendWindow {
     /// Returns how much may be sent now, or `None` if the sender must wait for a receipt.
     pub fn batch_limit(&self, now: Duration) -> Option<BatchLimit> {
+        // A probe must find the link empty, so the smallest window applies until it has been sent.
         let window = if self.is_probe_due(now) { WINDOW_BYTES_MIN } else { self.window_bytes };
+
+        // Never wait unless a receipt is outstanding: nothing else would open the window again.
         if self.awaits_receipt() && self.in_flight() >= window {
             return None;
         }
@@ -122,6 +125,7 @@ impl SendWindow {
         let Some(receipt) = self.pending.pop_front() else { return };
         self.confirmed = receipt.sent;
 
+        // Only a probe may raise the base. Any other long round trip may be due to this connection's own queue.
         let round_trip = now.saturating_sub(receipt.sent_at);
         if receipt.is_probe || round_trip < self.base_round_trip {
             self.base_round_trip = round_trip;
