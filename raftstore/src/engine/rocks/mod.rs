@@ -386,7 +386,7 @@ impl Engine for RocksEngine {
         // trigger a compaction, or the engine would never catch up.
         let files_max = options::LEVEL0_SLOWDOWN_FILES.unsigned_abs() / 2;
         let pending_bytes_max = options::PENDING_COMPACTION_SLOWDOWN_SIZE.bytes() / 2;
-        Ok(self.property(family, &num_files_at_level(0))? >= u64::from(files_max)
+        Ok(self.property(family, num_files_at_level(0))? >= u64::from(files_max)
             || self.property(family, ESTIMATE_PENDING_COMPACTION_BYTES)? > pending_bytes_max)
     }
 

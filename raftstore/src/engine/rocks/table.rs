@@ -6,8 +6,8 @@ use rocksdb::{IngestExternalFileOptions, Options, SstFileWriter};
 use self_cell::self_cell;
 
 use super::RocksEngine;
+use crate::Result;
 use crate::engine::{ColumnFamily, KEYS_END, KeyRange, TableWriter, table_error};
-use crate::{Error, Result};
 
 // RocksDB's writer borrows its options, so they are stored together.
 self_cell!(

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use skerry_base::config::ByteSize;
 use skerry_proto::mergepb::{Step, step};
 
