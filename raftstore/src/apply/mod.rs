@@ -407,7 +407,8 @@ fn build_update(
         written: last_write_indexes,
         operations: published_operations,
         cached_bytes,
-        ..ApplyUpdate::default()
+        children: Vec::new(),
+        source: None,
     }
 }
 
