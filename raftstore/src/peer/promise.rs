@@ -100,7 +100,7 @@ impl Peer {
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot => {
                 self.following.promise.release(previous_term);
             }
-            // A leader revokes its lease before it starts a transfer, and so before the target campaigns.
+            // A leader revokes its lease before it sends this, and so before the transfer's target campaigns.
             MessageType::MsgTimeoutNow => self.following.promise.release(message.term),
             MessageType::MsgRequestVote if message.context == CAMPAIGN_TRANSFER => {
                 self.following.promise.release(previous_term);

@@ -10,8 +10,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::config::{RawBoundaries, RocksConfig};
-use crate::engine::keys::DataSpace;
-use crate::engine::keys::data_key;
+use crate::engine::keys::{DataSpace, data_key};
 use crate::engine::memory::{MemoryEngine, VALUE_BYTES_READ};
 use crate::engine::rocks::RocksEngine;
 use crate::engine::{Durability, WriteBatch};
