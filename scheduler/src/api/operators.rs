@@ -153,12 +153,7 @@ async fn operator(State(api): State<Api>, Path(region): Path<String>) -> ApiResu
         return Ok(Json(running.to_string()));
     }
 
-    let latest = cluster
-        .placement
-        .finished_operators()?
-        .find(|finished| finished.operator.region == region)
-        .ok_or(Error::NoOperator(region.get()))?;
-    Ok(Json(describe_finished(latest)))
+    Ok(Json(describe_finished(cluster.placement.last_finished_operator(region)?)))
 }
 
 async fn cancel(State(api): State<Api>, Path(region): Path<String>) -> ApiResult<String> {

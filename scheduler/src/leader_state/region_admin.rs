@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_proto::etcd::TenantId;
-use skerry_proto::pdpb::{GetOperatorResponse, OperatorStatus, ResponseHeader};
+use skerry_proto::pdpb::{GetOperatorResponse, OperatorStatus};
 use skerry_proto::types::RegionId;
 
 use super::LeaderState;
+use crate::Result;
 use crate::cluster::Cluster;
 use crate::cluster::placement::scatter::BatchOutcome;
 use crate::schedule::operator::EndStatus;
-use crate::{Error, Result};
 
 /// The interval between polls for finished splits.
 const SPLIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -79,20 +79,11 @@ pub(crate) async fn scatter(
 }
 
 /// Returns the status of the region's running operator, or else of its last finished one.
-pub(crate) fn operator_status(
-    cluster: &Cluster,
-    region: RegionId,
-    header: Option<ResponseHeader>,
-) -> Result<GetOperatorResponse> {
+pub(crate) fn operator_status(cluster: &Cluster, region: RegionId) -> Result<GetOperatorResponse> {
     let (operator, status) = if let Some(running) = cluster.placement.operator(region)? {
         (running.clone(), OperatorStatus::Running)
     } else {
-        let finished = cluster
-            .placement
-            .finished_operators()
-            .ok()
-            .and_then(|mut operators| operators.find(|finished| finished.operator.region == region))
-            .ok_or(Error::NoOperator(region.get()))?;
+        let finished = cluster.placement.last_finished_operator(region)?;
         let status = match finished.status {
             EndStatus::Done => OperatorStatus::Success,
             EndStatus::TimedOut(_) => OperatorStatus::Timeout,
@@ -103,7 +94,7 @@ pub(crate) fn operator_status(
     };
 
     Ok(GetOperatorResponse {
-        header,
+        header: None,
         region_id: region.get(),
         desc: operator.name.into(),
         status: status.into(),

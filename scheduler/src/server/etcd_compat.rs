@@ -4,8 +4,7 @@
 //! from etcd every ten seconds, so that it can abort reads that are too old. Every Go client looks up a router service
 //! at startup through PD's `meta_storagepb`, and retries for five seconds if that call fails.
 
-use std::sync::Arc;
-
+use futures_util::stream;
 use skerry_proto::etcdserverpb::cluster_server::Cluster;
 use skerry_proto::etcdserverpb::kv_server::Kv;
 use skerry_proto::etcdserverpb::request_op::Request as Operation;
@@ -17,12 +16,10 @@ use skerry_proto::etcdserverpb::{
 };
 use skerry_proto::meta_storagepb::meta_storage_server::MetaStorage;
 use skerry_proto::meta_storagepb::{self, GetRequest, GetResponse, WatchRequest, WatchResponse};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::reply::{Reply, stopping_status, to_status};
+use super::reply::{Reply, Service, stopping_status};
 use crate::error::Error;
 use crate::leader_state::LeaderState;
 use crate::leader_state::members::MemberStatus;
@@ -42,20 +39,8 @@ pub(super) fn wrong_port_hint(leader_state: Option<&LeaderState>) -> String {
     format!("this is the port of Skerry's scheduler; etcd's API is at {address}")
 }
 
-/// Implements the services of this module. Cheap to clone.
-#[derive(Clone)]
-pub(super) struct EtcdCompat {
-    leader_state: Arc<LeaderState>,
-    /// The advertised address of this scheduler.
-    address: String,
-}
-
-impl EtcdCompat {
-    pub(super) fn new(leader_state: Arc<LeaderState>, address: String) -> EtcdCompat {
-        EtcdCompat { leader_state, address }
-    }
-
-    fn header(&self) -> Option<ResponseHeader> {
+impl Service {
+    fn etcd_header(&self) -> Option<ResponseHeader> {
         Some(ResponseHeader {
             cluster_id: self.leader_state.cluster_id.get(),
             member_id: self.leader_state.group().map_or(1, |(group, _)| group.member_id),
@@ -66,21 +51,19 @@ impl EtcdCompat {
 
     /// Converts `error` to a status. A request that the scheduler does not support may be meant for a real etcd, so
     /// its status names the right port.
-    fn status_with_hint(&self, error: &Error) -> Status {
-        let status = to_status(error);
-        match error {
-            Error::Malformed(_) => Status::new(
-                status.code(),
-                format!("{} ({})", status.message(), wrong_port_hint(Some(&self.leader_state))),
-            ),
-            _ => status,
+    fn status_with_hint(&self, error: Error) -> Status {
+        if !matches!(error, Error::Malformed(_)) {
+            return error.into();
         }
+
+        let hint = wrong_port_hint(Some(&self.leader_state));
+        Status::invalid_argument(format!("{error} ({hint})"))
     }
 
     async fn run_txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
         let result = self.leader_state.decide(|cluster, now| cluster.etcd_txn(&request, now)).await;
-        let response = result.map_err(|error| self.status_with_hint(&error))?;
-        Ok(TxnResponse { header: self.header(), ..response })
+        let response = result.map_err(|error| self.status_with_hint(error))?;
+        Ok(TxnResponse { header: self.etcd_header(), ..response })
     }
 
     /// Runs one operation as a transaction and returns its response.
@@ -95,7 +78,7 @@ impl EtcdCompat {
 }
 
 #[tonic::async_trait]
-impl Cluster for EtcdCompat {
+impl Cluster for Service {
     async fn member_list(&self, _: Request<MemberListRequest>) -> Reply<MemberListResponse> {
         let mut members = Vec::new();
         for MemberStatus { member, is_voter, .. } in self.leader_state.members(&self.address) {
@@ -107,22 +90,22 @@ impl Cluster for EtcdCompat {
                 is_learner: !is_voter,
             });
         }
-        Ok(Response::new(MemberListResponse { header: self.header(), members }))
+        Ok(Response::new(MemberListResponse { header: self.etcd_header(), members }))
     }
 }
 
 #[tonic::async_trait]
-impl Kv for EtcdCompat {
+impl Kv for Service {
     async fn range(&self, request: Request<RangeRequest>) -> Reply<RangeResponse> {
         let result = self.leader_state.cluster().etcd_range(request.get_ref());
-        let response = result.map_err(|error| self.status_with_hint(&error))?;
-        Ok(Response::new(RangeResponse { header: self.header(), ..response }))
+        let response = result.map_err(|error| self.status_with_hint(error))?;
+        Ok(Response::new(RangeResponse { header: self.etcd_header(), ..response }))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Reply<PutResponse> {
         match self.run_operation(Operation::RequestPut(request.into_inner())).await? {
             Some(OperationResponse::ResponsePut(response)) => {
-                Ok(Response::new(PutResponse { header: self.header(), ..response }))
+                Ok(Response::new(PutResponse { header: self.etcd_header(), ..response }))
             }
             _ => Err(Status::internal("unexpected response type for a put")),
         }
@@ -134,7 +117,7 @@ impl Kv for EtcdCompat {
     ) -> Reply<DeleteRangeResponse> {
         match self.run_operation(Operation::RequestDeleteRange(request.into_inner())).await? {
             Some(OperationResponse::ResponseDeleteRange(response)) => {
-                Ok(Response::new(DeleteRangeResponse { header: self.header(), ..response }))
+                Ok(Response::new(DeleteRangeResponse { header: self.etcd_header(), ..response }))
             }
             _ => Err(Status::internal("unexpected response type for a delete")),
         }
@@ -146,7 +129,7 @@ impl Kv for EtcdCompat {
 }
 
 #[tonic::async_trait]
-impl MetaStorage for EtcdCompat {
+impl MetaStorage for Service {
     async fn get(&self, _: Request<GetRequest>) -> Reply<GetResponse> {
         let cluster_id = self.leader_state.cluster_id.get();
         let header = Some(meta_storagepb::ResponseHeader { cluster_id, revision: REVISION });
@@ -156,17 +139,11 @@ impl MetaStorage for EtcdCompat {
     /// There are no keys, so the stream is silent until the scheduler stops.
     async fn watch(&self, _: Request<WatchRequest>) -> Reply<BoxStream<WatchResponse>> {
         let mut stop = self.leader_state.stop.subscribe();
-        let (sender, stream) = mpsc::channel(1);
-        tokio::spawn(async move {
-            tokio::select! {
-                // An error means that the server is gone, which is a stop as well.
-                _ = stop.wait_for(|stop| *stop) => {
-                    // The client may have disconnected.
-                    let _ = sender.try_send(Err(stopping_status()));
-                }
-                () = sender.closed() => {}
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+        let on_stop = async move {
+            // An error means that the server is gone, which is a stop as well.
+            let _ = stop.wait_for(|stop| *stop).await;
+            Err(stopping_status())
+        };
+        Ok(Response::new(Box::pin(stream::once(on_stop))))
     }
 }

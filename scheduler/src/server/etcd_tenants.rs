@@ -9,27 +9,17 @@ use skerry_proto::etcdpb::{SyncRequest, SyncResponse};
 use skerry_proto::types::StoreId;
 use tonic::Request;
 
-use super::reply::{Reply, check_cluster_id, reply};
+use super::reply::{Reply, Service};
 use crate::cluster::etcd_tenants::{NewEtcdTenant, RESTORE_IN_PROGRESS};
 use crate::leader_state::LeaderState;
 use crate::{Error, Result};
 
-pub(super) struct TenantsService {
-    leader_state: Arc<LeaderState>,
-}
-
-impl TenantsService {
-    pub(super) fn new(leader_state: Arc<LeaderState>) -> TenantsService {
-        TenantsService { leader_state }
-    }
-}
-
 #[tonic::async_trait]
-impl Tenants for TenantsService {
+impl Tenants for Service {
     async fn sync(&self, request: Request<SyncRequest>) -> Reply<SyncResponse> {
-        check_cluster_id(&self.leader_state, request.get_ref().header.as_ref())?;
+        self.check_cluster_id(request.get_ref().header.as_ref())?;
         let result = sync(&self.leader_state, request.into_inner()).await;
-        reply(&self.leader_state, result, |header, response| SyncResponse {
+        self.reply(result, |header, response| SyncResponse {
             header,
             ..response.unwrap_or_default()
         })

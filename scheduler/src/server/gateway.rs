@@ -53,13 +53,13 @@ use tonic::{Code, Status};
 use tower::{Layer as _, ServiceExt};
 
 use super::cross_site::with_cross_site_guard;
-use super::etcd_tenants::TenantsService;
 use super::health::HealthService;
 use super::leader::{
     FORWARDED_HEADER, Leader, LeaderTracker, RETRY_DELAY, no_leader, outcome_unknown,
 };
 use super::relay::Relay;
-use super::{etcd_compat, gc, keyspaces, pd_service, scheduling_thread};
+use super::reply::Service;
+use super::{etcd_compat, scheduling_thread};
 use crate::api::responses::ErrorResponse;
 use crate::api::{self, is_grpc, paths};
 use crate::config::SchedulerConfig;
@@ -154,18 +154,15 @@ impl Gateway {
     /// Forwards requests to the member `member_id` from now on, unless this process has a leader state.
     pub fn follow(&self, member_id: u64, address: &str, channel: Channel) {
         *self.leader_address.lock() = address.to_string();
-        self.tracker.leader.send_if_modified(|leader| match leader {
-            Some(Leader::Local(..)) => false,
-            Some(Leader::Remote(previous_id, _)) => {
-                // A notification interrupts the forwarded requests, so send none if the leader is the same.
-                let has_changed = *previous_id != member_id;
-                *leader = Some(Leader::Remote(member_id, channel));
-                has_changed
-            }
-            None => {
-                *leader = Some(Leader::Remote(member_id, channel));
-                true
-            }
+        self.tracker.leader.send_if_modified(|leader| {
+            // A notification interrupts the forwarded requests, so send none if the leader is the same.
+            let has_changed = match leader {
+                Some(Leader::Local(..)) => return false,
+                Some(Leader::Remote(previous_id, _)) => *previous_id != member_id,
+                None => true,
+            };
+            *leader = Some(Leader::Remote(member_id, channel));
+            has_changed
         });
     }
 
@@ -503,26 +500,29 @@ fn error_response(status: Status, is_grpc: bool, was_forwarded: bool) -> Respons
 /// Builds the routes of the gRPC services and the JSON interface that `leader_state` serves.
 fn routes(leader_state: &Arc<LeaderState>, address: &str, security: &Security) -> Routes {
     let request_bytes_max = leader_state.config.request_size_max.as_usize();
-    let pd = pd_service::PdService::new(Arc::clone(leader_state), address.to_string());
-    let pd = PdServer::new(pd)
+    let service = Service {
+        leader_state: Arc::clone(leader_state),
+        address: address.to_string(),
+        scopes: security.scopes(),
+    };
+
+    let pd = PdServer::new(service.clone())
         .max_decoding_message_size(request_bytes_max)
         .accept_compressed(CompressionEncoding::Gzip);
-    let keyspaces = KeyspaceServer::new(keyspaces::KeyspaceService::new(Arc::clone(leader_state)))
+    let keyspaces = KeyspaceServer::new(service.clone())
         .max_decoding_message_size(request_bytes_max)
         .accept_compressed(CompressionEncoding::Gzip);
-    let etcd_compat = etcd_compat::EtcdCompat::new(Arc::clone(leader_state), address.to_string());
     let api = api::router(Arc::clone(leader_state), address, security.dialer());
-    let gc = GcServer::new(gc::GcService::new(Arc::clone(leader_state), &security.scopes()))
-        .max_decoding_message_size(request_bytes_max);
+    let gc = GcServer::new(service.clone()).max_decoding_message_size(request_bytes_max);
 
     Routes::from(api)
         .add_service(pd)
         .add_service(keyspaces)
         .add_service(gc)
-        .add_service(TenantsServer::new(TenantsService::new(Arc::clone(leader_state))))
-        .add_service(ClusterServer::new(etcd_compat.clone()))
-        .add_service(KvServer::new(etcd_compat.clone()))
-        .add_service(MetaStorageServer::new(etcd_compat))
+        .add_service(TenantsServer::new(service.clone()))
+        .add_service(ClusterServer::new(service.clone()))
+        .add_service(KvServer::new(service.clone()))
+        .add_service(MetaStorageServer::new(service))
         .prepare()
 }
 

@@ -3,16 +3,13 @@
 //! A process reports SERVING until shutdown starts, after which it only finishes pending requests. Watchers are
 //! notified at once so that they can go elsewhere, and their streams close so that shutdown does not wait for them.
 
+use futures_util::{StreamExt as _, stream};
 use skerry_proto::health::health_check_response::ServingStatus;
 use skerry_proto::health::health_server::Health;
 use skerry_proto::health::{HealthCheckRequest, HealthCheckResponse};
-use tokio::sync::{mpsc, watch};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::watch;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
-
-/// A watcher gets at most the current status and the shutdown notice.
-const WATCH_CHANNEL_CAPACITY: usize = 2;
 
 /// The health service.
 pub struct HealthService {
@@ -64,22 +61,15 @@ impl Health for HealthService {
             ServingStatus::ServiceUnknown
         };
 
-        let (sender, stream) = mpsc::channel(WATCH_CHANNEL_CAPACITY);
-        let response = |status: ServingStatus| Ok(HealthCheckResponse { status: status.into() });
-        sender.try_send(response(initial_status)).expect("the channel is empty");
-
-        tokio::spawn(async move {
-            let is_stopping = tokio::select! {
-                // An error means the server is gone, which also counts as stopping.
-                _ = stopping.wait_for(|stopping| *stopping) => true,
-                () = sender.closed() => false,
-            };
-            if is_stopping && initial_status == ServingStatus::Serving {
-                // The watcher may have disconnected.
-                let _ = sender.try_send(response(ServingStatus::NotServing));
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+        let shutdown_notice = async move {
+            // An error means the server is gone, which also counts as stopping.
+            let _ = stopping.wait_for(|stopping| *stopping).await;
+            (initial_status == ServingStatus::Serving).then_some(ServingStatus::NotServing)
+        };
+        let statuses = stream::iter([initial_status])
+            .chain(stream::once(shutdown_notice).flat_map(stream::iter));
+        let responses = statuses.map(|status| Ok(HealthCheckResponse { status: status.into() }));
+        Ok(Response::new(Box::pin(responses)))
     }
 }
 

@@ -1,8 +1,6 @@
 //! `keyspacepb.Keyspace`: maps keyspace names to ids. Clients of API version 2 look up their keyspace once, at startup.
 //! Tools also enable and disable keyspaces here.
 
-use std::sync::Arc;
-
 use skerry_proto::keyspacepb::keyspace_server::Keyspace;
 use skerry_proto::keyspacepb::{
     GetAllKeyspacesRequest, GetAllKeyspacesResponse, KeyspaceState, LoadKeyspaceByIdRequest,
@@ -11,33 +9,19 @@ use skerry_proto::keyspacepb::{
 };
 use tonic::Request;
 
-use super::reply::{Reply, check_cluster_id, reply};
+use super::reply::{Reply, Service};
 use crate::Error;
-use crate::leader_state::LeaderState;
-
-pub(super) struct KeyspaceService {
-    leader_state: Arc<LeaderState>,
-}
-
-impl KeyspaceService {
-    pub(super) fn new(leader_state: Arc<LeaderState>) -> KeyspaceService {
-        KeyspaceService { leader_state }
-    }
-}
 
 #[tonic::async_trait]
-impl Keyspace for KeyspaceService {
+impl Keyspace for Service {
     async fn load_keyspace(
         &self,
         request: Request<LoadKeyspaceRequest>,
     ) -> Reply<LoadKeyspaceResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
         let result = self.leader_state.cluster().keyspace_by_name(&request.name);
-        reply(&self.leader_state, result, |header, keyspace| LoadKeyspaceResponse {
-            header,
-            keyspace,
-        })
+        self.reply(result, |header, keyspace| LoadKeyspaceResponse { header, keyspace })
     }
 
     async fn load_keyspace_by_id(
@@ -45,12 +29,9 @@ impl Keyspace for KeyspaceService {
         request: Request<LoadKeyspaceByIdRequest>,
     ) -> Reply<LoadKeyspaceResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
         let result = self.leader_state.cluster().keyspace_by_id(request.id.unwrap_or_default());
-        reply(&self.leader_state, result, |header, keyspace| LoadKeyspaceResponse {
-            header,
-            keyspace,
-        })
+        self.reply(result, |header, keyspace| LoadKeyspaceResponse { header, keyspace })
     }
 
     async fn update_keyspace_state(
@@ -58,7 +39,7 @@ impl Keyspace for KeyspaceService {
         request: Request<UpdateKeyspaceStateRequest>,
     ) -> Reply<UpdateKeyspaceStateResponse> {
         let UpdateKeyspaceStateRequest { header, id, state } = request.into_inner();
-        check_cluster_id(&self.leader_state, header.as_ref())?;
+        self.check_cluster_id(header.as_ref())?;
 
         let decision = self.leader_state.decide(|cluster, now| {
             let state = KeyspaceState::try_from(state)
@@ -67,7 +48,7 @@ impl Keyspace for KeyspaceService {
             cluster.backups().check_not_standby()?;
             cluster.set_keyspace_state(&name, state, now)
         });
-        reply(&self.leader_state, decision.await, |header, keyspace| UpdateKeyspaceStateResponse {
+        self.reply(decision.await, |header, keyspace| UpdateKeyspaceStateResponse {
             header,
             keyspace,
         })
@@ -78,10 +59,10 @@ impl Keyspace for KeyspaceService {
         request: Request<GetAllKeyspacesRequest>,
     ) -> Reply<GetAllKeyspacesResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
         let start = request.start_id.unwrap_or_default();
         let result = self.leader_state.cluster().keyspaces(start, request.limit);
-        reply(&self.leader_state, result, |header, keyspaces| GetAllKeyspacesResponse {
+        self.reply(result, |header, keyspaces| GetAllKeyspacesResponse {
             header,
             keyspaces: keyspaces.unwrap_or_default(),
         })

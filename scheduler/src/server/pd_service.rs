@@ -1,47 +1,40 @@
 //! `pdpb.PD`: one short method per RPC. Each checks the header, calls the cluster and builds the response. `relay.rs`
-//! serves the Tso and QueryRegion streams with functions from this file. All other methods return UNIMPLEMENTED.
+//! serves the Tso and QueryRegion streams. All other methods return UNIMPLEMENTED.
 
 use std::sync::Arc;
 
 use skerry_proto::grpc::STORE_HEADER;
-use skerry_proto::metapb;
 use skerry_proto::pdpb::pd_server::Pd;
 use skerry_proto::pdpb::*;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId, Ts};
 use slog::info;
 use tonic::codegen::BoxStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Streaming};
 
-use super::gc;
-use super::reply::{BatchResult, Reply, check_cluster_id, header, reply, to_status};
+use super::gc::{
+    barrier_info, gc_state, global_barrier_info, global_barriers, scope_from_id, scope_from_wire,
+};
+use super::reply::{Reply, Service, header};
 use super::streams::serve_heartbeats;
 use crate::Error;
+use crate::cluster::gc::SafePointAdvance;
+use crate::gc::BarrierName;
 use crate::leader_state::loading::Lookup;
-use crate::leader_state::{LeaderState, region_admin};
+use crate::leader_state::region_admin::{self, Caller};
 use crate::state::region_tree::{RegionRecord, RouteTable};
-use crate::tso::LOGICAL_MAX;
+use crate::state::stores::StoreRecord;
 
-pub(super) struct PdService {
-    leader_state: Arc<LeaderState>,
-    address: String,
-}
-
-impl PdService {
-    /// `address` is this process's advertised address.
-    pub(super) fn new(leader_state: Arc<LeaderState>, address: String) -> PdService {
-        PdService { leader_state, address }
-    }
-
+impl Service {
     /// Serves a lookup of one region.
     fn region(
         &self,
         header: Option<&RequestHeader>,
         find: impl FnOnce(&RouteTable) -> Option<Arc<RegionRecord>>,
     ) -> Reply<GetRegionResponse> {
-        check_cluster_id(&self.leader_state, header)?;
+        self.check_cluster_id(header)?;
         let result = self.leader_state.with_routes(find);
-        reply(&self.leader_state, result, |header, record| match record.flatten() {
+        self.reply(result, |header, record| match record.flatten() {
             Some(record) => GetRegionResponse {
                 header,
                 region: Some(record.region.clone()),
@@ -55,7 +48,7 @@ impl PdService {
 }
 
 #[tonic::async_trait]
-impl Pd for PdService {
+impl Pd for Service {
     // ---- The scheduler itself. The first two must not require a cluster id: clients learn it from them.
 
     async fn get_members(&self, _: Request<GetMembersRequest>) -> Reply<GetMembersResponse> {
@@ -83,12 +76,9 @@ impl Pd for PdService {
         &self,
         request: Request<GetClusterConfigRequest>,
     ) -> Reply<GetClusterConfigResponse> {
-        check_cluster_id(&self.leader_state, request.get_ref().header.as_ref())?;
+        self.check_cluster_id(request.get_ref().header.as_ref())?;
         let settings = self.leader_state.cluster().placement.meta();
-        reply(&self.leader_state, settings, |header, cluster| GetClusterConfigResponse {
-            header,
-            cluster,
-        })
+        self.reply(settings, |header, cluster| GetClusterConfigResponse { header, cluster })
     }
 
     async fn put_cluster_config(
@@ -96,19 +86,19 @@ impl Pd for PdService {
         request: Request<PutClusterConfigRequest>,
     ) -> Reply<PutClusterConfigResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
         let result = self
             .leader_state
             .decide(|cluster, _| cluster.placement.put_meta(request.cluster))
             .await;
-        reply(&self.leader_state, result, |header, _| PutClusterConfigResponse { header })
+        self.reply(result, |header, _| PutClusterConfigResponse { header })
     }
 
     // ---- Ids and timestamps.
 
     async fn alloc_id(&self, request: Request<AllocIdRequest>) -> Reply<AllocIdResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
 
         self.leader_state.wait_for_stores().await;
         let result = self
@@ -117,16 +107,15 @@ impl Pd for PdService {
             .await;
         // The protocol sets the count only if more than one id was requested.
         let count = if request.count > 1 { request.count } else { 0 };
-        reply(&self.leader_state, result, |header, last_id| match last_id {
+        self.reply(result, |header, last_id| match last_id {
             Some(id) => AllocIdResponse { header, id, count },
             None => AllocIdResponse { header, ..AllocIdResponse::default() },
         })
     }
 
     async fn get_min_ts(&self, request: Request<GetMinTsRequest>) -> Reply<GetMinTsResponse> {
-        check_cluster_id(&self.leader_state, request.get_ref().header.as_ref())?;
-        let timestamps =
-            self.leader_state.allocate_timestamps(&[1]).await.map_err(|error| to_status(&error))?;
+        self.check_cluster_id(request.get_ref().header.as_ref())?;
+        let timestamps = self.leader_state.allocate_timestamps(&[1]).await?;
         let timestamp = timestamps.first().map(|ts| timestamp_to_wire(*ts));
         Ok(Response::new(GetMinTsResponse { header: header(&self.leader_state), timestamp }))
     }
@@ -137,7 +126,7 @@ impl Pd for PdService {
         &self,
         request: Request<IsBootstrappedRequest>,
     ) -> Reply<IsBootstrappedResponse> {
-        check_cluster_id(&self.leader_state, request.get_ref().header.as_ref())?;
+        self.check_cluster_id(request.get_ref().header.as_ref())?;
         let bootstrapped = self.leader_state.cluster().is_bootstrapped();
         Ok(Response::new(IsBootstrappedResponse {
             header: header(&self.leader_state),
@@ -147,7 +136,7 @@ impl Pd for PdService {
 
     async fn bootstrap(&self, request: Request<BootstrapRequest>) -> Reply<BootstrapResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
 
         let store_id = request.store.as_ref().map_or(0, |store| store.id);
         let result = self
@@ -157,12 +146,12 @@ impl Pd for PdService {
         if result.is_ok() {
             info!(self.leader_state.logger, "the cluster is bootstrapped"; "store" => store_id);
         }
-        reply(&self.leader_state, result, |header, _| BootstrapResponse { header })
+        self.reply(result, |header, _| BootstrapResponse { header })
     }
 
     async fn put_store(&self, request: Request<PutStoreRequest>) -> Reply<PutStoreResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
 
         let id = request.store.as_ref().map_or(0, |store| store.id);
         let address = request.store.as_ref().map(|store| store.address.clone()).unwrap_or_default();
@@ -175,7 +164,7 @@ impl Pd for PdService {
             .is_ok_and(|record| record.store.address == address);
         if !is_known {
             // Whether a store may take over the address of another depends on the other's regions.
-            self.leader_state.wait_for_regions().await.map_err(|error| to_status(&error))?;
+            self.leader_state.wait_for_regions().await?;
         }
 
         let result =
@@ -192,19 +181,15 @@ impl Pd for PdService {
 
         let standby_writer = self.leader_state.cluster().backups().standby_writer();
         let is_replaced = self.leader_state.cluster().backups().is_replaced();
-        reply(&self.leader_state, result, |header, _| PutStoreResponse {
-            header,
-            standby_writer,
-            is_replaced,
-        })
+        self.reply(result, |header, _| PutStoreResponse { header, standby_writer, is_replaced })
     }
 
     async fn get_store(&self, request: Request<GetStoreRequest>) -> Reply<GetStoreResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
         let id = StoreId::new(request.store_id);
         let result = self.leader_state.cluster().placement.store(id).cloned();
-        reply(&self.leader_state, result, |header, record| GetStoreResponse {
+        self.reply(result, |header, record| GetStoreResponse {
             header,
             store: record.as_ref().map(|record| record.to_wire()),
             stats: record.and_then(|record| record.heartbeat).map(|heartbeat| heartbeat.stats),
@@ -216,17 +201,15 @@ impl Pd for PdService {
         request: Request<GetAllStoresRequest>,
     ) -> Reply<GetAllStoresResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
 
+        let is_included =
+            |record: &&StoreRecord| !request.exclude_tombstone_stores || !record.is_tombstone();
+        let cluster = self.leader_state.cluster();
+        let stores = cluster.placement.stores();
         let result =
-            self.leader_state.cluster().placement.stores().map(|stores| -> Vec<metapb::Store> {
-                let is_included = |store: &metapb::Store| {
-                    !request.exclude_tombstone_stores
-                        || store.state() != metapb::StoreState::Tombstone
-                };
-                stores.map(|record| record.to_wire()).filter(is_included).collect()
-            });
-        reply(&self.leader_state, result, |header, stores| GetAllStoresResponse {
+            stores.map(|stores| stores.filter(is_included).map(StoreRecord::to_wire).collect());
+        self.reply(result, |header, stores| GetAllStoresResponse {
             header,
             stores: stores.unwrap_or_default(),
         })
@@ -237,21 +220,16 @@ impl Pd for PdService {
         request: Request<StoreHeartbeatRequest>,
     ) -> Reply<StoreHeartbeatResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
         let Some(mut stats) = request.stats else {
-            return Err(to_status(&Error::Malformed(
-                "a store heartbeat without stats".to_string(),
-            )));
+            return Err(Error::Malformed("a store heartbeat without stats".to_string()).into());
         };
         let now = self.leader_state.now();
 
         // Separate the activity, because it contains users' keys and any client can read a store's statistics.
         let activity = stats.activity.take();
         if let Some(report) = &stats.report {
-            self.leader_state
-                .check_store_report(StoreId::new(stats.store_id), report)
-                .await
-                .map_err(|error| to_status(&error))?;
+            self.leader_state.check_store_report(StoreId::new(stats.store_id), report).await?;
         }
 
         let result = self.leader_state.cluster().store_heartbeat(stats.clone(), now);
@@ -275,7 +253,7 @@ impl Pd for PdService {
         let standby_writer = self.leader_state.cluster().backups().standby_writer();
         let is_replaced = self.leader_state.cluster().backups().is_replaced();
         let watermark = Some(self.leader_state.cluster().watermark());
-        reply(&self.leader_state, result, |header, outcome| match outcome {
+        self.reply(result, |header, outcome| match outcome {
             Some(outcome) => StoreHeartbeatResponse {
                 header,
                 cluster_version: outcome.cluster_version,
@@ -297,22 +275,21 @@ impl Pd for PdService {
         request: Request<ReportMinResolvedTsRequest>,
     ) -> Reply<ReportMinResolvedTsResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
         let store = StoreId::new(request.store_id);
         let result = self
             .leader_state
             .cluster()
             .placement
             .report_resolved_ts(store, request.min_resolved_ts);
-        reply(&self.leader_state, result, |header, _| ReportMinResolvedTsResponse { header })
+        self.reply(result, |header, _| ReportMinResolvedTsResponse { header })
     }
 
     // ---- Regions: looking up.
 
     async fn get_region(&self, request: Request<GetRegionRequest>) -> Reply<GetRegionResponse> {
         let request = request.into_inner();
-        prepare_lookups(&self.leader_state, || vec![Lookup::Key(request.region_key.clone())])
-            .await?;
+        self.leader_state.prepare_lookups(|| vec![Lookup::Key(request.region_key.clone())]).await?;
         self.region(request.header.as_ref(), |routes| routes.by_key(&request.region_key).cloned())
     }
 
@@ -322,7 +299,7 @@ impl Pd for PdService {
     ) -> Reply<GetRegionResponse> {
         let request = request.into_inner();
         let lookups = || vec![Lookup::PreviousOf(request.region_key.clone())];
-        prepare_lookups(&self.leader_state, lookups).await?;
+        self.leader_state.prepare_lookups(lookups).await?;
         self.region(request.header.as_ref(), |routes| routes.previous(&request.region_key).cloned())
     }
 
@@ -332,7 +309,7 @@ impl Pd for PdService {
     ) -> Reply<GetRegionResponse> {
         let request = request.into_inner();
         let id = RegionId::new(request.region_id);
-        prepare_lookups(&self.leader_state, || vec![Lookup::Id(id)]).await?;
+        self.leader_state.prepare_lookups(|| vec![Lookup::Id(id)]).await?;
         self.region(request.header.as_ref(), |routes| routes.get(id).cloned())
     }
 
@@ -341,14 +318,14 @@ impl Pd for PdService {
         request: Request<ScanRegionsRequest>,
     ) -> Reply<ScanRegionsResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
 
         let range = KeyBounds::new(&request.start_key, &request.end_key);
         let limit = limit_from_wire(request.limit);
-        prepare_lookups(&self.leader_state, || vec![Lookup::range(range, limit)]).await?;
+        self.leader_state.prepare_lookups(|| vec![Lookup::range(range, limit)]).await?;
 
         let result = self.leader_state.regions_in(range, limit);
-        reply(&self.leader_state, result, |header, records| {
+        self.reply(result, |header, records| {
             let regions = regions_to_wire(records.unwrap_or_default());
             ScanRegionsResponse {
                 header,
@@ -364,18 +341,18 @@ impl Pd for PdService {
         request: Request<BatchScanRegionsRequest>,
     ) -> Reply<BatchScanRegionsResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
 
         let ranges: Vec<_> = request.ranges.iter().map(bounds).collect();
         let limit = limit_from_wire(request.limit);
         let lookups = || ranges.iter().map(|range| Lookup::range(*range, limit)).collect();
-        prepare_lookups(&self.leader_state, lookups).await?;
+        self.leader_state.prepare_lookups(lookups).await?;
 
         let result = self
             .leader_state
             .with_routes(|routes| routes.batch_scan(&ranges, limit, request.contain_all_key_range))
             .flatten();
-        reply(&self.leader_state, result, |header, records| BatchScanRegionsResponse {
+        self.reply(result, |header, records| BatchScanRegionsResponse {
             header,
             regions: regions_to_wire(records.unwrap_or_default()),
         })
@@ -402,7 +379,7 @@ impl Pd for PdService {
         request: Request<AskBatchSplitRequest>,
     ) -> Reply<AskBatchSplitResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
 
         self.leader_state.wait_for_stores().await;
         let count = request.split_count;
@@ -410,7 +387,7 @@ impl Pd for PdService {
             .leader_state
             .decide(|cluster, _| cluster.placement.ask_split(request.region, count))
             .await;
-        reply(&self.leader_state, ids, |header, ids| AskBatchSplitResponse {
+        self.reply(ids, |header, ids| AskBatchSplitResponse {
             header,
             ids: ids.unwrap_or_default(),
         })
@@ -421,13 +398,13 @@ impl Pd for PdService {
         request: Request<ReportBatchSplitRequest>,
     ) -> Reply<ReportBatchSplitResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
         let result = self
             .leader_state
             .cluster()
             .placement
             .report_split(request.regions, self.leader_state.now());
-        reply(&self.leader_state, result, |header, _| ReportBatchSplitResponse { header })
+        self.reply(result, |header, _| ReportBatchSplitResponse { header })
     }
 
     // ---- Regions: splitting and scattering on request.
@@ -437,16 +414,16 @@ impl Pd for PdService {
         request: Request<SplitRegionsRequest>,
     ) -> Reply<SplitRegionsResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
 
         let result = region_admin::split(
             &self.leader_state,
             &request.split_keys,
             request.retry_limit,
-            region_admin::Caller::Client,
+            Caller::Client,
         )
         .await;
-        reply(&self.leader_state, result, |header, outcome| {
+        self.reply(result, |header, outcome| {
             let outcome = outcome.unwrap_or_default();
             let finished_percentage = outcome.percentage();
             let regions_id = ids(outcome.succeeded);
@@ -459,7 +436,7 @@ impl Pd for PdService {
         request: Request<ScatterRegionRequest>,
     ) -> Reply<ScatterRegionResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
 
         // The legacy form names a single region.
         let region_ids = if request.regions_id.is_empty() {
@@ -482,7 +459,7 @@ impl Pd for PdService {
             }
         });
 
-        reply(&self.leader_state, result, |header, outcome| {
+        self.reply(result, |header, outcome| {
             let outcome = outcome.unwrap_or_default();
             ScatterRegionResponse {
                 header,
@@ -497,24 +474,20 @@ impl Pd for PdService {
         request: Request<SplitAndScatterRegionsRequest>,
     ) -> Reply<SplitAndScatterRegionsResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
 
         let keys = &request.split_keys;
         let split_and_scatter = async {
             // Validate the group first by scattering nothing, so that a rejected request splits no region.
             region_admin::scatter(&self.leader_state, &request.group, &[]).await?;
-            let split = region_admin::split(
-                &self.leader_state,
-                keys,
-                request.retry_limit,
-                region_admin::Caller::Client,
-            )
-            .await?;
+            let split =
+                region_admin::split(&self.leader_state, keys, request.retry_limit, Caller::Client)
+                    .await?;
             let scatter =
                 region_admin::scatter(&self.leader_state, &request.group, &split.succeeded).await?;
             Ok((split, scatter))
         };
-        reply(&self.leader_state, split_and_scatter.await, |header, outcomes| {
+        self.reply(split_and_scatter.await, |header, outcomes| {
             let (split, scatter) = outcomes.unwrap_or_default();
             SplitAndScatterRegionsResponse {
                 header,
@@ -530,15 +503,12 @@ impl Pd for PdService {
         request: Request<GetOperatorRequest>,
     ) -> Reply<GetOperatorResponse> {
         let request = request.into_inner();
-        check_cluster_id(&self.leader_state, request.header.as_ref())?;
+        self.check_cluster_id(request.header.as_ref())?;
         let region = RegionId::new(request.region_id);
-        let result = region_admin::operator_status(
-            &self.leader_state.cluster(),
-            region,
-            header(&self.leader_state),
-        );
-        reply(&self.leader_state, result, |header, response| {
-            response.unwrap_or(GetOperatorResponse { header, ..GetOperatorResponse::default() })
+        let result = region_admin::operator_status(&self.leader_state.cluster(), region);
+        self.reply(result, |header, response| GetOperatorResponse {
+            header,
+            ..response.unwrap_or_default()
         })
     }
 
@@ -548,207 +518,257 @@ impl Pd for PdService {
         &self,
         request: Request<GetGcSafePointRequest>,
     ) -> Reply<GetGcSafePointResponse> {
-        gc::get_safe_point(&self.leader_state, None, request.into_inner()).await
+        self.get_safe_point(None, request.into_inner()).await
     }
 
     async fn update_gc_safe_point(
         &self,
         request: Request<UpdateGcSafePointRequest>,
     ) -> Reply<UpdateGcSafePointResponse> {
-        gc::update_safe_point(&self.leader_state, None, request.into_inner()).await
+        self.update_safe_point(None, request.into_inner()).await
     }
 
     async fn update_service_gc_safe_point(
         &self,
         request: Request<UpdateServiceGcSafePointRequest>,
     ) -> Reply<UpdateServiceGcSafePointResponse> {
-        gc::update_service(&self.leader_state, None, request.into_inner()).await
+        self.update_service(None, request.into_inner()).await
     }
 
     async fn get_gc_safe_point_v2(
         &self,
         request: Request<GetGcSafePointV2Request>,
     ) -> Reply<GetGcSafePointV2Response> {
-        gc::get_safe_point_v2(&self.leader_state, request.into_inner()).await
+        let request = request.into_inner();
+        let v1_request = GetGcSafePointRequest { header: request.header };
+        let response = self.get_safe_point(scope_from_id(request.keyspace_id), v1_request).await?;
+        Ok(response.map(|GetGcSafePointResponse { header, safe_point }| GetGcSafePointV2Response {
+            header,
+            safe_point,
+        }))
     }
 
     async fn get_all_gc_safe_point_v2(
         &self,
         request: Request<GetAllGcSafePointV2Request>,
     ) -> Reply<GetAllGcSafePointV2Response> {
-        gc::get_all_safe_points_v2(&self.leader_state, request.into_inner()).await
+        let request = request.into_inner();
+        self.check_cluster_id(request.header.as_ref())?;
+        let scopes = self.leader_state.cluster().all_safe_points();
+        self.reply(scopes, |header, scopes| {
+            let keyspaces = scopes.into_iter().flatten().filter(|(scope, _)| scope.is_some());
+            let points = keyspaces.map(|(id, safe_points)| GcSafePointV2 {
+                keyspace_id: id,
+                gc_safe_point: safe_points.gc(),
+            });
+            GetAllGcSafePointV2Response { header, gc_safe_points: points.collect() }
+        })
     }
 
     async fn update_gc_safe_point_v2(
         &self,
         request: Request<UpdateGcSafePointV2Request>,
     ) -> Reply<UpdateGcSafePointV2Response> {
-        gc::update_safe_point_v2(&self.leader_state, request.into_inner()).await
+        let request = request.into_inner();
+        let UpdateGcSafePointV2Request { header, safe_point, .. } = request;
+        let v1_request = UpdateGcSafePointRequest { header, safe_point };
+        let response =
+            self.update_safe_point(scope_from_id(request.keyspace_id), v1_request).await?;
+        Ok(response.map(|UpdateGcSafePointResponse { header, new_safe_point }| {
+            UpdateGcSafePointV2Response { header, new_safe_point }
+        }))
     }
 
     async fn update_service_safe_point_v2(
         &self,
         request: Request<UpdateServiceSafePointV2Request>,
     ) -> Reply<UpdateServiceSafePointV2Response> {
-        gc::update_service_v2(&self.leader_state, request.into_inner()).await
+        let request = request.into_inner();
+        let UpdateServiceSafePointV2Request { header, service_id, safe_point, ttl, .. } = request;
+        let v1_request = UpdateServiceGcSafePointRequest { header, service_id, ttl, safe_point };
+        let response = self.update_service(scope_from_id(request.keyspace_id), v1_request).await?;
+        Ok(response.map(|response| UpdateServiceSafePointV2Response {
+            header: response.header,
+            service_id: response.service_id,
+            ttl: response.ttl,
+            min_safe_point: response.min_safe_point,
+        }))
     }
 
     async fn get_gc_state(&self, request: Request<GetGcStateRequest>) -> Reply<GetGcStateResponse> {
-        gc::get_state(&self.leader_state, request.into_inner()).await
+        let request = request.into_inner();
+        self.check_cluster_id(request.header.as_ref())?;
+
+        let scope = scope_from_wire(request.keyspace_scope);
+        let wall_ms = self.leader_state.now().wall_ms;
+        let safe_points = self.leader_state.cluster().safe_points_for(scope);
+        self.reply(safe_points, |header, safe_points| {
+            let safe_points = safe_points.unwrap_or_default();
+            let state = gc_state(&safe_points, scope, request.exclude_gc_barriers, wall_ms);
+            let globals = GlobalGcBarriersInfo { barriers: global_barriers(&safe_points, wall_ms) };
+            GetGcStateResponse {
+                header,
+                gc_state: Some(state),
+                global_gc_barriers: request.include_global_gc_barriers.then_some(globals),
+            }
+        })
     }
 
     async fn get_all_keyspaces_gc_states(
         &self,
         request: Request<GetAllKeyspacesGcStatesRequest>,
     ) -> Reply<GetAllKeyspacesGcStatesResponse> {
-        gc::get_all_states(&self.leader_state, request.into_inner()).await
+        let request = request.into_inner();
+        self.check_cluster_id(request.header.as_ref())?;
+
+        let wall_ms = self.leader_state.now().wall_ms;
+        let scopes = self.leader_state.cluster().all_safe_points();
+        self.reply(scopes, |header, scopes| {
+            let scopes = scopes.unwrap_or_default();
+            let gc_states = scopes
+                .iter()
+                .map(|(scope, safe_points)| {
+                    gc_state(safe_points, *scope, request.exclude_gc_barriers, wall_ms)
+                })
+                .collect();
+            // The first scope is the cluster's.
+            let global_gc_barriers = match scopes.first() {
+                Some((_, safe_points)) if !request.exclude_global_gc_barriers => {
+                    global_barriers(safe_points, wall_ms)
+                }
+                _ => Vec::new(),
+            };
+            GetAllKeyspacesGcStatesResponse { header, gc_states, global_gc_barriers }
+        })
     }
 
     async fn advance_txn_safe_point(
         &self,
         request: Request<AdvanceTxnSafePointRequest>,
     ) -> Reply<AdvanceTxnSafePointResponse> {
-        gc::advance_txn_safe_point(&self.leader_state, request.into_inner()).await
+        let request = request.into_inner();
+        self.check_cluster_id(request.header.as_ref())?;
+
+        let scope = scope_from_wire(request.keyspace_scope);
+        let target = request.target;
+        let result = self
+            .leader_state
+            .decide(|cluster, now| cluster.advance_txn_safe_point(scope, target, now))
+            .await;
+        self.reply(result, |header, advance| {
+            let SafePointAdvance { old, new, blocker } = advance.unwrap_or_default();
+            let describe = |(name, ts): (BarrierName, u64)| format!("barrier \"{name}\" at {ts}");
+            AdvanceTxnSafePointResponse {
+                header,
+                old_txn_safe_point: old,
+                new_txn_safe_point: new,
+                blocker_description: blocker.map(describe).unwrap_or_default(),
+            }
+        })
     }
 
     async fn advance_gc_safe_point(
         &self,
         request: Request<AdvanceGcSafePointRequest>,
     ) -> Reply<AdvanceGcSafePointResponse> {
-        gc::advance_gc_safe_point(&self.leader_state, request.into_inner()).await
+        let request = request.into_inner();
+        self.check_cluster_id(request.header.as_ref())?;
+
+        let scope = scope_from_wire(request.keyspace_scope);
+        let target = request.target;
+        let result = self
+            .leader_state
+            .decide(|cluster, _| cluster.advance_gc_safe_point(scope, target))
+            .await;
+        self.reply(result, |header, advance| {
+            let SafePointAdvance { old, new, .. } = advance.unwrap_or_default();
+            AdvanceGcSafePointResponse { header, old_gc_safe_point: old, new_gc_safe_point: new }
+        })
     }
 
     async fn set_gc_barrier(
         &self,
         request: Request<SetGcBarrierRequest>,
     ) -> Reply<SetGcBarrierResponse> {
-        gc::set_barrier(&self.leader_state, request.into_inner()).await
+        let request = request.into_inner();
+        self.check_cluster_id(request.header.as_ref())?;
+
+        let name =
+            BarrierName::scoped(scope_from_wire(request.keyspace_scope), &request.barrier_id);
+        let result = self.save_barrier(&name, request.barrier_ts, request.ttl_seconds).await;
+        let wall_ms = self.leader_state.now().wall_ms;
+        self.reply(result, |header, barrier| SetGcBarrierResponse {
+            header,
+            new_barrier_info: barrier.map(|barrier| barrier_info(&name, &barrier, wall_ms)),
+        })
     }
 
     async fn delete_gc_barrier(
         &self,
         request: Request<DeleteGcBarrierRequest>,
     ) -> Reply<DeleteGcBarrierResponse> {
-        gc::delete_barrier(&self.leader_state, request.into_inner()).await
+        let request = request.into_inner();
+        self.check_cluster_id(request.header.as_ref())?;
+
+        let name =
+            BarrierName::scoped(scope_from_wire(request.keyspace_scope), &request.barrier_id);
+        let result = self
+            .leader_state
+            .decide(|cluster, now| cluster.delete_barrier(name.clone(), now))
+            .await;
+        let wall_ms = self.leader_state.now().wall_ms;
+        self.reply(result, |header, barrier| DeleteGcBarrierResponse {
+            header,
+            deleted_barrier_info: barrier
+                .flatten()
+                .map(|barrier| barrier_info(&name, &barrier, wall_ms)),
+        })
     }
 
     async fn set_global_gc_barrier(
         &self,
         request: Request<SetGlobalGcBarrierRequest>,
     ) -> Reply<SetGlobalGcBarrierResponse> {
-        gc::set_global_barrier(&self.leader_state, request.into_inner()).await
+        let request = request.into_inner();
+        self.check_cluster_id(request.header.as_ref())?;
+
+        let name = BarrierName::global(&request.barrier_id);
+        let result = self.save_barrier(&name, request.barrier_ts, request.ttl_seconds).await;
+        let wall_ms = self.leader_state.now().wall_ms;
+        self.reply(result, |header, barrier| SetGlobalGcBarrierResponse {
+            header,
+            new_barrier_info: barrier.map(|barrier| global_barrier_info(&name, &barrier, wall_ms)),
+        })
     }
 
     async fn delete_global_gc_barrier(
         &self,
         request: Request<DeleteGlobalGcBarrierRequest>,
     ) -> Reply<DeleteGlobalGcBarrierResponse> {
-        gc::delete_global_barrier(&self.leader_state, request.into_inner()).await
+        let request = request.into_inner();
+        self.check_cluster_id(request.header.as_ref())?;
+
+        let name = BarrierName::global(&request.barrier_id);
+        let result = self
+            .leader_state
+            .decide(|cluster, now| cluster.delete_barrier(name.clone(), now))
+            .await;
+        let wall_ms = self.leader_state.now().wall_ms;
+        self.reply(result, |header, barrier| DeleteGlobalGcBarrierResponse {
+            header,
+            deleted_barrier_info: barrier
+                .flatten()
+                .map(|barrier| global_barrier_info(&name, &barrier, wall_ms)),
+        })
     }
 }
 
-/// Serves a batch of timestamp requests. The first invalid one ends the stream.
-pub(super) async fn serve_tso_batch(
-    leader_state: Arc<LeaderState>,
-    requests: Vec<TsoRequest>,
-) -> BatchResult<TsoResponse> {
-    let check = |request: &TsoRequest| {
-        check_cluster_id(&leader_state, request.header.as_ref())?;
-        if !(1..=LOGICAL_MAX).contains(&request.count) {
-            let reason = format!("count is {}; it must be from 1 to {LOGICAL_MAX}", request.count);
-            return Err(to_status(&Error::Malformed(reason)));
-        }
-        Ok(())
-    };
-
-    let valid_requests = requests.iter().take_while(|request| check(request).is_ok());
-    let counts: Vec<u32> = valid_requests.map(|request| request.count).collect();
-
-    if !leader_state.is_time_settled() {
-        leader_state.wait_for_time().await;
-    }
-    let timestamps =
-        leader_state.allocate_timestamps(&counts).await.map_err(|error| to_status(&error))?;
-
-    let mut responses = Vec::with_capacity(requests.len());
-    for (&count, largest) in counts.iter().zip(timestamps) {
-        let timestamp = Some(timestamp_to_wire(largest));
-        responses.push(Ok(TsoResponse { header: header(&leader_state), count, timestamp }));
-    }
-    if let Some(invalid_request) = requests.get(counts.len())
-        && let Err(status) = check(invalid_request)
-    {
-        responses.push(Err(status));
-    }
-    Ok(responses)
-}
-
-fn timestamp_to_wire(ts: Ts) -> Timestamp {
+pub(super) fn timestamp_to_wire(ts: Ts) -> Timestamp {
     Timestamp {
         physical: i64::try_from(ts.physical_ms()).expect("the physical part has 46 bits"),
         logical: i64::try_from(ts.logical()).expect("the logical part has 18 bits"),
         suffix_bits: 0,
     }
-}
-
-/// Like [`LeaderState::prepare_lookups`], but fails with a gRPC status.
-pub(super) async fn prepare_lookups(
-    leader_state: &LeaderState,
-    lookups: impl FnOnce() -> Vec<Lookup>,
-) -> Result<(), Status> {
-    leader_state.prepare_lookups(lookups).await.map_err(|error| to_status(&error))
-}
-
-/// Lists the lookups of a QueryRegion request.
-pub(super) fn query_lookups(request: &QueryRegionRequest) -> Vec<Lookup> {
-    let keys = request.keys.iter().cloned().map(Lookup::Key);
-    let previous = request.prev_keys.iter().cloned().map(Lookup::PreviousOf);
-    let ids = request.ids.iter().map(|id| Lookup::Id(RegionId::new(*id)));
-    keys.chain(previous).chain(ids).collect()
-}
-
-/// Serves one request of the QueryRegion stream.
-pub(super) fn query_regions(
-    leader_state: &LeaderState,
-    request: &QueryRegionRequest,
-) -> Result<QueryRegionResponse, Status> {
-    check_cluster_id(leader_state, request.header.as_ref())?;
-    let result = leader_state.with_routes(|routes| find_regions(routes, request));
-    let response = reply(leader_state, result, |header, response| QueryRegionResponse {
-        header,
-        ..response.unwrap_or_default()
-    });
-    response.map(Response::into_inner)
-}
-
-/// Runs all lookups of a QueryRegion request. Region id 0 means not found.
-fn find_regions(routes: &RouteTable, request: &QueryRegionRequest) -> QueryRegionResponse {
-    let mut response = QueryRegionResponse::default();
-    let mut add_region = |record: Option<&Arc<RegionRecord>>| -> u64 {
-        let Some(record) = record else { return 0 };
-        let id = record.region.id;
-        response.regions_by_id.entry(id).or_insert_with(|| RegionResponse {
-            region: Some(record.region.clone()),
-            leader: record.likely_leader(),
-            down_peers: record.down_peers.clone(),
-            pending_peers: record.pending_peers.clone(),
-        });
-        id
-    };
-
-    let mut key_ids = Vec::with_capacity(request.keys.len());
-    for key in &request.keys {
-        key_ids.push(add_region(routes.by_key(key)));
-    }
-    let mut previous_ids = Vec::with_capacity(request.prev_keys.len());
-    for key in &request.prev_keys {
-        previous_ids.push(add_region(routes.previous(key)));
-    }
-    for id in &request.ids {
-        add_region(routes.get(RegionId::new(*id)));
-    }
-
-    QueryRegionResponse { key_id_map: key_ids, prev_key_id_map: previous_ids, ..response }
 }
 
 /// Converts records for a scan response. An unknown leader is `None` here, but an empty peer in the legacy field.

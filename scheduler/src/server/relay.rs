@@ -5,15 +5,23 @@ use std::sync::Arc;
 
 use skerry_proto::pdpb::pd_client::PdClient;
 use skerry_proto::pdpb::pd_server::Pd;
-use skerry_proto::pdpb::{QueryRegionRequest, QueryRegionResponse, TsoRequest, TsoResponse};
+use skerry_proto::pdpb::{
+    QueryRegionRequest, QueryRegionResponse, RegionResponse, TsoRequest, TsoResponse,
+};
+use skerry_proto::types::RegionId;
 use tonic::codegen::BoxStream;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::leader::{FORWARDED_HEADER, Leader, LeaderTracker};
-use super::pd_service::{prepare_lookups, query_lookups, query_regions, serve_tso_batch};
-use super::reply::{BatchResult, Reply, to_status};
+use super::pd_service::timestamp_to_wire;
+use super::reply::{BatchResult, Reply, check_cluster_id, header, reply};
 use super::streams::ResponseStream;
+use crate::Error;
+use crate::leader_state::LeaderState;
+use crate::leader_state::loading::Lookup;
+use crate::state::region_tree::{RegionRecord, RouteTable};
+use crate::tso::LOGICAL_MAX;
 
 /// The most requests for timestamps that are served as one batch, which lowers their cost for a fast sender.
 const TSO_BATCH_SIZE_MAX: usize = 128;
@@ -46,8 +54,8 @@ impl Pd for Relay {
             match leader {
                 Leader::Local(leader_state, _) => {
                     let lookups = || requests.iter().flat_map(query_lookups).collect();
-                    prepare_lookups(&leader_state, lookups).await?;
-                    leader_state.confirm_leadership().await.map_err(|error| to_status(&error))?;
+                    leader_state.prepare_lookups(lookups).await?;
+                    leader_state.confirm_leadership().await?;
                     Ok(requests
                         .iter()
                         .map(|request| query_regions(&leader_state, request))
@@ -139,4 +147,86 @@ async fn collect_responses<Resp>(
             _ => return Err(connection_lost()),
         }
     }
+}
+
+/// Serves a batch of timestamp requests. The first invalid one ends the stream.
+async fn serve_tso_batch(
+    leader_state: Arc<LeaderState>,
+    requests: Vec<TsoRequest>,
+) -> BatchResult<TsoResponse> {
+    let check = |request: &TsoRequest| {
+        check_cluster_id(&leader_state, request.header.as_ref())?;
+        if !(1..=LOGICAL_MAX).contains(&request.count) {
+            let reason = format!("count is {}; it must be from 1 to {LOGICAL_MAX}", request.count);
+            return Err(Status::from(Error::Malformed(reason)));
+        }
+        Ok(())
+    };
+
+    let valid_requests = requests.iter().take_while(|request| check(request).is_ok());
+    let counts: Vec<u32> = valid_requests.map(|request| request.count).collect();
+
+    if !leader_state.is_time_settled() {
+        leader_state.wait_for_time().await;
+    }
+    let timestamps = leader_state.allocate_timestamps(&counts).await?;
+
+    let mut responses = Vec::with_capacity(requests.len());
+    for (&count, largest) in counts.iter().zip(timestamps) {
+        let timestamp = Some(timestamp_to_wire(largest));
+        responses.push(Ok(TsoResponse { header: header(&leader_state), count, timestamp }));
+    }
+    if let Some(invalid_request) = requests.get(counts.len())
+        && let Err(status) = check(invalid_request)
+    {
+        responses.push(Err(status));
+    }
+    Ok(responses)
+}
+
+/// Lists the lookups of a QueryRegion request.
+fn query_lookups(request: &QueryRegionRequest) -> Vec<Lookup> {
+    let keys = request.keys.iter().cloned().map(Lookup::Key);
+    let previous = request.prev_keys.iter().cloned().map(Lookup::PreviousOf);
+    let ids = request.ids.iter().map(|id| Lookup::Id(RegionId::new(*id)));
+    keys.chain(previous).chain(ids).collect()
+}
+
+/// Serves one request of the QueryRegion stream.
+pub(super) fn query_regions(
+    leader_state: &LeaderState,
+    request: &QueryRegionRequest,
+) -> Result<QueryRegionResponse, Status> {
+    check_cluster_id(leader_state, request.header.as_ref())?;
+    let result = leader_state.with_routes(|routes| find_regions(routes, request));
+    let response = reply(leader_state, result, |header, response| QueryRegionResponse {
+        header,
+        ..response.unwrap_or_default()
+    });
+    response.map(Response::into_inner)
+}
+
+/// Runs all lookups of a QueryRegion request. Region id 0 means not found.
+fn find_regions(routes: &RouteTable, request: &QueryRegionRequest) -> QueryRegionResponse {
+    let mut response = QueryRegionResponse::default();
+    let mut add_region = |record: Option<&Arc<RegionRecord>>| -> u64 {
+        let Some(record) = record else { return 0 };
+        let id = record.region.id;
+        response.regions_by_id.entry(id).or_insert_with(|| RegionResponse {
+            region: Some(record.region.clone()),
+            leader: record.likely_leader(),
+            down_peers: record.down_peers.clone(),
+            pending_peers: record.pending_peers.clone(),
+        });
+        id
+    };
+
+    let key_id_map = request.keys.iter().map(|key| add_region(routes.by_key(key))).collect();
+    let prev_key_id_map =
+        request.prev_keys.iter().map(|key| add_region(routes.previous(key))).collect();
+    for id in &request.ids {
+        add_region(routes.get(RegionId::new(*id)));
+    }
+
+    QueryRegionResponse { key_id_map, prev_key_id_map, ..response }
 }

@@ -291,6 +291,14 @@ impl Placement {
         Ok(self.operators.history())
     }
 
+    /// Returns the region's operator that has finished last. Fails if none is remembered.
+    pub(crate) fn last_finished_operator(&self, region: RegionId) -> Result<&FinishedOperator> {
+        let mut history = self.finished_operators()?;
+        history
+            .find(|finished| finished.operator.region == region)
+            .ok_or(Error::NoOperator(region.get()))
+    }
+
     /// Returns the number of operators of a kind that succeeded, or that failed if `has_succeeded` is false.
     pub fn finished_operator_count(&self, kind: OperatorKind, has_succeeded: bool) -> u64 {
         self.operators.finished_count(kind, has_succeeded)

@@ -10,7 +10,7 @@ use super::harness::{region, store};
 use super::*;
 use crate::leader_state::loading::{INLINE_REGIONS_MAX, SavedRegions};
 use crate::persist::{Change, Layout, Storage};
-use crate::server::pd_service::query_regions;
+use crate::server::relay::query_regions;
 use crate::state::region_tree::RegionTree;
 
 /// Starts a scheduler whose disk has too many regions to load inline. Region 100 + n starts at key n.
