@@ -29,14 +29,14 @@ use skerry_proto::backuppb::CutResponse;
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse};
-use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::gcpb::{KeyRange, RangeDeletion, ReportRequest};
 use skerry_proto::metapb::{Peer, Region, RegionEpoch};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::watchpb::{Position, RegionState, RegionsRequest, RegionsResponse};
 use skerry_scheduler::api::etcd::EtcdTenantInfo;
 use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerGrant, OwnerVerdict};
-use skerry_scheduler::gc::{GcPhase, GcReport, Round};
+use skerry_scheduler::gc::{GcPhase, Round};
 use skerry_scheduler::state::moment::Moment;
 use skerry_server::metrics::cpu_seconds;
 use tokio::sync::Notify;
@@ -225,7 +225,8 @@ fn print_row(work: &str, cpu_before: f64, details: &str) {
 fn measure_gc_round(stores: &SyntheticStores) {
     let now = Moment { monotonic: Duration::ZERO, wall_ms: 0 };
     let ids: Vec<_> = (1..=stores.count).map(StoreId::new).collect();
-    let done = GcReport { enforced: 1, resolved_to: 1, collecting_to: 1, ..GcReport::default() };
+    let done =
+        ReportRequest { enforced: 1, resolved_to: 1, collecting_to: 1, ..ReportRequest::default() };
     let cpu_before = cpu_seconds(None);
     let mut longest = Duration::ZERO;
 
@@ -237,7 +238,10 @@ fn measure_gc_round(stores: &SyntheticStores) {
             let mut report = done.clone();
             if phase == GcPhase::Resolve {
                 for region in stores.led_by(store) {
-                    report.resolved_ranges.push((region.start_key.clone(), region.end_key.clone()));
+                    report.free_of_locks.push(KeyRange {
+                        start_key: region.start_key.clone(),
+                        end_key: region.end_key.clone(),
+                    });
                 }
             }
             let started_at = SystemClock.monotonic();

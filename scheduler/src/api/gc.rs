@@ -96,7 +96,7 @@ fn store_progress(id: StoreId, progress: &StoreProgress, now: Moment) -> GcStore
         regions: report.regions,
         regions_left: report.regions_left,
         records_dropped: report.records_dropped,
-        obstacle: report.blocked_by.clone(),
+        obstacle: report.obstacle.clone(),
         silent_ms: now.since(progress.reported_at).as_millis() as u64,
     }
 }

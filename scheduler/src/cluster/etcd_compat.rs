@@ -88,7 +88,7 @@ impl Cluster {
     fn etcd_view(&self, includes_scope: impl Fn(GcScope) -> bool) -> EtcdKeys {
         let mut keys = self.etcd_keys.clone();
 
-        let safe_points = &self.gc.safe_points;
+        let safe_points = &self.safe_points;
         let keyspaces =
             self.placement.has_keyspaces().then(|| self.keyspaces.live_ids()).into_iter().flatten();
         for scope in keyspaces.map(Some).chain([None]).filter(|scope| includes_scope(*scope)) {

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_proto::gcpb::{ReportRequest, ReportResponse};
 use skerry_proto::types::{StoreId, Ts};
 
 use super::{Cluster, Decision, invalid};
@@ -15,8 +16,7 @@ use crate::Result;
 use crate::gc::round::{FinishedRound, StoreProgress};
 use crate::gc::safe_points::GC_WORKER_SERVICE;
 use crate::gc::{
-    Barrier, BarrierName, GcCoordinator, GcInstruction, GcPhase, GcReport, GcSchedule, GcScope,
-    KeyspaceSafePoints, SafePoints,
+    Barrier, BarrierName, GcPhase, GcSchedule, GcScope, KeyspaceSafePoints, SafePoints,
 };
 use crate::persist::Change;
 use crate::state::backup::{MANUAL_BARRIER_PREFIX, SCHEDULED_BARRIER_PREFIX};
@@ -97,7 +97,7 @@ impl Cluster {
     /// The safe points and their barriers.
     pub fn safe_points(&self) -> Result<&SafePoints> {
         self.check_bootstrapped()?;
-        Ok(&self.gc.safe_points)
+        Ok(&self.safe_points)
     }
 
     /// The safe points and barriers as seen from `scope`.
@@ -227,7 +227,7 @@ impl Cluster {
     /// Rejects a new barrier if its name is too long, or if its owner has too many.
     fn check_barrier_limits(&self, name: &BarrierName, now: Moment) -> Result<()> {
         // An existing barrier can always be moved, or it would hold back collection.
-        let safe_points = &self.gc.safe_points;
+        let safe_points = &self.safe_points;
         if safe_points.barrier(name, now.wall_ms).is_some() {
             return Ok(());
         }
@@ -325,7 +325,7 @@ impl Cluster {
         }
 
         // A keyspace's target acts as a barrier for the cluster, so it must not be below the cluster's safe point.
-        let floor = if scope.is_some() { self.gc.safe_points.txn() } else { 0 };
+        let floor = if scope.is_some() { self.safe_points.txn() } else { 0 };
         let barrier = Barrier::with_ttl(target.max(floor), CLIENT_TARGET_TTL_SECONDS, now.wall_ms);
         vec![Change::Barrier(BarrierName::scoped(scope, GC_WORKER_SERVICE), barrier)]
     }
@@ -348,13 +348,13 @@ impl Cluster {
     /// Lets the next round begin at once.
     pub fn request_gc(&mut self) -> Result<()> {
         self.check_bootstrapped()?;
-        self.gc.round.is_requested = true;
+        self.gc_round.is_requested = true;
         Ok(())
     }
 
     /// Whether it appears to be time to raise the txn safe point. If so, the caller must allocate a timestamp.
     pub fn is_gc_due(&self, now: Moment) -> bool {
-        let GcCoordinator { safe_points, round } = &self.gc;
+        let Cluster { safe_points, gc_round: round, .. } = self;
         let GcSchedule { life_time, interval } = self.gc_schedule;
         if !self.is_bootstrapped() || !round.may_begin() {
             return false;
@@ -391,7 +391,7 @@ impl Cluster {
         });
         let keyspace_target = self.min_keyspace_safe_point(now);
 
-        let GcCoordinator { safe_points, round } = &mut self.gc;
+        let Cluster { safe_points, gc_round: round, .. } = self;
         let mut changes: Vec<Change> =
             safe_points.expired_barriers(now.wall_ms).map(Change::BarrierRemoved).collect();
 
@@ -420,7 +420,7 @@ impl Cluster {
             return None;
         }
 
-        let safe_points = &self.gc.safe_points;
+        let safe_points = &self.safe_points;
         let lowest = self.keyspaces.live_ids().map(|id| safe_points.for_keyspace(id).txn).min()?;
         let client_target = safe_points.client_target_ts(now.wall_ms).unwrap_or(u64::MAX);
         Some(lowest.min(client_target))
@@ -429,7 +429,7 @@ impl Cluster {
     /// The target of automatic collection at time `latest_ms`, in Unix milliseconds.
     fn auto_gc_target_ms(&self, latest_ms: u64, now: Moment) -> u64 {
         let target_ms = latest_ms.saturating_sub(milliseconds(self.gc_schedule.life_time));
-        let client_target = self.gc.safe_points.client_target_ts(now.wall_ms);
+        let client_target = self.safe_points.client_target_ts(now.wall_ms);
         client_target
             .map_or(target_ms, |client_target| target_ms.min(Ts::from(client_target).physical_ms()))
     }
@@ -443,17 +443,16 @@ impl Cluster {
     pub fn record_gc_report(
         &mut self,
         store: StoreId,
-        report: GcReport,
+        report: ReportRequest,
         now: Moment,
     ) -> Result<Decision<()>> {
         self.check_bootstrapped()?;
         // Reject the report of an unknown or removed store.
         self.placement.store_records().registered(store)?;
 
-        let GcCoordinator { safe_points, round } = &mut self.gc;
-        let resolved = round.record_report(store, report, now);
+        let resolved = self.gc_round.record_report(store, report, now);
         // A client may have raised the gc safe point further already, and it must not fall.
-        let new_gc = resolved.filter(|resolved| *resolved > safe_points.gc());
+        let new_gc = resolved.filter(|resolved| *resolved > self.safe_points.gc());
         Ok(Decision {
             response: (),
             changes: new_gc.map(Change::GcSafePoint).into_iter().collect(),
@@ -461,14 +460,14 @@ impl Cluster {
     }
 
     /// Returns the current garbage collection instruction, which is the same for all stores.
-    pub fn gc_instruction(&self) -> Result<GcInstruction> {
+    pub fn gc_instruction(&self) -> Result<ReportResponse> {
         let safe_points = self.safe_points()?;
-        Ok(self.gc.round.instruction(safe_points.txn(), safe_points.gc()))
+        Ok(self.gc_round.instruction(safe_points.txn(), safe_points.gc()))
     }
 
     pub fn gc_status(&self, now: Moment) -> Result<GcStatus> {
         self.check_bootstrapped()?;
-        let GcCoordinator { safe_points, round } = &self.gc;
+        let Cluster { safe_points, gc_round: round, .. } = self;
         let is_resolving = round.phase() == GcPhase::Resolve;
         Ok(GcStatus {
             safe_points: safe_points.clone(),
@@ -485,10 +484,10 @@ impl Cluster {
 
     /// Describes the first thing that blocks collection.
     fn gc_blocker(&self, now: Moment) -> Option<String> {
-        let GcCoordinator { safe_points, round } = &self.gc;
-        let blocked = round.stores().find(|(_, progress)| !progress.report.blocked_by.is_empty());
+        let Cluster { safe_points, gc_round: round, .. } = self;
+        let blocked = round.stores().find(|(_, progress)| !progress.report.obstacle.is_empty());
         if let Some((id, progress)) = blocked {
-            return Some(format!("store {}: {}", id.get(), progress.report.blocked_by));
+            return Some(format!("store {}: {}", id.get(), progress.report.obstacle));
         }
 
         if round.phase() == GcPhase::Announce {

@@ -176,7 +176,7 @@ impl Cluster {
             ..keyspace
         });
         if !is_live(state) {
-            for (barrier_name, _) in self.gc.safe_points.barriers(now.wall_ms) {
+            for (barrier_name, _) in self.safe_points.barriers(now.wall_ms) {
                 if barrier_name.scope == scope {
                     decision.changes.push(Change::BarrierRemoved(barrier_name.clone()));
                 }

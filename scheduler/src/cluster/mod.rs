@@ -55,7 +55,7 @@ use self::ownership::History;
 use self::placement::{Placement, check_region};
 use self::quotas::StorageQuotas;
 use crate::config::SchedulerConfig;
-use crate::gc::{GcCoordinator, GcSchedule};
+use crate::gc::{GcSchedule, Round, SafePoints};
 use crate::persist::Change;
 use crate::state::events::EventLog;
 use crate::state::keyspace::{Keyspaces, default_keyspace};
@@ -147,7 +147,9 @@ pub struct Cluster {
     /// Stores that have recently reported corrupted replicas. Not persisted.
     corruptions: BTreeMap<StoreId, corruption::CorruptionReport>,
 
-    gc: GcCoordinator,
+    safe_points: SafePoints,
+    /// The progress of garbage collection. Not persisted.
+    gc_round: Round,
     gc_schedule: GcSchedule,
     /// The recorded range deletions, by timestamp.
     range_deletions: BTreeMap<u64, RangeDeletion>,
@@ -187,7 +189,8 @@ impl Cluster {
             etcd_keys: EtcdKeys::default(),
             records: Records::default(),
             corruptions: BTreeMap::new(),
-            gc: GcCoordinator::new(now),
+            safe_points: SafePoints::default(),
+            gc_round: Round::new(now),
             gc_schedule: config.gc_schedule(),
             range_deletions: BTreeMap::new(),
             timestamp_limit_ms: 0,
@@ -225,15 +228,13 @@ impl Cluster {
             Change::TimestampLimit(limit_ms) => self.timestamp_limit_ms = limit_ms,
             Change::TimestampLead(period) => self.timestamp_lead = Some(period),
             Change::Watermark(limit_ms) => self.watermark_ms = Some(limit_ms),
-            Change::GcSafePoint(gc) => self.gc.safe_points.install_gc(gc),
-            Change::TxnSafePoint(txn) => self.gc.safe_points.install_txn(txn),
-            Change::KeyspaceSafePoints(id, points) => {
-                self.gc.safe_points.install_keyspace(id, points)
-            }
+            Change::GcSafePoint(gc) => self.safe_points.install_gc(gc),
+            Change::TxnSafePoint(txn) => self.safe_points.install_txn(txn),
+            Change::KeyspaceSafePoints(id, points) => self.safe_points.install_keyspace(id, points),
             Change::Barrier(name, barrier) => {
-                self.gc.safe_points.install_barrier(name, barrier);
+                self.safe_points.install_barrier(name, barrier);
             }
-            Change::BarrierRemoved(name) => self.gc.safe_points.remove_barrier(&name),
+            Change::BarrierRemoved(name) => self.safe_points.remove_barrier(&name),
             Change::RangeDeletion(deletion) => {
                 self.range_deletions.insert(deletion.ts, deletion);
             }

@@ -121,7 +121,7 @@ impl Cluster {
         changes.push(self.placement.skip_ids_to(id_max.saturating_add(ID_MARGIN)));
 
         // Stores may have collected versions up to their safe point.
-        if report.safe_point > self.gc.safe_points.txn() {
+        if report.safe_point > self.safe_points.txn() {
             changes.push(Change::TxnSafePoint(report.safe_point));
         }
 

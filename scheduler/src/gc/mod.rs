@@ -47,10 +47,7 @@ pub(crate) mod safe_points;
 
 use std::time::Duration;
 
-use skerry_proto::gcpb::{ReportRequest, ReportResponse};
-
-use crate::state::moment::Moment;
-pub use round::{GcInstruction, GcPhase, GcReport, Round};
+pub use round::{GcPhase, Round};
 pub use safe_points::{Barrier, BarrierName, GcScope, KeyspaceSafePoints, SafePoints};
 
 /// When automatic garbage collection runs.
@@ -60,51 +57,4 @@ pub struct GcSchedule {
     pub life_time: Duration,
     /// Time between rounds.
     pub interval: Duration,
-}
-
-/// All garbage collection state.
-#[derive(Debug)]
-pub struct GcCoordinator {
-    /// The safe points and barriers, which are persisted.
-    pub safe_points: SafePoints,
-    /// The progress of the current round, which is kept in memory only.
-    pub round: Round,
-}
-
-impl GcCoordinator {
-    pub fn new(now: Moment) -> GcCoordinator {
-        GcCoordinator { safe_points: SafePoints::default(), round: Round::new(now) }
-    }
-}
-
-impl From<ReportRequest> for GcReport {
-    /// Drops the store id.
-    fn from(request: ReportRequest) -> GcReport {
-        let lock_free_ranges = request.free_of_locks.into_iter();
-        GcReport {
-            enforced: request.enforced,
-            resolved_to: request.resolved_to,
-            resolved_ranges: lock_free_ranges
-                .map(|range| (range.start_key, range.end_key))
-                .collect(),
-            collecting_to: request.collecting_to,
-            regions: request.regions,
-            regions_left: request.regions_left,
-            records_dropped: request.records_dropped,
-            blocked_by: request.obstacle,
-        }
-    }
-}
-
-impl From<GcInstruction> for ReportResponse {
-    /// The transport fills in the header.
-    fn from(instruction: GcInstruction) -> ReportResponse {
-        ReportResponse {
-            header: None,
-            safe_point: instruction.safe_point,
-            lease_ms: u64::try_from(instruction.lease.as_millis()).unwrap_or(u64::MAX),
-            resolve_to: instruction.resolve_to,
-            collect_to: instruction.collect_to,
-        }
-    }
 }

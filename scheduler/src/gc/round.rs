@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_proto::gcpb::{ReportRequest, ReportResponse};
 use skerry_proto::types::StoreId;
 
 use super::range_set::RangeSet;
@@ -13,13 +14,9 @@ use crate::state::moment::Moment;
 /// How long a store may rely on the safe point it last received.
 pub(crate) const LEASE: Duration = Duration::from_secs(300);
 
-/// After this long every earlier lease has expired, assuming that clock rates differ by less than one part in
-/// [`CLOCK_DRIFT_DIVISOR`].
-const LEASE_EXPIRY_WAIT: Duration =
-    Duration::from_secs(LEASE.as_secs() + LEASE.as_secs() / CLOCK_DRIFT_DIVISOR);
-
-/// The lease divided by this is the margin for a store whose clock runs slower than the scheduler's.
-const CLOCK_DRIFT_DIVISOR: u64 = 8;
+/// After this long every earlier lease has expired, even on a store whose clock runs slower than the scheduler's. Clock
+/// rates are assumed to differ by less than an eighth.
+const LEASE_EXPIRY_WAIT: Duration = Duration::from_secs(LEASE.as_secs() + LEASE.as_secs() / 8);
 
 /// A round can finish without a store that has been silent this long: its regions have other leaders by then.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,45 +46,11 @@ impl GcPhase {
     }
 }
 
-/// A store's progress report.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GcReport {
-    /// The safe point that the store enforces.
-    pub enforced: u64,
-    /// The timestamp up to which `resolved_ranges` have no locks.
-    pub resolved_to: u64,
-    /// Lock-free ranges, as start and end keys.
-    pub resolved_ranges: Vec<(Bytes, Bytes)>,
-    /// The safe point of the store's current or last collection.
-    pub collecting_to: u64,
-    /// The number of regions that the store leads.
-    pub regions: u64,
-    /// The number of regions that the store leads and has yet to finish.
-    pub regions_left: u64,
-    /// Records dropped since the store started.
-    pub records_dropped: u64,
-    /// Why the store cannot make progress. Empty if it is not blocked.
-    pub blocked_by: String,
-}
-
-/// The response to a [`GcReport`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GcInstruction {
-    /// The safe point to enforce.
-    pub safe_point: u64,
-    /// How long the store may rely on `safe_point`.
-    pub lease: Duration,
-    /// Resolve the locks of transactions that began at or below this timestamp. Zero means resolve nothing.
-    pub resolve_to: u64,
-    /// Drop the versions that are invisible at or above this timestamp. Zero means drop nothing.
-    pub collect_to: u64,
-}
-
 /// A store's latest report.
 #[derive(Clone, Debug)]
 pub struct StoreProgress {
     /// The report, without its ranges.
-    pub report: GcReport,
+    pub report: ReportRequest,
     /// When the report arrived.
     pub reported_at: Moment,
     /// When the store last had no region left to collect.
@@ -201,10 +164,10 @@ impl Round {
     pub fn record_report(
         &mut self,
         store: StoreId,
-        mut report: GcReport,
+        mut report: ReportRequest,
         now: Moment,
     ) -> Option<u64> {
-        let resolved_ranges = std::mem::take(&mut report.resolved_ranges);
+        let resolved_ranges = std::mem::take(&mut report.free_of_locks);
         // A range that was reported for another safe point proves nothing about this one.
         let is_for_this_round = self.phase == GcPhase::Resolve && report.resolved_to == self.target;
 
@@ -215,8 +178,8 @@ impl Round {
         self.stores.insert(store, StoreProgress { report, reported_at: now, done_at });
 
         if is_for_this_round {
-            for (start, end) in resolved_ranges {
-                self.resolved_ranges.insert(start, &end);
+            for range in resolved_ranges {
+                self.resolved_ranges.insert(range.start_key, &range.end_key);
             }
             // Versions may be dropped only once all keys are resolved: a lock in any region may need the commit record
             // of its primary key in another.
@@ -247,11 +210,12 @@ impl Round {
             .all(|report| report.collecting_to >= self.target && report.regions_left == 0)
     }
 
-    /// Returns the instruction for stores. Both safe points must already be durable.
-    pub fn instruction(&self, txn_safe_point: u64, gc_safe_point: u64) -> GcInstruction {
-        GcInstruction {
+    /// Returns the instruction for stores, without a header. Both safe points must already be durable.
+    pub fn instruction(&self, txn_safe_point: u64, gc_safe_point: u64) -> ReportResponse {
+        ReportResponse {
+            header: None,
             safe_point: txn_safe_point,
-            lease: LEASE,
+            lease_ms: LEASE.as_millis() as u64,
             resolve_to: if self.phase == GcPhase::Resolve { self.target } else { 0 },
             // Nothing is dropped before the gc safe point that announces it is durable.
             collect_to: if gc_safe_point >= self.collectable_ts { self.collectable_ts } else { 0 },
@@ -261,6 +225,8 @@ impl Round {
 
 #[cfg(test)]
 mod tests {
+    use skerry_proto::gcpb::KeyRange;
+
     use super::*;
 
     const STORES: [StoreId; 2] = [StoreId::new(1), StoreId::new(2)];
@@ -269,17 +235,17 @@ mod tests {
         Moment { monotonic: Duration::from_secs(seconds), wall_ms: seconds * 1_000 }
     }
 
-    fn enforced(enforced: u64) -> GcReport {
-        GcReport { enforced, ..GcReport::default() }
+    fn enforced(enforced: u64) -> ReportRequest {
+        ReportRequest { enforced, ..ReportRequest::default() }
     }
 
-    fn free(to: u64, start: &'static str, end: &'static str) -> GcReport {
-        let range = (Bytes::from(start), Bytes::from(end));
-        GcReport {
+    fn free(to: u64, start: &'static str, end: &'static str) -> ReportRequest {
+        let range = KeyRange { start_key: start.into(), end_key: end.into() };
+        ReportRequest {
             enforced: to,
             resolved_to: to,
-            resolved_ranges: vec![range],
-            ..GcReport::default()
+            free_of_locks: vec![range],
+            ..ReportRequest::default()
         }
     }
 
@@ -330,11 +296,11 @@ mod tests {
         round.tick(&STORES[..1], at(1));
         round.record_report(STORES[0], free(70, "", ""), at(2));
 
-        let left = GcReport { collecting_to: 70, regions_left: 3, ..enforced(70) };
+        let left = ReportRequest { collecting_to: 70, regions_left: 3, ..enforced(70) };
         round.record_report(STORES[0], left.clone(), at(3));
         assert_eq!(round.phase(), GcPhase::Collect);
 
-        round.record_report(STORES[0], GcReport { regions_left: 0, ..left }, at(9));
+        round.record_report(STORES[0], ReportRequest { regions_left: 0, ..left }, at(9));
         assert_eq!(round.phase(), GcPhase::Idle);
         let duration = Duration::from_secs(8);
         assert_eq!(
@@ -360,7 +326,7 @@ mod tests {
     #[test]
     fn a_round_does_not_advance_while_a_silent_store_relies_on_its_lease() {
         let mut round = Round::new(at(0));
-        let lease = round.instruction(60, 60).lease;
+        let lease = Duration::from_millis(round.instruction(60, 60).lease_ms);
         round.begin(70, at(100));
         let over = at(100).monotonic + lease * 11 / 10;
         let just_before = over - Duration::from_millis(1);
@@ -377,7 +343,7 @@ mod tests {
         }
         round.tick(&STORES, at(1));
         round.record_report(STORES[0], free(70, "", ""), at(2));
-        let done = GcReport { collecting_to: 70, ..enforced(70) };
+        let done = ReportRequest { collecting_to: 70, ..enforced(70) };
         round.record_report(STORES[0], done.clone(), at(50));
         assert_eq!(round.phase(), GcPhase::Collect, "the other may just be slow");
         round.record_report(STORES[0], done, at(70));

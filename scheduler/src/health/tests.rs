@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::gcpb::{RangeDeletion, ReportRequest};
 use skerry_proto::metapb::{DiskUsage, Peer, Region, RegionEpoch, Store};
 use skerry_proto::nodepb::{NodeReport, OldLock, Share, StoreReport, Usage, Watermark};
 use skerry_proto::pdpb::{PeerStats, RegionHeartbeatRequest, StoreStats};
@@ -13,7 +13,6 @@ use skerry_raftstore::engine::format;
 use super::{HealthInputs, RegionClassifier, RegionCondition};
 use crate::cluster::Cluster;
 use crate::config::SchedulerConfig;
-use crate::gc::GcReport;
 use crate::persist::Change;
 use crate::state::backup::StandbyRecord;
 use crate::state::moment::Moment;
@@ -230,7 +229,7 @@ fn a_collection_or_a_safe_point_that_stands_still_is_a_warning() {
         let _ = cluster
             .record_gc_report(
                 STORE,
-                GcReport { regions_left: 1, ..GcReport::default() },
+                ReportRequest { regions_left: 1, ..ReportRequest::default() },
                 at(seconds),
             )
             .unwrap();

@@ -20,7 +20,7 @@ use tonic::Request;
 
 use super::reply::{Reply, Service};
 use crate::cluster::Cluster;
-use crate::gc::{Barrier, BarrierName, GcReport, GcScope, SafePoints};
+use crate::gc::{Barrier, BarrierName, GcScope, SafePoints};
 use crate::state::backup::SCHEDULED_BARRIER_PREFIX;
 
 /// The id sent by clients without a keyspace.
@@ -252,16 +252,15 @@ impl Gc for Service {
         let request = request.into_inner();
         self.check_cluster_id(request.header.as_ref())?;
         let store = StoreId::new(request.store_id);
-        let report = GcReport::from(request);
 
         // Read the instruction under the same write permit. With another decision in between, the store could get an
         // instruction that it already has, and stay silent.
-        let event = |cluster: &mut Cluster, now| cluster.record_gc_report(store, report, now);
+        let event = |cluster: &mut Cluster, now| cluster.record_gc_report(store, request, now);
         let result = self.leader_state.decide_and_read(event, Cluster::gc_instruction).await;
         let instruction = result.and_then(|((), instruction)| instruction);
-        self.reply(instruction, |header, instruction| match instruction {
-            Some(instruction) => ReportResponse { header, ..instruction.into() },
-            None => ReportResponse { header, ..ReportResponse::default() },
+        self.reply(instruction, |header, instruction| ReportResponse {
+            header,
+            ..instruction.unwrap_or_default()
         })
     }
 }

@@ -1,7 +1,8 @@
 //! Tests of the cluster's garbage collection decisions, on an engine that can lose power.
 
 use super::*;
-use crate::gc::{Barrier, BarrierName, GcPhase, GcReport};
+use crate::gc::{Barrier, BarrierName, GcPhase};
+use skerry_proto::gcpb::{KeyRange, ReportRequest, ReportResponse};
 use skerry_proto::nodepb::StoreReport;
 use skerry_proto::types::Ts;
 
@@ -63,7 +64,7 @@ impl World {
         self.decide(|cluster, now| cluster.tick_gc(drawn, now));
     }
 
-    fn report(&mut self, store: u64, report: GcReport) {
+    fn report(&mut self, store: u64, report: ReportRequest) {
         self.decide(|cluster, now| cluster.record_gc_report(StoreId::new(store), report, now));
     }
 
@@ -71,14 +72,14 @@ impl World {
     fn collect(&mut self) {
         for _ in 0..4 {
             let order = self.order();
-            let free = vec![(Bytes::new(), Bytes::new())];
+            let free = vec![KeyRange::default()];
             for store in [1, 2] {
-                let report = GcReport {
+                let report = ReportRequest {
                     enforced: order.safe_point,
                     resolved_to: order.resolve_to,
-                    resolved_ranges: free.clone(),
+                    free_of_locks: free.clone(),
                     collecting_to: order.collect_to,
-                    ..GcReport::default()
+                    ..ReportRequest::default()
                 };
                 self.report(store, report);
             }
@@ -86,7 +87,7 @@ impl World {
         }
     }
 
-    fn order(&self) -> crate::gc::GcInstruction {
+    fn order(&self) -> ReportResponse {
         self.0.cluster.gc_instruction().expect("there is a cluster")
     }
 
@@ -290,7 +291,7 @@ fn a_store_that_was_removed_keeps_no_round_waiting() {
     world.decide(|_, _| Ok(Decision { response: (), changes: vec![Change::Store(gone)] }));
     world.decide(|cluster, now| cluster.raise_safe_point(None, 50, now));
     world.tick();
-    world.report(1, GcReport { enforced: 50, ..GcReport::default() });
+    world.report(1, ReportRequest { enforced: 50, ..ReportRequest::default() });
     world.tick();
     assert_eq!(world.order().resolve_to, 50);
 }

@@ -58,9 +58,9 @@ impl Scheduler {
         let store = StoreId::new(request.store_id);
         let reading = self.skewed_time(now);
         let Decision { changes, .. } =
-            self.cluster.record_gc_report(store, request.into(), reading).ok()?;
+            self.cluster.record_gc_report(store, request, reading).ok()?;
         self.install(changes);
-        self.cluster.gc_instruction().ok().map(ReportResponse::from)
+        self.cluster.gc_instruction().ok()
     }
 
     /// Returns the GC safe point. Versions below it may have been collected.
