@@ -53,16 +53,7 @@ pub enum EtcdTenantState {
 
 impl fmt::Display for EtcdTenantState {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.pad(match self {
-            EtcdTenantState::Creating => "creating",
-            EtcdTenantState::Loading => "loading",
-            EtcdTenantState::Serving => "serving",
-            EtcdTenantState::Full => "full",
-            EtcdTenantState::Alarmed => "alarmed",
-            EtcdTenantState::Deleting => "deleting",
-            EtcdTenantState::Deleted => "deleted",
-            EtcdTenantState::Unknown => "unknown",
-        })
+        self.serialize(formatter)
     }
 }
 

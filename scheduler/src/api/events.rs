@@ -79,7 +79,7 @@ pub(crate) async fn record_events(leader_state: Arc<LeaderState>, address: &str,
 impl Api {
     /// Returns a copy of the event log.
     pub(super) fn event_log(&self) -> EventLog {
-        self.leader_state.cluster().event_log().clone()
+        self.leader_state.cluster().records().events.clone()
     }
 
     /// Observes the leader, the changed settings, the etcd tenants, and the stores that are being emptied.
@@ -91,15 +91,9 @@ impl Api {
 
         if self.leader_state.group().is_some() {
             let text = format!("Scheduler {leader} became the leader");
-            observations.insert(
-                "leader".into(),
-                info_observation(
-                    &leader,
-                    cluster.placement.started_at().wall_ms,
-                    text,
-                    String::new(),
-                ),
-            );
+            let since_ms = cluster.placement.started_at().wall_ms;
+            let observation = info_observation(&leader, since_ms, text, String::new());
+            observations.insert("leader".into(), observation);
         }
 
         let Overrides { all: mut settings, stores } = cluster.overrides();
@@ -124,20 +118,16 @@ impl Api {
             let name = &newest.name;
             let text = format!("The number of etcd tenants is {count}; the newest is {name}");
             let end_message = "The last etcd tenant was deleted".to_string();
-            observations.insert(
-                "etcd".into(),
-                info_observation(format!("{count} {}", newest.id), now_ms, text, end_message),
-            );
+            let state = format!("{count} {}", newest.id);
+            observations.insert("etcd".into(), info_observation(state, now_ms, text, end_message));
         }
 
         for store in inputs.stores.iter().filter(|store| store.liveness == Liveness::Offline) {
             let name = format!("Store {}", store.record.display_name());
             let text = format!("{name} is being emptied");
             let end_message = format!("{name} is no longer being emptied");
-            observations.insert(
-                format!("Emptying {name}"),
-                info_observation("", now_ms, text, end_message),
-            );
+            let observation = info_observation("", now_ms, text, end_message);
+            observations.insert(format!("Emptying {name}"), observation);
         }
 
         observations

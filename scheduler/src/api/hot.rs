@@ -68,13 +68,26 @@ async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> 
         if bytes == 0.0 && keys == 0.0 {
             continue;
         }
-        let is_leader = true;
-        add_hot_region(&mut as_leader, leader, is_leader, &record, is_write);
+
+        let add_to = |stores: &mut BTreeMap<u64, HotStore>, store: StoreId| {
+            let hot_store = stores.entry(store.get()).or_default();
+            hot_store.total_flow_bytes += bytes;
+            hot_store.total_flow_keys += keys;
+            hot_store.regions_count += 1;
+            hot_store.statistics.push(HotRegionInfo {
+                store_id: store.get(),
+                region_id: record.id().get(),
+                is_leader: store == leader,
+                flow_bytes: bytes,
+                flow_keys: keys,
+            });
+        };
+        add_to(&mut as_leader, leader);
 
         // Writes load every replica; reads only the leader.
         let peer_stores = record.region.peers.iter().map(|peer| peer.store());
         for store in peer_stores.filter(|store| is_write || *store == leader) {
-            add_hot_region(&mut as_peer, store, store == leader, &record, is_write);
+            add_to(&mut as_peer, store);
         }
     }
 
@@ -110,28 +123,6 @@ fn rates(record: &RegionRecord, is_write: bool) -> Rates {
     } else {
         Rates { bytes: rates.bytes_read as f64, keys: rates.keys_read as f64 }
     }
-}
-
-/// Adds a region and its load to the entry of `store`.
-fn add_hot_region(
-    stores: &mut BTreeMap<u64, HotStore>,
-    store: StoreId,
-    is_leader: bool,
-    record: &RegionRecord,
-    is_write: bool,
-) {
-    let Rates { bytes: flow_bytes, keys: flow_keys } = rates(record, is_write);
-    let hot_store = stores.entry(store.get()).or_default();
-    hot_store.total_flow_bytes += flow_bytes;
-    hot_store.total_flow_keys += flow_keys;
-    hot_store.regions_count += 1;
-    hot_store.statistics.push(HotRegionInfo {
-        store_id: store.get(),
-        region_id: record.id().get(),
-        is_leader,
-        flow_bytes,
-        flow_keys,
-    });
 }
 
 /// Returns the read and write rates of each store, summed over hot regions only.

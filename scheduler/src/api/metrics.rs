@@ -4,6 +4,7 @@
 //! The counts of regions come from the shared [survey](crate::health::survey), and all else from running totals.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -79,23 +80,17 @@ const STORE_GAUGES: [StoreGauge; 8] = [
     StoreGauge {
         name: "skerry_scheduler_store_capacity_bytes",
         help: "Capacity of the store's disk.",
-        value: |summary, _| {
-            summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.capacity)
-        },
+        value: |summary, _| summary.record.stats().map_or(0, |stats| stats.capacity),
     },
     StoreGauge {
         name: "skerry_scheduler_store_available_bytes",
         help: "Free space on the store's disk.",
-        value: |summary, _| {
-            summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.available)
-        },
+        value: |summary, _| summary.record.stats().map_or(0, |stats| stats.available),
     },
     StoreGauge {
         name: "skerry_scheduler_store_slow_score",
         help: "The store's slow score, from 1 (healthy) to 100.",
-        value: |summary, _| {
-            summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.slow_score)
-        },
+        value: |summary, _| summary.record.slow_score(),
     },
 ];
 
@@ -135,7 +130,7 @@ fn leader_samples(api: &Api) -> Vec<MetricSample> {
         MetricSample::new(
             "skerry_scheduler_timestamps_total",
             "Timestamps that this leader has allocated.",
-            leader_state.timestamps_allocated(),
+            leader_state.timestamps_allocated.load(Ordering::Relaxed),
         ),
     ];
 

@@ -27,7 +27,7 @@ use super::routing::{get, post};
 use super::text::{percent_decode, to_hex};
 use crate::Error;
 use crate::cluster::placement::summaries::RegionFault;
-use crate::leader_state::region_admin;
+use crate::leader_state::region_admin::{self, Caller};
 use crate::state::region_tree::RegionRecord;
 
 /// The default `limit` of region lists.
@@ -164,7 +164,7 @@ async fn siblings(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<R
 
 /// Lists the regions that have the fault named in the path, ordered by id.
 async fn check(State(api): State<Api>, Path(fault): Path<String>) -> ApiResult<RegionList> {
-    let Some(fault) = RegionFault::parse(&fault) else {
+    let Ok(fault) = serde_json::from_value::<RegionFault>(json!(fault)) else {
         return Err(Refusal(StatusCode::NOT_FOUND, format!("unknown region check {fault:?}")));
     };
 
@@ -304,13 +304,8 @@ async fn split(State(api): State<Api>, body: Bytes) -> ApiResult<Value> {
         return Err(bad_request("no keys to split at"));
     }
 
-    let outcome = region_admin::split(
-        &api.leader_state,
-        &keys,
-        request.retry_limit,
-        region_admin::Caller::Admin,
-    )
-    .await?;
+    let outcome =
+        region_admin::split(&api.leader_state, &keys, request.retry_limit, Caller::Admin).await?;
     Ok(Json(to_sorted_json(SplitOutcome {
         processed_percentage: outcome.percentage(),
         regions_id: outcome.succeeded.iter().map(|id| id.get()).collect(),

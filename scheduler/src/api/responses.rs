@@ -322,7 +322,7 @@ impl StoreMetadata {
 impl StoreStatus {
     fn new(summary: &StoreSummary) -> StoreStatus {
         let record = &summary.record;
-        let stats = record.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats);
+        let stats = record.stats();
         let started_ms =
             u64::try_from(record.store.start_timestamp).unwrap_or(0).saturating_mul(1_000);
         let heartbeat_ms = record.heartbeat.as_ref().map(|heartbeat| heartbeat.at.wall_ms);

@@ -64,8 +64,6 @@ fn partition_members(
     api: &Api,
     request: &RestartRequest,
 ) -> (Vec<MemberStatus>, Vec<MemberStatus>) {
-    api.leader_state.members(&api.address).into_iter().partition(|status| {
-        let (_scheme, address) = status.member.client_urls[0].split_once("://").unwrap_or_default();
-        Some(address) == request.member.as_deref()
-    })
+    let members = api.leader_state.members(&api.address);
+    members.into_iter().partition(|status| Some(status.address()) == request.member.as_deref())
 }

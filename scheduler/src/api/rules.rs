@@ -2,8 +2,6 @@
 //! `/config/rules`), the order of groups (`/config/rule_group`), and groups with their rules
 //! (`/config/placement-rule`). Each change becomes a list of edits that is applied atomically.
 
-use std::sync::Arc;
-
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
@@ -22,7 +20,7 @@ use super::responses::PeerInfo;
 use super::routing::{get, post};
 use crate::Error;
 use crate::schedule::rules::{GroupBundle, Rule, RuleConfig, RuleEdit};
-use crate::state::region_tree::RegionRecord;
+use crate::state::region_tree::check_no_hole;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
@@ -165,28 +163,14 @@ async fn replicated(State(api): State<Api>, uri: Uri) -> MessageResult {
         let range = KeyBounds::new(&start, &end);
         let records = api.leader_state.regions_in(range, usize::MAX)?;
         let now = api.leader_state.now();
-        let is_replicated = covers(&records, range)
+        let has_hit_limit = false;
+        let is_replicated = check_no_hole(range, &records, has_hit_limit).is_ok()
             && records
                 .iter()
                 .all(|record| api.leader_state.cluster().placement.is_replicated(record, now));
         Ok(if is_replicated { "REPLICATED" } else { "INPROGRESS" })
     })
     .await
-}
-
-/// Whether `records`, in key order, leave no hole in `range`.
-fn covers(records: &[Arc<RegionRecord>], range: KeyBounds<'_>) -> bool {
-    let mut uncovered = range;
-    for record in records {
-        if !record.region.contains_key(uncovered.start) {
-            return false;
-        }
-        if record.region.end_key.is_empty() {
-            return true;
-        }
-        uncovered.start = &record.region.end_key;
-    }
-    uncovered.is_empty()
 }
 
 // ---- Groups -----------------------------------------------------------------------------------------

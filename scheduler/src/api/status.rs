@@ -32,16 +32,12 @@ async fn upgrade(State(api): State<Api>) -> ApiResult<Value> {
         id: record.store.id,
         address: record.store.address.clone(),
         newest_format: Some(newest_format(&record.store)),
-        format: record.heartbeat.as_ref().map(|heartbeat| heartbeat.stats.format),
+        format: record.stats().map(|stats| stats.format),
     };
 
     let cluster = api.leader_state.cluster();
-    let stores = cluster
-        .placement
-        .stores()?
-        .filter(|record| !record.is_tombstone())
-        .map(store_format)
-        .collect();
+    cluster.check_bootstrapped()?;
+    let stores = cluster.placement.registered_stores().map(store_format).collect();
     Ok(Json(to_sorted_json(UpgradeStatus {
         format: cluster.format(),
         newest_format: format::NEWEST,

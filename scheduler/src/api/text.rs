@@ -13,10 +13,7 @@ pub(super) fn percent_decode(text: &str) -> Vec<u8> {
 /// Formats a size as PD does, such as `1.816TiB`: in the largest unit that gives at least 1, with up to three decimals.
 pub(super) fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let mut unit = 0;
-    while unit + 1 < UNITS.len() && bytes >> (10 * (unit + 1)) > 0 {
-        unit += 1;
-    }
+    let unit = bytes.max(1).ilog2() as usize / 10;
 
     // Three decimals are exact enough for a human-readable size.
     let scaled = bytes as f64 / (1u64 << (10 * unit)) as f64;

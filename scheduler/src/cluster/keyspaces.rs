@@ -7,7 +7,7 @@ use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use super::{Cluster, Decision, invalid, limits};
 use crate::Result;
 use crate::persist::Change;
-use crate::state::keyspace::{DEFAULT_NAME, check_name, is_live};
+use crate::state::keyspace::{DEFAULT_NAME, check_name, default_keyspace, is_live};
 use crate::state::moment::Moment;
 
 /// Where a new keyspace or its config comes from.
@@ -90,16 +90,12 @@ impl Cluster {
         now: Moment,
     ) -> Result<Decision<KeyspaceMeta>> {
         let id = Some(self.plan_keyspace(name, &config, source)?);
-        let seconds = unix_seconds(now);
-        let keyspace = KeyspaceMeta {
+        Ok(save_keyspace(KeyspaceMeta {
             id,
             name: name.to_string(),
-            state: KeyspaceState::Enabled.into(),
-            created_at: seconds,
-            state_changed_at: seconds,
             config,
-        };
-        Ok(save_keyspace(keyspace))
+            ..default_keyspace(now.wall_ms)
+        }))
     }
 
     /// Renames a keyspace. Keys, quotas, barriers and connected clients refer to its id, and so are not affected.

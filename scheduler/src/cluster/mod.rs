@@ -57,9 +57,7 @@ use self::quotas::StorageQuotas;
 use crate::config::SchedulerConfig;
 use crate::gc::{GcSchedule, Round, SafePoints};
 use crate::persist::Change;
-use crate::state::events::EventLog;
 use crate::state::keyspace::{Keyspaces, default_keyspace};
-use crate::state::links::SavedFaults;
 use crate::state::member_list::MemberList;
 use crate::state::moment::Moment;
 use crate::state::records::{Record, Records};
@@ -284,22 +282,12 @@ impl Cluster {
         self.id
     }
 
-    pub(crate) fn event_log(&self) -> &EventLog {
-        &self.records.events
+    pub(crate) fn records(&self) -> &Records {
+        &self.records
     }
 
     pub fn member_list(&self) -> &MemberList {
         &self.member_list
-    }
-
-    /// Returns the faults between stores that the next leader would inherit.
-    pub(crate) fn saved_store_faults(&self) -> &SavedFaults {
-        &self.records.store_link_faults
-    }
-
-    /// Returns the faults between schedulers that the next leader would inherit.
-    pub(crate) fn saved_member_faults(&self) -> &SavedFaults {
-        &self.records.member_link_faults
     }
 
     /// Whether there is a first region.
@@ -347,7 +335,8 @@ impl Cluster {
 
         let meta = metapb::Cluster { id: self.id.get(), max_peer_count: self.replicas_max };
         self.check_format(&store)?;
-        let first_format = upgrade::first_format(&store);
+        // A new cluster uses the newest format that both its first store and the scheduler can read.
+        let first_format = upgrade::newest_format(&store).min(format::NEWEST);
         let changes = vec![
             Change::Cluster(meta),
             Change::Store(store),

@@ -243,17 +243,11 @@ impl Cluster {
             }
         }
 
-        let first_id = 0;
-        let no_limit = 0;
-        let keyspaces = if self.placement.has_keyspaces() {
-            self.keyspaces.list(first_id, no_limit)
-        } else {
-            Vec::new()
-        };
-        for keyspace in keyspaces {
+        let has_keyspaces = self.placement.has_keyspaces();
+        for keyspace in self.keyspaces.iter().filter(|_| has_keyspaces) {
             let id = QuotaScope::Keyspace(keyspace.id.unwrap_or_default());
             if is_live(keyspace.state()) || quotas.contains_key(&id) || usage.get(&id) > Some(&0) {
-                names.insert(QuotaScope::Keyspace(keyspace.name), id);
+                names.insert(QuotaScope::Keyspace(keyspace.name.clone()), id);
             }
         }
         names

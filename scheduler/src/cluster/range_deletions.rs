@@ -33,12 +33,11 @@ use crate::planted::planted_bug;
 
 /// When the total [`weight`] of all records exceeds this, old records are merged.
 const WEIGHT_MAX: usize = 10_000;
-const BYTES_PER_WEIGHT: usize = 1 << 10;
 
-/// Returns how much a record counts towards [`WEIGHT_MAX`]. A record with long keys counts as several, so that one
-/// limit bounds both the number of records and their memory.
+/// Returns how much a record counts towards [`WEIGHT_MAX`]. Each KiB of its keys counts as another record, so that
+/// one limit bounds both the number of records and their memory.
 fn weight(record: &RangeDeletion) -> usize {
-    1 + (record.start_key.len() + record.end_key.len()) / BYTES_PER_WEIGHT
+    1 + (record.start_key.len() + record.end_key.len()) / 1_024
 }
 
 /// Merges the first records of `group`, which is ordered by timestamp, until that saves a weight of `excess`.

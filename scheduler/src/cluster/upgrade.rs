@@ -25,11 +25,6 @@ pub(crate) fn newest_format(store: &Store) -> u32 {
     }
 }
 
-/// Returns the format of a cluster that `store` bootstraps: the newest that both it and the scheduler can read.
-pub(super) fn first_format(store: &Store) -> u32 {
-    newest_format(store).min(format::NEWEST)
-}
-
 impl Cluster {
     /// Returns the data format that the cluster uses.
     pub fn format(&self) -> u32 {

@@ -13,9 +13,6 @@ use crate::state::backup::{
 pub const DETECTION_TIME: Duration = Duration::from_secs(120);
 /// A backup that has not ended this long after it was due may hang, or be unable to record its failure.
 const LATE_AFTER: Duration = Duration::from_secs(3_600);
-/// Backups are stale once overdue by this many periods. A period is the longer of the schedule's interval and the
-/// duration of the last backup.
-const STALE_AFTER_PERIODS: u32 = 2;
 
 /// However short the period, backups are not stale until they are overdue by this long.
 const STALE_AFTER_MIN: Duration = Duration::from_secs(RETRY_INTERVAL.as_secs() / 2);
@@ -112,9 +109,10 @@ fn check_last_attempt(
 
     // A backup may take longer than the interval. The first one has no usual duration, so it only gets a warning.
     let overdue = elapsed(schedule.due_ms(status, now_ms).max(schedule.set_ms), now_ms);
+    // Backups are stale once they are overdue by two periods.
     let usual_period = schedule.interval().max(elapsed(last.began_ms, last.ended_ms));
-    let is_stale = status.is_some()
-        && overdue > usual_period.saturating_mul(STALE_AFTER_PERIODS).max(STALE_AFTER_MIN);
+    let is_stale =
+        status.is_some() && overdue > usual_period.saturating_mul(2).max(STALE_AFTER_MIN);
     if is_stale || overdue > LATE_AFTER {
         let level = if is_stale { FindingLevel::Fault } else { FindingLevel::Warning };
         let advice = format!("{age} Check the location and the rate.");

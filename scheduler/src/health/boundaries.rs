@@ -34,13 +34,13 @@ fn check_undecodable(inputs: &HealthInputs) -> Option<Finding> {
     } else {
         "Those clients fail there until the regions are merged, which happens automatically."
     };
-    Some(Finding::warning(title, advice).with_regions("unreadable", regions.into_iter()))
+    Some(Finding::warning(title, advice).with_regions("unreadable", regions))
 }
 
 /// Warns about regions that exceed the size limit, but contain no key at which they may be split.
 fn check_oversized(inputs: &HealthInputs) -> Option<Finding> {
-    let heartbeats = inputs.stores.iter().filter_map(|store| store.record.heartbeat.as_ref());
-    let size_max = heartbeats.map(|heartbeat| heartbeat.stats.region_size_max).max()?;
+    let stats = inputs.stores.iter().filter_map(|store| store.record.stats());
+    let size_max = stats.map(|stats| stats.region_size_max).max()?;
     let regions = regions_where(inputs, |record| {
         record.size_mib > size_max.div_ceil(1 << 20)
             && boundary::is_indivisible(record.region.bounds(), inputs.raw_boundaries)
@@ -53,8 +53,7 @@ fn check_oversized(inputs: &HealthInputs) -> Option<Finding> {
     let has_one_key = boundary::is_indivisible(first.region.bounds(), RawBoundaries::Allow);
 
     let title = format!("{subject} too large and cannot be split");
-    let finding =
-        |advice| Finding::warning(title, advice).with_regions("oversized", regions.into_iter());
+    let finding = |advice| Finding::warning(title, advice).with_regions("oversized", regions);
     if has_one_key {
         let advice = "It holds versions of one key, or raw keys that begin with one encoded key and so look like its \
             versions. Check garbage collection, or give those raw keys another prefix.";

@@ -33,11 +33,6 @@ const REPORT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(5);
 /// How far timestamps may be ahead of the clock without a warning. A recovery puts them a minute ahead.
 const TIMESTAMP_LEAD_MAX: Duration = Duration::from_secs(120);
-/// A GC round is stuck if it has not begun to collect after this many GC intervals.
-const GC_STUCK_INTERVALS: u32 = 3;
-
-/// A store may collect for this many times as long as a round may take to begin collecting.
-const GC_COLLECT_TIMEOUT_FACTOR: u32 = 2;
 
 /// A named watch that is further behind gets a warning.
 const WATCH_LAG_SECONDS_MAX: u64 = 600;
@@ -78,15 +73,7 @@ impl Finding {
         title: impl Into<String>,
         advice: impl Into<String>,
     ) -> Finding {
-        Finding {
-            check: "",
-            subject: None,
-            level,
-            title: title.into(),
-            advice: advice.into(),
-            regions: Vec::new(),
-            command: None,
-        }
+        Finding { level, title: title.into(), advice: advice.into(), ..Finding::default() }
     }
 
     pub(super) fn fault(title: impl Into<String>, advice: impl Into<String>) -> Finding {
@@ -106,8 +93,12 @@ impl Finding {
     }
 
     /// Sets the subject, lists the first few `regions`, and suggests the command that explains the first of them.
-    pub(super) fn with_regions(self, subject: &str, regions: impl Iterator<Item = u64>) -> Finding {
-        let regions: Vec<u64> = regions.take(EXAMPLES_MAX).collect();
+    pub(super) fn with_regions(
+        self,
+        subject: &str,
+        regions: impl IntoIterator<Item = u64>,
+    ) -> Finding {
+        let regions: Vec<u64> = regions.into_iter().take(EXAMPLES_MAX).collect();
         let explain = |id| suggest("Explain the first", format!("operator explain {id}"));
         Finding { command: regions.first().map(explain), regions, ..self.with_subject(subject) }
     }
@@ -161,7 +152,7 @@ fn holes(inputs: &HealthInputs) -> Option<Finding> {
         "ranges of keys have no region",
     )?;
     let advice = "Clients cannot find these keys. Start the stores that had them; `skerry ctl recover` rebuilds what is lost.";
-    Some(Finding::fault(title, advice).with_regions("holes", adjacent_ids.into_iter()))
+    Some(Finding::fault(title, advice).with_regions("holes", adjacent_ids))
 }
 
 /// Reports the corruption that stores have found, and regions whose replicas differ.
@@ -347,7 +338,8 @@ fn certificates(inputs: &HealthInputs) -> Vec<Finding> {
 fn garbage_collection(inputs: &HealthInputs) -> Option<Finding> {
     let gc = inputs.gc.as_ref()?;
     let now = inputs.now;
-    let timeout = GC_STUCK_INTERVALS * gc.gc_schedule.interval.max(REPORT_GRACE_PERIOD);
+    // A round is stuck if it has not begun to collect after three intervals. A store may collect for twice as long.
+    let timeout = 3 * gc.gc_schedule.interval.max(REPORT_GRACE_PERIOD);
     let is_stuck = matches!(gc.phase, GcPhase::Announce | GcPhase::Resolve) && gc.age > timeout;
 
     // A barrier is meant to hold the safe point, so only a very old one counts. The barrier of a backup schedule never
@@ -361,9 +353,10 @@ fn garbage_collection(inputs: &HealthInputs) -> Option<Finding> {
     let title = if is_stuck || has_forgotten_barrier {
         "The GC safe point stands still".to_string()
     } else {
-        let (store, _) = gc.stores.iter().find(|(_, progress)| {
-            progress.reported_at.since(progress.done_at) > GC_COLLECT_TIMEOUT_FACTOR * timeout
-        })?;
+        let (store, _) = gc
+            .stores
+            .iter()
+            .find(|(_, progress)| progress.reported_at.since(progress.done_at) > 2 * timeout)?;
         format!("Garbage collection on store {} does not finish", store.get())
     };
     let cause = gc.blocked_by.as_ref().map_or(String::new(), |obstacle| format!(": {obstacle}"));
@@ -481,7 +474,7 @@ fn check_store(inputs: &HealthInputs, summary: &StoreSummary) -> Option<Finding>
         return Some(finding(FindingLevel::Fault, state, &advice));
     }
 
-    match record.heartbeat.as_ref()?.stats.disk_usage() {
+    match record.stats()?.disk_usage() {
         DiskUsage::Full | DiskUsage::Exhausted => {
             let advice = "Its replicas take no new data, so their regions tolerate fewer failures. Free space on its disk, \
                 or add a store.";
@@ -499,17 +492,11 @@ fn check_store(inputs: &HealthInputs, summary: &StoreSummary) -> Option<Finding>
 }
 
 fn leaderless(inputs: &HealthInputs) -> Option<Finding> {
-    let title = count_phrase(
-        inputs.region_ids(RegionCondition::Leaderless).count(),
-        "region has no leader",
-        "regions have no leader",
-    )?;
+    let regions = inputs.region_ids(RegionCondition::Leaderless);
+    let title = count_phrase(regions.len(), "region has no leader", "regions have no leader")?;
     let advice = "Their keys can be neither read nor written. A region elects a leader within seconds once most of its \
         stores run.";
-    Some(
-        Finding::fault(title, advice)
-            .with_regions("leaderless", inputs.region_ids(RegionCondition::Leaderless)),
-    )
+    Some(Finding::fault(title, advice).with_regions("leaderless", regions))
 }
 
 /// Reports the regions whose responding stores form a majority only if those without space are counted.
@@ -521,8 +508,7 @@ fn out_of_space(inputs: &HealthInputs) -> Option<Finding> {
         if store.record.has_full_disk() {
             full.insert(id);
         }
-        let heartbeat = store.record.heartbeat.as_ref();
-        free_bytes.insert(id, heartbeat.map_or(u64::MAX, |heartbeat| heartbeat.stats.available));
+        free_bytes.insert(id, store.record.stats().map_or(u64::MAX, |stats| stats.available));
     }
     if full.is_empty() {
         return None;
@@ -544,7 +530,7 @@ fn out_of_space(inputs: &HealthInputs) -> Option<Finding> {
     let title = count_phrase(refusing.len(), "region refuses new data", "regions refuse new data")?;
     let advice = "No majority of their stores responds and has disk space. Free space, delete data, start the stores \
         that have stopped, or add a store.";
-    Some(Finding::fault(title, advice).with_regions("no-space", refusing.into_iter()))
+    Some(Finding::fault(title, advice).with_regions("no-space", refusing))
 }
 
 /// Whether a replica lags, and its store or the leader's has too few `free_bytes` for a snapshot. A snapshot needs up
@@ -563,11 +549,8 @@ fn lacks_snapshot_space(
 
 /// Reports regions that lack a replica. That is only a warning if the cluster has too few stores for all replicas.
 fn degraded(inputs: &HealthInputs) -> Option<Finding> {
-    let title = count_phrase(
-        inputs.region_ids(RegionCondition::Degraded).count(),
-        "region lacks a replica",
-        "regions lack a replica",
-    )?;
+    let regions = inputs.region_ids(RegionCondition::Degraded);
+    let title = count_phrase(regions.len(), "region lacks a replica", "regions lack a replica")?;
 
     let expected = inputs.expected_replicas;
     let finding = if inputs.stores.len() < expected {
@@ -578,7 +561,7 @@ fn degraded(inputs: &HealthInputs) -> Option<Finding> {
         let advice = "They still serve clients, but a replica is missing or not responding, so they tolerate fewer failures.";
         Finding::fault(title, advice)
     };
-    Some(finding.with_regions("degraded", inputs.region_ids(RegionCondition::Degraded)))
+    Some(finding.with_regions("degraded", regions))
 }
 
 /// Warns about repairs for which no store qualifies.
@@ -598,11 +581,9 @@ fn stuck_repairs(inputs: &HealthInputs) -> Option<Finding> {
 
 /// Reports regions whose leaders have not sent a heartbeat to this scheduler yet.
 fn unreported(inputs: &HealthInputs) -> Option<Finding> {
-    let title = count_phrase(
-        inputs.region_ids(RegionCondition::Unreported).count(),
-        "region has not reported",
-        "regions have not reported",
-    )?;
+    let regions = inputs.region_ids(RegionCondition::Unreported);
+    let title =
+        count_phrase(regions.len(), "region has not reported", "regions have not reported")?;
     let advice = "This is normal for some seconds after a scheduler has started or taken over.";
 
     // A group remembers the last leaders, which clients can try meanwhile.
@@ -612,8 +593,5 @@ fn unreported(inputs: &HealthInputs) -> Option<Finding> {
             && inputs.now.since(record.split_at) > REPORT_GRACE_PERIOD
     });
     let level = if has_hints && !is_late { FindingLevel::Warning } else { FindingLevel::Fault };
-    Some(
-        Finding::new(level, title, advice)
-            .with_regions("unreported", inputs.region_ids(RegionCondition::Unreported)),
-    )
+    Some(Finding::new(level, title, advice).with_regions("unreported", regions))
 }

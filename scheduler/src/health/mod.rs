@@ -270,11 +270,9 @@ impl HealthInputs {
     }
 
     /// Returns the ids of the regions in this condition.
-    fn region_ids(&self, condition: RegionCondition) -> impl Iterator<Item = u64> {
-        self.regions
-            .iter()
-            .filter(move |(_, actual)| *actual == condition)
-            .map(|(record, _)| record.region.id)
+    fn region_ids(&self, condition: RegionCondition) -> Vec<u64> {
+        let matching = self.regions.iter().filter(|(_, actual)| *actual == condition);
+        matching.map(|(record, _)| record.region.id).collect()
     }
 
     pub(crate) fn is_silent(&self, summary: &StoreSummary) -> bool {

@@ -67,7 +67,7 @@ fn check_regions(inputs: &HealthInputs, zones: &Zones<'_>) -> Vec<Finding> {
         let noun = if regions.len() == 1 { "region" } else { "regions" };
         let title = format!("The loss of {label} {zone} would stop {} {noun}", regions.len());
         let advice = format!("At least half of their voters are there. {remedy}");
-        Finding::warning(title, advice).with_regions(zone, regions.into_iter())
+        Finding::warning(title, advice).with_regions(zone, regions)
     };
     regions_at_risk.into_iter().take(FINDINGS_MAX).map(finding).collect()
 }

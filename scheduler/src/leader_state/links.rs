@@ -44,9 +44,9 @@ impl KnownLinks {
         let stores = cluster.placement.stores().into_iter().flatten();
         let sites: BTreeSet<_> = stores.filter_map(|store| store.label(GEOGRAPHIC_LABEL)).collect();
         KnownLinks {
-            evicted_stores: cluster.saved_store_faults().evicted(),
+            evicted_stores: cluster.records().store_link_faults.evicted(),
             avoided_stores: cluster.placement.links().avoided().clone(),
-            evicted_members: cluster.saved_member_faults().evicted(),
+            evicted_members: cluster.records().member_link_faults.evicted(),
             is_multi_region: sites.len() > 1,
             is_eviction_enabled: cluster.placement.evicts_for_network(now),
         }
@@ -81,10 +81,10 @@ fn judge_by_own_links(
 impl LeaderState {
     /// Continues with the network faults that the previous leader has found.
     pub(super) fn inherit_link_faults(&self, group: &SchedulerGroup) {
-        let saved = self.cluster().saved_store_faults().clone();
+        let saved = self.cluster().records().store_link_faults.clone();
         self.cluster().placement.inherit_link_faults(&saved, self.now());
 
-        let saved = self.cluster().saved_member_faults().clone();
+        let saved = self.cluster().records().member_link_faults.clone();
         group.link_monitor().inherit(&saved, self.now());
     }
 
@@ -99,8 +99,8 @@ impl LeaderState {
     fn unsaved_link_faults(&self) -> Vec<Record> {
         let Some((group, _)) = self.group() else { return Vec::new() };
         let cluster = self.cluster();
-        let stores = cluster.placement.links().unsaved_faults(cluster.saved_store_faults());
-        let members = group.link_monitor().unsaved_faults(cluster.saved_member_faults());
+        let stores = cluster.placement.links().unsaved_faults(&cluster.records().store_link_faults);
+        let members = group.link_monitor().unsaved_faults(&cluster.records().member_link_faults);
         stores
             .map(Record::StoreLinkFaults)
             .into_iter()

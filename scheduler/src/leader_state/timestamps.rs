@@ -19,14 +19,11 @@ use skerry_raftstore::engine::Durability;
 use crate::leader_state::{LeaderState, interval_timer};
 use crate::persist::Change;
 use crate::planted::planted_bug;
-use crate::tso::{Allocation, Oracle};
+use crate::tso::{Allocation, Oracle, RENEWALS_PER_WINDOW};
 use crate::{Error, Result};
 
 /// How long a request waits when the timestamps of the current millisecond are used up.
 const EXHAUSTED_RETRY_DELAY: Duration = Duration::from_millis(1);
-
-/// The limit is due for renewal [`crate::tso::RENEWALS_PER_WINDOW`] times per window, and is checked twice as often.
-const LIMIT_CHECKS_PER_WINDOW: u64 = 2 * crate::tso::RENEWALS_PER_WINDOW;
 
 impl LeaderState {
     /// Allocates a run of timestamps for each of `counts` (1 to [`crate::tso::LOGICAL_MAX`]), and returns the largest
@@ -58,14 +55,10 @@ impl LeaderState {
         Ok(())
     }
 
-    /// Returns how many timestamps this leader state has allocated.
-    pub(crate) fn timestamps_allocated(&self) -> u64 {
-        self.timestamps_allocated.load(Ordering::Relaxed)
-    }
-
     /// Renews the limit ahead of use, so that requests do not wait for it.
     pub(crate) async fn renew_limit_periodically(self: &Arc<Self>) {
-        let mut ticks = interval_timer(self.config.tso_window_ms / LIMIT_CHECKS_PER_WINDOW);
+        // Check twice as often as the limit is due for renewal.
+        let mut ticks = interval_timer(self.config.tso_window_ms / (2 * RENEWALS_PER_WINDOW));
         // The first limit waits for a request, so that a new cluster is not bound to this machine's clock.
         let is_unused = || self.majority_clock.is_some() && self.oracle().limit_ms() == 0;
         while is_unused() || self.renew_limit().await.is_ok() {

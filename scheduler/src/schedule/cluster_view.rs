@@ -21,13 +21,9 @@ use crate::schedule::operator::limits::{StoreLimitKind, StoreLimits};
 use crate::schedule::operator::{OperatorController, OperatorKind, catch_up_timeout};
 use crate::schedule::repair_queue::{NOT_URGENT, RepairQueue, RepairRank};
 use crate::schedule::rules::{FitReplica, RegionFit, Rules};
-use crate::state::keyspace::VERSION_LABEL;
 use crate::state::moment::Moment;
 use crate::state::region_tree::{RegionRecord, RegionTree};
 use crate::state::stores::{Liveness, SLOW_SCORE_MIN, StoreRecord, StoreTimeouts, Stores};
-
-/// Multiplies the down timeout for a replica that only its leader reports as down.
-const PEER_DOWN_TIMEOUT_FACTOR: u32 = 6;
 
 /// The expected state of a store's disk once the replicas in flight have arrived. All sizes are in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -93,14 +89,10 @@ impl<'a> ClusterView<'a> {
     /// removes a boundary that a store would make again.
     pub fn raw_boundaries(&self) -> RawBoundaries {
         let setting = |store: &StoreRecord| {
-            let reported = store.heartbeat.as_ref()?.stats.raw_boundaries();
+            let reported = store.stats()?.raw_boundaries();
             // With API version 2, every key is encoded and every client decodes boundaries.
-            let has_keyspaces = store.label(VERSION_LABEL) == Some("2");
-            Some(if has_keyspaces && reported == RawBoundaries::Allow {
-                RawBoundaries::Keep
-            } else {
-                reported
-            })
+            let is_overruled = store.has_keyspaces() && reported == RawBoundaries::Allow;
+            Some(if is_overruled { RawBoundaries::Keep } else { reported })
         };
 
         let stores = self.stores.iter().filter(|store| self.is_up(store.id()));
@@ -170,7 +162,7 @@ impl<'a> ClusterView<'a> {
     /// Whether a replica should be given up. The scheduler must see the store as down *and* the leader must report the
     /// replica as down or pending; otherwise a partition between scheduler and store would have all its data copied
     /// elsewhere. The leader's report alone suffices after the down timeout if the store reports being slow, or else
-    /// after `PEER_DOWN_TIMEOUT_FACTOR` times that timeout.
+    /// after six times that timeout.
     pub fn is_dead(&self, record: &RegionRecord, peer: &Peer) -> bool {
         match self.liveness(peer.store()) {
             Liveness::Tombstone => true,
@@ -184,7 +176,8 @@ impl<'a> ClusterView<'a> {
         if self.slow_score(id) >= SLOW_SCORE_MIN {
             self.store_timeouts.down
         } else {
-            self.store_timeouts.down * PEER_DOWN_TIMEOUT_FACTOR
+            // Nothing from the store confirms the leader's report, so wait much longer.
+            6 * self.store_timeouts.down
         }
     }
 
@@ -269,8 +262,7 @@ impl<'a> ClusterView<'a> {
         let size_mib = size_mib
             .saturating_add(self.operators.influence_on(id).size_mib)
             .saturating_add(more_mib);
-        let pressure =
-            record.heartbeat.as_ref().map_or(1.0, |heartbeat| self.disk_pressure(&heartbeat.stats));
+        let pressure = record.stats().map_or(1.0, |stats| self.disk_pressure(stats));
         size_mib.max(0) as f64 * pressure / record.tuning.region_weight
     }
 
@@ -305,10 +297,7 @@ impl<'a> ClusterView<'a> {
     /// Estimates the store's disk once all replicas in flight, and `more_mib`, have arrived. Returns `None` if the
     /// store has not reported its capacity.
     pub fn disk(&self, store: &StoreRecord, more_mib: u64) -> Option<DiskEstimate> {
-        let stats = &store.heartbeat.as_ref()?.stats;
-        if stats.capacity == 0 {
-            return None;
-        }
+        let stats = store.stats().filter(|stats| stats.capacity > 0)?;
 
         let id = store.id();
         let totals = self.regions.store_totals(id);

@@ -10,8 +10,6 @@
 //! playground, the store is rejected only when it reports low space itself. It knows how much to leave free
 //! (`storage.disk-free-min`) and logs a warning, so no store is skipped silently.
 
-use std::fmt;
-
 use skerry_proto::metapb::{DiskUsage, Peer, PeerRole};
 use skerry_proto::types::StoreId;
 
@@ -23,59 +21,77 @@ use crate::schedule::rules::{FitReplica, LeaderPreference, RegionFit};
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::{Liveness, SLOW_SCORE_MIN, StoreRecord};
 
-/// A store's replicas are a negligible part of its disk usage if they take less than the capacity divided by this
-/// number, and less than [`NEGLIGIBLE_BYTES_MAX`].
-const NEGLIGIBLE_DISK_DIVISOR: u64 = 10;
-
 /// The total size from which replicas are not negligible on any disk. It equals dozens of regions of the usual size.
 const NEGLIGIBLE_BYTES_MAX: u64 = 8 << 30;
 
-/// Why a store is not chosen.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Why a store is not chosen. Each message follows the name of the store.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FilterReason {
     /// The store is unknown or a tombstone.
+    #[error("is not part of the cluster")]
     Removed,
     /// The store is being emptied.
+    #[error("is being emptied")]
     Offline,
     /// The store has been silent for longer than the down timeout.
+    #[error("is down")]
     Down,
     /// The store has missed several heartbeats, or closed its connection.
+    #[error("is not responding")]
     Disconnected,
     /// The store reports being overloaded.
+    #[error("is busy")]
     Busy,
     /// The store reports being slow, with this score.
+    #[error("is slow (score {0})")]
     Slow(u64),
     /// The store is about to stop.
+    #[error("is stopping")]
     Stopping,
     /// The store's disk has no space.
+    #[error("has a disk that is nearly full")]
     DiskFull,
     /// The store's disk usage would exceed this percentage.
+    #[error("would have its disk above {0} %")]
     LowSpace(u32),
     /// The store already has a replica of the region.
+    #[error("has a replica already")]
     HasReplica,
     /// The store lacks the labels that a placement rule requires for this replica.
+    #[error("lacks the labels that the rules require")]
     LabelMismatch,
     /// The placement rules prefer the present leader.
+    #[error("is not where the rules want the leader")]
     RoleMismatch,
     /// The store shares this location with another replica, which the isolation level forbids.
+    #[error("is in {0}")]
     Isolation(String),
     /// Another store is farther from the region's other replicas, and is worth waiting for.
+    #[error("is too close to another replica")]
     WorseLocation,
     /// The store has this many replicas without data, which reaches the limit.
+    #[error("waits for the data of {0} replicas")]
     PendingPeers(u64),
     /// This many consecutive replicas on the store failed to receive their data.
+    #[error("failed to receive the data of its last {0} replicas")]
     SnapshotFailures(u32),
     /// The store's next slot is reserved for a region with fewer replicas.
+    #[error("reserves its next slot for a region that needs it more")]
     SlotReserved,
     /// The store is sending or receiving this many snapshots, which reaches the limit.
+    #[error("is at {0} snapshots")]
     SnapshotLimit(u64),
     /// The store has reached its limit of replicas added or removed per minute.
+    #[error("is limited to {verb} {1} replicas a minute", verb = .0.verb())]
     StoreLimit(StoreLimitKind, u32),
     /// Leaders are being evicted from the store.
+    #[error("must not lead")]
     EvictsLeaders,
     /// The store's replica is a learner.
+    #[error("has a replica without a vote")]
     NotVoter,
     /// The store's replica needs a snapshot or is not responding.
+    #[error("has a replica that lags or is not responding")]
     Unhealthy,
 }
 
@@ -105,66 +121,12 @@ impl FilterReason {
     }
 }
 
-/// Formats the reason so that it can follow the name of a store.
-impl fmt::Display for FilterReason {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            FilterReason::Removed => formatter.write_str("is not part of the cluster"),
-            FilterReason::Offline => formatter.write_str("is being emptied"),
-            FilterReason::Down => formatter.write_str("is down"),
-            FilterReason::Disconnected => formatter.write_str("is not responding"),
-            FilterReason::Busy => formatter.write_str("is busy"),
-            FilterReason::Slow(score) => write!(formatter, "is slow (score {score})"),
-            FilterReason::Stopping => formatter.write_str("is stopping"),
-            FilterReason::DiskFull => formatter.write_str("has a disk that is nearly full"),
-            FilterReason::LowSpace(percent) => {
-                write!(formatter, "would have its disk above {percent} %")
-            }
-            FilterReason::HasReplica => formatter.write_str("has a replica already"),
-            FilterReason::LabelMismatch => {
-                formatter.write_str("lacks the labels that the rules require")
-            }
-            FilterReason::RoleMismatch => {
-                formatter.write_str("is not where the rules want the leader")
-            }
-            FilterReason::Isolation(location) => write!(formatter, "is in {location}"),
-            FilterReason::WorseLocation => formatter.write_str("is too close to another replica"),
-            FilterReason::PendingPeers(count) => {
-                write!(formatter, "waits for the data of {count} replicas")
-            }
-            FilterReason::SnapshotFailures(count) => {
-                write!(formatter, "failed to receive the data of its last {count} replicas")
-            }
-            FilterReason::SlotReserved => {
-                formatter.write_str("reserves its next slot for a region that needs it more")
-            }
-            FilterReason::SnapshotLimit(count) => write!(formatter, "is at {count} snapshots"),
-            FilterReason::StoreLimit(StoreLimitKind::Add, rate) => {
-                write!(formatter, "is limited to adding {rate} replicas a minute")
-            }
-            FilterReason::StoreLimit(StoreLimitKind::Remove, rate) => {
-                write!(formatter, "is limited to removing {rate} replicas a minute")
-            }
-            FilterReason::EvictsLeaders => formatter.write_str("must not lead"),
-            FilterReason::NotVoter => formatter.write_str("has a replica without a vote"),
-            FilterReason::Unhealthy => {
-                formatter.write_str("has a replica that lags or is not responding")
-            }
-        }
-    }
-}
-
-/// A store that was not chosen, and why: `store 4 is down`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A store that was not chosen, and why.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{store} {reason}")]
 pub struct StoreRefusal {
     pub store: StoreId,
     pub reason: FilterReason,
-}
-
-impl fmt::Display for StoreRefusal {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} {}", self.store, self.reason)
-    }
 }
 
 /// Checks that `store` may take a new replica of the region now. The replica on `leaving_store` is ignored.
@@ -291,23 +253,14 @@ pub(crate) fn check_snapshot_sender(
 ) -> Result<(), FilterReason> {
     check_reservation(view, record, Slot::Sender(store))?;
 
-    let heartbeat = view.stores.get(store).and_then(|sender| sender.heartbeat.as_ref());
-    let reported = heartbeat.map_or(0, |heartbeat| u64::from(heartbeat.stats.sending_snap_count));
+    let stats = view.stores.get(store).and_then(StoreRecord::stats);
+    let reported = stats.map_or(0, |stats| u64::from(stats.sending_snap_count));
     // Heartbeats miss the operators that have just started, and operators miss the snapshots that raft sends by itself.
     let count = reported.max(non_negative(view.operators.influence_on(store).sending_snapshots));
     if count >= u64::from(view.settings.max_snapshot_count) {
         return Err(FilterReason::SnapshotLimit(count));
     }
     Ok(())
-}
-
-/// Checks that a replica may be moved off `store` for balance.
-pub(crate) fn check_replica_source(
-    view: &ClusterView<'_>,
-    record: &RegionRecord,
-    store: StoreId,
-) -> Result<(), FilterReason> {
-    check_store_limit(view, store, StoreLimitKind::Remove, record)
 }
 
 /// Checks that `peer` may take over the leadership of its region now.
@@ -432,7 +385,7 @@ fn check_leader_preference(
 
 /// Checks that the store responds, and does not report being stopping, busy or slow.
 fn check_responsive(view: &ClusterView<'_>, store: &StoreRecord) -> Result<(), FilterReason> {
-    let Some(stats) = store.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats) else {
+    let Some(stats) = store.stats() else {
         return Ok(());
     };
 
@@ -484,16 +437,13 @@ fn check_space(
 
     // A disk that is short of space may still take the empty regions of a new cluster.
     let refused_usage = if more_mib > 1 { DiskUsage::Short } else { DiskUsage::Full };
-    let reports_low_space = store
-        .heartbeat
-        .as_ref()
-        .is_some_and(|heartbeat| heartbeat.stats.disk_usage() >= refused_usage);
+    let reports_low_space = store.stats().is_some_and(|stats| stats.disk_usage() >= refused_usage);
     if reports_low_space || disk.available == 0 {
         return Err(FilterReason::DiskFull);
     }
 
-    let has_significant_data =
-        disk.replica_bytes >= NEGLIGIBLE_BYTES_MAX.min(disk.capacity / NEGLIGIBLE_DISK_DIVISOR);
+    // Replicas that take less than a tenth of the disk are a negligible part of its usage.
+    let has_significant_data = disk.replica_bytes >= NEGLIGIBLE_BYTES_MAX.min(disk.capacity / 10);
     let used_ratio_max = view.settings.low_space_ratio;
     if has_significant_data && disk.used_ratio() > used_ratio_max {
         Err(FilterReason::LowSpace((used_ratio_max * 100.0).round() as u32))
@@ -520,8 +470,7 @@ fn check_snapshot_receiver(
         return Err(FilterReason::PendingPeers(pending));
     }
 
-    let stats = store.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats);
-    let snapshots = stats.map_or(0, |stats| {
+    let snapshots = store.stats().map_or(0, |stats| {
         u64::from(stats.receiving_snap_count) + u64::from(stats.applying_snap_count)
     });
     let snapshots = snapshots.max(arriving);
@@ -532,7 +481,7 @@ fn check_snapshot_receiver(
 }
 
 /// Checks that the store's rate limit allows adding or removing a replica of the region now.
-fn check_store_limit(
+pub(crate) fn check_store_limit(
     view: &ClusterView<'_>,
     store: StoreId,
     kind: StoreLimitKind,

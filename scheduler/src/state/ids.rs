@@ -66,9 +66,4 @@ impl IdAllocator {
         self.last = self.last.max(self.durable_bound).max(id);
         self.last
     }
-
-    /// Skips the rest of the last batch. Called once after a restart, when the bound has been loaded.
-    pub(crate) fn skip_to_bound(&mut self) {
-        self.last = self.last.max(self.durable_bound);
-    }
 }

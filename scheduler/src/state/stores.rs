@@ -19,7 +19,7 @@ use crate::{Error, Result};
 const ELECTION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// All that the scheduler knows about one store.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct StoreRecord {
     /// The durable part: id, addresses, version, labels, state.
     pub store: metapb::Store,
@@ -188,20 +188,24 @@ impl StoreRecord {
         self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at)
     }
 
+    /// The statistics in the last heartbeat, if there was one.
+    pub fn stats(&self) -> Option<&StoreStats> {
+        self.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats)
+    }
+
     /// The slow score from the last heartbeat, or 0 before the first. See [`SLOW_SCORE_MIN`].
     pub fn slow_score(&self) -> u64 {
-        self.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.slow_score)
+        self.stats().map_or(0, |stats| stats.slow_score)
     }
 
     /// Whether the store has reported that it takes no new data.
     pub fn has_full_disk(&self) -> bool {
-        let usage = self.heartbeat.as_ref().map(|heartbeat| heartbeat.stats.disk_usage());
-        usage >= Some(metapb::DiskUsage::Full)
+        self.stats().is_some_and(|stats| stats.disk_usage() >= metapb::DiskUsage::Full)
     }
 
     /// Whether the last heartbeat announced a shutdown.
     pub fn has_stopped(&self) -> bool {
-        self.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.stats.is_stopping)
+        self.stats().is_some_and(|stats| stats.is_stopping)
     }
 
     /// Whether the store announced its shutdown so recently that its leaders' successors may not have reported yet.
@@ -233,6 +237,11 @@ impl StoreRecord {
     pub fn label(&self, key: &str) -> Option<&str> {
         let label = self.store.labels.iter().find(|label| label.key == key);
         label.map(|label| &label.value[..])
+    }
+
+    /// Whether the store has API version 2, in which all keys belong to keyspaces.
+    pub fn has_keyspaces(&self) -> bool {
+        self.label(skerry_proto::VERSION_LABEL) == Some("2")
     }
 
     /// Returns the store as clients see it, with the time of its last heartbeat in Unix nanoseconds.
@@ -342,22 +351,7 @@ impl Stores {
                 has_changed
             }
             None => {
-                let record = StoreRecord {
-                    store,
-                    heartbeat: None,
-                    usage: None,
-                    settings: None,
-                    known_since: now,
-                    silent_since_ms: None,
-                    tuning: StoreTuning::default(),
-                    scheduler_pause: Duration::ZERO,
-                    arrivals: ReplicaArrivals::default(),
-                    resolved_ts: 0,
-                    report: StoreReport::default(),
-                    lost_leader_since: BTreeMap::new(),
-                    open_streams: 0,
-                    has_closed_streams: false,
-                };
+                let record = StoreRecord { store, known_since: now, ..StoreRecord::default() };
                 self.records.insert(record.id(), record);
                 true
             }

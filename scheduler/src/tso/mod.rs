@@ -46,10 +46,6 @@ const BORROW_STEP_MS: u64 = 10;
 /// While timestamps are in use, the limit is renewed this many times per window, so that no request waits for it.
 pub(crate) const RENEWALS_PER_WINDOW: u64 = 3;
 
-/// An oracle that leads the clock saves its limit only the window divided by this ahead of itself. Each restart jumps
-/// to the limit, and so adds to the lead.
-const LEADING_WINDOW_DIVISOR: u64 = 4;
-
 /// The result of a request for timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Allocation {
@@ -65,7 +61,7 @@ pub enum Allocation {
 /// The source of timestamps. Lives under a mutex that is held for the length of one call.
 #[derive(Debug)]
 pub struct Oracle {
-    /// How far ahead of the wall clock the limit is saved, in milliseconds. See also [`LEADING_WINDOW_DIVISOR`].
+    /// How far ahead of the wall clock the limit is saved, in milliseconds.
     window_ms: u64,
     /// Physical part of the newest timestamp. Below `limit_ms` whenever a timestamp is handed out.
     physical_ms: u64,
@@ -141,8 +137,9 @@ impl Oracle {
         }
 
         let limit_from_clock_ms = now.wall_ms.saturating_add(self.window_ms);
-        let limit_from_oracle_ms =
-            self.physical_ms.saturating_add(self.window_ms / LEADING_WINDOW_DIVISOR);
+        // An oracle that leads the clock saves only a quarter of a window ahead of itself, because each restart jumps
+        // to the limit, and so adds to the lead.
+        let limit_from_oracle_ms = self.physical_ms.saturating_add(self.window_ms / 4);
         let new_limit_ms = limit_from_clock_ms.max(limit_from_oracle_ms);
 
         let headroom_ms = new_limit_ms - self.physical_ms.max(now.wall_ms);

@@ -26,12 +26,10 @@ mod regions;
 pub mod responses;
 
 use axum::Router;
-use skerry_proto::boundary::KeyFormatter;
 
 use super::handler::Api;
 use super::paths;
 use crate::api::routing::get;
-use crate::cluster::Cluster;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
@@ -40,12 +38,4 @@ pub(super) fn router() -> Router<Api> {
         .route("/page/history", get(overview::history))
         .route("/page/regions", get(regions::list))
         .route("/page/region/{id}", get(regions::show))
-}
-
-/// Returns a formatter that shows keys as ASCII, with other bytes escaped.
-fn key_formatter(cluster: &Cluster) -> KeyFormatter {
-    KeyFormatter {
-        has_keyspaces: cluster.placement.has_keyspaces(),
-        escape: |key| key.escape_ascii().to_string(),
-    }
 }

@@ -113,7 +113,7 @@ fn store_row(
     let record = &summary.record;
     let is_silent = inputs.is_silent(summary);
     let empty_stats = StoreStats::default();
-    let stats = record.heartbeat.as_ref().map_or(&empty_stats, |heartbeat| &heartbeat.stats);
+    let stats = record.stats().unwrap_or(&empty_stats);
     let load = api.leader_state.activity().latest(record.store.id).filter(|_| !is_silent);
     let load = load.unwrap_or_default();
     let labels = record.store.labels.iter().filter(|label| !is_reserved_label(&label.key));
@@ -251,7 +251,7 @@ pub(super) async fn history(State(api): State<Api>, uri: Uri) -> Result<Response
 /// Serves `/page/activity`: the rates of the last hour, slow requests and hot keys.
 pub(super) async fn activity(State(api): State<Api>, uri: Uri) -> axum::Json<Value> {
     let shows_keys = QueryParameters::from_uri(&uri).bytes("keys") == b"show";
-    let formatter = super::key_formatter(&api.leader_state.cluster());
+    let formatter = api.leader_state.cluster().placement.key_formatter();
     let format_key = |key: &[u8]| shows_keys.then(|| formatter.key(key));
 
     let (samples, slow, hot_keys) = {

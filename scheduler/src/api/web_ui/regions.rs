@@ -140,7 +140,7 @@ pub(super) async fn show(
         let explanation = cluster.placement.explain(id, now)?;
         let etcd_tenant =
             cluster.etcd_tenants().in_region(&record.region).map(|tenant| tenant.name.clone());
-        let formatter = super::key_formatter(&cluster);
+        let formatter = cluster.placement.key_formatter();
         drop(cluster);
 
         let replica_json = |peer: &Peer| {

@@ -14,7 +14,6 @@
 use skerry_proto::gcpb::{CheckTimelineRequest, CheckTimelineResponse};
 use skerry_proto::types::Ts;
 
-use super::History;
 use crate::cluster::{Cluster, Decision};
 use crate::persist::Change;
 use crate::state::history::{HistoryStamp, Timeline};
@@ -29,28 +28,8 @@ impl Cluster {
         point: &CheckTimelineRequest,
         nonce: u64,
     ) -> Decision<CheckTimelineResponse> {
-        self.history.check_timeline(point, nonce, self.timestamp_limit_ms)
-    }
-
-    /// Whether [`Cluster::end_earlier_timelines`] must be called before the timestamp limit is raised.
-    pub fn has_timelines_to_end(&self) -> bool {
-        self.history.timelines.iter().any(|timeline| self.history.must_end_timeline(timeline))
-    }
-
-    /// Ends the timelines of earlier leaders at the present timestamp limit.
-    pub fn end_earlier_timelines(&self) -> Decision<()> {
-        self.history.end_earlier_timelines(self.timestamp_limit_ms)
-    }
-}
-
-impl History {
-    fn check_timeline(
-        &mut self,
-        point: &CheckTimelineRequest,
-        nonce: u64,
-        timestamp_limit_ms: u64,
-    ) -> Decision<CheckTimelineResponse> {
-        let timelines = &self.timelines;
+        let timestamp_limit_ms = self.timestamp_limit_ms;
+        let timelines = &self.history.timelines;
         let is_in_history = timelines.iter().any(|timeline| {
             let end_ms = timeline.end_ms.unwrap_or(timestamp_limit_ms);
             timeline.id == point.timeline && Ts::from(point.ts).physical_ms() < end_ms
@@ -58,33 +37,39 @@ impl History {
 
         let mut changes = Vec::new();
         let has_own_timeline =
-            timelines.last().is_some_and(|last| Some(last.id) == self.own_timeline);
+            timelines.last().is_some_and(|last| Some(last.id) == self.history.own_timeline);
         if !has_own_timeline {
-            let mut history =
-                HistoryStamp { sequence: self.ownership.sequence, timelines: timelines.clone() };
-            self.begin_timeline(&mut history, nonce);
+            let sequence = self.history.ownership.sequence;
+            let mut history = HistoryStamp { sequence, timelines: timelines.clone() };
+            self.history.begin_timeline(&mut history, nonce);
             changes.push(Change::Record(Record::Timelines(history.timelines)));
         }
 
         let response = CheckTimelineResponse {
             header: None,
             has_diverged: point.timeline != 0 && !is_in_history,
-            timeline: self.own_timeline.expect("this leader has begun a timeline"),
+            timeline: self.history.own_timeline.expect("this leader has begun a timeline"),
             ts_limit: Ts::compose(timestamp_limit_ms, 0).get(),
         };
         Decision { response, changes }
     }
 
-    fn end_earlier_timelines(&self, timestamp_limit_ms: u64) -> Decision<()> {
-        let mut timelines = self.timelines.clone();
+    /// Whether [`Cluster::end_earlier_timelines`] must be called before the timestamp limit is raised.
+    pub fn has_timelines_to_end(&self) -> bool {
+        self.history.timelines.iter().any(|timeline| self.must_end_timeline(timeline))
+    }
+
+    /// Ends the timelines of earlier leaders at the present timestamp limit.
+    pub fn end_earlier_timelines(&self) -> Decision<()> {
+        let mut timelines = self.history.timelines.clone();
         for timeline in &mut timelines {
             if self.must_end_timeline(timeline) {
-                timeline.end_ms = Some(timestamp_limit_ms);
+                timeline.end_ms = Some(self.timestamp_limit_ms);
             }
         }
 
         // All requests that wait for a new leader's first timestamp come here, and one write is enough.
-        if timelines == self.timelines {
+        if timelines == self.history.timelines {
             return Decision::unchanged(());
         }
         Decision::from_record(Record::Timelines(timelines))
@@ -92,7 +77,7 @@ impl History {
 
     /// Whether `timeline` belongs to an earlier leader and is still open.
     fn must_end_timeline(&self, timeline: &Timeline) -> bool {
-        timeline.end_ms.is_none() && Some(timeline.id) != self.own_timeline
+        timeline.end_ms.is_none() && Some(timeline.id) != self.history.own_timeline
     }
 }
 

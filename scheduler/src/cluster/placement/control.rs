@@ -163,7 +163,7 @@ impl Placement {
                 self.check_has_replica(record, *from)?;
                 self.check_target_store(record, *to, Some(*from), now)?;
                 if self.view(now).has_only_default_rule(record) {
-                    placement.without(*from).with_voter(*to)
+                    placement.without(*from).with_replica(*to, true)
                 } else {
                     placement.with_move(*from, *to)
                 }
@@ -185,14 +185,11 @@ impl Placement {
                 if peer.is_none_or(|peer| !peer.is_learner()) {
                     self.check_target_store(record, *store, None, now)?;
                 }
-                placement.with_voter(*store)
+                placement.with_replica(*store, true)
             }
             AdminRequest::AddLearner(store) => {
                 self.check_target_store(record, *store, None, now)?;
-                TargetPlacement {
-                    learners: [&placement.learners[..], &[*store]].concat(),
-                    ..placement
-                }
+                placement.with_replica(*store, false)
             }
             AdminRequest::RemovePeer(store) => {
                 self.check_has_replica(record, *store)?;
@@ -414,6 +411,14 @@ impl Placement {
         self.view(now).raw_boundaries()
     }
 
+    /// Returns a formatter that shows keys as ASCII, with other bytes escaped. It does not redact them.
+    pub(crate) fn key_formatter(&self) -> KeyFormatter {
+        KeyFormatter {
+            has_keyspaces: self.has_keyspaces(),
+            escape: |key| key.escape_ascii().to_string(),
+        }
+    }
+
     /// Validates a manual split, and converts its keys to sorted region boundaries.
     fn split_task(
         &self,
@@ -437,10 +442,7 @@ impl Placement {
         }
 
         // These errors go only to the administrator who sent the keys, so they are not redacted.
-        let formatter = KeyFormatter {
-            has_keyspaces: self.has_keyspaces(),
-            escape: |key| key.escape_ascii().to_string(),
-        };
+        let formatter = self.key_formatter();
         let raw_boundaries = view.raw_boundaries();
         let mut keys = keys
             .iter()

@@ -88,9 +88,7 @@ impl Placement {
     /// Explains that the region cannot elect a leader, if too many of its voters are on silent stores.
     fn explain_lost_quorum(&self, record: &RegionRecord, now: Moment) -> Option<String> {
         let voters: Vec<StoreId> = record.voters().map(|peer| peer.store()).collect();
-        let is_silent = |id: &&StoreId| {
-            self.stores.get(**id).is_none_or(|store| store.is_silent(now, self.store_timeouts()))
-        };
+        let is_silent = |id: &&StoreId| self.view(now).is_silent(**id);
         let silent: Vec<String> =
             voters.iter().filter(is_silent).map(ToString::to_string).collect();
 

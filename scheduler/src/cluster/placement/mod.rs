@@ -55,9 +55,6 @@ pub(super) mod steps;
 pub(crate) mod store_lifecycle;
 pub(crate) mod summaries;
 
-/// A gap between events must exceed this many ticks to count as a pause of the process. A gap of one tick is normal.
-const PAUSE_TICKS_MIN: u32 = 2;
-
 /// The most ids one request may take: plenty for a split or bootstrap, far too few to exhaust the sequence.
 const IDS_PER_REQUEST_MAX: u64 = 1 << 20;
 
@@ -130,7 +127,8 @@ impl Placement {
             is_prepared: false,
             started_at: now,
             last_event_at: now,
-            pause_threshold: timeouts.silent().max(PAUSE_TICKS_MIN * tick_interval),
+            // A gap of one tick between events is normal.
+            pause_threshold: timeouts.silent().max(2 * tick_interval),
             disconnect_timeout: timeouts.disconnected,
         }
     }
@@ -179,7 +177,7 @@ impl Placement {
     /// Continues the work of the previous process, once all its rows are installed.
     pub(super) fn resume(&mut self) {
         // The previous process may have issued any id up to the bound.
-        self.ids.skip_to_bound();
+        self.ids.skip_to(self.ids.bound());
         self.manual_learners.resume();
     }
 

@@ -214,7 +214,7 @@ impl Placement {
         group.remove(id);
         let fit = view.fit(&record).map(|fit| scatter_fit(&view, &record, fit, group));
         let (voters, learners) = match &fit {
-            Some(fit) => (voter_stores(fit), learner_stores(fit)),
+            Some(fit) => (stores_with_role(fit, true), stores_with_role(fit, false)),
             None => (choose_voter_stores(&view, &record, group), Vec::new()),
         };
 
@@ -260,11 +260,8 @@ impl Placement {
         let pending_splits: usize = steps
             .map(|step| if let Step::Split { keys, .. } = step { keys.len() } else { 0 })
             .sum();
-        let replica_count_max = self
-            .stores
-            .iter()
-            .map(|store| self.regions.store_totals(store.id()).replicas.len())
-            .max();
+        let replica_count_max =
+            self.stores.iter().map(|store| self.regions.replica_count(store.id())).max();
         split_limits::check_replicas(&new_keys, replica_count_max.unwrap_or(0) + pending_splits)
             .map_err(invalid)
     }
@@ -422,18 +419,8 @@ fn scatter_fit<'a>(
     fit
 }
 
-fn voter_stores(fit: &RegionFit<'_>) -> Vec<StoreId> {
-    fit.replicas()
-        .iter()
-        .filter(|replica| replica.is_voter)
-        .map(|replica| replica.store.id())
-        .collect()
-}
-
-fn learner_stores(fit: &RegionFit<'_>) -> Vec<StoreId> {
-    fit.replicas()
-        .iter()
-        .filter(|replica| !replica.is_voter)
-        .map(|replica| replica.store.id())
-        .collect()
+/// Returns the stores of the fit's voters, or of its learners.
+fn stores_with_role(fit: &RegionFit<'_>, is_voter: bool) -> Vec<StoreId> {
+    let replicas = fit.replicas().iter().filter(|replica| replica.is_voter == is_voter);
+    replicas.map(|replica| replica.store.id()).collect()
 }

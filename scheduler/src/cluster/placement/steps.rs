@@ -50,9 +50,6 @@ const REPORTED_PERCENT: usize = 80;
 /// Stop waiting for reports after this long: regions without a leader never report.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// One in this many repair slots is reserved for regions that have lost a replica.
-const RESERVED_SLOTS_DIVISOR: usize = 4;
-
 /// A command for a region's leader. It is ignored unless the region still has this epoch and this leader.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Instruction {
@@ -374,9 +371,9 @@ fn has_slot(view: &ClusterView<'_>, plan: &Plan, record: &RegionRecord) -> bool 
     }
 
     let rank = view.repair_rank(record);
-    // Reserve slots for regions that have lost a replica, so that emptying a store cannot starve them.
+    // Reserve a quarter of the slots for regions that have lost a replica, or emptying a store could starve them.
     let required_voters = view.rules.voters_at(&record.region.start_key);
-    let reserved = if rank < required_voters { 0 } else { limit / RESERVED_SLOTS_DIVISOR };
+    let reserved = if rank < required_voters { 0 } else { limit / 4 };
 
     // A lower rank is more urgent. A queued repair that is more urgent gets the slot first.
     let is_its_turn = view

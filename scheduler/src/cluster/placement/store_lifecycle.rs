@@ -313,8 +313,7 @@ impl Placement {
     /// Whether the store has no replicas, by the scheduler's count and, unless the store is lost, by its own.
     fn is_store_empty(&self, id: StoreId, now: Moment) -> bool {
         let Some(record) = self.stores.get(id) else { return false };
-        let reported_count =
-            record.heartbeat.as_ref().map(|heartbeat| heartbeat.stats.region_count);
+        let reported_count = record.stats().map(|stats| stats.region_count);
         let is_lost = record.store.physically_destroyed
             || record.heartbeat_age(now) > self.store_timeouts().down;
         planted_bug!(BuriedEarly, return true);

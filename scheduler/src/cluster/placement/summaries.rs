@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skerry_proto::etcd::TenantId;
 use skerry_proto::types::StoreId;
 
 use super::Placement;
@@ -41,7 +40,8 @@ pub struct StoreSummary {
 }
 
 /// Region problems, named as in PD.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum RegionFault {
     /// Fewer replicas than the placement rules require.
     MissPeer,
@@ -61,24 +61,6 @@ pub enum RegionFault {
     OversizedRegion,
     /// Small enough to merge with its neighbour.
     UndersizedRegion,
-}
-
-impl RegionFault {
-    /// Parses the name that PD's API uses for a fault.
-    pub fn parse(text: &str) -> Option<RegionFault> {
-        Some(match text {
-            "miss-peer" => RegionFault::MissPeer,
-            "extra-peer" => RegionFault::ExtraPeer,
-            "down-peer" => RegionFault::DownPeer,
-            "pending-peer" => RegionFault::PendingPeer,
-            "learner-peer" => RegionFault::LearnerPeer,
-            "offline-peer" => RegionFault::OfflinePeer,
-            "empty-region" => RegionFault::EmptyRegion,
-            "oversized-region" => RegionFault::OversizedRegion,
-            "undersized-region" => RegionFault::UndersizedRegion,
-            _ => return None,
-        })
-    }
 }
 
 impl Placement {
@@ -153,7 +135,7 @@ impl FaultCheck {
             }
             RegionFault::EmptyRegion => record.is_nearly_empty(),
             RegionFault::OversizedRegion => {
-                record.size_mib >= OVERSIZED_MIB && TenantId::from_region(&record.region).is_none()
+                record.size_mib >= OVERSIZED_MIB && !record.is_etcd_tenant()
             }
             RegionFault::UndersizedRegion => {
                 record.leader.is_some() && record.size_mib <= UNDERSIZED_MIB

@@ -4,10 +4,9 @@
 //! is granted leaders takes no part in `balance-leader`.
 
 use skerry_base::random::Rng;
-use skerry_proto::metapb::Peer;
 use skerry_proto::types::StoreId;
 
-use super::leader::try_transfer;
+use super::leader::{transfer_to_idlest, try_transfer};
 use super::{BalancerReport, SAMPLES_PER_STORE, has_no_operator};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::Plan;
@@ -24,15 +23,9 @@ pub(super) fn evict(
 ) -> Option<Plan> {
     for store in stores {
         for record in sample_regions(view, &view.regions.store_totals(*store).leaders, rng) {
-            let score = |peer: &Peer| view.leader_score(peer.store(), 0);
-            let mut transferees: Vec<&Peer> =
-                record.voters().filter(|peer| peer.store() != *store).collect();
-            transferees.sort_by(|a, b| score(a).total_cmp(&score(b)).then(a.id.cmp(&b.id)));
-
-            for transferee in transferees {
-                if let Some(plan) = try_transfer(view, record, transferee, name, report) {
-                    return Some(plan);
-                }
+            let transferees = record.voters().filter(|peer| peer.store() != *store).collect();
+            if let Some(plan) = transfer_to_idlest(view, record, transferees, name, report) {
+                return Some(plan);
             }
         }
     }

@@ -22,13 +22,10 @@ use super::{
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{check_leader_target, is_stable};
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Step};
-use crate::state::region_tree::RegionRecord;
+use crate::state::region_tree::{RegionRecord, RegionSet};
 
 /// Balancing starts only at a difference of more than this many leaders.
 const LEADERS_MIN: f64 = 2.0;
-
-/// Balancing stops at this fraction of the tolerance.
-const STOP_RATIO: f64 = 0.2;
 
 /// Plans one leader transfer that improves the balance. `granted` holds the stores of `grant-leader`.
 pub(super) fn plan(
@@ -51,44 +48,35 @@ pub(super) fn plan(
     let tolerance = mean(&scored) * super::TOLERANCE_PERCENT / 100.0;
     let start_threshold = tolerance.max(LEADERS_MIN);
     // At a difference of one leader, a transfer would only swap the two stores.
-    let stop_threshold = (tolerance * STOP_RATIO).max(1.0);
+    let stop_threshold = (tolerance * super::STOP_RATIO).max(1.0);
     if !hysteresis.should_move(top_score - bottom_score, start_threshold, stop_threshold) {
         report.summary = balanced_summary(view, &scored, start_threshold);
         return None;
     }
 
-    let top_totals = view.regions.store_totals(top_store);
-    for _ in 0..SAMPLES_PER_STORE {
-        let sample = top_totals.leaders.pick(rng.next_u64());
-        let Some(record) = transferable_region(view, sample, report) else { continue };
-        if let Some(plan) = plan_best_transfer(view, record, &stores, report) {
-            return Some(plan);
-        }
+    let mut try_sample = |regions: &RegionSet, targets: &[StoreId]| {
+        let record = transferable_region(view, regions.pick(rng.next_u64()), report)?;
+        plan_best_transfer(view, record, targets, report)
+    };
+    let totals = |store| view.regions.store_totals(store);
+
+    let mut plan =
+        (0..SAMPLES_PER_STORE).find_map(|_| try_sample(&totals(top_store).leaders, &stores));
+    if plan.is_none() {
+        // The top store's regions may have no voter on a store with fewer leaders, so search from the other end.
+        let replicas = &totals(bottom_store).replicas;
+        plan = (0..SAMPLES_PER_STORE).find_map(|_| try_sample(replicas, &[bottom_store]));
+    }
+    if plan.is_none() && !view.rules.has_only_default_rule(KeyBounds::ALL) {
+        // Rules may pin the leaders of both of these stores while others are still uneven.
+        plan =
+            scored[1..].iter().find_map(|(store, _)| try_sample(&totals(*store).leaders, &stores));
     }
 
-    // The top store's regions may have no voter on a store with fewer leaders, so search from the other end.
-    let bottom_totals = view.regions.store_totals(bottom_store);
-    for _ in 0..SAMPLES_PER_STORE {
-        let sample = bottom_totals.replicas.pick(rng.next_u64());
-        let Some(record) = transferable_region(view, sample, report) else { continue };
-        if let Some(plan) = plan_best_transfer(view, record, &[bottom_store], report) {
-            return Some(plan);
-        }
+    if plan.is_none() {
+        report.summary = "no useful leader transfer is possible now".to_string();
     }
-
-    // Rules may pin the leaders of both of these stores while others are still uneven.
-    if !view.rules.has_only_default_rule(KeyBounds::ALL) {
-        for (store, _) in scored.iter().skip(1) {
-            let sample = view.regions.store_totals(*store).leaders.pick(rng.next_u64());
-            let Some(record) = transferable_region(view, sample, report) else { continue };
-            if let Some(plan) = plan_best_transfer(view, record, &stores, report) {
-                return Some(plan);
-            }
-        }
-    }
-
-    report.summary = "no useful leader transfer is possible now".to_string();
-    None
+    plan
 }
 
 /// Describes a distribution of leaders that needs no further transfer.
@@ -145,13 +133,23 @@ fn plan_best_transfer(
             && source_score_after >= view.leader_score(peer.store(), 1)
             && keeps_load_even(view, record, source, peer.store())
     };
-    let mut transferees: Vec<&Peer> = record.voters().filter(improves).collect();
+    let transferees = record.voters().filter(improves).collect();
+    transfer_to_idlest(view, record, transferees, "balance-leader", report)
+}
 
+/// Plans a transfer to the one of `transferees` that may lead and has the lowest leader score.
+pub(super) fn transfer_to_idlest(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    mut transferees: Vec<&Peer>,
+    name: &'static str,
+    report: &mut BalancerReport,
+) -> Option<Plan> {
     let score = |peer: &Peer| view.leader_score(peer.store(), 0);
     transferees.sort_by(|a, b| score(a).total_cmp(&score(b)).then(a.id.cmp(&b.id)));
     transferees
         .into_iter()
-        .find_map(|transferee| try_transfer(view, record, transferee, "balance-leader", report))
+        .find_map(|transferee| try_transfer(view, record, transferee, name, report))
 }
 
 /// Whether the transfer does not widen the gap in load between the two stores. Always true unless the region is busy.

@@ -49,6 +49,8 @@ const SAMPLES_PER_STORE: usize = 10;
 /// The difference between stores, in percent of their average, up to which no leader or replica is moved. Without a
 /// tolerance, every split would cause a move.
 const TOLERANCE_PERCENT: f64 = 5.0;
+/// Once it has started, balancing stops at this fraction of the tolerance.
+const STOP_RATIO: f64 = 0.2;
 
 /// Bytes per second at which a region counts as busy. Well below [`HOT_RATE`], so that a region whose rate hovers
 /// around that value is not moved back and forth.
@@ -188,6 +190,12 @@ struct Balancer {
     report: BalancerReport,
 }
 
+impl Balancer {
+    fn pause_remaining(&self, now: Moment) -> Option<Duration> {
+        self.paused_until.map(|until| until.since(now)).filter(|remaining| !remaining.is_zero())
+    }
+}
+
 /// A balancer's status, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BalancerStatus {
@@ -254,7 +262,7 @@ impl Balancers {
         }
 
         // Only `evict-slow-store` releases its store, so the eviction must end when that balancer is disabled.
-        if self.specs_of(BalancerName::EvictSlowStore).next().is_none() {
+        if !self.enabled.iter().any(|balancer| balancer.spec.name == BalancerName::EvictSlowStore) {
             self.slow_store = slow::SlowStore::default();
         }
         self.update_evicted_stores();
@@ -271,7 +279,7 @@ impl Balancers {
     pub fn evicts_slow_stores(&self, now: Moment) -> bool {
         self.enabled.iter().any(|balancer| {
             balancer.spec.name == BalancerName::EvictSlowStore
-                && balancer.paused_until.is_none_or(|until| until.since(now).is_zero())
+                && balancer.pause_remaining(now).is_none()
         })
     }
 
@@ -303,10 +311,7 @@ impl Balancers {
     pub fn statuses(&self, now: Moment) -> Vec<BalancerStatus> {
         let status = |balancer: &Balancer| BalancerStatus {
             spec: balancer.spec.clone(),
-            pause_remaining: balancer
-                .paused_until
-                .map(|until| until.since(now))
-                .filter(|remaining| !remaining.is_zero()),
+            pause_remaining: balancer.pause_remaining(now),
             report: balancer.report.clone(),
         };
         self.enabled.iter().map(status).collect()
@@ -326,7 +331,7 @@ impl Balancers {
         let granted: BTreeSet<StoreId> = self.stores_of(BalancerName::GrantLeader).collect();
         let balancer = self.enabled.get_mut(index)?;
 
-        if balancer.paused_until.is_some_and(|until| !until.since(now).is_zero()) {
+        if balancer.pause_remaining(now).is_some() {
             balancer.report = BalancerReport::new(now, "paused");
             return None;
         }
@@ -375,11 +380,12 @@ impl Balancers {
 
     /// The stores that the named balancer is configured with.
     fn stores_of(&self, name: BalancerName) -> impl Iterator<Item = StoreId> {
-        self.specs_of(name).flat_map(|spec| &spec.stores).copied().map(StoreId::new)
-    }
-
-    fn specs_of(&self, name: BalancerName) -> impl Iterator<Item = &BalancerSpec> {
-        self.enabled.iter().map(|balancer| &balancer.spec).filter(move |spec| spec.name == name)
+        let specs = self
+            .enabled
+            .iter()
+            .map(|balancer| &balancer.spec)
+            .filter(move |spec| spec.name == name);
+        specs.flat_map(|spec| &spec.stores).copied().map(StoreId::new)
     }
 }
 

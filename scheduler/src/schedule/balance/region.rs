@@ -29,9 +29,10 @@ use super::{
 use crate::schedule::budget::SCORES_PER_UNIT;
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{
-    check_replica_source, check_replica_target, check_snapshot_sender, is_fully_replicated,
+    check_replica_target, check_snapshot_sender, check_store_limit, is_fully_replicated,
     reduces_isolation, transferee_candidates,
 };
+use crate::schedule::operator::limits::StoreLimitKind;
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, TargetPlacement};
 use crate::schedule::spread::nearer_sender;
 use crate::state::region_tree::RegionRecord;
@@ -41,9 +42,6 @@ const REGIONS_MIN: f64 = 3.0;
 
 /// A region below the average size divided by this is tried last, because moving it changes little.
 const SMALL_REGION_DIVISOR: u64 = 4;
-
-/// Balancing stops at this fraction of the tolerance.
-const STOP_RATIO: f64 = 0.2;
 
 /// How long the parts of a split wait for their sizes to be measured. Measuring may be turned off.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -78,7 +76,7 @@ pub(super) fn plan(
 
     let tolerance = mean(&scored) * super::TOLERANCE_PERCENT / 100.0;
     let start_threshold = tolerance.max(REGIONS_MIN * average_weight(view, &scored));
-    let stop_threshold = tolerance * STOP_RATIO;
+    let stop_threshold = tolerance * super::STOP_RATIO;
     let difference_min = scores.lower_bound(fullest, 0) - scores.upper_bound(emptiest, 0);
     if !hysteresis.should_move(difference_min, start_threshold, stop_threshold) {
         *search = Search::default();
@@ -330,7 +328,7 @@ pub(super) fn plan_move(
     let leader = record.leader?.store();
     // The leader sends the snapshot, unless a follower is nearer to the target.
     let checks = [
-        (source, check_replica_source(view, record, source)),
+        (source, check_store_limit(view, source, StoreLimitKind::Remove, record)),
         (leader, check_snapshot_sender(view, record, leader)),
     ];
     for (store, check) in checks {

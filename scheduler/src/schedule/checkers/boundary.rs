@@ -15,10 +15,6 @@ use crate::schedule::cluster_view::{ClusterView, operator_limit};
 use crate::schedule::operator::{OperatorKind, Plan};
 use crate::state::region_tree::RegionRecord;
 
-/// A merged region may be this many times a store's maximum region size, because its leader then splits it at encoded
-/// keys.
-const OVERSIZE_FACTOR: u64 = 2;
-
 /// Two regions that together are smaller than this cannot have come from the split of a hot region.
 const TINY_BYTES: u64 = 1 << 20;
 
@@ -117,7 +113,8 @@ fn check_sizes(
     } else {
         let mut stores =
             target.region.peers.iter().filter_map(|peer| merge::store_stats(view, peer));
-        stores.all(|stats| bytes / OVERSIZE_FACTOR <= stats.region_size_max)
+        // The result may have twice the maximum size, because its leader then splits it at encoded keys.
+        stores.all(|stats| bytes / 2 <= stats.region_size_max)
     };
 
     // A merge with an empty region makes nothing larger.

@@ -33,7 +33,6 @@ use crate::schedule::filter::{
 use crate::schedule::operator::{
     Operator, OperatorKind, OperatorTask, Plan, Step, TargetPlacement,
 };
-use crate::state::keyspace::VERSION_LABEL;
 use crate::state::region_tree::RegionRecord;
 
 const MIB: u64 = 1 << 20;
@@ -335,7 +334,7 @@ fn check_boundary(
 /// Whether a boundary belongs to the API version or to a keyspace.
 fn is_fixed_boundary(view: &ClusterView<'_>, boundary: &[u8]) -> bool {
     let Ok((key, [])) = decode_bytes(boundary) else { return false };
-    if view.stores.iter().any(|store| store.label(VERSION_LABEL) == Some("2")) {
+    if view.stores.iter().any(|store| store.has_keyspaces()) {
         key.len() <= keyspace_prefix(KeyMode::Raw, KeyspaceId::DEFAULT).len()
     } else {
         key == V1_LAST_SPLIT_KEY
@@ -354,7 +353,7 @@ fn check_health(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Blo
 
 /// The statistics from the latest heartbeat of the peer's store.
 pub(super) fn store_stats<'a>(view: &ClusterView<'a>, peer: &Peer) -> Option<&'a StoreStats> {
-    Some(&view.stores.get(peer.store())?.heartbeat.as_ref()?.stats)
+    view.stores.get(peer.store())?.stats()
 }
 
 /// Returns the reason if `operator` is a merge that can no longer succeed.

@@ -56,13 +56,6 @@ impl TargetPlacement {
         }
     }
 
-    /// Adds a voter, promoting the store's learner if it has one.
-    pub fn with_voter(mut self, store: StoreId) -> TargetPlacement {
-        self.learners.retain(|learner| *learner != store);
-        self.voters.push(store);
-        self
-    }
-
     /// Sets the store's replica to a voter or a learner.
     pub fn with_replica(self, store: StoreId, is_voter: bool) -> TargetPlacement {
         let mut goal = self.without(store);

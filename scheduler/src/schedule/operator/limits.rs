@@ -31,6 +31,12 @@ pub enum StoreLimitKind {
     Remove,
 }
 
+impl StoreLimitKind {
+    pub(crate) fn verb(self) -> &'static str {
+        if self == StoreLimitKind::Add { "adding" } else { "removing" }
+    }
+}
+
 /// The content of a token bucket when it was last charged.
 #[derive(Clone, Copy, Debug)]
 struct Bucket {

@@ -223,13 +223,6 @@ pub struct Operator {
     influence: Vec<(StoreId, StoreInfluence)>,
 }
 
-/// An operator's state after a heartbeat.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Progress {
-    Running,
-    Finished(EndStatus),
-}
-
 impl Operator {
     fn new(plan: Plan, steps: Vec<Step>, record: &RegionRecord, now: Moment) -> Operator {
         let peers = sorted_peers(&record.region.peers);
@@ -340,8 +333,9 @@ impl Operator {
         step.is_waiting(record)
     }
 
-    /// Advances past the steps that `record` shows as done, then checks for conflicts and timeouts.
-    fn advance(&mut self, record: &RegionRecord, now: Moment) -> Progress {
+    /// Advances past the steps that `record` shows as done, then checks for conflicts and timeouts. Returns the status if
+    /// the operator has ended.
+    fn advance(&mut self, record: &RegionRecord, now: Moment) -> Option<EndStatus> {
         // One report may complete several steps.
         while let Some(step) = self.steps.get(self.steps_done) {
             let is_done = step.is_done(record, &self.peers, self.version);
@@ -359,8 +353,8 @@ impl Operator {
 
         self.influence = self.remaining_influence(record);
         let Some(step) = self.steps.get(self.steps_done) else {
-            planted_bug!(DoneStays, return Progress::Running);
-            return Progress::Finished(EndStatus::Done);
+            planted_bug!(DoneStays, return None);
+            return Some(EndStatus::Done);
         };
 
         // The leader has done its part. From here the longer timeout for the snapshot counts.
@@ -371,27 +365,25 @@ impl Operator {
 
         if self.has_external_change(step, record) {
             let reason = format!("the peers were changed outside this operator: {}", record.region);
-            return Progress::Finished(EndStatus::Cancelled(reason));
+            return Some(EndStatus::Cancelled(reason));
         }
 
         // The steps assume another leader, and a leader is never demoted or removed.
         let is_leader = |peer: &Peer| record.leader.is_some_and(|leader| leader.id == peer.id);
         if step.outgoing_voter().is_some_and(is_leader) {
             let reason = format!("the replica being removed has become leader: {}", record.region);
-            return Progress::Finished(EndStatus::Cancelled(reason));
+            return Some(EndStatus::Cancelled(reason));
         }
 
         self.check_timeout(record.size_mib, now)
     }
 
-    /// Returns a timeout if the current step has taken too long, and otherwise `Running`.
-    fn check_timeout(&self, size_mib: u64, now: Moment) -> Progress {
-        let Some(step) = self.current_step() else { return Progress::Running };
+    /// Returns a timeout if the current step has taken too long.
+    fn check_timeout(&self, size_mib: u64, now: Moment) -> Option<EndStatus> {
+        let step = self.current_step()?;
         let timeout = if self.is_waiting { catch_up_timeout(size_mib) } else { STEP_TIMEOUT };
-        if now.since(self.step_started_at) <= timeout {
-            return Progress::Running;
-        }
-        Progress::Finished(EndStatus::TimedOut(step.to_string()))
+        let is_overdue = now.since(self.step_started_at) > timeout;
+        is_overdue.then(|| EndStatus::TimedOut(step.to_string()))
     }
 
     /// Computes each store's difference between `record` and the operator's final state.

@@ -56,7 +56,7 @@ fn check_ranges(ranges: &[KeyBounds<'_>]) -> Result<()> {
 }
 
 /// Checks that `records` cover `range` without holes from its start, and up to its end unless the scan hit its limit.
-fn check_no_hole(
+pub(crate) fn check_no_hole(
     range: KeyBounds<'_>,
     records: &[Arc<RegionRecord>],
     has_hit_limit: bool,

@@ -28,7 +28,7 @@ use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::pdpb::{PeerStats, RegionHeartbeatRequest, TimeInterval};
 use skerry_proto::region::{KeyBounds, is_before_end};
-use skerry_proto::types::{RegionId, StoreId};
+use skerry_proto::types::{PeerId, RegionId, StoreId};
 
 use crate::planted::planted_bug;
 use crate::state::moment::Moment;
@@ -39,6 +39,7 @@ mod load;
 mod routes;
 pub(crate) mod totals;
 
+pub(crate) use self::batch_scan::check_no_hole;
 pub use self::load::Flow;
 use self::load::Load;
 pub use self::routes::RouteTable;
@@ -69,7 +70,7 @@ pub struct RegionRecord {
     /// When each of `pending_peers` was first reported as pending.
     pending_since: Vec<Moment>,
     /// The ids of recently added peers, and when each was first reported.
-    new_peers: Vec<(u64, Moment)>,
+    new_peers: Vec<(PeerId, Moment)>,
     /// The approximate size, or 0 if unknown. A known size is at least 1, however small the region.
     pub size_mib: u64,
     /// Approximate number of keys.
@@ -168,13 +169,13 @@ impl RegionRecord {
     }
 
     /// Returns the recently added peers of `region`, which is a newer state of this region.
-    fn new_peers_of(&self, region: &Region, now: Moment) -> Vec<(u64, Moment)> {
+    fn new_peers_of(&self, region: &Region, now: Moment) -> Vec<(PeerId, Moment)> {
         let mut new_peers = self.new_peers.clone();
         new_peers.retain(|(_, added_at)| now.since(*added_at) <= NEW_PEER_PERIOD);
 
         let added =
             region.peers.iter().filter(|peer| self.region.peer_by_id(peer.peer_id()).is_none());
-        new_peers.extend(added.map(|peer| (peer.id, now)));
+        new_peers.extend(added.map(|peer| (peer.peer_id(), now)));
         new_peers
     }
 
@@ -182,7 +183,7 @@ impl RegionRecord {
     pub fn is_peer_new(&self, peer: &Peer, now: Moment) -> bool {
         self.new_peers
             .iter()
-            .any(|(id, added_at)| *id == peer.id && now.since(*added_at) <= NEW_PEER_PERIOD)
+            .any(|(id, added_at)| *id == peer.peer_id() && now.since(*added_at) <= NEW_PEER_PERIOD)
     }
 
     /// The replica that clients should try first.
@@ -367,7 +368,7 @@ impl RegionTree {
 
         let id = record.id();
         let record = Arc::new(record);
-        let overlapping = self.overlapping(record.region.bounds());
+        let overlapping = self.scan(record.region.bounds(), usize::MAX);
         let replaced: Vec<RegionId> =
             overlapping.iter().map(|other| other.id()).filter(|other| *other != id).collect();
         // The region's own record goes too, even if its old range does not overlap the new one.
@@ -536,10 +537,6 @@ impl RegionTree {
         self.routes.read().scan(range, limit)
     }
 
-    fn overlapping(&self, range: KeyBounds<'_>) -> Vec<Arc<RegionRecord>> {
-        self.scan(range, usize::MAX)
-    }
-
     /// Returns the version of the last region that contained `key`, or 0 if there was none.
     fn version_at(&self, key: &[u8]) -> u64 {
         let mut before = self.versions.range::<[u8], _>((Unbounded, Included(key)));
@@ -590,7 +587,7 @@ impl RegionTree {
         }
 
         // Versions of different regions are comparable where they overlap, because splits and merges raise them.
-        for known in self.overlapping(record.region.bounds()) {
+        for known in self.scan(record.region.bounds(), usize::MAX) {
             let version = known.region.epoch().version;
             let is_replaceable = version < epoch.version
                 || (version == epoch.version && !known.has_leader())

@@ -10,7 +10,7 @@ use skerry_proto::types::{RegionId, StoreId};
 
 use super::build::build_steps;
 use super::{
-    EndStatus, Operator, OperatorKind, OperatorTask, Plan, Priority, Progress, Step, StoreInfluence,
+    EndStatus, Operator, OperatorKind, OperatorTask, Plan, Priority, Step, StoreInfluence,
 };
 use crate::planted::planted_bug;
 use crate::state::moment::Moment;
@@ -48,10 +48,8 @@ pub struct OperatorController {
     history: VecDeque<FinishedOperator>,
     /// The number of finished operators, by kind and success.
     totals: BTreeMap<(OperatorKind, bool), u64>,
-    /// The number of entries that each region has in `recent_moves`.
-    recent_move_counts: BTreeMap<RegionId, usize>,
-    /// The leadership moves by balancers within the last [`COOLDOWN`], oldest first.
-    recent_moves: VecDeque<(Moment, RegionId)>,
+    /// The regions whose leadership a balancer has moved within the last [`COOLDOWN`], with the time of the move.
+    recent_moves: BTreeMap<RegionId, Moment>,
     /// The regions that others are being merged into.
     merge_targets: BTreeSet<RegionId>,
     /// The regions whose merge failed within the last [`COOLDOWN`], with the time of the failure.
@@ -92,7 +90,7 @@ impl OperatorController {
 
     /// Whether a balancer moved the region's leadership within the cooldown.
     pub fn has_recently_moved(&self, region: RegionId) -> bool {
-        self.recent_move_counts.contains_key(&region)
+        self.recent_moves.contains_key(&region)
     }
 
     /// Whether the region has an operator, or another is being merged into it.
@@ -160,19 +158,19 @@ impl OperatorController {
         // Replace the operator's influence. The heartbeat may show a part of its effect, which would otherwise count
         // twice in the stores' scores.
         self.add_influence(&operator.influence, -1);
-        let progress = operator.advance(record, now);
+        let end_status = operator.advance(record, now);
         self.add_influence(&operator.influence, 1);
 
         let region = operator.region;
         self.by_region.insert(region, operator);
-        if let Progress::Finished(status) = progress {
+        if let Some(status) = end_status {
             self.finish(region, status, now);
         }
     }
 
     /// Ends operators that have timed out or lost their region, and queues resends of ineffective instructions.
     pub fn tick(&mut self, regions: &RegionTree, now: Moment) {
-        self.expire_moves(now);
+        self.recent_moves.retain(|_, time| now.since(*time) < COOLDOWN);
         self.failed_merges.retain(|_, time| now.since(*time) < COOLDOWN);
 
         let mut finished = Vec::new();
@@ -182,7 +180,7 @@ impl OperatorController {
                 finished.push((*id, EndStatus::Cancelled("the region is gone".to_string())));
                 continue;
             };
-            if let Progress::Finished(status) = operator.check_timeout(record.size_mib, now) {
+            if let Some(status) = operator.check_timeout(record.size_mib, now) {
                 finished.push((*id, status));
                 continue;
             }
@@ -197,23 +195,6 @@ impl OperatorController {
 
         for (region, status) in finished {
             self.finish(region, status, now);
-        }
-    }
-
-    /// Forgets the leadership moves whose cooldown has passed.
-    fn expire_moves(&mut self, now: Moment) {
-        while let Some((time, region)) = self.recent_moves.front().copied() {
-            if now.since(time) < COOLDOWN {
-                return;
-            }
-
-            self.recent_moves.pop_front();
-            let count =
-                self.recent_move_counts.get_mut(&region).expect("every recent move is counted");
-            *count -= 1;
-            if *count == 0 {
-                self.recent_move_counts.remove(&region);
-            }
         }
     }
 
@@ -245,8 +226,7 @@ impl OperatorController {
         if status == EndStatus::Done
             && matches!(operator.kind, OperatorKind::Leader | OperatorKind::HotRegion)
         {
-            *self.recent_move_counts.entry(region).or_default() += 1;
-            self.recent_moves.push_back((now, region));
+            self.recent_moves.insert(region, now);
         }
 
         if let Some(target) = operator.merge_target() {
