@@ -13,7 +13,7 @@ use super::{Cluster, Decision, insert_or_remove, invalid, limits};
 use crate::persist::Change;
 use crate::state::backup::{
     BackupSchedule, BackupState, BackupStatus, LogStatus, OnlineSettings, RecoveryWindow,
-    ReplacedRecord, RestoreRecord, STANDBY_RESTORE, StandbyRecord,
+    ReplacedRecord, RestoreRecord, STANDBY_RESTORE, StandbyRecord, StandbyVersion,
 };
 use crate::state::moment::Moment;
 use crate::state::records::Record;
@@ -42,7 +42,7 @@ pub enum BackupChange {
     /// Makes the caller the standby's writer, unless the record has changed since the caller read it.
     TakeOverStandby {
         /// The writer and version that the caller read, or `None` if there was no record.
-        previous: Option<(u64, u64)>,
+        previous: Option<StandbyVersion>,
         standby: StandbyRecord,
     },
     /// Updates the standby record, if the caller is the writer.
@@ -175,9 +175,9 @@ impl Backups {
 
     /// Whether the condition of `change` holds. Each variant of [`BackupChange`] has its own.
     fn is_applicable(&self, change: &BackupChange) -> bool {
-        let saved = self.standby.as_ref().map(|saved| (saved.writer, saved.version));
+        let saved = self.standby.as_ref().map(StandbyRecord::current_version);
         let is_from_writer = |new: &StandbyRecord| {
-            saved.is_some_and(|(writer, version)| writer == new.writer && version <= new.version)
+            saved.is_some_and(|saved| saved.writer == new.writer && saved.version <= new.version)
         };
 
         match change {

@@ -111,10 +111,18 @@ pub struct HotKeyLoad {
 pub struct ActivityHistory {
     /// One time series for each [`Span`], in the order of the variants.
     series: [TimeSeries; 2],
-    /// The slow requests, newest first, each with the time of its heartbeat and the id of its store.
-    slow_requests: VecDeque<(Moment, u64, SlowRequest)>,
+    /// The slow requests, newest first.
+    slow_requests: VecDeque<ReportedRequest>,
     /// For each store, the time of its latest heartbeat and the hot keys in it.
     hot_keys: BTreeMap<u64, (Moment, Vec<HotKeyLoad>)>,
+}
+
+/// A slow request, with the store and the time of the heartbeat that reported it.
+#[derive(Debug)]
+struct ReportedRequest {
+    at: Moment,
+    store: u64,
+    request: SlowRequest,
 }
 
 /// The samples of one [`Span`].
@@ -166,7 +174,7 @@ impl ActivityHistory {
         slow.sort_by_key(|request| request.at_ms);
         for mut request in slow {
             request.key = copy_key(&request.key);
-            self.slow_requests.push_front((now, store, request));
+            self.slow_requests.push_front(ReportedRequest { at: now, store, request });
             self.slow_requests.truncate(LISTED_MAX);
         }
 
@@ -185,7 +193,7 @@ impl ActivityHistory {
         for span in Span::ALL {
             self.series[span as usize].advance(span, now);
         }
-        self.slow_requests.retain(|(at, ..)| now.since(*at) < HOUR);
+        self.slow_requests.retain(|slow| now.since(slow.at) < HOUR);
         self.hot_keys.retain(|_, (at, _)| now.since(*at) < HOT_KEYS_TTL);
     }
 
@@ -205,7 +213,7 @@ impl ActivityHistory {
 
     /// Returns slow requests with the ids of their stores, newest first.
     pub fn slow_requests(&self) -> Vec<(u64, SlowRequest)> {
-        let slow = self.slow_requests.iter().map(|(_, store, request)| (*store, request.clone()));
+        let slow = self.slow_requests.iter().map(|slow| (slow.store, slow.request.clone()));
         let mut slow: Vec<_> = slow.collect();
         slow.sort_by_key(|(_, request)| Reverse(request.at_ms));
         slow
@@ -337,15 +345,23 @@ impl Totals {
 /// The distribution of request durations.
 #[derive(Debug, Default)]
 struct LatencyHistogram {
-    /// Request counts, by the upper and then the lower bound of their bucket in microseconds.
-    counts: BTreeMap<(u64, u64), f64>,
+    /// The number of requests in each bucket.
+    counts: BTreeMap<BucketBounds, f64>,
+}
+
+/// Buckets are ordered by their upper bound.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct BucketBounds {
+    to_us: u64,
+    from_us: u64,
 }
 
 impl LatencyHistogram {
     /// Adds `buckets` to the histogram, and returns the number of requests in them.
     fn add(&mut self, buckets: &[Bucket]) -> f64 {
         for bucket in buckets {
-            let bounds = (bucket.to_us, bucket.from_us.min(bucket.to_us));
+            let bounds =
+                BucketBounds { to_us: bucket.to_us, from_us: bucket.from_us.min(bucket.to_us) };
             let fits = self.counts.len() < BUCKETS_MAX || self.counts.contains_key(&bounds);
             if bucket.count > 0 && fits {
                 *self.counts.entry(bounds).or_default() += bucket.count as f64;
@@ -358,7 +374,7 @@ impl LatencyHistogram {
     /// requests are spread evenly within their bucket, as Prometheus does.
     fn quantile(&self, share: f64) -> Option<u64> {
         let mut rank = share * self.counts.values().sum::<f64>();
-        for (&(to_us, from_us), &count) in &self.counts {
+        for (&BucketBounds { to_us, from_us }, &count) in &self.counts {
             if rank <= count {
                 let offset_us = (to_us - from_us) as f64 * rank / count;
                 return Some(from_us.saturating_add(offset_us as u64));

@@ -3,7 +3,6 @@
 //! A *location* is the URL under which backups are stored. The *log* of a continuous backup holds the changes between
 //! backups, in files called *segments*.
 //!
-//!
 //! All times are cluster times in Unix milliseconds. A time in the future was written under a wrong clock.
 
 use std::collections::BTreeMap;
@@ -199,6 +198,20 @@ pub struct StandbyRecord {
     pub checks_promotion: bool,
 }
 
+/// Identifies one save of a [`StandbyRecord`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub struct StandbyVersion {
+    pub writer: u64,
+    pub version: u64,
+}
+
+/// It is transmitted as an array, which the derived `Deserialize` also accepts.
+impl Serialize for StandbyVersion {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.writer, self.version).serialize(serializer)
+    }
+}
+
 /// A standby of this cluster was promoted, so this cluster accepts no more writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplacedRecord {
@@ -328,6 +341,10 @@ impl StandbyRecord {
             progress: Value::Null,
             checks_promotion: true,
         }
+    }
+
+    pub fn current_version(&self) -> StandbyVersion {
+        StandbyVersion { writer: self.writer, version: self.version }
     }
 
     pub fn has_progress(&self) -> bool {

@@ -88,7 +88,7 @@ impl StandbyWriter {
             };
 
             // This is a compare-and-swap. If the old writer has saved meanwhile, start again from its new record.
-            let previous = record.map(|standby| (standby.writer, standby.version));
+            let previous = record.map(|standby| standby.current_version());
             let change = BackupChange::TakeOverStandby { previous, standby: writer.to_record() };
             if writer.cluster.change_backups(change).await? {
                 wait_for_stores(&*writer.cluster).await?;

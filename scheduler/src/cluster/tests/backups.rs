@@ -89,9 +89,12 @@ fn only_the_present_writer_changes_a_standby() {
 
     assert!(fixture.change(BackupChange::SaveStandby(standby(1, 2))));
     assert!(!fixture.change(BackupChange::SaveStandby(standby(1, 1))), "it was delayed");
-    assert!(!fixture.change(take_over(Some((1, 0)), 2)), "it has read an earlier version");
+    assert!(
+        !fixture.change(take_over(Some(standby(1, 0).current_version()), 2)),
+        "it has read an earlier version"
+    );
 
-    assert!(fixture.change(take_over(Some((1, 2)), 2)));
+    assert!(fixture.change(take_over(Some(standby(1, 2).current_version()), 2)));
     assert!(!fixture.change(BackupChange::SaveStandby(standby(1, 3))));
     assert!(!fixture.change(BackupChange::EndStandby { writer: 1 }));
 
@@ -150,9 +153,10 @@ fn a_rolled_back_scheduler_refuses_a_writer_that_would_overlook_a_promotion() {
     );
     discover_rollback(&mut fixture, false);
 
+    let previous = Some(standby(5, 1).current_version());
     let mut take_over = |checks_promotion| {
         let standby = StandbyRecord { checks_promotion, ..standby(6, 2) };
-        let change = BackupChange::TakeOverStandby { previous: Some((5, 1)), standby };
+        let change = BackupChange::TakeOverStandby { previous, standby };
         fixture.decide(|cluster| cluster.change_backups(change, at(0)))
     };
     assert!(take_over(false).unwrap_err().to_string().contains("too old"));

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::rule::{DEFAULT_RULE_ID, Rule, null_as_empty};
+use super::rule::{DEFAULT_GROUP_ID, DEFAULT_RULE_ID, Rule, null_as_empty};
 use crate::{Error, Result};
 
 /// A group with its rules.
@@ -71,14 +71,13 @@ pub struct RuleConfig(Vec<GroupBundle>);
 impl Default for RuleConfig {
     /// Contains only the default rule, whose count [`super::Rules::sync_default_rule`] later takes from the settings.
     fn default() -> RuleConfig {
-        let (group_id, id) = DEFAULT_RULE_ID;
         let rule = Rule {
-            group_id: group_id.to_string(),
-            id: id.to_string(),
+            group_id: DEFAULT_GROUP_ID.to_string(),
+            id: DEFAULT_RULE_ID.to_string(),
             count: 1,
             ..Rule::default()
         };
-        RuleConfig(vec![GroupBundle { rules: vec![rule], ..GroupBundle::empty(group_id) }])
+        RuleConfig(vec![GroupBundle { rules: vec![rule], ..GroupBundle::empty(DEFAULT_GROUP_ID) }])
     }
 }
 

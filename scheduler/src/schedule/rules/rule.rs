@@ -11,8 +11,9 @@ use skerry_proto::region::KeyBounds;
 use crate::schedule::location::Topology;
 use crate::state::stores::StoreRecord;
 
-/// Group and id of the rule that mirrors the settings.
-pub(super) const DEFAULT_RULE_ID: (&str, &str) = ("pd", "default");
+/// The group and the id of the rule that mirrors the settings.
+pub(super) const DEFAULT_GROUP_ID: &str = "pd";
+pub(super) const DEFAULT_RULE_ID: &str = "default";
 
 /// The role of a rule's replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +100,7 @@ pub struct Rule {
 impl Rule {
     /// Whether this is the rule that mirrors the settings.
     pub fn is_default(&self) -> bool {
-        (&self.group_id[..], &self.id[..]) == DEFAULT_RULE_ID
+        self.group_id == DEFAULT_GROUP_ID && self.id == DEFAULT_RULE_ID
     }
 
     /// Whether the rule's replicas vote.
