@@ -36,6 +36,7 @@ fn describe(diagnosis: &Diagnosis, kind: &str, names: &BTreeMap<NodeId, String>)
     findings.truncate(FINDINGS_MAX);
 
     let mut links: Vec<_> = diagnosis.other_links.iter().collect();
+    // Outages come first, so that the limit cannot leave only warnings and a healthy verdict.
     links.sort_by_key(|(_, fault)| level(*fault));
     for (link, fault) in links.into_iter().take(FINDINGS_MAX) {
         let [one, other] = link.ends.map(name);

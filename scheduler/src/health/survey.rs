@@ -71,6 +71,7 @@ impl RegionSurvey {
             counts.pending_peer += u64::from(check.has_fault(RegionFault::PendingPeer, record));
             survey.condition_counts[*condition as usize] += 1;
 
+            // The record of a leaderless region still names the leader that reported last.
             let leader = record.likely_leader().filter(|_| !is_leaderless);
             survey.regions.push(SurveyedRegion {
                 id: record.region.id,

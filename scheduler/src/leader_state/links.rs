@@ -116,6 +116,7 @@ impl LeaderState {
         let known = KnownLinks::new(&self.cluster(), now);
 
         let mut monitor = group.link_monitor();
+        // The other members report in their hello messages. This one adds its own report here.
         monitor.record(group.member_id, group.link_stats(), now);
         // Schedulers have no labels, so any two may be as far apart as the stores are.
         monitor.update(|id| colocated.contains_key(&id), |_| known.is_multi_region, now);
@@ -123,6 +124,7 @@ impl LeaderState {
         let mut links = judge_by_own_links(&colocated, &known, &monitor);
         links.evicted.extend(members_beside(&colocated, &known.evicted_stores));
         links.avoided.extend(members_beside(&colocated, &known.avoided_stores));
+        // With eviction turned off, the faults are still reported, but leadership does not move.
         if !known.is_eviction_enabled {
             return MemberLinks { diagnosis: links.diagnosis, ..MemberLinks::default() };
         }
@@ -137,6 +139,7 @@ impl LeaderState {
         let records = cluster.placement.registered_stores();
         let stores: Vec<_> =
             records.map(|record| (record.store.id, record.store.address.clone())).collect();
+        // Comparing every member with every store takes the clock's lock many times, so release the cluster first.
         drop(cluster);
 
         let mut colocated = BTreeMap::new();

@@ -78,6 +78,7 @@ impl SavedRegions {
             Lookup::Key(key) => self.layout.find_regions(view, KeyBounds::new(key, b""), 1),
             Lookup::PreviousOf(key) => {
                 let start = self.layout.previous_region_start(view, key)?;
+                // The end is exclusive. The smallest key after `key` includes a region that starts at `key`.
                 let end = [&key[..], b"\0"].concat();
                 let records = self.layout.find_regions(
                     view,
@@ -88,6 +89,7 @@ impl SavedRegions {
                 Ok(records.filter(|records| records.len() > 1 || start.is_empty()))
             }
             Lookup::Range { start, end, limit } => {
+                // One region above the maximum is enough for `find_all` to give up.
                 let limit = (*limit).min(PRELOAD_REGIONS_MAX + 1);
                 self.layout.find_regions(view, KeyBounds::new(start, end), limit)
             }
@@ -115,6 +117,7 @@ impl LeaderState {
             move || saved.layout.load_regions(&*saved.view, started_at, || *has_ended.borrow());
         let regions = match run_blocking(load).await {
             Ok(regions) => regions,
+            // The leader state has ended, which cancels the load.
             Err(Error::NotLeader) => return,
             Err(error) => fatal(&format!("the scheduler cannot read its regions: {error}")),
         };
@@ -147,6 +150,7 @@ impl LeaderState {
         };
 
         let mut cluster = self.cluster();
+        // The load may have finished during the read. Heartbeats may then have made the saved records outdated.
         if !self.has_loaded_regions() {
             cluster.placement.preload_regions(records);
         }

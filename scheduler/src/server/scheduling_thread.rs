@@ -32,6 +32,7 @@ pub(super) async fn run<T: Send + 'static>(
         return work.await;
     }
 
+    // Unlike a `JoinHandle`, a set aborts its task when it is dropped.
     let mut task = JoinSet::new();
     task.spawn_on(work, RUNTIME.handle());
     let result = task.join_next().await.expect("the set has a task");

@@ -30,6 +30,7 @@ pub(super) fn section(inputs: &HealthInputs) -> LinksSection {
     let mut cells = vec![vec![Vec::new(); groups.len()]; groups.len()];
     for &(link, fault) in &links {
         if let [Some(row), Some(column)] = link.ends.map(|id| group_of.get(&id).copied()) {
+            // Each link is listed once, but the matrix is symmetric.
             cells[row][column].push((link.round_trip, fault));
             if row != column {
                 cells[column][row].push((link.round_trip, fault));
@@ -37,6 +38,7 @@ pub(super) fn section(inputs: &HealthInputs) -> LinksSection {
         }
     }
 
+    // A cell of groups shows a median, which hides a single bad link. So the worst links are listed too.
     links.sort_by_key(|(link, fault)| Reverse((*fault, link.round_trip)));
     links.truncate(if groups.len() < stores.len() { WORST_LINKS_MAX } else { 0 });
     let link_row = |(link, fault): (Link, Option<LinkFault>)| LinkRow {
@@ -60,6 +62,7 @@ fn group_stores(stores: &[&StoreRecord], location_labels: &[String]) -> Vec<(Str
                 let name = format!("{label} {}", record.label(label).unwrap_or("unknown"));
                 groups.entry(name).or_default().push(record.store.id);
             }
+            // A label with one value says nothing, and one with too many does not fit.
             if (2..=GROUPS_MAX).contains(&groups.len()) {
                 return groups.into_iter().collect();
             }

@@ -101,6 +101,7 @@ pub struct LinkMatrix {
 
 impl LinkMatrix {
     pub(super) fn record(&mut self, node: NodeId, mut links: Vec<LinkStats>, now: Moment) {
+        // `Report::link_to` searches by peer, and another process cannot be trusted to send a sorted list.
         links.sort_by_key(|stats| stats.peer);
         links.dedup_by_key(|stats| stats.peer);
         self.reports.insert(node, Report { links: links.into(), at: now.monotonic });
@@ -122,6 +123,7 @@ impl LinkMatrix {
     pub fn links(&self) -> Vec<Link> {
         let mut links = Vec::new();
         for (&node, report) in &self.reports {
+            // Visit each link once, from its lower end.
             for forward in report.links.iter().filter(|stats| stats.peer > node) {
                 let Some(peer) = self.reports.get(&forward.peer) else { continue };
                 let Some(back) = peer.link_to(node) else { continue };

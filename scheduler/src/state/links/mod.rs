@@ -72,6 +72,7 @@ impl Diagnosis {
             }
         }
         let mut candidates: Vec<_> = by_node.into_iter().collect();
+        // The node with the largest share of bad links goes first, and so explains the links that it shares.
         candidates.sort_by_key(|(node, bad)| Reverse(100 * bad.len() / link_counts[node]));
 
         // A link to a node that is already blamed says nothing about its other end.
@@ -248,6 +249,7 @@ impl LinkMonitor {
 
     /// Evicts the `unhealthy` nodes, and as many of the recovering ones as `limit` allows.
     fn update_evictions(&mut self, unhealthy: BTreeSet<NodeId>, limit: usize, now: Moment) {
+        // An eviction that is over is remembered, so that a node whose network flaps stays away longer each time.
         self.evictions
             .retain(|_, eviction| now.since(eviction.last_unhealthy_at) < BACKOFF_RESET_PERIOD);
         for node in &unhealthy {
@@ -274,12 +276,14 @@ fn update_suspicion(
     now: Moment,
 ) -> Option<Suspicion> {
     let Some(fault) = fault else {
+        // A good report clears every fault at once except loss, which some reports miss.
         return previous.copied().filter(|suspicion| {
             suspicion.fault == LinkFault::Lossy
                 && now.since(suspicion.last_seen) < LOSS_CLEARING_PERIOD
         });
     };
 
+    // Confirmation goes by the time of the reports, not by `now`, so that a dead node's last report confirms nothing.
     let since = previous.map_or(now, |suspicion| suspicion.since);
     let is_confirmed = previous.is_some_and(|suspicion| suspicion.is_confirmed)
         || link.reported_at >= since.monotonic + CONFIRMATION_PERIOD;

@@ -48,6 +48,7 @@ impl LinkMonitor {
             evictions: evictions.collect(),
             evaluated_nodes: self.evaluated_nodes,
         };
+        // Compare the kinds of faults only. The round trips in a diagnosis change with every report.
         let has_changed = current.evictions != saved.evictions
             || current.diagnosis.faults() != saved.diagnosis.faults();
         has_changed.then_some(current)
@@ -57,6 +58,7 @@ impl LinkMonitor {
     pub fn inherit(&mut self, saved: &SavedFaults, now: Moment) {
         self.diagnosis = saved.diagnosis.clone();
         self.suspicions.clear();
+        // The previous leader has confirmed these faults, so they need no second confirmation period.
         for (ends, fault) in saved.diagnosis.faults() {
             self.suspicions
                 .insert(ends, Suspicion { fault, since: now, last_seen: now, is_confirmed: true });
@@ -69,6 +71,7 @@ impl LinkMonitor {
         self.evicted = saved.evicted();
         self.avoided = self.evicted.clone();
 
+        // Without anything to preserve, there is no reason to wait for all reports.
         if !self.suspicions.is_empty() || !self.evicted.is_empty() {
             self.evaluated_nodes = saved.evaluated_nodes;
             self.inherited_at = Some(now);

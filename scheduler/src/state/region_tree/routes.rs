@@ -31,6 +31,7 @@ impl RouteTable {
     /// The region that contains `key`.
     pub fn by_key(&self, key: &[u8]) -> Option<&Arc<RegionRecord>> {
         let (_, id) = self.by_start.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
+        // The nearest region may end before the key, because the table can have holes.
         Some(&self.by_id[id]).filter(|record| record.region.contains_key(key))
     }
 
