@@ -110,7 +110,7 @@ enum Command {
     /// Ticks the cluster and pushes the resulting instructions.
     Tick,
     /// Pushes a region's next instruction to a store.
-    Tell {
+    NextStep {
         region: u64,
         #[arg(key)]
         store: u64,
@@ -280,7 +280,7 @@ impl Runner {
                 let decision = self.cluster.raise_safe_point(None, *to, self.now());
                 self.carry_out(context, decision, |safe_point| safe_point.to_string())
             }
-            Command::Tell { region, store } => {
+            Command::NextStep { region, store } => {
                 self.push_next_step(context, RegionId::new(*region), StoreId::new(*store))
             }
             Command::Beat { .. } => self.beat(command, context),

@@ -67,7 +67,7 @@ pub(super) enum Command {
     },
     /// Stores fall silent, or come back. Leaders notice.
     Silence(Vec<u64>),
-    Speak(Vec<u64>),
+    Reconnect(Vec<u64>),
     /// Partitions stores from the scheduler, but not from leaders.
     Cut(Vec<u64>),
     /// The connection of a store closes. Leaders have not noticed yet.
@@ -143,7 +143,7 @@ pub(super) enum Command {
     },
     /// The balancers' latest decisions.
     Why,
-    Wish {
+    AddOperator {
         region: u64,
         what: String,
     },
@@ -242,7 +242,7 @@ impl goldenscript::Runner for World {
             | Command::Accept(_)
             | Command::Cut(_)
             | Command::Kill { .. }
-            | Command::Speak(_)
+            | Command::Reconnect(_)
             | Command::Pause { .. } => self.disturb(command),
             Command::Region { .. } => self.region(command),
             Command::Load { regions, size, written, read } => {
@@ -310,7 +310,7 @@ impl World {
                 self.silent.insert(*store);
                 self.cluster.placement.adjust_stream_count(StoreId::new(*store), -1);
             }
-            Command::Speak(stores) => {
+            Command::Reconnect(stores) => {
                 for id in stores.iter() {
                     self.silent.remove(id);
                 }
@@ -500,7 +500,7 @@ impl World {
         let now = self.now();
         let cluster = &mut self.cluster;
         match command {
-            Command::Wish { region, what } => {
+            Command::AddOperator { region, what } => {
                 let decision = cluster.placement.add_operator(
                     RegionId::new(*region),
                     &parse_admin_request(what),

@@ -5,11 +5,11 @@
 
 mod browsers;
 mod collection;
-mod company;
 mod connections;
 mod control;
 mod disk;
 mod harness;
+mod health_and_etcd;
 mod http;
 mod keyspaces;
 mod lifecycle;
