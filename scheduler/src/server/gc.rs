@@ -38,7 +38,7 @@ pub(super) fn scope_from_wire(scope: Option<KeyspaceScope>) -> GcScope {
     scope_from_id(scope?.keyspace_id)
 }
 
-/// The calls that PD has in two versions, of which the second adds a keyspace.
+/// The parts that several of PD's calls share: those of both API versions, or of both kinds of barrier.
 impl Service {
     pub(super) async fn get_safe_point(
         &self,

@@ -333,8 +333,8 @@ impl Operator {
         step.is_waiting(record)
     }
 
-    /// Advances past the steps that `record` shows as done, then checks for conflicts and timeouts. Returns the status if
-    /// the operator has ended.
+    /// Advances past the steps that `record` shows as done, then checks for conflicts and timeouts. Returns the status
+    /// if the operator has ended.
     fn advance(&mut self, record: &RegionRecord, now: Moment) -> Option<EndStatus> {
         // One report may complete several steps.
         while let Some(step) = self.steps.get(self.steps_done) {
