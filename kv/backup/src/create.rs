@@ -139,7 +139,7 @@ pub fn create<'a>(
             .await?;
         run.hold_versions(&mut draft, options.is_scheduled).await?;
         let cut = run.read_all(&mut draft).await?;
-        draft.progress_ts = run.estimate_current_ts();
+        draft.manifest.progress_ts = run.estimate_current_ts();
 
         // The metadata is fetched last, so that it lists every keyspace that has data in the backup.
         let mut manifest = draft.finish(cut.ts, cluster.metadata().await?);
@@ -430,7 +430,7 @@ impl BackupRun<'_> {
                     }
                     draft.record(output);
                     if is_progress {
-                        draft.progress_ts = self.estimate_current_ts();
+                        draft.manifest.progress_ts = self.estimate_current_ts();
                     }
                 }
                 Err(deletion) => self.range_deletions.borrow_mut().push(deletion),

@@ -30,22 +30,13 @@ use crate::verify::verify_incrementally;
 /// independent of the draft's size.
 const PIECES_PER_INCREMENT: usize = 256;
 
-/// A backup in progress. Most fields become the [`Manifest`] fields of the same names.
+/// A backup in progress.
 pub(crate) struct Draft {
-    number: u64,
-    cluster_id: u64,
-    since: Option<u64>,
-    is_full: bool,
+    /// The manifest so far, without `pieces` and `etcd_tenants`, which need lookups and are kept in the maps below.
+    pub(crate) manifest: Manifest,
     /// The current pieces, by space and start key.
     pieces: BTreeMap<(Space, Bytes), Piece>,
-    retired: Vec<Piece>,
-    gaps: Vec<Gap>,
     etcd_tenants: BTreeMap<u32, EtcdTenant>,
-    unread_tenants: BTreeMap<String, String>,
-    corrupted: Vec<String>,
-    verified_to: String,
-    /// The timestamp at which one of the oldest pieces was last brought up to date.
-    pub(crate) progress_ts: u64,
     /// The pieces and gaps that were recorded since the last save.
     unsaved: Manifest,
     /// How many saves this run has attempted.
@@ -78,29 +69,27 @@ impl Draft {
     }
 
     /// Returns a draft that continues from the saved progress of an interrupted backup.
-    pub(crate) fn from_unfinished(unfinished: Manifest) -> Draft {
-        let mut draft = Draft {
-            number: unfinished.number,
-            cluster_id: unfinished.cluster_id,
-            since: unfinished.since,
-            is_full: unfinished.is_full,
-            pieces: BTreeMap::new(),
-            retired: unfinished.retired,
-            gaps: unfinished.gaps,
-            etcd_tenants: unfinished
-                .etcd_tenants
-                .into_iter()
-                .map(|tenant| (tenant.id, tenant))
-                .collect(),
+    pub(crate) fn from_unfinished(mut unfinished: Manifest) -> Draft {
+        let pieces = std::mem::take(&mut unfinished.pieces);
+        let tenants = std::mem::take(&mut unfinished.etcd_tenants);
+        // These fields describe the run that was interrupted.
+        let manifest = Manifest {
+            ts: 0,
+            saves: 0,
+            stamp: None,
             unread_tenants: BTreeMap::new(),
-            corrupted: unfinished.corrupted,
-            verified_to: unfinished.verified_to,
-            progress_ts: unfinished.progress_ts,
+            ..unfinished
+        };
+
+        let mut draft = Draft {
+            manifest,
+            pieces: BTreeMap::new(),
+            etcd_tenants: tenants.into_iter().map(|tenant| (tenant.id, tenant)).collect(),
             unsaved: Manifest::default(),
             save_count: 0,
             last_full_save: None,
         };
-        draft.insert(unfinished.pieces);
+        draft.insert(pieces);
         draft
     }
 
@@ -115,26 +104,21 @@ impl Draft {
     ) -> Result<()> {
         planted_bug!(LostFileOverlooked, return Ok(()));
 
-        let files = self.pieces.values().chain(&self.retired).flat_map(Piece::files);
+        let files = self.pieces.values().chain(&self.manifest.retired).flat_map(Piece::files);
         let files = files.chain(self.etcd_tenants.values().flat_map(EtcdTenant::files)).collect();
-        let corrupted = verify_incrementally(
-            repository,
-            files,
-            previous,
-            cycle_backups,
-            &mut self.verified_to,
-            meter,
-        )
-        .await?;
+        let verified_to = &mut self.manifest.verified_to;
+        let corrupted =
+            verify_incrementally(repository, files, previous, cycle_backups, verified_to, meter)
+                .await?;
 
         self.pieces.retain(|_, piece| piece.files().all(|file| !corrupted.contains(&file.name)));
         self.etcd_tenants
             .retain(|_, tenant| tenant.files().all(|file| !corrupted.contains(&file.name)));
         if !corrupted.is_empty() {
             // Reading the data again does not bring back the moments since the previous backup.
-            self.since = None;
+            self.manifest.since = None;
         }
-        self.corrupted.extend(corrupted);
+        self.manifest.corrupted.extend(corrupted);
         Ok(())
     }
 
@@ -146,14 +130,14 @@ impl Draft {
     /// Returns how long the cluster has kept old versions for this draft without the draft making progress.
     pub(crate) fn stalled_for(&self, now: Ts) -> Duration {
         let last_progress =
-            Ts::from(self.progress_ts.max(self.needs_versions_since().unwrap_or(0)));
+            Ts::from(self.manifest.progress_ts.max(self.needs_versions_since().unwrap_or(0)));
         Duration::from_millis(now.physical_ms().saturating_sub(last_progress.physical_ms()))
     }
 
     /// Drops the transactional pieces, for when the versions that would update them are no longer kept.
     pub(crate) fn drop_transactional_pieces(&mut self) {
         self.pieces.retain(|(space, _), _| is_raw(*space));
-        self.since = None;
+        self.manifest.since = None;
     }
 
     /// Divides the pieces without files at `boundaries`, so that they can be read in parallel. Such a piece may cover
@@ -201,20 +185,20 @@ impl Draft {
 
         // The first new piece has the start of the old one, and so replaces it.
         self.insert(pieces);
-        self.gaps.extend(gaps);
+        self.manifest.gaps.extend(gaps);
         match history {
             PieceHistory::Kept => {}
             PieceHistory::Retired(pieces) => {
                 self.unsaved.retired.extend_from_slice(&pieces);
-                self.retired.extend(pieces);
+                self.manifest.retired.extend(pieces);
             }
-            PieceHistory::Lost => self.since = None,
+            PieceHistory::Lost => self.manifest.since = None,
         }
     }
 
     /// Replaces the draft's etcd tenants with `current_tenants`, and returns them with the parts already backed up.
     pub(crate) fn etcd_tasks(&mut self, current_tenants: Vec<EtcdTenant>) -> Vec<EtcdTenant> {
-        self.unread_tenants.clear();
+        self.manifest.unread_tenants.clear();
         let mut old_tenants = std::mem::take(&mut self.etcd_tenants);
         for EtcdTenant { id, name, settings, .. } in current_tenants {
             let old_tenant = old_tenants.remove(&id).unwrap_or_default();
@@ -237,7 +221,7 @@ impl Draft {
     /// Records that a tenant could not be read. Its data from an earlier backup, if there is any, is kept.
     pub(crate) fn record_unread_etcd(&mut self, tenant: &EtcdTenant, reason: String) {
         self.record_etcd(tenant.id, (tenant.revision > 0).then(|| tenant.clone()));
-        self.unread_tenants.insert(tenant.name.clone(), reason);
+        self.manifest.unread_tenants.insert(tenant.name.clone(), reason);
     }
 
     /// Saves the progress of the run that began at `ts`.
@@ -259,8 +243,8 @@ impl Draft {
             None => self.to_manifest(),
             Some(_) => Manifest {
                 format: MANIFEST_FORMAT,
-                since: self.since,
-                progress_ts: self.progress_ts,
+                since: self.manifest.since,
+                progress_ts: self.manifest.progress_ts,
                 pieces,
                 retired,
                 gaps,
@@ -279,25 +263,15 @@ impl Draft {
     pub(crate) fn to_manifest(&self) -> Manifest {
         Manifest {
             format: MANIFEST_FORMAT,
-            number: self.number,
-            cluster_id: self.cluster_id,
-            since: self.since,
-            is_full: self.is_full,
             pieces: self.pieces.values().cloned().collect(),
-            retired: self.retired.clone(),
-            gaps: self.gaps.clone(),
             etcd_tenants: self.etcd_tenants.values().cloned().collect(),
-            unread_tenants: self.unread_tenants.clone(),
-            corrupted: self.corrupted.clone(),
-            verified_to: self.verified_to.clone(),
-            progress_ts: self.progress_ts,
-            ..Manifest::default()
+            ..self.manifest.clone()
         }
     }
 
     /// Returns the manifest, once every piece has reached `ts`.
     pub(crate) fn finish(&self, ts: u64, cluster: ClusterMetadata) -> Manifest {
-        let since = if cluster.lacks_deletion_records { None } else { self.since };
+        let since = if cluster.lacks_deletion_records { None } else { self.manifest.since };
         let mut manifest = Manifest { ts, since, cluster, ..self.to_manifest() };
         assert!(
             manifest.pieces.iter().all(|piece| piece.until == ts),
