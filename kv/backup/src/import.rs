@@ -17,9 +17,8 @@ use crate::error::{Error, Result};
 use crate::manifest::is_raw;
 use crate::meter::ProgressMeter;
 use crate::range::KeySelection;
-use crate::target::{
-    Checkpoint, Pair, REGION_BYTES, RestoreHooks, Target, WallClock, batch_bytes, split_near,
-};
+use crate::restore::RestoreTracker;
+use crate::target::{Checkpoint, Pair, REGION_BYTES, Target, WallClock, batch_bytes};
 
 /// How many batches are written or compared concurrently.
 const BATCH_CONCURRENCY: usize = 4;
@@ -94,12 +93,11 @@ impl ClusterSource {
 pub fn import<'a>(
     source: &'a dyn PairSource,
     target: &'a Target<'_>,
-    scheduler: &'a dyn RestoreHooks,
-    resume_from: Checkpoint,
+    tracker: &'a RestoreTracker<'_>,
     meter: &'a ProgressMeter<'_>,
 ) -> LocalBoxFuture<'a, Result<u64>> {
     Box::pin(async move {
-        let checkpoint = copy(source, target, scheduler, resume_from, meter).await?;
+        let checkpoint = copy(source, target, tracker, meter).await?;
 
         let compared = Cell::new(0);
         meter.begin_stage("comparing keys", 0);
@@ -140,14 +138,14 @@ pub async fn check_count(
     }
 }
 
-/// Writes the source's pairs after `resume_from` to the target. Returns the final checkpoint.
+/// Writes the source's pairs after the tracker's checkpoint to the target. Returns the final checkpoint.
 async fn copy(
     source: &dyn PairSource,
     target: &Target<'_>,
-    scheduler: &dyn RestoreHooks,
-    resume_from: Checkpoint,
+    tracker: &RestoreTracker<'_>,
     meter: &ProgressMeter<'_>,
 ) -> Result<Checkpoint> {
+    let resume_from = tracker.checkpoint();
     // The position in the source counts only pairs without a TTL, because the others may be gone in the next run.
     let position = Cell::new(0);
     let unsplit_bytes = Cell::new(0);
@@ -169,7 +167,7 @@ async fn copy(
             && let Some(first) = pairs.first()
             && pairs.is_sorted()
         {
-            split_near(scheduler, [target.boundary(first.space, &first.key)]).await;
+            tracker.split_near([target.boundary(first.space, &first.key)]).await;
             unsplit_bytes.set(0);
         }
         unsplit_bytes.update(|bytes| bytes + size_of_pairs(&pairs));
@@ -187,7 +185,7 @@ async fn copy(
     let record_progress = async |previous: Checkpoint, (done, pairs)| {
         let checkpoint = Checkpoint { done, pairs: previous.pairs + pairs };
         if done > resume_from.done {
-            scheduler.save_checkpoint(checkpoint);
+            tracker.set_checkpoint(checkpoint);
         }
         Ok(checkpoint)
     };

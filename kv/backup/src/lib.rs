@@ -55,7 +55,8 @@
 //! | `log` | records all changes between backups, and replays them |
 //! | `verify`, `inspect` | check backups; find the recovery point. Neither needs a cluster |
 //! | `draft`, `expire` | the manifest of a backup under way; delete old backups |
-//! | `create`, `restore`, `import` | make a backup; restore one; copy from another cluster |
+//! | `create`, `restore` | make a backup; restore one |
+//! | `import` | copies from another cluster |
 //! | `service`, `serve`, `json_lines` | run the schedule; run a job on a store; copy from and to lines of JSON |
 //! | `omissions` | lists the data that such a copy leaves out |
 //! | `standby` | follows the log in a second cluster, and promotes that cluster |

@@ -12,12 +12,10 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use skerry_client::{Client, CommitMode};
 use skerry_client_core::{BackupExt as _, ColumnFamilyExt as _};
 use skerry_proto::backuppb::{Record, Space};
-use skerry_proto::codec::boundary_near;
 
 use crate::error::{Error, Result};
 use crate::manifest::is_raw;
@@ -69,24 +67,6 @@ pub struct Checkpoint {
     pub done: u64,
     /// The total number of pairs up to that point.
     pub pairs: u64,
-}
-
-/// The calls that a restore or an import makes to the scheduler. A failure costs only time, and so is not returned.
-pub trait RestoreHooks {
-    /// Starts a region at each boundary, and spreads these regions over the stores.
-    fn split_and_scatter(&self, boundaries: Vec<Bytes>) -> LocalBoxFuture<'_, ()>;
-
-    /// Records the progress. Called after every step.
-    fn save_checkpoint(&self, checkpoint: Checkpoint);
-}
-
-/// Splits regions near `keys`, and scatters them. A raw key itself is not a valid boundary for transactional clients.
-pub(crate) async fn split_near(
-    scheduler: &dyn RestoreHooks,
-    keys: impl IntoIterator<Item = Bytes>,
-) {
-    let boundaries = keys.into_iter().map(|key| boundary_near(&key).into());
-    scheduler.split_and_scatter(boundaries.collect()).await;
 }
 
 /// Returns the cluster's time in Unix seconds. TTLs follow this clock, because timestamps may be far ahead of it.

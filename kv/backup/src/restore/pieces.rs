@@ -24,6 +24,7 @@ use skerry_client_core::ClientExt as _;
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::region::KeyBounds;
 
+use super::tracker::RestoreTracker;
 use crate::cursor::RECORD_OVERHEAD_BYTES;
 use crate::error::{Error, Result};
 use crate::jobs::{Job, JobTarget, PieceJob, StoreWorkers, interleave_by};
@@ -35,9 +36,7 @@ use crate::range::{
     KeySelection, Keyspace, boundaries, keyspace_from_id, keyspace_to_id, split_keyspace_prefix,
 };
 use crate::repository::Repository;
-use crate::target::{
-    Checkpoint, Pair, REGION_BYTES, RestoreHooks, Target, batch_bytes, split_near,
-};
+use crate::target::{Checkpoint, Pair, REGION_BYTES, Target, batch_bytes};
 
 /// The number of regions that are split off and filled together. If all were split off at the start, the empty ones
 /// would be merged again.
@@ -205,23 +204,23 @@ impl<'a> PieceRestore<'a> {
         Ok(report)
     }
 
-    /// Writes the pieces after `checkpoint`, for each keyspace that has a target. Returns the number of pairs written,
-    /// including those that the checkpoint counts.
+    /// Writes the pieces after the tracker's checkpoint, for each keyspace that has a target. Returns the number of
+    /// pairs written, including those that the checkpoint counts.
     pub(crate) fn run<'run>(
         &'run self,
         targets: &'run Targets<'_>,
-        hooks: &'run dyn RestoreHooks,
-        mut checkpoint: Checkpoint,
+        tracker: &'run RestoreTracker<'_>,
         workers: &'run StoreWorkers,
         meter: &'run ProgressMeter<'_>,
     ) -> LocalBoxFuture<'run, Result<u64>> {
         Box::pin(async move {
+            let mut checkpoint = tracker.checkpoint();
             let steps = self.steps.get(checkpoint.done as usize..).unwrap_or_default();
             meter.begin_stage("writing keys", steps.len());
 
             for round in steps.chunk_by(|one, other| one.round() == other.round()) {
                 let starts = round.iter().filter(|step| step.starts_region);
-                split_near(hooks, starts.filter_map(|step| step.boundary(targets))).await;
+                tracker.split_near(starts.filter_map(|step| step.boundary(targets))).await;
 
                 // The results arrive in order, so a count of finished steps is enough to resume from.
                 let has_failed = Cell::new(false);
@@ -242,7 +241,7 @@ impl<'a> PieceRestore<'a> {
                         Checkpoint { done: checkpoint.done + 1, pairs: checkpoint.pairs + pairs };
                     meter.step();
                     if checkpoint.done <= self.first_corrupted {
-                        hooks.save_checkpoint(checkpoint);
+                        tracker.set_checkpoint(checkpoint);
                     }
                 }
             }

@@ -214,9 +214,7 @@ impl<'a> RestorePlan<'a> {
 
         let write = async {
             etcd.run(cluster, repository, report, meter).await?;
-            report.pairs += pieces
-                .run(&targets, &self.tracker, self.tracker.checkpoint(), workers, meter)
-                .await?;
+            report.pairs += pieces.run(&targets, &self.tracker, workers, meter).await?;
             if let Some(log) = &log {
                 report.changes = Some(log.run(&targets, &checked.contents, meter).await?);
             }

@@ -8,10 +8,11 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{LocalBoxFuture, join};
+use futures_util::future::join;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use skerry_client_core::ClientExt as _;
+use skerry_proto::codec::boundary_near;
 use skerry_scheduler::cluster::backups::BackupChange;
 use skerry_scheduler::state::backup::{RESTORE_HEARTBEAT_INTERVAL, RestoreRecord, STANDBY_RESTORE};
 
@@ -20,7 +21,7 @@ use crate::cluster::{Admin, sleep};
 use crate::encryption::sha256;
 use crate::error::{Error, Result};
 use crate::log::Replay;
-use crate::target::{Checkpoint, RestoreHooks};
+use crate::target::Checkpoint;
 use crate::text::format_ts;
 
 /// How often new progress is saved.
@@ -137,8 +138,20 @@ impl<'a> RestoreTracker<'a> {
     }
 
     /// Returns the checkpoint from which this run starts.
-    pub fn checkpoint(&self) -> Checkpoint {
+    pub(crate) fn checkpoint(&self) -> Checkpoint {
         self.resumed.unwrap_or_default().checkpoint
+    }
+
+    /// Records the progress, for [`RestoreTracker::track`] to save.
+    pub(crate) fn set_checkpoint(&self, checkpoint: Checkpoint) {
+        self.progress
+            .update(|progress| progress.map(|progress| RestoreProgress { checkpoint, ..progress }));
+    }
+
+    /// Splits regions near `keys`, and scatters them. A raw key is not a valid boundary for transactional clients.
+    pub(crate) async fn split_near(&self, keys: impl IntoIterator<Item = Bytes>) {
+        let boundaries = keys.into_iter().map(|key| boundary_near(&key).into());
+        self.cluster.split_and_scatter(boundaries.collect()).await;
     }
 
     /// Returns a name that is the same for every run of this command in this cluster.
@@ -219,9 +232,8 @@ impl<'a> RestoreTracker<'a> {
     /// Deletes the record after a successful run.
     pub async fn finish(&self) -> Result<()> {
         if self.progress.get().is_some() {
-            self.cluster
-                .change_backups(BackupChange::EndRestore { name: self.name.clone() })
-                .await?;
+            let name = self.name.clone();
+            self.cluster.change_backups(BackupChange::EndRestore { name }).await?;
         }
         Ok(())
     }
@@ -233,20 +245,8 @@ impl<'a> RestoreTracker<'a> {
     }
 
     async fn put(&self, record: RestoreRecord) -> Result<()> {
-        self.cluster
-            .change_backups(BackupChange::SaveRestore { name: self.name.clone(), record })
-            .await?;
+        let name = self.name.clone();
+        self.cluster.change_backups(BackupChange::SaveRestore { name, record }).await?;
         Ok(())
-    }
-}
-
-impl RestoreHooks for RestoreTracker<'_> {
-    fn split_and_scatter(&self, boundaries: Vec<Bytes>) -> LocalBoxFuture<'_, ()> {
-        self.cluster.split_and_scatter(boundaries)
-    }
-
-    fn save_checkpoint(&self, checkpoint: Checkpoint) {
-        self.progress
-            .update(|progress| progress.map(|progress| RestoreProgress { checkpoint, ..progress }));
     }
 }

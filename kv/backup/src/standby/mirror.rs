@@ -99,9 +99,7 @@ impl<'a> Mirror<'a> {
         reached.keyspaces.clone_from(keyspaces);
         reached.record_written_keyspaces(report.contents.into_keys());
         let targets = self.targets(&reached.keyspace_id_map(&self.metadata));
-        tracker
-            .track(pieces.run(&targets, &tracker, tracker.checkpoint(), &workers, meter))
-            .await?;
+        tracker.track(pieces.run(&targets, &tracker, &workers, meter)).await?;
 
         meter.begin_stage("writing etcd tenants", 0);
         for tenant in &manifest.etcd_tenants {

@@ -174,9 +174,8 @@ async fn copy(
 
     tracker.begin_import(destination).await?;
     let copy_pairs = with_progress(is_json, async |meter| {
-        let checkpoint = tracker.checkpoint();
         let meter = with_rate_limit(meter, cluster, selection);
-        let pairs = import::import(source, &target, tracker, checkpoint, &meter).await?;
+        let pairs = import::import(source, &target, tracker, &meter).await?;
         if tracker.was_destination_empty() {
             import::check_count(&target, kinds, pairs).await?;
         }
