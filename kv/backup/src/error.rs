@@ -144,11 +144,28 @@ impl Error {
         }
     }
 
+    /// Whether a file of the location is missing, corrupted, or of another history.
+    pub(crate) fn is_damage(&self) -> bool {
+        matches!(self, Error::Corrupted { .. } | Error::MixedHistories { .. })
+    }
+
+    pub(crate) fn corrupted(file: impl Into<String>, reason: impl ToString) -> Error {
+        Error::Corrupted { file: file.into(), reason: reason.to_string() }
+    }
+
     pub(crate) fn refused(reason: impl Into<String>) -> Error {
         Error::Refused(reason.into())
     }
 
     pub(crate) fn with_advice(self, advice: impl Into<String>) -> Error {
         Error::WithAdvice { cause: Box::new(self), advice: advice.into() }
+    }
+}
+
+/// Treats a corrupted file as missing.
+pub(crate) fn ignore_corrupted<T>(read: Result<Option<T>>) -> Result<Option<T>> {
+    match read {
+        Err(Error::Corrupted { .. }) => Ok(None),
+        other => other,
     }
 }

@@ -106,16 +106,13 @@ impl EtcdExporter<'_> {
 /// Reads the leases and keys of one part from its data file.
 pub async fn read_part(repository: &Repository, part: &EtcdPart) -> Result<Load> {
     let record = repository.read_records(&part.file).await?.pop();
-    record.and_then(|record| Load::decode(record.value).ok()).ok_or_else(|| Error::Corrupted {
-        file: part.file.name.clone(),
-        reason: "it does not contain etcd tenant data".to_string(),
-    })
+    let load = record.and_then(|record| Load::decode(record.value).ok());
+    load.ok_or_else(|| Error::corrupted(&part.file.name, "it does not contain etcd tenant data"))
 }
 
 /// Parses the list of parts in a segment of the log.
 pub fn parse_parts(json: &[u8]) -> Result<Vec<EtcdPart>> {
-    serde_json::from_slice(json)
-        .map_err(|error| Error::Corrupted { file: "a segment".into(), reason: error.to_string() })
+    serde_json::from_slice(json).map_err(|error| Error::corrupted("a segment", error))
 }
 
 /// Converts the scheduler's record of a tenant to a manifest entry that has no data yet.
@@ -127,9 +124,8 @@ pub(crate) fn to_manifest_tenant(
 
 /// Parses the settings of a tenant in a backup. JSON `null` stands for the defaults.
 pub(crate) fn parse_settings(json: &serde_json::Value) -> Result<EtcdSettings> {
-    let settings: Option<EtcdSettings> = serde_json::from_value(json.clone()).map_err(|error| {
-        Error::Corrupted { file: "the record of an etcd tenant".into(), reason: error.to_string() }
-    })?;
+    let settings: Option<EtcdSettings> = serde_json::from_value(json.clone())
+        .map_err(|error| Error::corrupted("the record of an etcd tenant", error))?;
     Ok(settings.unwrap_or_default())
 }
 

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skerry_scheduler::state::history::HistoryStamp;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, ignore_corrupted};
 use crate::manifest::Manifest;
 use crate::repository::Repository;
 
@@ -74,10 +74,7 @@ impl Repository {
     /// Like [`Repository::owner`], but treats a corrupted file as missing. That is safe, because every manifest and
     /// segment also records its own origin.
     pub(crate) async fn intact_owner(&self) -> Result<Option<Origin>> {
-        match self.owner().await {
-            Err(Error::Corrupted { .. }) => Ok(None),
-            other => other,
-        }
+        ignore_corrupted(self.owner().await)
     }
 
     /// Whether another cluster has claimed a location in which all backups are those of `cluster_id`, and has no log
@@ -141,7 +138,6 @@ impl Repository {
         let path = Path::from(name);
         let Some(content) = self.get(&path).await? else { return Ok(None) };
         let json = self.clone().with_key(None).unseal(&path, &content)?;
-        serde_json::from_slice(&json)
-            .map_err(|error| self.corruption_error(&path, &error.to_string()))
+        serde_json::from_slice(&json).map_err(|error| self.corruption_error(&path, error))
     }
 }

@@ -227,7 +227,7 @@ impl Inspector<'_> {
 /// Stores the first error that indicates damage in `damage`, and returns `None` for it. Other errors are passed on.
 fn record_damage<T>(result: Result<T>, damage: &mut Option<Error>) -> Result<Option<T>> {
     match result {
-        Err(error @ (Error::Corrupted { .. } | Error::MixedHistories { .. })) => {
+        Err(error) if error.is_damage() => {
             damage.get_or_insert(error);
             Ok(None)
         }

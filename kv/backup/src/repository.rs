@@ -26,7 +26,7 @@ use skerry_proto::backuppb::{Record, Records};
 use url::Url;
 
 use crate::encryption::{EncryptionKey, sha256};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, ignore_corrupted};
 use crate::manifest::{DataFile, MANIFEST_FORMAT, MANIFEST_FORMAT_MIN, Manifest};
 
 const MANIFEST_DIRECTORY: &str = "backups";
@@ -254,10 +254,7 @@ impl Repository {
 
     /// Like [`Repository::manifest`], but treats a corrupted manifest as missing.
     pub(crate) async fn intact_manifest(&self, number: u64) -> Result<Option<Manifest>> {
-        match self.manifest(number).await {
-            Err(Error::Corrupted { .. }) => Ok(None),
-            other => other,
-        }
+        ignore_corrupted(self.manifest(number).await)
     }
 
     /// Returns the newest manifest that is not corrupted, among the backups up to `number_max`.
@@ -335,9 +332,8 @@ impl Repository {
 
     /// Returns the saved progress of an interrupted backup. A corrupted save is ignored, which only loses its progress.
     pub(crate) async fn load_unfinished(&self) -> Result<Option<Manifest>> {
-        let read = async |increment| match self.read_manifest(&unfinished_path(increment)).await {
-            Err(Error::Corrupted { .. }) => Ok(None),
-            other => other,
+        let read = async |increment| {
+            ignore_corrupted(self.read_manifest(&unfinished_path(increment)).await)
         };
         let Some(mut draft) = read(0).await? else { return Ok(None) };
 
@@ -387,13 +383,11 @@ impl Repository {
         let content = self.read_verified(file).await?;
 
         let decode = move |repository: &Repository| {
-            let encoded = decompress(&repository.decrypt(&path, &content)?);
-            let encoded =
-                encoded.map_err(|error| repository.corruption_error(&path, &error.to_string()))?;
-            let records = Records::decode(Bytes::from(encoded));
-            Ok(records
-                .map_err(|error| repository.corruption_error(&path, &error.to_string()))?
-                .records)
+            let encoded = decompress(&repository.decrypt(&path, &content)?)
+                .map_err(|error| repository.corruption_error(&path, error))?;
+            let decoded = Records::decode(Bytes::from(encoded))
+                .map_err(|error| repository.corruption_error(&path, error))?;
+            Ok(decoded.records)
         };
         self.run_blocking(decode).await
     }
@@ -526,7 +520,7 @@ impl Repository {
         struct Header {
             format: u32,
         }
-        let corrupted = |error: serde_json::Error| self.corruption_error(path, &error.to_string());
+        let corrupted = |error: serde_json::Error| self.corruption_error(path, error);
         let Header { format } = serde_json::from_slice(json).map_err(corrupted)?;
         self.check_format(path, format, MANIFEST_FORMAT_MIN..=MANIFEST_FORMAT)?;
         serde_json::from_slice(json).map(Some).map_err(corrupted)
@@ -600,9 +594,7 @@ impl Repository {
 
     fn decrypt<'a>(&self, path: &Path, content: &'a [u8]) -> Result<Cow<'a, [u8]>> {
         let Some(key) = &self.key else { return Ok(content.into()) };
-        key.decrypt(content)
-            .map(Cow::Owned)
-            .map_err(|error| self.corruption_error(path, &error.to_string()))
+        key.decrypt(content).map(Cow::Owned).map_err(|error| self.corruption_error(path, error))
     }
 
     pub(crate) async fn list(&self, directory: &str) -> Result<Listing> {
@@ -675,8 +667,8 @@ impl Repository {
         Error::ObjectStore { action, source: Box::new(source) }
     }
 
-    pub(crate) fn corruption_error(&self, path: &Path, reason: &str) -> Error {
-        Error::Corrupted { file: format!("{}/{path}", self.location), reason: reason.to_string() }
+    pub(crate) fn corruption_error(&self, path: &Path, reason: impl ToString) -> Error {
+        Error::corrupted(format!("{}/{path}", self.location), reason)
     }
 }
 

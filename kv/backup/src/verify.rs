@@ -73,7 +73,7 @@ impl VerifyReport {
     /// Adds an error that indicates damage to the report, and returns `None` for it. Other errors are passed on.
     fn record_corruption<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
         match result {
-            Err(error @ (Error::Corrupted { .. } | Error::MixedHistories { .. })) => {
+            Err(error) if error.is_damage() => {
                 self.corrupted.push(error);
                 Ok(None)
             }

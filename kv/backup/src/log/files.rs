@@ -7,6 +7,7 @@
 //! listing covers more than one directory.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
@@ -125,8 +126,7 @@ impl Repository {
         let Some(content) = self.get(&path).await? else { return Ok(None) };
 
         let decode = move |repository: &Repository| {
-            let corrupted =
-                |reason: &dyn ToString| repository.corruption_error(&path, &reason.to_string());
+            let corrupted = |reason: &dyn Display| repository.corruption_error(&path, reason);
 
             let encoded = decompress(&repository.unseal(&path, &content)?)
                 .map_err(|error| corrupted(&error))?;
@@ -395,9 +395,7 @@ impl Repository {
             };
 
             match check.await {
-                Err(error @ (Error::Corrupted { .. } | Error::MixedHistories { .. })) => {
-                    corrupted.push(error)
-                }
+                Err(error) if error.is_damage() => corrupted.push(error),
                 result => result?,
             }
             meter.step();
@@ -408,11 +406,8 @@ impl Repository {
     /// Returns the numbers of the log's directories, in ascending order.
     async fn log_directories(&self) -> Result<Vec<u64>> {
         let path = Path::from(LOG_DIRECTORY);
-        let listing = self
-            .store
-            .list_with_delimiter(Some(&path))
-            .await
-            .map_err(|error| self.storage_error("list", &path, error))?;
+        let listing = self.store.list_with_delimiter(Some(&path)).await;
+        let listing = listing.map_err(|error| self.storage_error("list", &path, error))?;
 
         let mut directories: Vec<u64> = listing
             .common_prefixes

@@ -298,8 +298,9 @@ fn check_time(ts: u64, source_ts: u64, records: [&ClusterMetadata; 2]) -> Result
 
 /// If `result` reports a damaged log, adds advice on what can still be restored.
 pub(super) async fn with_log_advice<T>(repository: &Repository, result: Result<T>) -> Result<T> {
-    let Err(error @ (Error::Corrupted { .. } | Error::MixedHistories { .. })) = result else {
-        return result;
+    let error = match result {
+        Err(error) if error.is_damage() => error,
+        other => return other,
     };
 
     let mut advice =

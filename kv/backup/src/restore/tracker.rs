@@ -123,10 +123,8 @@ impl<'a> RestoreTracker<'a> {
             Err(Error::Denied(_)) => None,
             state => state?.restores.remove(&name),
         };
-        let resumed = serde_json::from_value(json!(record)).map_err(|error| Error::Corrupted {
-            file: "the scheduler's record of the restore".to_string(),
-            reason: error.to_string(),
-        })?;
+        let resumed = serde_json::from_value(json!(record))
+            .map_err(|error| Error::corrupted("the scheduler's record of the restore", error))?;
 
         Ok(RestoreTracker {
             cluster,

@@ -247,5 +247,5 @@ impl JournalReader {
 }
 
 pub(super) fn corruption_error(reason: impl ToString) -> Error {
-    Error::Corrupted { file: "the journal of the standby".to_string(), reason: reason.to_string() }
+    Error::corrupted("the journal of the standby", reason)
 }

@@ -118,10 +118,8 @@ impl StandbyProgress {
             });
         }
 
-        StandbyProgress::deserialize(&standby.progress).map_err(|error| Error::Corrupted {
-            file: "the scheduler's record of the standby".to_string(),
-            reason: error.to_string(),
-        })
+        StandbyProgress::deserialize(&standby.progress)
+            .map_err(|error| Error::corrupted("the scheduler's record of the standby", error))
     }
 
     /// Whether the data is a state of the other cluster, or can be made one without the location.

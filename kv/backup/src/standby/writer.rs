@@ -250,10 +250,8 @@ impl StandbyWriter {
         self.progress.pending = None;
         self.progress.marker = None;
         self.save(Stage::Erasing).await?;
-        Err(Error::Corrupted {
-            file: "the data of this standby".to_string(),
-            reason: "its cluster was rolled back or recovered, so all must be copied from the location again".into(),
-        })
+        let reason = "its cluster was rolled back or recovered, so all must be copied from the location again";
+        Err(Error::corrupted("the data of this standby", reason))
     }
 
     /// Replaces all data by that of `start`, once the standby has a verified copy of it.
