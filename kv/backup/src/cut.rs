@@ -127,7 +127,9 @@ impl Cut {
             };
 
             // Raw writes wait from `Hold` to `Pin`. The timestamp is taken in between, so it matches the views.
-            broadcast(client, &participants, &hold).await.result?;
+            if let Some(error) = broadcast(client, &participants, &hold).await.error {
+                return Err(error);
+            }
             let ts = client.timestamp().await?.get();
             let responses = broadcast_step(client, &participants, id, Step::Pin).await;
 
@@ -199,9 +201,9 @@ async fn confirm_all(client: &Client, id: u64, mut responses: StepResponses) -> 
     let mut stalls = 0;
     let mut confirmed_max = responses.regions.len();
     while let Some(uncovered_key) = find_uncovered_key(&responses.regions) {
-        if stalls == STALLS_MAX || responses.result.is_err() {
+        if stalls == STALLS_MAX || responses.error.is_some() {
             let region = client.look_up_region(uncovered_key).await?.id;
-            let cause = responses.result.err().map_or(String::new(), |error| format!(" ({error})"));
+            let cause = responses.error.map_or(String::new(), |error| format!(" ({error})"));
             return Err(Error::Busy(
                 format!("region {region} has no leader, or its leader has changed{cause}").into(),
             ));
@@ -221,6 +223,7 @@ async fn confirm_all(client: &Client, id: u64, mut responses: StepResponses) -> 
 }
 
 /// The responses of all stores to one step.
+#[derive(Default)]
 struct StepResponses {
     /// The regions that the stores contribute, in key order. No region lies within another.
     regions: Regions,
@@ -231,7 +234,7 @@ struct StepResponses {
     /// How long the slowest successful response took.
     latency: Duration,
     /// The first failure.
-    result: Result<()>,
+    error: Option<Error>,
 }
 
 /// Sends a step to all `stores` at once.
@@ -258,13 +261,7 @@ async fn broadcast(
     };
     let responses = join_all(stores.iter().copied().map(send)).await;
 
-    let mut merged = StepResponses {
-        regions: Vec::new(),
-        stores: BTreeSet::new(),
-        held_for: Duration::ZERO,
-        latency: Duration::ZERO,
-        result: Ok(()),
-    };
+    let mut merged = StepResponses::default();
     for (store, (response, latency)) in stores.iter().zip(responses) {
         match response {
             Ok(response) => {
@@ -274,10 +271,10 @@ async fn broadcast(
                     merged.held_for.max(Duration::from_micros(response.held_micros()));
                 merged.regions.extend(response.regions.into_iter().map(|region| (region, *store)));
             }
-            Err(error) if merged.result.is_ok() => {
-                merged.result = Err(Error::Busy(format!("store {}: {error}", store.get()).into()));
+            Err(error) => {
+                let reason = format!("store {}: {error}", store.get());
+                merged.error.get_or_insert(Error::Busy(reason.into()));
             }
-            Err(_) => {}
         }
     }
 

@@ -36,8 +36,12 @@ const REVISION_EPOCH_MS: u64 = 1_767_225_600_000;
 /// The lowest first revision. It applies if the clock is far behind.
 const REVISION_MIN: i64 = 1_000_000_000;
 
-/// A tenant, with its revision if its leader has reported one. The revision is 0 while the tenant is being loaded.
-pub(crate) type ReportedTenant = (EtcdTenant, Option<i64>);
+/// A tenant as the scheduler lists it.
+pub(crate) struct ReportedTenant {
+    pub(crate) tenant: EtcdTenant,
+    /// `None` unless its leader has reported a revision, and 0 while the tenant is being loaded.
+    pub(crate) revision: Option<i64>,
+}
 
 /// Writes the data files of etcd tenants. `ts` is the timestamp in the names of the new files.
 pub(crate) struct EtcdExporter<'a> {
@@ -144,7 +148,8 @@ pub(crate) async fn reported_revisions(cluster: &dyn Cluster) -> Result<Vec<Repo
         let is_loading = tenant.state == EtcdTenantState::Loading;
         let revision = tenant.revision.map(|revision| if is_loading { 0 } else { revision });
         let auth_stamp = tenant.auth_stamp.filter(|_| !is_loading).unwrap_or(0);
-        tenants.push((EtcdTenant { auth_stamp, ..to_manifest_tenant(tenant) }, revision));
+        let tenant = EtcdTenant { auth_stamp, ..to_manifest_tenant(tenant) };
+        tenants.push(ReportedTenant { tenant, revision });
     }
     Ok(tenants)
 }

@@ -39,6 +39,13 @@ const CORRUPTED_MAX: usize = 100;
 /// A decoded segment file.
 pub(crate) type Segment = (SegmentHeader, Vec<SegmentEntry>);
 
+/// The two intact segments between which [`Repository::search_log`] has ended.
+#[derive(Default)]
+pub struct SearchResult {
+    pub last_early: Option<SegmentHeader>,
+    pub first_late: Option<SegmentHeader>,
+}
+
 /// Returns how much log is kept from before the oldest backup, for a standby: one hour, as a difference of timestamps.
 pub(super) fn retention_margin() -> u64 {
     Ts::compose(3_600_000, 0).get()
@@ -225,24 +232,21 @@ impl Repository {
     /// Returns the header of the newest segment that is not corrupted.
     pub(crate) async fn last_intact_header(&self) -> Result<Option<SegmentHeader>> {
         match self.segment_header(self.last_segment().await?).await {
-            Err(Error::Corrupted { .. }) => {
-                let [last_intact, _] = self.search_log(|_| false).await?;
-                Ok(last_intact)
-            }
+            Err(Error::Corrupted { .. }) => Ok(self.search_log(|_| false).await?.last_early),
             header => header.map(Some),
         }
     }
 
-    /// Returns the first and last timestamp of each period that the log restores, as far as listings show. `backups`
-    /// are the timestamps of the backups that can be restored, in order.
-    pub async fn log_periods(&self, backups: &[u64]) -> Result<Vec<[u64; 2]>> {
-        let mut periods: Vec<[u64; 2]> = Vec::new();
+    /// Returns the periods that the log restores, as far as listings show. `backups` are the timestamps of the backups
+    /// that can be restored, in order.
+    pub async fn log_periods(&self, backups: &[u64]) -> Result<Vec<RangeInclusive<u64>>> {
+        let mut periods: Vec<RangeInclusive<u64>> = Vec::new();
         for &backup_ts in backups {
-            if periods.last().is_some_and(|[_, end]| backup_ts <= *end) {
+            if periods.last().is_some_and(|period| backup_ts <= *period.end()) {
                 continue;
             }
             match self.end_of_log_after(backup_ts).await {
-                Ok(Some(end)) if end >= backup_ts => periods.push([backup_ts, end]),
+                Ok(Some(end)) if end >= backup_ts => periods.push(backup_ts..=end),
                 Ok(_) | Err(Error::Corrupted { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -272,11 +276,10 @@ impl Repository {
     pub async fn search_log(
         &self,
         is_late: impl Fn(&SegmentHeader) -> bool,
-    ) -> Result<[Option<SegmentHeader>; 2]> {
+    ) -> Result<SearchResult> {
         let mut low = 1;
         let mut high = self.last_segment().await?;
-        let mut last_early = None;
-        let mut first_late = None;
+        let mut found = SearchResult::default();
 
         while low <= high {
             let middle = low.midpoint(high);
@@ -284,15 +287,15 @@ impl Repository {
                 None => high = middle - 1,
                 Some(header) if is_late(&header) => {
                     high = middle - 1;
-                    first_late = Some(header);
+                    found.first_late = Some(header);
                 }
                 Some(header) => {
                     low = header.number + 1;
-                    last_early = Some(header);
+                    found.last_early = Some(header);
                 }
             }
         }
-        Ok([last_early, first_late])
+        Ok(found)
     }
 
     /// Returns the header of the first segment in `number..=last` that is neither missing nor corrupted.
@@ -330,7 +333,7 @@ impl Repository {
     pub(crate) async fn expire_log(&self, ts: u64) -> Result<usize> {
         let is_needed =
             |header: &SegmentHeader| header.closed_ts.saturating_add(retention_margin()) > ts;
-        let [Some(oldest_kept), _] = self.search_log(is_needed).await? else { return Ok(0) };
+        let Some(oldest_kept) = self.search_log(is_needed).await?.last_early else { return Ok(0) };
 
         let mut directories = self.log_directories().await?;
         directories.retain(|directory| *directory <= oldest_kept.number / SEGMENTS_PER_DIRECTORY);
@@ -358,13 +361,14 @@ impl Repository {
         corrupted: &mut Vec<Error>,
         meter: &ProgressMeter<'_>,
     ) -> Result<usize> {
-        let first = match self.search_log(|header| header.closed_ts > ts).await? {
-            [Some(before), _] => before.number + 1,
+        let found = self.search_log(|header| header.closed_ts > ts).await?;
+        let first = match (found.last_early, found.first_late) {
+            (Some(before), _) => before.number + 1,
             // The run covers `ts`, but the segment that was open at that time is damaged and must be reported.
-            [None, Some(header)] if (header.since..header.opened_ts).contains(&ts) => {
+            (None, Some(header)) if (header.since..header.opened_ts).contains(&ts) => {
                 header.number - 1
             }
-            [None, _] => self.next_listed_segment(0).await?.unwrap_or(1),
+            (None, _) => self.next_listed_segment(0).await?.unwrap_or(1),
         };
         let last = self.last_segment().await?;
         let mut closed_ts = None;

@@ -43,10 +43,11 @@ mod tenants;
 mod tests;
 mod tokens;
 
+pub use self::files::SearchResult;
 pub use self::recorder::{FlushPolicy, LOG_BARRIER, record};
 pub use self::replay::{LogPosition, REPLAY_MEMORY_BYTES, Replay, ReplayOutput, ReplayWrite};
 pub use self::segment::{
     DeletedRange, SegmentHeader, TenantChange, TenantEntry, TenantProgress, TokenDeltas,
 };
 pub(crate) use self::segment::{SegmentEntry, referenced_files};
-pub use self::tenants::TenantFilter;
+pub use self::tenants::{TenantFilter, TenantRevision};

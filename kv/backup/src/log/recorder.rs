@@ -172,7 +172,7 @@ impl<'a> Recorder<'a> {
 
         // Listed before the run's timestamp is taken, so that every backup of the run has at least these revisions.
         let mut tenants = BTreeMap::new();
-        for (tenant, revision) in reported_revisions(cluster).await? {
+        for ReportedTenant { tenant, revision } in reported_revisions(cluster).await? {
             let progress = TenantProgress {
                 name: tenant.name,
                 settings: tenant.settings,

@@ -110,7 +110,12 @@ impl LogPosition {
         if last == self.last {
             return Ok(None);
         }
-        Ok(Some(Replay { from: self, ts, last, raw_last: last, etcd_last: last }))
+        Ok(Some(self.replay_to(last, ts)))
+    }
+
+    /// Returns the replay of all kinds of changes up to the end of segment `last`, whose checkpoint is `ts`.
+    pub(crate) fn replay_to(self, last: u64, ts: u64) -> Replay {
+        Replay { from: self, ts, last, raw_last: last, etcd_last: last }
     }
 
     /// Fails if the log only seems to end at this position because segments are lost. This costs two listings.
@@ -156,7 +161,7 @@ impl Replay {
 
         // Begin with the first segment that may have a change which the backup lacks.
         let is_in_run = |header: &SegmentHeader| header.since <= backup_ts;
-        let [_, first] = repository.search_log(|header| header.newest_ts > backup_ts).await?;
+        let first = repository.search_log(|header| header.newest_ts > backup_ts).await?.first_late;
         let Some(first) = first.filter(is_in_run) else { return Ok(None) };
         if first.opened_ts > backup_ts {
             return Err(repository.missing_segment_error(first.number - 1));
@@ -167,13 +172,10 @@ impl Replay {
         let is_later = |header: &SegmentHeader| {
             !is_in_run(header) || at.is_some_and(|at| header.closed_ts > at)
         };
-        let [last_closed, _] = repository.search_log(is_later).await?;
+        let last_closed = repository.search_log(is_later).await?.last_early;
         let last = match at {
             None => last_closed.clone(),
-            Some(at) => {
-                let [_, first_complete] = repository.search_log(|header| header.ts >= at).await?;
-                first_complete
-            }
+            Some(at) => repository.search_log(|header| header.ts >= at).await?.first_late,
         };
         let Some(last) = last.filter(is_in_run) else { return Ok(None) };
 

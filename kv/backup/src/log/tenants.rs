@@ -27,6 +27,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use serde::{Deserialize, Serialize, Serializer};
 use skerry_proto::etcdpb::ChangesRequest;
 
 use super::files::retention_margin;
@@ -76,7 +77,7 @@ impl TenantBacklog {
         ts: u64,
         listing: Vec<ReportedTenant>,
     ) -> Vec<TenantEntry> {
-        let ids: BTreeSet<_> = listing.iter().map(|(tenant, _)| tenant.id).collect();
+        let ids: BTreeSet<_> = listing.iter().map(|reported| reported.tenant.id).collect();
         let deleted = header.tenants.extract_if(.., |id, _| !ids.contains(id));
         let mut entries: Vec<_> = deleted
             .map(|(id, TenantProgress { name, .. })| TenantEntry {
@@ -88,7 +89,8 @@ impl TenantBacklog {
             .collect();
         self.lagging.retain(|id, _| ids.contains(id));
 
-        for (EtcdTenant { id, name, settings, auth_stamp, .. }, reported_revision) in listing {
+        for ReportedTenant { tenant, revision: reported_revision } in listing {
+            let EtcdTenant { id, name, settings, auth_stamp, .. } = tenant;
             let tenant = header.tenants.entry(id).or_insert_with(|| {
                 // New tenants are announced in the order of their ids, so that a standby can assign the same ids.
                 entries.push(TenantEntry { id, name: name.clone(), ..TenantEntry::default() });
@@ -213,11 +215,34 @@ pub(super) async fn read_changes(
     })
 }
 
+/// The id of a tenant, and a revision that its copy has reached.
+#[derive(Clone, Copy, Deserialize)]
+pub struct TenantRevision {
+    pub id: u32,
+    pub revision: i64,
+}
+
+impl TenantRevision {
+    /// Returns the revisions of a backup's tenants, by name.
+    pub(crate) fn by_name(tenants: &[EtcdTenant]) -> BTreeMap<String, TenantRevision> {
+        let reached =
+            |&EtcdTenant { id, revision, .. }: &EtcdTenant| TenantRevision { id, revision };
+        tenants.iter().map(|tenant| (tenant.name.clone(), reached(tenant))).collect()
+    }
+}
+
+/// A standby's record has it as an array, which the derived `Deserialize` also accepts.
+impl Serialize for TenantRevision {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.id, self.revision).serialize(serializer)
+    }
+}
+
 /// Selects the log entries that continue the tenants of a backup. The backup read each tenant at a different moment.
 #[derive(Clone, Default)]
 pub struct TenantFilter {
-    /// The id of each tenant and the revision that it has reached, by name.
-    pub tenants: BTreeMap<String, (u32, i64)>,
+    /// How far each tenant has come, by name.
+    pub tenants: BTreeMap<String, TenantRevision>,
     /// Changes after this revision are dropped.
     revision_max: Option<i64>,
     /// Changes of users and roles may be missing from this revision on. An entry has only their last state, so if that
@@ -227,10 +252,7 @@ pub struct TenantFilter {
 
 impl TenantFilter {
     pub fn new(tenants: &[EtcdTenant], revision_max: Option<i64>) -> TenantFilter {
-        let tenants = tenants
-            .iter()
-            .map(|tenant| (tenant.name.clone(), (tenant.id, tenant.revision)))
-            .collect();
+        let tenants = TenantRevision::by_name(tenants);
         TenantFilter { tenants, revision_max, auth_incomplete_from: None }
     }
 
@@ -238,12 +260,13 @@ impl TenantFilter {
     pub fn admit(&mut self, mut entry: TenantEntry) -> Option<TenantEntry> {
         // A higher id is a later tenant of the same name. The log lacks the deletion of the earlier tenant if it has
         // never listed it.
-        if self.tenants.get(&entry.name).is_some_and(|(id, _)| *id < entry.id) {
+        if self.tenants.get(&entry.name).is_some_and(|tenant| tenant.id < entry.id) {
             self.tenants.remove(&entry.name);
         }
 
-        let (id, current_revision) =
-            self.tenants.get(&entry.name).copied().unwrap_or((entry.id, 0));
+        let current = self.tenants.get(&entry.name);
+        let id = current.map_or(entry.id, |tenant| tenant.id);
+        let current_revision = current.map_or(0, |tenant| tenant.revision);
         let revision_max = self.revision_max.unwrap_or(i64::MAX);
         let revision = match &mut entry.change {
             // The backup has a later tenant of this name.
@@ -271,7 +294,7 @@ impl TenantFilter {
             _ => return None,
         };
 
-        self.tenants.insert(entry.name.clone(), (id, revision));
+        self.tenants.insert(entry.name.clone(), TenantRevision { id, revision });
         Some(entry)
     }
 }

@@ -13,6 +13,7 @@ use super::files::{retention_margin, segment_path};
 use super::segment::SegmentEntry;
 use super::tenants::TenantBacklog;
 use super::*;
+use crate::etcd::ReportedTenant;
 use crate::manifest::EtcdTenant;
 use crate::{ProgressMeter, Repository, Result};
 
@@ -213,9 +214,9 @@ fn a_segment_is_taken_back_only_from_an_empty_location() {
 #[test]
 fn a_lost_segment_ends_the_period_that_the_log_restores() {
     let repository = example();
-    assert_eq!(block_on(repository.log_periods(&[12, 42])).unwrap(), [[12, 48]]);
+    assert_eq!(block_on(repository.log_periods(&[12, 42])).unwrap(), [12..=48]);
     block_on(repository.delete(&segment_path(3))).unwrap();
-    assert_eq!(block_on(repository.log_periods(&[12, 42])).unwrap(), [[12, 28], [42, 48]]);
+    assert_eq!(block_on(repository.log_periods(&[12, 42])).unwrap(), [12..=28, 42..=48]);
 }
 
 #[test]
@@ -245,7 +246,10 @@ fn only_tenants_that_report_a_change_are_read() {
         (0..40).map(|id| (id, TenantProgress { revision: 5, ..TenantProgress::default() })),
     );
     let mut list = |ts, reported| {
-        let all = (0..40).map(|id| (EtcdTenant { id, ..EtcdTenant::default() }, reported));
+        let all = (0..40).map(|id| ReportedTenant {
+            tenant: EtcdTenant { id, ..EtcdTenant::default() },
+            revision: reported,
+        });
         backlog.on_list(&mut header, ts, all.collect());
         (std::iter::from_fn(|| backlog.next_request(&header)).count(), backlog.checkpoint())
     };

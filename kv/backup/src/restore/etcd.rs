@@ -26,6 +26,7 @@ use crate::etcd::{
 };
 use crate::log::{
     REPLAY_MEMORY_BYTES, Replay, ReplayWrite, SegmentHeader, TenantChange, TenantFilter,
+    TenantRevision,
 };
 use crate::manifest::{EtcdTenant, Manifest};
 use crate::meter::ProgressMeter;
@@ -167,11 +168,11 @@ impl EtcdRestore {
 
         // The log has no deletion for a tenant that lived only between two of its listings.
         let backup_end_ts = backup.origin().ts;
-        filter.tenants.retain(|_, (id, _)| !header.is_tenant_deleted(*id, backup_end_ts));
+        filter.tenants.retain(|_, tenant| !header.is_tenant_deleted(tenant.id, backup_end_ts));
 
         let mut in_backup: BTreeMap<u32, EtcdTenant> =
             self.tenants.drain(..).map(|tenant| (tenant.id, tenant)).collect();
-        for (name, (id, revision)) in filter.tenants {
+        for (name, TenantRevision { id, revision }) in filter.tenants {
             let backed_up = in_backup.remove(&id).unwrap_or_default();
             let settings =
                 in_log.get(&id).map_or(backed_up.settings, |tenant| tenant.settings.clone());

@@ -22,7 +22,7 @@ use crate::cluster::{Admin, CallFuture, wall_clock};
 use crate::error::{Error, Result};
 use crate::jobs::StoreWorkers;
 use crate::log::DeletedRange;
-use crate::manifest::{ClusterMetadata, Gap, KeyspaceSettings, Manifest, is_raw};
+use crate::manifest::{BackupPoint, ClusterMetadata, Gap, KeyspaceSettings, Manifest, is_raw};
 use crate::meter::ProgressMeter;
 use crate::moment::Moment;
 use crate::pin::Pin;
@@ -255,7 +255,7 @@ impl<'a> RestorePlan<'a> {
     async fn begin(&self, is_successor: bool) -> Result<()> {
         let RestoreSource { ref manifest, backup_ts, replay } = *self.source;
         let progress = RestoreProgress {
-            moment: Some((manifest.number, backup_ts)),
+            moment: Some(BackupPoint { number: manifest.number, ts: backup_ts }),
             backup_ts: Some(manifest.ts),
             replay,
             was_empty: !self.request.destination.overwrite,

@@ -13,7 +13,7 @@ use super::tracker::RestoreProgress;
 use crate::error::{Error, Result};
 use crate::inspect::inspect;
 use crate::log::{Replay, SegmentHeader, referenced_files};
-use crate::manifest::{ClusterMetadata, Manifest};
+use crate::manifest::{BackupPoint, ClusterMetadata, Manifest};
 use crate::moment::first_backup_since;
 use crate::repository::Repository;
 use crate::text::{format_ts, ts_before};
@@ -82,7 +82,7 @@ async fn select_resumed_source(
     request: &RestoreRequest,
     saved: RestoreProgress,
 ) -> Result<RestoreSource> {
-    let Some((number, backup_ts)) = saved.moment else {
+    let Some(BackupPoint { number, ts: backup_ts }) = saved.moment else {
         return select_new_source(repository, request).await;
     };
 
@@ -208,8 +208,8 @@ async fn find_in_log(
     if let Some(number) = earlier_number
         && let Some(earlier) = repository.newest_intact_manifest(number).await?
         && let Ok(Some(replay)) = Replay::from_backup(repository, &earlier, at).await
-        && let [[_, end]] = repository.log_periods(&[earlier.ts]).await?[..]
-        && end >= replay.ts.max(backup.ts)
+        && let Some(period) = repository.log_periods(&[earlier.ts]).await?.pop()
+        && *period.end() >= replay.ts.max(backup.ts)
         && is_intact(repository, &earlier, replay).await?
     {
         return Ok(Some((earlier, replay)));
@@ -252,7 +252,7 @@ async fn find_revision(
 ) -> Result<(Manifest, Replay)> {
     let missing =
         || Error::Refused(format!("the log has no revision {revision} of an etcd tenant {name}"));
-    let [end, _] = repository.search_log(|header| header.closed_ts > at).await?;
+    let end = repository.search_log(|header| header.closed_ts > at).await?.last_early;
     let end = end.ok_or_else(missing)?;
     let (id, _) = end.tenants.iter().find(|(_, tenant)| tenant.name == name).ok_or_else(missing)?;
 
@@ -261,8 +261,7 @@ async fn find_revision(
         header.number >= end.number
             || header.tenants.get(id).is_some_and(|tenant| tenant.revision > revision)
     };
-    let [_, header] = repository.search_log(is_past_revision).await?;
-    let header = header.ok_or_else(missing)?;
+    let header = repository.search_log(is_past_revision).await?.first_late.ok_or_else(missing)?;
 
     // Search backwards for the newest backup that has not yet passed the revision.
     let later = first_backup_since(repository, header.closed_ts).await?;

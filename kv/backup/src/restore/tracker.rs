@@ -21,6 +21,7 @@ use crate::cluster::{Admin, sleep};
 use crate::encryption::sha256;
 use crate::error::{Error, Result};
 use crate::log::Replay;
+use crate::manifest::BackupPoint;
 use crate::target::Checkpoint;
 use crate::text::format_ts;
 
@@ -32,8 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The state from which an interrupted run resumes. It is stored as additional fields of a [`RestoreRecord`].
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct RestoreProgress {
-    /// The number of the backup, and the timestamp at which it is read. `None` for an import.
-    pub(super) moment: Option<(u64, u64)>,
+    /// The backup that is read. `None` for an import.
+    pub(super) moment: Option<BackupPoint>,
     /// The part of the log that follows the backup.
     pub(super) replay: Option<Replay>,
     pub(super) checkpoint: Checkpoint,
@@ -84,7 +85,7 @@ impl<'a> RestoreTracker<'a> {
             }
             Some(saved) if !destination.resume => {
                 let operation = match saved.moment {
-                    Some((number, ts)) => {
+                    Some(BackupPoint { number, ts }) => {
                         format!("restore of backup {number}, as of {},", format_ts(ts))
                     }
                     None => "import".to_string(),

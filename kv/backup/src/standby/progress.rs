@@ -12,8 +12,8 @@ use skerry_scheduler::state::backup::{LogStatus, OnlineSettings, StandbyRecord};
 use super::journal::Journal;
 use crate::error::{Error, Result};
 use crate::history::Origin;
-use crate::log::{LogPosition, SegmentHeader};
-use crate::manifest::{ClusterMetadata, Manifest};
+use crate::log::{LogPosition, SegmentHeader, TenantRevision};
+use crate::manifest::{BackupPoint, ClusterMetadata, Manifest};
 use crate::range::Keyspace;
 use crate::text::join_truncated;
 
@@ -76,8 +76,8 @@ pub(super) struct PendingStep {
 /// Describes the state of the other cluster that the standby has copied.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct AppliedState {
-    /// The number and the timestamp of the backup that the standby began with.
-    pub(super) backup: (u64, u64),
+    /// The backup that the standby began with.
+    pub(super) backup: BackupPoint,
     /// The timestamp by which the initial backup had read its last tenant, or 0 if the record lacks it.
     #[serde(default)]
     pub(super) backup_end_ts: u64,
@@ -90,9 +90,9 @@ pub(super) struct AppliedState {
     pub(super) revision: i64,
     /// The tenants of which the log has only the names. They must not be opened empty.
     pub(super) unread: Vec<String>,
-    /// The ids and revisions of the tenants that are newer in the backup than in the log so far, by name.
+    /// The tenants that are newer in the backup than in the log so far, by name.
     #[serde(default)]
-    pub(super) tenants_ahead: BTreeMap<String, (u32, i64)>,
+    pub(super) tenants_ahead: BTreeMap<String, TenantRevision>,
     /// The ids of the keyspaces in the other cluster, by name.
     #[serde(default)]
     pub(super) keyspaces: BTreeMap<String, u32>,
@@ -133,14 +133,11 @@ impl AppliedState {
     pub(super) fn from_backup(manifest: &Manifest, position: LogPosition) -> AppliedState {
         let tenants = &manifest.etcd_tenants;
         let mut state = AppliedState {
-            backup: (manifest.number, manifest.ts),
+            backup: BackupPoint { number: manifest.number, ts: manifest.ts },
             backup_end_ts: manifest.origin().ts,
             position,
             revision: tenants.iter().map(|tenant| tenant.revision).fold(1, i64::max),
-            tenants_ahead: tenants
-                .iter()
-                .map(|tenant| (tenant.name.clone(), (tenant.id, tenant.revision)))
-                .collect(),
+            tenants_ahead: TenantRevision::by_name(tenants),
             ..AppliedState::default()
         };
         state.update_metadata(manifest.origin(), &manifest.cluster);
@@ -154,8 +151,8 @@ impl AppliedState {
         self.update_metadata(header.origin(), &header.cluster);
 
         // A tenant of the backup that the log has not listed yet is still ahead of the log.
-        self.tenants_ahead.retain(|_, (id, revision)| {
-            header.tenants.get(id).is_none_or(|tenant| tenant.revision < *revision)
+        self.tenants_ahead.retain(|_, ahead| {
+            header.tenants.get(&ahead.id).is_none_or(|tenant| tenant.revision < ahead.revision)
         });
         self.revision =
             header.tenants.values().map(|tenant| tenant.revision).fold(self.revision, i64::max);
@@ -219,5 +216,33 @@ impl AppliedState {
         // A keyspace that is no longer listed stays: a scheduler from an old copy forgets some for a while.
         self.keyspaces.retain(|_, id| !metadata.keyspaces.values().any(|listed| listed == id));
         self.keyspaces.extend(metadata.keyspaces.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::manifest::EtcdTenant;
+
+    #[test]
+    fn the_backup_and_the_revisions_of_tenants_are_stored_as_arrays() {
+        let tenant =
+            EtcdTenant { id: 3, name: "shop".into(), revision: 9, ..EtcdTenant::default() };
+        let manifest =
+            Manifest { number: 7, ts: 80, etcd_tenants: vec![tenant], ..Manifest::default() };
+        let stored = json!(StandbyProgress {
+            stage: Stage::Restoring,
+            key_file: None,
+            reached: AppliedState::from_backup(&manifest, LogPosition::default()),
+            pending: None,
+            marker: None,
+            has_closed_location: false,
+        });
+
+        assert_eq!(stored["backup"], json!([7, 80]));
+        assert_eq!(stored["tenants_ahead"], json!({ "shop": [3, 9] }));
+        assert_eq!(json!(StandbyProgress::deserialize(&stored).unwrap()), stored);
     }
 }

@@ -111,17 +111,9 @@ pub(super) async fn next_segments(
 
     // The first raw changes may be older than the backup, and undo some of its writes. The step must therefore extend
     // until the raw checkpoint has passed the backup.
-    let (_, backup_ts) = reached.backup;
-    while header.raw_ts < backup_ts {
+    while header.raw_ts < reached.backup.ts {
         header = repository.segment_header(header.number + 1).await?;
-        let last = header.number;
-        replay = Replay {
-            ts: replay.ts.max(header.ts),
-            last,
-            raw_last: last,
-            etcd_last: last,
-            ..replay
-        };
+        replay = replay.from.replay_to(header.number, replay.ts.max(header.ts));
     }
 
     if let Some(origin) = &reached.origin {
@@ -324,11 +316,11 @@ impl<'a> StepReader<'a> {
     async fn add_tenant_change(&mut self, mut entry: TenantEntry) -> Result<()> {
         // The backup may have another tenant of this name. The one with the higher id was created later.
         match self.applied.tenants_ahead.get(&entry.name) {
-            Some((id, _)) if entry.id < *id => {
+            Some(ahead) if entry.id < ahead.id => {
                 planted_bug!(TenantIdIgnored, self.add_tenant(&entry, entry.change.clone()).await?);
                 return Ok(());
             }
-            Some((id, _)) if entry.id > *id => self.delete_tenant_of_backup(&entry.name).await?,
+            Some(ahead) if entry.id > ahead.id => self.delete_tenant_of_backup(&entry.name).await?,
             _ => {}
         }
 
@@ -344,8 +336,8 @@ impl<'a> StepReader<'a> {
             }
             Some(TenantChange::Revisions(mut load)) => {
                 // An older change would mix two revisions, until the log has caught up with the backup.
-                let (_, backup_revision) =
-                    self.applied.tenants_ahead.get(&entry.name).copied().unwrap_or_default();
+                let ahead = self.applied.tenants_ahead.get(&entry.name);
+                let backup_revision = ahead.map_or(0, |ahead| ahead.revision);
                 load.changes.retain(|change| change.mod_revision > backup_revision);
                 let has_changes = !load.changes.is_empty() || load.auth.is_some();
                 let change = has_changes.then_some(TenantChange::Revisions(load));
@@ -359,8 +351,8 @@ impl<'a> StepReader<'a> {
     ///
     /// The log has no deletion for a tenant that lived only between two of its listings, but a backup may have read it.
     async fn delete_unlisted_tenants(&mut self, header: &SegmentHeader) -> Result<()> {
-        for (name, (id, _)) in self.applied.tenants_ahead.clone() {
-            if header.is_tenant_deleted(id, self.applied.backup_end_ts) {
+        for (name, ahead) in self.applied.tenants_ahead.clone() {
+            if header.is_tenant_deleted(ahead.id, self.applied.backup_end_ts) {
                 self.delete_tenant_of_backup(&name).await?;
             }
         }

@@ -24,6 +24,7 @@ use super::step::{StartPoint, StepReader, next_segments};
 use crate::cluster::{Admin, sleep};
 use crate::error::{Error, Result};
 use crate::etcd::live_tenants;
+use crate::manifest::BackupPoint;
 use crate::meter::ProgressMeter;
 use crate::pin::{Pin, RENEW_INTERVAL};
 use crate::planted::planted_bug;
@@ -394,7 +395,7 @@ impl StandbyWriter {
             self.save(Stage::Restoring).await?;
         }
 
-        let (number, ts) = self.progress.reached.backup;
+        let BackupPoint { number, ts } = self.progress.reached.backup;
         let pin = standby_pin(&*self.cluster, repository);
         pin.set(ts).await;
         if repository.has_expired(number).await? {

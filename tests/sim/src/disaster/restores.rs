@@ -144,10 +144,11 @@ async fn check_restored(
 
     // The log has a separate checkpoint for tenants. A restore that is exposed to faults may miss the last segments.
     if report.changes.is_some() {
-        let [last_segment, _] = objects
+        let last_segment = objects
             .search_log(|header| header.closed_ts > report.ts)
             .await
-            .expect("the copy has no faults");
+            .expect("the copy has no faults")
+            .last_early;
         let log_ts = last_segment.map_or(0, |header| header.etcd_ts);
         guarantee.etcd_ts = if target.is_reliable { log_ts } else { log_ts.min(backup_ts) };
     }

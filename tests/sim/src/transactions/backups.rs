@@ -105,7 +105,7 @@ impl Cluster for SimBackupCluster {
         Box::pin(async move {
             // The log's barrier must protect all versions that the log has not recorded yet.
             if name == LOG_BARRIER {
-                let [last_segment, _] = self.repository.search_log(|_| false).await?;
+                let last_segment = self.repository.search_log(|_| false).await?.last_early;
                 if last_segment.is_some_and(|last_segment| last_segment.ts < ts) {
                     self.link.report_violation(format!("the barrier at {ts} has passed the log"));
                 }

@@ -447,7 +447,8 @@ async fn list(repository: &Repository) -> Result<CommandOutput> {
     let intact_backups = entries.iter().filter(|backup| backup["error"].is_null());
     let timestamps: Vec<u64> = intact_backups.filter_map(|backup| backup["ts"].as_u64()).collect();
     let mut text = table(&rows);
-    for [first, last] in repository.log_periods(&timestamps).await? {
+    for period in repository.log_periods(&timestamps).await? {
+        let (first, last) = period.into_inner();
         text += &format!(
             "The log restores any moment from {} to {}.\n",
             format_ts(first),
