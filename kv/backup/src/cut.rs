@@ -30,9 +30,6 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 const STALLS_MAX: usize = 4;
 /// How long a new [`DeletionDelay`] waits for the range deletions that stores have already admitted.
 const DELETION_DRAIN_TIME: Duration = Duration::from_millis(500);
-/// The round trips for which stores are asked to hold writes: one from `Hold` to `Pin`, one for the timestamp, one for
-/// lagging regions to catch up, and one to spare.
-const HOLD_ROUND_TRIPS: u32 = 4;
 
 /// Regions in key order, each with the store that has its view.
 type Regions = Vec<(Region, StoreId)>;
@@ -116,7 +113,9 @@ impl Cut {
         let attempt = async {
             let (participants, store_latency) = prepare(client, id, stores).await?;
             let round_trip = store_latency.max(timestamp_latency).min(STEP_TIMEOUT);
-            let extra_time = HOLD_ROUND_TRIPS * round_trip;
+            // Stores hold writes for four round trips: one from `Hold` to `Pin`, one for the timestamp, one for lagging
+            // regions to catch up, and one to spare.
+            let extra_time = 4 * round_trip;
             let options = client.options().with_attempt_timeout(STEP_TIMEOUT + extra_time);
             let client = &client.with_options(options);
             let hold = CutRequest {

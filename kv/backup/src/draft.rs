@@ -26,10 +26,6 @@ use crate::planted::planted_bug;
 use crate::repository::Repository;
 use crate::verify::verify_incrementally;
 
-/// Between two full saves, a draft may write one increment per this many pieces. That keeps the average cost of a save
-/// independent of the draft's size.
-const PIECES_PER_INCREMENT: usize = 256;
-
 /// A backup in progress.
 pub(crate) struct Draft {
     /// The manifest so far, without `pieces` and `etcd_tenants`, which need lookups and are kept in the maps below.
@@ -233,7 +229,8 @@ impl Draft {
     ) -> Result<()> {
         self.save_count += 1;
         let saves = self.save_count;
-        let increments_max = self.pieces.len().div_ceil(PIECES_PER_INCREMENT) as u64;
+        // More increments between the full saves of a larger draft keep the average cost of a save constant.
+        let increments_max = self.pieces.len().div_ceil(256) as u64;
         let Manifest { pieces, retired, gaps, .. } = std::mem::take(&mut self.unsaved);
 
         // `last_full_save` stays empty until the write has succeeded, so a failed save is followed by a full one.

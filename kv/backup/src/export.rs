@@ -22,8 +22,6 @@ use crate::repository::Repository;
 
 /// A piece with more layers is rewritten, so that manifests and restores do not grow with the number of backups.
 const LAYERS_MAX: usize = 64;
-/// A piece is also rewritten once it exceeds this multiple of its first layer: the changes then outweigh that layer.
-const GROWTH_FACTOR_MAX: u64 = 2;
 
 /// The work of a backup for one key range.
 pub(crate) enum ExportTask {
@@ -279,5 +277,6 @@ impl Exporter<'_> {
 fn needs_rewrite(piece: &Piece) -> bool {
     let base_bytes: u64 = piece.layers[0].iter().map(|file| file.bytes).sum();
     let total_bytes: u64 = piece.files().map(|file| file.bytes).sum();
-    total_bytes > GROWTH_FACTOR_MAX * base_bytes || piece.layers.len() > LAYERS_MAX
+    // Beyond twice the first layer, the changes outweigh that layer.
+    total_bytes > 2 * base_bytes || piece.layers.len() > LAYERS_MAX
 }

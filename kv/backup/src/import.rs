@@ -26,8 +26,6 @@ const BATCH_CONCURRENCY: usize = 4;
 const TTL_CONCURRENCY: usize = 64;
 /// A pair that expires within this time may be gone on one side only.
 const EXPIRY_MARGIN_SECONDS: u64 = 60;
-/// A chunk ends once it fills this many eighths of a batch. The rest is room for the pair that crosses this threshold.
-const CHUNK_FILL_EIGHTHS: usize = 7;
 
 /// A source of pairs that can be read more than once.
 pub trait PairSource {
@@ -207,7 +205,8 @@ fn chunks<'a>(
     keys: &'a KeySelection,
     meter: &ProgressMeter<'_>,
 ) -> LocalBoxStream<'a, Result<Vec<Pair>>> {
-    let bytes_min = batch_bytes(meter) / 8 * CHUNK_FILL_EIGHTHS;
+    // The last eighth of a batch is room for the pair that crosses this threshold.
+    let bytes_min = batch_bytes(meter) / 8 * 7;
     let chunks = stream::try_unfold(source.pairs(keys).fuse(), move |mut pairs| async move {
         let mut chunk = Vec::new();
         let mut bytes = 0;

@@ -55,8 +55,6 @@ const FIRST_ATTEMPT_WAIT: Duration = Duration::from_secs(10);
 const FIRST_ATTEMPT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the inspection task checks whether another task has requested an early inspection.
 const INSPECTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Old versions are kept for this many intervals, so that a late backup is still incremental.
-const INTERVALS_KEPT: u32 = 3;
 /// Each old file is verified once in this time.
 const VERIFY_CYCLE_SECONDS: u64 = 7 * 86_400;
 
@@ -244,15 +242,14 @@ impl Service<'_> {
 
         // A backup that repairs another must not reuse any corrupted file.
         let verifies_all = damage.is_some_and(|damage| damage.is_in_backup);
+        let verify_cycle_backups =
+            if verifies_all { 1 } else { VERIFY_CYCLE_SECONDS / interval_seconds };
         let options = BackupOptions {
             is_full: false,
-            next_within: schedule.interval().saturating_mul(INTERVALS_KEPT),
+            // Old versions are kept for three intervals, so that a late backup is still incremental.
+            next_within: schedule.interval().saturating_mul(3),
             is_scheduled: true,
-            verify_cycle_backups: if verifies_all {
-                1
-            } else {
-                VERIFY_CYCLE_SECONDS / interval_seconds
-            },
+            verify_cycle_backups,
         };
 
         let meter = ProgressMeter::silent()

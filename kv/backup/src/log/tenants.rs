@@ -41,9 +41,6 @@ use crate::repository::Repository;
 
 /// The most tenants that are read at once. Each read holds a few megabytes.
 const CONCURRENT_READS_MAX: usize = 16;
-/// The files of an export are dated this many [`retention_margin`]s ahead. The segment that names them is written only
-/// after the export has ended, and is then kept for one margin longer than data files are.
-const EXPORT_RETENTION_MARGINS: u64 = 3;
 
 /// Decides which tenants the recorder reads.
 #[derive(Default)]
@@ -192,13 +189,9 @@ pub(super) async fn read_changes(
         });
     }
 
-    // Expiry goes by the timestamp in a file's name. These files must stay for as long as the segment after the export.
-    let ts = cluster
-        .client()
-        .timestamp()
-        .await?
-        .get()
-        .saturating_add(EXPORT_RETENTION_MARGINS * retention_margin());
+    // Expiry goes by the timestamp in a file's name, so these files are dated ahead. The segment that names them is
+    // written only after the export has ended, and is then kept for one margin longer than data files are.
+    let ts = cluster.client().timestamp().await?.get().saturating_add(3 * retention_margin());
     let exporter = EtcdExporter { cluster, repository, meter: &ProgressMeter::silent(), ts };
     let id = request.tenant_id;
     let tenant = exporter.run(&EtcdTenant { id, ..EtcdTenant::default() }).await?;

@@ -22,8 +22,6 @@ use crate::repository::decompress;
 
 /// The size of a chunk, unless the entry size limit of a store requires smaller ones.
 const CHUNK_BYTES_MAX: u64 = 512 << 10;
-/// A chunk is at most a store's entry size limit divided by this number, which leaves room for the rest of the entry.
-const ENTRY_SIZE_DIVISOR: u64 = 2;
 /// The number of chunks that are written or read at once.
 const CHUNK_CONCURRENCY: usize = 8;
 /// A journal with more chunks is deleted as a range. A range deletion for every step would slow the stores' reads.
@@ -146,12 +144,8 @@ pub(super) struct JournalWriter {
 impl JournalWriter {
     /// Begins a journal. `version` is the current version of the standby's record.
     pub(super) async fn begin(cluster: &dyn Admin, version: u64) -> Result<JournalWriter> {
-        // A store that has not reported yet has a limit of 0.
-        let limits = cluster
-            .stores()
-            .await?
-            .into_iter()
-            .map(|store| store.entry_size_max / ENTRY_SIZE_DIVISOR);
+        // Half of a raft entry is left for its other contents. A store that has not reported yet has a limit of 0.
+        let limits = cluster.stores().await?.into_iter().map(|store| store.entry_size_max / 2);
         let chunk_bytes = limits.filter(|limit| *limit > 0).fold(CHUNK_BYTES_MAX, u64::min);
         Ok(JournalWriter {
             store: JournalStore::new(cluster),

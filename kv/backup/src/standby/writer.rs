@@ -37,8 +37,6 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(15);
 const STORE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of replicas that is assumed when the disk space for a restart is estimated.
 const DEFAULT_REPLICAS: usize = 3;
-/// A restart stores the backup twice: in the journal, and as the new data.
-const RESTART_COPIES: u64 = 2;
 
 pub(super) const NOT_EMPTY_MESSAGE: &str =
     "a cluster cannot become a standby while it has keys or etcd tenants";
@@ -430,7 +428,8 @@ impl StandbyWriter {
     async fn check_space(&self, start: &StartPoint) -> Result<()> {
         let stores = self.cluster.stores().await?;
         let backup_bytes: u64 = start.manifest.files().map(|file| file.stored_bytes).sum();
-        let needed = RESTART_COPIES * backup_bytes * stores.len().min(DEFAULT_REPLICAS) as u64;
+        // The backup is stored twice: in the journal, and as the new data.
+        let needed = 2 * backup_bytes * stores.len().min(DEFAULT_REPLICAS) as u64;
         let available = stores.iter().map(|store| store.available).fold(0, u64::saturating_add);
 
         let have_all_reported = stores.iter().all(|store| store.capacity > 0);
