@@ -52,6 +52,7 @@ impl<'a> Pin<'a> {
     /// Pins all that is needed to restore `ts` and later moments, in place of what this reader had pinned before.
     pub(crate) async fn set(&self, ts: u64) {
         let name = format!("{PREFIX}{ts}-{}", self.reader);
+        // The old pin is removed only once the new one exists, so that the reader is never without a pin.
         if self.repository.put(&name.as_str().into(), Bytes::new()).await.is_ok() {
             self.remove_all_but(Some(ts)).await;
         }
@@ -100,7 +101,7 @@ impl Repository {
     /// Whether an expiry has deleted backup `number`, or is about to.
     pub(crate) async fn has_expired(&self, number: u64) -> Result<bool> {
         match self.read_oldest_hint().await? {
-            // A location that has lost its backups numbers them afresh, but may still have the old hint.
+            // A location that has lost its backups numbers them from 1 again, but may still have the old hint.
             Some(oldest) if number < oldest => self.has_manifest(oldest).await,
             _ => Ok(false),
         }

@@ -49,6 +49,7 @@ pub async fn check_shared(
                 ))
             })?;
         }
+        // The file `shared` is written last, so that a failed probe does not leave it.
         send(first, probe(ProbeStep::Confirm)).await
     };
     let result = check_others.await;

@@ -154,7 +154,7 @@ impl<'a> Recorder<'a> {
         if let Some(mut header) = last_header {
             expand_deltas(repository, &mut header).await?;
 
-            // The stores may lack the last raw changes of that segment, so their keys are copied anew. The scheduler
+            // The stores may lack the last raw changes of that segment, so their keys are copied again. The scheduler
             // makes the watch of transactional keys reload.
             if Ts::from(header.closed_ts).physical_ms() < owner.uncertain_until_ms {
                 header.tokens.clear();

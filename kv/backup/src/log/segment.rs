@@ -64,7 +64,7 @@ pub struct SegmentHeader {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TokenDeltas {
     pub base_number: u64,
-    /// Tells the base from another segment with the same number.
+    /// Distinguishes the base from another segment with the same number.
     pub base_closed_ts: u64,
     /// The encoded difference for each raw space, by the number of its [`Space`].
     pub spaces: BTreeMap<i32, String>,

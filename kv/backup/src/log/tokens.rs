@@ -40,6 +40,7 @@ impl TokenDelta {
     fn between(old: &Token, new: &Token) -> TokenDelta {
         let mut cursors = Vec::new();
         let mut removed = Vec::new();
+        // Both lists of cursors are in key order, so one pass over them finds all differences.
         let mut old_cursors = old.cursors.iter().peekable();
         for cursor in &new.cursors {
             while let Some(gone) = old_cursors.next_if(|old| old.start < cursor.start) {
@@ -57,6 +58,7 @@ impl TokenDelta {
     fn apply_to(self, old: Token) -> Token {
         let TokenDelta { mut changed, removed } = self;
         let mut cursors = BTreeMap::new();
+        // The changed cursors come last, and so replace the old ones that have the same start.
         for cursor in old.cursors.into_iter().chain(changed.cursors) {
             cursors.insert(cursor.start.clone(), cursor);
         }
@@ -121,6 +123,8 @@ impl TokenWriter {
             return None;
         }
 
+        // Each delta is against the base and not against the previous segment, so a restart reads only two segments.
+        // A space that the base lacks has no delta, and requires a new base too.
         let mut spaces = BTreeMap::new();
         for (space, token) in &self.latest {
             let delta = encode(&TokenDelta::between(base.tokens.get(space)?, token));
@@ -138,6 +142,7 @@ pub(super) async fn expand_deltas(
 ) -> Result<()> {
     let Some(deltas) = header.token_deltas.take() else { return Ok(()) };
     let base = match repository.segment_header(deltas.base_number).await {
+        // The number of a lost segment is reused, so it does not identify the base.
         Ok(base) if base.closed_ts == deltas.base_closed_ts => base,
         Ok(_) | Err(Error::Corrupted { .. }) => return Ok(()),
         Err(error) => return Err(error),

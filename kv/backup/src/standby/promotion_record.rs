@@ -62,6 +62,7 @@ impl PromotionRecord {
         let no_expiry = 0;
         let pair = (key, json!(self).to_string().into_bytes(), no_expiry);
 
+        // Writing the same record twice does no harm, so a write with an unknown outcome may be repeated.
         let client = cluster.client();
         let client = client.with_options(client.options().with_repeat_raw_writes(true));
         match client.put_many_with_ttls(STANDBY_FAMILY, [pair]).await {
