@@ -240,3 +240,122 @@ impl<'a> Ownership<'a> {
         ))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::TryStreamExt as _;
+    use futures_util::stream::LocalBoxStream;
+    use object_store::ObjectMeta;
+    use pollster::block_on;
+    use skerry_client::Client;
+    use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse};
+    use skerry_proto::gcpb::RangeDeletion;
+    use skerry_proto::region::KeyBounds;
+    use skerry_scheduler::api::etcd::EtcdTenantInfo;
+
+    use super::*;
+    use crate::cluster::CallFuture;
+    use crate::create::{BackupOptions, create};
+    use crate::jobs::StoreWorkers;
+    use crate::log::{FlushPolicy, record};
+    use crate::manifest::{ClusterMetadata, MANIFEST_FORMAT_MIN, Manifest};
+    use crate::meter::ProgressMeter;
+
+    const CLUSTER_ID: u64 = 7;
+
+    /// A cluster whose scheduler confirms any history, and which serves no other call.
+    struct ConfirmingCluster;
+
+    impl Cluster for ConfirmingCluster {
+        fn id(&self) -> u64 {
+            CLUSTER_ID
+        }
+
+        fn random(&self) -> u64 {
+            0
+        }
+
+        fn check_owner(&self, _: OwnerCheck) -> CallFuture<'_, OwnerVerdict> {
+            Box::pin(async { Ok(OwnerVerdict::Owner(OwnerGrant::default())) })
+        }
+
+        fn client(&self) -> &Client {
+            unreachable!("the location was not refused")
+        }
+
+        fn set_barrier(&self, _: String, _: u64, _: Duration) -> CallFuture<'_, bool> {
+            unreachable!("the location was not refused")
+        }
+
+        fn range_deletions<'a>(
+            &'a self,
+            _: KeyBounds<'a>,
+            _: u64,
+        ) -> CallFuture<'a, Vec<RangeDeletion>> {
+            unreachable!("the location was not refused")
+        }
+
+        fn metadata(&self) -> CallFuture<'_, ClusterMetadata> {
+            unreachable!("the location was not refused")
+        }
+
+        fn etcd_tenants(&self) -> CallFuture<'_, Vec<EtcdTenantInfo>> {
+            unreachable!("the location was not refused")
+        }
+
+        fn etcd_changes(&self, _: ChangesRequest) -> CallFuture<'_, ChangesResponse> {
+            unreachable!("the location was not refused")
+        }
+
+        fn export_etcd(&self, _: ExportRequest) -> LocalBoxStream<'_, Result<ExportResponse>> {
+            unreachable!("the location was not refused")
+        }
+    }
+
+    /// Adds a backup of the cluster. Releases before 0.2.0 wrote no stamp.
+    fn publish(repository: &Repository, number: u64, stamp: Option<HistoryStamp>) {
+        let manifest = Manifest {
+            format: MANIFEST_FORMAT_MIN,
+            number,
+            cluster_id: CLUSTER_ID,
+            stamp,
+            ..Manifest::default()
+        };
+        block_on(repository.publish(&manifest)).unwrap();
+    }
+
+    /// Lists all files with their entity tags, which change with every write.
+    fn list_all(repository: &Repository) -> Vec<ObjectMeta> {
+        block_on(repository.store.list(None).try_collect()).unwrap()
+    }
+
+    #[test]
+    fn a_location_last_written_before_0_2_0_is_refused_and_left_unchanged() {
+        let cluster = &ConfirmingCluster;
+        let repository = &Repository::in_memory();
+        publish(repository, 1, None);
+        let files = list_all(repository);
+
+        let workers = StoreWorkers::default();
+        let meter = ProgressMeter::silent();
+        let backup = create(cluster, repository, &workers, BackupOptions::default(), &meter);
+        let log = record(cluster, repository, FlushPolicy::default(), async |_, _| {});
+        for error in [block_on(backup).unwrap_err(), block_on(log).unwrap_err()] {
+            assert!(
+                matches!(error, Error::NotOwner { reason: OwnershipError::TooOld, .. }),
+                "{error}"
+            );
+        }
+
+        assert_eq!(list_all(repository), files);
+    }
+
+    #[test]
+    fn an_old_location_is_accepted_once_it_has_a_backup_with_a_stamp() {
+        let repository = &Repository::in_memory();
+        publish(repository, 1, None);
+        publish(repository, 2, Some(HistoryStamp::default()));
+
+        block_on(Ownership::check(&ConfirmingCluster, repository)).unwrap();
+    }
+}
