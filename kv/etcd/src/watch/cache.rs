@@ -1,20 +1,15 @@
 //! The newest events of a tenant, encoded once for all watchers of its `group`.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use prost::Message as _;
 use skerry_proto::etcdserverpb::Event;
 
+use super::share::CacheShare;
 use crate::Result;
-use crate::host::Config;
 use crate::reader::{Change, TenantReader};
 use crate::rows::LogPosition;
-
-/// A tenant's cache may hold this fraction of the free memory, so that some always remains for other tenants.
-const SHARE_DIVISOR: usize = 4;
 
 /// An event in its wire encoding, with the fields that decide which watchers get it.
 pub(super) struct EncodedEvent {
@@ -62,16 +57,12 @@ impl EncodedEvent {
 /// A suffix of the log without gaps, which ends with the newest event that the group has dispatched.
 pub(super) struct EventCache {
     events: VecDeque<EncodedEvent>,
-    bytes: usize,
-    /// The memory of the watch caches and indexes of all tenants.
-    store_bytes: Arc<AtomicUsize>,
-    store_bytes_max: usize,
+    share: CacheShare,
 }
 
 impl EventCache {
-    pub(super) fn new(config: &Config, store_bytes: Arc<AtomicUsize>) -> EventCache {
-        let store_bytes_max = config.watch_cache_bytes;
-        EventCache { events: VecDeque::new(), bytes: 0, store_bytes, store_bytes_max }
+    pub(super) fn new(share: CacheShare) -> EventCache {
+        EventCache { events: VecDeque::new(), share }
     }
 
     /// Returns the position of the oldest cached event.
@@ -98,28 +89,18 @@ impl EventCache {
             "events must be cached in log order"
         );
 
-        self.bytes += event.bytes();
-        self.store_bytes.fetch_add(event.bytes(), Ordering::Relaxed);
+        self.share.add(event.bytes());
         self.events.push_back(event);
 
-        while self.exceeds_share()
+        while self.share.is_exceeded()
             && let Some(oldest) = self.events.pop_front()
         {
-            self.release(oldest.bytes());
+            self.share.release(oldest.bytes());
         }
     }
 
     pub(super) fn clear(&mut self) {
         self.events = VecDeque::new();
-        self.release(self.bytes);
-    }
-
-    fn exceeds_share(&self) -> bool {
-        SHARE_DIVISOR * self.bytes + self.store_bytes.load(Ordering::Relaxed) > self.store_bytes_max
-    }
-
-    fn release(&mut self, bytes: usize) {
-        self.bytes -= bytes;
-        self.store_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.share.release(self.share.bytes);
     }
 }

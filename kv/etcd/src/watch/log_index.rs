@@ -3,24 +3,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use futures_channel::mpsc;
 
 use super::old_events::{EventId, OldEventCache};
 use super::segment::Segment;
+use super::share::CacheShare;
 use super::spec::StreamId;
-use crate::host::Config;
 use crate::rows::LogPosition;
 
 /// One in this many scans is for the oldest request, so that new watchers cannot starve those ahead of them.
 const OLDEST_REQUEST_INTERVAL: u64 = 4;
-/// A new segment takes the free memory divided by this, so that some remains for other tenants.
-const FREE_MEMORY_DIVISOR: usize = 4;
-/// A segment may always take `batch_bytes` divided by this, so that scans make progress without free memory.
-const SMALLEST_SEGMENT_DIVISOR: usize = 16;
 
 /// The segments of one tenant's log that are in memory, and the requests for others.
 pub(super) struct LogIndex {
@@ -29,10 +23,8 @@ pub(super) struct LogIndex {
     /// The keys of `segments`, the oldest first.
     eviction_order: VecDeque<LogPosition>,
     /// The memory of `segments`.
-    bytes: usize,
-    /// The memory of the watch caches and indexes of all tenants.
-    store_bytes: Arc<AtomicUsize>,
-    config: Config,
+    share: CacheShare,
+    batch_bytes: usize,
     events: OldEventCache,
     /// Compaction has removed the rows before this revision, so they cannot be indexed.
     pub(super) removed_before: i64,
@@ -70,17 +62,16 @@ pub(super) enum ScanResult {
 
 impl LogIndex {
     pub(super) fn new(
-        config: Config,
-        store_bytes: Arc<AtomicUsize>,
+        new_share: impl Fn() -> CacheShare,
+        batch_bytes: usize,
         wake_sender: mpsc::Sender<()>,
     ) -> LogIndex {
         LogIndex {
             segments: BTreeMap::new(),
             eviction_order: VecDeque::new(),
-            bytes: 0,
-            events: OldEventCache::new(store_bytes.clone(), config.watch_cache_bytes),
-            store_bytes,
-            config,
+            events: OldEventCache::new(new_share()),
+            share: new_share(),
+            batch_bytes,
             removed_before: 0,
             compacted: 0,
             requests: BTreeMap::new(),
@@ -150,9 +141,9 @@ impl LogIndex {
         let end = self.segments.range(start..).next().map_or(log_end, |(next, _)| *next);
 
         // A tenant keeps its newest segment in any case, so segments shrink when many tenants catch up at once.
-        let batch_bytes = self.config.batch_bytes;
-        let bytes_max = (self.free_bytes() / FREE_MEMORY_DIVISOR)
-            .clamp(batch_bytes / SMALLEST_SEGMENT_DIVISOR, batch_bytes);
+        // Most of the free memory is left to other tenants. The lower bound lets scans make progress without any.
+        let bytes_max =
+            (self.share.free_bytes() / 4).clamp(self.batch_bytes / 16, self.batch_bytes);
         Some(Scan { positions: start..end, bytes_max, generation: self.generation })
     }
 
@@ -166,11 +157,12 @@ impl LogIndex {
             }
             ScanResult::Segment(segment) => {
                 // Evict until the tenant, with the new segment, holds no more memory than it leaves free.
-                while self.bytes + 2 * segment.bytes > self.free_bytes() && self.evict_oldest() {}
+                while self.share.bytes + 2 * segment.bytes > self.share.free_bytes()
+                    && self.evict_oldest()
+                {}
 
                 let positions = segment.positions.clone();
-                self.bytes += segment.bytes;
-                self.store_bytes.fetch_add(segment.bytes, Ordering::Relaxed);
+                self.share.add(segment.bytes);
                 self.eviction_order.push_back(positions.start);
                 let replaced = self.segments.insert(positions.start, segment);
                 assert!(replaced.is_none(), "segments must not overlap");
@@ -178,19 +170,9 @@ impl LogIndex {
             }
         };
 
-        let mut streams = Vec::new();
-        self.requests.retain(|stream, request| {
-            let is_served = served.contains(&request.position);
-            if is_served {
-                streams.push(*stream);
-            }
-            !is_served
-        });
-        streams
-    }
-
-    fn free_bytes(&self) -> usize {
-        self.config.watch_cache_bytes.saturating_sub(self.store_bytes.load(Ordering::Relaxed))
+        let requests =
+            self.requests.extract_if(.., |_, request| served.contains(&request.position));
+        requests.map(|(stream, _)| stream).collect()
     }
 
     /// Evicts the oldest segment. Returns `false` if there is none.
@@ -198,8 +180,7 @@ impl LogIndex {
         let Some(start) = self.eviction_order.pop_front() else { return false };
         let segment =
             self.segments.remove(&start).expect("the eviction order lists only existing segments");
-        self.bytes -= segment.bytes;
-        self.store_bytes.fetch_sub(segment.bytes, Ordering::Relaxed);
+        self.share.release(segment.bytes);
         true
     }
 }

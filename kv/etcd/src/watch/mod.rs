@@ -28,6 +28,7 @@ mod log_index;
 mod old_events;
 mod output;
 mod segment;
+mod share;
 mod spec;
 mod stream;
 #[cfg(test)]
@@ -49,6 +50,7 @@ use self::cache::EventCache;
 use self::group::WatcherGroup;
 use self::log_index::LogIndex;
 pub use self::output::{ResponsePart, StreamMemory, UnlimitedMemory};
+use self::share::CacheShare;
 use self::spec::StreamId;
 use self::stream::WatchStream;
 use crate::error::UNAVAILABLE;
@@ -144,22 +146,15 @@ impl Watches {
         let watched = groups.entry(tenant).or_insert_with(|| {
             let (wake_sender, wake_receiver) = mpsc::channel(0);
             let (scan_sender, scan_receiver) = mpsc::channel(0);
-            let cache = EventCache::new(&self.host.config, self.cached_bytes.clone());
-            let log_index = LogIndex::new(self.host.config, self.cached_bytes.clone(), scan_sender);
+            let host = &self.host;
+            let new_share =
+                || CacheShare::new(self.cached_bytes.clone(), host.config.watch_cache_bytes);
+            let cache = EventCache::new(new_share());
+            let log_index = LogIndex::new(new_share, host.config.batch_bytes, scan_sender);
             let group = Arc::new(Mutex::new(WatcherGroup::new(cache, log_index)));
 
-            tasks.push(Box::pin(dispatch::run(
-                self.host.clone(),
-                tenant,
-                group.clone(),
-                wake_receiver,
-            )));
-            tasks.push(Box::pin(catch_up::run(
-                self.host.clone(),
-                tenant,
-                group.clone(),
-                scan_receiver,
-            )));
+            tasks.push(Box::pin(dispatch::run(host.clone(), tenant, group.clone(), wake_receiver)));
+            tasks.push(Box::pin(catch_up::run(host.clone(), tenant, group.clone(), scan_receiver)));
             WatchedTenant { group, stream_count: 0, wake_sender }
         });
         watched.stream_count += 1;
