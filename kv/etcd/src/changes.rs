@@ -9,7 +9,7 @@ use skerry_proto::etcdserverpb::KeyValue;
 
 use crate::error::Result;
 use crate::reader::TenantReader;
-use crate::rows::{CONTINUE, LogPosition, STOP};
+use crate::rows::{CONTINUE, LogPosition, LogRow, STOP};
 
 /// The TTL that is reported for a lease that was revoked before its keys were read.
 const REVOKED_TTL_S: i64 = 60;
@@ -92,7 +92,7 @@ impl TenantReader {
     fn fingerprint(&self, revision: i64, hash: fn(&[u8]) -> u64) -> Result<u64> {
         let mut fingerprint = 0;
         if revision >= self.state.removing {
-            self.scan_log(LogPosition::revision_start(revision), revision, |row| {
+            self.scan_log(LogPosition::revision_start(revision), revision, |row: LogRow| {
                 fingerprint = hash(&row.encode_to_vec());
                 STOP
             })?;

@@ -75,7 +75,7 @@ pub(crate) fn remove_compacted_rows(writer: &mut BatchWriter, rows_max: usize) -
 
     let mut visited_rows = Vec::new();
     let mut next_to_remove = None;
-    reader.scan_log(from, reader.state.removing, |row| {
+    reader.scan_log(from, reader.state.removing, |row: LogRow| {
         if free_bytes == 0 || (reader.rows.read_count.get() > rows_max && !visited_rows.is_empty())
         {
             next_to_remove = Some(row.version.position);

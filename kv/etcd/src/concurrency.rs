@@ -264,11 +264,8 @@ impl ConcurrencyService {
     }
 
     async fn execute(&self, request: Request) -> Result<Response> {
-        match self
-            .etcd
-            .execute(self.tenant, &self.credentials, request, (self.new_allowance)())
-            .await
-        {
+        let allowance = (self.new_allowance)();
+        match self.etcd.execute(self.tenant, &self.credentials, request, allowance).await {
             Err(error) if error.is_access_denied() || error == Error::EMPTY_KEY => {
                 Err(Error { code: UNKNOWN, ..error })
             }

@@ -17,7 +17,7 @@ use skerry_raftstore::engine::{KeyRange, View};
 use crate::error::{Error, Result};
 use crate::planted::planted_bug;
 use crate::rows::{
-    AuthRow, CONTINUE, KeyVersion, LeaseRow, LogKey, LogPosition, LogRow, RowKind, TenantRows,
+    AuthRow, CONTINUE, KeyVersion, LeaseRow, LogPosition, LogRow, Row, RowKind, TenantRows,
     TenantState, VisitResult, attachment_key,
 };
 use crate::value_cache::{ReplicaKey, ValueCache};
@@ -128,17 +128,6 @@ impl TenantReader {
     pub(crate) fn change_at(&self, position: LogPosition) -> Result<Change> {
         let LogRow { version, key, value, .. } = self.log_row(position)?;
         Ok(Change { position, kv: version.key_value(key, value), version })
-    }
-
-    /// Visits the log like [`TenantReader::scan_changes`], but copies no values.
-    pub(crate) fn scan_changed_keys(
-        &self,
-        from: LogPosition,
-        mut visit: impl FnMut(LogKey) -> VisitResult,
-    ) -> Result<()> {
-        let end = LogPosition::revision_start(self.state.revision + 1);
-        let range = KeyRange::new(from.key().to_vec(), end.key().to_vec());
-        self.rows.scan(&range, 0, |_, row| visit(row))
     }
 
     /// Converts a change to a watch event. It has no `prev_kv` if the change created the key, or if compaction may have
@@ -291,17 +280,15 @@ impl TenantReader {
         row.ok_or_else(|| self.rows.corrupted(format!("the log has no row at {position:?}")))
     }
 
-    /// Visits the log from `from` to the end of `revision`.
-    pub(crate) fn scan_log(
+    /// Visits the log from `from` to the end of `revision`. `T` is a [`LogRow`], or a `LogKey` to copy no values.
+    pub(crate) fn scan_log<T: Row>(
         &self,
         from: LogPosition,
         revision: i64,
-        mut visit: impl FnMut(LogRow) -> VisitResult,
+        mut visit: impl FnMut(T) -> VisitResult,
     ) -> Result<()> {
-        let range = KeyRange::new(
-            from.key().to_vec(),
-            LogPosition::revision_start(revision + 1).key().to_vec(),
-        );
+        let end = LogPosition::revision_start(revision + 1);
+        let range = KeyRange::new(from.key().to_vec(), end.key().to_vec());
         self.rows.scan(&range, 0, |_, row| visit(row))
     }
 

@@ -97,13 +97,8 @@ impl Etcd {
 
         // A physical compaction returns only after its rows are removed, which is what Defragment waits for.
         if matches!(&*request, Request::Compact(compact) if compact.physical) {
-            let removed = Box::pin(self.execute(
-                tenant,
-                credentials,
-                Request::Defragment(Default::default()),
-                allowance,
-            ))
-            .await;
+            let defragment = Request::Defragment(Default::default());
+            let removed = Box::pin(self.execute(tenant, credentials, defragment, allowance)).await;
 
             // The compaction has happened, and any other error would claim that the request had no effect.
             removed.map_err(|_| Error::TIMEOUT)?;
@@ -186,14 +181,11 @@ impl Etcd {
 
     /// Refuses an invalid request, and any write to a cluster that a promoted standby has replaced.
     fn check_request(&self, tenant: TenantId, request: &Request) -> Result<()> {
-        let ops_max = || {
-            self.host
-                .cluster
-                .tenant(tenant)
-                .map_or(TXN_OPS_DEFAULT, |record| record.txn_ops_limit())
-        };
-        validate(request, &self.host.config, ops_max)?;
-        if self.host.cluster.is_replaced() && reads::is_write(request) {
+        let Host { cluster, config, .. } = &*self.host;
+        let ops_max =
+            || cluster.tenant(tenant).map_or(TXN_OPS_DEFAULT, |record| record.txn_ops_limit());
+        validate(request, config, ops_max)?;
+        if cluster.is_replaced() && reads::is_write(request) {
             return Err(Error::REPLACED);
         }
         Ok(())
@@ -259,10 +251,8 @@ impl Etcd {
         let mut response = if memory.streamed.is_some() {
             self.forward_if_small(tenant, credentials, request, &memory.buffered).await?
         } else {
-            self.host
-                .cluster
-                .forward(tenant, credentials, request.clone(), memory.buffered.clone())
-                .await?
+            let allowance = memory.buffered.clone();
+            self.host.cluster.forward(tenant, credentials, request.clone(), allowance).await?
         };
         self.on_forwarded_response(tenant, request, response.header_mut().get_or_insert_default());
         Ok(response)
@@ -282,14 +272,14 @@ impl Etcd {
         let unbounded = allowance.clone();
         let bounded = Arc::new(move |bytes| bytes <= bytes_max && unbounded(bytes));
 
-        self.host.cluster.forward(tenant, credentials, request.clone(), bounded).await.map_err(
-            |error| {
-                // If there is no memory even for a small response, the caller waits for some.
-                let is_large = error == Error::RESPONSE_TOO_LARGE
-                    && allowance(config.buffered_txn_bytes_max());
-                if is_large || error == Error::TOO_MANY_KEYS { Error::NEEDS_RELAY } else { error }
-            },
-        )
+        let response =
+            self.host.cluster.forward(tenant, credentials, request.clone(), bounded).await;
+        response.map_err(|error| {
+            // If there is no memory even for a small response, the caller waits for some.
+            let is_large =
+                error == Error::RESPONSE_TOO_LARGE && allowance(config.buffered_txn_bytes_max());
+            if is_large || error == Error::TOO_MANY_KEYS { Error::NEEDS_RELAY } else { error }
+        })
     }
 
     /// Puts this member's id into the header of another store's response, and records its revision for
@@ -421,19 +411,16 @@ impl Etcd {
             page,
             remaining,
             first_page: None,
+            new_allowance: Box::new(allowance),
         };
 
-        let next = async |(mut chunks, mut allowance): (
-            RangeStreamState,
-            Box<dyn FnMut() -> MemoryAllowance + Send>,
-        )| {
+        let next = async |mut chunks: RangeStreamState| {
             if chunks.remaining == 0 {
                 return Ok(None);
             }
-            let chunk = chunks.next(allowance()).await?;
-            Ok(Some((chunk, (chunks, allowance))))
+            Ok(Some((chunks.next().await?, chunks)))
         };
-        stream::try_unfold((chunks, Box::new(allowance) as _), next).boxed()
+        stream::try_unfold(chunks, next).boxed()
     }
 }
 
@@ -448,11 +435,13 @@ struct RangeStreamState {
     remaining: i64,
     /// The first page without its pairs. Its header and count go into the last chunk.
     first_page: Option<RangeResponse>,
+    new_allowance: Box<dyn FnMut() -> MemoryAllowance + Send>,
 }
 
 impl RangeStreamState {
     /// Reads the next chunk, and prepares the request for the one after it.
-    async fn next(&mut self, allowance: MemoryAllowance) -> Result<RangeResponse> {
+    async fn next(&mut self) -> Result<RangeResponse> {
+        let allowance = (self.new_allowance)();
         validate::check_range(&self.page)?;
         let is_sorted = needs_sorting(&self.page);
         require(!is_sorted || self.page.sort_order() == SortOrder::None, Error::STREAM_SORTED)?;
@@ -461,12 +450,7 @@ impl RangeStreamState {
         if Etcd::is_single_chunk(&self.page) {
             self.page.limit = if self.remaining == i64::MAX { 0 } else { self.remaining };
             self.remaining = 0;
-            let range = Request::Range(self.page.clone());
-            return match self.etcd.execute(self.tenant, &self.credentials, range, allowance).await?
-            {
-                Response::Range(response) => Ok(response),
-                _ => Err(Error::CORRUPT),
-            };
+            return self.execute_page(allowance).await;
         }
 
         self.page.limit = self.page.limit.min(self.remaining);
@@ -501,23 +485,20 @@ impl RangeStreamState {
             let allowance =
                 Arc::new(move |bytes| (is_single_pair || bytes <= bytes_max) && allowance(bytes));
 
-            match self
-                .etcd
-                .execute(
-                    self.tenant,
-                    &self.credentials,
-                    Request::Range(self.page.clone()),
-                    allowance,
-                )
-                .await
-            {
-                Ok(Response::Range(response)) => return Ok(response),
-                Ok(_) => return Err(Error::CORRUPT),
+            match self.execute_page(allowance).await {
                 Err(error) if error == Error::RESPONSE_TOO_LARGE && !is_single_pair => {
                     self.page.limit = (self.page.limit / CHUNK_RESIZE_FACTOR).max(1)
                 }
-                Err(error) => return Err(error),
+                result => return result,
             }
+        }
+    }
+
+    async fn execute_page(&mut self, allowance: MemoryAllowance) -> Result<RangeResponse> {
+        let range = Request::Range(self.page.clone());
+        match self.etcd.execute(self.tenant, &self.credentials, range, allowance).await? {
+            Response::Range(response) => Ok(response),
+            _ => Err(Error::CORRUPT),
         }
     }
 }

@@ -128,26 +128,23 @@ impl Pass {
     }
 
     fn write_log(&mut self, reader: &TenantReader, from: LogPosition) -> Result<()> {
-        reader.scan_log(
-            from,
-            reader.state.revision,
-            |LogRow { version, key, value, .. }| {
-                let mut record_key = encode_position(version.position);
-                let kv = if version.is_put() {
-                    version.key_value(key, value)
-                } else {
-                    record_key.push(TOMBSTONE);
-                    KeyValue { key, ..KeyValue::default() }
-                };
-                self.database.put(record_key, kv.encode_to_vec());
+        reader.scan_log(from, reader.state.revision, |row| {
+            let LogRow { version, key, value, .. } = row;
+            let mut record_key = encode_position(version.position);
+            let kv = if version.is_put() {
+                version.key_value(key, value)
+            } else {
+                record_key.push(TOMBSTONE);
+                KeyValue { key, ..KeyValue::default() }
+            };
+            self.database.put(record_key, kv.encode_to_vec());
 
-                if self.database.output.len() < CHUNK_BYTES {
-                    return CONTINUE;
-                }
-                self.next_position = Some(version.position.successor());
-                STOP
-            },
-        )?;
+            if self.database.output.len() < CHUNK_BYTES {
+                return CONTINUE;
+            }
+            self.next_position = Some(version.position.successor());
+            STOP
+        })?;
 
         if self.next_position.is_none() {
             self.database.finish_bucket(KEY_BUCKET);

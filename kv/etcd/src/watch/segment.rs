@@ -58,7 +58,7 @@ impl Segment {
         let mut row_keys = Vec::new();
         let mut bytes = 0;
         let mut value_bytes = 0;
-        reader.scan_changed_keys(positions.start, |LogKey { version, key }| {
+        reader.scan_log(positions.start, reader.state.revision, |LogKey { version, key }| {
             let position = version.position;
             if position >= positions.end {
                 return STOP;
