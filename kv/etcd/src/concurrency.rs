@@ -407,8 +407,7 @@ mod tests {
     use skerry_proto::etcdserverpb::LeaseRevokeRequest;
 
     use super::*;
-    use crate::tests::fixture::{Fixture, TENANT, put, unlimited};
-    use crate::watch::UnlimitedMemory;
+    use crate::tests::fixture::{Fixture, TENANT, UnlimitedMemory, put, unlimited};
 
     /// Starts a tenant that has the leases 10 to 13.
     fn start() -> (Fixture, ConcurrencyService) {

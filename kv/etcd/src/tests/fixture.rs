@@ -30,6 +30,7 @@ use crate::host::{
     Cluster, Config, Consistency, HostRuntime, Lane, MemoryAllowance, RaftStatus, Replicas,
 };
 use crate::reader::TenantReader;
+use crate::watch::StreamMemory;
 use crate::{Credentials, Error, Etcd, Host, Request, Response, Result, TenantId};
 
 pub(crate) const TENANT: TenantId = TenantId(1);
@@ -323,5 +324,26 @@ impl HostRuntime for Store {
         let delay = self.world.lock().read_delay;
         let waiting = delay.map_or_else(|| ready(()).boxed(), |delay| self.sleep(delay));
         self.spawn(waiting.map(|()| work()).boxed());
+    }
+}
+
+/// Memory without a limit, for watch streams.
+pub(crate) struct UnlimitedMemory;
+
+impl StreamMemory for UnlimitedMemory {
+    fn try_reserve_watchers(&self, _: usize) -> bool {
+        true
+    }
+
+    fn try_reserve_events(&self, _: usize) -> bool {
+        true
+    }
+
+    fn reserve_events(&self, _: usize) -> BoxFuture<'_, ()> {
+        async {}.boxed()
+    }
+
+    fn is_under_pressure(&self) -> bool {
+        false
     }
 }

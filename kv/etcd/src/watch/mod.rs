@@ -49,7 +49,7 @@ use skerry_proto::etcdserverpb::{WatchRequest, WatchResponse};
 use self::cache::EventCache;
 use self::group::WatcherGroup;
 use self::log_index::LogIndex;
-pub use self::output::{ResponsePart, StreamMemory, UnlimitedMemory};
+pub use self::output::{ResponsePart, StreamMemory};
 use self::share::CacheShare;
 use self::spec::StreamId;
 use self::stream::WatchStream;

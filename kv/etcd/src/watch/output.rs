@@ -1,9 +1,9 @@
 //! The interface between a watch `stream` and its transport: the parts of responses, and their memory.
 
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use futures_util::{FutureExt as _, TryStreamExt as _};
 use skerry_proto::etcdserverpb::WatchResponse;
 
 use crate::Result;
@@ -62,25 +62,4 @@ pub trait StreamMemory: Send + Sync {
 
     /// Whether parts should be as small as possible, because much of the memory for events is in use.
     fn is_under_pressure(&self) -> bool;
-}
-
-/// Memory without a limit, for tests and the simulator.
-pub struct UnlimitedMemory;
-
-impl StreamMemory for UnlimitedMemory {
-    fn try_reserve_watchers(&self, _: usize) -> bool {
-        true
-    }
-
-    fn try_reserve_events(&self, _: usize) -> bool {
-        true
-    }
-
-    fn reserve_events(&self, _: usize) -> BoxFuture<'_, ()> {
-        async {}.boxed()
-    }
-
-    fn is_under_pressure(&self) -> bool {
-        false
-    }
 }

@@ -8,9 +8,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use prost::Message as _;
 use skerry_etcd::auth::TRUSTED;
-use skerry_etcd::watch::UnlimitedMemory;
+use skerry_etcd::watch::StreamMemory;
 use skerry_proto::etcdserverpb::event::EventType;
 use skerry_proto::etcdserverpb::watch_create_request::FilterType;
 use skerry_proto::etcdserverpb::watch_request::RequestUnion;
@@ -269,5 +270,26 @@ impl Client {
             Watcher { request: request.clone(), ..Watcher::default() },
         );
         RequestUnion::CreateRequest(request)
+    }
+}
+
+/// Memory without a limit, for watch streams.
+struct UnlimitedMemory;
+
+impl StreamMemory for UnlimitedMemory {
+    fn try_reserve_watchers(&self, _: usize) -> bool {
+        true
+    }
+
+    fn try_reserve_events(&self, _: usize) -> bool {
+        true
+    }
+
+    fn reserve_events(&self, _: usize) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    fn is_under_pressure(&self) -> bool {
+        false
     }
 }

@@ -19,13 +19,11 @@ use skerry_raftstore::engine::{ColumnFamily, Durability, Engine as _, KeyRange, 
 
 use super::interval_tree::IntervalTree;
 use super::stream::WATCHERS_MAX;
-use super::{
-    NO_REPLICA, PART_COMPACTED, REVISION_REGRESSED, StreamMemory, UnlimitedMemory, Watches,
-};
+use super::{NO_REPLICA, PART_COMPACTED, REVISION_REGRESSED, StreamMemory, Watches};
 use crate::auth::TRUSTED;
 use crate::reader::key_range;
 use crate::rows::{CONTINUE, LogPosition};
-use crate::tests::fixture::{Fixture, TENANT, put};
+use crate::tests::fixture::{Fixture, TENANT, UnlimitedMemory, put};
 use crate::{Error, Host, Request, Result};
 
 const NOTHING: [&str; 0] = [];
