@@ -37,8 +37,6 @@ use crate::{auth, compaction};
 const ALARMS_MAX: usize = 16;
 /// A batch compacts this many log rows, which takes about a millisecond.
 const REMOVALS_MIN: usize = 256;
-/// The further log rows that a batch compacts for each request: more than the request is likely to add.
-const REMOVALS_PER_REQUEST: usize = 4;
 /// A batch takes no further request once it has read this many rows, so that the first ones get their responses.
 const READ_ROWS_MAX: usize = 50_000;
 
@@ -149,10 +147,8 @@ impl BatchInput {
             state.removing = state.removing.max(revision);
         }
         if state.removed < state.removing {
-            compaction::remove_compacted_rows(
-                writer,
-                REMOVALS_MIN + REMOVALS_PER_REQUEST * self.requests.len(),
-            )?;
+            // Four more rows for each request are more than it is likely to add.
+            compaction::remove_compacted_rows(writer, REMOVALS_MIN + 4 * self.requests.len())?;
         }
 
         // Clear the quota's alarm once the write that raised it would fit.

@@ -87,38 +87,32 @@ pub(crate) const CLOCK_INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// The time limit for reading a response, and separately for sending it. The response holds a view, which keeps the
 /// engine from freeing disk space.
 pub const READ_TIME_MAX: Duration = Duration::from_secs(3_600);
-/// A full batch takes at most a raft entry divided by this. The rest is for the batch's last request.
-const BATCHES_PER_ENTRY: usize = 8;
-/// The largest request, in sixteenths of a raft entry. Four copies of its key and a full batch ([`BATCHES_PER_ENTRY`])
-/// then take 14 sixteenths, which leaves a margin.
-const REQUEST_SIXTEENTHS_OF_ENTRY: usize = 3;
-/// The default memory for leases and for each cache, in raft entries of the maximum size.
-const DEFAULT_MEMORY_ENTRIES: usize = 8;
-/// The eighths of the request timeout in which rows may be read. The rest is left for the error to reach the client.
-const READ_EIGHTHS_OF_TIMEOUT: u32 = 7;
 
 /// Returns the largest request size that raft entries of this size allow. An entry must hold a nearly full batch and
 /// one more key, which appears in up to four rows.
 pub fn request_bytes_max_for_entry(entry_bytes_max: usize) -> usize {
-    entry_bytes_max / 16 * REQUEST_SIXTEENTHS_OF_ENTRY
+    // Four copies of the key and a full batch then take 14 sixteenths of the entry, which leaves a margin.
+    entry_bytes_max / 16 * 3
 }
 
 impl Config {
     /// Returns etcd's limits, unless raft's entries are too small for them.
     pub fn new(entry_bytes_max: usize, election_timeout: Duration) -> Config {
+        let memory_bytes = 8 * entry_bytes_max;
         Config {
             request_bytes_max: request_bytes_max_for_entry(entry_bytes_max).min(1536 << 10),
             load_bytes_max: request_bytes_max_for_entry(entry_bytes_max),
-            batch_bytes: (entry_bytes_max / BATCHES_PER_ENTRY).min(1 << 20),
+            // The rest of the entry is for the batch's last request.
+            batch_bytes: (entry_bytes_max / 8).min(1 << 20),
             election_timeout,
             request_timeout: Duration::from_secs(5) + 2 * election_timeout,
             long_lease_ttl_min: Duration::from_secs(60),
             lease_checkpoint_interval: Some(CLOCK_INTERVAL_MAX),
             removal_delay: election_timeout,
             leases_max: 250_000,
-            leases_bytes: DEFAULT_MEMORY_ENTRIES * entry_bytes_max,
-            watch_cache_bytes: DEFAULT_MEMORY_ENTRIES * entry_bytes_max,
-            value_cache_bytes: DEFAULT_MEMORY_ENTRIES * entry_bytes_max,
+            leases_bytes: memory_bytes,
+            watch_cache_bytes: memory_bytes,
+            value_cache_bytes: memory_bytes,
             response_bytes_max: i32::MAX as usize,
             sort_bytes: 2 * entry_bytes_max,
             slice_rows: 4_096,
@@ -303,10 +297,8 @@ impl Host {
     /// Returns the clock, and the time by which a request that begins now must have read its rows. That is before the
     /// request times out, so that the client learns the reason for a failure.
     pub(crate) fn read_deadline(&self) -> (Arc<dyn HostRuntime>, MonotonicTime) {
-        (
-            self.runtime.clone(),
-            self.runtime.now() + self.config.request_timeout * READ_EIGHTHS_OF_TIMEOUT / 8,
-        )
+        // The last eighth of the timeout is left for the error to reach the client.
+        (self.runtime.clone(), self.runtime.now() + self.config.request_timeout * 7 / 8)
     }
 
     /// Whether this store's replica believes that it leads.

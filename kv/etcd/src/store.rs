@@ -44,8 +44,6 @@ const FIRST_CHUNK_PAIRS: i64 = 16;
 const CHUNK_PAIRS_MAX: i64 = 4_096;
 /// The largest factor by which the number of pairs in a chunk grows or shrinks in one step.
 const CHUNK_RESIZE_FACTOR: i64 = 4;
-/// A page of a RangeStream that exceeds its target size by this factor is read again with a lower limit.
-const PAGE_OVERSIZE_FACTOR: usize = 3;
 
 /// etcd's API on one store, for all tenants.
 pub struct Etcd {
@@ -476,12 +474,13 @@ impl RangeStreamState {
         Ok(RangeResponse { kvs, ..RangeResponse::default() })
     }
 
-    /// Reads one page. Retries with a lower limit if its pairs are much larger than those of the previous page.
+    /// Reads one page. Retries with a lower limit if it exceeds three times its target size, because its pairs are much
+    /// larger than those of the previous page.
     async fn read_page(&mut self, allowance: MemoryAllowance) -> Result<RangeResponse> {
         loop {
             let is_single_pair = self.page.limit == 1;
             let allowance = allowance.clone();
-            let bytes_max = PAGE_OVERSIZE_FACTOR * self.etcd.host.config.batch_bytes;
+            let bytes_max = 3 * self.etcd.host.config.batch_bytes;
             let allowance =
                 Arc::new(move |bytes| (is_single_pair || bytes <= bytes_max) && allowance(bytes));
 

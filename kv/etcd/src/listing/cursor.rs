@@ -16,9 +16,6 @@ use crate::reader::{Entry, TenantReader};
 use crate::rows::{CONTINUE, STOP, VisitResult};
 use crate::scan::Scan;
 
-/// A full window is trimmed to this many quarters of its limit, so that it is not sorted again for each further pair.
-const TRIMMED_WINDOW_QUARTERS: usize = 3;
-
 /// A position among the pairs of a listing.
 pub(crate) struct ListingCursor {
     /// The number of pairs that were not visited yet.
@@ -136,7 +133,8 @@ impl ListingCursor {
             }
 
             if window.memory_bytes > self.window_bytes_max {
-                window.trim(query, self.window_bytes_max / 4 * TRIMMED_WINDOW_QUARTERS);
+                // A quarter is left free, so that the window is not sorted again for each further pair.
+                window.trim(query, self.window_bytes_max / 4 * 3);
             }
             CONTINUE
         })?;

@@ -69,16 +69,10 @@ const WRITE_ATTEMPTS_MAX: usize = 20;
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The delay before background work resumes after a failed batch.
 const FAILURE_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The shortest interval between two saves of the tenant's clock is the election timeout divided by this. So the clock
-/// advances even if each leader lasts only one election timeout.
-const CLOCK_SAVES_PER_ELECTION_TIMEOUT: u32 = 2;
 /// Group commit applies after a batch whose replication took at least this long.
 const SLOW_WRITE: Duration = Duration::from_millis(20);
-/// Group commit waits for at most the duration of the last write divided by this, and for [`GROUP_WAIT_MAX`].
-const GROUP_WAIT_DIVISOR: u32 = 4;
+/// Group commit waits for a quarter of the duration of the last write, but for no longer than this.
 const GROUP_WAIT_MAX: Duration = Duration::from_millis(100);
-/// After a wait that did not pay off, group commit is suspended for this many times that wait.
-const GROUP_BACKOFF_FACTOR: u32 = 64;
 
 type Reply = oneshot::Sender<Result<Outcome>>;
 
@@ -365,7 +359,7 @@ impl Sequencer {
         due: Option<MonotonicTime>,
     ) -> Option<MonotonicTime> {
         let now = self.host.runtime.now();
-        let wait = (write_duration / GROUP_WAIT_DIVISOR).min(GROUP_WAIT_MAX);
+        let wait = (write_duration / 4).min(GROUP_WAIT_MAX);
         let deadline = now + wait;
         if now < self.group_commit_resumes_at || due.is_some_and(|due| due < deadline) {
             return due;
@@ -387,10 +381,11 @@ impl Sequencer {
             self.jobs.push_back(job);
         }
 
-        // If most clients did not return in time, the wait has only delayed the others.
+        // If most clients did not return in time, the wait has only delayed the others. Suspend it for long enough
+        // that such waits take a small part of the time.
         let returned = self.jobs.len() - queued;
         if !self.jobs.is_empty() && 2 * returned < served {
-            self.group_commit_resumes_at = now + GROUP_BACKOFF_FACTOR * wait;
+            self.group_commit_resumes_at = now + 64 * wait;
         }
         due
     }
@@ -611,7 +606,8 @@ impl Sequencer {
             return None;
         }
 
-        let interval_min = self.host.config.election_timeout / CLOCK_SAVES_PER_ELECTION_TIMEOUT;
+        // The clock must advance even if each leader lasts only one election timeout.
+        let interval_min = self.host.config.election_timeout / 2;
         let interval_max = self.host.config.lease_checkpoint_interval.unwrap_or(CLOCK_INTERVAL_MAX);
         Some(saved_at + (saved_at - started_at).max(interval_min).min(interval_max))
     }

@@ -1,6 +1,6 @@
 //! Collects the events of one response for `stream`, from the cache or from the log, and decides where it ends.
 //!
-//! A batch holds `batch_bytes` divided by [`BUFFER_DIVISOR`], or one event. A response may need more, because it has
+//! A batch holds an eighth of `batch_bytes`, or one event. A response may need more, because it has
 //! whole revisions. Unless the watcher accepts fragments, the batch then only measures the remaining events, and
 //! further batches read them again as the client consumes the response. So neither a huge revision nor a stalled client
 //! needs much memory.
@@ -23,15 +23,11 @@ use crate::host::Config;
 use crate::reader::{Change, TenantReader};
 use crate::rows::{LogPosition, stop_if};
 
-/// A batch holds this fraction of `batch_bytes`.
-const BUFFER_DIVISOR: usize = 8;
 /// etcd sends a short backlog as one response, however large its values are, and the tests of its client expect that.
 /// So a response takes further revisions until it has this many events, or this many times `batch_bytes`.
 const BACKLOG_EVENTS: usize = 12;
 /// The maximum size of a response's events. No gRPC library accepts a message of 2 GiB, and the header needs a margin.
 pub(super) const RESPONSE_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { (2 << 30) - 1024 };
-/// One turn on a blocking thread reads this many times `batch_bytes`.
-const READ_BATCHES: usize = 4;
 /// After this many cached events of other watchers in a row, the index finds the next event sooner.
 const CACHE_MISSES_MAX: usize = if cfg!(test) { 16 } else { 512 };
 /// The memory that is charged for each event in addition to its encoding.
@@ -216,8 +212,10 @@ impl EventBatch {
             return Ok(BatchStep::Finish(BatchEnd::Compacted(reader.state.compacted)));
         }
 
+        // One turn reads at most four batches, and then gives up the thread.
+        let bytes_max = self.encoded_bytes + 4 * self.batch_bytes;
+
         // Adjacent rows are read with one scan. For a single row, a point lookup is cheaper.
-        let bytes_max = self.encoded_bytes + READ_BATCHES * self.batch_bytes;
         for run in std::mem::take(&mut self.matches).chunk_by(|_, next| next.follows_match) {
             let first = run[0].position;
             let last = run[run.len() - 1].position;
@@ -329,7 +327,7 @@ impl EventBatch {
     /// Returns whether the batch may hold `bytes` in all.
     fn try_reserve(&mut self, bytes: usize) -> bool {
         let is_first = self.events.is_empty();
-        let held_bytes_max = self.batch_bytes / BUFFER_DIVISOR;
+        let held_bytes_max = self.batch_bytes / 8;
         if !is_first && bytes > held_bytes_max {
             return false;
         }

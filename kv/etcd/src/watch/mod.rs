@@ -66,8 +66,6 @@ const PART_COMPACTED: Error = Error::new(
     UNAVAILABLE,
     "skerry: compaction has overtaken a watch response that was being sent",
 );
-/// How often a view is requested again from a replica that refuses it.
-const RETRIES_PER_ELECTION_TIMEOUT: u32 = 10;
 
 /// The watches of all tenants on one store.
 pub struct Watches {
@@ -183,9 +181,9 @@ impl Watches {
     }
 }
 
-/// Waits between attempts, while a replica installs a snapshot.
+/// Waits for a tenth of an election timeout between attempts, while a replica installs a snapshot.
 fn sleep_before_retry(host: &Host) -> BoxFuture<'static, ()> {
-    host.runtime.sleep(host.config.election_timeout / RETRIES_PER_ELECTION_TIMEOUT)
+    host.runtime.sleep(host.config.election_timeout / 10)
 }
 
 /// Lets other tasks run once, on any runtime.

@@ -15,9 +15,6 @@ use crate::rows::{CONTINUE, LogKey, LogPosition, STOP};
 const KEY_BYTES: usize = size_of::<Bytes>() + 16;
 /// The memory of a segment besides its keys and rows.
 const SEGMENT_BYTES: usize = 256;
-/// A segment also ends once its rows have values of this many times its size limit. That bounds the time for which a
-/// scan occupies a blocking thread.
-const VALUES_FACTOR: usize = 16;
 /// One search returns at most this many rows, because it runs under the lock of the group.
 const MATCHES_MAX: usize = 256;
 
@@ -63,7 +60,8 @@ impl Segment {
             if position >= positions.end {
                 return STOP;
             }
-            if bytes > bytes_max || value_bytes > VALUES_FACTOR * bytes_max {
+            // Values are not kept, but their limit bounds the time for which the scan occupies a blocking thread.
+            if bytes > bytes_max || value_bytes > 16 * bytes_max {
                 planted_bug!(SegmentEndsLate, let position = position.successor());
                 positions.end = position;
                 return STOP;

@@ -45,8 +45,6 @@ const REQUEST_POLL_INTERVAL: u8 = 16;
 /// The interval of progress notifications for a tenant that sets none.
 const PROGRESS_INTERVAL_DEFAULT_MS: u64 = 600_000;
 const PROGRESS_INTERVAL_MIN_MS: u64 = 100;
-/// As in etcd, the jitter of progress notifications is at most their interval divided by this.
-const PROGRESS_JITTER_DIVISOR: u64 = 10;
 
 /// Why a watcher is not created. The message is sent as `cancel_reason`, where clients expect etcd's wording.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -288,8 +286,8 @@ impl WatchStream {
             _ => PROGRESS_INTERVAL_DEFAULT_MS,
         };
 
-        // Jitter spreads out the notifications of streams that were opened together.
-        let jitter_ms = host.runtime.random() % (interval_ms / PROGRESS_JITTER_DIVISOR);
+        // Jitter spreads out the notifications of streams that were opened together. As in etcd, it is up to a tenth.
+        let jitter_ms = host.runtime.random() % (interval_ms / 10);
         self.progress_timer =
             Some(host.runtime.sleep(Duration::from_millis(interval_ms + jitter_ms)));
     }
