@@ -63,7 +63,15 @@ pub(crate) struct BatchInput {
     /// The number of leases that the batch may grant.
     pub(crate) lease_capacity: usize,
     pub(crate) expired_leases: Vec<i64>,
-    pub(crate) requests: Vec<(Arc<Request>, Credentials, ResponseMemory)>,
+    pub(crate) requests: Vec<ClientRequest>,
+}
+
+/// A request, with its caller and the memory for its response.
+#[derive(Clone)]
+pub(crate) struct ClientRequest {
+    pub(crate) request: Arc<Request>,
+    pub(crate) credentials: Credentials,
+    pub(crate) memory: ResponseMemory,
 }
 
 /// The rows of a batch, and the results that take effect once they are committed.
@@ -167,7 +175,7 @@ impl BatchInput {
             output.expired_count += 1;
         }
 
-        for (request, credentials, memory) in &self.requests {
+        for ClientRequest { request, credentials, memory } in &self.requests {
             if writer.is_full() || writer.reader.rows.read_count.get() > READ_ROWS_MAX {
                 break;
             }

@@ -61,13 +61,18 @@ impl Drop for LeaseQuota {
     }
 }
 
+#[derive(Clone, Copy)]
+struct LeaseTimer {
+    ttl_s: u64,
+    deadline: MonotonicTime,
+}
+
 /// The deadlines of one tenant's leases, indexed by id and by time.
 #[derive(Default)]
 pub(crate) struct LeaseDeadlines {
     /// The term in which the deadlines were loaded. They are valid only in that term.
     term: Option<Term>,
-    /// Each lease's TTL in seconds, and its deadline.
-    by_id: BTreeMap<i64, (u64, MonotonicTime)>,
+    by_id: BTreeMap<i64, LeaseTimer>,
     by_time: BTreeSet<(MonotonicTime, i64)>,
 }
 
@@ -100,7 +105,7 @@ impl LeaseDeadlines {
     }
 
     pub(crate) fn get(&self, id: i64) -> Option<MonotonicTime> {
-        self.by_id.get(&id).map(|(_, deadline)| *deadline)
+        self.by_id.get(&id).map(|timer| timer.deadline)
     }
 
     pub(crate) fn earliest(&self) -> Option<MonotonicTime> {
@@ -123,7 +128,7 @@ impl LeaseDeadlines {
         if self.term != Some(term) {
             return None;
         }
-        let (ttl_s, _) = *self.by_id.get(&id)?;
+        let ttl_s = self.by_id.get(&id)?.ttl_s;
 
         // A long lease is renewed here too, or it could expire while its keep-alive waits for the sequencer.
         self.renew(id, ttl_s, now);
@@ -132,7 +137,7 @@ impl LeaseDeadlines {
     }
 
     pub(crate) fn remove(&mut self, id: i64) {
-        if let Some((_, deadline)) = self.by_id.remove(&id) {
+        if let Some(LeaseTimer { deadline, .. }) = self.by_id.remove(&id) {
             self.by_time.remove(&(deadline, id));
         }
     }
@@ -146,7 +151,7 @@ impl LeaseDeadlines {
 
     fn set(&mut self, id: i64, ttl_s: u64, deadline: MonotonicTime) {
         self.remove(id);
-        self.by_id.insert(id, (ttl_s, deadline));
+        self.by_id.insert(id, LeaseTimer { ttl_s, deadline });
         self.by_time.insert((deadline, id));
     }
 }

@@ -27,7 +27,7 @@ use crate::reader::TenantReader;
 use crate::rows::{CONTINUE, OVERHEAD_BYTES, TenantState};
 use crate::scan::{OwnWrites, Scan};
 use crate::txn::Evaluation;
-use crate::value_cache::ValueCache;
+use crate::value_cache::{ReplicaKey, ValueCache};
 
 /// The etcd release whose API is implemented. Kubernetes enables features according to this version.
 pub const VERSION: &str = "3.7.0";
@@ -113,7 +113,8 @@ impl ReadTask {
         // HashKV bypasses the value cache, because it must reflect the data on disk.
         if !matches!(**request, Request::HashKv(_)) {
             let peer_id = view.region.peer_on_store(host.store_id).map_or(0, |peer| peer.id);
-            reader.cache = Some((values.clone(), (tenant, peer_id, view.term.get())));
+            let replica = ReplicaKey { tenant, peer_id, term: view.term.get() };
+            reader.cache = Some((values.clone(), replica));
         }
 
         // A transaction that cannot defer its listings reads them all in one slice.

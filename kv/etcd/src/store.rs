@@ -24,6 +24,7 @@ use skerry_proto::etcdserverpb::{
 use skerry_raftstore::message::RegionView;
 
 use crate::auth;
+use crate::batch::ClientRequest;
 use crate::error::{Error, Result, require};
 use crate::host::{AcknowledgedRevisions, Consistency, Host, Lane, MemoryAllowance, READ_TIME_MAX};
 use crate::large_response::{Outcome, ResponseMemory};
@@ -315,10 +316,8 @@ impl Etcd {
 
         let view = match reads::required_consistency(&request) {
             Consistency::Leader => {
-                let outcome = self
-                    .sequencers
-                    .submit(&self.host, tenant, credentials.clone(), request, memory)
-                    .await?;
+                let input = ClientRequest { request, credentials: credentials.clone(), memory };
+                let outcome = self.sequencers.submit(&self.host, tenant, input).await?;
                 return Ok(ServeProgress::Done(outcome));
             }
             Consistency::Linearizable if !self.host.is_leader(tenant) => {

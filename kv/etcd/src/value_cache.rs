@@ -18,9 +18,14 @@ const ENTRY_BYTES: usize = 256;
 /// Larger rows are not cached, because sending their values costs much more than looking them up.
 const ROW_BYTES_MAX: usize = 16 << 10;
 
-/// A tenant, with the peer id and the term of its replica on this store. The tenant alone is not enough: after a forced
-/// recovery, revisions are reused for other values.
-pub(crate) type ReplicaKey = (TenantId, u64, u64);
+/// A tenant's replica on this store, in one term. The tenant alone is not enough: after a forced recovery, revisions
+/// are reused for other values.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct ReplicaKey {
+    pub(crate) tenant: TenantId,
+    pub(crate) peer_id: u64,
+    pub(crate) term: u64,
+}
 
 pub(crate) struct ValueCache {
     shards: [Mutex<Shard>; SHARDS],
@@ -93,12 +98,13 @@ mod tests {
     fn a_value_is_found_only_for_its_replica_and_while_there_is_room() {
         let cache = ValueCache::new(SHARDS * 3 * ROW_BYTES_MAX);
         let position = LogPosition::revision_start(2);
-        let replica = |tenant: u8| (TenantId(tenant.into()), 1, 1);
+        let replica =
+            |tenant: u8| ReplicaKey { tenant: TenantId(tenant.into()), peer_id: 1, term: 1 };
         for (tenant, more) in [(1, 0), (2, 0), (3, 0), (3, 0), (4, 1)] {
             cache.insert(replica(tenant), position, vec![tenant].into(), ROW_BYTES_MAX + more);
         }
         let found = [1, 2, 3, 4].map(|tenant| Some(cache.get(replica(tenant), position)?[0]));
         assert_eq!(found, [None, Some(2), Some(3), None]);
-        assert_eq!(cache.get((TenantId(3), 2, 1), position), None);
+        assert_eq!(cache.get(ReplicaKey { peer_id: 2, ..replica(3) }, position), None);
     }
 }

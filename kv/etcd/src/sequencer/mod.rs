@@ -32,19 +32,18 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
-use skerry_proto::etcdpb::command::Request;
-use skerry_proto::etcdpb::{Credentials, Tenant};
+use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdserverpb::ResponseHeader;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Term;
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::message::RegionView;
 
-use crate::batch::{BatchInput, BatchOutput, LeaseUpdate};
+use crate::batch::{BatchInput, BatchOutput, ClientRequest, LeaseUpdate};
 use crate::compaction::retention_due_ms;
 use crate::error::{Error, Result, require};
 use crate::host::{CLOCK_INTERVAL_MAX, Consistency, Host, Lane};
-use crate::large_response::{Outcome, ResponseMemory};
+use crate::large_response::Outcome;
 use crate::lease::{LeaseDeadlines, LeaseQuota};
 use crate::planted::planted_bug;
 use crate::reader::TenantReader;
@@ -78,9 +77,7 @@ type Reply = oneshot::Sender<Result<Outcome>>;
 
 /// A request that waits for the sequencer.
 struct Job {
-    credentials: Credentials,
-    request: Arc<Request>,
-    memory: ResponseMemory,
+    input: ClientRequest,
     reply: Reply,
 }
 
@@ -109,12 +106,10 @@ impl Sequencers {
         &self,
         host: &Arc<Host>,
         tenant: TenantId,
-        credentials: Credentials,
-        request: Arc<Request>,
-        memory: ResponseMemory,
+        input: ClientRequest,
     ) -> Result<Outcome> {
         let (reply, response) = oneshot::channel();
-        self.send(host, tenant, Message::Job(Job { credentials, request, memory, reply }))?;
+        self.send(host, tenant, Message::Job(Job { input, reply }))?;
 
         // The sequencer drops the reply channel if the outcome is unknown.
         response.await.unwrap_or(Err(Error::TIMEOUT))
@@ -250,7 +245,7 @@ impl Sequencer {
             let error = if error == Error::TIMEOUT { Error::REFUSED } else { error };
             for job in self.jobs.drain(..) {
                 // A read needs no space, so it is retried without the writes that shared its batch.
-                let may_retry = error == Error::NO_SPACE && !is_write(&job.request);
+                let may_retry = error == Error::NO_SPACE && !is_write(&job.input.request);
                 let job_error = if may_retry { Error::REFUSED } else { error.clone() };
                 let _ = job.reply.send(Err(job_error));
             }
@@ -465,11 +460,7 @@ impl Sequencer {
             deadlines: self.deadlines.clone(),
             lease_capacity: self.lease_quota.remaining(&self.host.config),
             expired_leases: leader_state.expired_leases.clone(),
-            requests: self
-                .jobs
-                .iter()
-                .map(|job| (job.request.clone(), job.credentials.clone(), job.memory.clone()))
-                .collect(),
+            requests: self.jobs.iter().map(|job| job.input.clone()).collect(),
         }
     }
 

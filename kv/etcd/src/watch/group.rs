@@ -24,6 +24,14 @@ pub(super) struct Watcher {
     pub(super) is_idle: bool,
 }
 
+/// A watcher that is not synced. Those of one stream are ordered by their first unsent `revision`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct UnsyncedWatcher {
+    stream: StreamId,
+    revision: i64,
+    watch_id: i64,
+}
+
 /// What a watcher was sent for a range of the log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sent {
@@ -57,8 +65,7 @@ pub(super) struct WatcherGroup {
     watchers: BTreeMap<WatcherId, Watcher>,
     /// The watchers by their key ranges.
     index: IntervalTree<WatcherId>,
-    /// The watchers that are not synced, each as its stream, its first unsent revision, and its watch id.
-    unsynced: BTreeSet<(StreamId, i64, i64)>,
+    unsynced: BTreeSet<UnsyncedWatcher>,
     watchers_with_prev_kv: usize,
     last_stream: StreamId,
 }
@@ -146,9 +153,9 @@ impl WatcherGroup {
         stream: StreamId,
         revisions: RangeInclusive<i64>,
     ) -> Option<i64> {
-        let start = (stream, *revisions.start(), i64::MIN);
-        let &(owner, revision, watch_id) = self.unsynced.range(start..).next()?;
-        (owner == stream && revisions.contains(&revision)).then_some(watch_id)
+        let start = UnsyncedWatcher { stream, revision: *revisions.start(), watch_id: i64::MIN };
+        let first = self.unsynced.range(start..).next()?;
+        (first.stream == stream && revisions.contains(&first.revision)).then_some(first.watch_id)
     }
 
     /// Adds a watcher. `revision` is the replica's current revision, and a random `priority` balances the
@@ -237,7 +244,7 @@ impl WatcherGroup {
             unsent.end = rows.end;
         } else if start < rows.end {
             watcher.unsent = Some(start..rows.end);
-            self.unsynced.insert((stream, start.revision, watch_id));
+            self.unsynced.insert(UnsyncedWatcher { stream, revision: start.revision, watch_id });
             self.stream(stream).unsynced_count += 1;
             self.waiting_streams.insert(stream);
         }
@@ -251,11 +258,12 @@ impl WatcherGroup {
         assert!(next >= unsent.start, "a watcher must not return to events that it was sent");
         watcher.is_idle &= sent == Sent::Nothing;
 
-        let was_listed = self.unsynced.remove(&(stream, unsent.start.revision, watch_id));
+        let listed = UnsyncedWatcher { stream, revision: unsent.start.revision, watch_id };
+        let was_listed = self.unsynced.remove(&listed);
         assert!(was_listed, "a watcher with unsent events must be listed as unsynced");
         if next < unsent.end {
             watcher.unsent = Some(next..unsent.end);
-            self.unsynced.insert((stream, next.revision, watch_id));
+            self.unsynced.insert(UnsyncedWatcher { stream, revision: next.revision, watch_id });
         } else {
             self.stream(stream).unsynced_count -= 1;
         }
