@@ -40,7 +40,7 @@ pub enum Planted {
     KeepAliveAtDeposedLeader,
     /// A replica that leads again revokes leases by the deadlines of its earlier term.
     DeadlinesSurviveTerm,
-    /// A long lease starts anew with each leader.
+    /// A long lease starts again with each leader.
     LeaseDeadlineNotSaved,
     /// A keep-alive leaves the old deadline in a long lease's row.
     LongKeepAliveNotSaved,

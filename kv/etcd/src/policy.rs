@@ -70,6 +70,7 @@ impl PolicyCache {
             state.bytes -= replaced.bytes;
         }
 
+        // The new policy stays even if it alone exceeds the limit, or each request would have to build it again.
         while state.bytes > bytes_max
             && state.policies.len() > 1
             && let Some((_, evicted)) = state.policies.pop_lru()

@@ -24,6 +24,7 @@ impl RangeSet {
     pub(crate) fn overlapping(&self, range: &KeyRange) -> RangeSet {
         let later = self.0.range(range.start.clone()..).map(|(_, later)| later);
         let inside = later.take_while(|later| range.contains(&later.start));
+        // The ranges are disjoint, so at most one of those that start earlier reaches into `range`.
         let overlaps = self.range_containing(&range.start).into_iter().chain(inside);
         RangeSet(overlaps.map(|overlap| (overlap.start.clone(), overlap.clone())).collect())
     }
@@ -34,6 +35,7 @@ impl RangeSet {
             return;
         }
 
+        // Extend the new range to the left first, so that the loop finds every overlapping range by its start.
         if let Some(old) = self.range_containing(&new.start) {
             new.start = old.start.clone();
         }

@@ -47,6 +47,7 @@ pub(crate) fn query(
             require(store.is_enabled, Error::AUTH_NOT_ENABLED)?;
             let user = policy.user(login.name.as_bytes()).ok_or(Error::AUTH_FAILED)?;
             require(may_have_password(user), Error::NO_PASSWORD_USER)?;
+            // The password is not compared here. The store that the client has called does that, with this hash.
             reply.password_hash = user.password.clone();
             reply.token = token::issue(&policy, user, login.now_ms);
         }
@@ -86,6 +87,7 @@ pub(crate) fn change(host: &Host, reader: &mut TenantReader, command: &AuthComma
     if !matches!(action, Action::Enable(_)) {
         row.store.revision = row.store.revision.saturating_add(1);
     }
+    // A restore to a revision uses this to leave out later changes of users and roles.
     row.store.key_revision = reader.state.revision;
     storage::write_row(host, reader, row)
 }
@@ -132,6 +134,7 @@ fn apply(store: &mut AuthStore, action: &Action) -> Result<()> {
             let user = user_mut(store, &request.user)?;
             require(is_known, Error::ROLE_NOT_FOUND)?;
             user.roles.push(request.role.clone());
+            // `has_role` uses a binary search.
             user.roles.sort();
         }
         Action::UserRevokeRole(request) => {

@@ -35,6 +35,7 @@ pub(crate) fn authorize(
     }
 
     let policy = storage::policy(host, reader)?;
+    // A token takes precedence over a certificate, so an invalid token fails even if the certificate names a user.
     let user = if credentials.token.is_empty() {
         policy.user(&credentials.common_name)
     } else {
@@ -151,6 +152,7 @@ impl Caller<'_> {
                 STOP
             })?;
 
+            // All keys of the lease below `end` are permitted too. An unbounded range, or no further key, ends the check.
             match permitted_end {
                 Some(end) if !end.is_empty() => start = &end[..],
                 _ => return Ok(()),
@@ -162,6 +164,8 @@ impl Caller<'_> {
     fn check_range(&self, access: Access, key: &[u8], range_end: &[u8]) -> Result<()> {
         let is_unbounded = range_end == [0];
         let mut end = self.permitted_end(access, key)?;
+        // Each permitted range must be continued by another, until one reaches the end. A single key has an empty
+        // `range_end`, and so needs only the first lookup.
         while !end.is_empty() && (is_unbounded || &end[..] < range_end) {
             end = self.permitted_end(access, end)?;
         }

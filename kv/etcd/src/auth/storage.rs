@@ -54,6 +54,7 @@ pub(super) fn write_row(host: &Host, reader: &mut TenantReader, mut row: AuthRow
             (0..TOKEN_KEY_WORDS).flat_map(|_| host.runtime.random().to_be_bytes()).collect();
     }
 
+    // The stamp is partly random, so the policy that is cached below is never used if this batch fails to commit.
     reader.state.auth_stamp = AuthVersion::of(&row.store).to_stamp(host.runtime.random() as u32);
     reader.state.is_auth_enabled = row.store.is_enabled;
     reader.rows.put(RowKind::Auth, &[], &row);

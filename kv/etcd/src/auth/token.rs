@@ -23,7 +23,7 @@ const ID_BYTES: usize = 18;
 const IDLE_MS_MAX: u64 = 300_000;
 /// The number of tokens of one tenant whose last use a store remembers.
 const TRACKED_TOKENS_MAX: usize = 32_768;
-/// Anybody can present forged tokens, so the space beyond this number is reserved for verified ones.
+/// Any client can present forged tokens, so the space beyond this number is reserved for verified ones.
 pub(super) const UNVERIFIED_TOKENS_MAX: usize = TRACKED_TOKENS_MAX / 2;
 
 pub(super) fn issue(policy: &Policy, user: &User, now_ms: u64) -> String {
@@ -46,6 +46,7 @@ pub(super) fn verify<'a>(policy: &'a Policy, token: &[u8]) -> Option<&'a User> {
 fn signed_bytes(issued: &[u8], user: &User) -> Vec<u8> {
     // A client may store any bytes as a hash, which must not make tokens expensive to verify.
     let hash = &user.password[..user.password.len().min(BCRYPT_HASH_BYTES)];
+    // The length separates the name from the hash, so that no two users yield the same bytes.
     let name_length = (user.name.len() as u64).to_be_bytes();
     [issued, &name_length[..], user.name.as_bytes(), hash].concat()
 }
@@ -78,6 +79,8 @@ impl TokenExpiry {
     fn record_use(&mut self, token: &[u8], now_ms: u64, tokens_max: usize) -> bool {
         let Some((id, issued_ms)) = parse_id(token) else { return false };
         let is_expired = |used_ms: u64| now_ms.saturating_sub(used_ms) > IDLE_MS_MAX;
+        // A token that is not tracked counts as last used when it was issued. So one that has expired and was dropped
+        // stays expired.
         if is_expired(self.last_used_ms.peek(&id).copied().unwrap_or(issued_ms)) {
             return false;
         }
@@ -97,6 +100,7 @@ impl TokenExpiry {
 /// Returns the id of a token, and its time of issue.
 fn parse_id(token: &[u8]) -> Option<([u8; ID_BYTES], u64)> {
     let mut id = [0; ID_BYTES];
+    // Base64 has four characters for three bytes, so the id is decoded without the rest of the token.
     URL_SAFE_NO_PAD.decode_slice(token.get(..ID_BYTES / 3 * 4)?, &mut id).ok()?;
     Some((id, u64::from_be_bytes(*id.first_chunk()?)))
 }

@@ -154,6 +154,7 @@ impl<F: Read + Seek> SnapshotReader<F> {
             self.leases.insert(id, Lease { id, ttl_s: TTL_S_MAX, remaining_s: TTL_S_MAX });
         }
 
+        // Leases come last, because only the end of the history shows which ones must be added.
         let leases: Vec<_> = take(&mut self.leases).into_values().collect();
         if leases.is_empty() {
             return Ok(None);

@@ -59,6 +59,7 @@ impl SnapshotWriter {
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>> {
         let (chunk, remaining_bytes) = match self.remaining_bytes {
             None => {
+                // The first pass keeps no pages. Its only results are the meta pages and the size.
                 self.pass.database.output.clear();
                 let Some(meta_pages) = self.pass.advance(&self.reader)? else {
                     return Ok(Some(Bytes::new()));
@@ -75,6 +76,7 @@ impl SnapshotWriter {
                 let is_last = self.pass.advance(&self.reader)?.is_some();
                 let chunk = take(&mut self.pass.database.output);
                 let length = chunk.len() as u64;
+                // The meta pages are sent already, so the file is valid only if the second pass ends at the same size.
                 if length > remaining_bytes || is_last != (length == remaining_bytes) {
                     return Err(self.reader.rows.corrupted("two reads of a view differ".into()));
                 }

@@ -108,6 +108,7 @@ impl<F: Read + Seek> Database<F> {
         }
 
         let mut node = read_at(&mut self.file, page_id * page_bytes, page_bytes as usize)?;
+        // The size comes from the file, so it is checked before that much memory is allocated.
         let header = Header::parse(&mut Fields(&node)).filter(|header| {
             header.page_id == page_id
                 && header.pages <= page_count - page_id
@@ -153,6 +154,7 @@ impl Cursor {
     }
 
     fn enter_branch(&mut self, table: &[u8]) -> Option<()> {
+        // `unvisited` is a stack, so the first child goes on top. A child's page id is the last field of its element.
         for element in table.chunks(ELEMENT_BYTES).rev() {
             self.unvisited.push(u64::from_le_bytes(*element.last_chunk()?));
         }

@@ -57,6 +57,7 @@ impl DatabaseWriter {
     /// Makes a bucket of the records that were added since the previous bucket.
     pub(crate) fn finish_bucket(&mut self, name: &'static str) {
         let mut node = self.write_leaf(0);
+        // Close the unfinished branch of each level. Each becomes the last child of the next, and the top is the root.
         for mut children in take(&mut self.branches) {
             children.push(node);
             node = self.write_branch(&children);
@@ -112,6 +113,7 @@ impl DatabaseWriter {
         let mut table = Vec::new();
         let mut key_start = records.len() * ELEMENT_BYTES;
         for (key, value) in &records {
+            // An offset counts from its own element, which begins at the current end of the table.
             let offset = (key_start - table.len()) as u32;
             for field in [flags, offset, key.len() as u32, value.len() as u32] {
                 table.extend(field.to_le_bytes());
