@@ -7,6 +7,8 @@ use std::collections::VecDeque;
 use std::io::{Read, Seek, SeekFrom};
 use std::ops::RangeInclusive;
 
+use bytes::Buf as _;
+
 use super::{BRANCH, ELEMENT_BYTES, FORMAT_VERSION, HEADER_BYTES, LEAF, MAGIC, meta_checksum};
 use crate::snapshot::error::{Result, SnapshotError};
 
@@ -109,7 +111,7 @@ impl<F: Read + Seek> Database<F> {
 
         let mut node = read_at(&mut self.file, page_id * page_bytes, page_bytes as usize)?;
         // The size comes from the file, so it is checked before that much memory is allocated.
-        let header = Header::parse(&mut Fields(&node)).filter(|header| {
+        let header = Header::parse(&mut &node[..]).filter(|header| {
             header.page_id == page_id
                 && header.pages <= page_count - page_id
                 && header.pages * page_bytes <= NODE_BYTES_MAX
@@ -129,23 +131,23 @@ impl Cursor {
 
     /// Opens the bucket that a value of the root tree describes. Returns `None` if it is invalid.
     fn in_bucket(value: &[u8]) -> Option<Cursor> {
-        let mut fields = Fields(value);
-        let root = fields.u64()?;
-        let _sequence = fields.u64()?;
+        let mut fields = value;
+        let root = fields.try_get_u64_le().ok()?;
+        let _sequence = fields.try_get_u64_le().ok()?;
         if root != 0 {
             return Some(Cursor::at_root(root));
         }
 
         let mut cursor = Cursor::default();
-        cursor.enter(fields.0)?;
+        cursor.enter(fields)?;
         Some(cursor)
     }
 
     /// Queues the children or the records of a node. Returns `None` if it is invalid.
     fn enter(&mut self, node: &[u8]) -> Option<()> {
-        let mut fields = Fields(node);
+        let mut fields = node;
         let header = Header::parse(&mut fields)?;
-        let table = fields.bytes(usize::from(header.element_count) * ELEMENT_BYTES)?;
+        let table = fields.split_off(..usize::from(header.element_count) * ELEMENT_BYTES)?;
         match header.kind {
             BRANCH if !table.is_empty() => self.enter_branch(table),
             LEAF => self.enter_leaf(table, fields),
@@ -162,14 +164,13 @@ impl Cursor {
     }
 
     /// bbolt leaves no gaps between records. Insisting on that rules out records that overlap.
-    fn enter_leaf(&mut self, table: &[u8], mut data: Fields) -> Option<()> {
+    fn enter_leaf(&mut self, table: &[u8], mut data: &[u8]) -> Option<()> {
         let mut key_start = table.len();
-        for (index, element) in table.chunks(ELEMENT_BYTES).enumerate() {
-            let mut element = Fields(element);
-            let _flags = element.u32()?;
-            let offset = element.u32()? as usize;
-            let key = data.bytes(element.u32()? as usize)?;
-            let value = data.bytes(element.u32()? as usize)?;
+        for (index, mut element) in table.chunks(ELEMENT_BYTES).enumerate() {
+            let _flags = element.try_get_u32_le().ok()?;
+            let offset = element.try_get_u32_le().ok()? as usize;
+            let key = data.split_off(..element.try_get_u32_le().ok()? as usize)?;
+            let value = data.split_off(..element.try_get_u32_le().ok()? as usize)?;
             if offset != key_start - index * ELEMENT_BYTES || key <= &self.last_key[..] {
                 return None;
             }
@@ -192,16 +193,16 @@ struct Meta {
 impl Meta {
     fn parse(bytes: &[u8]) -> Option<Meta> {
         let (covered, checksum) = bytes.split_last_chunk()?;
-        let mut fields = Fields(covered);
-        let magic = fields.u32()?;
-        let version = fields.u32()?;
-        let page_bytes = u64::from(fields.u32()?);
-        let _flags = fields.u32()?;
-        let root = fields.u64()?;
-        let _sequence = fields.u64()?;
-        let _free_list = fields.u64()?;
-        let page_count = fields.u64()?;
-        let transaction = fields.u64()?;
+        let mut fields = covered;
+        let magic = fields.try_get_u32_le().ok()?;
+        let version = fields.try_get_u32_le().ok()?;
+        let page_bytes = u64::from(fields.try_get_u32_le().ok()?);
+        let _flags = fields.try_get_u32_le().ok()?;
+        let root = fields.try_get_u64_le().ok()?;
+        let _sequence = fields.try_get_u64_le().ok()?;
+        let _free_list = fields.try_get_u64_le().ok()?;
+        let page_count = fields.try_get_u64_le().ok()?;
+        let transaction = fields.try_get_u64_le().ok()?;
 
         let is_valid = magic == MAGIC
             && version == FORMAT_VERSION
@@ -220,34 +221,13 @@ struct Header {
 }
 
 impl Header {
-    fn parse(fields: &mut Fields) -> Option<Header> {
+    fn parse(fields: &mut &[u8]) -> Option<Header> {
         Some(Header {
-            page_id: fields.u64()?,
-            kind: fields.u16()?,
-            element_count: fields.u16()?,
-            pages: 1 + u64::from(fields.u32()?),
+            page_id: fields.try_get_u64_le().ok()?,
+            kind: fields.try_get_u16_le().ok()?,
+            element_count: fields.try_get_u16_le().ok()?,
+            pages: 1 + u64::from(fields.try_get_u32_le().ok()?),
         })
-    }
-}
-
-/// Takes fields from the front of a slice. Each method returns `None` if the slice is too short.
-struct Fields<'a>(&'a [u8]);
-
-impl<'a> Fields<'a> {
-    fn bytes(&mut self, length: usize) -> Option<&'a [u8]> {
-        self.0.split_off(..length)
-    }
-
-    fn u16(&mut self) -> Option<u16> {
-        self.bytes(2)?.try_into().ok().map(u16::from_le_bytes)
-    }
-
-    fn u32(&mut self) -> Option<u32> {
-        self.bytes(4)?.try_into().ok().map(u32::from_le_bytes)
-    }
-
-    fn u64(&mut self) -> Option<u64> {
-        self.bytes(8)?.try_into().ok().map(u64::from_le_bytes)
     }
 }
 
