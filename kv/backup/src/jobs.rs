@@ -15,7 +15,7 @@
 //! 2. A restore does not end while a job of it may still write ([`StoreWorkers::wait_for_lost_jobs`]).
 //!
 //! Checked by `stores_transfer_backup_files_and_do_not_retain_the_credentials` and
-//! `settling_outlasts_a_job_whose_response_was_lost`.
+//! `waiting_for_lost_jobs_outlasts_the_job_timeout`.
 //!
 //! The coordinator sends no jobs for a local directory, whose files must all be on one machine.
 
