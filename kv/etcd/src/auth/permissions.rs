@@ -152,7 +152,7 @@ impl Caller<'_> {
                 STOP
             })?;
 
-            // All keys of the lease below `end` are permitted too. An unbounded range, or no further key, ends the check.
+            // All keys below `end` are permitted too. An unbounded range, or no further key, ends the check.
             match permitted_end {
                 Some(end) if !end.is_empty() => start = &end[..],
                 _ => return Ok(()),
