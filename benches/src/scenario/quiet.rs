@@ -75,7 +75,7 @@ pub(super) async fn timestamps(scene: &mut Scene<'_>, report: &mut Report) -> Re
                 line.as_skerry()?.timestamp().await?;
                 given.fetch_add(1, Ordering::Relaxed);
             }
-            Result::Ok(())
+            Ok::<(), Error>(())
         });
     }
 

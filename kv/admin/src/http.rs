@@ -47,7 +47,7 @@ pub struct WithJson<T> {
 }
 
 impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let json = Value::deserialize(deserializer)?;
         Ok(WithJson { decoded: decode_json(json.clone()).map_err(de::Error::custom)?, json })
     }

@@ -1,6 +1,6 @@
 //! The error of a command. Nothing handles it: it is printed, and the program exits with code 1.
 
-pub type Result<T> = std::result::Result<T, Error>;
+pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// An error message for the user. Any other error converts into it.
 #[derive(Debug)]

@@ -44,10 +44,7 @@ pub(crate) async fn get_ok_bytes(address: &str, path: &str) -> Result<Bytes> {
     }
 }
 
-async fn get_response(
-    address: &str,
-    path: &str,
-) -> std::result::Result<Response<Bytes>, HttpError> {
+async fn get_response(address: &str, path: &str) -> Result<Response<Bytes>, HttpError> {
     let connection = dialer().connect_http(address).await?;
     http1::send(connection, "GET", path, None).await
 }

@@ -144,7 +144,7 @@ fn add_recursively(command: Command, flags: &[Arg]) -> Command {
 }
 
 impl<T: FromArgMatches> FromArgMatches for WithTlsFiles<T> {
-    fn from_arg_matches(matches: &ArgMatches) -> std::result::Result<Self, clap::Error> {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         // If a flag is given at several levels, the innermost subcommand wins.
         let last_value = |id| {
             let levels = std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1));
@@ -162,10 +162,7 @@ impl<T: FromArgMatches> FromArgMatches for WithTlsFiles<T> {
         Ok(WithTlsFiles { arguments: T::from_arg_matches(matches)?, files })
     }
 
-    fn update_from_arg_matches(
-        &mut self,
-        matches: &ArgMatches,
-    ) -> std::result::Result<(), clap::Error> {
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         *self = Self::from_arg_matches(matches)?;
         Ok(())
     }

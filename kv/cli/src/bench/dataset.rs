@@ -126,7 +126,7 @@ pub async fn load(
 }
 
 /// Fails if a loading task returned an error or did not finish.
-fn check_load_result(task_result: std::result::Result<Result<()>, JoinError>) -> Result<()> {
+fn check_load_result(task_result: Result<Result<()>, JoinError>) -> Result<()> {
     match task_result {
         Ok(result) => result.map_err(|error| Error(format!("loading keys: {error}"))),
         Err(error) => Err(Error(format!("a client failed: {error}"))),

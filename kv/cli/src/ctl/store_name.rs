@@ -21,7 +21,7 @@ pub(super) enum StoreName {
 impl FromStr for StoreName {
     type Err = Infallible;
 
-    fn from_str(text: &str) -> std::result::Result<StoreName, Infallible> {
+    fn from_str(text: &str) -> Result<StoreName, Infallible> {
         match text.parse() {
             Ok(id) => Ok(StoreName::Id(id)),
             Err(_) => Ok(StoreName::Address(normalize_address(text))),

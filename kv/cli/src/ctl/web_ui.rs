@@ -21,7 +21,7 @@ use std::sync::Arc;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::{Json, Router};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
@@ -180,11 +180,7 @@ async fn forward_request(State(proxy): State<Arc<Proxy>>, request: Request) -> R
 }
 
 /// Fails unless the web UI needs this request, and `--data` allows it.
-fn check_request(
-    method: &Method,
-    path: &str,
-    data: Option<DataAccess>,
-) -> std::result::Result<(), Refusal> {
+fn check_request(method: &Method, path: &str, data: Option<DataAccess>) -> Result<(), Refusal> {
     let is_key = KEY_PATHS.contains(&path);
     let is_data = is_key || WATCH_PATHS.contains(&path) || QUERY_PATHS.contains(&path);
     match (method.as_str(), data) {

@@ -115,7 +115,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
 }
 
 /// Runs the demo. Returns the text to print at the end.
-async fn run_scenario(arguments: &Arguments) -> std::result::Result<String, StopReason> {
+async fn run_scenario(arguments: &Arguments) -> Result<String, StopReason> {
     let Arguments { demo, stores, seed, scheduler, tls, .. } = *arguments;
     if scheduler && !matches!(demo, Scenario::Failover) {
         return Err(Error("--scheduler applies only to the failover demo".to_string()).into());

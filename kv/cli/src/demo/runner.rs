@@ -161,7 +161,7 @@ impl DemoRunner {
     pub(super) async fn run_until(
         &mut self,
         mut condition: impl FnMut(&ClusterView, &ClientStats) -> bool,
-    ) -> std::result::Result<Duration, StopReason> {
+    ) -> Result<Duration, StopReason> {
         let started_at = self.elapsed();
         loop {
             let is_fresh = self.poll().await?;
@@ -191,10 +191,7 @@ impl DemoRunner {
     }
 
     /// Displays the cluster for `duration`.
-    pub(super) async fn run_for(
-        &mut self,
-        duration: Duration,
-    ) -> std::result::Result<(), StopReason> {
+    pub(super) async fn run_for(&mut self, duration: Duration) -> Result<(), StopReason> {
         let end = SystemClock.monotonic() + duration;
         self.run_until(|_, _| SystemClock.monotonic() >= end).await?;
         Ok(())
@@ -205,7 +202,7 @@ impl DemoRunner {
     pub(super) async fn run_until_quiet(
         &mut self,
         mut condition: impl FnMut(&ClusterView) -> bool,
-    ) -> std::result::Result<Duration, StopReason> {
+    ) -> Result<Duration, StopReason> {
         let mut quiet_since = None;
         let elapsed = self
             .run_until(|view, _| {
@@ -221,7 +218,7 @@ impl DemoRunner {
     }
 
     /// Polls and redraws once. Returns false if the scheduler did not report a cluster.
-    async fn poll(&mut self) -> std::result::Result<bool, StopReason> {
+    async fn poll(&mut self) -> Result<bool, StopReason> {
         if self.screen.quit_requested()? {
             return Err(StopReason::Quit);
         }
@@ -250,7 +247,7 @@ impl DemoRunner {
     pub(super) async fn split(
         &mut self,
         keys: Vec<String>,
-    ) -> std::result::Result<WithJson<SplitOutcome>, StopReason> {
+    ) -> Result<WithJson<SplitOutcome>, StopReason> {
         tokio::select! {
             response = self.http.split_regions(keys) => Ok(response?),
             () = self.signals.next() => Err(StopReason::Quit),
@@ -271,9 +268,7 @@ impl DemoRunner {
     }
 
     /// Stops the clients, reads back their acknowledged writes, and records the results.
-    pub(super) async fn stop_and_verify(
-        &mut self,
-    ) -> std::result::Result<Verification, StopReason> {
+    pub(super) async fn stop_and_verify(&mut self) -> Result<Verification, StopReason> {
         self.poll().await?;
         let Some(mut clients) = self.clients.take() else { return Ok(Verification::default()) };
 

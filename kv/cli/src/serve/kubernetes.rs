@@ -63,7 +63,7 @@ enum ZoneError {
 }
 
 /// Fetches the zone label of `node`, with the credentials of the pod's service account.
-async fn fetch_zone(node: &str) -> std::result::Result<Option<String>, ZoneError> {
+async fn fetch_zone(node: &str) -> Result<Option<String>, ZoneError> {
     let read_variable = |name: &'static str| {
         let value = env::var_os(name).and_then(|value| value.into_string().ok());
         value.ok_or(ZoneError::MissingVariable(name))

@@ -98,7 +98,7 @@ impl Arguments {
 }
 
 /// Parses the value of `--at`: a cluster timestamp, or a time in UTC.
-fn parse_restore_point(text: &str) -> std::result::Result<RestorePoint, humantime::TimestampError> {
+fn parse_restore_point(text: &str) -> Result<RestorePoint, humantime::TimestampError> {
     if let Ok(ts) = text.parse() {
         return Ok(RestorePoint::Timestamp(ts));
     }

@@ -172,9 +172,7 @@ fn text_sensitivity(
     }
 }
 
-async fn with_timeout<T, E: Into<Error>>(
-    request: impl Future<Output = std::result::Result<T, E>>,
-) -> Result<T> {
+async fn with_timeout<T, E: Into<Error>>(request: impl Future<Output = Result<T, E>>) -> Result<T> {
     match tokio::time::timeout(TIMEOUT, request).await {
         Ok(result) => result.map_err(Into::into),
         Err(_) => Err(Error(format!("no response in {} s", TIMEOUT.as_secs()))),

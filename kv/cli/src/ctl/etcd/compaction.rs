@@ -33,7 +33,7 @@ enum Retention {
     Milliseconds(u64),
 }
 
-fn parse_retention(text: &str) -> std::result::Result<Retention, humantime::DurationError> {
+fn parse_retention(text: &str) -> Result<Retention, humantime::DurationError> {
     match text.parse() {
         Ok(number) => Ok(Retention::Number(number)),
         Err(_) => parse_ms(text).map(Retention::Milliseconds),

@@ -80,7 +80,7 @@ fn check(
     path: &Path,
     flags: FileFlags,
     meter: &ProgressMeter<'_>,
-) -> std::result::Result<CheckedFile, SnapshotError> {
+) -> Result<CheckedFile, SnapshotError> {
     let file = File::open(path)?;
     if !flags.skip_hash_check {
         meter.begin_stage("verifying the checksum", file.metadata()?.len().div_ceil(MIB) as usize);

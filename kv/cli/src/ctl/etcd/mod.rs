@@ -129,7 +129,7 @@ fn read_ca_file(path: &Path) -> Result<String> {
 }
 
 /// Parses a duration such as `10m` into milliseconds.
-fn parse_ms(text: &str) -> std::result::Result<u64, humantime::DurationError> {
+fn parse_ms(text: &str) -> Result<u64, humantime::DurationError> {
     Ok(parse_duration(text)?.as_millis().try_into().unwrap_or(u64::MAX))
 }
 
