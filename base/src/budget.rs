@@ -3,7 +3,7 @@
 //! Reserved memory usually cannot be taken back, and a group may keep it for a long time. So a group may hold only a
 //! multiple of the memory that remains free, like the ports of a network switch with dynamic buffer thresholds. One
 //! group gets two thirds, two groups get two fifths each, and something is always left for the next group (see
-//! `SHARE_FACTOR`). The number of groups does not have to be known.
+//! `Budget::fits`). The number of groups does not have to be known.
 //!
 //! 1. Each group's waiters are served in order. Among groups, the one that holds the least comes first.
 //! 2. While a group waits, nothing goes to groups that hold more than it would hold once served. This keeps large
@@ -24,16 +24,6 @@ use parking_lot::Mutex;
 
 /// The largest reservation that counts as small.
 const SMALL_BYTES: usize = 256 << 10;
-/// A group may usually hold this many times the free bytes.
-const SHARE_FACTOR: usize = 2;
-/// The upper limit of that factor, which applies to small reservations and to a group's only large one.
-const SHARE_FACTOR_MAX: usize = 7;
-/// Small reservations may exceed a group's usual share by the capacity divided by this number.
-const SMALL_HEADROOM_DIVISOR: usize = 8;
-/// One reservation is at most the capacity divided by this number, so that it always fits an otherwise empty budget.
-const RESERVATION_DIVISOR: usize = 2;
-/// A budget has memory to spare while its usage is at most the capacity divided by this number.
-const SPARE_USAGE_DIVISOR: usize = 3;
 /// A group gets this much even if other groups have left nothing.
 const GROUP_BYTES_MIN: usize = 32 << 10;
 /// A request or response up to this size needs no reservation of its own.
@@ -114,7 +104,8 @@ impl Budget {
 
     /// The size of the largest reservation. A larger request counts as this size, so a group gets only one at a time.
     pub fn bytes_max(&self) -> usize {
-        self.capacity / RESERVATION_DIVISOR
+        // Half of the capacity always fits an otherwise empty budget.
+        self.capacity / 2
     }
 
     /// Returns an empty reservation.
@@ -125,15 +116,17 @@ impl Budget {
     /// Whether a group that holds `held` bytes may take `extra` bytes, to grow a reservation to `total` bytes.
     fn fits(&self, state: &State, held: usize, extra: usize, total: usize) -> bool {
         let free = self.capacity.saturating_sub(state.used + extra);
+        // A group may usually hold twice the free bytes, and never more than seven times as much.
+        let usual_share = 2 * free;
+        let share_max = 7 * free;
         let threshold = if total <= SMALL_BYTES {
             // The headroom lets small reservations through when large ones have used up the group's share.
-            (SHARE_FACTOR * free + self.capacity / SMALL_HEADROOM_DIVISOR)
-                .min(SHARE_FACTOR_MAX * free)
+            (usual_share + self.capacity / 8).min(share_max)
         } else if held + extra - total <= SMALL_BYTES {
             // The group holds little besides this reservation.
-            SHARE_FACTOR_MAX * free
+            share_max
         } else {
-            SHARE_FACTOR * free
+            usual_share
         };
         held + extra <= threshold.max(GROUP_BYTES_MIN)
     }
@@ -228,10 +221,10 @@ impl Reservation {
         self.budget.empty_reservation(group)
     }
 
-    /// Returns whether the budget would still be mostly free (`SPARE_USAGE_DIVISOR`) with `bytes` more in use. If not,
-    /// a caller that can work with less memory should do so.
+    /// Returns whether two thirds of the budget would still be free with `bytes` more in use. If not, a caller that can
+    /// work with less memory should do so.
     pub fn can_spare(&self, bytes: usize) -> bool {
-        self.budget.state.lock().used + bytes <= self.budget.capacity / SPARE_USAGE_DIVISOR
+        self.budget.state.lock().used + bytes <= self.budget.capacity / 3
     }
 
     /// Like [`Reservation::try_resize`], for memory that is used either way. If the reservation cannot grow, it keeps

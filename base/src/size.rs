@@ -1,14 +1,12 @@
 //! Rounded sizes for the output of commands. The configuration uses [`crate::config::ByteSize`], which is exact.
 
-/// Each unit is 2^10 times the previous one.
-const BITS_PER_UNIT: usize = 10;
 const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
 
 /// Formats a size in the largest unit that it reaches, such as `340 KiB`. Units from MiB up get a decimal: `12.3 MiB`.
 pub fn format_size(bytes: u64) -> String {
-    let power = (bytes.max(1).ilog2() as usize / BITS_PER_UNIT).min(UNITS.len() - 1);
-    let unit = 1_u64 << (BITS_PER_UNIT * power);
-    let name = UNITS[power];
+    let power = bytes.max(1).ilog(1_024).min(UNITS.len() as u32 - 1);
+    let unit = 1_024_u64.pow(power);
+    let name = UNITS[power as usize];
     match power {
         0 | 1 => format!("{} {name}", bytes.div_ceil(unit)),
         _ => format!("{:.1} {name}", bytes as f64 / unit as f64),

@@ -25,7 +25,7 @@ impl SectionValidator {
         allowed: RangeInclusive<T>,
     ) {
         if !allowed.contains(&value) {
-            self.report_out_of_range(name, &value, allowed.start(), allowed.end());
+            self.report_out_of_range(name, value, &allowed.start().to_string(), allowed.end());
         }
     }
 
@@ -52,17 +52,11 @@ impl SectionValidator {
     ) {
         if !allowed.is_empty() && !allowed.contains(&value) {
             let minimum = format!("{} ({reason})", allowed.start());
-            self.report_out_of_range(name, &value, &minimum, allowed.end());
+            self.report_out_of_range(name, value, &minimum, allowed.end());
         }
     }
 
-    fn report_out_of_range(
-        &mut self,
-        name: &str,
-        value: &dyn Display,
-        low: &dyn Display,
-        high: &dyn Display,
-    ) {
+    fn report_out_of_range<T: Display>(&mut self, name: &str, value: T, low: &str, high: &T) {
         let section = self.section;
         let problem = format!("{section}.{name} is {value}; it must be from {low} to {high}");
         self.problems.push(problem);

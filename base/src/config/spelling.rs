@@ -2,14 +2,12 @@
 
 pub use strsim::levenshtein as edits;
 
-/// A typo is one edit, plus one more for every this many bytes of the word.
-const BYTES_PER_EXTRA_EDIT: usize = 3;
-
 /// Returns the closest of `words`, if `word` could be a typo of it.
 pub fn nearest<'a>(word: &str, words: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let distances = words.into_iter().map(|candidate| (edits(word, candidate), candidate));
     let (distance, candidate) = distances.min_by_key(|(distance, _)| *distance)?;
-    (distance <= 1 + word.len() / BYTES_PER_EXTRA_EDIT).then_some(candidate)
+    // A typo is one edit, plus one more for every three bytes of the word.
+    (distance <= 1 + word.len() / 3).then_some(candidate)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! If the system does not provide a value, it is omitted or reported as 0. No decision depends on these values.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::OnceLock;
 
 use rustix::process::{Resource, getrlimit};
@@ -89,7 +89,7 @@ const KERNEL_TICKS_PER_SECOND: f64 = 100.0;
 /// CPU time used by `process`, or by this process if `None`. Returns 0 if unavailable.
 pub fn cpu_seconds(process: Option<u32>) -> f64 {
     let process = process.map_or("self".to_string(), |process| process.to_string());
-    read_cpu_seconds(&PathBuf::from(format!("/proc/{process}/stat")))
+    read_cpu_seconds(Path::new(&format!("/proc/{process}/stat")))
 }
 
 /// Reads the CPU time from the `stat` file of a process or a thread.

@@ -20,10 +20,6 @@ pub(crate) const CERTS_VARIABLE: &str = "SKERRY_CERTS";
 /// The certificate directory inside the scratch directory of a benchmark or a demo.
 const SCRATCH_CERTS: &str = "certs";
 
-/// Divides the open file limit to cap `security.connections-max`. The rest is for etcd connections and the engines.
-const CONNECTION_FILES_DIVISOR: u32 = 2;
-/// Divides the open file limit to give the share that etcd connections must leave to the engines.
-const RESERVED_FILES_DIVISOR: u32 = 8;
 /// The minimum number of file descriptors that etcd connections must leave to the engines.
 const RESERVED_FILES_MIN: u32 = 256;
 
@@ -40,8 +36,9 @@ pub(crate) fn open(
 ) -> Result<Security> {
     // Connections must not use up the file descriptors, because an engine that cannot open a file stops all writes.
     let files_max = u32::try_from(raise_open_files_limit()).unwrap_or(u32::MAX);
-    let connections_max = config.security.connections_max.min(files_max / CONNECTION_FILES_DIVISOR);
-    let reserved_files = (files_max / RESERVED_FILES_DIVISOR).max(RESERVED_FILES_MIN);
+    // The main ports get at most half, and etcd connections must leave an eighth to the engines.
+    let connections_max = config.security.connections_max.min(files_max / 2);
+    let reserved_files = (files_max / 8).max(RESERVED_FILES_MIN);
     let remaining_files = (files_max - connections_max).saturating_sub(reserved_files);
     let etcd_connections_max = config.security.etcd_connections_max.min(remaining_files);
     let config =

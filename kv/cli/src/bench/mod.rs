@@ -54,8 +54,6 @@ pub mod stats;
 pub mod target;
 pub mod workload;
 
-/// How many copies of the data set a store needs room for: compaction writes new files before it deletes old ones.
-const DISK_COPIES_PER_STORE: u64 = 2;
 /// Default number of stores.
 const DEFAULT_STORES: u16 = 3;
 /// The number of keys sampled to find out whether the key space spans several regions.
@@ -303,10 +301,9 @@ fn check_disk_space(spec: &ServerSpec, params: &RunParams, workloads: &[Workload
     let disk = rustix::fs::statvfs(&spec.scratch)
         .map_err(|error| Error(format!("cannot store data in {directory}: {error}")))?;
     let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let needed_bytes = params
-        .pair_bytes()
-        .saturating_mul(params.keys)
-        .saturating_mul(DISK_COPIES_PER_STORE * u64::from(spec.stores));
+    // A store needs room for two copies, because compaction writes new files before it deletes old ones.
+    let needed_bytes =
+        params.pair_bytes().saturating_mul(params.keys).saturating_mul(2 * u64::from(spec.stores));
 
     let needs_preload = workloads.iter().any(|workload| workload.needs_preload());
     if needs_preload && needed_bytes > free_bytes {
