@@ -19,8 +19,8 @@ use skerry_net::pool::ConnectionPool;
 use skerry_proto::etcdpb::backup_client::BackupClient;
 use skerry_proto::etcdpb::etcd_client::EtcdClient;
 use skerry_proto::etcdpb::{
-    AuthStore, ChangesRequest, ChangesResponse, Command, ExecuteRequest, ExportRequest,
-    ExportResponse, Load, Reply,
+    ChangesRequest, ChangesResponse, Command, ExecuteRequest, ExportRequest, ExportResponse, Load,
+    Reply,
 };
 use skerry_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use skerry_proto::metapb::Store;
@@ -121,7 +121,7 @@ impl EtcdAdmin {
     /// Makes all stores fetch the tenants' records, by sending them a command for an id that they do not know.
     async fn refresh_stores(&self, unknown_id: u32) -> Result<()> {
         let announce = async |store: &Store| {
-            let request = ExecuteRequest { tenant_id: unknown_id, command: Some(probe_command()) };
+            let request = execute_request(unknown_id, probe_request());
             let mut client = EtcdClient::new(self.channel(&store.address).ok()?);
             timeout(ANNOUNCE_TIMEOUT, client.execute(request)).await.ok()
         };
@@ -132,10 +132,10 @@ impl EtcdAdmin {
     /// Whether the tenant is still being loaded. Queries the tenant itself, because the scheduler's tenant record lags
     /// behind.
     pub async fn is_loading(&self, tenant_id: u32) -> Result<bool> {
-        match self.execute(tenant_id, probe_command()).await {
+        match self.execute(tenant_id, probe_request()).await {
             Ok(_) => Ok(false),
             Err(status) if is_etcd_error(&status, skerry_etcd::Error::TENANT_LOADING) => Ok(true),
-            Err(status) => Err(status_to_error(&status)),
+            Err(status) => Err(status_to_error(status)),
         }
     }
 
@@ -168,8 +168,7 @@ impl EtcdAdmin {
 
     /// Asks a tenant for its size, which the scheduler learns only later. Returns `None` if it does not respond.
     async fn stored_bytes(&self, tenant_id: u32) -> Option<u64> {
-        let command = Command { request: Some(Request::Status(Default::default())) };
-        match self.execute(tenant_id, command).await.ok()?.response? {
+        match self.execute(tenant_id, Request::Status(Default::default())).await.ok()?.response? {
             Response::Status(status) => Some(status.db_size.unsigned_abs()),
             _ => None,
         }
@@ -192,17 +191,11 @@ impl EtcdAdmin {
         Ok(revision)
     }
 
-    /// Replaces the users and roles of a loading tenant.
-    async fn load_auth(&self, tenant_id: u32, store: AuthStore) -> Result<()> {
-        let load = Load { auth: Some(store), ..Load::default() };
-        let result = self.execute(tenant_id, Command { request: Some(Request::Load(load)) }).await;
-        result.map(drop).map_err(|status| status_to_error(&status))
-    }
-
     /// Writes leases and keys into a loading tenant. A load that is too large is halved until its parts are accepted.
     pub async fn load(&self, tenant_id: u32, mut load: Load) -> Result<()> {
         if let Some(store) = load.auth.take() {
-            self.load_auth(tenant_id, store).await?;
+            let auth = Load { auth: Some(store), ..Load::default() };
+            self.execute(tenant_id, Request::Load(auth)).await.map_err(status_to_error)?;
         }
 
         let mut stack = vec![load];
@@ -214,8 +207,7 @@ impl EtcdAdmin {
             let can_split = half > 0;
 
             if !can_split || load.encoded_len() <= self.load_bytes.get() {
-                let command = Command { request: Some(Request::Load(load.clone())) };
-                match self.execute(tenant_id, command).await {
+                match self.execute(tenant_id, Request::Load(load.clone())).await {
                     Ok(_) => continue,
                     Err(status)
                         if is_etcd_error(&status, skerry_etcd::Error::REQUEST_TOO_LARGE) =>
@@ -225,7 +217,7 @@ impl EtcdAdmin {
                         }
                         self.load_bytes.set(load.encoded_len() / 2);
                     }
-                    Err(status) => return Err(status_to_error(&status)),
+                    Err(status) => return Err(status_to_error(status)),
                 }
             }
 
@@ -263,8 +255,7 @@ impl EtcdAdmin {
             ..RangeRequest::default()
         };
 
-        let response =
-            self.range(tenant_id, all_keys).await.map_err(|status| status_to_error(&status))?;
+        let response = self.range(tenant_id, all_keys).await.map_err(status_to_error)?;
         Ok(response.count.unsigned_abs())
     }
 
@@ -274,8 +265,7 @@ impl EtcdAdmin {
         tenant_id: u32,
         request: RangeRequest,
     ) -> tonic::Result<RangeResponse> {
-        let command = Command { request: Some(Request::Range(request)) };
-        match self.execute(tenant_id, command).await?.response {
+        match self.execute(tenant_id, Request::Range(request)).await?.response {
             Some(Response::Range(response)) => Ok(response),
             _ => Err(Status::data_loss("unexpected response to a range request")),
         }
@@ -284,14 +274,11 @@ impl EtcdAdmin {
     /// Executes a transaction in a tenant, at most once.
     pub async fn txn(&self, tenant_id: u32, request: TxnRequest) -> Result<TxnResponse> {
         // A write cannot be retried, so a read first waits out any election.
-        self.execute(tenant_id, probe_command())
-            .await
-            .map_err(|status| status_to_error(&status))?;
+        self.execute(tenant_id, probe_request()).await.map_err(status_to_error)?;
 
-        let leader = self.leader_channel(tenant_id).await?;
-        let mut client = EtcdClient::new(leader).max_decoding_message_size(usize::MAX);
-        let command = Some(Command { request: Some(Request::Txn(request)) });
-        let result = with_timeout(client.execute(ExecuteRequest { tenant_id, command })).await;
+        let mut client = self.leader_client(tenant_id).await?;
+        let request = execute_request(tenant_id, Request::Txn(request));
+        let result = with_timeout(client.execute(request)).await;
         match result.map(|reply| reply.into_inner().response) {
             Ok(Some(Response::Txn(response))) => Ok(response),
             Ok(_) => Err(Error::Unavailable("unexpected response to a transaction".to_string())),
@@ -299,7 +286,7 @@ impl EtcdAdmin {
                 "the outcome is unknown: {}",
                 describe_status(&status)
             ))),
-            Err(status) => Err(status_to_error(&status)),
+            Err(status) => Err(status_to_error(status)),
         }
     }
 
@@ -366,29 +353,24 @@ impl EtcdAdmin {
         })
     }
 
-    /// Executes `command` at the tenant's leader, with retries. The command must be idempotent.
-    async fn execute(&self, tenant_id: u32, command: Command) -> tonic::Result<Reply> {
-        let request = ExecuteRequest { tenant_id, command: Some(command) };
-        let call = async || {
-            let leader = self
-                .leader_channel(tenant_id)
-                .await
-                .map_err(|error| Status::unavailable(error.to_string()))?;
-            EtcdClient::new(leader)
-                .max_decoding_message_size(usize::MAX)
-                .execute(request.clone())
-                .await
+    /// Executes `request` at the tenant's leader, with retries. The request must be idempotent.
+    async fn execute(&self, tenant_id: u32, request: Request) -> tonic::Result<Reply> {
+        let request = execute_request(tenant_id, request);
+        let call = async || match self.leader_client(tenant_id).await {
+            Ok(mut client) => client.execute(request.clone()).await,
+            Err(error) => Err(Status::unavailable(error.to_string())),
         };
         Ok(with_retries(call).await?.into_inner())
     }
 
-    async fn leader_channel(&self, tenant_id: u32) -> Result<Channel> {
+    async fn leader_client(&self, tenant_id: u32) -> Result<EtcdClient> {
         let route = self.scheduler.region(&TenantId(tenant_id).start_key()).await?;
         // Store id 0 means that the scheduler knows no leader.
         let leader = route.leader.filter(|leader| leader.store_id != 0);
         let leader =
             leader.ok_or_else(|| Error::Unavailable("its region has no leader".to_string()))?;
-        self.channel(&self.scheduler.store(leader.store()).await?.address)
+        let channel = self.channel(&self.scheduler.store(leader.store()).await?.address)?;
+        Ok(EtcdClient::new(channel).max_decoding_message_size(usize::MAX))
     }
 
     fn channel(&self, address: &str) -> Result<Channel> {
@@ -430,9 +412,9 @@ fn too_large_error(load: &Load) -> Error {
     ))
 }
 
-fn status_to_error(status: &Status) -> Error {
-    let reason = describe_status(status);
-    if is_temporary(status) { Error::Unavailable(reason) } else { Error::Refused(reason) }
+fn status_to_error(status: Status) -> Error {
+    let reason = describe_status(&status);
+    if is_temporary(&status) { Error::Unavailable(reason) } else { Error::Refused(reason) }
 }
 
 fn is_temporary(status: &Status) -> bool {
@@ -452,7 +434,10 @@ pub fn is_etcd_error(status: &Status, error: skerry_etcd::Error) -> bool {
 }
 
 /// Returns a cheap read, which shows whether a tenant serves requests.
-fn probe_command() -> Command {
-    let range = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
-    Command { request: Some(Request::Range(range)) }
+fn probe_request() -> Request {
+    Request::Range(RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() })
+}
+
+fn execute_request(tenant_id: u32, request: Request) -> ExecuteRequest {
+    ExecuteRequest { tenant_id, command: Some(Command { request: Some(request) }) }
 }

@@ -127,7 +127,7 @@ impl HttpClient {
 
     /// Sends a GET request to `path` below `/pd/api/v1`, and decodes the response.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        decode_json(self.query(&format!("{PREFIX}{path}")).await?)
+        self.get_unprefixed(&format!("{PREFIX}{path}")).await
     }
 
     /// Sends a POST request. Most responses are a message string; decode the others with
@@ -143,7 +143,7 @@ impl HttpClient {
 
     /// Like [`HttpClient::get`], for the paths of keyspaces, which are below `/pd/api/v2`.
     pub async fn query_keyspaces<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        decode_json(self.query(&format!("{KEYSPACES_PREFIX}{path}")).await?)
+        self.get_unprefixed(&format!("{KEYSPACES_PREFIX}{path}")).await
     }
 
     /// Sends a write to `path` below `/pd/api/v2`, and discards the response.
@@ -159,7 +159,7 @@ impl HttpClient {
 
     /// Like [`HttpClient::get`], for a path outside the versioned API, such as the data of the web UI.
     pub async fn get_unprefixed<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        decode_json(self.query(path).await?)
+        decode_json(parse_response(&self.get_raw(path).await?)?)
     }
 
     /// Like [`HttpClient::post`], for a path outside the versioned API.
@@ -188,16 +188,12 @@ impl HttpClient {
         };
 
         let response = if let Some(shared) = &self.shared {
-            HttpClient::wait_for_response(shared.send(method, &path, body), method, &path).await?
+            wait_for_response(shared.send(method, &path, body), method, &path).await?
         } else {
             let connection = self.connect().await?;
-            HttpClient::round_trip(connection, method, &path, body).await?
+            wait_for_response(http1::send(connection, method, &path, body), method, &path).await?
         };
         parse_response(&response)
-    }
-
-    async fn query(&self, path: &str) -> Result<Value> {
-        parse_response(&self.get_raw(path).await?)
     }
 
     /// Returns the undecoded response to a GET request, with its status and headers.
@@ -243,13 +239,13 @@ impl HttpClient {
     /// Sends a GET request to one scheduler. Status 503 is an error, so that the caller tries another scheduler.
     async fn get_from(&self, address: &str, path: &str) -> Result<Response<Bytes>> {
         let response = if let Some(shared) = &self.shared {
-            HttpClient::wait_for_response(shared.send("GET", path, None), "GET", path).await?
+            wait_for_response(shared.send("GET", path, None), "GET", path).await?
         } else {
             let connection = self
                 .connect_to(address)
                 .await
                 .map_err(|error| Error::Unavailable(error.to_string()))?;
-            HttpClient::round_trip(connection, "GET", path, None).await?
+            wait_for_response(http1::send(connection, "GET", path, None), "GET", path).await?
         };
 
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
@@ -270,48 +266,6 @@ impl HttpClient {
         addresses
     }
 
-    async fn round_trip(
-        connection: ClientConnection,
-        method: &str,
-        path: &str,
-        body: Option<&Value>,
-    ) -> Result<Response<Bytes>> {
-        let exchange = http1::send(connection, method, path, body);
-        HttpClient::wait_for_response(exchange, method, path).await
-    }
-
-    /// Runs `exchange` within the timeout for its kind of request, and explains a failure.
-    async fn wait_for_response(
-        exchange: impl Future<Output = Result<Response<Bytes>, HttpError>>,
-        method: &str,
-        path: &str,
-    ) -> Result<Response<Bytes>> {
-        let limit = if method == "GET" {
-            QUERY_TIMEOUT
-        } else if path.contains(paths::REGIONS_SPLIT) {
-            SPLIT_TIMEOUT
-        } else {
-            WRITE_TIMEOUT
-        };
-        let response = tokio::time::timeout(limit, exchange)
-            .await
-            .unwrap_or(Err(HttpError::Io(ErrorKind::TimedOut.into())));
-
-        response.map_err(|error| match &error {
-            // The user has probably given a store's port, which speaks only HTTP/2. A scheduler that dies during the
-            // request looks the same, so a write may still have been executed.
-            HttpError::NotHttp => Error::NotAScheduler,
-            HttpError::Io(cause) if cause.kind() == ErrorKind::ConnectionReset => {
-                Error::NotAScheduler
-            }
-            HttpError::Io(cause) if cause.kind() == ErrorKind::TimedOut && method != "GET" => {
-                let reason = "the scheduler is not responding; the change may still take effect";
-                Error::Unavailable(reason.to_string())
-            }
-            _ => Error::Unavailable(format!("the scheduler is not responding: {error}")),
-        })
-    }
-
     async fn connect_to(&self, address: &str) -> std::io::Result<ClientConnection> {
         tokio::time::timeout(CONNECT_TIMEOUT, self.dialer.connect_http(address)).await?
     }
@@ -327,6 +281,36 @@ impl HttpClient {
         }
         Err(unreachable_error(&failures))
     }
+}
+
+/// Runs `exchange` within the timeout for its kind of request, and explains a failure.
+async fn wait_for_response(
+    exchange: impl Future<Output = Result<Response<Bytes>, HttpError>>,
+    method: &str,
+    path: &str,
+) -> Result<Response<Bytes>> {
+    let limit = if method == "GET" {
+        QUERY_TIMEOUT
+    } else if path.contains(paths::REGIONS_SPLIT) {
+        SPLIT_TIMEOUT
+    } else {
+        WRITE_TIMEOUT
+    };
+    let response = tokio::time::timeout(limit, exchange)
+        .await
+        .unwrap_or(Err(HttpError::Io(ErrorKind::TimedOut.into())));
+
+    response.map_err(|error| match &error {
+        // The user has probably given a store's port, which speaks only HTTP/2. A scheduler that dies during the
+        // request looks the same, so a write may still have been executed.
+        HttpError::NotHttp => Error::NotAScheduler,
+        HttpError::Io(cause) if cause.kind() == ErrorKind::ConnectionReset => Error::NotAScheduler,
+        HttpError::Io(cause) if cause.kind() == ErrorKind::TimedOut && method != "GET" => {
+            let reason = "the scheduler is not responding; the change may still take effect";
+            Error::Unavailable(reason.to_string())
+        }
+        _ => Error::Unavailable(format!("the scheduler is not responding: {error}")),
+    })
 }
 
 fn unreachable_error(failures: &[String]) -> Error {
@@ -382,7 +366,7 @@ mod tests {
         let connection = Dialer::default().connect_http(&address).await.unwrap();
 
         tokio::time::pause();
-        let write = HttpClient::round_trip(connection, "POST", "/", None);
+        let write = wait_for_response(http1::send(connection, "POST", "/", None), "POST", "/");
         let result = tokio::time::timeout(2 * WRITE_TIMEOUT, write).await;
         assert!(matches!(result, Ok(Err(Error::Unavailable(_)))));
     }

@@ -41,6 +41,7 @@ impl SharedConnection {
         body: Option<&Value>,
     ) -> Result<Response<Bytes>, HttpError> {
         let request = json_request(method, path, body)?.map(Body::new);
+        // The pool is asked each time, because it replaces the channel when the certificates change.
         let channel = self.channel()?;
         let response = proxy::send(channel, request).await.map_err(io::Error::other)?;
 
