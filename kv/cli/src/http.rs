@@ -1,9 +1,10 @@
-//! HTTP requests to the scheduler's JSON API and the stores' status pages, with the certificates of this process.
+//! Requests to the schedulers and the stores' status pages, with the certificates of this process.
 
 use axum::http::{Response, StatusCode};
 use bytes::Bytes;
 pub use skerry_admin::http::{HttpClient, WithJson, decode_json};
 use skerry_admin::http1::{self, HttpError};
+use skerry_client_core::grpc::SchedulerClient;
 use skerry_net::DialerExt as _;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::responses::MemberHealth;
@@ -15,6 +16,11 @@ use crate::security::dialer;
 /// Returns a client of the schedulers at these addresses.
 pub fn http_client(addresses: Vec<String>) -> HttpClient {
     HttpClient::new(addresses, dialer())
+}
+
+/// Connects to the gRPC API of the schedulers at these addresses.
+pub(crate) async fn connect_scheduler(addresses: &[String]) -> Result<SchedulerClient> {
+    Ok(SchedulerClient::connect_with(addresses, dialer()).await?)
 }
 
 /// Returns the body of a store's status page. It is empty if the port does not speak HTTP/1.

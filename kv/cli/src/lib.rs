@@ -22,7 +22,7 @@
 //! | `help` | the examples in the help pages |
 //! | `cert` | `skerry cert` |
 //! | `security` | the TLS of this process |
-//! | `http` | the client of the scheduler's JSON interface |
+//! | `http` | the clients of the schedulers and of the stores' status pages |
 //! | `load_client` | the client as benchmarks and demos use it |
 //! | `supervisor` | the server processes of benchmarks and demos |
 //! | `serve` | `skerry server`, `skerry scheduler`, `skerry node` and `skerry playground` |

@@ -7,11 +7,11 @@ use std::time::Duration;
 use clap::ValueEnum;
 use skerry_client::{Client, Options, Pair};
 use skerry_client_core::ClientExt as _;
-use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
+use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions};
 use skerry_client_core::regions::Route;
 
 use crate::error::Result;
-use crate::security::dialer;
+use crate::http::connect_scheduler;
 
 /// The limit of a region scan, high enough to list all regions.
 const REGIONS_MAX: i32 = 1 << 20;
@@ -44,7 +44,7 @@ impl LoadClient {
         connections: usize,
         timeout: Duration,
     ) -> Result<LoadClient> {
-        let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer()).await?);
+        let scheduler = Arc::new(connect_scheduler(schedulers).await?);
         let transport = GrpcOptions { is_streamed: rpc_mode == RpcMode::Batch, connections };
         let client = Client::from_scheduler(Arc::clone(&scheduler), transport).await?;
 

@@ -9,14 +9,12 @@ use std::time::Duration;
 
 use skerry_base::hex::to_hex;
 use skerry_base::time::{Clock, MonotonicTime, SystemClock};
-use skerry_server::scheduler_client::SchedulerClient;
 
 use super::keys::key_at;
 use super::servers::check_replicated;
 use crate::error::{Error, Result};
-use crate::http::{WithJson, http_client};
+use crate::http::{WithJson, connect_scheduler, http_client};
 use crate::load_client::LoadClient;
-use crate::security::dialer;
 
 /// Maximum split keys per scheduler request.
 const SPLIT_KEYS_MAX: usize = 500;
@@ -32,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 /// Returns the smallest number of replicas that any region has. In a running cluster, it depends on the stores and the
 /// settings.
 pub(super) async fn fewest_replicas(schedulers: &[String]) -> Result<usize> {
-    let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
+    let scheduler = connect_scheduler(schedulers).await?;
     let routes = scheduler.scan_regions(b"", i32::MAX).await?;
     let regions = routes.into_iter().filter_map(|route| route.region);
     Ok(regions.map(|region| region.peers.len()).min().unwrap_or(1))
@@ -93,7 +91,7 @@ async fn split_at(
 /// [`LEADER_STABLE_TIME`] apart.
 pub async fn wait_for_leader_balance(schedulers: &[String], count: u64) -> Result<()> {
     let started_at = SystemClock.monotonic();
-    let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
+    let scheduler = connect_scheduler(schedulers).await?;
     let mut previous_counts = BTreeMap::new();
     loop {
         let mut leader_counts = BTreeMap::<u64, u64>::new();

@@ -10,8 +10,7 @@ use skerry_proto::keyspacepb::KeyspaceState;
 
 use super::probe::{describe_unreachable, stores_blocking_quorum, unreachable_stores};
 use crate::error::{Error, Result};
-use crate::http::{HttpClient, http_client};
-use crate::security::dialer;
+use crate::http::{HttpClient, connect_scheduler, http_client};
 
 /// The timeout of a request, including retries. It is longer than an election takes.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,7 +29,7 @@ pub(super) struct Connection {
 impl Connection {
     /// Connects to a cluster. With API version 2, the client works in the keyspace `DEFAULT`.
     pub(super) async fn open(schedulers: &[String]) -> Result<Connection> {
-        let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer()).await?);
+        let scheduler = Arc::new(connect_scheduler(schedulers).await?);
         let options = Options::default()
             .with_timeout(TIMEOUT)
             .with_attempt_timeout(ATTEMPT_TIMEOUT)

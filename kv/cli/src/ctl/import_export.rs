@@ -9,7 +9,6 @@ use clap::Args;
 use futures_util::TryStreamExt as _;
 use serde_json::json;
 use skerry_admin::AdminClient;
-use skerry_backup::ProgressMeter;
 use skerry_backup::cluster::{Admin as _, wall_clock};
 use skerry_backup::import::{self, ClusterSource, PairSource};
 use skerry_backup::json_lines::{self, JsonLinesFile};
@@ -25,11 +24,11 @@ use skerry_client_core::ClientExt as _;
 use skerry_proto::backuppb::Space;
 use skerry_proto::region::KeyBounds;
 
+use super::globals::Globals;
 use super::output::CommandOutput;
 use super::progress_display::with_progress;
 use super::selection::{DestinationFlags, SelectionFlags};
 use crate::error::{Error, Result};
-use crate::security::dialer;
 use crate::tls_flags::SourceTls;
 
 /// The TTL of the GC barrier that protects the source's snapshot.
@@ -81,13 +80,10 @@ struct KeyKinds {
     raw: bool,
 }
 
-pub(super) async fn import(
-    arguments: ImportArguments,
-    schedulers: &[String],
-    is_json: bool,
-) -> Result<CommandOutput> {
+pub(super) async fn import(arguments: ImportArguments, globals: &Globals) -> Result<CommandOutput> {
+    let is_json = globals.is_json;
     let ImportArguments { source, kinds, source_tls, selection, destination } = arguments;
-    let cluster = AdminClient::connect(schedulers, dialer()).await?;
+    let cluster = globals.connect_admin().await?;
     let destination = selection.to_destination(&destination);
     let keys = destination.keys.clone();
 
@@ -174,7 +170,7 @@ async fn copy(
 
     tracker.begin_import(destination).await?;
     let copy_pairs = with_progress(is_json, async |meter| {
-        let meter = with_rate_limit(meter, cluster, selection);
+        let meter = meter.with_rate_limit(cluster.client.runtime(), selection.bytes_per_second());
         let pairs = import::import(source, &target, tracker, &meter).await?;
         if tracker.was_destination_empty() {
             import::check_count(&target, kinds, pairs).await?;
@@ -207,11 +203,7 @@ async fn key_kinds_in(file: &JsonLinesFile, keys: &KeySelection) -> Result<KeyKi
     Ok(source_kinds)
 }
 
-pub(super) async fn export(
-    arguments: ExportArguments,
-    schedulers: &[String],
-    is_json: bool,
-) -> Result<CommandOutput> {
+pub(super) async fn export(arguments: ExportArguments, globals: &Globals) -> Result<CommandOutput> {
     let ExportArguments { file, mut kinds, selection } = arguments;
     if !kinds.raw && !kinds.txn {
         kinds.raw = true;
@@ -228,15 +220,16 @@ pub(super) async fn export(
     let temp_file = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(Path::new("")))
         .map_err(write_error)?;
 
-    let cluster = AdminClient::connect(schedulers, dialer()).await?;
+    let cluster = globals.connect_admin().await?;
     let client = match &selection.keyspace {
         Some(name) => cluster.in_keyspace(name).await?,
         None => cluster.client.clone(),
     };
 
     let write = async |source: &dyn PairSource| {
-        let export_pairs = with_progress(is_json, async |meter| {
-            let meter = with_rate_limit(meter, &cluster, &selection);
+        let export_pairs = with_progress(globals.is_json, async |meter| {
+            let meter =
+                meter.with_rate_limit(cluster.client.runtime(), selection.bytes_per_second());
             let mut output = BufWriter::new(temp_file.as_file());
             json_lines::export(source, &selection.keys(), &mut output, &meter).await
         });
@@ -277,14 +270,6 @@ async fn describe_omissions(
 fn summary(mut text: String, pairs: u64, omitted: &[String]) -> CommandOutput {
     text.extend(omitted.iter().map(|data| format!("LEFT OUT: {data}\n")));
     CommandOutput { text, json: json!({ "pairs": pairs, "left_out": omitted }) }
-}
-
-fn with_rate_limit<'a>(
-    meter: ProgressMeter<'a>,
-    cluster: &'a AdminClient,
-    selection: &SelectionFlags,
-) -> ProgressMeter<'a> {
-    meter.with_rate_limit(cluster.client.runtime(), selection.bytes_per_second())
 }
 
 /// Runs `work` on the pairs that `client` sees, and protects their snapshot from garbage collection meanwhile. Fails if

@@ -19,13 +19,14 @@ use skerry_server::scheduler_client::SchedulerClient;
 use skerry_storage::storage::ApiVersion;
 
 use self::connection::REGIONS_MAX;
+use self::globals::Globals;
 use self::notation::Notation;
 use self::output::{CommandOutput, text_row};
 use crate::error::{Error, Result};
 use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, parse_schedulers};
-use crate::http::{HttpClient, http_client};
+use crate::http::{HttpClient, connect_scheduler, http_client};
 use crate::output::text::{escape, table};
-use crate::security::{self, CERTS_VARIABLE, dialer};
+use crate::security::{self, CERTS_VARIABLE};
 use crate::tls_flags::TlsFiles;
 
 mod backup;
@@ -38,6 +39,7 @@ mod diagnose;
 mod etcd;
 mod events;
 mod gc;
+mod globals;
 mod health;
 mod import_export;
 mod keyspace;
@@ -88,9 +90,17 @@ enum Command {
     #[command(flatten)]
     Data(data::Command),
     /// List and remove named watches, for which old versions are kept
-    Watches(watches::Arguments),
+    Watches {
+        /// Default: list
+        #[command(subcommand)]
+        command: Option<watches::Command>,
+    },
     /// List and manage stores
-    Store(StoreArguments),
+    Store {
+        /// Default: list
+        #[command(subcommand)]
+        command: Option<store::Command>,
+    },
     /// Show regions
     Region(RegionArguments),
     /// List, add and cancel operators, the changes in progress on regions
@@ -152,13 +162,6 @@ enum Command {
 }
 
 #[derive(Debug, Args)]
-struct StoreArguments {
-    /// Default: list
-    #[command(subcommand)]
-    command: Option<store::Command>,
-}
-
-#[derive(Debug, Args)]
 struct RegionArguments {
     /// Region id; default: all
     id: Option<u64>,
@@ -186,61 +189,48 @@ enum RegionCommand {
 }
 
 pub(super) fn run(arguments: Arguments, tls_files: &TlsFiles) -> Result<()> {
-    let addresses = parse_schedulers(&arguments.scheduler_addr)?;
-    security::set_dialer(tls_files.dialer(arguments.certs.as_deref())?);
+    let Arguments { scheduler_addr, certs, json: is_json, command } = arguments;
+    let schedulers = parse_schedulers(&scheduler_addr)?;
+    security::set_dialer(tls_files.dialer(certs.as_deref())?);
     let runtime = crate::process::build_runtime(1)?;
-    let is_json = arguments.json;
+    let globals = &Globals { http: http_client(schedulers.clone()), schedulers, certs, is_json };
+    let http = &globals.http;
 
     // `health` prints its report even if it exits with an error.
     let mut exit_result = Ok(());
     let output = runtime.block_on(async {
-        let http = http_client(addresses.clone());
-        // Only the commands that await this future open the connection.
-        let scheduler = SchedulerClient::connect_with(&addresses, dialer());
-
-        match arguments.command {
-            Command::Store(StoreArguments { command }) => {
-                store::run(command.unwrap_or(store::Command::List), &http, is_json).await
-            }
-            Command::Operator(command) => operator::run(command, &http, &addresses).await,
-            Command::Rule(command) => rule::run(command, &http, &scheduler.await?).await,
-            Command::Scheduler(command) => balancer::run(command, &http).await,
-            Command::Config(arguments) => settings::run(arguments, &http).await,
-            Command::Gc(command) => gc::run(command, &http).await,
-            Command::Keyspace(command) => keyspace::run(command, &http).await,
-            Command::Quota(command) => quota::run(command, &http).await,
-            Command::Etcd(command) => {
-                etcd::run(*command, &addresses, arguments.certs.as_deref(), is_json).await
-            }
-            Command::Backup(command) => backup::run(command, &addresses, is_json).await,
-            Command::Import(arguments) => {
-                import_export::import(*arguments, &addresses, is_json).await
-            }
-            Command::Export(arguments) => {
-                import_export::export(*arguments, &addresses, is_json).await
-            }
-            Command::Upgrade(command) => upgrade::run(command, &http).await,
-            Command::Recover(arguments) => recover::run(arguments, &http, &scheduler.await?).await,
-            Command::Ready(arguments) => ready::run(arguments, &addresses).await,
-            Command::Top(arguments) => top::run(arguments, &http, is_json).await,
-            Command::Page(page) => {
-                let tls_flags = tls_files.to_command_line(arguments.certs.as_deref())?;
-                web_ui::run(page, &addresses, &tls_flags, is_json).await
-            }
-            Command::Events => events::run(&http).await,
-            Command::Diagnose(arguments) => diagnose::run(arguments, &addresses, &http).await,
-            Command::Clock(command) => clock::run(command, &http).await,
-            Command::Alarm(command) => health::run_alarm(command, &http).await,
+        match command {
+            Command::Store { command } => store::run(command, globals).await,
+            Command::Operator(command) => operator::run(command, globals).await,
+            Command::Rule(command) => rule::run(command, globals).await,
+            Command::Scheduler(command) => balancer::run(command, http).await,
+            Command::Config(arguments) => settings::run(arguments, http).await,
+            Command::Gc(command) => gc::run(command, http).await,
+            Command::Keyspace(command) => keyspace::run(command, http).await,
+            Command::Quota(command) => quota::run(command, http).await,
+            Command::Etcd(command) => etcd::run(*command, globals).await,
+            Command::Backup(command) => backup::run(command, globals).await,
+            Command::Import(arguments) => import_export::import(*arguments, globals).await,
+            Command::Export(arguments) => import_export::export(*arguments, globals).await,
+            Command::Upgrade(command) => upgrade::run(command, http).await,
+            Command::Recover(arguments) => recover::run(arguments, globals).await,
+            Command::Ready(arguments) => ready::run(arguments, &globals.schedulers).await,
+            Command::Top(arguments) => top::run(arguments, globals).await,
+            Command::Page(arguments) => web_ui::run(arguments, globals, tls_files).await,
+            Command::Events => events::run(http).await,
+            Command::Diagnose(arguments) => diagnose::run(arguments, globals).await,
+            Command::Clock(command) => clock::run(command, http).await,
+            Command::Alarm(command) => health::run_alarm(command, http).await,
             Command::Health => {
-                let (mut output, health_result) = health::health(&http).await?;
+                let (mut output, health_result) = health::health(http).await?;
                 exit_result = health_result;
-                locks::add_to_health(&mut output, &addresses).await;
+                locks::add_to_health(&mut output, &globals.schedulers).await;
                 Ok(output)
             }
-            Command::Data(command) => data::run(command, &addresses, is_json).await,
-            Command::Watches(arguments) => watches::run(arguments, &http, &scheduler.await?).await,
-            Command::Region(arguments) => run_region(arguments, &scheduler.await?, &http).await,
-            Command::Tso => timestamp(&scheduler.await?).await,
+            Command::Data(command) => data::run(command, globals).await,
+            Command::Watches { command } => watches::run(command, globals).await,
+            Command::Region(arguments) => run_region(arguments, globals).await,
+            Command::Tso => timestamp(&connect_scheduler(&globals.schedulers).await?).await,
         }
     })?;
 
@@ -248,11 +238,10 @@ pub(super) fn run(arguments: Arguments, tls_files: &TlsFiles) -> Result<()> {
     exit_result
 }
 
-async fn run_region(
-    arguments: RegionArguments,
-    scheduler: &SchedulerClient,
-    http: &HttpClient,
-) -> Result<CommandOutput> {
+async fn run_region(arguments: RegionArguments, globals: &Globals) -> Result<CommandOutput> {
+    let http = &globals.http;
+    let scheduler = &connect_scheduler(&globals.schedulers).await?;
+
     let Some(RegionCommand::Key { key, raw, keyspace, notation }) = arguments.command else {
         return list_regions(scheduler, http, arguments.id).await;
     };

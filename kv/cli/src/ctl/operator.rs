@@ -8,16 +8,15 @@ use skerry_base::hex::to_hex;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::OperatorRequest;
 use skerry_scheduler::api::responses::{Explanation, OperatorInfo};
-use skerry_server::scheduler_client::SchedulerClient;
 
+use super::globals::Globals;
 use super::notation::Notation;
 use super::output::{CommandOutput, output_from_json, text_row};
 use super::region_keys;
 use super::store_name::StoreName;
 use crate::error::Result;
-use crate::http::{HttpClient, WithJson};
+use crate::http::{HttpClient, WithJson, connect_scheduler};
 use crate::output::text::table;
-use crate::security::dialer;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -134,19 +133,18 @@ impl NewOperator {
         let for_region =
             |name, region| OperatorRequest { region_id: Some(region), ..new_request(name) };
 
+        let for_peer = async |name, region, store| -> Result<OperatorRequest> {
+            Ok(OperatorRequest { store_id: resolve(store).await?, ..for_region(name, region) })
+        };
+
         Ok(match self {
-            NewOperator::AddPeer { region, store } => OperatorRequest {
-                store_id: resolve(store).await?,
-                ..for_region("add-peer", region)
-            },
-            NewOperator::AddLearner { region, store } => OperatorRequest {
-                store_id: resolve(store).await?,
-                ..for_region("add-learner", region)
-            },
-            NewOperator::RemovePeer { region, store } => OperatorRequest {
-                store_id: resolve(store).await?,
-                ..for_region("remove-peer", region)
-            },
+            NewOperator::AddPeer { region, store } => for_peer("add-peer", region, store).await?,
+            NewOperator::AddLearner { region, store } => {
+                for_peer("add-learner", region, store).await?
+            }
+            NewOperator::RemovePeer { region, store } => {
+                for_peer("remove-peer", region, store).await?
+            }
             NewOperator::TransferLeader { region, store } => OperatorRequest {
                 to_store_id: resolve(store).await?,
                 ..for_region("transfer-leader", region)
@@ -199,20 +197,17 @@ async fn split_keys(
         return Ok(Vec::new());
     }
 
-    let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
+    let scheduler = connect_scheduler(schedulers).await?;
     let codec = region_keys::codec_for_region(&scheduler, region, is_raw).await?;
     Ok(keys.iter().map(|key| to_hex(&region_keys::boundary(codec, key))).collect())
 }
 
-pub(super) async fn run(
-    command: Command,
-    http: &HttpClient,
-    schedulers: &[String],
-) -> Result<CommandOutput> {
+pub(super) async fn run(command: Command, globals: &Globals) -> Result<CommandOutput> {
+    let http = &globals.http;
     match command {
         Command::List => list(http).await,
         Command::Add(operator) => {
-            let body = operator.request(http, schedulers).await?;
+            let body = operator.request(http, &globals.schedulers).await?;
             Ok(output_from_json(http.post(paths::OPERATORS, &body).await?))
         }
         Command::Cancel { region } => {

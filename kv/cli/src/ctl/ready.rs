@@ -13,7 +13,7 @@ use clap::Args;
 use serde_json::json;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_client::Client;
-use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
+use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions};
 use skerry_proto::pdpb;
 use skerry_storage::storage::ApiVersion;
 
@@ -21,7 +21,7 @@ use super::connection::REGIONS_MAX;
 use super::output::CommandOutput;
 use crate::duration_flags::parse_seconds;
 use crate::error::{Error, Result};
-use crate::security::dialer;
+use crate::http::connect_scheduler;
 
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -75,7 +75,7 @@ struct ReadyCluster {
 
 /// Fails with the reason if the cluster is not ready.
 async fn check_ready(addresses: &[String], required_replicas: usize) -> Result<ReadyCluster> {
-    let scheduler = SchedulerClient::connect_with(addresses, dialer()).await?;
+    let scheduler = connect_scheduler(addresses).await?;
     let regions = scheduler.scan_regions(b"", REGIONS_MAX).await?;
 
     // A new cluster splits into its initial regions just after bootstrap.

@@ -22,10 +22,11 @@ use skerry_scheduler::api::paths;
 use skerry_scheduler::recovery::majority::{RecoveryPlan, RecoveryPlanner, Survivor};
 use skerry_server::scheduler_client::SchedulerClient;
 
+use super::globals::Globals;
 use super::output::{CommandOutput, text_row};
 use super::region_keys;
 use crate::error::{Error, Result};
-use crate::http::HttpClient;
+use crate::http::connect_scheduler;
 use crate::output::text::table;
 
 /// The time between two surveys. It is long enough for a leader to notice that it has no majority, and for a region
@@ -63,11 +64,9 @@ struct SurvivingStores<'a> {
     channels: ConnectionPool<StoreId>,
 }
 
-pub(super) async fn run(
-    arguments: Arguments,
-    http: &HttpClient,
-    scheduler: &SchedulerClient,
-) -> Result<CommandOutput> {
+pub(super) async fn run(arguments: Arguments, globals: &Globals) -> Result<CommandOutput> {
+    let http = &globals.http;
+    let scheduler = &connect_scheduler(&globals.schedulers).await?;
     let Arguments { lost, empty, yes } = arguments;
 
     let stores = SurvivingStores::connect(scheduler, &lost).await?;

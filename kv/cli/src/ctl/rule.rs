@@ -13,11 +13,12 @@ use skerry_scheduler::api::paths;
 use skerry_scheduler::schedule::{ConstraintOp, LabelConstraint, Rule};
 use skerry_server::scheduler_client::SchedulerClient;
 
+use super::globals::Globals;
 use super::notation::Notation;
 use super::output::{CommandOutput, format_value, output_from_json, text_row};
 use super::region_keys;
 use crate::error::{Error, Result};
-use crate::http::{HttpClient, WithJson};
+use crate::http::{HttpClient, WithJson, connect_scheduler};
 use crate::output::text::{escape, table};
 
 /// The group of the rule that every cluster starts with.
@@ -110,11 +111,9 @@ fn format_constraint(LabelConstraint { key, op, values }: &LabelConstraint) -> S
     }
 }
 
-pub(super) async fn run(
-    command: Command,
-    http: &HttpClient,
-    scheduler: &SchedulerClient,
-) -> Result<CommandOutput> {
+pub(super) async fn run(command: Command, globals: &Globals) -> Result<CommandOutput> {
+    let http = &globals.http;
+    let scheduler = &connect_scheduler(&globals.schedulers).await?;
     match command {
         Command::List => list(http, scheduler).await,
         Command::Set(rule) => set(*rule, http, scheduler).await,

@@ -11,6 +11,7 @@ use skerry_scheduler::api::requests::{StoreLimitRequest, WeightsRequest};
 use skerry_scheduler::api::responses::{LabelInfo, StoreInfo, StoreMetadata};
 use skerry_scheduler::state::stores::Liveness;
 
+use super::globals::Globals;
 use super::output::{CommandOutput, output_from_json, text_row};
 use super::probe;
 use super::store_name::StoreName;
@@ -81,12 +82,9 @@ pub(super) enum Command {
     RemoveTombstones,
 }
 
-pub(super) async fn run(
-    command: Command,
-    http: &HttpClient,
-    is_json: bool,
-) -> Result<CommandOutput> {
-    match command {
+pub(super) async fn run(command: Option<Command>, globals: &Globals) -> Result<CommandOutput> {
+    let http = &globals.http;
+    match command.unwrap_or(Command::List) {
         Command::List => list(http).await,
         Command::Offline { name, no_wait, destroyed } => {
             let id = name.id(http).await?;
@@ -96,7 +94,7 @@ pub(super) async fn run(
             if no_wait {
                 return Ok(output_from_json(response));
             }
-            wait_for_drain(http, id, is_json).await
+            wait_for_drain(http, id, globals.is_json).await
         }
         Command::CancelOffline { name } => {
             let path = paths::with_parameter(paths::STORE_STATE, name.id(http).await?);

@@ -31,11 +31,13 @@ use skerry_scheduler::api::responses::ErrorResponse;
 use skerry_scheduler::server::with_cross_site_guard;
 use tokio::net::TcpListener;
 
+use super::globals::Globals;
 use super::output::CommandOutput;
 use crate::error::{Error, Result};
-use crate::http::{HttpClient, http_client};
+use crate::http::HttpClient;
 use crate::output::text::shell_quote;
 use crate::process::{StopSignals, print_stdout};
+use crate::tls_flags::TlsFiles;
 
 /// The response header with the connection flags that the web UI adds to the `ctl` commands that it suggests.
 const FLAGS_HEADER: &str = "skerry-ctl-flags";
@@ -109,18 +111,19 @@ struct Proxy {
 
 pub(super) async fn run(
     arguments: Arguments,
-    addresses: &[String],
-    tls_flags: &str,
-    is_json: bool,
+    globals: &Globals,
+    tls_files: &TlsFiles,
 ) -> Result<CommandOutput> {
-    let http = http_client(addresses.to_vec());
+    let tls_flags = tls_files.to_command_line(globals.certs.as_deref())?;
+    let http = globals.http.clone();
     let data = arguments.data;
     let (view, probe_path) =
         if data.is_some() { ("data", "/kv/ranges/raw") } else { ("", paths::WEB_UI_OVERVIEW) };
 
     // Send one request now, so that a wrong address or role is reported in the terminal instead of the browser.
     http.get_unprefixed::<Value>(probe_path).await?;
-    let flags = format!("--scheduler-addr {}{tls_flags}", shell_quote(&addresses.join(",")));
+    let flags =
+        format!("--scheduler-addr {}{tls_flags}", shell_quote(&globals.schedulers.join(",")));
     let flags = HeaderValue::try_from(flags)?;
 
     // Port 0 lets the operating system choose.
@@ -133,7 +136,7 @@ pub(super) async fn run(
     let url = format!("http://{address}{prefix}/{view}");
 
     let mut signals = StopSignals::install()?;
-    let banner = if is_json {
+    let banner = if globals.is_json {
         format!("{}\n", json!({ "url": url }))
     } else {
         format!(
@@ -142,12 +145,8 @@ pub(super) async fn run(
     };
     print_stdout(&banner);
 
-    let router = Router::new().fallback(forward_request).with_state(Arc::new(Proxy {
-        http,
-        prefix,
-        flags,
-        data,
-    }));
+    let proxy = Arc::new(Proxy { http, prefix, flags, data });
+    let router = Router::new().fallback(forward_request).with_state(proxy);
     tokio::select! {
         result = axum::serve(listener, with_cross_site_guard(router, &address, &[])) => result?,
         () = signals.next() => {}

@@ -14,14 +14,13 @@ use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::pdpb;
-use skerry_server::scheduler_client::SchedulerClient;
 
 use self::commands::ServerSpec;
 use super::resource_usage::ResourceUsage;
 use super::target::{ServerCommand, System};
 use crate::error::{Error, Result};
+use crate::http::connect_scheduler;
 use crate::process::StopSignals;
-use crate::security::dialer;
 use crate::supervisor::{Supervisor, free_ports};
 
 pub mod commands;
@@ -220,7 +219,7 @@ impl Servers {
 
 /// Checks that every region has a leader and `replicas` caught-up replicas.
 pub async fn check_replicated(schedulers: &[String], replicas: usize) -> Result<()> {
-    let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
+    let scheduler = connect_scheduler(schedulers).await?;
     let regions = scheduler.scan_regions(b"", REGIONS_MAX).await?;
 
     let has_leader = |info: &&pdpb::Region| info.leader.is_some_and(|peer| peer.id != 0);

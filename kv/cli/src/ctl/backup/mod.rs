@@ -21,7 +21,7 @@ use skerry_backup::repository::local_directory;
 use skerry_backup::restore::refuse_if_standby;
 use skerry_backup::service::set_schedule;
 use skerry_backup::text::{format_ts, join_truncated};
-use skerry_backup::verify::verify;
+use skerry_backup::verify::{VerifyReport, verify};
 use skerry_backup::{Manifest, Repository};
 use skerry_base::size::format_size;
 use skerry_base::time::{Clock, SystemClock, entropy};
@@ -33,12 +33,12 @@ use skerry_scheduler::state::backup::BackupSchedule;
 
 use self::location::{LocationFlags, describe_gap, with_job_stats};
 use self::status::status;
+use super::globals::Globals;
 use super::output::{CommandOutput, output_from_json, text_row};
 use super::progress_display::{MIB, with_progress};
 use crate::error::{Error, Result};
-use crate::http::{HttpClient, member_address};
+use crate::http::{HttpClient, http_client, member_address};
 use crate::output::text::table;
-use crate::security::dialer;
 
 mod location;
 mod restore;
@@ -136,12 +136,9 @@ impl RateFlag {
     }
 }
 
-pub(super) async fn run(
-    command: Command,
-    schedulers: &[String],
-    is_json: bool,
-) -> Result<CommandOutput> {
-    let connect = async || AdminClient::connect(schedulers, dialer()).await;
+pub(super) async fn run(command: Command, globals: &Globals) -> Result<CommandOutput> {
+    let is_json = globals.is_json;
+    let connect = || globals.connect_admin();
 
     match command {
         Command::Create { location, rate, next_within, full } => {
@@ -153,7 +150,7 @@ pub(super) async fn run(
             };
             create_backup(&connect().await?, location, rate, options, is_json).await
         }
-        Command::Restore(arguments) => restore::run(*arguments, schedulers, is_json).await,
+        Command::Restore(arguments) => restore::run(*arguments, globals).await,
         Command::Promote(promotion) => {
             standby::promote(&connect().await?, promotion, is_json).await
         }
@@ -169,7 +166,7 @@ pub(super) async fn run(
             let schedule = build_schedule(interval, location, &rate, keep, log)?;
             let cluster = connect().await?;
             refuse_if_standby(&cluster).await?;
-            probe_location(schedulers, &schedule).await?;
+            probe_location(&globals.http, &schedule).await?;
             set_schedule(&cluster, BackupSchedule { is_probed: true, ..schedule }).await?;
             status(&cluster).await
         }
@@ -185,14 +182,13 @@ pub(super) async fn run(
 }
 
 /// Fails unless all schedulers see the same location.
-async fn probe_location(schedulers: &[String], schedule: &BackupSchedule) -> Result<()> {
-    let members: Vec<MemberHealth> =
-        HttpClient::new(schedulers.to_vec(), dialer()).get(paths::HEALTH).await?;
+async fn probe_location(http: &HttpClient, schedule: &BackupSchedule) -> Result<()> {
+    let members: Vec<MemberHealth> = http.get(paths::HEALTH).await?;
     let addresses: Vec<String> =
         members.iter().map(|member| member_address(&member.client_urls)).collect();
 
     let send = |address: &str, probe| -> CallFuture<'_, ()> {
-        let member = HttpClient::new(vec![address.to_string()], dialer());
+        let member = http_client(vec![address.to_string()]);
         Box::pin(async move {
             member.post(paths::BACKUP_PROBE, &probe).await?;
             Ok(())
@@ -478,10 +474,7 @@ async fn verify_backups(
         return Err(Error(corrupted.join("; ")));
     }
 
-    let backups = report.backups;
-    let files = report.files;
-    let bytes = report.stored_bytes;
-    let segments = report.segments;
+    let VerifyReport { backups, files, stored_bytes: bytes, segments, .. } = report;
     let log_note = if segments > 0 {
         format!(", nor in {segments} segments of the log")
     } else {

@@ -4,7 +4,6 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use serde_json::json;
-use skerry_admin::AdminClient;
 use skerry_backup::cluster::Admin as _;
 use skerry_backup::restore::{
     RestorePoint, RestoreReport, RestoreRequest, TenantSelection, restore,
@@ -17,6 +16,7 @@ use skerry_proto::types::Ts;
 
 use super::location::{LocationFlags, with_job_stats};
 use super::standby;
+use crate::ctl::globals::Globals;
 use crate::ctl::output::CommandOutput;
 use crate::ctl::progress_display::with_progress;
 use crate::ctl::selection::{DestinationFlags, SelectionFlags};
@@ -111,11 +111,7 @@ fn parse_restore_point(text: &str) -> Result<RestorePoint, humantime::TimestampE
     Ok(RestorePoint::Time(ts_before(wall_ms, Duration::ZERO)))
 }
 
-pub(super) async fn run(
-    arguments: Arguments,
-    schedulers: &[String],
-    is_json: bool,
-) -> Result<CommandOutput> {
+pub(super) async fn run(arguments: Arguments, globals: &Globals) -> Result<CommandOutput> {
     let bytes_per_second = arguments.selection.bytes_per_second();
     if arguments.follow {
         let LocationFlags { url, key_file } = arguments.location.to_absolute()?;
@@ -125,16 +121,16 @@ pub(super) async fn run(
             restart: arguments.destination.restart,
             force: arguments.force,
         };
-        let cluster = AdminClient::connect(schedulers, dialer()).await?;
-        return standby::follow(&cluster, &options, bytes_per_second, is_json).await;
+        let cluster = globals.connect_admin().await?;
+        return standby::follow(&cluster, &options, bytes_per_second, globals.is_json).await;
     }
 
     let repository = arguments.location.open()?;
-    let cluster = AdminClient::connect(schedulers, dialer()).await?;
+    let cluster = globals.connect_admin().await?;
     let workers = cluster.workers(&repository).await?;
 
     let started_at = SystemClock.monotonic();
-    let mut report = with_progress(is_json, async |meter| {
+    let mut report = with_progress(globals.is_json, async |meter| {
         let meter = meter.with_rate_limit(cluster.client.runtime(), bytes_per_second);
         restore(&cluster, &repository, &workers, &arguments.request(), &meter).await
     })

@@ -20,6 +20,7 @@ use skerry_proto::etcd::DEFAULT_NAME;
 pub(super) use self::tenant::Tenant;
 pub(super) use self::verbs::Verb;
 use super::connection::Connection;
+use super::globals::Globals;
 use super::output::CommandOutput;
 use super::{lock_waits, locks};
 use crate::error::{Error, Result};
@@ -79,12 +80,8 @@ pub(super) struct EtcdArguments {
     verb: Verb,
 }
 
-pub(super) async fn run(
-    command: Command,
-    schedulers: &[String],
-    is_json: bool,
-) -> Result<CommandOutput> {
-    let connection = Connection::open(schedulers).await?;
+pub(super) async fn run(command: Command, globals: &Globals) -> Result<CommandOutput> {
+    let connection = Connection::open(&globals.schedulers).await?;
     let (scope, kind, verb) = match command {
         Command::Raw { scope, verb } => (scope, KeyKind::Raw, verb),
         Command::Txn { scope, command: TxnCommand::Verb(verb) } => (scope, KeyKind::Txn, verb),
@@ -97,21 +94,13 @@ pub(super) async fn run(
     };
 
     let connection = connection.in_keyspace(scope.keyspace.as_deref()).await?;
-    Context { connection: &connection, kind: &kind, txn: None, is_json, is_shell: false }
-        .run(verb)
-        .await
+    Context::new(&connection, &kind, globals.is_json).run(verb).await
 }
 
-pub(super) async fn run_etcd(
-    arguments: EtcdArguments,
-    schedulers: &[String],
-    is_json: bool,
-) -> Result<CommandOutput> {
-    let connection = Connection::open(schedulers).await?;
+pub(super) async fn run_etcd(arguments: EtcdArguments, globals: &Globals) -> Result<CommandOutput> {
+    let connection = Connection::open(&globals.schedulers).await?;
     let kind = KeyKind::Etcd(Box::new(Tenant::open(&connection, &arguments.tenant).await?));
-    Context { connection: &connection, kind: &kind, txn: None, is_json, is_shell: false }
-        .run(arguments.verb)
-        .await
+    Context::new(&connection, &kind, globals.is_json).run(arguments.verb).await
 }
 
 /// The keys that a verb works on. Keys of different kinds are separate, even if they have the same name.
@@ -131,7 +120,12 @@ pub(super) struct Context<'a> {
     pub(super) is_shell: bool,
 }
 
-impl Context<'_> {
+impl<'a> Context<'a> {
+    /// Returns the context of a `ctl` command.
+    fn new(connection: &'a Connection, kind: &'a KeyKind, is_json: bool) -> Context<'a> {
+        Context { connection, kind, txn: None, is_json, is_shell: false }
+    }
+
     pub(super) async fn run(mut self, verb: Verb) -> Result<CommandOutput> {
         let connection = self.connection;
         connection.explain_failure(Box::pin(self.dispatch(verb))).await

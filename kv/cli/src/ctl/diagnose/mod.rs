@@ -28,9 +28,10 @@ use skerry_server::server::diagnostics::{Diagnostics, version};
 use skerry_server::server::hooks::PROFILE_PATH;
 
 use self::redact::{Sensitivity, redact};
+use super::globals::Globals;
 use super::output::CommandOutput;
 use crate::error::{Error, Result};
-use crate::http::{HttpClient, decode_json, get_ok_body, get_ok_bytes, member_address};
+use crate::http::{decode_json, get_ok_body, get_ok_bytes, member_address};
 use crate::profiling;
 
 mod redact;
@@ -74,23 +75,17 @@ pub(super) struct Arguments {
     profile_seconds: u64,
 }
 
-pub(super) async fn run(
-    arguments: Arguments,
-    schedulers: &[String],
-    http: &HttpClient,
-) -> Result<CommandOutput> {
+pub(super) async fn run(arguments: Arguments, globals: &Globals) -> Result<CommandOutput> {
     let now = Duration::from_millis(SystemClock.wall_ms());
     let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + now).to_string();
     let name = format!("skerry-diagnose-{}", time.replace([':', '-'], ""));
     let path = arguments.file.unwrap_or_else(|| format!("{name}.tar.gz").into());
 
     let cluster_requests = CLUSTER_FILES.map(async |(name, prefix, path)| {
-        (name, with_timeout(http.get_unprefixed::<Value>(&format!("{prefix}{path}"))).await)
+        (name, with_timeout(globals.http.get_unprefixed::<Value>(&format!("{prefix}{path}"))).await)
     });
-    let (cluster, mut processes) = tokio::join!(
-        join_all(cluster_requests),
-        fetch_processes(schedulers, &arguments.status_addr, http)
-    );
+    let (cluster, mut processes) =
+        tokio::join!(join_all(cluster_requests), fetch_processes(globals, &arguments.status_addr));
     let cluster: BTreeMap<_, _> = cluster.into_iter().collect();
 
     // Profiles come last, so that they cover the same time and do not show the requests above.
@@ -230,16 +225,11 @@ impl ProcessReport {
 
 /// Fetches the reports of the given schedulers, and then those of the given stores and of every process that the
 /// schedulers list.
-async fn fetch_processes(
-    schedulers: &[String],
-    stores: &[String],
-    http: &HttpClient,
-) -> Vec<ProcessReport> {
-    let scheduler_reports = join_all(
-        schedulers
-            .iter()
-            .map(|address| ProcessReport::fetch(normalize_address(address), Role::Scheduler)),
-    );
+async fn fetch_processes(globals: &Globals, stores: &[String]) -> Vec<ProcessReport> {
+    let Globals { schedulers, http, .. } = globals;
+    let fetch =
+        |address: &String| ProcessReport::fetch(normalize_address(address), Role::Scheduler);
+    let scheduler_reports = join_all(schedulers.iter().map(fetch));
     // The store list is a fallback for schedulers that deny `/diagnostics` to this certificate.
     let store_list = with_timeout(http.get::<StoreList>(paths::STORES));
     let (mut reports, store_list) = tokio::join!(scheduler_reports, store_list);

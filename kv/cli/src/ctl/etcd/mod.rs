@@ -13,7 +13,6 @@ use serde_json::json;
 use skerry_admin::etcd::EtcdAdmin;
 use skerry_base::config::ByteSize;
 use skerry_base::size::format_size;
-use skerry_client_core::grpc::SchedulerClient;
 use skerry_net::authority::CertDirectory;
 use skerry_net::tenant_ca::TenantCa;
 use skerry_proto::etcd::TenantId;
@@ -25,13 +24,13 @@ use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 use self::clients::Certificate;
 use super::confirm::confirm;
 use super::data;
+use super::globals::Globals;
 use super::output::{CommandOutput, text_row};
 use crate::cert::DEFAULT_VALIDITY_DAYS;
 use crate::duration_flags::parse_validity_days;
 use crate::error::{Error, Result};
-use crate::http::{HttpClient, decode_json, http_client};
+use crate::http::{HttpClient, connect_scheduler, decode_json};
 use crate::output::text::{parse_tenant_name, table};
-use crate::security::dialer;
 
 mod clients;
 mod compaction;
@@ -153,16 +152,14 @@ impl TryFrom<TenantFlags> for NewEtcdTenant {
     }
 }
 
-pub(super) async fn run(
-    command: Command,
-    schedulers: &[String],
-    certs: Option<&Path>,
-    is_json: bool,
-) -> Result<CommandOutput> {
-    let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
-    let admin = &EtcdAdmin::new(Arc::new(scheduler), http_client(schedulers.to_vec()));
+pub(super) async fn run(command: Command, globals: &Globals) -> Result<CommandOutput> {
+    let Globals { schedulers, certs, is_json, http } = globals;
+    let scheduler = connect_scheduler(schedulers).await?;
+    let admin = &EtcdAdmin::new(Arc::new(scheduler), http.clone());
     let certificate_for = |tenant: &EtcdTenantInfo, holder: Option<String>| {
-        certs.map(|directory| Certificate::new(CertDirectory::new(directory), tenant, holder))
+        certs
+            .as_deref()
+            .map(|directory| Certificate::new(CertDirectory::new(directory), tenant, holder))
     };
 
     match command {
@@ -173,27 +170,22 @@ pub(super) async fn run(
         }
         Command::Import { settings, source } => {
             let (tenant, report) =
-                import::run(admin, settings.try_into()?, source, is_json).await?;
+                import::run(admin, settings.try_into()?, source, *is_json).await?;
             let mut output =
                 finish_creation(admin, &tenant, certificate_for(&tenant, None), report.text)
                     .await?;
             output.json["import"] = report.json;
             Ok(output)
         }
-        Command::Kv(arguments) => data::run_etcd(arguments, schedulers, is_json).await,
+        Command::Kv(arguments) => data::run_etcd(arguments, globals).await,
         Command::List => {
             let tenants = admin.list().await?;
             Ok(CommandOutput { text: format_tenants(&tenants), json: json!(tenants) })
         }
         Command::Show(TenantName { name }) => {
             let tenant = admin.get(&name).await?;
-            clients::describe(
-                admin,
-                &tenant,
-                certificate_for(&tenant, None),
-                format_tenants([&tenant]),
-            )
-            .await
+            let text = format_tenants([&tenant]);
+            clients::describe(admin, &tenant, certificate_for(&tenant, None), text).await
         }
         Command::Quota { tenant, size } => {
             let settings = EtcdSettings { quota_bytes: Some(size.bytes()), ..Default::default() };

@@ -19,6 +19,7 @@ use skerry_scheduler::api::paths;
 use skerry_scheduler::api::web_ui::responses::{ActivityResponse, Overview};
 use tokio::time::{sleep, timeout};
 
+use super::globals::Globals;
 use super::output::CommandOutput;
 use crate::demo::screen::{is_quit_key, terminal_error};
 use crate::error::{Error, Result};
@@ -43,15 +44,12 @@ pub(super) struct Arguments {
     show_keys: bool,
 }
 
-pub(super) async fn run(
-    arguments: Arguments,
-    http: &HttpClient,
-    is_json: bool,
-) -> Result<CommandOutput> {
+pub(super) async fn run(arguments: Arguments, globals: &Globals) -> Result<CommandOutput> {
+    let http = &globals.http;
     let (overview, activity) = fetch(http, &arguments).await?;
     let report = report::report(&overview.decoded, &activity.decoded);
     let json = json!({ "overview": overview, "activity": activity });
-    if arguments.plain || is_json || !stdout().is_terminal() {
+    if arguments.plain || globals.is_json || !stdout().is_terminal() {
         return Ok(CommandOutput { text: format!("{report}\n"), json });
     }
 
