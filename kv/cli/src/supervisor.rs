@@ -1,4 +1,4 @@
-//! The server processes of a benchmark or a demo, with their data and output in one scratch directory.
+//! Starts and watches the server processes of a benchmark or a demo.
 //!
 //! A parent that is killed cannot stop its servers. So each is started through the hidden command `skerry guarded`,
 //! which asks the kernel for a parent-death signal and then execs the program. The setting survives `exec`.
@@ -7,7 +7,6 @@
 //! *thread* exits. Checked by `a_killed_benchmark_leaves_no_server_running` and
 //! `the_failover_scenario_sees_every_region_recover`.
 
-use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::net::TcpListener;
@@ -18,105 +17,68 @@ use std::process::{Child, Command, Stdio};
 
 use clap::Args;
 use rustix::process::getppid;
-use tempfile::TempDir;
 
 use crate::error::{Error, Result};
-use crate::security;
 
 /// The number of ports at which [`free_ports`] may start its search. The process id selects one.
 const PORT_SEARCH_STARTS: u32 = 500;
 /// The distance between two such starting ports.
 const PORT_SEARCH_SPACING: u16 = 20;
 
-/// Owns the server processes and their scratch directory. Dropping it kills the processes and removes the directory.
-pub(crate) struct Supervisor {
-    /// The processes by name. Declared before `directory`, so that they are killed before it is removed.
-    running: BTreeMap<String, Process>,
-    directory: TempDir,
+/// A child process that is killed with SIGKILL when it is dropped.
+pub(crate) struct Process {
+    name: String,
+    child: Child,
+    stdout: PathBuf,
+    stderr: PathBuf,
 }
-
-/// A child process that is killed when it is dropped.
-struct Process(Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
         // The process may have exited already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
-impl Supervisor {
-    /// Creates the scratch directory in `parent`. If `has_tls`, also creates certificates in it.
-    pub(crate) fn new(parent: &Path, has_tls: bool) -> Result<Supervisor> {
-        let directory = tempfile::Builder::new()
-            .prefix("skerry-servers-")
-            .tempdir_in(parent)
-            .map_err(|error| {
-                Error(format!("cannot create a scratch directory in {}: {error}", parent.display()))
-            })?;
-        if has_tls {
-            security::create_scratch_certs(directory.path())?;
-        }
-        Ok(Supervisor { running: BTreeMap::new(), directory })
-    }
-
-    pub(crate) fn directory(&self) -> &Path {
-        self.directory.path()
-    }
-
-    /// Starts a process, without waiting for it to be ready.
+impl Process {
+    /// Starts a process, without waiting for it to be ready. Its output replaces any earlier one in `directory`.
     pub(crate) fn start(
-        &mut self,
         name: &str,
         program: &OsStr,
         arguments: &[OsString],
-    ) -> Result<()> {
+        directory: &Path,
+    ) -> Result<Process> {
         let to_error = |error| Error(format!("cannot start {name}: {error}"));
-        let output_file = |stream| File::create(self.output_path(name, stream)).map_err(to_error);
+        let stdout = directory.join(format!("{name}.stdout"));
+        let stderr = directory.join(format!("{name}.stderr"));
 
         let mut command = Command::new(std::env::current_exe().map_err(to_error)?);
-        command
-            .arg("guarded")
-            .arg(std::process::id().to_string())
-            .arg("--")
-            .arg(program)
-            .args(arguments);
-        command.stdin(Stdio::null()).stdout(output_file("stdout")?).stderr(output_file("stderr")?);
+        command.args(["guarded", &std::process::id().to_string(), "--"]);
+        command.arg(program).args(arguments).stdin(Stdio::null());
+        command.stdout(File::create(&stdout).map_err(to_error)?);
+        command.stderr(File::create(&stderr).map_err(to_error)?);
 
         // A separate process group keeps Ctrl-C from the servers: they must run until their parent has finished.
         let child = command.process_group(0).spawn().map_err(to_error)?;
-        self.running.insert(name.to_string(), Process(child));
-        Ok(())
+        Ok(Process { name: name.to_string(), child, stdout, stderr })
     }
 
-    /// Kills a process with SIGKILL.
-    pub(crate) fn kill(&mut self, name: &str) {
-        self.running.remove(name);
+    pub(crate) fn id(&self) -> u32 {
+        self.child.id()
     }
 
-    /// Returns the id of the named process, or `None` if it was killed.
-    pub(crate) fn process_id(&self, name: &str) -> Option<u32> {
-        self.running.get(name).map(|process| process.0.id())
-    }
+    /// Fails if the process has exited. The error includes the last line of its stderr.
+    pub(crate) fn check_running(&mut self) -> Result<()> {
+        let Ok(Some(status)) = self.child.try_wait() else { return Ok(()) };
 
-    /// Fails if the process has exited unexpectedly. The error includes the last line of its stderr.
-    pub(crate) fn check_running(&mut self, name: &str) -> Result<()> {
-        let Some(Process(child)) = self.running.get_mut(name) else { return Ok(()) };
-        let Ok(Some(status)) = child.try_wait() else { return Ok(()) };
-
-        let stderr = self.output(name, "stderr");
+        let stderr = std::fs::read_to_string(&self.stderr).unwrap_or_default();
         let last_line = stderr.lines().last().unwrap_or("no output");
-        Err(Error(format!("{name} ended with {status}: {last_line}")))
+        Err(Error(format!("{} ended with {status}: {last_line}", self.name)))
     }
 
-    /// Returns what a process has written to `stdout` or `stderr` since it was last started.
-    pub(crate) fn output(&self, name: &str, stream: &str) -> String {
-        std::fs::read_to_string(self.output_path(name, stream)).unwrap_or_default()
-    }
-
-    fn output_path(&self, name: &str, stream: &str) -> PathBuf {
-        self.directory().join(format!("{name}.{stream}"))
+    pub(crate) fn has_printed(&self, text: &str) -> bool {
+        std::fs::read_to_string(&self.stdout).is_ok_and(|output| output.contains(text))
     }
 }
 

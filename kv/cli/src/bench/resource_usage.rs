@@ -1,19 +1,20 @@
 //! Resource usage of processes, from the kernel's counters and the stores' metrics.
 
-use serde_json::{Value, json};
+use serde::Serialize;
 use skerry_base::metrics::process::read_bytes;
 use skerry_server::metrics::{cpu_seconds, resident_bytes_of, written_bytes};
 
 use crate::http::get_body;
 
 /// The resources that a set of processes has used since they started.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct ResourceUsage {
     /// The CPU time used.
     pub cpu_seconds: f64,
     /// Bytes written to disk.
     pub written_bytes: u64,
     /// Bytes read, also from the page cache.
+    #[serde(skip)]
     pub read_bytes: u64,
     /// Bytes in memory now.
     pub resident_bytes: u64,
@@ -21,9 +22,9 @@ pub struct ResourceUsage {
 
 impl ResourceUsage {
     /// Returns the total usage of the processes with the given ids.
-    pub(super) fn from_pids(pids: &[u32]) -> ResourceUsage {
+    pub(super) fn from_pids(pids: impl IntoIterator<Item = u32>) -> ResourceUsage {
         let mut total = ResourceUsage::default();
-        for &pid in pids {
+        for pid in pids {
             total.cpu_seconds += cpu_seconds(Some(pid));
             total.written_bytes += written_bytes(pid).unwrap_or(0);
             total.read_bytes += read_bytes(pid).unwrap_or(0);
@@ -40,14 +41,6 @@ impl ResourceUsage {
             read_bytes: self.read_bytes.saturating_sub(before.read_bytes),
             resident_bytes: self.resident_bytes,
         }
-    }
-
-    pub(super) fn json(&self) -> Value {
-        json!({
-            "cpu_seconds": self.cpu_seconds,
-            "written_bytes": self.written_bytes,
-            "resident_bytes": self.resident_bytes,
-        })
     }
 }
 
@@ -99,12 +92,12 @@ mod tests {
 
     #[test]
     fn resource_usage_reports_resident_memory_and_subtracts_counters() {
-        let now = ResourceUsage::from_pids(&[std::process::id()]);
+        let now = ResourceUsage::from_pids([std::process::id()]);
         assert!(now.resident_bytes > 1 << 20, "{now:?}");
         assert_eq!(
             now.since(&now),
             ResourceUsage { resident_bytes: now.resident_bytes, ..ResourceUsage::default() }
         );
-        assert_eq!(ResourceUsage::from_pids(&[]), ResourceUsage::default());
+        assert_eq!(ResourceUsage::from_pids([]), ResourceUsage::default());
     }
 }

@@ -205,7 +205,7 @@ impl Outcome {
             "regions": self.regions,
             "client_cpu_us_per_operation": self.us_per_operation(self.client_cpu),
             "servers_cpu_us_per_operation": self.server_cpu_us_per_operation(),
-            "servers": self.servers.map(|usage| usage.json()),
+            "servers": self.servers,
             "disk_bytes_per_user_byte": self.disk_write_amplification(),
             "raft_log_bytes_per_user_byte": self.write_amplification(self.raft_log_bytes),
             "bank": self.bank.as_ref().map(AuditReport::json),

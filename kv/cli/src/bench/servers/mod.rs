@@ -1,7 +1,7 @@
 //! Server processes that live for one benchmark or demo: Skerry (one process or several), or a system that it is
 //! compared with. Their command lines are in [`commands`].
 //!
-//! 1. [`Servers::start`] starts every process under a `Supervisor`.
+//! 1. [`Servers::start`] starts every process.
 //! 2. [`Servers::wait_until_ready`] waits until clients can be served.
 //! 3. A scenario or a demo may [`Servers::kill`] and [`Servers::restart`] one of them.
 //! 4. Dropping [`Servers`] kills the processes and removes the directory.
@@ -9,11 +9,13 @@
 //! **Invariant.** Processes are started by the main thread (see [`crate::supervisor`]). Checked by
 //! `a_killed_benchmark_leaves_no_server_running` and `the_failover_scenario_sees_every_region_recover`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::pdpb;
+use tempfile::TempDir;
 
 use self::commands::ServerSpec;
 use super::resource_usage::ResourceUsage;
@@ -21,7 +23,8 @@ use super::target::{ServerCommand, System};
 use crate::error::{Error, Result};
 use crate::http::connect_scheduler;
 use crate::process::StopSignals;
-use crate::supervisor::{Supervisor, free_ports};
+use crate::security::create_scratch_certs;
+use crate::supervisor::{Process, free_ports};
 
 pub mod commands;
 
@@ -39,18 +42,40 @@ pub struct Servers {
     spec: ServerSpec,
     /// All servers in start order, including killed ones. For Skerry, the first ones run the schedulers.
     servers: Vec<ServerCommand>,
-    supervisor: Supervisor,
+    /// The processes by name. Declared before `directory`, so that they are killed before it is removed.
+    running: BTreeMap<String, Process>,
+    directory: TempDir,
 }
 
 impl Servers {
     /// Starts all servers without waiting for them to be ready.
     pub fn start(spec: &ServerSpec) -> Result<Servers> {
-        let mut supervisor = Supervisor::new(&spec.scratch, spec.has_tls)?;
-        let servers = commands::server_commands(spec, supervisor.directory())?;
-        for command in &servers {
-            supervisor.start(&command.name, &command.program, &command.args)?;
+        let parent = spec.scratch.display();
+        let directory =
+            TempDir::with_prefix_in("skerry-servers-", &spec.scratch).map_err(|error| {
+                Error(format!("cannot create a scratch directory in {parent}: {error}"))
+            })?;
+        if spec.has_tls {
+            create_scratch_certs(directory.path())?;
         }
-        Ok(Servers { spec: spec.clone(), servers, supervisor })
+
+        let commands = commands::server_commands(spec, directory.path())?;
+        let mut servers = Servers {
+            spec: spec.clone(),
+            servers: Vec::new(),
+            running: BTreeMap::new(),
+            directory,
+        };
+        for command in commands {
+            servers.add(command)?;
+        }
+        Ok(servers)
+    }
+
+    fn add(&mut self, command: ServerCommand) -> Result<()> {
+        let name = command.name.clone();
+        self.servers.push(command);
+        self.restart(&name)
     }
 
     /// The addresses that clients connect to first: those of the schedulers, or of all members.
@@ -70,7 +95,7 @@ impl Servers {
 
     /// Returns the client address of the server `name`.
     pub fn address(&self, name: &str) -> Result<String> {
-        Ok(self.servers[self.index_of(name)?].address.clone())
+        Ok(self.command(name)?.address.clone())
     }
 
     /// Returns the name of the server with this client address.
@@ -87,40 +112,29 @@ impl Servers {
 
     /// The total resource usage of the running servers.
     pub fn resource_usage(&self) -> ResourceUsage {
-        let pids: Vec<_> = self
-            .servers
-            .iter()
-            .filter_map(|server| self.supervisor.process_id(&server.name))
-            .collect();
-        ResourceUsage::from_pids(&pids)
+        ResourceUsage::from_pids(self.running.values().map(Process::id))
     }
 
     /// Returns the resource usage of the server `name`, which is zero if it is not running.
     pub fn resource_usage_of(&self, name: &str) -> Result<ResourceUsage> {
-        self.check_exists(name)?;
-        Ok(ResourceUsage::from_pids(self.supervisor.process_id(name).as_slice()))
+        self.command(name)?;
+        Ok(ResourceUsage::from_pids(self.running.get(name).map(Process::id)))
     }
 
     /// The status addresses of the Skerry stores that have not been killed.
     pub fn status_addresses(&self) -> Vec<String> {
-        self.servers
-            .iter()
-            .filter(|server| self.supervisor.process_id(&server.name).is_some())
-            .flat_map(|server| server.status_addresses.clone())
-            .collect()
+        let running = self.servers.iter().filter(|server| self.running.contains_key(&server.name));
+        running.flat_map(|server| server.status_addresses.clone()).collect()
     }
 
     /// The temporary directory that holds the servers' data.
     pub fn directory(&self) -> &Path {
-        self.supervisor.directory()
+        self.directory.path()
     }
 
     /// Fails if a server has exited unexpectedly.
     pub fn check_running(&mut self) -> Result<()> {
-        for server in &self.servers {
-            self.supervisor.check_running(&server.name)?;
-        }
-        Ok(())
+        self.running.values_mut().try_for_each(Process::check_running)
     }
 
     /// Waits until all servers are ready and every region has its replicas and a leader.
@@ -144,15 +158,17 @@ impl Servers {
 
     /// Kills a server with SIGKILL.
     pub fn kill(&mut self, name: &str) -> Result<()> {
-        self.check_exists(name)?;
-        self.supervisor.kill(name);
+        self.command(name)?;
+        self.running.remove(name);
         Ok(())
     }
 
     /// Restarts a killed server on its data, without waiting for it to be ready.
     pub fn restart(&mut self, name: &str) -> Result<()> {
-        let command = &self.servers[self.index_of(name)?];
-        self.supervisor.start(name, &command.program, &command.args)
+        let command = self.command(name)?;
+        let process = Process::start(name, &command.program, &command.args, self.directory())?;
+        self.running.insert(name.to_string(), process);
+        Ok(())
     }
 
     /// Starts another Skerry store and returns its name.
@@ -163,9 +179,8 @@ impl Servers {
         let command =
             commands::store_command(&self.spec, number, &schedulers, port, self.directory())?;
 
-        self.supervisor.start(&command.name, &command.program, &command.args)?;
         let name = command.name.clone();
-        self.servers.push(command);
+        self.add(command)?;
         Ok(name)
     }
 
@@ -178,15 +193,9 @@ impl Servers {
         })
     }
 
-    /// Fails if there is no server `name`.
-    fn check_exists(&self, name: &str) -> Result<()> {
-        self.index_of(name).map(|_| ())
-    }
-
-    /// Returns the position of the server `name`. Fails if there is no such server.
-    fn index_of(&self, name: &str) -> Result<usize> {
-        let index = self.servers.iter().position(|server| server.name == name);
-        index.ok_or_else(|| Error(format!("no server {name} was started")))
+    fn command(&self, name: &str) -> Result<&ServerCommand> {
+        let command = self.servers.iter().find(|server| server.name == name);
+        command.ok_or_else(|| Error(format!("no server {name} was started")))
     }
 
     /// Returns the first server that has not printed its ready line. Fails if a server has exited.
@@ -194,8 +203,9 @@ impl Servers {
         self.check_running()?;
 
         for ServerCommand { name, ready_line, .. } in &self.servers {
-            let is_missing = |line| !self.supervisor.output(name, "stdout").contains(line);
-            if self.supervisor.process_id(name).is_some() && ready_line.is_some_and(is_missing) {
+            if let Some(process) = self.running.get(name)
+                && ready_line.is_some_and(|line| !process.has_printed(line))
+            {
                 return Ok(Some(name.clone()));
             }
         }
