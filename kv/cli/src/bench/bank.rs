@@ -56,7 +56,9 @@ impl Bank {
             violation: OnceLock::new(),
         };
         if is_new {
-            bank.create_accounts(cluster).await?;
+            let initial_pair =
+                |account: Bytes| (account.into(), INITIAL_BALANCE.to_string().into());
+            cluster.write(bank.keys().into_iter().map(initial_pair).collect()).await?;
         } else {
             let (_, total) = bank.sum(cluster).await?;
             bank.total = total;
@@ -64,11 +66,6 @@ impl Bank {
 
         eprintln!("bank: {accounts} accounts hold {}", bank.total);
         Ok(bank)
-    }
-
-    async fn create_accounts(&self, cluster: &LoadClient) -> Result<()> {
-        let initial_pair = |account: Bytes| (account.into(), INITIAL_BALANCE.to_string().into());
-        cluster.write(self.keys().into_iter().map(initial_pair).collect()).await
     }
 
     fn keys(&self) -> Vec<Bytes> {
@@ -82,12 +79,12 @@ impl Bank {
 
     /// Moves some money from one account to another.
     pub(super) async fn transfer(&self, cluster: &LoadClient, rng: &mut Rng) -> Result<()> {
-        let from = rng.next_u64() % self.accounts;
+        let from = rng.below(self.accounts);
         // A nonzero offset makes the two accounts differ.
-        let to = (from + 1 + rng.next_u64() % (self.accounts - 1)) % self.accounts;
+        let to = (from + 1 + rng.below(self.accounts - 1)) % self.accounts;
         let from = self.key(from);
         let to = self.key(to);
-        let amount_max = 1 + rng.next_u64() % AMOUNT_MAX;
+        let amount_max = rng.between(1, AMOUNT_MAX);
 
         let client = cluster.with_options(cluster.options().with_commit(CommitMode::TwoPhase));
         let transfer = async move |txn: &mut Transaction| {
@@ -136,37 +133,18 @@ impl Bank {
         self.violation.get().is_some()
     }
 
-    pub(super) fn report(&self) -> AuditReport {
-        AuditReport {
-            accounts: self.accounts,
-            total: self.total,
-            audits: self.audits.load(Ordering::Relaxed),
-            violation: self.violation.get().cloned(),
-        }
-    }
-}
-
-/// The result of the audits.
-#[derive(Clone, Debug)]
-pub(super) struct AuditReport {
-    accounts: u64,
-    total: u64,
-    audits: u64,
-    violation: Option<String>,
-}
-
-impl AuditReport {
     /// Fails if money was lost or created.
     pub(super) fn check(&self) -> Result<()> {
-        match &self.violation {
+        match self.violation.get() {
             None => Ok(()),
             Some(reason) => Err(Error(format!("bank: {reason}"))),
         }
     }
 
     pub(super) fn summary(&self) -> String {
-        let AuditReport { accounts, total, audits, violation } = self;
-        match violation {
+        let Bank { accounts, total, .. } = self;
+        let audits = self.audits.load(Ordering::Relaxed);
+        match self.violation.get() {
             None => format!("bank: {accounts} accounts held {total} in each of {audits} sums"),
             Some(reason) => format!("bank: {reason}"),
         }
@@ -176,8 +154,8 @@ impl AuditReport {
         json!({
             "accounts": self.accounts,
             "total": self.total,
-            "sums": self.audits,
-            "broken": self.violation,
+            "sums": self.audits.load(Ordering::Relaxed),
+            "broken": self.violation.get(),
         })
     }
 }
@@ -213,13 +191,13 @@ mod tests {
     fn the_first_audit_with_a_wrong_sum_is_reported() {
         let bank = bank();
         bank.record_audit(Ts::from(5), 4_000);
-        assert!(!bank.has_violation() && bank.report().check().is_ok());
+        assert!(!bank.has_violation() && bank.check().is_ok());
         bank.record_audit(Ts::from(6), 3_990);
         bank.record_audit(Ts::from(7), 4_000);
         bank.record_audit(Ts::from(8), 4_010);
-        let message = bank.report().check().expect_err("money is lost").to_string();
+        let message = bank.check().expect_err("money is lost").to_string();
         assert!(message.contains("hold 3990") && message.contains("not 4000"), "{message}");
-        assert_eq!(bank.report().json()["sums"], 4);
+        assert_eq!(bank.json()["sums"], 4);
     }
 
     #[test]

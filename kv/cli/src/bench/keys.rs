@@ -31,12 +31,10 @@ pub enum Distribution {
 
 /// Chooses among `count` ranks, the first most often.
 #[derive(Clone, Debug)]
-struct Zipfian {
+pub(super) struct Zipfian {
     count: u64,
     /// The sum of 1/r^skew over all ranks.
     sum: f64,
-    /// The exponent in the approximation of Gray et al.
-    alpha: f64,
     /// The scale factor in the approximation of Gray et al.
     eta: f64,
 }
@@ -47,7 +45,7 @@ impl Zipfian {
             |count: u64| -> f64 { (1..=count).map(|rank| (rank as f64).powf(-SKEW)).sum() };
         let sum = harmonic_sum(count);
         let eta = (1.0 - (2.0 / count as f64).powf(1.0 - SKEW)) / (1.0 - harmonic_sum(2) / sum);
-        Zipfian { count, sum, alpha: 1.0 / (1.0 - SKEW), eta }
+        Zipfian { count, sum, eta }
     }
 
     /// Returns a zero-based rank.
@@ -63,38 +61,37 @@ impl Zipfian {
             return 1;
         }
 
-        let rank = self.count as f64 * (self.eta * (uniform - 1.0) + 1.0).powf(self.alpha);
+        let alpha = 1.0 / (1.0 - SKEW);
+        let rank = self.count as f64 * (self.eta * (uniform - 1.0) + 1.0).powf(alpha);
         (rank as u64).min(self.count - 1)
     }
 }
 
 /// Chooses among existing keys.
 #[derive(Clone, Debug)]
-pub(super) struct KeyChooser {
-    distribution: Distribution,
-    /// `None` for the uniform distribution.
-    zipfian: Option<Zipfian>,
+pub(super) enum KeyChooser {
+    Uniform,
+    Zipfian(Zipfian),
+    Latest(Zipfian),
 }
 
 impl KeyChooser {
     /// Creates a chooser for a data set that starts with `key_count` keys.
     pub(super) fn new(distribution: Distribution, key_count: u64) -> KeyChooser {
-        let zipfian = match distribution {
-            Distribution::Uniform => None,
-            Distribution::Zipfian | Distribution::Latest => Some(Zipfian::new(key_count)),
-        };
-        KeyChooser { distribution, zipfian }
+        match distribution {
+            Distribution::Uniform => KeyChooser::Uniform,
+            Distribution::Zipfian => KeyChooser::Zipfian(Zipfian::new(key_count)),
+            Distribution::Latest => KeyChooser::Latest(Zipfian::new(key_count)),
+        }
     }
 
     /// Returns a key number below the current `key_count`.
     pub(super) fn choose(&self, rng: &mut Rng, key_count: u64) -> u64 {
-        match (self.distribution, &self.zipfian) {
-            (Distribution::Latest, Some(zipfian)) => {
-                key_count - 1 - zipfian.rank(rng).min(key_count - 1)
-            }
+        match self {
+            KeyChooser::Uniform => rng.below(key_count),
             // Use the initial count: otherwise every insert would map the ranks to different keys.
-            (Distribution::Zipfian, Some(zipfian)) => splitmix64(zipfian.rank(rng)) % zipfian.count,
-            _ => rng.next_u64() % key_count,
+            KeyChooser::Zipfian(zipfian) => splitmix64(zipfian.rank(rng)) % zipfian.count,
+            KeyChooser::Latest(zipfian) => key_count - 1 - zipfian.rank(rng).min(key_count - 1),
         }
     }
 }

@@ -349,8 +349,8 @@ pub async fn run_load(arguments: &LoadArguments) -> Result<()> {
     print_results(arguments, &outcomes, completion.is_ok());
 
     // A failed audit means that the store is broken, so it takes precedence over other errors.
-    for report in outcomes.iter().filter_map(|outcome| outcome.bank.as_ref()) {
-        report.check()?;
+    for bank in outcomes.iter().filter_map(|outcome| outcome.bank.as_ref()) {
+        bank.check()?;
     }
     completion?;
     if let Some(outcome) = outcomes.iter().find(|outcome| outcome.window.count() == 0) {

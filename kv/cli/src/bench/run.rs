@@ -39,7 +39,7 @@ pub struct WorkloadRun {
     /// Set when the process receives a stop signal.
     interrupted: Arc<AtomicBool>,
     /// Set for the bank workload.
-    bank: Option<Bank>,
+    bank: Option<Arc<Bank>>,
     generator: OperationGenerator,
     /// The operations since the last progress report.
     windows: Vec<ClientWindow>,
@@ -69,7 +69,7 @@ impl WorkloadRun {
             workload,
             target: target.clone(),
             interrupted: interrupted.clone(),
-            bank,
+            bank: bank.map(Arc::new),
             generator: OperationGenerator::new(
                 workload,
                 params.keys,
@@ -162,14 +162,14 @@ impl WorkloadRun {
                 .map(|(after, before)| after - before),
             batch_size: self.batch_size(),
             user_bytes: self.user_bytes(),
-            bank: self.bank.as_ref().map(Bank::report),
+            bank: self.bank.clone(),
         }
     }
 
     /// Whether the run must stop early.
     fn should_stop(&self) -> bool {
         self.interrupted.load(Ordering::Relaxed)
-            || self.bank.as_ref().is_some_and(Bank::has_violation)
+            || self.bank.as_deref().is_some_and(Bank::has_violation)
     }
 
     /// Bytes of keys and values that one operation writes; 0 if not every operation writes.
@@ -238,20 +238,19 @@ impl WorkloadRun {
             clock.monotonic() + self.operation_interval.unwrap_or_default().mul_f64(rng.fraction());
 
         while self.try_start_operation() {
+            let mut started_at = clock.monotonic();
             if let Some(interval) = self.operation_interval {
-                tokio::time::sleep(due_at.saturating_sub(clock.monotonic())).await;
+                tokio::time::sleep(due_at.saturating_sub(started_at)).await;
                 if self.is_stopped.load(Ordering::Relaxed) {
                     return;
                 }
-                let result = self.run_operation(&mut rng).await;
                 // Measure from the due time, so that a stall also counts against the operations queued behind it.
-                self.record(client, result, clock.monotonic() - due_at).await;
+                started_at = due_at;
                 due_at += interval;
-            } else {
-                let started_at = clock.monotonic();
-                let result = self.run_operation(&mut rng).await;
-                self.record(client, result, clock.monotonic() - started_at).await;
             }
+
+            let result = self.run_operation(&mut rng).await;
+            self.record(client, result, clock.monotonic() - started_at).await;
         }
     }
 
@@ -332,7 +331,7 @@ impl WorkloadRun {
 
     fn require_bank(&self) -> Result<&Bank> {
         self.bank
-            .as_ref()
+            .as_deref()
             .ok_or_else(|| Error("the bank accounts have not been opened".to_string()))
     }
 

@@ -4,13 +4,14 @@
 //! histogram with three significant digits, up to a minute.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::bank::AuditReport;
+use super::bank::Bank;
 use super::resource_usage::ResourceUsage;
 
 /// The upper limit of the histogram. Higher latencies are recorded as this value.
@@ -111,8 +112,8 @@ pub struct Outcome {
     pub(super) batch_size: Option<u64>,
     /// Bytes of keys and values that one operation writes; 0 if not every operation writes.
     pub(super) user_bytes: u64,
-    /// The result of the audits, for the `bank` workload.
-    pub(super) bank: Option<AuditReport>,
+    /// The accounts and their audits, for the `bank` workload.
+    pub(super) bank: Option<Arc<Bank>>,
 }
 
 impl Outcome {
@@ -208,7 +209,7 @@ impl Outcome {
             "servers": self.servers,
             "disk_bytes_per_user_byte": self.disk_write_amplification(),
             "raft_log_bytes_per_user_byte": self.write_amplification(self.raft_log_bytes),
-            "bank": self.bank.as_ref().map(AuditReport::json),
+            "bank": self.bank.as_deref().map(Bank::json),
         })
     }
 }

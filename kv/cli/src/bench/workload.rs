@@ -82,7 +82,7 @@ impl Mix {
     }
 
     fn choose(&self, rng: &mut Rng) -> Operation {
-        if rng.next_u64() % 100 < self.first_percent { self.first } else { self.second }
+        if rng.percent(self.first_percent) { self.first } else { self.second }
     }
 }
 
