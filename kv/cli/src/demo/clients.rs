@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -53,8 +53,6 @@ pub(super) struct DemoClients {
     sampled_at: MonotonicTime,
     /// The number of acknowledged writes at `sampled_at`.
     sampled_writes: u64,
-    /// Acknowledged writes per second, the newest sample last.
-    rates: Vec<u64>,
 }
 
 /// The state that all client tasks share.
@@ -63,10 +61,7 @@ struct Shared {
     load: ClientLoad,
     seed: u64,
     is_stopped: AtomicBool,
-    acknowledged: AtomicU64,
-    failed: AtomicU64,
-    /// The longest that a write took since [`DemoClients::reset_latency_max`], in microseconds.
-    latency_us_max: AtomicU64,
+    stats: Mutex<ClientStats>,
     last_writes: Mutex<BTreeMap<Bytes, LastWrite>>,
 }
 
@@ -93,6 +88,17 @@ pub(super) struct ClientStats {
     pub(super) verification: Option<Verification>,
 }
 
+impl ClientStats {
+    fn count_write(&mut self, is_acknowledged: bool, latency: Duration) {
+        self.latency_max = self.latency_max.max(latency);
+        if is_acknowledged {
+            self.acknowledged += 1;
+        } else {
+            self.failed += 1;
+        }
+    }
+}
+
 /// The result of reading all keys back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Verification {
@@ -115,9 +121,7 @@ impl DemoClients {
             load,
             seed,
             is_stopped: AtomicBool::new(false),
-            acknowledged: AtomicU64::new(0),
-            failed: AtomicU64::new(0),
-            latency_us_max: AtomicU64::new(0),
+            stats: Mutex::default(),
             last_writes: Mutex::default(),
         });
 
@@ -125,41 +129,29 @@ impl DemoClients {
         for client in 0..load.clients {
             tasks.spawn(Arc::clone(&shared).write(client as u64));
         }
-        Ok(DemoClients {
-            shared,
-            tasks,
-            sampled_at: SystemClock.monotonic(),
-            sampled_writes: 0,
-            rates: Vec::new(),
-        })
+        Ok(DemoClients { shared, tasks, sampled_at: SystemClock.monotonic(), sampled_writes: 0 })
     }
 
     /// Resets the longest wait. Writes in flight count with their full duration.
     pub(super) fn reset_latency_max(&self) {
-        self.shared.latency_us_max.store(0, Ordering::Relaxed);
+        self.shared.stats.lock().latency_max = Duration::ZERO;
     }
 
     /// Returns the statistics, and samples throughput when due. Called many times a second.
     pub(super) fn stats(&mut self) -> ClientStats {
-        let acknowledged = self.shared.acknowledged.load(Ordering::Relaxed);
+        let mut stats = self.shared.stats.lock();
         let elapsed = SystemClock.monotonic() - self.sampled_at;
         if elapsed >= SAMPLE_INTERVAL {
-            let rate = (acknowledged - self.sampled_writes) as f64 / elapsed.as_secs_f64();
-            self.rates.push(rate.round() as u64);
+            let rate = (stats.acknowledged - self.sampled_writes) as f64 / elapsed.as_secs_f64();
+            stats.rates.push(rate.round() as u64);
             self.sampled_at += elapsed;
-            self.sampled_writes = acknowledged;
-            if self.rates.len() > SAMPLES_MAX {
-                self.rates.remove(0);
+            self.sampled_writes = stats.acknowledged;
+            if stats.rates.len() > SAMPLES_MAX {
+                stats.rates.remove(0);
             }
         }
 
-        ClientStats {
-            acknowledged,
-            failed: self.shared.failed.load(Ordering::Relaxed),
-            latency_max: Duration::from_micros(self.shared.latency_us_max.load(Ordering::Relaxed)),
-            rates: self.rates.clone(),
-            ..ClientStats::default()
-        }
+        stats.clone()
     }
 
     /// Stops the clients after their current writes.
@@ -205,19 +197,10 @@ impl Shared {
 
             let started_at = SystemClock.monotonic();
             let result = self.cluster.raw().put(&key, value).await;
-            let latency = SystemClock.monotonic() - started_at;
-            let latency_us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-            self.latency_us_max.fetch_max(latency_us, Ordering::Relaxed);
-
-            match result {
-                Ok(()) => {
-                    self.record_write(&key, |last_write| last_write.acknowledged = sequence);
-                    self.acknowledged.fetch_add(1, Ordering::Relaxed);
-                }
-                Err(_) => {
-                    self.failed.fetch_add(1, Ordering::Relaxed);
-                }
+            if result.is_ok() {
+                self.record_write(&key, |last_write| last_write.acknowledged = sequence);
             }
+            self.stats.lock().count_write(result.is_ok(), SystemClock.monotonic() - started_at);
             tokio::time::sleep(self.load.write_interval).await;
         }
     }

@@ -8,12 +8,15 @@ use skerry_base::time::{Clock, SystemClock};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::responses::{
     BalancerDiagnosis, FinishedOperatorInfo, OperatorInfo, PeerInfo, RegionInfo, RegionList,
-    StoreInfo,
+    StoreMetadata,
 };
 use skerry_scheduler::state::stores::Liveness;
 
+use crate::bench::servers::REPLICAS;
 use crate::error::Result;
 use crate::http::HttpClient;
+
+use std::collections::BTreeSet;
 
 /// How long a finished operator stays on display.
 const FINISHED_OPERATOR_SECONDS: u64 = 20;
@@ -24,43 +27,15 @@ const FINISHED_OPERATORS_MAX: usize = 32;
 #[derive(Default)]
 pub(super) struct ClusterView {
     /// Sorted by id.
-    pub(super) stores: Vec<Store>,
+    pub(super) stores: Vec<StoreMetadata>,
     /// Sorted by key.
-    pub(super) regions: Vec<Region>,
+    pub(super) regions: Vec<RegionInfo>,
     /// Running operators.
     pub(super) operators: Vec<OperatorInfo>,
     /// Finished operators, the newest first.
     pub(super) finished_operators: Vec<FinishedOperatorInfo>,
     /// What each balancer decided last.
     pub(super) balancers: Vec<BalancerDiagnosis>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Store {
-    pub(super) id: u64,
-    pub(super) address: String,
-    pub(super) state: Liveness,
-}
-
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Region {
-    pub(super) id: u64,
-    /// The inclusive start of the region's range, in hexadecimal.
-    pub(super) start_key: String,
-    /// The exclusive end of the region's range, in hexadecimal.
-    pub(super) end_key: String,
-    pub(super) conf_ver: u64,
-    pub(super) version: u64,
-    /// The id of the store that has the region's leader.
-    pub(super) leader: Option<u64>,
-    /// Sorted by store.
-    pub(super) replicas: Vec<Replica>,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct Replica {
-    pub(super) store: u64,
-    pub(super) state: ReplicaState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,56 +60,66 @@ impl ClusterView {
             http.get(&format!("{}?object=true&from={since}", paths::OPERATOR_RECORDS)).await?;
         let balancers: Vec<BalancerDiagnosis> = http.get(paths::BALANCER_DIAGNOSTICS).await?;
 
-        let mut view = ClusterView {
-            stores: stores.into_iter().map(convert_store).collect(),
-            regions: regions.regions.into_iter().map(convert_region).collect(),
+        Ok(ClusterView {
+            stores: stores.into_iter().map(|info| info.store).collect(),
+            regions: regions.regions,
             operators,
             finished_operators: finished.into_iter().rev().take(FINISHED_OPERATORS_MAX).collect(),
             balancers,
-        };
-        view.mark_lost();
-        Ok(view)
+        })
     }
 
-    /// Marks replicas on disconnected stores as lost, even if their leaders have not noticed yet.
-    fn mark_lost(&mut self) {
-        let is_unreachable =
-            |store: &&Store| matches!(store.state, Liveness::Disconnected | Liveness::Down);
-        let unreachable_stores: Vec<u64> =
-            self.stores.iter().filter(is_unreachable).map(|store| store.id).collect();
+    /// Returns the state of the replica `peer` of `region`.
+    pub(super) fn replica_state(&self, region: &RegionInfo, peer: &PeerInfo) -> ReplicaState {
+        // The scheduler may notice a disconnected store before the region's leader does.
+        let is_unreachable = self.stores.iter().any(|store| {
+            store.id == peer.store_id
+                && matches!(store.state_name, Liveness::Disconnected | Liveness::Down)
+        });
+        let is_voter = matches!(&peer.role_name[..], "Voter" | "IncomingVoter");
 
-        for replica in self.regions.iter_mut().flat_map(|region| &mut region.replicas) {
-            if unreachable_stores.contains(&replica.store) {
-                replica.state = ReplicaState::Lost;
-            }
+        if is_unreachable {
+            ReplicaState::Lost
+        } else if region.leader_store() == Some(peer.store_id) {
+            ReplicaState::Leader
+        } else if region.down_peers.iter().any(|down| down.peer.id == peer.id) {
+            ReplicaState::Lost
+        } else if !is_voter || region.pending_peers.iter().any(|pending| pending.id == peer.id) {
+            ReplicaState::CatchingUp
+        } else {
+            ReplicaState::Follower
         }
     }
 
     /// Counts the regions whose leader is on `store`.
     pub(super) fn leader_count(&self, store: u64) -> usize {
-        self.regions.iter().filter(|region| region.leader == Some(store)).count()
+        self.regions.iter().filter(|region| region.leader_store() == Some(store)).count()
     }
 
     /// Counts the regions that have a replica on `store`.
     pub(super) fn replica_count(&self, store: u64) -> usize {
-        self.regions.iter().filter(|region| region.replica(store).is_some()).count()
+        self.regions.iter().filter(|region| replica_on(region, store).is_some()).count()
     }
 
-    pub(super) fn up_stores(&self) -> impl Iterator<Item = &Store> {
-        self.stores.iter().filter(|store| store.state == Liveness::Up)
+    pub(super) fn up_stores(&self) -> impl Iterator<Item = &StoreMetadata> {
+        self.stores.iter().filter(|store| store.state_name == Liveness::Up)
     }
 
-    /// Counts the regions that have a leader and exactly `replicas` replicas, all caught up.
-    pub(super) fn healthy_region_count(&self, replicas: usize) -> usize {
-        let is_caught_up = |replica: &Replica| {
-            matches!(replica.state, ReplicaState::Leader | ReplicaState::Follower)
+    /// Whether there are regions, and each has a leader and exactly [`REPLICAS`] replicas, all caught up.
+    pub(super) fn is_fully_replicated(&self) -> bool {
+        let is_healthy = |region: &RegionInfo| {
+            let mut states = region.peers.iter().map(|peer| self.replica_state(region, peer));
+            region.peers.len() == REPLICAS
+                && states.clone().any(|state| state == ReplicaState::Leader)
+                && states
+                    .all(|state| matches!(state, ReplicaState::Leader | ReplicaState::Follower))
         };
-        let is_healthy = |region: &&Region| {
-            region.replicas.len() == replicas
-                && region.replicas.iter().all(is_caught_up)
-                && region.replicas.iter().any(|replica| replica.state == ReplicaState::Leader)
-        };
-        self.regions.iter().filter(is_healthy).count()
+        !self.regions.is_empty() && self.regions.iter().all(is_healthy)
+    }
+
+    /// Whether exactly `stores` stores are up and every region has all its replicas.
+    pub(super) fn is_healthy(&self, stores: usize) -> bool {
+        self.up_stores().count() == stores && self.is_fully_replicated()
     }
 
     /// Returns the difference between the highest and lowest `count` among the stores that are up.
@@ -145,25 +130,34 @@ impl ClusterView {
         highest - lowest
     }
 
+    /// Returns the region id and the store id of every replica.
+    pub(super) fn placements(&self) -> BTreeSet<(u64, u64)> {
+        let mut placements = BTreeSet::new();
+        for region in &self.regions {
+            placements.extend(region.peers.iter().map(|peer| (region.id, peer.store_id)));
+        }
+        placements
+    }
+
     pub(super) fn json(&self) -> Value {
-        let store_json = |store: &Store| {
+        let store_json = |store: &StoreMetadata| {
             json!({
                 "id": store.id,
                 "address": store.address,
-                "state": store.state,
+                "state": store.state_name,
                 "leaders": self.leader_count(store.id),
                 "replicas": self.replica_count(store.id),
             })
         };
-        let region_json = |region: &Region| {
+        let region_json = |region: &RegionInfo| {
             json!({
                 "id": region.id,
                 "start_key": region.start_key,
                 "end_key": region.end_key,
-                "conf_ver": region.conf_ver,
-                "version": region.version,
-                "leader_store": region.leader,
-                "stores": region.replicas.iter().map(|replica| replica.store).collect::<Vec<_>>(),
+                "conf_ver": region.epoch.conf_ver,
+                "version": region.epoch.version,
+                "leader_store": region.leader_store(),
+                "stores": region.peers.iter().map(|peer| peer.store_id).collect::<BTreeSet<_>>(),
             })
         };
 
@@ -174,49 +168,7 @@ impl ClusterView {
     }
 }
 
-impl Region {
-    /// Returns the region's replica on `store`, if it has one.
-    pub(super) fn replica(&self, store: u64) -> Option<&Replica> {
-        self.replicas.iter().find(|replica| replica.store == store)
-    }
-}
-
-// ---- Parsing responses ------------------------------------------------------------------------------
-
-fn convert_store(info: StoreInfo) -> Store {
-    let store = info.store;
-    Store { id: store.id, address: store.address, state: store.state_name }
-}
-
-fn convert_region(info: RegionInfo) -> Region {
-    let leader = info.leader_store();
-    let is_down = |id| info.down_peers.iter().any(|down| down.peer.id == id);
-    let is_pending = |id| info.pending_peers.iter().any(|peer| peer.id == id);
-    let convert_peer = |peer: PeerInfo| {
-        let id = peer.id;
-        let store = peer.store_id;
-        let is_voter = matches!(&peer.role_name[..], "Voter" | "IncomingVoter");
-        let state = if leader == Some(store) {
-            ReplicaState::Leader
-        } else if is_down(id) {
-            ReplicaState::Lost
-        } else if is_pending(id) || !is_voter {
-            ReplicaState::CatchingUp
-        } else {
-            ReplicaState::Follower
-        };
-        Replica { store, state }
-    };
-
-    let mut replicas: Vec<Replica> = info.peers.into_iter().map(convert_peer).collect();
-    replicas.sort_by_key(|replica| replica.store);
-    Region {
-        id: info.id,
-        start_key: info.start_key,
-        end_key: info.end_key,
-        conf_ver: info.epoch.conf_ver,
-        version: info.epoch.version,
-        leader,
-        replicas,
-    }
+/// Returns the region's replica on `store`, if it has one.
+pub(super) fn replica_on(region: &RegionInfo, store: u64) -> Option<&PeerInfo> {
+    region.peers.iter().find(|peer| peer.store_id == store)
 }

@@ -8,9 +8,9 @@
 
 use std::time::Duration;
 
-use super::balance::{is_fully_replicated, is_healthy, prepare_cluster};
+use super::balance::prepare_cluster;
 use super::clients::ClientLoad;
-use super::cluster_view::{ClusterView, Store};
+use super::cluster_view::ClusterView;
 use super::runner::{DemoRunner, StopReason};
 
 /// Shows a silent store as disconnected quickly, but does not replace its replicas.
@@ -45,31 +45,30 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
     let stats_before = runner.client_stats();
 
     let victim = store_with_most_leaders(runner.view(), runner.seed());
-    let victim_leaders = runner.view().leader_count(victim.id);
+    let address = runner.store_address(victim);
+    let victim_leaders = runner.view().leader_count(victim);
     runner.set_caption(format!(
-        "store {}, which leads {victim_leaders} regions, is killed; the others elect new leaders",
-        victim.id
+        "store {victim}, which leads {victim_leaders} regions, is killed; the others elect new leaders"
     ));
     runner.reset_latency_max();
-    runner.kill(&victim.address)?;
+    runner.kill(&address)?;
     let election_time = runner
-        .run_until(|view, _| view.leader_count(victim.id) == 0 && view.up_stores().count() < stores)
+        .run_until(|view, _| view.leader_count(victim) == 0 && view.up_stores().count() < stores)
         .await?;
     runner.set_caption("clients have found the new leaders and continue");
     runner.run_for(WRITE_DURATION).await?;
     let stats_after = runner.client_stats();
 
-    runner.set_caption(format!("store {} is started again and catches up", victim.id));
-    runner.restart(&victim.address)?;
-    let catch_up_time = runner.run_until(|view, _| is_healthy(view, stores)).await?;
+    runner.set_caption(format!("store {victim} is started again and catches up"));
+    runner.restart(&address)?;
+    let catch_up_time = runner.run_until(|view, _| view.is_healthy(stores)).await?;
 
-    runner.set_caption("reading back every acknowledged write");
     let verification = runner.stop_and_verify().await?;
     runner.set_caption("writes have stopped; the scheduler rebalances the leaders");
-    runner.run_until_quiet(is_fully_replicated).await?;
+    runner.run_until_quiet(ClusterView::is_fully_replicated).await?;
 
     let acknowledged_after = runner.client_stats().acknowledged - stats_before.acknowledged;
-    runner.record_result("killed_store", victim.id);
+    runner.record_result("killed_store", victim);
     runner.record_result("regions_led_by_killed", victim_leaders);
     runner.record_result("longest_wait_before_ms", milliseconds(stats_before.latency_max));
     runner.record_result("gap_ms", milliseconds(stats_after.latency_max));
@@ -82,7 +81,7 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
          (before: {} ms); the scheduler saw new leaders of its {victim_leaders} regions after {:.1} s. \
          {} keys read back, lost: {}",
         stats_before.acknowledged,
-        victim.id,
+        victim,
         milliseconds(stats_after.latency_max),
         milliseconds(stats_before.latency_max),
         election_time.as_secs_f64(),
@@ -91,14 +90,12 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
     ))
 }
 
-/// Returns the store with the most leaders. The seed breaks ties.
-fn store_with_most_leaders(view: &ClusterView, seed: u64) -> Store {
-    let leaders_max =
-        view.stores.iter().map(|store| view.leader_count(store.id)).max().unwrap_or(0);
-    let mut candidates: Vec<_> =
-        view.stores.iter().filter(|store| view.leader_count(store.id) == leaders_max).collect();
-    let index = seed as usize % candidates.len();
-    candidates.swap_remove(index).clone()
+/// Returns the id of the store with the most leaders. The seed breaks ties.
+fn store_with_most_leaders(view: &ClusterView, seed: u64) -> u64 {
+    let ids = view.stores.iter().map(|store| store.id);
+    let leaders_max = ids.clone().map(|id| view.leader_count(id)).max().unwrap_or(0);
+    let candidates: Vec<_> = ids.filter(|id| view.leader_count(*id) == leaders_max).collect();
+    candidates[seed as usize % candidates.len()]
 }
 
 pub(super) fn milliseconds(duration: Duration) -> u64 {

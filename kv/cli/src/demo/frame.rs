@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout};
-use ratatui::style::{Color, Modifier, Style};
+use ratatui::style::{Color, Style, Stylize as _};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Paragraph};
-use skerry_scheduler::api::responses::OperatorInfo;
+use skerry_scheduler::api::responses::{OperatorInfo, RegionInfo, StoreMetadata};
 use skerry_scheduler::state::stores::Liveness;
 
 use super::clients::ClientStats;
-use super::cluster_view::{ClusterView, Region, ReplicaState, Store};
+use super::cluster_view::{ClusterView, ReplicaState, replica_on};
 
 /// The lines or columns that a panel's border takes, on both sides together.
 const BORDER: u16 = 2;
@@ -84,13 +84,13 @@ pub(super) fn draw(frame: &mut Frame, scene: &Scene) {
         .areas(area);
 
     frame.render_widget(heading(scene), heading_area);
-    frame.render_widget(panel("stores".to_string(), store_lines(view, inner_width)), stores_area);
-    frame.render_widget(panel(region_layout.title(), region_layout.lines(view)), regions_area);
+    frame.render_widget(panel("stores", store_lines(view, inner_width)), stores_area);
+    frame.render_widget(panel(&region_layout.title(), region_layout.lines(view)), regions_area);
     let lines = scheduler_lines(view, usize::from(scheduler_area.height.saturating_sub(BORDER)));
-    frame.render_widget(panel("scheduler: what and why".to_string(), lines), scheduler_area);
+    frame.render_widget(panel("scheduler: what and why", lines), scheduler_area);
     if let Some(stats) = &scene.client_stats {
         frame.render_widget(
-            panel("clients".to_string(), vec![client_stats_line(stats, inner_width)]),
+            panel("clients", vec![client_stats_line(stats, inner_width)]),
             clients_area,
         );
     }
@@ -102,11 +102,11 @@ fn to_height(lines: usize) -> u16 {
     u16::try_from(lines).unwrap_or(u16::MAX - 2 * BORDER)
 }
 
-fn panel(title: String, lines: Vec<Line<'static>>) -> Paragraph<'static> {
+fn panel(title: &str, lines: Vec<Line<'static>>) -> Paragraph<'static> {
     let block = Block::bordered()
         .border_type(BorderType::Rounded)
         .border_style(Style::new().fg(Color::DarkGray))
-        .title(Span::styled(format!(" {title} "), Style::new().add_modifier(Modifier::BOLD)));
+        .title(format!(" {title} ").bold());
     Paragraph::new(lines).block(block)
 }
 
@@ -116,15 +116,10 @@ fn heading(scene: &Scene) -> Paragraph<'static> {
     let block = Block::bordered()
         .border_type(BorderType::Rounded)
         .border_style(Style::new().fg(Color::Cyan))
-        .title(Span::styled(
-            format!(" skerry demo {} ", scene.title),
-            Style::new().fg(Color::Cyan).add_modifier(Modifier::BOLD),
-        ))
+        .title(format!(" skerry demo {} ", scene.title).cyan().bold())
         .title(Line::from(seed_and_time).right_aligned());
 
-    let bold = Style::new().add_modifier(Modifier::BOLD);
-    Paragraph::new(Line::from(vec![Span::from("▶ "), Span::styled(scene.caption.clone(), bold)]))
-        .block(block)
+    Paragraph::new(Line::from(vec![Span::from("▶ "), scene.caption.clone().bold()])).block(block)
 }
 
 fn legend() -> Line<'static> {
@@ -167,18 +162,21 @@ fn store_lines(view: &ClusterView, width: usize) -> Vec<Line<'static>> {
     // Leave room for the name, the state and two labelled counts.
     let bar_width = width.saturating_sub(NAME_WIDTH + 3 * FIELD_WIDTH) / 2;
 
-    let store_line = |store: &Store| {
+    let store_line = |store: &StoreMetadata| {
         let colour = colour(view, store.id);
         let leaders = view.leader_count(store.id);
         let replicas = view.replica_count(store.id);
         Line::from(vec![
             store_label(view, store.id),
-            Span::styled("● ", state_style(store.state)),
-            Span::styled(format!("{:<12}", store.state.to_string()), state_style(store.state)),
+            Span::styled("● ", state_style(store.state_name)),
+            Span::styled(
+                format!("{:<12}", store.state_name.to_string()),
+                state_style(store.state_name),
+            ),
             Span::from(format!(" leads {leaders:>3} ")),
-            Span::styled(bar(leaders, leaders_max, bar_width), Style::new().fg(colour)),
+            bar(leaders, leaders_max, bar_width).fg(colour),
             Span::from(format!("  holds {replicas:>4} ")),
-            Span::styled(bar(replicas, replicas_max, bar_width), Style::new().fg(colour)),
+            bar(replicas, replicas_max, bar_width).fg(colour),
         ])
     };
     view.stores.iter().map(store_line).collect()
@@ -186,7 +184,7 @@ fn store_lines(view: &ClusterView, width: usize) -> Vec<Line<'static>> {
 
 fn store_label(view: &ClusterView, store: u64) -> Span<'static> {
     let text = format!(" store {store}");
-    Span::styled(format!("{text:<NAME_WIDTH$}"), Style::new().fg(colour(view, store)))
+    format!("{text:<NAME_WIDTH$}").fg(colour(view, store))
 }
 
 /// Draws a bar that fills `width` when `count` is `count_max`, with a resolution of an eighth of a column.
@@ -255,9 +253,10 @@ impl RegionLayout {
     }
 
     /// Draws the state of the region's replica on `store`, or a dot if there is none.
-    fn cell(&self, view: &ClusterView, region: &Region, store: u64) -> Span<'static> {
+    fn cell(&self, view: &ClusterView, region: &RegionInfo, store: u64) -> Span<'static> {
+        let state = replica_on(region, store).map(|peer| view.replica_state(region, peer));
         let store_style = Style::new().fg(colour(view, store));
-        let (symbol, style) = match region.replica(store).map(|replica| replica.state) {
+        let (symbol, style) = match state {
             Some(ReplicaState::Leader) => ("█", store_style),
             Some(ReplicaState::Follower) => ("▒", store_style),
             Some(ReplicaState::CatchingUp) => ("░", Style::new().fg(Color::White)),
@@ -319,11 +318,8 @@ fn operator_line(
     progress: &str,
 ) -> Line<'static> {
     Line::from(vec![
-        Span::styled(format!(" {mark} "), Style::new().fg(colour)),
-        Span::styled(
-            format!("{} of region {}", operator.desc, operator.region_id),
-            Style::new().add_modifier(Modifier::BOLD),
-        ),
+        format!(" {mark} ").fg(colour),
+        format!("{} of region {}", operator.desc, operator.region_id).bold(),
         Span::from(format!(", because {}: {progress}", operator.why)),
     ])
 }
@@ -351,10 +347,7 @@ fn client_stats_line(stats: &ClientStats, width: usize) -> Line<'static> {
 
     let sparkline_width = width.saturating_sub(text.chars().count() + 1);
     let first_sample = stats.rates.len().saturating_sub(sparkline_width);
-    Line::from(vec![
-        Span::from(text),
-        Span::styled(sparkline(&stats.rates[first_sample..]), Style::new().fg(Color::Cyan)),
-    ])
+    Line::from(vec![Span::from(text), sparkline(&stats.rates[first_sample..]).cyan()])
 }
 
 /// Draws the rates as a sparkline.
@@ -369,8 +362,8 @@ fn sparkline(rates: &[u64]) -> String {
 /// Renders the scene as one line, for plain output.
 pub(super) fn status_line(scene: &Scene) -> String {
     let view = &scene.view;
-    let describe_store = |store: &Store| {
-        let state = match store.state {
+    let describe_store = |store: &StoreMetadata| {
+        let state = match store.state_name {
             Liveness::Up => String::new(),
             state => format!(" {}", state.to_string().to_lowercase()),
         };
@@ -406,10 +399,11 @@ mod tests {
 
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
-    use skerry_scheduler::api::responses::{BalancerDiagnosis, FinishedOperatorInfo};
+    use skerry_scheduler::api::responses::{
+        BalancerDiagnosis, DownPeerInfo, FinishedOperatorInfo, PeerInfo,
+    };
 
     use super::super::clients::Verification;
-    use super::super::cluster_view::Replica;
     use super::*;
 
     #[derive(goldenscript::Command)]
@@ -480,20 +474,26 @@ mod tests {
 
     impl ScriptRunner {
         fn region(&mut self, id: u64, stores: &[String]) {
-            let mut leader = None;
-            let replica = |text: &String| {
-                let (store, state) = match text.split_at(text.len() - 1) {
-                    (store, "L") => (store, ReplicaState::Leader),
-                    (store, "F") => (store, ReplicaState::CatchingUp),
-                    (store, "X") => (store, ReplicaState::Lost),
-                    _ => (&text[..], ReplicaState::Follower),
+            let mut region = RegionInfo { id, ..RegionInfo::default() };
+            for text in stores {
+                let id = text.trim_end_matches(['L', 'F', 'X']).parse().expect("the id of a store");
+                let peer = || PeerInfo {
+                    id,
+                    store_id: id,
+                    role_name: "Voter".into(),
+                    ..PeerInfo::default()
                 };
-                let store = store.parse().expect("the id of a store");
-                leader = leader.or((state == ReplicaState::Leader).then_some(store));
-                Replica { store, state }
-            };
-            let replicas = stores.iter().map(replica).collect();
-            self.scene.view.regions.push(Region { id, leader, replicas, ..Region::default() });
+                match text.chars().last() {
+                    Some('L') => region.leader = Some(peer()),
+                    Some('F') => region.pending_peers.push(peer()),
+                    Some('X') => {
+                        region.down_peers.push(DownPeerInfo { peer: peer(), down_seconds: 0 })
+                    }
+                    _ => {}
+                }
+                region.peers.push(peer());
+            }
+            self.scene.view.regions.push(region);
         }
 
         fn add_regions(&mut self, count: u64, stores: u64) {
@@ -537,8 +537,13 @@ mod tests {
                     };
                 }
                 Command::Store { id, state } => {
-                    let state = serde_json::from_value(serde_json::Value::String(state.clone()))?;
-                    view.stores.push(Store { id: *id, state, ..Store::default() });
+                    let state_name =
+                        serde_json::from_value(serde_json::Value::String(state.clone()))?;
+                    view.stores.push(StoreMetadata {
+                        id: *id,
+                        state_name,
+                        ..StoreMetadata::default()
+                    });
                 }
                 Command::Region { id, stores } => self.region(*id, stores),
                 Command::Regions { count, stores } => self.add_regions(*count, *stores),

@@ -87,15 +87,6 @@ impl Scenario {
             Scenario::Failover | Scenario::Watch => failover::CONFIG,
         }
     }
-
-    fn title(self) -> &'static str {
-        match self {
-            Scenario::Split => "split",
-            Scenario::Balance => "balance",
-            Scenario::Failover => "failover",
-            Scenario::Watch => "watch",
-        }
-    }
 }
 
 /// Runs `skerry demo`.
@@ -131,8 +122,9 @@ async fn run_scenario(arguments: &Arguments) -> Result<String, StopReason> {
         settings: [COMMON_CONFIG, demo.config()].concat(),
         scratch: std::env::temp_dir(),
     };
+    let title = demo.to_possible_value().expect("no scenario is hidden");
     let screen = Screen::open(arguments.plain, arguments.json)?;
-    let mut runner = DemoRunner::start(demo.title(), seed, &spec, screen)?;
+    let mut runner = DemoRunner::start(title.get_name(), seed, &spec, screen)?;
 
     let summary = match demo {
         Scenario::Split => split::run(&mut runner, stores).await?,

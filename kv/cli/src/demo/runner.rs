@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 use skerry_base::time::{Clock, MonotonicTime, SystemClock};
-use skerry_scheduler::api::responses::SplitOutcome;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::clients::{ClientLoad, ClientStats, DemoClients, Verification};
@@ -37,15 +36,9 @@ pub(super) enum StopReason {
     Failed(Error),
 }
 
-impl From<skerry_admin::Error> for StopReason {
-    fn from(error: skerry_admin::Error) -> StopReason {
+impl<E: Into<Error>> From<E> for StopReason {
+    fn from(error: E) -> StopReason {
         StopReason::Failed(error.into())
-    }
-}
-
-impl From<Error> for StopReason {
-    fn from(error: Error) -> StopReason {
-        StopReason::Failed(error)
     }
 }
 
@@ -54,13 +47,11 @@ pub(super) struct DemoRunner {
     // Dropped in this order: the clients, then the terminal, then the cluster.
     clients: Option<DemoClients>,
     screen: Screen,
-    cluster: Servers,
+    pub(super) cluster: Servers,
     http: HttpClient,
     signals: Signals,
     scene: Scene,
     started_at: MonotonicTime,
-    /// The statistics displayed while `clients` is `None`: their final ones, or those of a demo's own clients.
-    last_stats: Option<ClientStats>,
     /// Results for the JSON summary.
     results: Map<String, Value>,
 }
@@ -73,10 +64,12 @@ struct Signals {
 }
 
 impl Signals {
-    async fn next(&mut self) {
+    /// Runs `work`, unless a signal arrives first.
+    async fn or_quit<T>(&mut self, work: impl Future<Output = T>) -> Result<T, StopReason> {
         tokio::select! {
-            () = self.stop.next() => {}
-            _ = self.hangup.recv() => {}
+        output = work => Ok(output),
+        () = self.stop.next() => Err(StopReason::Quit),
+        _ = self.hangup.recv() => Err(StopReason::Quit),
         }
     }
 }
@@ -103,14 +96,14 @@ impl DemoRunner {
             cluster,
             scene: Scene { title: title.to_string(), seed, ..Scene::default() },
             started_at: SystemClock.monotonic(),
-            last_stats: None,
             results: Map::new(),
         })
     }
 
-    /// The cluster's processes.
-    pub(super) fn cluster(&mut self) -> &mut Servers {
-        &mut self.cluster
+    /// Returns the address of a store, as of the last poll. It is empty if there is no such store.
+    pub(super) fn store_address(&self, id: u64) -> String {
+        let store = self.scene.view.stores.iter().find(|store| store.id == id);
+        store.map(|store| store.address.clone()).unwrap_or_default()
     }
 
     /// Kills the process at `address` with SIGKILL.
@@ -134,12 +127,12 @@ impl DemoRunner {
 
     /// The clients' statistics at the last poll.
     pub(super) fn client_stats(&self) -> ClientStats {
-        self.scene.client_stats.clone().or_else(|| self.last_stats.clone()).unwrap_or_default()
+        self.scene.client_stats.clone().unwrap_or_default()
     }
 
     /// Displays the statistics of a demo's own clients.
     pub(super) fn set_client_stats(&mut self, stats: ClientStats) {
-        self.last_stats = Some(stats);
+        self.scene.client_stats = Some(stats);
     }
 
     /// Time since the demo began.
@@ -166,18 +159,14 @@ impl DemoRunner {
         loop {
             let is_fresh = self.poll().await?;
             let elapsed = self.elapsed() - started_at;
-            let stats = self.scene.client_stats.clone().unwrap_or_default();
-            if is_fresh && condition(&self.scene.view, &stats) {
+            if is_fresh && condition(&self.scene.view, &self.client_stats()) {
                 return Ok(elapsed);
             }
             if elapsed > STEP_TIMEOUT {
                 return Err(self.timeout_error());
             }
 
-            tokio::select! {
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
-                () = self.signals.next() => return Err(StopReason::Quit),
-            }
+            self.signals.or_quit(tokio::time::sleep(POLL_INTERVAL)).await?;
         }
     }
 
@@ -224,34 +213,29 @@ impl DemoRunner {
         }
         self.cluster.check_running()?;
 
-        let result = tokio::select! {
-            result = ClusterView::poll(&self.http) => result,
-            () = self.signals.next() => return Err(StopReason::Quit),
-        };
+        let result = self.signals.or_quit(ClusterView::poll(&self.http)).await?;
         // Polling fails until the scheduler is up and the first store has joined.
         let is_fresh = result.is_ok();
         if let Ok(view) = result {
             self.scene.view = view;
         }
         self.scene.elapsed = self.elapsed();
-        self.scene.client_stats = match &mut self.clients {
-            Some(clients) => Some(clients.stats()),
-            None => self.last_stats.clone(),
-        };
+        if let Some(clients) = &mut self.clients {
+            self.scene.client_stats = Some(clients.stats());
+        }
 
         self.screen.show(&self.scene)?;
         Ok(is_fresh)
     }
 
     /// Splits regions at hexadecimal keys.
-    pub(super) async fn split(
-        &mut self,
-        keys: Vec<String>,
-    ) -> Result<WithJson<SplitOutcome>, StopReason> {
-        tokio::select! {
-            response = self.http.split_regions(keys) => Ok(response?),
-            () = self.signals.next() => Err(StopReason::Quit),
+    pub(super) async fn split(&mut self, keys: Vec<String>) -> Result<(), StopReason> {
+        let WithJson { decoded, json } =
+            self.signals.or_quit(self.http.split_regions(keys)).await??;
+        if decoded.processed_percentage != 100 {
+            return Err(Error(format!("the region was not split: {json}")).into());
         }
+        Ok(())
     }
 
     pub(super) async fn start_clients(&mut self, load: ClientLoad) -> Result<()> {
@@ -269,6 +253,7 @@ impl DemoRunner {
 
     /// Stops the clients, reads back their acknowledged writes, and records the results.
     pub(super) async fn stop_and_verify(&mut self) -> Result<Verification, StopReason> {
+        self.set_caption("reading back every acknowledged write");
         self.poll().await?;
         let Some(mut clients) = self.clients.take() else { return Ok(Verification::default()) };
 
@@ -276,17 +261,14 @@ impl DemoRunner {
             clients.stop().await;
             (clients.stats(), clients.verify().await)
         };
-        let (stats, verification) = tokio::select! {
-            results = stop_and_read => results,
-            () = self.signals.next() => return Err(StopReason::Quit),
-        };
+        let (stats, verification) = self.signals.or_quit(stop_and_read).await?;
         let verification = verification?;
 
         self.record_result("writes_acknowledged", stats.acknowledged);
         self.record_result("writes_given_up", stats.failed);
         self.record_result("keys_read_back", verification.keys);
         self.record_result("lost", verification.lost);
-        self.last_stats = Some(ClientStats { verification: Some(verification), ..stats });
+        self.set_client_stats(ClientStats { verification: Some(verification), ..stats });
         Ok(verification)
     }
 

@@ -27,21 +27,21 @@ const POLLS_MAX: u32 = 300;
 /// Runs the demo and returns its summary.
 pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
     let stores = usize::from(stores);
-    let schedulers = runner.cluster().addresses();
+    let schedulers = runner.cluster.addresses();
     let http = http_client(schedulers.clone());
     prepare_cluster(runner, stores, REGIONS_PER_STORE * stores).await?;
     wait_for_all_members(runner, &http).await?;
 
-    let client = Client::connect_with(&schedulers[0], dialer()).await.map_err(Error::from)?;
+    let client = Client::connect_with(&schedulers[0], dialer()).await?;
     let victim = leader_address(&http).await?;
     runner.set_caption(format!("clients write; of three schedulers, the one at {victim} leads"));
     runner.start_clients(LOAD).await?;
     runner.run_for(WRITE_DURATION).await?;
 
-    let ts_before = client.timestamp().await.map_err(Error::from)?;
+    let ts_before = client.timestamp().await?;
     runner.kill(&victim)?;
     let killed_at = SystemClock.monotonic();
-    let ts_after = client.timestamp().await.map_err(Error::from)?;
+    let ts_after = client.timestamp().await?;
     let gap_ms = milliseconds(SystemClock.monotonic() - killed_at);
     if ts_after <= ts_before {
         return Err(Error(format!("timestamps went back from {ts_before} to {ts_after}")).into());
@@ -57,7 +57,6 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
     runner.restart(&victim)?;
     wait_for_all_members(runner, &http).await?;
 
-    runner.set_caption("reading back every acknowledged write");
     let verification = runner.stop_and_verify().await?;
     runner.record_result("gap_ms", gap_ms);
     Ok(format!(

@@ -11,7 +11,6 @@ use super::balance::wait_for_startup;
 use super::clients::ClientLoad;
 use super::cluster_view::ClusterView;
 use super::runner::{DemoRunner, StopReason};
-use crate::bench::servers::REPLICAS;
 
 /// Regions split at a tiny size, so that a short demo writes enough for many splits.
 pub(super) const CONFIG: &str = r#"
@@ -43,14 +42,12 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
     runner.start_clients(LOAD).await?;
     let split_time = runner.run_until(|view, _| view.regions.len() >= target_regions).await?;
 
-    runner.set_caption("reading back every acknowledged write");
     let verification = runner.stop_and_verify().await?;
     runner.set_caption("writes have stopped; the scheduler balances the regions");
-    runner
-        .run_until_quiet(|view| view.healthy_region_count(REPLICAS) == view.regions.len())
-        .await?;
+    runner.run_until_quiet(ClusterView::is_fully_replicated).await?;
 
     let regions = runner.view().regions.len();
+    let is_even = runner.view().imbalance(ClusterView::leader_count) <= LEADER_IMBALANCE_MAX;
     runner.record_result("regions_at_first", initial_regions);
     runner.record_result("regions", regions);
     runner.record_result("splitting_seconds", split_time.as_secs_f64());
@@ -58,19 +55,11 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
         "{initial_regions} regions became {regions} in {:.1} s of writing; leaders are spread {} (per store: {}). \
          {} keys read back, lost: {}",
         split_time.as_secs_f64(),
-        describe_balance(runner.view()),
+        if is_even { "evenly" } else { "unevenly" },
         format_leader_counts(runner.view()),
         verification.keys,
         verification.lost
     ))
-}
-
-fn describe_balance(view: &ClusterView) -> &'static str {
-    if view.imbalance(ClusterView::leader_count) <= LEADER_IMBALANCE_MAX {
-        "evenly"
-    } else {
-        "unevenly"
-    }
 }
 
 fn format_leader_counts(view: &ClusterView) -> String {

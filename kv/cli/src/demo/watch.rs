@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::transport::{Channel, Endpoint};
 
-use super::balance::{is_fully_replicated, is_healthy, wait_for_startup};
+use super::balance::wait_for_startup;
 use super::clients::ClientStats;
 use super::cluster_view::ClusterView;
 use super::failover::{WRITE_DURATION, milliseconds};
@@ -74,20 +74,19 @@ struct WatchHistory {
 pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
     let stores = usize::from(stores);
     let watchers = WATCHERS_PER_STORE * stores;
-    let is_all_up = |view: &ClusterView| is_healthy(view, stores);
+    let is_all_up = |view: &ClusterView| view.is_healthy(stores);
     wait_for_startup(runner, stores).await?;
 
     runner
         .set_caption(format!("{stores} clients write to an etcd tenant, and {watchers} watch it"));
-    let clients = Arc::new(Clients::new(&runner.cluster().etcd_addresses(), watchers));
+    let clients = Arc::new(Clients::new(&runner.cluster.etcd_addresses(), watchers));
     let mut writers: JoinSet<_> = (0..stores).map(|index| clients.clone().write(index)).collect();
     let _watchers: JoinSet<_> = (0..watchers).map(|index| clients.clone().watch(index)).collect();
     let first_revision = 1;
     clients.run_until(runner, WRITE_DURATION, first_revision, is_all_up).await?;
 
     let leader = clients.leader().await?;
-    let victim = runner.view().stores.iter().find(|store| store.id == leader);
-    let address = victim.map(|store| store.address.clone()).unwrap_or_default();
+    let address = runner.store_address(leader);
     runner.set_caption(format!(
         "store {leader}, which leads the tenant, is killed; its watchers resume elsewhere"
     ));
@@ -107,7 +106,7 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
     runner.set_caption("writes have stopped; each watcher's events are compared with the writes");
     writers.shutdown().await;
     clients.run_until(runner, SAMPLE_INTERVAL, clients.revision(), is_all_up).await?;
-    runner.run_until_quiet(is_fully_replicated).await?;
+    runner.run_until_quiet(ClusterView::is_fully_replicated).await?;
 
     let history = clients.history.lock();
     let writes = history.acknowledged.len();
