@@ -1,13 +1,15 @@
 //! Requests to the schedulers and the stores' status pages, with the certificates of this process.
 
+use axum::Json;
 use axum::http::{Response, StatusCode};
+use axum::response::IntoResponse as _;
 use bytes::Bytes;
 pub use skerry_admin::http::{HttpClient, WithJson, decode_json};
 use skerry_admin::http1::{self, HttpError};
 use skerry_client_core::grpc::SchedulerClient;
 use skerry_net::DialerExt as _;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::responses::MemberHealth;
+use skerry_scheduler::api::responses::{ErrorResponse, MemberHealth};
 use skerry_server::config::address::normalize_address;
 
 use crate::error::{Error, Result};
@@ -32,12 +34,7 @@ pub async fn get_body(address: &str, path: &str) -> std::io::Result<String> {
     }
 }
 
-/// Like [`get_body`], but fails unless the status is 200.
-pub(crate) async fn get_ok_body(address: &str, path: &str) -> Result<String> {
-    Ok(String::from_utf8_lossy(&get_ok_bytes(address, path).await?).into_owned())
-}
-
-/// Like [`get_ok_body`], for a binary body.
+/// Like [`get_body`], but returns the exact bytes, and fails unless the status is 200.
 pub(crate) async fn get_ok_bytes(address: &str, path: &str) -> Result<Bytes> {
     let response = get_response(address, path).await?;
     match response.status() {
@@ -73,4 +70,9 @@ pub(crate) async fn missing_members(http: &HttpClient, count: usize) -> Option<S
 /// Returns a member's `host:port`.
 pub(crate) fn member_address(client_urls: &[String]) -> String {
     normalize_address(client_urls.first().map_or("", String::as_str))
+}
+
+/// Returns an error response in the format of the scheduler's API.
+pub(crate) fn error_response(status: StatusCode, reason: &str) -> axum::response::Response {
+    (status, Json(ErrorResponse { error: reason.into() })).into_response()
 }

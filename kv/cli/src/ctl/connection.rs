@@ -23,7 +23,7 @@ pub(super) const REGIONS_MAX: i32 = 100_000;
 pub(super) struct Connection {
     pub(super) scheduler: Arc<SchedulerClient>,
     pub(super) client: Client,
-    http: HttpClient,
+    pub(super) http: HttpClient,
 }
 
 impl Connection {
@@ -38,11 +38,6 @@ impl Connection {
             .await?
             .with_options(options);
         Ok(Connection { scheduler, client, http: http_client(schedulers.to_vec()) })
-    }
-
-    /// Returns the client of the scheduler's JSON API.
-    pub(super) fn http(&self) -> &HttpClient {
-        &self.http
     }
 
     /// Returns a clone that works in the named keyspace, which must be enabled. `None` keeps the current keyspace.
@@ -85,6 +80,7 @@ async fn describe_lost_quorum(scheduler: &SchedulerClient, client: &Client) -> O
     let region_infos = scheduler.scan_regions(b"", REGIONS_MAX).await.ok()?;
 
     for region in region_infos.into_iter().filter_map(|info| info.region) {
+        // The cache has only the regions that the client has used, and an outage elsewhere is not the cause.
         let Some(cached) = client.region_cache().find(&region.start_key) else { continue };
         let blocking_stores = stores_blocking_quorum(&cached.region, &unreachable);
         if !blocking_stores.is_empty() {

@@ -5,10 +5,9 @@
 //! this client's certificate must be renewed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use clap::Subcommand;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_net::validity::{DAY_S, RenewalStatus, describe_time_left};
 use skerry_scheduler::api::responses::{
@@ -24,7 +23,7 @@ use super::output::{CommandOutput, text_row};
 use super::probe::{describe_unreachable, to_store_meta, unreachable_stores};
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, WithJson, decode_json};
-use crate::output::text::table;
+use crate::output::text::{format_seconds, table};
 use crate::security::dialer;
 
 /// The names of the scheduler's region checks.
@@ -56,11 +55,8 @@ pub(super) async fn health(http: &HttpClient) -> Result<(CommandOutput, Result<(
     let members: WithJson<Vec<MemberHealth>> = http.get(paths::HEALTH).await?;
 
     // Listing the stores fails until the first one has joined. The error is ignored, because the verdict explains it.
-    let store_infos = http
-        .get::<StoreList<WithJson<StoreInfo>>>(paths::STORES)
-        .await
-        .ok()
-        .map(|list| list.stores);
+    let store_list = http.get::<StoreList<WithJson<StoreInfo>>>(paths::STORES).await;
+    let store_infos = store_list.ok().map(|list| list.stores);
     let stores: Vec<_> = store_infos.iter().flatten().map(|info| &info.decoded.store).collect();
     let store_metas: Vec<_> = stores.iter().copied().map(to_store_meta).collect();
     let unreachable = unreachable_stores(&store_metas).await;
@@ -100,8 +96,6 @@ pub(super) async fn health(http: &HttpClient) -> Result<(CommandOutput, Result<(
     let advice: String = findings.into_iter().map(format_advice).collect();
     let text = format!("{}\n{}{advice}", headline(&problems, &warnings), table(&rows));
 
-    let lags_json: Map<String, Value> =
-        lags.iter().map(|(store, lag)| (store.to_string(), lag.to_json())).collect();
     let days_left: BTreeMap<_, _> =
         seconds_left.iter().map(|(holder, seconds)| (holder, seconds / DAY_S)).collect();
     let is_healthy = problems.is_empty();
@@ -114,7 +108,7 @@ pub(super) async fn health(http: &HttpClient) -> Result<(CommandOutput, Result<(
         "stores": store_infos,
         "silent_stores": unreachable,
         "regions": region_counts,
-        "behind": lags_json,
+        "behind": lags,
         "certificate_days_left": days_left,
         "certificate_seconds_left": seconds_left,
         "recovery_point": verdict.recovery_point,
@@ -210,11 +204,11 @@ fn status_rows(
 
 fn recovery_point_row(point: &RecoveryPointInfo) -> Vec<String> {
     let description = match point.time_ms.zip(point.age_seconds) {
-        Some((time_ms, age)) => format!("{}, {} old", format_rfc3339(time_ms), duration_text(age)),
+        Some((time_ms, age)) => format!("{}, {} old", format_rfc3339(time_ms), format_seconds(age)),
         None => "nothing can be restored".to_string(),
     };
     let state = match point.checked_seconds_ago {
-        Some(seconds) => format!("{description} (checked {} ago)", duration_text(seconds)),
+        Some(seconds) => format!("{description} (checked {} ago)", format_seconds(seconds)),
         None => "not checked yet".to_string(),
     };
     vec!["recovery point".to_string(), point.url.clone(), state]
@@ -222,14 +216,10 @@ fn recovery_point_row(point: &RecoveryPointInfo) -> Vec<String> {
 
 fn standby_row(standby: &LagInfo) -> Vec<String> {
     let state = match standby.lag_seconds {
-        Some(seconds) => format!("{} behind", duration_text(seconds)),
+        Some(seconds) => format!("{} behind", format_seconds(seconds)),
         None => "the first restore has not ended".to_string(),
     };
     vec!["standby".to_string(), standby.url.clone(), state]
-}
-
-fn duration_text(seconds: u64) -> String {
-    humantime::format_duration(Duration::from_secs(seconds)).to_string()
 }
 
 #[cfg(test)]

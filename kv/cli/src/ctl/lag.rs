@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use skerry_proto::metapb::Store;
 
 use crate::http::get_body;
@@ -14,7 +15,7 @@ use crate::http::get_body;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The total lag of one store's replicas.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Debug, Default, PartialEq, Serialize)]
 pub(super) struct StoreLag {
     /// The number of lagging replicas.
     replicas: u64,
@@ -72,14 +73,12 @@ impl StoreLag {
         };
         format!("{} {replicas_lack} {mib} MiB, {estimate}", self.replicas)
     }
-
-    pub(super) fn to_json(&self) -> Value {
-        json!({ "replicas": self.replicas, "bytes": self.bytes, "seconds_left": self.seconds_left })
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

@@ -50,6 +50,7 @@ pub(super) async fn run(
             Err(_) => failures.push(format!("store {}: no response in time", store.id)),
         }
     }
+    // A partial list is still useful, but an empty one would suggest that no transaction waits.
     if failures.len() == stores.len() {
         return Err(Error(format!("no store has listed its lock waits; {}", failures.join("; "))));
     }
@@ -89,6 +90,7 @@ fn format_waits(waits: &[(u64, WaitForEntry)], client: &Client) -> CommandOutput
     let mut rows = vec![text_row(&["waiter", "holder", "waited", "store", "keyspace id", "key"])];
     let mut entries = Vec::new();
     for (store_id, wait) in waits {
+        // With API version 1 a key has no keyspace, whatever its first bytes look like.
         let keyspace = client.keyspace().and(keyspace_of(&wait.key));
         let keyspace_id = keyspace.map(|id| id.get());
         let key = client.in_keyspace(keyspace).txn_codec().to_user(&wait.key);

@@ -18,23 +18,22 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
-use axum::{Json, Router};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use skerry_base::time::entropy;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::api::responses::ErrorResponse;
 use skerry_scheduler::server::with_cross_site_guard;
 use tokio::net::TcpListener;
 
 use super::globals::Globals;
 use super::output::CommandOutput;
 use crate::error::{Error, Result};
-use crate::http::HttpClient;
+use crate::http::{HttpClient, error_response};
 use crate::output::text::shell_quote;
 use crate::process::{StopSignals, print_stdout};
 use crate::tls_flags::TlsFiles;
@@ -263,10 +262,6 @@ impl Proxy {
         }
         response
     }
-}
-
-fn error_response(status: StatusCode, reason: &str) -> Response {
-    (status, Json(ErrorResponse { error: reason.into() })).into_response()
 }
 
 #[cfg(test)]

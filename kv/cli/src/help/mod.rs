@@ -43,6 +43,7 @@ fn add_to_subcommands(command: Command, path: &str, examples: &[&str]) -> Comman
         let path = format!("{path} {}", subcommand.get_name());
         let examples: Vec<&str> =
             examples.iter().copied().filter(|example| is_example_of(example, &path)).collect();
+        // The page of `ctl` itself would repeat the examples of all its subcommands.
         if path != "skerry ctl" {
             for example in &examples {
                 subcommand = add_example(subcommand, example);

@@ -3,6 +3,8 @@
 //! UTF-8 text is printed as is. Control characters and invalid bytes are printed as `\xNN`. [`escape`] also doubles a
 //! backslash where it would be ambiguous, so that its output can be pasted into a command with `--escaped`.
 
+use std::time::Duration;
+
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 pub(crate) use skerry_base::hex::unescape;
@@ -13,30 +15,39 @@ const KEY_CHARS_MAX: usize = 32;
 
 /// Returns `bytes` as printable text, which `unescape` converts back.
 pub(crate) fn escape(bytes: &[u8]) -> String {
-    to_text(bytes, EscapedText { doubles_backslashes: true, ..EscapedText::default() })
+    to_text(bytes, true)
 }
 
 /// Returns `bytes` as text for a person. Unlike [`escape`], this changes no printable character.
 pub(crate) fn printable(bytes: &[u8]) -> String {
-    to_text(bytes, EscapedText::default())
+    to_text(bytes, false)
 }
 
-fn to_text(bytes: &[u8], mut escaped: EscapedText) -> String {
+fn to_text(bytes: &[u8], doubles_backslashes: bool) -> String {
+    let mut text = String::new();
+    let mut push = |fragment: &str| {
+        // A literal backslash is ambiguous only if this fragment would make it an escape sequence.
+        if doubles_backslashes && text.ends_with('\\') && fragment.starts_with(['\\', 'x']) {
+            text.push('\\');
+        }
+        text.push_str(fragment);
+    };
+
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
             if character.is_control() {
                 for byte in character.to_string().bytes() {
-                    escaped.push_byte(byte);
+                    push(&format!("\\x{byte:02x}"));
                 }
             } else {
-                escaped.push_str(character.encode_utf8(&mut [0; 4]));
+                push(character.encode_utf8(&mut [0; 4]));
             }
         }
         for byte in chunk.invalid() {
-            escaped.push_byte(*byte);
+            push(&format!("\\x{byte:02x}"));
         }
     }
-    escaped.text
+    text
 }
 
 /// Like [`printable`], but truncates to fit a table column.
@@ -51,31 +62,6 @@ pub(crate) fn escape_truncated(bytes: &[u8]) -> String {
         _ => prefix.strip_suffix('\\').unwrap_or(prefix),
     };
     format!("{prefix}...")
-}
-
-/// Builds escaped text.
-#[derive(Default)]
-struct EscapedText {
-    text: String,
-    /// Whether a literal backslash is doubled if the next character would make it an escape sequence.
-    doubles_backslashes: bool,
-    /// Whether `text` ends with a literal backslash.
-    ends_with_backslash: bool,
-}
-
-impl EscapedText {
-    fn push_byte(&mut self, byte: u8) {
-        self.push_str(&format!("\\x{byte:02x}"));
-    }
-
-    fn push_str(&mut self, fragment: &str) {
-        if self.doubles_backslashes && self.ends_with_backslash && fragment.starts_with(['\\', 'x'])
-        {
-            self.text.push('\\');
-        }
-        self.text.push_str(fragment);
-        self.ends_with_backslash = fragment == "\\";
-    }
 }
 
 /// Returns a JSON string if the bytes are UTF-8, and otherwise `{"base64": ...}`, as the HTTP API does.
@@ -105,6 +91,11 @@ pub fn table(rows: &[Vec<String>]) -> String {
         text.push('\n');
     }
     text
+}
+
+/// Formats a duration such as `1h 30m`.
+pub(crate) fn format_seconds(seconds: u64) -> String {
+    humantime::format_duration(Duration::from_secs(seconds)).to_string()
 }
 
 /// Quotes `word` for a shell, if needed.

@@ -3,9 +3,6 @@
 //! The *recovery point* is the newest point in time that can be restored. A *standby* is a cluster that keeps applying
 //! the log of another cluster's continuous backup.
 
-use std::time::Duration;
-
-use humantime::format_duration;
 use serde_json::json;
 use skerry_backup::cluster::Admin;
 use skerry_backup::text::format_ts;
@@ -18,7 +15,7 @@ use skerry_scheduler::state::backup::{
 
 use crate::ctl::output::CommandOutput;
 use crate::error::Result;
-use crate::output::text::table;
+use crate::output::text::{format_seconds, table};
 
 pub(super) async fn status(cluster: &dyn Admin) -> Result<CommandOutput> {
     let mut state = cluster.backup_state().await?;
@@ -60,7 +57,6 @@ pub(super) async fn status(cluster: &dyn Admin) -> Result<CommandOutput> {
 
 /// Formats the schedule and its progress as a table. Fields without a value are omitted.
 fn format_schedule(state: &BackupState, schedule: &BackupSchedule, now_ms: u64) -> String {
-    let format_seconds = |seconds| format_duration(Duration::from_secs(seconds)).to_string();
     let last_backup = state.status.as_ref().and_then(|status| status.last_backup);
     let due_ms = schedule.due_ms(state.status.as_ref(), now_ms);
 

@@ -38,6 +38,7 @@ impl Context<'_> {
                 !history.versions.is_empty()
             }
             KeyKind::Etcd(tenant) => {
+                // One version more shows whether there are older ones.
                 let versions = tenant.versions(key, limit.saturating_add(1)).await?;
                 report.add_revisions(&versions, limit);
                 !versions.is_empty()

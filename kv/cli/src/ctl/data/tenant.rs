@@ -39,7 +39,7 @@ pub(in crate::ctl) struct Tenant {
 
 impl Tenant {
     pub(in crate::ctl) async fn open(connection: &Connection, name: &str) -> Result<Tenant> {
-        let admin = EtcdAdmin::new(Arc::clone(&connection.scheduler), connection.http().clone());
+        let admin = EtcdAdmin::new(Arc::clone(&connection.scheduler), connection.http.clone());
         let info = match admin.get(name).await {
             // As on the etcd port, the first request creates the default tenant. Another client may be faster.
             Err(skerry_admin::Error::Refused(_)) if name == DEFAULT_NAME => {
@@ -56,7 +56,7 @@ impl Tenant {
 
     /// Opens the default tenant, but does not create it.
     pub(super) async fn existing_default(connection: &Connection) -> Result<Tenant> {
-        let admin = EtcdAdmin::new(Arc::clone(&connection.scheduler), connection.http().clone());
+        let admin = EtcdAdmin::new(Arc::clone(&connection.scheduler), connection.http.clone());
         let info = admin.get(DEFAULT_NAME).await?;
         Ok(Tenant { name: info.name, id: info.id, admin })
     }
@@ -76,6 +76,7 @@ impl Tenant {
         let mut values = BTreeMap::new();
         for key in keys {
             let response = self.range(key_request(key, revision)).await?;
+            // The first response fixes the revision for the other keys.
             revision.get_or_insert(response.header.unwrap_or_default().revision);
             values.extend(response.kvs.into_iter().map(into_pair));
         }
@@ -112,6 +113,7 @@ impl Tenant {
             if flow.is_break() || !page.more {
                 break;
             }
+            // The end of a range is exclusive, and appending a zero byte gives the next possible key.
             if scan.reverse {
                 remaining.end = last_key;
             } else {
@@ -136,6 +138,7 @@ impl Tenant {
                 response => response.map_err(read_error)?,
             };
             let Some(version) = response.kvs.pop() else { break };
+            // etcd cannot list versions, so read the key as it was just before this one.
             revision = Some(version.mod_revision - 1);
             versions.push(version);
         }
@@ -156,6 +159,7 @@ impl Tenant {
         for (key, value) in pairs {
             let bytes = key.len() + value.len();
             let is_full = batch.len() == BATCH_KEYS_MAX || batch_bytes + bytes > BATCH_BYTES_MAX;
+            // A pair above the size limit gets a transaction of its own.
             if is_full && !batch.is_empty() {
                 self.put_many(&batch).await?;
                 batch.clear();
@@ -192,6 +196,7 @@ impl Tenant {
     ) -> Result<Swapped> {
         let (target, expected) = match old {
             Some(old) => (CompareTarget::Value, TargetUnion::Value(Bytes::copy_from_slice(old))),
+            // A key that does not exist has version 0.
             None => (CompareTarget::Version, TargetUnion::Version(0)),
         };
         let is_equal = Compare {
@@ -200,6 +205,7 @@ impl Tenant {
             target_union: Some(expected),
             ..Compare::default()
         };
+        // etcd refuses `ignore_lease` for a key that does not exist.
         let put = PutRequest { ignore_lease: old.is_some(), ..put_request(key, new) };
         let request = TxnRequest {
             compare: vec![is_equal],

@@ -103,6 +103,7 @@ async fn watch_tenant(
             Error(format!("the tenant is unavailable; resume with --from {}", request.revision))
         })??;
 
+        // The log has the changes of all keys of the tenant.
         let mut changes = response.load.unwrap_or_default().changes;
         changes.retain(|kv| kv.key[..] >= range.start[..] && is_before_end(&kv.key, &range.end));
         for event in changes.chunk_by(|one, next| one.mod_revision == next.mod_revision) {
@@ -112,6 +113,7 @@ async fn watch_tenant(
             printer.print_revision(event[0].mod_revision, changes)?;
         }
 
+        // The fingerprint lets the store check that the next read continues the same history.
         request.revision = response.revision;
         request.fingerprint = response.fingerprint;
         if !response.has_more {

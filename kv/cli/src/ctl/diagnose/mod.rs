@@ -31,7 +31,7 @@ use self::redact::{Sensitivity, redact};
 use super::globals::Globals;
 use super::output::CommandOutput;
 use crate::error::{Error, Result};
-use crate::http::{decode_json, get_ok_body, get_ok_bytes, member_address};
+use crate::http::{decode_json, get_ok_bytes, member_address};
 use crate::profiling;
 
 mod redact;
@@ -113,7 +113,8 @@ pub(super) async fn run(arguments: Arguments, globals: &Globals) -> Result<Comma
         )));
     }
     archive.add_json("ctl-version.json".into(), Ok(version()), Sensitivity::Harmless);
-    archive.add("missing.txt".into(), Ok(missing.iter().map(|line| format!("{line}\n")).collect()));
+    let missing_text: String = missing.iter().map(|line| format!("{line}\n")).collect();
+    archive.add("missing.txt".into(), Ok(missing_text.into()));
 
     File::create_new(&path)
         .and_then(|file| archive.write(file, &name, now))
@@ -185,7 +186,7 @@ enum Role {
 struct ProcessReport {
     address: String,
     diagnostics: Result<Diagnostics>,
-    metrics: Result<String>,
+    metrics: Result<Bytes>,
     /// A store's `/status` document. `None` for a scheduler.
     status: Option<Result<Value>>,
     /// `None` if no CPU profile was requested.
@@ -194,13 +195,13 @@ struct ProcessReport {
 
 impl ProcessReport {
     async fn fetch(address: String, role: Role) -> ProcessReport {
-        let get_text = async |path| with_timeout(get_ok_body(&address, path)).await;
-        let get_json = async |path| Result::<Value>::Ok(get_text(path).await?.parse()?);
+        let get = async |path| with_timeout(get_ok_bytes(&address, path)).await;
+        let get_json = async |path| Result::<Value>::Ok(serde_json::from_slice(&get(path).await?)?);
 
         let status =
             async { if role == Role::Store { Some(get_json("/status").await) } else { None } };
         let (diagnostics, metrics, status) =
-            tokio::join!(get_json(paths::DIAGNOSTICS), get_text("/metrics"), status);
+            tokio::join!(get_json(paths::DIAGNOSTICS), get("/metrics"), status);
         ProcessReport {
             address,
             diagnostics: diagnostics.and_then(|json| Ok(decode_json(json)?)),
@@ -263,11 +264,7 @@ struct Archive {
 
 impl Archive {
     /// Adds a file without redacting it, or records why it is missing.
-    fn add(&mut self, path: String, content: Result<String>) {
-        self.add_bytes(path, content.map(Bytes::from));
-    }
-
-    fn add_bytes(&mut self, path: String, content: Result<Bytes>) {
+    fn add(&mut self, path: String, content: Result<Bytes>) {
         match content {
             Ok(content) => {
                 self.files.insert(path, content);
@@ -280,7 +277,7 @@ impl Archive {
     }
 
     fn add_json(&mut self, path: String, json: Result<Value>, sensitivity: Sensitivity) {
-        self.add(path, json.map(|json| format!("{:#}\n", redact(json, sensitivity))));
+        self.add(path, json.map(|json| format!("{:#}\n", redact(json, sensitivity)).into()));
     }
 
     fn add_process(&mut self, process: ProcessReport, sensitivity: Sensitivity) {
@@ -291,7 +288,7 @@ impl Archive {
 
         self.add(path("metrics.txt"), metrics);
         if let Some(profile) = profile {
-            self.add_bytes(path("cpu.pprof"), profile);
+            self.add(path("cpu.pprof"), profile);
         }
         if let Some(status) = status {
             self.add_json(path("status.json"), status, Sensitivity::Harmless);
@@ -302,7 +299,7 @@ impl Archive {
                 self.add_json(path("version.json"), Ok(version), Sensitivity::Harmless);
                 self.add_json(path("config.json"), Ok(config), Sensitivity::Harmless);
                 let lines = log.into_iter().map(|line| format!("{}\n", redact(line, sensitivity)));
-                self.add(path("log.jsonl"), Ok(lines.collect()));
+                self.add(path("log.jsonl"), Ok(lines.collect::<String>().into()));
             }
             Err(error) => self.add(path("log.jsonl"), Err(error)),
         }

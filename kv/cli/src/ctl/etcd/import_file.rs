@@ -59,6 +59,7 @@ pub(super) async fn run(
                 meter.step();
             }
 
+            // The file is read a second time here, and the tenant will start at the revision of the first reading.
             if reader.summary() != summary {
                 return Err(Error(format!("{} was changed during the import", path.display())));
             }

@@ -81,7 +81,7 @@ pub(super) async fn run(
             }
             SettingKind::Removed(removed) => {
                 eprintln!("skerry: warning: {removed}");
-                Ok(CommandOutput { text: String::new(), json: Value::Null })
+                Ok(CommandOutput::NONE)
             }
         },
         Command::Unset { keys } => {

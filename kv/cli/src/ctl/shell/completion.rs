@@ -106,6 +106,7 @@ fn expected_after(earlier_words: &[&str], partial: &str) -> Expected {
         }
     }
 
+    // Words beyond the last positional argument count as more of its values, like the keys of `get`.
     let argument = open_flag.or_else(|| command.get_positionals().take(position + 1).last());
     let words: Vec<String> = if partial.starts_with('-') {
         command

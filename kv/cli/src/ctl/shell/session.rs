@@ -163,7 +163,7 @@ impl Session {
                 Ok(confirmation("rolled back"))
             }
             Command::Use(selection) => self.select(selection).await,
-            Command::Playground { action } => playground::run(self.connection.http(), action).await,
+            Command::Playground { action } => playground::run(&self.connection.http, action).await,
             Command::Timing { switch } => {
                 self.shows_timing = switch == Switch::On;
                 Ok(CommandOutput::NONE)

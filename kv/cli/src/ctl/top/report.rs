@@ -1,8 +1,6 @@
 //! The text of `skerry ctl top`, from the scheduler's `/page/overview` and `/page/activity`. Empty sections are left
 //! out, so that a healthy cluster fits on a small screen.
 
-use std::time::Duration;
-
 use ratatui::style::{Color, Stylize};
 use ratatui::text::{Line, Text};
 use skerry_base::size::format_size;
@@ -14,7 +12,7 @@ use skerry_scheduler::health::{FindingLevel, SuggestedCommand};
 use skerry_scheduler::state::activity::Sample;
 
 use crate::ctl::output::text_row;
-use crate::output::text::table;
+use crate::output::text::{format_seconds, table};
 
 /// The age, in sampling intervals, at which the newest sample shows that reports have stopped. Up to two is normal.
 const STALE_SAMPLE_STEPS: u64 = 3;
@@ -90,7 +88,7 @@ fn machines(overview: &Overview) -> Lines {
         Some(vec![
             machine.host.clone(),
             usage.version.clone(),
-            humantime::format_duration(Duration::from_secs(usage.uptime_seconds)).to_string(),
+            format_seconds(usage.uptime_seconds),
             format!("{:.2} of {}", usage.used_cores, usage.cores),
             format_size(usage.resident_bytes),
             machine.runs.join(", "),

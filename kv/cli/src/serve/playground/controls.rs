@@ -6,15 +6,15 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get};
 use bytes::Bytes;
 use clap::{Subcommand, ValueEnum};
 use serde::{Deserialize, Serialize};
-use skerry_scheduler::api::responses::ErrorResponse;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::error::Result;
+use crate::http::error_response;
 
 /// Further actions are refused while this many are waiting.
 const QUEUED_ACTIONS_MAX: usize = 16;
@@ -127,8 +127,4 @@ async fn post_action(State(controls): State<Controls>, body: Bytes) -> Response 
             error_response(StatusCode::SERVICE_UNAVAILABLE, "the playground is busy or stopping")
         }
     }
-}
-
-fn error_response(status: StatusCode, message: &str) -> Response {
-    (status, Json(ErrorResponse { error: message.into() })).into_response()
 }

@@ -46,11 +46,7 @@ pub(super) async fn run(schedulers: Vec<String>, status: watch::Sender<Status>) 
         sleep(SETUP_RETRY_DELAY).await;
     };
 
-    let mut clients = Vec::new();
-    for _ in 0..CLIENTS {
-        clients.push(keep_transferring(&client, &status));
-    }
-    join_all(clients).await;
+    join_all((0..CLIENTS).map(|_| keep_transferring(&client, &status))).await;
 }
 
 /// Creates the accounts that do not exist yet, and splits them into regions.

@@ -90,17 +90,15 @@ impl Stores {
         options: &StartOptions,
     ) -> Result<()> {
         let configs: Vec<Config> = opened.iter().map(|(spec, _)| spec.config.clone()).collect();
+        // `multi_store::start` appends the new nodes, in the order of `opened`.
         let running_before = self.nodes.len();
         multi_store::start(opened, options, &mut self.nodes).await?;
 
         for (node, config) in self.nodes[running_before..].iter().zip(configs) {
             node.enable_backup_jobs(skerry_admin::worker::start);
             let id = node.store_id();
-            match self
-                .stores
-                .iter_mut()
-                .find(|store| store.config.server.addr == config.server.addr)
-            {
+            let address = &config.server.addr;
+            match self.stores.iter_mut().find(|store| store.config.server.addr == *address) {
                 // A store whose directory was deleted comes back with another id.
                 Some(store) => store.id = id,
                 None => self.stores.push(Store { id, config }),
@@ -147,6 +145,7 @@ impl Stores {
             return Ok(());
         }
 
+        // The store may have been stopped while it was isolated, and cannot start without the scheduler.
         self.switches[index].set_isolated(false);
         self.open_and_start(index, self.stores[index].config.clone(), options).await
     }
