@@ -222,14 +222,9 @@ fn created_message(
 
 /// Returns an example of connecting with these certificates for each kind of client, one per line.
 pub(crate) fn client_examples(directory: &CertDirectory, scheduler: &str) -> String {
-    let files = |holder| {
-        [directory.ca(), directory.cert(holder), directory.key(holder)]
-            .map(|path| path.display().to_string())
-    };
-    let [admin_ca, admin_cert, admin_key] = files(ADMIN.file_stem).map(|path| shell_quote(&path));
-    let admin_flags = format!("--cacert {admin_ca} --cert {admin_cert} --key {admin_key}");
+    let admin_flags = tls_flags(directory, ADMIN.file_stem);
 
-    let [ca, cert, key] = files(CLIENT.file_stem);
+    let [ca, cert, key] = files_of(directory, CLIENT.file_stem);
     let query = format!(
         "ca={}&cert={}&key={}",
         escape_query_value(&ca),
@@ -246,6 +241,18 @@ pub(crate) fn client_examples(directory: &CertDirectory, scheduler: &str) -> Str
          Go:     config.NewSecurity({ca:?}, {cert:?}, {key:?}, nil)\n  \
          Python: tikv.TLSConfig(ca={ca:?}, cert={cert:?}, key={key:?})  # package tikv-python\n"
     )
+}
+
+/// Returns the paths of the authority's certificate, and of the certificate and the key of `holder`.
+fn files_of(directory: &CertDirectory, holder: &str) -> [String; 3] {
+    [directory.ca(), directory.cert(holder), directory.key(holder)]
+        .map(|path| path.display().to_string())
+}
+
+/// Returns the flags with which curl, etcdctl and pd-ctl use the certificate of `holder`.
+pub(crate) fn tls_flags(directory: &CertDirectory, holder: &str) -> String {
+    let [ca, cert, key] = files_of(directory, holder).map(|path| shell_quote(&path));
+    format!("--cacert {ca} --cert {cert} --key {key}")
 }
 
 /// Escapes the characters that are special in a URL's query, and leaves the rest of `path` readable.

@@ -4,8 +4,8 @@ use clap::Args;
 use skerry_net::authority::{CLIENT, CertDirectory};
 use skerry_server::config::{Config, ServerConfig};
 
+use crate::cert::tls_flags;
 use crate::flags::apply_flag;
-use crate::output::text::shell_quote;
 use crate::security::scheme;
 
 #[derive(Debug, Args)]
@@ -37,14 +37,10 @@ pub(crate) fn etcdctl_example(config: &Config, certs: Option<&CertDirectory>) ->
 
     let mut flags = format!("--endpoints {}://{address}", scheme(config));
     if config.security.tls_mode().is_some() {
-        let files = match certs {
-            Some(directory) => {
-                [directory.ca(), directory.cert(CLIENT.file_stem), directory.key(CLIENT.file_stem)]
-            }
-            None => ["ca.crt", "client.crt", "client.key"].map(Into::into),
-        };
-        let [ca, cert, key] = files.map(|path| shell_quote(&path.display().to_string()));
-        flags += &format!(" --cacert {ca} --cert {cert} --key {key}");
+        match certs {
+            Some(directory) => flags += &format!(" {}", tls_flags(directory, CLIENT.file_stem)),
+            None => flags += " --cacert ca.crt --cert client.crt --key client.key",
+        }
     }
     format!("  etcdctl {flags} put hello world\n")
 }

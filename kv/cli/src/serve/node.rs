@@ -6,10 +6,11 @@
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use skerry_raftstore::engine::directory::release_reserve_if_full;
+use skerry_scheduler::config::SchedulerConfig;
 use skerry_server::config::Config;
 use skerry_server::config::address::{host_of, local_dial_address, port_of};
 use skerry_server::config::load::LoadedConfig;
@@ -29,7 +30,7 @@ use crate::process::{StopSignals, print_stdout, serve};
 use crate::security::{self, check_ports, scheme};
 use crate::serve::etcd_port::{EtcdFlags, etcdctl_example, ready_line_suffix};
 use crate::serve::lifecycle::{Lifecycle, LifecycleFlags};
-use crate::serve::ready_file::{ReadyFile, ReadyInfo};
+use crate::serve::ready_file::ReadyFile;
 use crate::serve::scheduler::{SchedulerTasks, StopMode};
 use crate::serve::server::default_status_address;
 
@@ -137,7 +138,9 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
                 &mut signals,
             );
             let Some(node) = start.await? else { return Ok(()) };
-            announce(&config, node.store_id(), data, &arguments.common, &ready_file)?;
+            let scheduler = config.scheduler.advertised_address();
+            ready_file.write(scheduler, std::slice::from_ref(&config), data)?;
+            print_stdout(&ready_line(&config, node.store_id(), &arguments.common));
             lifecycle.serve(node, &config, &security.dialer(), &mut signals).await
         };
         let result = run_store.await;
@@ -148,33 +151,17 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     })
 }
 
-/// Writes the ready file, and prints the `Ready:` line.
-fn announce(
-    config: &Config,
-    store_id: u64,
-    data: &Path,
-    flags: &CommonFlags,
-    ready_file: &ReadyFile,
-) -> Result<()> {
-    let scheduler = config.scheduler.advertised_address().to_string();
-    let store = config.server.advertised().to_string();
+/// Returns the `Ready:` line, followed by an example for etcd's API.
+fn ready_line(config: &Config, store_id: u64, flags: &CommonFlags) -> String {
+    let scheduler = config.scheduler.advertised_address();
+    let store = config.server.advertised();
     let status = config.server.advertised_status();
-    let line = format!(
+    format!(
         "Ready: scheduler {scheduler}, store {store_id} at {store}, status {}://{status}{}\n{}",
         scheme(config),
         ready_line_suffix(config),
         etcdctl_example(config, flags.security.cert_directory().as_ref()),
-    );
-
-    ready_file.write(&ReadyInfo {
-        scheduler,
-        stores: vec![store],
-        status: vec![status],
-        etcd: config.server.advertised_etcd().into_iter().collect(),
-        data: data.to_path_buf(),
-    })?;
-    print_stdout(&line);
-    Ok(())
+    )
 }
 
 /// Binds the scheduler's port, and derives the other addresses from it.
@@ -196,10 +183,7 @@ async fn bind(
     let listener = if arguments.addr.is_some() || explicit_keys.contains("scheduler.addr") {
         bind_scheduler(scheduler, "--addr").await?
     } else {
-        let bound = bind_own_join_address(&scheduler.join).await?;
-        scheduler.addr = bound.listen_address;
-        scheduler.advertise_addr = bound.entry;
-        bound.listener
+        bind_own_join_address(scheduler).await?
     };
 
     let own_address = scheduler.advertised_address();
@@ -235,31 +219,24 @@ async fn bind(
     Ok((validate_config(config)?, listener))
 }
 
-/// The entry of `--join` that this node has taken as its own.
-struct BoundEntry {
-    listener: TcpListener,
-    listen_address: String,
-    /// The address as it is written in the list, which others connect to.
-    entry: String,
-}
-
-/// Binds the first address in `join` that belongs to this machine and is free.
-async fn bind_own_join_address(join: &[String]) -> Result<BoundEntry> {
+/// Binds the first address in `join` that belongs to this machine and is free, and makes it the scheduler's address.
+async fn bind_own_join_address(scheduler: &mut SchedulerConfig) -> Result<TcpListener> {
     let mut reasons = Vec::new();
     let mut are_all_remote = true;
-    for entry in join {
+    for entry in &scheduler.join {
         match TcpListener::bind(entry).await {
             Ok(mut listener) => {
-                let mut listen_address = entry.clone();
+                scheduler.addr = entry.clone();
+                scheduler.advertise_addr = entry.clone();
                 // Debian resolves a machine's own name to a loopback address, which other machines cannot reach.
                 if is_host_name(entry)
                     && listener.local_addr().is_ok_and(|address| address.ip().is_loopback())
                 {
                     drop(listener);
-                    listen_address = format!("0.0.0.0:{}", port_of(entry));
-                    listener = listen(&mut listen_address, "--addr").await?;
+                    scheduler.addr = format!("0.0.0.0:{}", port_of(entry));
+                    listener = listen(&mut scheduler.addr, "--addr").await?;
                 }
-                return Ok(BoundEntry { listener, listen_address, entry: entry.clone() });
+                return Ok(listener);
             }
             Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
                 reasons.push(format!("{entry} is another machine"));
@@ -276,7 +253,7 @@ async fn bind_own_join_address(join: &[String]) -> Result<BoundEntry> {
             "every entry of --join belongs to another machine. To add only a store, run `skerry server` with \
              --scheduler-addr {}. To add a scheduler too, add this machine to the list. Behind NAT, set --addr and \
              --advertise-addr",
-            join.join(",")
+            scheduler.join.join(",")
         )));
     }
     Err(Error(format!("this node cannot listen on any entry of --join: {}", reasons.join("; "))))

@@ -17,6 +17,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use skerry_server::config::{Config, ServerConfig};
+
 use crate::error::{Error, Result};
 use crate::output::text::shell_quote;
 
@@ -24,16 +26,6 @@ use crate::output::text::shell_quote;
 pub(super) struct ReadyFile {
     /// `None` if `--ready-file` was not given.
     path: Option<PathBuf>,
-}
-
-/// The file's contents. Empty values are omitted.
-#[derive(Default)]
-pub(super) struct ReadyInfo {
-    pub(super) scheduler: String,
-    pub(super) stores: Vec<String>,
-    pub(super) status: Vec<String>,
-    pub(super) etcd: Vec<String>,
-    pub(super) data: PathBuf,
 }
 
 impl ReadyFile {
@@ -46,13 +38,13 @@ impl ReadyFile {
         Ok(file)
     }
 
-    /// Writes the file, if a path was given.
-    pub(super) fn write(&self, info: &ReadyInfo) -> Result<()> {
+    /// Writes the file, if a path was given. `stores` are the configurations of the stores in this process.
+    pub(super) fn write(&self, scheduler: &str, stores: &[Config], data: &Path) -> Result<()> {
         let Some(path) = &self.path else { return Ok(()) };
 
         let mut temporary_path = path.clone().into_os_string();
         temporary_path.push(".tmp");
-        fs::write(&temporary_path, info.lines())
+        fs::write(&temporary_path, contents(scheduler, stores, data))
             .and_then(|()| fs::rename(&temporary_path, path))
             .map_err(|error| write_error(path, &error))
     }
@@ -77,25 +69,24 @@ fn write_error(path: &Path, error: &io::Error) -> Error {
     Error(format!("--ready-file {} cannot be written: {error}", path.display()))
 }
 
-impl ReadyInfo {
-    fn lines(&self) -> String {
-        // The script may have a different working directory.
-        let data = std::path::absolute(&self.data).unwrap_or_else(|_| self.data.clone());
-        let values = [
-            ("scheduler", self.scheduler.clone()),
-            ("stores", self.stores.join(",")),
-            ("status", self.status.join(",")),
-            ("etcd", self.etcd.join(",")),
-            ("data", data.display().to_string()),
-            ("pid", std::process::id().to_string()),
-        ];
+/// Returns the lines of the file. Empty values are omitted.
+fn contents(scheduler: &str, stores: &[Config], data: &Path) -> String {
+    let addresses = |address_of: fn(&ServerConfig) -> Option<String>| {
+        stores.iter().filter_map(|store| address_of(&store.server)).collect::<Vec<_>>().join(",")
+    };
+    // The script may have a different working directory.
+    let data = std::path::absolute(data).unwrap_or_else(|_| data.to_path_buf());
+    let values = [
+        ("scheduler", scheduler.to_string()),
+        ("stores", addresses(|server| Some(server.advertised().to_string()))),
+        ("status", addresses(|server| Some(server.advertised_status()))),
+        ("etcd", addresses(ServerConfig::advertised_etcd)),
+        ("data", data.display().to_string()),
+        ("pid", std::process::id().to_string()),
+    ];
 
-        values
-            .iter()
-            .filter(|(_, value)| !value.is_empty())
-            .map(|(name, value)| format!("{name}={}\n", shell_quote(value)))
-            .collect()
-    }
+    let known = values.iter().filter(|(_, value)| !value.is_empty());
+    known.map(|(name, value)| format!("{name}={}\n", shell_quote(value))).collect()
 }
 
 #[cfg(test)]
@@ -110,16 +101,18 @@ mod tests {
         let file = ReadyFile::new(Some(path.clone())).expect("it can be removed");
         assert!(!path.exists(), "a script would take it for the new one");
 
-        let info = ReadyInfo {
-            scheduler: "127.0.0.1:2379".to_string(),
-            stores: vec!["127.0.0.1:20160".to_string(), "127.0.0.1:20161".to_string()],
-            data: PathBuf::from("/a b"),
-            ..ReadyInfo::default()
-        };
-        file.write(&info).expect("write");
+        let stores = [20160, 20161].map(|port| {
+            let mut config = Config::default();
+            config.server.addr = format!("127.0.0.1:{port}");
+            config.server.status_addr = format!("127.0.0.1:{}", port + 20);
+            config.server.etcd_addr = "off".to_string();
+            config
+        });
+        file.write("127.0.0.1:2379", &stores, Path::new("/a b")).expect("write");
         let text = fs::read_to_string(&path).expect("it is there");
         let expected = format!(
-            "scheduler=127.0.0.1:2379\nstores=127.0.0.1:20160,127.0.0.1:20161\ndata='/a b'\npid={}\n",
+            "scheduler=127.0.0.1:2379\nstores=127.0.0.1:20160,127.0.0.1:20161\nstatus=127.0.0.1:20180,127.0.0.1:20181\n\
+             data='/a b'\npid={}\n",
             std::process::id()
         );
         assert_eq!(text, expected);

@@ -21,7 +21,7 @@ use crate::flags::{
 };
 use crate::process::{StopSignals, print_stdout, serve};
 use crate::security::{self, check_ports};
-use crate::serve::ready_file::{ReadyFile, ReadyInfo};
+use crate::serve::ready_file::ReadyFile;
 use crate::serve::restart::restart_when_out_of_space;
 
 #[derive(Debug, Args)]
@@ -114,10 +114,9 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         .with_old_data_check(&data_dir);
         let disk_monitor = opened.spawn_disk_monitor(&config.storage);
 
-        let scheduler = config.scheduler.advertised_address().to_string();
-        let ready_line = format!("Ready: scheduler {scheduler}\n");
-        ready_file.write(&ReadyInfo { scheduler, data: directory, ..ReadyInfo::default() })?;
-        print_stdout(&ready_line);
+        let scheduler = config.scheduler.advertised_address();
+        ready_file.write(scheduler, &[], &directory)?;
+        print_stdout(&format!("Ready: scheduler {scheduler}\n"));
 
         let transfers_leadership = true;
         let stop = signals.next().map(move |()| transfers_leadership);

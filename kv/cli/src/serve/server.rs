@@ -17,7 +17,7 @@ use crate::process::{StopSignals, print_stdout, serve};
 use crate::security::{self, check_ports, scheme};
 use crate::serve::etcd_port::{EtcdFlags, ready_line_suffix};
 use crate::serve::lifecycle::{Lifecycle, LifecycleFlags};
-use crate::serve::ready_file::{ReadyFile, ReadyInfo};
+use crate::serve::ready_file::ReadyFile;
 
 /// The default offset from a store's port to its status port.
 const STATUS_PORT_OFFSET: u16 = 20;
@@ -115,13 +115,11 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
 
         let address = config.server.advertised();
         let status = config.server.advertised_status();
-        ready_file.write(&ReadyInfo {
-            scheduler: config.server.scheduler_addr.clone(),
-            stores: vec![address.to_string()],
-            status: vec![status.clone()],
-            etcd: config.server.advertised_etcd().into_iter().collect(),
-            data: directory,
-        })?;
+        ready_file.write(
+            &config.server.scheduler_addr,
+            std::slice::from_ref(&config),
+            &directory,
+        )?;
 
         let id = node.store_id();
         let scheme = scheme(&config);

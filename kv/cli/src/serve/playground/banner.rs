@@ -6,7 +6,7 @@ use skerry_net::authority::{CLIENT, CertDirectory};
 use skerry_server::config::Config;
 use skerry_server::config::address::port_of;
 
-use crate::cert::client_examples;
+use crate::cert::{client_examples, tls_flags};
 use crate::flags::DEFAULT_SCHEDULER;
 use crate::output::text::shell_quote;
 use crate::security::scheme;
@@ -35,11 +35,8 @@ pub(super) fn format_banner(
         format!("  curl {url}/kv/raw/hello\n{etcdctl}watch it in a browser: {url}/\n");
     if let Some(directory) = certs {
         ctl.push_str(&format!(" --certs {}", shell_quote(&directory.path().display().to_string())));
-        let files =
-            [directory.ca(), directory.cert(CLIENT.file_stem), directory.key(CLIENT.file_stem)];
-        let [ca, cert, key] = files.map(|path| shell_quote(&path.display().to_string()));
-        examples =
-            format!("  curl --cacert {ca} --cert {cert} --key {key} {url}/kv/raw/hello\n{etcdctl}");
+        let flags = tls_flags(directory, CLIENT.file_stem);
+        examples = format!("  curl {flags} {url}/kv/raw/hello\n{etcdctl}");
         examples.push_str(&client_examples(directory, scheduler));
     }
 

@@ -17,6 +17,7 @@ use skerry_server::node::engines::StoreEngines;
 use skerry_server::node::multi_store::{self, StartOptions, StoreSpec};
 use skerry_server::node::{Connectivity, PortFlags, bind_scheduler, data_dir, member};
 use slog::Logger;
+use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
@@ -27,7 +28,7 @@ use self::stores::Stores;
 use crate::error::{Error, Result};
 use crate::process::{StopSignals, print_stdout, serve};
 use crate::security::{self, check_ports};
-use crate::serve::ready_file::{ReadyFile, ReadyInfo};
+use crate::serve::ready_file::ReadyFile;
 use crate::serve::scheduler::{SchedulerTasks, StopMode};
 
 mod banner;
@@ -53,18 +54,11 @@ const STORE_PORT_HINT: &str = port_hint!("--store-addr");
 const STATUS_PORT_HINT: &str = port_hint!("--status-addr");
 
 pub(crate) fn run(arguments: Arguments) -> Result<()> {
-    let temporary = if arguments.ephemeral {
-        let directory = tempfile::Builder::new()
-            .prefix("skerry-")
-            .tempdir()
-            .map_err(|error| Error(format!("cannot create a temporary directory: {error}")))?;
-        Some(directory)
-    } else {
-        None
-    };
+    let temporary = arguments.ephemeral.then(|| TempDir::with_prefix("skerry-")).transpose();
+    let temporary = temporary
+        .map_err(|error| Error(format!("cannot create a temporary directory: {error}")))?;
 
-    let mut plan =
-        Plan::from_arguments(&arguments, temporary.as_ref().map(|directory| directory.path()))?;
+    let mut plan = Plan::from_arguments(&arguments, temporary.as_ref().map(TempDir::path))?;
     let data = match &temporary {
         Some(directory) => directory.path().to_path_buf(),
         None => PathBuf::from(&plan.first_store().storage.data_dir),
@@ -231,14 +225,8 @@ async fn serve_until_signal(
         () = signals.next() => return Ok(()),
     }
 
-    let servers = || plan.stores.iter().map(|store| &store.server);
-    files.ready_file.write(&ReadyInfo {
-        scheduler: plan.first_store().scheduler.advertised_address().to_string(),
-        stores: servers().map(|server| server.advertised().to_string()).collect(),
-        status: servers().map(|server| server.advertised_status()).collect(),
-        etcd: servers().filter_map(|server| server.advertised_etcd()).collect(),
-        data: files.data_dir.clone(),
-    })?;
+    let scheduler = plan.first_store().scheduler.advertised_address();
+    files.ready_file.write(scheduler, &plan.stores, &files.data_dir)?;
     print_stdout(&banner::format_banner(
         &plan.stores,
         &files.data_dir,
