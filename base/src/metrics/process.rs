@@ -77,9 +77,7 @@ pub fn resident_bytes_of(process: u32) -> Option<u64> {
 
 /// Reads a size from the status file of a process, and returns it in bytes.
 fn read_memory_field(process: &str, field: &str) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
-    let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    let kibibytes = read_number(&format!("/proc/{process}/status"), field)?;
     Some(kibibytes << 10)
 }
 
@@ -104,18 +102,19 @@ fn read_cpu_seconds(path: &Path) -> f64 {
 
 /// Bytes that a process has written to disk, if available.
 pub fn written_bytes(process: u32) -> Option<u64> {
-    io_counter(process, "write_bytes:")
+    read_number(&format!("/proc/{process}/io"), "write_bytes:")
 }
 
 /// Bytes that a process has read, also from the page cache, if available.
 pub fn read_bytes(process: u32) -> Option<u64> {
-    io_counter(process, "rchar:")
+    read_number(&format!("/proc/{process}/io"), "rchar:")
 }
 
-fn io_counter(process: u32, label: &str) -> Option<u64> {
-    let counts = std::fs::read_to_string(format!("/proc/{process}/io")).ok()?;
-    let count = counts.lines().find_map(|line| line.strip_prefix(label))?;
-    count.trim().parse().ok()
+/// Reads the number that follows `label` at the start of a line.
+fn read_number(path: &str, label: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(path).ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix(label))?;
+    line.split_whitespace().next()?.parse().ok()
 }
 
 /// The time of the first call, which `main` makes immediately. Uptime is measured from it.

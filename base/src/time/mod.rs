@@ -4,6 +4,7 @@
 //! by [`spawn`], which names them and exits the process if one panics: an actor that died silently would leave requests
 //! without a response forever.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -120,14 +121,13 @@ where
     T: Send + 'static,
 {
     assert!(name.len() <= 15, "thread name {name:?} is longer than 15 bytes");
-    let guard_name = name.to_string();
+    let thread = name.to_string();
     std::thread::Builder::new()
         .name(name.to_string())
         .spawn(move || {
-            let guard = PanicGuard { thread: guard_name };
-            let result = body();
-            std::mem::forget(guard);
-            result
+            catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|_| {
+                fatal(&format!("thread {thread} panicked; see the message above"))
+            })
         })
         .unwrap_or_else(|error| fatal(&format!("thread {name} could not be started: {error}")))
 }
@@ -151,17 +151,6 @@ pub fn run_in_parallel<B: Send, F>(
             .unwrap_or_else(|_| fatal(&format!("thread {name} panicked; see the message above")));
         (background_result, foreground_result)
     })
-}
-
-/// Ends the process when it is dropped, which only a panic does: [`spawn`] forgets it on a normal return.
-struct PanicGuard {
-    thread: String,
-}
-
-impl Drop for PanicGuard {
-    fn drop(&mut self) {
-        fatal(&format!("thread {} panicked; see the message above", self.thread));
-    }
 }
 
 /// Prints a message to stderr and exits at once with code 1. For unrecoverable errors: a failed sync, a full disk, a
