@@ -45,7 +45,7 @@ pub trait OtherSystem: Debug + Sync {
 }
 
 /// A server's command line and addresses.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ServerCommand {
     pub name: String,
     pub program: OsString,

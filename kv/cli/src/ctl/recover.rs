@@ -11,7 +11,6 @@ use clap::Args;
 use serde_json::{Value, json};
 use skerry_client_core::grpc::{describe_status, endpoint};
 use skerry_net::DialerExt as _;
-use skerry_net::pool::ConnectionPool;
 use skerry_proto::boundary::KeyFormatter;
 use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::repair_client::RepairClient;
@@ -60,8 +59,7 @@ pub(super) struct Arguments {
 struct SurvivingStores<'a> {
     scheduler: &'a SchedulerClient,
     cluster_id: u64,
-    addresses: BTreeMap<StoreId, String>,
-    channels: ConnectionPool<StoreId>,
+    clients: BTreeMap<StoreId, RepairClient>,
 }
 
 pub(super) async fn run(arguments: Arguments, globals: &Globals) -> Result<CommandOutput> {
@@ -129,43 +127,30 @@ impl SurvivingStores<'_> {
         lost: &[u64],
     ) -> Result<SurvivingStores<'a>> {
         let cluster_id = scheduler.cluster_id().await?;
-        let addresses: BTreeMap<_, _> = scheduler
-            .stores()
-            .await?
-            .into_iter()
-            .filter(|store| !lost.contains(&store.id))
-            .map(|store| (StoreId::new(store.id), store.address))
-            .collect();
-        if addresses.is_empty() {
+        let mut clients = BTreeMap::new();
+        for store in scheduler.stores().await?.iter().filter(|store| !lost.contains(&store.id)) {
+            let endpoint = endpoint(&store.address)?.timeout(CALL_TIMEOUT);
+            let client = RepairClient::new(scheduler.dialer().connect_lazy(&endpoint));
+            clients.insert(StoreId::new(store.id), client.max_decoding_message_size(usize::MAX));
+        }
+        if clients.is_empty() {
             return Err(Error("no store is left; restore a backup into a new cluster".to_string()));
         }
 
-        Ok(SurvivingStores {
-            scheduler,
-            cluster_id,
-            addresses,
-            channels: ConnectionPool::default(),
-        })
+        Ok(SurvivingStores { scheduler, cluster_id, clients })
     }
 
-    /// Returns the receiver that requests to `store` must name, and a client of that store.
-    fn client(&self, store: StoreId) -> Result<(Receiver, RepairClient)> {
-        let dialer = self.scheduler.dialer();
-        let pooled = self.channels.get_or_connect(&store, &self.addresses[&store], |address| {
-            endpoint(address).map(|endpoint| dialer.connect_lazy(&endpoint.timeout(CALL_TIMEOUT)))
-        })?;
-
-        let receiver = Receiver { cluster_id: self.cluster_id, store_id: store.get() };
-        let client = RepairClient::new(pooled.connection().clone());
-        Ok((receiver, client.max_decoding_message_size(usize::MAX)))
+    /// Returns the receiver that requests to `store` must name.
+    fn receiver(&self, store: StoreId) -> Receiver {
+        Receiver { cluster_id: self.cluster_id, store_id: store.get() }
     }
 
     /// Lists the replicas of every surviving store. Fails if any store does not respond.
     async fn survey(&self) -> Result<Vec<Inventory>> {
         let mut inventories = Vec::new();
-        for store in self.addresses.keys() {
-            let (receiver, mut client) = self.client(*store)?;
-            let response = client.list_replicas(receiver).await.map_err(|status| {
+        for (store, client) in &self.clients {
+            let receiver = self.receiver(*store);
+            let response = client.clone().list_replicas(receiver).await.map_err(|status| {
                 let id = receiver.store_id;
                 let reason = describe_status(&status);
                 Error(format!("store {id} does not list its replicas ({reason}); start it, or add it to --lost"))
@@ -223,8 +208,8 @@ impl SurvivingStores<'_> {
 
     /// Sends each store its orders, in batches.
     async fn send(&self, orders: Vec<(StoreId, Order)>) -> Result<()> {
-        for store in self.addresses.keys() {
-            let (receiver, mut client) = self.client(*store)?;
+        for (store, client) in &self.clients {
+            let receiver = self.receiver(*store);
             let store_orders: Vec<Order> = orders
                 .iter()
                 .filter(|(target, _)| target == store)
@@ -233,7 +218,7 @@ impl SurvivingStores<'_> {
 
             for batch in store_orders.chunks(ORDERS_PER_CALL) {
                 let request = RebuildRequest { receiver: Some(receiver), orders: batch.to_vec() };
-                client.rebuild(request).await.map_err(|status| {
+                client.clone().rebuild(request).await.map_err(|status| {
                     Error(format!("store {} has failed: {}", store.get(), describe_status(&status)))
                 })?;
             }

@@ -61,26 +61,31 @@ fn loopback_address(port: u16) -> String {
     format!("127.0.0.1:{port}")
 }
 
-fn to_args<const COUNT: usize>(args: [&str; COUNT]) -> Vec<OsString> {
-    args.map(OsString::from).to_vec()
-}
-
-/// Returns the executable to start: the one that `spec` names, or else this one.
-fn skerry_binary(spec: &ServerSpec) -> Result<OsString> {
-    let path = match &spec.program {
+/// Returns the command that runs Skerry with `args`. The configuration file, the data directory `data_name` and any
+/// certificates are inside `directory`.
+fn skerry_command(
+    spec: &ServerSpec,
+    args: &[&str],
+    directory: &Path,
+    data_name: &str,
+) -> Result<ServerCommand> {
+    let program = match &spec.program {
         Some(program) => program.clone(),
         None => std::env::current_exe()
             .map_err(|error| Error(format!("cannot locate this executable: {error}")))?,
     };
-    Ok(path.into_os_string())
-}
 
-/// Appends the flags for the configuration file, the data directory and any certificates, all inside `directory`.
-fn with_paths(mut args: Vec<OsString>, directory: &Path, data_name: &str) -> Vec<OsString> {
+    let mut args: Vec<_> = args.iter().map(OsString::from).collect();
     args.extend(["--config".into(), directory.join(CONFIG_FILE).into_os_string()]);
     args.extend(["--data-dir".into(), directory.join(data_name).into_os_string()]);
     args.extend(security::scratch_cert_flags(directory));
-    args
+    Ok(ServerCommand {
+        name: data_name.to_string(),
+        program: program.into(),
+        args,
+        ready_line: Some(READY_LINE),
+        ..ServerCommand::default()
+    })
 }
 
 /// Returns the command for one process that runs the scheduler and all stores.
@@ -93,19 +98,18 @@ fn playground_command(spec: &ServerSpec, directory: &Path) -> Result<ServerComma
     let store = loopback_address(first_port + 1);
     let status = loopback_address(first_status_port);
 
-    let mut args = to_args(["playground", "--scheduler-addr", &scheduler]);
-    args.extend(["--store-addr", &store, "--status-addr", &status].map(OsString::from));
-    args.extend(["--stores".into(), stores.to_string().into()]);
+    let count = stores.to_string();
+    let mut args = vec!["playground", "--scheduler-addr", &scheduler];
+    args.extend(["--store-addr", &store, "--status-addr", &status, "--stores", &count]);
+    let command = skerry_command(spec, &args, directory, "data")?;
+
+    let status_addresses =
+        (first_status_port..first_status_port + stores).map(loopback_address).collect();
     Ok(ServerCommand {
         name: "playground".to_string(),
-        program: skerry_binary(spec)?,
-        args: with_paths(args, directory, "data"),
         address: scheduler,
-        ready_line: Some(READY_LINE),
-        status_addresses: (0..stores)
-            .map(|number| loopback_address(first_status_port + number))
-            .collect(),
-        etcd_address: None,
+        status_addresses,
+        ..command
     })
 }
 
@@ -119,19 +123,12 @@ fn separate_commands(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCo
     let mut commands = Vec::new();
     for (address, number) in schedulers.into_iter().zip(1..) {
         let name = format!("{SCHEDULER}-{number}");
-        let mut args = to_args(["scheduler", "--addr", &address]);
+        let mut args = vec!["scheduler", "--addr", &address];
         if spec.schedulers > 1 {
-            args.extend(to_args(["--join", &members]));
+            args.extend(["--join", &members]);
         }
-        commands.push(ServerCommand {
-            args: with_paths(args, directory, &name),
-            name,
-            program: skerry_binary(spec)?,
-            address,
-            ready_line: Some(READY_LINE),
-            status_addresses: Vec::new(),
-            etcd_address: None,
-        });
+        let command = skerry_command(spec, &args, directory, &name)?;
+        commands.push(ServerCommand { address, ..command });
     }
 
     for index in 0..spec.stores {
@@ -152,17 +149,13 @@ pub(super) fn store_command(
     let address = loopback_address(first_port);
     let status = loopback_address(first_port + 1);
     let etcd = loopback_address(first_port + 2);
-    let name = format!("store-{number}");
-
-    let mut args = to_args(["server", "--addr", &address, "--status-addr", &status]);
-    args.extend(to_args(["--etcd-addr", &etcd, "--scheduler-addr", schedulers]));
+    let mut args = vec!["server", "--addr", &address, "--status-addr", &status];
+    args.extend(["--etcd-addr", &etcd, "--scheduler-addr", schedulers]);
+    let command = skerry_command(spec, &args, directory, &format!("store-{number}"))?;
     Ok(ServerCommand {
-        args: with_paths(args, directory, &name),
-        name,
-        program: skerry_binary(spec)?,
         address,
-        ready_line: Some(READY_LINE),
         status_addresses: vec![status],
         etcd_address: Some(etcd),
+        ..command
     })
 }
