@@ -22,35 +22,19 @@ const MIB: u64 = 1 << 20;
 /// The approximate memory of an etcd client connection whose buffers are full.
 const ETCD_CONNECTION_BYTES: u64 = 32 << 10;
 
-/// The default budget, in percent of the machine's memory. The page cache needs the rest.
-const DEFAULT_BUDGET_PERCENT: u64 = 75;
 /// The budget that a store needs for each core that it uses.
 const BUDGET_BYTES_PER_CORE: u64 = 128 * MIB;
-const OPEN_FILES_PER_BUDGET_MIB: u64 = 4;
 
 /// The part of the budget of which the block cache gets no share.
 const UNCACHED_BYTES: u64 = 320 * MIB;
-/// The block cache's share of the budget beyond [`UNCACHED_BYTES`].
-const BLOCK_CACHE_EIGHTHS: u64 = 3;
-
-// Each of these components gets 1/N of the budget, within its own bounds.
-const WRITE_BUFFER_DIVISOR: u64 = 32;
-const IN_FLIGHT_DIVISOR: u64 = 16;
-const PENDING_WRITES_DIVISOR: u64 = 32;
-const ETCD_CONNECTIONS_DIVISOR: u64 = 16;
-const RAFT_QUEUE_DIVISOR: u64 = 64;
-const ENTRY_CACHES_DIVISOR: u64 = 32;
-const HTTP_BUDGET_DIVISOR: u64 = 128;
-
-/// How many responses of the largest size fit into the memory for responses in flight.
-const LARGEST_RESPONSES_IN_FLIGHT: u64 = 2;
 
 impl LoadedConfig {
     /// Sizes a store that has `memory` bytes and `cores` to itself.
     pub fn size_for_machine(&mut self, memory: u64, cores: usize) {
         let limit = &mut self.config.storage.memory_usage_limit;
         if limit.bytes() == 0 {
-            *limit = ByteSize(memory / MIB * DEFAULT_BUDGET_PERCENT / 100 * MIB).max(BUDGET_MIN);
+            // The page cache needs the rest of the memory.
+            *limit = ByteSize(memory / MIB * 75 / 100 * MIB).max(BUDGET_MIN);
         }
 
         let budget = limit.bytes().clamp(BUDGET_MIN.bytes(), BUDGET_MAX.bytes());
@@ -70,7 +54,7 @@ impl Config {
     pub fn http_budget(&self) -> ByteSize {
         ByteSize::mib(match self.storage.memory_usage_limit.bytes() {
             0 => 128,
-            budget => (budget / HTTP_BUDGET_DIVISOR / MIB).clamp(32, 128),
+            budget => (budget / 128 / MIB).clamp(32, 128),
         })
     }
 }
@@ -92,7 +76,7 @@ impl Sizing<'_> {
         storage.read_threads = (cores / 2).max(2) as usize;
         rocksdb.background_jobs_max = (cores / 2).max(2) as u32;
         raft_engine.recovery_threads = cores.min(16) as u32;
-        rocksdb.open_files_max = (budget / MIB * OPEN_FILES_PER_BUDGET_MIB).min(1_000_000) as u32;
+        rocksdb.open_files_max = (budget / MIB * 4).min(1_000_000) as u32;
         self.set_size(
             "gc.io-bytes-per-second",
             &mut gc.io_bytes_per_second,
@@ -107,12 +91,12 @@ impl Sizing<'_> {
         self.set_size(
             "rocksdb.block-cache-size",
             &mut rocksdb.block_cache_size,
-            budget.saturating_sub(UNCACHED_BYTES) / 8 * BLOCK_CACHE_EIGHTHS,
+            budget.saturating_sub(UNCACHED_BYTES) / 8 * 3,
         );
         self.set_size(
             "rocksdb.write-buffer-size",
             &mut rocksdb.write_buffer_size,
-            (budget / WRITE_BUFFER_DIVISOR).min(8 * MIB * cores.clamp(4, 16)),
+            (budget / 32).min(8 * MIB * cores.clamp(4, 16)),
         );
         rocksdb.derive_values();
     }
@@ -122,7 +106,7 @@ impl Sizing<'_> {
         let Sizing { budget, cores, .. } = *self;
         let entry_size = storage.entry_size_max.bytes();
 
-        let in_flight_size = (budget / IN_FLIGHT_DIVISOR).min(64 * MIB * cores.max(4));
+        let in_flight_size = (budget / 16).min(64 * MIB * cores.max(4));
         let request_size = self.set_size(
             "server.request-size-max",
             &mut server.request_size_max,
@@ -133,30 +117,29 @@ impl Sizing<'_> {
             &mut server.requests_in_flight_size_max,
             in_flight_size.max(request_size),
         );
+        // Two responses of the largest size fit into the memory for responses in flight.
         self.set_size(
             "storage.response-size-max",
             &mut storage.response_size_max,
-            (in_flight_size / LARGEST_RESPONSES_IN_FLIGHT).min(64 * MIB),
+            (in_flight_size / 2).min(64 * MIB),
         );
 
-        storage.pending_writes_size_max =
-            whole_mib((budget / PENDING_WRITES_DIVISOR).min(16 * MIB * cores.max(4)));
+        storage.pending_writes_size_max = whole_mib((budget / 32).min(16 * MIB * cores.max(4)));
         if !self.explicit_keys.contains("security.etcd-connections-max") {
-            let connections = budget / ETCD_CONNECTIONS_DIVISOR / ETCD_CONNECTION_BYTES;
+            let connections = budget / 16 / ETCD_CONNECTION_BYTES;
             security.etcd_connections_max = connections.min(65_536) as u32;
         }
 
         // Each worker has its own queues, so the number of workers must be known first.
         *raftstore = raftstore.clone().for_cores(cores as usize);
-        let queue_size = (budget / RAFT_QUEUE_DIVISOR / raftstore.workers as u64)
+        let queue_size = (budget / 64 / raftstore.workers as u64)
             .min(64 * MIB)
             .max(raftstore.message_size_max.bytes());
         raftstore.messages_waiting_size_max =
             whole_mib(queue_size.max(entry_size.saturating_mul(2)));
         raftstore.log_waiting_size_max = whole_mib(queue_size);
         raftstore.apply_waiting_size_max = whole_mib(queue_size);
-        raftstore.entry_caches_size_max =
-            whole_mib((budget / ENTRY_CACHES_DIVISOR).min(16 * MIB * cores.max(4)));
+        raftstore.entry_caches_size_max = whole_mib((budget / 32).min(16 * MIB * cores.max(4)));
     }
 
     /// Sets a size, rounded up to whole MiB, unless the file sets `key`. Returns the size in effect.

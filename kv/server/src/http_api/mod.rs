@@ -69,11 +69,6 @@ const STREAMED_BYTES_MAX: usize = 128 << 10;
 const READ_LIMITS: [usize; 5] = [8 << 10, 128 << 10, operations::PAGE_BYTES, 4 << 20, 16 << 20];
 /// The memory reserved per byte read or written: once in a gRPC message, once as a value, and twice as JSON.
 const MEMORY_FACTOR: usize = 4;
-const MEMORY_FACTOR_WITHOUT_JSON: usize = 2;
-/// Watches may keep 1/N of the budget for decoded bodies, so that the rest stays available to requests.
-const WATCH_BUDGET_DIVISOR: usize = 2;
-/// The API's runtime has one thread for this many cores.
-const CORES_PER_THREAD: usize = 4;
 /// The buckets of the request duration histogram, in seconds.
 const BUCKETS_S: [f64; 9] = [0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0];
 
@@ -104,10 +99,8 @@ impl HttpApi {
         HttpApi {
             admission: Admission::new(BODY_BYTES_MAX, budget.as_usize(), "the memory for HTTP"),
             client_pool: Arc::new(ClientPool::new(config, security)),
-            watches: WatchService {
-                budget: Budget::new(budget.as_usize() / WATCH_BUDGET_DIVISOR),
-                stopping,
-            },
+            // Watches may keep half of the budget for decoded bodies, so that the rest stays available to requests.
+            watches: WatchService { budget: Budget::new(budget.as_usize() / 2), stopping },
             runtime: OnceLock::new(),
             durations: durations.expect("the metric and label names are valid"),
         }
@@ -201,10 +194,7 @@ impl HttpApi {
     fn runtime(&self) -> Result<&Runtime> {
         if self.runtime.get().is_none() {
             let mut builder = Builder::new_multi_thread();
-            builder
-                .worker_threads(cores().div_ceil(CORES_PER_THREAD))
-                .thread_name("skerry-http")
-                .enable_all();
+            builder.worker_threads(cores().div_ceil(4)).thread_name("skerry-http").enable_all();
             let runtime =
                 builder.build().map_err(|error| Refusal::unavailable(error.to_string()))?;
 
@@ -290,8 +280,8 @@ async fn run_operation(
     } else {
         READ_LIMITS[0]
     };
-    let copies =
-        if matches!(route, Route::Get(_)) { MEMORY_FACTOR_WITHOUT_JSON } else { MEMORY_FACTOR };
+    // The response to a get is the value itself, so it needs no memory for JSON.
+    let copies = if matches!(route, Route::Get(_)) { 2 } else { MEMORY_FACTOR };
 
     let mut memory = call.response_memory();
     let mut reply = loop {
@@ -314,10 +304,8 @@ async fn run_operation(
 
 /// Waits for a memory reservation, and fails with status 429 after `wait_max`.
 async fn reserve_with_timeout<T>(wait_max: Duration, memory: impl Future<Output = T>) -> Result<T> {
-    timeout(wait_max, memory).await.map_err(|_| out_of_memory())
-}
-
-fn out_of_memory() -> Refusal {
     let message = "this client's other requests and unread responses fill its share of memory";
-    Refusal::new(StatusCode::TOO_MANY_REQUESTS, message)
+    timeout(wait_max, memory)
+        .await
+        .map_err(|_| Refusal::new(StatusCode::TOO_MANY_REQUESTS, message))
 }

@@ -14,8 +14,8 @@
 //! 4. In every state, ranges with much deleted or expired data are compacted ([`RocksEngine::compact_garbage`]).
 //! 5. A scheduler writes very little, but other processes can fill its disk. It keeps a reserve and logs warnings.
 //!
-//! **Invariant.** A state is left only when free space exceeds its threshold by a margin ([`HYSTERESIS_DIVISOR`]), so
-//! states do not flap. Checked by `a_disk_that_fills_up_and_is_emptied_goes_through_all_states`.
+//! **Invariant.** A state is left only when free space exceeds its threshold by an eighth, so states do not flap.
+//! Checked by `a_disk_that_fills_up_and_is_emptied_goes_through_all_states`.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -44,30 +44,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_CHECKS: u32 = 5;
 /// Reclaim steps per log purge while the disk is full: about a second.
 const STEPS_PER_PURGE: u32 = 10;
-/// Finding and compacting garbage may use 1/N of one thread's time.
-const COMPACTION_TIME_DIVISOR: u32 = 20;
 /// After an idle period, garbage compaction may use its share of this much time in one burst.
 const COMPACTION_BURST: Duration = Duration::from_secs(120);
 /// Garbage compaction earns an extra second for freeing this many bytes, up to half of a thread's time.
 const FREED_BYTES_PER_EXTRA_SECOND: f64 = (40 << 20) as f64;
-/// At most 1/N of a disk is kept free.
-const FREE_SPACE_DIVISOR: u64 = 5;
-/// At most 1/N of a disk is used for the reserve.
-const RESERVE_DIVISOR: u64 = 10;
-/// A disk is short while its free space exceeds the minimum by less than 1/N of the minimum.
-const SHORT_MARGIN_DIVISOR: u64 = 2;
-/// A disk is exhausted if its free space is below 1/N of the reserve's size.
-const EXHAUSTED_RESERVE_DIVISOR: u64 = 4;
-/// A disk is also exhausted if its free space is below 1/N of the minimum. This covers a store without a reserve.
-const EXHAUSTED_FREE_MIN_DIVISOR: u64 = 16;
-/// Leaving a state takes 1/N more free space than entering it.
-const HYSTERESIS_DIVISOR: u64 = 8;
-/// The reserve is released when the free space falls below 1/N of the reserve's size.
-const RELEASE_DIVISOR: u64 = 2;
-/// The reserve is created only if this multiple of the larger of the [`DiskLimits`] stays free.
-const RESERVE_HEADROOM_FACTOR: u64 = 2;
-/// [`FAST_CHECK_INTERVAL`] applies while less than this multiple of the larger of the [`DiskLimits`] is free.
-const FAST_CHECK_FACTOR: u64 = 4;
 /// The largest reserve that a scheduler needs.
 const SCHEDULER_RESERVE_BYTES_MAX: u64 = 64 << 20;
 
@@ -93,22 +73,23 @@ impl DiskLimits {
         DiskLimits { reserve: limits.reserve.min(SCHEDULER_RESERVE_BYTES_MAX), ..limits }
     }
 
-    /// Caps the limits for a disk of size `capacity`.
+    /// Caps the limits, so that they leave most of a small disk of size `capacity` for data.
     fn cap_to_disk(self, capacity: u64) -> DiskLimits {
         DiskLimits {
-            free_min: self.free_min.min(capacity / FREE_SPACE_DIVISOR),
-            reserve: self.reserve.min(capacity / RESERVE_DIVISOR),
+            free_min: self.free_min.min(capacity / 5),
+            reserve: self.reserve.min(capacity / 10),
         }
     }
 
     /// The threshold of [`DiskUsage::Short`].
     fn short_threshold(self) -> u64 {
-        self.free_min + self.free_min / SHORT_MARGIN_DIVISOR
+        self.free_min + self.free_min / 2
     }
 
-    /// The threshold of [`DiskUsage::Exhausted`]: the store itself needs the remaining space.
+    /// The threshold of [`DiskUsage::Exhausted`]: the store itself needs the remaining space. The second term
+    /// covers a store without a reserve.
     fn exhausted_threshold(self) -> u64 {
-        (self.reserve / EXHAUSTED_RESERVE_DIVISOR).max(self.free_min / EXHAUSTED_FREE_MIN_DIVISOR)
+        (self.reserve / 4).max(self.free_min / 16)
     }
 
     /// Returns how much of the `free` bytes snapshots may take. They stop well before the disk is exhausted, which
@@ -153,7 +134,7 @@ impl DiskLimits {
         ];
         for (state, available, threshold) in states {
             // Leaving a state takes more space than entering it, so that states do not flap.
-            let margin = if previous >= state { threshold / HYSTERESIS_DIVISOR } else { 0 };
+            let margin = if previous >= state { threshold / 8 } else { 0 };
             if available < threshold + margin {
                 return state;
             }
@@ -222,8 +203,8 @@ impl CompactionThrottle {
     /// Computes the delay before the next step, after one that took `duration` and freed `freed` bytes.
     fn after_step(&mut self, duration: Duration, freed: u64, is_full: bool) {
         let credit = Duration::from_secs_f64(freed as f64 / FREED_BYTES_PER_EXTRA_SECOND);
-        self.debt = (self.debt + duration * COMPACTION_TIME_DIVISOR)
-            .saturating_sub(self.delay + credit * COMPACTION_TIME_DIVISOR);
+        // Finding and compacting garbage may use a twentieth of one thread's time.
+        self.debt = (self.debt + duration * 20).saturating_sub(self.delay + credit * 20);
         if is_full {
             // Clients wait for the space, and the first steps may free none.
             self.debt = Duration::ZERO;
@@ -367,15 +348,15 @@ impl DiskMonitor {
         self.snapshot_bytes_max = limits.snapshot_bytes_max(free);
         self.append_limits = Some(limits.append_limits(free, reserve_size));
 
-        let target_size = if free < reserve_size / RELEASE_DIVISOR { 0 } else { limits.reserve };
+        // The reserve is released before the disk has run out, and is otherwise kept at its configured size.
+        let target_size = if free < reserve_size / 2 { 0 } else { limits.reserve };
         // Creating the reserve must not make the disk look nearly full to the scheduler.
-        let has_space =
-            free >= RESERVE_HEADROOM_FACTOR * limits.free_min.max(limits.reserve) + limits.reserve;
+        let has_space = free >= 2 * limits.free_min.max(limits.reserve) + limits.reserve;
         if reserve_size != target_size && (target_size == 0 || has_space) {
             self.resize_reserve(target_size).await;
         }
 
-        let may_fill_soon = free < FAST_CHECK_FACTOR * limits.free_min.max(limits.reserve);
+        let may_fill_soon = free < 4 * limits.free_min.max(limits.reserve);
         if may_fill_soon { FAST_CHECK_INTERVAL } else { CHECK_INTERVAL }
     }
 

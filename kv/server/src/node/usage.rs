@@ -7,7 +7,7 @@
 //!
 //! A quota scope is measured again only if one of its regions has applied an entry or a snapshot. [`IDLE_FACTOR`]
 //! limits the CPU time of these measurements. A quota scope is measured at once if the size of its table files has
-//! changed considerably ([`SIZE_CHANGE_DIVISOR`]).
+//! changed by more than a tenth.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -36,8 +36,6 @@ use tokio::task::{block_in_place, yield_now};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum time between two passes.
 const INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// A quota scope is measured at once if the size of its table files has changed by more than 1/N.
-const SIZE_CHANGE_DIVISOR: u64 = 10;
 /// The meter stays idle for this many times as long as it has worked. The factor applies separately to the measurements
 /// and to the rest of each pass, so each takes about 5 % of one thread.
 const IDLE_FACTOR: u32 = 20;
@@ -257,8 +255,7 @@ impl UsageMeter {
         if let Some(last) = self.measurements.get_mut(scope) {
             last.is_changing = last.apply_state_hash != apply_state_hash;
             let is_recent = measured_at < last.measured_at + last.interval(idle_factor, cost);
-            let has_similar_size =
-                table_bytes.abs_diff(last.table_bytes) <= last.table_bytes / SIZE_CHANGE_DIVISOR;
+            let has_similar_size = table_bytes.abs_diff(last.table_bytes) <= last.table_bytes / 10;
             if is_recent && has_similar_size {
                 return Ok(Duration::ZERO);
             }

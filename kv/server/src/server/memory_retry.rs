@@ -14,9 +14,6 @@ use tokio::time::timeout;
 /// The lower bound on `storage.response-size-max` when it is used to limit a request's memory. A lower setting is not
 /// meant to restrict writes, which need memory for their locks.
 const REPLY_BYTES_MIN: usize = 64 << 20;
-/// A request may use this multiple of the response size limit, because pairs take more space in memory than on the
-/// wire.
-const RESPONSE_MEMORY_FACTOR: usize = 2;
 /// A request that decodes to more than this has thousands of keys, and computes for tens of milliseconds or more.
 const INLINE_BYTES_MAX: usize = 4 << 20;
 
@@ -32,7 +29,8 @@ pub(super) async fn run<F: Future>(
 ) -> (F::Output, Reservation) {
     let should_block = decoded_bytes > INLINE_BYTES_MAX
         && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
-    let bytes_max = RESPONSE_MEMORY_FACTOR * reply_bytes_max.max(REPLY_BYTES_MIN);
+    // Pairs take more space in memory than on the wire.
+    let bytes_max = 2 * reply_bytes_max.max(REPLY_BYTES_MIN);
     let mut deadline = MonotonicTime::MAX;
 
     loop {

@@ -57,8 +57,6 @@ const COMPRESSION_RATIO_MAX: usize = 255;
 const HEADER_BYTES: usize = 8;
 /// The limit for a line of text.
 const LINE_BYTES_MAX: u64 = 1 << 10;
-/// A step beyond [`READ_BYTES`] grows the receiver's buffer by at most this multiple of the bytes in it.
-const GROWTH_FACTOR: usize = 8;
 /// The receiver's buffer grows in steps of this size at least.
 const READ_BYTES: usize = 64 << 10;
 
@@ -235,7 +233,7 @@ pub fn decode<M: Message + Default>(
     if missing > 0 {
         if received.capacity() - received.len() < missing.min(READ_BYTES) {
             // Grow in proportion to the bytes received, so that a false length cannot allocate much memory.
-            received.reserve(missing.min(GROWTH_FACTOR * received.len()).max(READ_BYTES));
+            received.reserve(missing.min(8 * received.len()).max(READ_BYTES));
         }
         return Ok(None);
     }

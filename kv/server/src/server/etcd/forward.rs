@@ -37,8 +37,6 @@ use crate::scheduler_client::etcd::EtcdTenants;
 
 /// The largest command, and the largest reply, on the stream that all tenants share.
 const SHARED_BYTES_MAX: usize = 32 << 10;
-/// The factor by which the limit on the reply's size grows with each retry.
-const GROWTH_FACTOR: usize = 8;
 /// How many commands can be queued for a stream. Further commands wait for capacity, and count as not sent.
 const QUEUE_LENGTH: usize = 256;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -91,7 +89,7 @@ impl Cluster for CommandForwarder {
                         if error == Error::RESPONSE_TOO_LARGE
                             && reply_bytes < self.reply_bytes_max =>
                     {
-                        reply_bytes = (GROWTH_FACTOR * reply_bytes).min(self.reply_bytes_max);
+                        reply_bytes = (8 * reply_bytes).min(self.reply_bytes_max);
                     }
                     reply => {
                         return Reply::decode(reply?)

@@ -27,9 +27,6 @@ use crate::server::encoding::Encoding;
 const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 /// How often a call that requires a leader checks whether one has been elected.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// A call that requires a leader waits for 1/N of an election timeout. The wait is meant to cover a leader transfer,
-/// not an election.
-const LEADER_WAIT_DIVISOR: u32 = 2;
 /// How many keep-alive requests of one stream are processed concurrently.
 const KEEP_ALIVES_MAX: usize = 64;
 /// The memory reserved for each keep-alive request in progress.
@@ -121,7 +118,8 @@ impl EtcdCall {
                 tokio::time::sleep(LEADER_POLL_INTERVAL).await;
             }
         };
-        let timeout = self.service.host.config.election_timeout / LEADER_WAIT_DIVISOR;
+        // The wait is meant to cover a leader transfer, not an election.
+        let timeout = self.service.host.config.election_timeout / 2;
         tokio::time::timeout(timeout, elected).await.or(Err(Error::NO_LEADER))
     }
 

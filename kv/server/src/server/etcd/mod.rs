@@ -51,7 +51,7 @@ use self::logins::Logins;
 use self::relay::RelayPool;
 use self::runtime::EtcdRuntime;
 use self::stores::StoreClients;
-use crate::config::Config;
+use crate::config::{Config, ServerConfig};
 use crate::metrics::Metrics;
 use crate::scheduler_client::SchedulerClient;
 use crate::scheduler_client::etcd::EtcdTenants;
@@ -85,25 +85,8 @@ mod watch_memory;
 pub(super) use self::export::ExportService;
 pub(super) use self::receiver::ForwardService;
 
-/// The streams and waiting calls budgeted for each allowed connection: one for watches, and one for leases.
-const STREAMS_PER_CONNECTION: usize = 2;
 /// The minimum budget of streams. Even if few connections are allowed, each may have many streams.
 const STREAMS_MIN: usize = 1_024;
-
-/// A response may take this multiple of `storage.response-size-max` while it is built, because keys take more space in
-/// memory than on the wire.
-const RESPONSE_MEMORY_FACTOR: usize = 2;
-
-// Each of these limits is 1/N of `server.requests-in-flight-size-max`.
-
-/// For [`EtcdService::retained_budget`], which is a part of the budget for decoded requests.
-const RETAINED_DIVISOR: usize = 2;
-/// For [`EtcdService::evaluation_bytes_max`], which is the largest reservation in the budget for encoded requests.
-const EVALUATION_DIVISOR: usize = 2;
-/// For [`EtcdService::buffer_budget`], which is additional memory.
-const BUFFER_DIVISOR: usize = 2;
-/// For each of the caches of leases, events and values, which are additional memory.
-const CACHE_DIVISOR: usize = 4;
 
 const STOPPED: Error = Error::new(tonic::Code::Unavailable as i32, "etcdserver: server stopped");
 
@@ -172,8 +155,8 @@ impl EtcdService {
         let EtcdServiceDeps { identity, replicas, scheduler, resolver, .. } = deps;
         let store_id = StoreId::new(identity.store_id);
         let tenants = EtcdTenants::new(scheduler.clone(), store_id);
-        let response_bytes_max =
-            RESPONSE_MEMORY_FACTOR * config.storage.response_size_max.as_usize();
+        // Keys take more space in memory than on the wire.
+        let response_bytes_max = 2 * config.storage.response_size_max.as_usize();
         let stores = StoreClients::new(identity, scheduler, resolver);
         let leaders = Arc::new(LeaderCache::new(replicas.clone(), stores));
         let runtime = Arc::new(EtcdRuntime::new(deps.read_pool));
@@ -193,7 +176,8 @@ impl EtcdService {
             policies: Default::default(),
         });
 
-        let streams_max = STREAMS_PER_CONNECTION * config.security.etcd_connections_max as usize;
+        // Each connection is expected to have one stream for watches, and one for leases.
+        let streams_max = 2 * config.security.etcd_connections_max as usize;
         let in_flight_bytes = config.server.requests_in_flight_size_max.as_usize();
         let service = Arc::new(EtcdService {
             etcd: Etcd::new(host.clone()),
@@ -208,10 +192,11 @@ impl EtcdService {
             reporter: deps.reporter,
             admission: deps.admission,
             stream_budget: Admission::budget_for_calls(streams_max.max(STREAMS_MIN)),
-            retained_budget: Budget::new(in_flight_bytes / RETAINED_DIVISOR),
-            buffer_budget: Budget::new(in_flight_bytes / BUFFER_DIVISOR),
+            retained_budget: Budget::new(in_flight_bytes / 2),
+            buffer_budget: Budget::new(buffer_bytes(&config.server)),
             response_bytes_max,
-            evaluation_bytes_max: in_flight_bytes / EVALUATION_DIVISOR,
+            // This is the largest reservation in the budget for encoded requests.
+            evaluation_bytes_max: in_flight_bytes / 2,
             address: config.server.advertised_etcd(),
             scheme: if config.security.tls_mode().is_some() { "https" } else { "http" },
             metrics: deps.metrics,
@@ -290,17 +275,22 @@ impl Observer for EtcdService {
     }
 }
 
+/// Returns the size of [`EtcdService::buffer_budget`], which is in addition to the budgets for requests.
+fn buffer_bytes(config: &ServerConfig) -> usize {
+    config.requests_in_flight_size_max.as_usize() / 2
+}
+
 /// Derives the settings of [`skerry_etcd`] from the store's configuration.
 fn host_config(Config { server, storage, raftstore, .. }: &Config) -> host::Config {
     let election_timeout = Duration::from_millis(raftstore.election_ms());
     let defaults = host::Config::new(storage.entry_size_max.as_usize(), election_timeout);
-    let in_flight_bytes = server.requests_in_flight_size_max.as_usize();
-    let cache_bytes = in_flight_bytes / CACHE_DIVISOR;
+    // The caches are additional memory, outside the budgets for requests.
+    let cache_bytes = server.requests_in_flight_size_max.as_usize() / 4;
 
     // A sort must fit into the largest reservation of `buffer_budget`, which is half of that budget. A quarter of the
     // reservation is left for three pairs that `sort_bytes` excludes: the newest pair, and the two bounds of the window
     // that is being sorted.
-    let reservation_bytes_max = in_flight_bytes / BUFFER_DIVISOR / 2;
+    let reservation_bytes_max = buffer_bytes(server) / 2;
     let sort_bytes = reservation_bytes_max / 4 * 3;
 
     let checkpoint_interval = Duration::from_secs(server.etcd_lease_checkpoint_seconds.into());

@@ -18,9 +18,6 @@ use super::watch_memory::{RetainedMemory, WatchMemory};
 
 /// Ready responses are batched up to this size, because an HTTP/2 frame costs more than a small response.
 const FRAME_BYTES: usize = 16 << 10;
-/// The memory of a waiting call, as a multiple of its request's size. The call keeps the request, and copies of the
-/// lock's name in the keys that it writes and reads.
-const REQUEST_COPIES: usize = 4;
 
 impl EtcdCall {
     /// Serves Watch. A large response spans several stream items, each of which ends after an event.
@@ -86,7 +83,8 @@ impl EtcdCall {
     /// which it arrived.
     fn retain<Req: Message + Default>(&self, request: Bytes) -> Result<(Req, RetainedMemory)> {
         let mut retained = RetainedMemory::new(&self.admitted, &self.service.retained_budget);
-        if !retained.try_resize(REQUEST_COPIES * request.len()) {
+        // The call keeps the request, and copies of the lock's name in the keys that it writes and reads.
+        if !retained.try_resize(4 * request.len()) {
             return Err(Error::TOO_MANY_REQUESTS);
         }
         Ok((decode(Bytes::copy_from_slice(&request))?, retained))

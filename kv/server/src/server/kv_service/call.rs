@@ -35,9 +35,6 @@ use crate::scheduler_client::Fence;
 
 /// The time limit of a call without a deadline, so that calls do not pile up forever behind a stuck disk.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// The part of the client's timeout that a call may use. The rest is left for the response to travel back: a precise
-/// error is more useful than a client-side timeout.
-const CLIENT_TIMEOUT_TENTHS: u32 = 9;
 /// How long a large write may hold its part of the capacity for large writes. After that it lets others proceed,
 /// because it may be waiting for a latch or for a region without a quorum.
 const SHARE_TIME_MAX: Duration = Duration::from_millis(500);
@@ -422,7 +419,8 @@ pub(super) fn finish_txn<T, R>(
 fn call_timeout(client_timeout: Option<Duration>, max_execution_duration_ms: u64) -> Duration {
     let mut timeout = TIMEOUT_MAX;
     if let Some(client_timeout) = client_timeout {
-        timeout = timeout.min(client_timeout / 10 * CLIENT_TIMEOUT_TENTHS);
+        // Leave time for the response to travel back: a precise error is more useful than a client-side timeout.
+        timeout = timeout.min(client_timeout / 10 * 9);
     }
     if max_execution_duration_ms > 0 {
         timeout = timeout.min(Duration::from_millis(max_execution_duration_ms));
