@@ -65,154 +65,98 @@ pub const STANDBY_FAMILY: &str = "skerry-standby";
 pub const REPLACED_REFUSAL: &str = "this cluster was replaced by its promoted standby and refuses writes; \
     use the new cluster, or stop it and run `skerry ctl backup allow-writes` here";
 
-/// Stores, regions, peers and epochs: part of nearly every other message, and of what a store
-/// writes to its own disk about its regions.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/metapb.proto")]
-pub mod metapb {
-    include!(concat!(env!("OUT_DIR"), "/metapb.rs"));
-}
-
-/// How a watch reads the changes of a range.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/watchpb.proto")]
-pub mod watchpb {
-    include!(concat!(env!("OUT_DIR"), "/watchpb.rs"));
-}
-
-/// Region errors, which explain why a store did not serve a request and where to send it instead.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/errorpb.proto")]
-pub mod errorpb {
-    include!(concat!(env!("OUT_DIR"), "/errorpb.rs"));
-}
-
-/// The one enum of raft's that our messages mention. Raft's own messages travel inside ours as
-/// bytes.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/eraftpb.proto")]
-pub mod eraftpb {
-    include!(concat!(env!("OUT_DIR"), "/eraftpb.rs"));
-}
-
-/// Client requests to stores and their responses: raw, transactional, and region or store administration.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/kvrpcpb/")]
-pub mod kvrpcpb {
-    include!(concat!(env!("OUT_DIR"), "/kvrpcpb.rs"));
-}
-
-/// The store's service and its stream envelopes, used by clients and other stores.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/tikvpb.proto")]
-pub mod tikvpb {
-    include!(concat!(env!("OUT_DIR"), "/tikvpb.rs"));
-}
-
-/// The service of the scheduler and its messages: clients look up regions, stores and timestamps;
-/// stores register, report, and receive instructions.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/pdpb/")]
-pub mod pdpb {
-    include!(concat!(env!("OUT_DIR"), "/pdpb.rs"));
-}
-
-/// The requests that a store has served, for the web UI. Specific to Skerry.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/activitypb.proto")]
-pub mod activitypb {
-    include!(concat!(env!("OUT_DIR"), "/activitypb.rs"));
-}
-
-/// What nodes report about themselves.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/nodepb.proto")]
-pub mod nodepb {
-    include!(concat!(env!("OUT_DIR"), "/nodepb.rs"));
-}
-
-/// What a backup reads from stores, and what its files hold. Specific to Skerry.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/backuppb.proto")]
-pub mod backuppb {
-    include!(concat!(env!("OUT_DIR"), "/backuppb.rs"));
-
-    /// Combines checksums: stores add up those of pairs, and a backup adds up those of pages.
-    impl std::ops::AddAssign for Sum {
-        fn add_assign(&mut self, other: Sum) {
-            self.pairs = self.pairs.wrapping_add(other.pairs);
-            self.hash = self.hash.wrapping_add(other.hash);
+/// Declares modules whose code `build.rs` has generated from the protobuf package of the same name.
+macro_rules! generated_modules {
+    ($($(#[$documentation:meta])* pub mod $name:ident;)*) => {$(
+        $(#[$documentation])*
+        #[allow(missing_docs, clippy::all, reason = "generated")]
+        pub mod $name {
+            include!(concat!(env!("OUT_DIR"), "/", stringify!($name), ".rs"));
         }
+    )*};
+}
+
+generated_modules! {
+    /// Stores, regions, peers and epochs: part of nearly every other message, and of what a store
+    /// writes to its own disk about its regions.
+    pub mod metapb;
+
+    /// How a watch reads the changes of a range.
+    pub mod watchpb;
+
+    /// Region errors, which explain why a store did not serve a request and where to send it instead.
+    pub mod errorpb;
+
+    /// The one enum of raft's that our messages mention. Raft's own messages travel inside ours as
+    /// bytes.
+    pub mod eraftpb;
+
+    /// Client requests to stores and their responses: raw, transactional, and region or store administration.
+    pub mod kvrpcpb;
+
+    /// The store's service and its stream envelopes, used by clients and other stores.
+    pub mod tikvpb;
+
+    /// The service of the scheduler and its messages: clients look up regions, stores and timestamps;
+    /// stores register, report, and receive instructions.
+    pub mod pdpb;
+
+    /// The requests that a store has served, for the web UI. Specific to Skerry.
+    pub mod activitypb;
+
+    /// What nodes report about themselves.
+    pub mod nodepb;
+
+    /// What a backup reads from stores, and what its files hold. Specific to Skerry.
+    pub mod backuppb;
+
+    /// Coordinates garbage collection of old versions between stores. Specific to Skerry.
+    pub mod gcpb;
+
+    /// The steps of a region merge. Specific to Skerry.
+    pub mod mergepb;
+
+    /// Compares replicas, and rebuilds regions that have lost their majority. Specific to Skerry.
+    pub mod repairpb;
+
+    /// Calls between the members of a scheduler group. Specific to Skerry.
+    pub mod memberpb;
+
+    /// The scheduler's service for looking up a keyspace id, used by API version 2 clients.
+    pub mod keyspacepb;
+
+    /// Stores report lock waits between transactions to the store that runs the deadlock detector.
+    pub mod deadlock;
+
+    /// Messages between replicas (raft messages, snapshots), and the replica state kept on disk.
+    pub mod raft_serverpb;
+
+    /// The content of raft log entries, proposed by a leader and applied by all replicas. Our own
+    /// format.
+    pub mod raft_cmdpb;
+
+    /// etcd's API: all of it on stores, and on the scheduler the part that transactional clients call.
+    pub mod etcdserverpb;
+
+    /// etcd's lock service.
+    pub mod v3lockpb;
+
+    /// etcd's election service.
+    pub mod v3electionpb;
+
+    /// The tenants of etcd's API, and their commands. Specific to Skerry.
+    pub mod etcdpb;
+
+    /// Lets clients discover services that may run alongside a scheduler.
+    pub mod meta_storagepb;
+}
+
+/// Combines checksums: stores add up those of pairs, and a backup adds up those of pages.
+impl std::ops::AddAssign for backuppb::Sum {
+    fn add_assign(&mut self, other: backuppb::Sum) {
+        self.pairs = self.pairs.wrapping_add(other.pairs);
+        self.hash = self.hash.wrapping_add(other.hash);
     }
-}
-
-/// Coordinates garbage collection of old versions between stores. Specific to Skerry.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/gcpb.proto")]
-pub mod gcpb {
-    include!(concat!(env!("OUT_DIR"), "/gcpb.rs"));
-}
-
-/// The steps of a region merge. Specific to Skerry.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/mergepb.proto")]
-pub mod mergepb {
-    include!(concat!(env!("OUT_DIR"), "/mergepb.rs"));
-}
-
-/// Compares replicas, and rebuilds regions that have lost their majority. Specific to Skerry.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/repairpb.proto")]
-pub mod repairpb {
-    include!(concat!(env!("OUT_DIR"), "/repairpb.rs"));
-}
-
-/// Calls between the members of a scheduler group. Specific to Skerry.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/memberpb.proto")]
-pub mod memberpb {
-    include!(concat!(env!("OUT_DIR"), "/memberpb.rs"));
-}
-
-/// The scheduler's service for looking up a keyspace id, used by API version 2 clients.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/keyspacepb.proto")]
-pub mod keyspacepb {
-    include!(concat!(env!("OUT_DIR"), "/keyspacepb.rs"));
-}
-
-/// Stores report lock waits between transactions to the store that runs the deadlock detector.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/deadlock.proto")]
-pub mod deadlock {
-    include!(concat!(env!("OUT_DIR"), "/deadlock.rs"));
-}
-
-/// Messages between replicas (raft messages, snapshots), and the replica state kept on disk.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/raft_serverpb.proto")]
-pub mod raft_serverpb {
-    include!(concat!(env!("OUT_DIR"), "/raft_serverpb.rs"));
-}
-
-/// The content of raft log entries, proposed by a leader and applied by all replicas. Our own
-/// format.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/raft_cmdpb.proto")]
-pub mod raft_cmdpb {
-    include!(concat!(env!("OUT_DIR"), "/raft_cmdpb.rs"));
-}
-
-/// etcd's API: all of it on stores, and on the scheduler the part that transactional clients call.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/etcdserverpb.proto")]
-pub mod etcdserverpb {
-    include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
-}
-
-/// etcd's lock service.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/v3lockpb.proto")]
-pub mod v3lockpb {
-    include!(concat!(env!("OUT_DIR"), "/v3lockpb.rs"));
-}
-
-/// etcd's election service.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/v3electionpb.proto")]
-pub mod v3electionpb {
-    include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
-}
-
-/// The tenants of etcd's API, and their commands. Specific to Skerry.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/etcdpb.proto")]
-pub mod etcdpb {
-    include!(concat!(env!("OUT_DIR"), "/etcdpb.rs"));
-}
-
-/// Lets clients discover services that may run alongside a scheduler.
-#[allow(missing_docs, clippy::all, reason = "generated; see proto/meta_storagepb.proto")]
-pub mod meta_storagepb {
-    include!(concat!(env!("OUT_DIR"), "/meta_storagepb.rs"));
 }
 
 /// The standard gRPC health check (`grpc.health.v1`), for stores and the scheduler.
