@@ -58,10 +58,10 @@ use crate::scheduler_client::{SchedulerClient, SchedulerError, check_old_copy};
 use crate::server;
 use crate::server::etcd::EtcdService;
 use crate::server::kv_service::{KvService, StoreContext};
-use crate::tasks::deadlocks;
 use crate::tasks::gc::{GcTask, GcTaskDeps, LeaderCheck};
 use crate::tasks::resolved_ts::ResolvedTsAdvancer;
 use crate::tasks::scrub::Scrubber;
+use crate::tasks::{deadlocks, wait_for};
 
 pub mod backups;
 pub(crate) mod corruption;
@@ -714,16 +714,9 @@ async fn unless_cancelled<T>(
     cancelled: &watch::Receiver<bool>,
     work: impl Future<Output = T>,
 ) -> Option<T> {
-    let mut cancelled = cancelled.clone();
-    let cancellation = async {
-        if cancelled.wait_for(|cancelled| *cancelled).await.is_err() {
-            // The sender is gone, so startup can no longer be cancelled.
-            std::future::pending::<()>().await;
-        }
-    };
     tokio::select! {
         biased;
-        () = cancellation => None,
+        () = wait_for(cancelled, |cancelled| *cancelled) => None,
         output = work => Some(output),
     }
 }

@@ -26,7 +26,7 @@ use skerry_storage::txn::TxnStore;
 use slog::{Logger, debug, info};
 use tokio::sync::{Notify, watch};
 
-use super::setting_changed;
+use super::wait_for;
 use crate::config::Config;
 use crate::scheduler_client::{SchedulerClient, SchedulerResult};
 
@@ -43,8 +43,6 @@ pub(crate) struct GcTask {
     scheduler: Arc<SchedulerClient>,
     worker: GcWorker,
     config: watch::Receiver<Config>,
-    /// Enforces `gc.io-bytes-per-second`.
-    rate: RateLimiter,
     /// Notified when there is progress to report.
     progress_made: Arc<Notify>,
     /// Notified when there is new work.
@@ -71,17 +69,7 @@ pub(crate) struct GcTaskDeps {
 
 impl GcTask {
     pub(crate) fn new(deps: GcTaskDeps) -> GcTask {
-        let GcTaskDeps {
-            scheduler,
-            store_id,
-            txn,
-            storage,
-            is_leader,
-            client,
-            config,
-            dropped,
-            logger,
-        } = deps;
+        let GcTaskDeps { store_id, txn, storage, is_leader, client, .. } = deps;
 
         let led_regions = move || {
             let mut regions = storage.regions();
@@ -99,15 +87,13 @@ impl GcTask {
         };
 
         GcTask {
-            scheduler,
+            scheduler: deps.scheduler,
             worker: GcWorker::new(worker_deps),
-            config,
-            // The collect loop sets the configured rate before each use.
-            rate: RateLimiter::new(0),
+            config: deps.config,
             progress_made,
             work_available: Notify::new(),
-            dropped,
-            logger,
+            dropped: deps.dropped,
+            logger: deps.logger,
         }
     }
 
@@ -138,7 +124,7 @@ impl GcTask {
 
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = setting_changed(&self.config, |config| config.gc.poll_interval_ms, poll_ms) => {}
+                () = wait_for(&self.config, |config| config.gc.poll_interval_ms != poll_ms) => {}
                 () = self.progress_made.notified() => {
                     tokio::time::sleep(FAST_REPORT_INTERVAL.min(pause)).await;
                 }
@@ -172,20 +158,19 @@ impl GcTask {
 
     /// Runs passes over the regions that this store leads.
     async fn collect_loop(&self) {
+        // The rate can be changed online, so it is set before each use.
+        let limiter = RateLimiter::new(0);
         loop {
             let throttle = |bytes| {
                 let rate = self.config.borrow().gc.io_bytes_per_second;
-                self.rate.set_rate(rate.bytes());
-                let pause = self.rate.take(SystemClock.monotonic(), bytes);
+                limiter.set_rate(rate.bytes());
+                let pause = limiter.take(SystemClock.monotonic(), bytes);
                 async move {
                     // Even a sleep of zero length would last until the timer's next millisecond.
                     if !pause.is_zero() {
                         // A new rate takes effect at once.
-                        let changed = setting_changed(
-                            &self.config,
-                            |config| config.gc.io_bytes_per_second,
-                            rate,
-                        );
+                        let changed =
+                            wait_for(&self.config, |config| config.gc.io_bytes_per_second != rate);
                         let _ = tokio::time::timeout(pause, changed).await;
                     }
                 }

@@ -144,7 +144,7 @@ impl ResolvedTsAdvancer {
             };
             let mut recipients = Recipients::Quorum;
             tokio::select! {
-                () = super::setting_changed(&self.config, setting, interval) => continue,
+                () = super::wait_for(&self.config, |config| setting(config) != interval) => continue,
                 () = regular_timer => {
                     startup_backoff.advance();
                     recipients = Recipients::All;

@@ -19,8 +19,7 @@ use skerry_storage::txn::commands::export::Export;
 use tonic::{Request, Response, Status};
 
 use super::call::{Call, finish, finish_txn};
-use super::store::StoreHandler;
-use super::{KvService, Reply, txn_wire};
+use super::{Handlers, KvService, Reply, txn_wire};
 
 /// Runs backup and restore jobs. Dropping a returned future stops its job. The binary supplies the worker, so that this
 /// library does not depend on object store clients.
@@ -29,15 +28,15 @@ pub type BackupWorker = Box<dyn Fn(JobRequest) -> BoxFuture<'static, JobResponse
 impl KvService {
     /// Enables backup jobs on this store. Only the first call has an effect.
     pub(crate) fn set_backup_worker(&self, worker: BackupWorker) {
-        self.store.backup_worker.get_or_init(|| worker);
+        self.handlers.backup_worker.get_or_init(|| worker);
     }
 }
 
-impl StoreHandler {
+impl Handlers {
     /// Runs the job until it finishes or the store stops.
     pub(super) async fn backup_job(&self, request: Request<JobRequest>) -> Reply<JobResponse> {
         // Drop the `Call` at once, or every job would be recorded as a slow read.
-        let (_, request) = Call::open(&self.env, request)?;
+        let (_, request) = Call::open(&self.store, request)?;
         let worker = self
             .backup_worker
             .get()
@@ -47,18 +46,18 @@ impl StoreHandler {
             JobResponse { error: "the store is stopping".to_string(), ..Default::default() };
         Ok(Response::new(tokio::select! {
             response = worker(request) => response,
-            () = self.stopped() => stopped,
+            () = self.store.stopped() => stopped,
         }))
     }
 
     /// Reads one page of transactional or raw data.
     pub(super) async fn export(&self, request: Request<ExportRequest>) -> Reply<ExportResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let read = async {
             let page = match request.space() {
                 Space::Transactional => {
                     let store = &self.txn;
-                    let command = export_command(request, self.storage.change_log())?;
+                    let command = export_command(request, self.store.storage.change_log())?;
                     let export =
                         |rules| store.read_long(&call.context, Export { rules, ..command.clone() });
                     call.read_with_rules(store, command.rules.clone(), export).await?
@@ -79,14 +78,14 @@ impl StoreHandler {
 
     /// Runs a step of a cut. It yields the regions that it covers, if any, and `Pin` also how long writes were held.
     pub(super) async fn cut(&self, request: Request<CutRequest>) -> Reply<CutResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let raw = &self.raw;
         let cut_id = request.cut;
         let store_id = call.context.store_id;
 
         let step = async {
             // A store that has taken over the address of a lost store would otherwise run each step twice.
-            check_store(&call.context, self.store_id)?;
+            check_store(&call.context, self.store.store_id)?;
 
             match request.step() {
                 Step::Prepare => return Ok((raw.prepare_cut(cut_id), None)),

@@ -107,7 +107,7 @@ async fn drive(
     inbound: Inbound,
     outbound: mpsc::Sender<ResponseFrame>,
 ) {
-    let mut stop = pin!(service.store.stopped());
+    let mut stop = pin!(service.handlers.store.stopped());
     let mut grace_period = pin!(OptionFuture::<Sleep>::from(None));
     let mut disconnected = pin!(outbound.closed());
     let mut reader = CommandReader::new(Some(inbound));
@@ -248,7 +248,7 @@ fn build_frame(
         *finished = VecDeque::new();
     }
 
-    let feedback = service.store.health_feedback();
+    let feedback = service.handlers.health_feedback();
     let has_changed = feedback.slow_score != *last_score;
     *last_score = feedback.slow_score;
     let is_requested =

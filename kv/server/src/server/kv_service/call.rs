@@ -7,13 +7,11 @@
 //! * a write submitted to the storage has an unknown outcome: DEADLINE_EXCEEDED;
 //! * a read has changed nothing: DEADLINE_EXCEEDED. Its work stops at the next slice.
 
-use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use skerry_base::runtime::Runtime;
 use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_net::Peer;
 use skerry_net::calls::{self, ClientRequest, Cost, OnStandby, OnceReplaced};
@@ -23,44 +21,19 @@ use skerry_storage::account::{self, ResourceGroup};
 use skerry_storage::error::{Error, WireError};
 use skerry_storage::raw::RawStore;
 use skerry_storage::storage::stages::StageTimer;
-use skerry_storage::storage::{Permit, Permits, Quotas, RequestContext, Storage, SubmitFlag};
+use skerry_storage::storage::{Permit, Permits, RequestContext, SubmitFlag};
 use skerry_storage::txn;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use super::scope;
-use crate::metrics::Metrics;
+use super::{StoreContext, scope};
 use crate::metrics::requests::RequestInfo;
-use crate::scheduler_client::Fence;
 
 /// The time limit of a call without a deadline, so that calls do not pile up forever behind a stuck disk.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// How long a large write may hold its part of the capacity for large writes. After that it lets others proceed,
 /// because it may be waiting for a latch or for a region without a quorum.
 const SHARE_TIME_MAX: Duration = Duration::from_millis(500);
-
-/// The dependencies that all calls of a store share.
-#[derive(Clone)]
-pub(super) struct CallEnv {
-    /// The id of this store's cluster, or 0 to accept requests for any cluster.
-    pub(super) cluster_id: u64,
-    /// The simulator's timers. With `None`, tokio's timers are used.
-    pub(super) runtime: Option<Arc<dyn Runtime>>,
-    pub(super) metrics: Arc<Metrics>,
-    pub(super) quotas: Arc<Quotas>,
-    /// Says whether the cluster is a standby, or has been replaced by one.
-    pub(super) fence: Arc<Fence>,
-    pub(super) storage: Arc<dyn Storage>,
-}
-
-impl CallEnv {
-    pub(super) async fn sleep(&self, duration: Duration) {
-        match &self.runtime {
-            None => tokio::time::sleep(duration).await,
-            Some(runtime) => runtime.sleep(duration).await,
-        }
-    }
-}
 
 /// The error of a raw or a transactional call.
 pub(super) trait CallError: From<Error> {
@@ -93,7 +66,7 @@ pub(super) struct Call<'a> {
     pub(super) limited_peer: Option<Peer>,
     /// The deadline, on the monotonic clock.
     deadline: MonotonicTime,
-    env: &'a CallEnv,
+    store: &'a StoreContext,
     /// Identifies the request in the metrics.
     info: RequestInfo,
     /// Measures the time that the call spends in each stage.
@@ -104,7 +77,7 @@ impl Drop for Call<'_> {
     fn drop(&mut self) {
         let started_at = self.stage_timer.started_at();
         let times = self.stage_timer.times();
-        self.env.metrics.requests.record(&self.info, started_at, &times);
+        self.store.metrics.requests.record(&self.info, started_at, &times);
     }
 }
 
@@ -113,7 +86,7 @@ impl<'a> Call<'a> {
     /// for keys that its sender may not use. A request without a context names no store, so the storage rejects it
     /// later.
     pub(super) fn open<T: ClientRequest>(
-        env: &'a CallEnv,
+        store: &'a StoreContext,
         request: Request<T>,
     ) -> Result<(Call<'a>, T), Status> {
         let row = const { calls::store_call(T::METHOD) };
@@ -124,13 +97,13 @@ impl<'a> Call<'a> {
         let wire_context = request.context().unwrap_or(&default_context);
 
         let requested_id = wire_context.cluster_id;
-        let cluster_id = env.cluster_id;
+        let cluster_id = store.cluster_id;
         if requested_id != 0 && cluster_id != 0 && requested_id != cluster_id {
             let reason = format!("the request is for cluster {requested_id}, this is {cluster_id}");
             return Err(Status::invalid_argument(reason));
         }
-        check_standby(row.on_standby, wire_context.standby_writer, env.fence.standby_writer())?;
-        if env.fence.is_replaced() && row.once_replaced == OnceReplaced::Refuse {
+        check_standby(row.on_standby, wire_context.standby_writer, store.fence.standby_writer())?;
+        if store.fence.is_replaced() && row.once_replaced == OnceReplaced::Refuse {
             return Err(Status::permission_denied(REPLACED_REFUSAL));
         }
 
@@ -154,7 +127,7 @@ impl<'a> Call<'a> {
             key,
         };
         let context = RequestContext::from(wire_context);
-        let call = Call { context, limited_peer, deadline, env, info, stage_timer };
+        let call = Call { context, limited_peer, deadline, store, info, stage_timer };
         Ok((call, request))
     }
 
@@ -165,7 +138,7 @@ impl<'a> Call<'a> {
 
     /// Sleeps for `duration`, but not beyond the deadline.
     pub(super) async fn sleep(&self, duration: Duration) {
-        self.env.sleep(duration.min(self.remaining_time())).await;
+        self.store.sleep(duration.min(self.remaining_time())).await;
     }
 
     /// Sleeps for `duration`, but leaves half of the remaining time to the request itself. Use it for optional waits.
@@ -181,7 +154,7 @@ impl<'a> Call<'a> {
     ) -> Result<T, E> {
         if result.as_ref().is_err_and(E::is_malformed_key) {
             // Boxed, so that this rare step does not enlarge the future of every call.
-            Box::pin(self.with_deadline(self.env.storage.async_snapshot(&self.context))).await?;
+            Box::pin(self.with_deadline(self.store.storage.async_snapshot(&self.context))).await?;
         }
         result
     }
@@ -277,7 +250,7 @@ impl<'a> Call<'a> {
         };
 
         let client_names = self.limited_peer.as_ref().map_or(&[][..], Peer::limited_names);
-        let exceeded_quota = self.env.quotas.exceeded_scope_kind(&self.info.key, client_names);
+        let exceeded_quota = self.store.quotas.exceeded_scope_kind(&self.info.key, client_names);
         let permit = permit.with_exceeded_quota(exceeded_quota);
 
         // The timer owns the share, so the share is released after `SHARE_TIME_MAX` even if the write still runs.

@@ -80,7 +80,7 @@ macro_rules! dispatch_commands {
             };
 
             let duration = SystemClock.monotonic().saturating_sub(started_at);
-            service.env.metrics.record_rpc(name, code_text(code), duration);
+            service.handlers.store.metrics.record_rpc(name, code_text(code), duration);
             cmd.map(|cmd| Response { cmd })
         }
     };

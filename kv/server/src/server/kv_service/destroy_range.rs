@@ -20,16 +20,14 @@ use skerry_proto::kvrpcpb::{UnsafeDestroyRangeRequest, UnsafeDestroyRangeRespons
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::engine::{ColumnFamily, Durability, KeyRange, WriteBatch};
 use skerry_storage::error::Error;
-use skerry_storage::raw::RawStore;
 use skerry_storage::storage::destroyed_ranges::record_destroyed_ranges;
 use skerry_storage::txn::commands::delete_range::UnsafeDestroyRange;
 use skerry_storage::txn::{self, Result};
 use tonic::Request;
 
 use super::call::{Call, finish};
-use super::store::StoreHandler;
 use super::txn::into_storage_error;
-use super::{KvService, Reply};
+use super::{Handlers, KvService, Reply};
 
 /// How long the leaders may take. It is below the time limit of a call, so that the reason is reported.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(50);
@@ -38,17 +36,16 @@ impl KvService {
     /// Sets the client through which the service reaches leaders on other stores. Call it before the first request.
     pub(crate) fn set_client(&self, client: &Client) {
         let options = Options::default().with_timeout(DELETION_TIMEOUT);
-        self.store.client.get_or_init(|| client.with_options(options));
+        self.handlers.client.get_or_init(|| client.with_options(options));
     }
 }
 
-impl StoreHandler {
+impl Handlers {
     pub(super) async fn unsafe_destroy_range(
         &self,
         request: Request<UnsafeDestroyRangeRequest>,
     ) -> Reply<UnsafeDestroyRangeResponse> {
-        let raw_store = &self.raw;
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let command = UnsafeDestroyRange { start: request.start_key, end: request.end_key };
         let destroy = async {
             // Convert the error to text. Otherwise `Call::read` would look for a region error, although this call names
@@ -64,8 +61,8 @@ impl StoreHandler {
                 ));
             };
 
-            call.wait_until_deletions_allowed(raw_store).await.map_err(incomplete_error)?;
-            self.destroy_raw_pairs(&command, raw_ranges, raw_store).await?;
+            call.wait_until_deletions_allowed(&self.raw).await.map_err(incomplete_error)?;
+            self.destroy_raw_pairs(&command, raw_ranges).await?;
 
             let client = client.with_deadline(DELETION_TIMEOUT);
             client.delete_wire_range(&command.start, &command.end).await.map_err(incomplete_error)
@@ -83,7 +80,6 @@ impl StoreHandler {
         &self,
         command: &UnsafeDestroyRange,
         ranges: Vec<KeyRange>,
-        raw_store: &RawStore,
     ) -> Result<()> {
         // Watches and backups learn of the deletion from the scheduler's record, which names transactional keys. With
         // API V1 the raw keys may lie in other regions, so their resolved timestamps are held back separately.
@@ -94,8 +90,8 @@ impl StoreHandler {
 
         // Dropping whole files also removes their pairs from older views. While a backup holds such views, write range
         // tombstones instead.
-        let cut_blocker = raw_store.cuts().try_block_cuts();
-        let engine = Arc::clone(&self.engine);
+        let cut_blocker = self.raw.cuts().try_block_cuts();
+        let engine = Arc::clone(&self.store.engine);
         let task = tokio::task::spawn_blocking(move || {
             // The task owns the guards, because it keeps running if the call is cancelled.
             let _guards = guards;

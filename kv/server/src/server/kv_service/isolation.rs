@@ -14,7 +14,8 @@
 //! Clients that may write the same keys are not isolated from each other. The outcomes that a limited client
 //! reports for its keys are therefore trusted: it has encountered only locks in its own scope.
 
-use skerry_proto::kvrpcpb::{LockInfo, Op};
+use skerry_proto::kvrpcpb::LockInfo;
+use skerry_proto::txn_status::is_pessimistic;
 use skerry_proto::types::Ts;
 use skerry_storage::mvcc::rules::BypassedLocks;
 use skerry_storage::mvcc::{Key, ReadRules};
@@ -158,7 +159,7 @@ impl Call<'_> {
 
 /// Sets [`NON_OWNER_TS`] in a pessimistic lock, and in the pessimistic holders of a shared lock.
 fn mark_lock(lock: &mut LockInfo) {
-    if matches!(lock.lock_type(), Op::PessimisticLock | Op::SharedPessimisticLock) {
+    if is_pessimistic(lock) {
         lock.lock_for_update_ts = NON_OWNER_TS.get();
     }
     for holder in &mut lock.shared_lock_infos {

@@ -11,7 +11,8 @@
 //!
 //! This module only translates: the semantics are in [`skerry_storage::raw`] and [`skerry_storage::txn`].
 
-use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use skerry_net::Peer;
@@ -39,41 +40,57 @@ mod txn_wire;
 mod watch;
 
 pub use backup::BackupWorker;
-use call::CallEnv;
-use raw::RawHandler;
+use lock_wait_history::LockWaitHistory;
 pub use store::StoreContext;
-use store::StoreHandler;
-use txn::TxnHandler;
 
 /// Serves client calls. Cheap to clone.
 #[derive(Clone)]
 pub struct KvService {
-    raw: RawHandler,
-    txn: TxnHandler,
-    /// Handles the calls about regions and the store itself.
-    store: Arc<StoreHandler>,
-    env: CallEnv,
+    handlers: Arc<Handlers>,
     /// The client of the `BatchCommands` stream that this clone serves, if the client has a certificate.
     caller: Option<Peer>,
+}
+
+/// The state that the handlers of all calls share.
+struct Handlers {
+    store: StoreContext,
+    raw: Arc<RawStore>,
+    txn: Arc<TxnStore>,
+    lock_wait_history: Arc<LockWaitHistory>,
+    /// The sequence number of the last health feedback.
+    feedback_seq_no: AtomicU64,
+    /// Runs backup jobs, if they are enabled.
+    backup_worker: OnceLock<BackupWorker>,
+    /// Reaches the leaders of this store's regions. Not set in a store without ports.
+    client: OnceLock<skerry_client::Client>,
+    /// Serializes the splits that clients request.
+    split_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl KvService {
     /// Serves raw calls from `raw`, transactional calls from `txn`, and the rest from `store`.
     pub fn new(raw: Arc<RawStore>, txn: Arc<TxnStore>, store: StoreContext) -> KvService {
-        let store = Arc::new(StoreHandler::new(store, Arc::clone(&raw), Arc::clone(&txn)));
-        let env = store.env.clone();
-        let txn = TxnHandler::new(txn, Arc::clone(&raw), env.clone());
-        KvService { raw: RawHandler::new(raw, env.clone()), txn, store, env, caller: None }
+        let handlers = Handlers {
+            store,
+            raw,
+            txn,
+            lock_wait_history: Arc::default(),
+            feedback_seq_no: AtomicU64::new(0),
+            backup_worker: OnceLock::new(),
+            client: OnceLock::new(),
+            split_lock: Arc::default(),
+        };
+        KvService { handlers: Arc::new(handlers), caller: None }
     }
 
     /// Returns the regions that have a replica on this store.
     pub(crate) fn regions(&self) -> Vec<Arc<Region>> {
-        self.store.storage.regions()
+        self.handlers.store.storage.regions()
     }
 
     /// Returns the safe point below which this store refuses reads.
     pub fn safe_point(&self) -> skerry_proto::types::Ts {
-        self.store.txn.safe_points().enforced()
+        self.handlers.txn.safe_points().enforced()
     }
 
     /// Returns a clone that serves a `BatchCommands` stream of `peer`.
@@ -83,12 +100,12 @@ impl KvService {
 
     /// Returns the size limit of a response.
     pub(super) fn reply_bytes_max(&self) -> usize {
-        self.store.txn.response_bytes_max()
+        self.handlers.txn.response_bytes_max()
     }
 
     /// Returns the receiver of raft messages and snapshots, or `None` in a store without a network.
     pub(super) fn raft_receiver(&self) -> Option<RaftReceiver> {
-        self.store.receiver.clone()
+        self.handlers.store.receiver.clone()
     }
 }
 

@@ -1,8 +1,6 @@
-//! The raw calls. Each runs on [`RawStore`].
+//! The raw calls. Each runs on [`RawStore`](skerry_storage::raw::RawStore).
 //!
 //! A reply without an `error` field carries the text of an error in its first pair, where clients look for it.
-
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::Either;
@@ -10,28 +8,17 @@ use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_storage::error::Error;
 use skerry_storage::raw::put::expand_ttls;
-use skerry_storage::raw::{CompareAndSwap, Put, RawStore, Scan, Swap, WriteOrdering};
+use skerry_storage::raw::{CompareAndSwap, Put, Scan, Swap, WriteOrdering};
 use tonic::{Request, Response};
 
-use super::call::{Call, CallEnv, finish};
-use super::txn::is_skerry_client;
-use super::{Reply, to_key_pairs};
+use super::call::{Call, finish};
+use super::txn::{error_pair, is_skerry_client};
+use super::{Handlers, Reply, to_key_pairs};
 
-/// Handles raw calls.
-#[derive(Clone)]
-pub(super) struct RawHandler {
-    store: Arc<RawStore>,
-    env: CallEnv,
-}
-
-impl RawHandler {
-    pub(super) fn new(store: Arc<RawStore>, env: CallEnv) -> RawHandler {
-        RawHandler { store, env }
-    }
-
-    pub(super) async fn get(&self, request: Request<RawGetRequest>) -> Reply<RawGetResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
-        let result = call.read(self.store.get(&call.context, &request.cf, &request.key)).await;
+impl Handlers {
+    pub(super) async fn raw_get(&self, request: Request<RawGetRequest>) -> Reply<RawGetResponse> {
+        let (call, request) = Call::open(&self.store, request)?;
+        let result = call.read(self.raw.get(&call.context, &request.cf, &request.key)).await;
         finish(
             result,
             |value| RawGetResponse {
@@ -43,38 +30,38 @@ impl RawHandler {
         )
     }
 
-    pub(super) async fn batch_get(
+    pub(super) async fn raw_batch_get(
         &self,
         request: Request<RawBatchGetRequest>,
     ) -> Reply<RawBatchGetResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
-        let read = self.store.batch_get(&call.context, &request.cf, request.keys);
+        let (call, request) = Call::open(&self.store, request)?;
+        let read = self.raw.batch_get(&call.context, &request.cf, request.keys);
         finish_pairs(call.read(read).await, |region_error, pairs| RawBatchGetResponse {
             region_error,
             pairs,
         })
     }
 
-    pub(super) async fn put(&self, request: Request<RawPutRequest>) -> Reply<RawPutResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+    pub(super) async fn raw_put(&self, request: Request<RawPutRequest>) -> Reply<RawPutResponse> {
+        let (call, request) = Call::open(&self.store, request)?;
         let RawPutRequest { key, value, cf, ttl, for_cas, .. } = request;
         let bytes = key.len() + value.len();
         let puts = vec![Put { key, value, ttl_seconds: ttl }];
         let ordering = WriteOrdering::from_wire(for_cas);
 
-        let write = |permit| self.store.put(&call.context, &cf, puts, ordering, permit);
+        let write = |permit| self.raw.put(&call.context, &cf, puts, ordering, permit);
         finish(
-            call.write_raw(&self.store, bytes, write).await,
+            call.write_raw(&self.raw, bytes, write).await,
             |()| RawPutResponse::default(),
             |region_error, error| RawPutResponse { region_error, error },
         )
     }
 
-    pub(super) async fn batch_put(
+    pub(super) async fn raw_batch_put(
         &self,
         request: Request<RawBatchPutRequest>,
     ) -> Reply<RawBatchPutResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let RawBatchPutRequest { pairs, cf, ttl, ttls, for_cas, .. } = request;
         let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
         let ordering = WriteOrdering::from_wire(for_cas);
@@ -86,52 +73,55 @@ impl RawHandler {
                 value: pair.value,
                 ttl_seconds,
             });
-            self.store.put(&call.context, &cf, puts.collect(), ordering, permit).await
+            self.raw.put(&call.context, &cf, puts.collect(), ordering, permit).await
         };
 
         finish(
-            call.write_raw(&self.store, bytes, write).await,
+            call.write_raw(&self.raw, bytes, write).await,
             |()| RawBatchPutResponse::default(),
             |region_error, error| RawBatchPutResponse { region_error, error },
         )
     }
 
-    pub(super) async fn delete(
+    pub(super) async fn raw_delete(
         &self,
         request: Request<RawDeleteRequest>,
     ) -> Reply<RawDeleteResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let RawDeleteRequest { key, cf, for_cas, .. } = request;
         let bytes = key.len();
         let ordering = WriteOrdering::from_wire(for_cas);
 
-        let write = |permit| self.store.delete(&call.context, &cf, vec![key], ordering, permit);
+        let write = |permit| self.raw.delete(&call.context, &cf, vec![key], ordering, permit);
         finish(
-            call.write_raw(&self.store, bytes, write).await,
+            call.write_raw(&self.raw, bytes, write).await,
             |()| RawDeleteResponse::default(),
             |region_error, error| RawDeleteResponse { region_error, error },
         )
     }
 
-    pub(super) async fn batch_delete(
+    pub(super) async fn raw_batch_delete(
         &self,
         request: Request<RawBatchDeleteRequest>,
     ) -> Reply<RawBatchDeleteResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let RawBatchDeleteRequest { keys, cf, for_cas, .. } = request;
         let bytes = keys.iter().map(Bytes::len).sum();
         let ordering = WriteOrdering::from_wire(for_cas);
 
-        let write = |permit| self.store.delete(&call.context, &cf, keys, ordering, permit);
+        let write = |permit| self.raw.delete(&call.context, &cf, keys, ordering, permit);
         finish(
-            call.write_raw(&self.store, bytes, write).await,
+            call.write_raw(&self.raw, bytes, write).await,
             |()| RawBatchDeleteResponse::default(),
             |region_error, error| RawBatchDeleteResponse { region_error, error },
         )
     }
 
-    pub(super) async fn scan(&self, request: Request<RawScanRequest>) -> Reply<RawScanResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+    pub(super) async fn raw_scan(
+        &self,
+        request: Request<RawScanRequest>,
+    ) -> Reply<RawScanResponse> {
+        let (call, request) = Call::open(&self.store, request)?;
         let scan = Scan {
             ranges: vec![(request.start_key, request.end_key)],
             limit: request.limit,
@@ -139,15 +129,15 @@ impl RawHandler {
             reverse: request.reverse,
         };
 
-        let result = call.read(self.store.scan(&call.context, &request.cf, scan)).await;
+        let result = call.read(self.raw.scan(&call.context, &request.cf, scan)).await;
         finish_pairs(result, |region_error, kvs| RawScanResponse { region_error, kvs })
     }
 
-    pub(super) async fn batch_scan(
+    pub(super) async fn raw_batch_scan(
         &self,
         request: Request<RawBatchScanRequest>,
     ) -> Reply<RawBatchScanResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let scan = Scan {
             ranges: to_key_pairs(request.ranges),
             limit: request.each_limit,
@@ -155,15 +145,15 @@ impl RawHandler {
             reverse: request.reverse,
         };
 
-        let result = call.read(self.store.scan(&call.context, &request.cf, scan)).await;
+        let result = call.read(self.raw.scan(&call.context, &request.cf, scan)).await;
         finish_pairs(result, |region_error, kvs| RawBatchScanResponse { region_error, kvs })
     }
 
-    pub(super) async fn delete_range(
+    pub(super) async fn raw_delete_range(
         &self,
         request: Request<RawDeleteRangeRequest>,
     ) -> Reply<RawDeleteRangeResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let RawDeleteRangeRequest { context, start_key, end_key, cf } = request;
         let bytes = start_key.len() + end_key.len();
         let range = (&start_key[..], &end_key[..]);
@@ -171,29 +161,29 @@ impl RawHandler {
         // TiKV's clients stay within one keyspace, but another store that serves `UnsafeDestroyRange` may not.
         let write = |permit| {
             if is_skerry_client(&context) {
-                Either::Left(self.store.delete_range_across_keyspaces(
+                Either::Left(self.raw.delete_range_across_keyspaces(
                     &call.context,
                     &cf,
                     range,
                     permit,
                 ))
             } else {
-                Either::Right(self.store.delete_range(&call.context, &cf, range, permit))
+                Either::Right(self.raw.delete_range(&call.context, &cf, range, permit))
             }
         };
         finish(
-            call.write_raw(&self.store, bytes, write).await,
+            call.write_raw(&self.raw, bytes, write).await,
             |()| RawDeleteRangeResponse::default(),
             |region_error, error| RawDeleteRangeResponse { region_error, error },
         )
     }
 
-    pub(super) async fn get_key_ttl(
+    pub(super) async fn raw_get_key_ttl(
         &self,
         request: Request<RawGetKeyTtlRequest>,
     ) -> Reply<RawGetKeyTtlResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
-        let result = call.read(self.store.key_ttl(&call.context, &request.cf, &request.key)).await;
+        let (call, request) = Call::open(&self.store, request)?;
+        let result = call.read(self.raw.key_ttl(&call.context, &request.cf, &request.key)).await;
         finish(
             result,
             |ttl| RawGetKeyTtlResponse {
@@ -209,11 +199,11 @@ impl RawHandler {
         )
     }
 
-    pub(super) async fn compare_and_swap(
+    pub(super) async fn raw_compare_and_swap(
         &self,
         request: Request<RawCasRequest>,
     ) -> Reply<RawCasResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let RawCasRequest { key, value, cf, ttl, .. } = request;
         let bytes = key.len() + value.len();
         let expected = if request.previous_not_exist { None } else { Some(request.previous_value) };
@@ -226,9 +216,9 @@ impl RawHandler {
         };
         let command = CompareAndSwap { key, expected, swap };
 
-        let write = |permit| self.store.compare_and_swap(&call.context, &cf, command, permit);
+        let write = |permit| self.raw.compare_and_swap(&call.context, &cf, command, permit);
         finish(
-            call.write_raw(&self.store, bytes, write).await,
+            call.write_raw(&self.raw, bytes, write).await,
             |swapped| RawCasResponse {
                 succeed: swapped.succeeded,
                 previous_not_exist: swapped.previous.is_none(),
@@ -239,13 +229,13 @@ impl RawHandler {
         )
     }
 
-    pub(super) async fn checksum(
+    pub(super) async fn raw_checksum(
         &self,
         request: Request<RawChecksumRequest>,
     ) -> Reply<RawChecksumResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let ranges = to_key_pairs(request.ranges);
-        let result = call.read(self.store.checksum(&call.context, request.algorithm, ranges)).await;
+        let result = call.read(self.raw.checksum(&call.context, request.algorithm, ranges)).await;
         finish(
             result,
             |sum| RawChecksumResponse {
@@ -281,15 +271,9 @@ fn finish_pairs<R>(
     finish(
         result,
         |pairs| build_response(None, pairs),
-        |region_error, error| build_response(region_error, error_pair(error)),
+        |region_error, abort| {
+            let error = (!abort.is_empty()).then(|| KeyError { abort, ..Default::default() });
+            build_response(region_error, error_pair(&error))
+        },
     )
-}
-
-/// Wraps an error text in a pair. Returns no pair if the text is empty.
-fn error_pair(error: String) -> Vec<KvPair> {
-    if error.is_empty() {
-        return Vec::new();
-    }
-    let error = KeyError { abort: error, ..Default::default() };
-    vec![KvPair { error: Some(Box::new(error)), ..Default::default() }]
 }

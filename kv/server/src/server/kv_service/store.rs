@@ -4,8 +4,8 @@
 //! * GetStoreSafeTS returns, and CheckLeader advances, [resolved timestamps](skerry_storage::txn::resolved).
 //! * Health is reported as a [slow score](crate::metrics::slow_score).
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,22 +18,21 @@ use skerry_raftstore::config::RawBoundaries;
 use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::keys::data_key;
 use skerry_storage::error::{Error, Refusal, Result};
-use skerry_storage::raw::RawStore;
 use skerry_storage::storage::quotas::Quotas;
 use skerry_storage::storage::{ApiVersion, RequestContext, Storage, check_not_reserved};
-use skerry_storage::txn::TxnStore;
 use skerry_storage::txn::commands::read_index::ReadIndex;
 use skerry_storage::txn::lock_waits::LockWaitEdge;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::call::{Call, CallEnv, finish, finish_txn};
+use super::call::{Call, finish, finish_txn};
 use super::txn::into_storage_error;
-use super::{Reply, txn_wire};
+use super::{Handlers, Reply, txn_wire};
 use crate::metrics::Metrics;
 use crate::metrics::slow_score::slow_score;
 use crate::scheduler_client::Fence;
 use crate::scheduler_client::reporter::Reporter;
+use crate::tasks::wait_for;
 use crate::transport::receiver::RaftReceiver;
 
 /// The time limit of a split. Splits run one at a time, so this bounds how long a region without a quorum can delay the
@@ -82,73 +81,28 @@ impl StoreContext {
             runtime: None,
         }
     }
-}
 
-/// Handles region and store calls.
-pub(super) struct StoreHandler {
-    pub(super) env: CallEnv,
-    pub(super) store_id: StoreId,
-    pub(super) engine: Arc<dyn Engine>,
-    pub(super) storage: Arc<dyn Storage>,
-    reporter: Option<Arc<Reporter>>,
-    pub(super) raw: Arc<RawStore>,
-    pub(super) txn: Arc<TxnStore>,
-    pub(super) receiver: Option<RaftReceiver>,
-    stopping: watch::Receiver<bool>,
-    /// The sequence number of the last health feedback.
-    feedback_seq_no: AtomicU64,
-    /// Runs backup jobs, if they are enabled.
-    pub(super) backup_worker: OnceLock<super::BackupWorker>,
-    /// Reaches the leaders of this store's regions. Not set in a store without ports.
-    pub(super) client: OnceLock<skerry_client::Client>,
-    /// Serializes the splits that clients request.
-    split_lock: Arc<tokio::sync::Mutex<()>>,
-}
-
-impl StoreHandler {
-    pub(super) fn new(
-        context: StoreContext,
-        raw: Arc<RawStore>,
-        txn: Arc<TxnStore>,
-    ) -> StoreHandler {
-        StoreHandler {
-            env: CallEnv {
-                cluster_id: context.cluster_id,
-                runtime: context.runtime,
-                metrics: context.metrics,
-                quotas: context.quotas,
-                fence: context.fence,
-                storage: context.storage.clone(),
-            },
-            store_id: context.store_id,
-            engine: context.engine,
-            storage: context.storage,
-            reporter: context.reporter,
-            raw,
-            txn,
-            receiver: context.receiver,
-            stopping: context.stopping,
-            feedback_seq_no: AtomicU64::new(0),
-            backup_worker: OnceLock::new(),
-            client: OnceLock::new(),
-            split_lock: Arc::default(),
+    /// Sleeps on the simulator's timers, or on tokio's.
+    pub(super) async fn sleep(&self, duration: Duration) {
+        match &self.runtime {
+            None => tokio::time::sleep(duration).await,
+            Some(runtime) => runtime.sleep(duration).await,
         }
     }
 
     /// Resolves when the store stops.
     pub(super) async fn stopped(&self) {
-        if self.stopping.clone().wait_for(|stopping| *stopping).await.is_err() {
-            // The sender is gone, so the store can no longer be stopped.
-            std::future::pending::<()>().await;
-        }
+        wait_for(&self.stopping, |stopping| *stopping).await;
     }
+}
 
+impl Handlers {
     /// Returns the store's current health.
     pub(super) fn health_feedback(&self) -> HealthFeedback {
-        let store = self.reporter.as_ref().and_then(|reporter| reporter.store());
-        let score = slow_score(self.storage.as_ref(), store.as_ref());
+        let store = self.store.reporter.as_ref().and_then(|reporter| reporter.store());
+        let score = slow_score(self.store.storage.as_ref(), store.as_ref());
         HealthFeedback {
-            store_id: self.store_id.get(),
+            store_id: self.store.store_id.get(),
             feedback_seq_no: 1 + self.feedback_seq_no.fetch_add(1, Ordering::Relaxed),
             slow_score: i32::try_from(score).expect("a slow score is at most 100"),
         }
@@ -158,7 +112,7 @@ impl StoreHandler {
         &self,
         request: Request<SplitRegionRequest>,
     ) -> Reply<SplitRegionResponse> {
-        let (call, mut request) = Call::open(&self.env, request)?;
+        let (call, mut request) = Call::open(&self.store, request)?;
         if request.split_keys.is_empty() {
             request.split_keys.push(request.split_key);
         }
@@ -219,7 +173,7 @@ impl StoreHandler {
         self.txn.key_codec().version.check(context.api_version)?;
         let context = RequestContext { replica_read: false, ..*context };
         // Taking a view checks that the client's region is current and that this store leads it.
-        let region = self.storage.async_snapshot(&context).await?.region;
+        let region = self.store.storage.async_snapshot(&context).await?.region;
 
         let keys = self.new_boundaries(&region, keys)?;
         if keys.is_empty() {
@@ -230,14 +184,14 @@ impl StoreHandler {
             check_not_reserved(&data_key(key))?;
         }
         split_limits::check_keys(&keys).map_err(|error| Refusal::Admin(error.to_string()))?;
-        let reporter = self.reporter.as_ref().ok_or_else(|| {
+        let reporter = self.store.reporter.as_ref().ok_or_else(|| {
             Error::Refused(Refusal::Admin("a split needs a scheduler".to_string()))
         })?;
 
         // The replica limit must count the replicas of all earlier splits. So splits run one at a time, each in a task
         // that holds the lock and finishes even if the caller disconnects.
         let split_guard = self.split_lock.clone().lock_owned().await;
-        split_limits::check_replicas(&keys, self.storage.regions().len())
+        split_limits::check_replicas(&keys, self.store.storage.regions().len())
             .map_err(|error| Refusal::Admin(error.to_string()))?;
 
         let reporter = reporter.clone();
@@ -255,7 +209,7 @@ impl StoreHandler {
 
     /// Returns the boundaries that a split of `region` at `keys` adds, in order.
     fn new_boundaries(&self, region: &Arc<metapb::Region>, keys: Vec<Bytes>) -> Result<Vec<Bytes>> {
-        let store = self.reporter.as_ref().and_then(|reporter| reporter.store());
+        let store = self.store.reporter.as_ref().and_then(|reporter| reporter.store());
         let policy = store.map_or(RawBoundaries::Keep, |store| store.raw_boundaries());
 
         let mut boundaries = Vec::new();
@@ -284,7 +238,7 @@ impl StoreHandler {
         &self,
         request: Request<ReadIndexRequest>,
     ) -> Reply<ReadIndexResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let read = async {
             let rules = txn_wire::read_rules(&request.context, request.start_ts)?;
             let ranges = super::to_key_pairs(request.ranges);
@@ -327,13 +281,14 @@ impl StoreHandler {
         request: Request<CheckLeaderRequest>,
     ) -> Reply<CheckLeaderResponse> {
         let request = request.into_inner();
-        let is_for_this_store =
-            request.cluster_id == self.env.cluster_id && request.store_id == self.store_id.get();
+        let is_for_this_store = request.cluster_id == self.store.cluster_id
+            && request.store_id == self.store.store_id.get();
         if is_for_this_store && let Some(resolved) = self.txn.resolved_ts() {
             return Ok(Response::new(resolved.check_leader(&request)));
         }
 
-        let reason = format!("this is {} of cluster {}", self.store_id, self.env.cluster_id);
+        let reason =
+            format!("this is {} of cluster {}", self.store.store_id, self.store.cluster_id);
         Err(Status::failed_precondition(reason))
     }
 

@@ -14,9 +14,8 @@ use skerry_storage::txn::{self, Result};
 use skerry_storage::watch::{self, WatchRange};
 use tonic::Request;
 
-use super::Reply;
 use super::call::{Call, finish_txn};
-use super::store::StoreHandler;
+use super::{Handlers, Reply};
 
 /// How long `WatchRegions` waits for a change. It is shorter than the timeout after which a client retries.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -44,7 +43,7 @@ fn watches_unsupported() -> txn::Error {
     txn::Error::Invalid("this store does not support watches".to_string())
 }
 
-impl StoreHandler {
+impl Handlers {
     /// Checks a request's store, API version and subject. Returns the watched range and the resolved timestamps.
     fn validate_watch(
         &self,
@@ -52,7 +51,7 @@ impl StoreHandler {
         subject: &Option<Subject>,
     ) -> Result<(WatchRange, Arc<ResolvedTs>)> {
         let txn = &self.txn;
-        check_store(&call.context, self.store_id)?;
+        check_store(&call.context, self.store.store_id)?;
         txn.key_codec().version.check(call.context.api_version)?;
 
         let range = WatchRange::new(subject.clone().unwrap_or_default(), txn.key_codec())?;
@@ -65,7 +64,7 @@ impl StoreHandler {
         &self,
         request: Request<RegionsRequest>,
     ) -> Reply<RegionsResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let validated = self.validate_watch(&call, &request.subject);
         // End the call before waiting, or every long poll would be recorded as a slow read.
         drop(call);
@@ -82,8 +81,8 @@ impl StoreHandler {
                 tokio::select! {
                     biased;
                     _ = wait => {}
-                    () = self.stopped() => return Err(txn::Error::from(Error::Stopping)),
-                    () = self.env.sleep(LONG_POLL_TIMEOUT) => {}
+                    () = self.store.stopped() => return Err(txn::Error::from(Error::Stopping)),
+                    () = self.store.sleep(LONG_POLL_TIMEOUT) => {}
                 }
                 let may_wait = false;
                 (response, _) = region_states(may_wait);
@@ -92,7 +91,7 @@ impl StoreHandler {
             if !response.regions.is_empty() && !request.reads.is_empty() {
                 response.batches = self.read_attached(range, resolved, &request).await;
             }
-            Ok(RegionsResponse { cluster_id: self.env.cluster_id, ..response })
+            Ok(RegionsResponse { cluster_id: self.store.cluster_id, ..response })
         };
         reply!(RegionsResponse, read.await)
     }
@@ -111,7 +110,7 @@ impl StoreHandler {
             bytes_max: ATTACHED_BYTES_MAX,
             ..LogRequest::default()
         };
-        let engine = self.engine.clone();
+        let engine = self.store.engine.clone();
         let read = move || watch::log::read(&**resolved.replicas(), &*engine, &range, &request);
 
         match self.txn.run_on_read_pool(read).await {
@@ -123,10 +122,10 @@ impl StoreHandler {
 
     /// Reads the changes to the watched range from the raft log.
     pub(super) async fn watch_log(&self, request: Request<LogRequest>) -> Reply<LogResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let read = async {
             let (range, resolved) = self.validate_watch(&call, &request.subject)?;
-            let engine = self.engine.clone();
+            let engine = self.store.engine.clone();
             let read = move || watch::log::read(&**resolved.replicas(), &*engine, &range, &request);
             self.txn.run_on_read_pool(read).await
         };
@@ -135,7 +134,7 @@ impl StoreHandler {
 
     /// Reads one page of the watched range from a region's data.
     pub(super) async fn watch_page(&self, request: Request<PageRequest>) -> Reply<PageResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let read = async {
             let (range, resolved) = self.validate_watch(&call, &request.subject)?;
             let now = self.raw.now_seconds();
@@ -149,7 +148,7 @@ impl StoreHandler {
 
     /// Lists a region's locks in the watched range.
     pub(super) async fn watch_locks(&self, request: Request<LocksRequest>) -> Reply<LocksResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let read = async {
             let (range, resolved) = self.validate_watch(&call, &request.subject)?;
             // Read the in-memory locks before taking the view. A lock leaves memory only once new views contain it, so
@@ -168,7 +167,7 @@ impl StoreHandler {
         &self,
         request: Request<DeletionsRequest>,
     ) -> Reply<DeletionsResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let read = async {
             let (range, _) = self.validate_watch(&call, &request.subject)?;
             let log = self.txn.deletion_log().ok_or_else(watches_unsupported)?;

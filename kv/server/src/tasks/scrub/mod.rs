@@ -82,11 +82,16 @@ struct ScrubPass {
 }
 
 impl Scrubber {
-    /// Runs until the future is dropped.
+    /// Runs until the future is dropped, and starts over whenever the interval changes. An interval of 0 disables it.
     pub async fn run(self) {
-        let interval =
-            |config: &Config| Duration::from_secs(config.storage.scrub_interval_seconds.into());
-        super::with_interval(&self.config, interval, |interval| self.scrub(interval)).await;
+        loop {
+            let seconds = self.config.borrow().storage.scrub_interval_seconds;
+            let has_changed = |config: &Config| config.storage.scrub_interval_seconds != seconds;
+            tokio::select! {
+                () = self.scrub(Duration::from_secs(seconds.into())), if seconds > 0 => return,
+                () = super::wait_for(&self.config, has_changed) => {}
+            }
+        }
     }
 
     /// Runs a pass over all regions every `interval`.
@@ -142,7 +147,7 @@ impl Scrubber {
         for mut request in hash::digest_requests(region, expiry_min) {
             while request.start != request.end {
                 // If the region has changed or left this store, the next pass covers its keys.
-                let Some(chunk) = self.hash(&request, CHUNK_BYTES)? else { return Ok(()) };
+                let Some(chunk) = self.hash(&request)? else { return Ok(()) };
                 let chunk_request = DigestRequest { end: chunk.end.clone(), ..request.clone() };
                 self.compare(region, &chunk_request, chunk.digest, pass).await?;
                 self.throttle(pass, chunk.bytes).await;
@@ -208,8 +213,8 @@ impl Scrubber {
     }
 
     /// Hashes the first chunk of the requested range on this store.
-    fn hash(&self, request: &DigestRequest, bytes_max: u64) -> Result<Option<HashedChunk>> {
-        block_in_place(|| hash::hash_chunk(&*self.store.stored_replicas(), request, bytes_max))
+    fn hash(&self, request: &DigestRequest) -> Result<Option<HashedChunk>> {
+        block_in_place(|| hash::hash_chunk(&*self.store.stored_replicas(), request, CHUNK_BYTES))
     }
 
     /// Hashes the whole requested range on this store.

@@ -144,7 +144,7 @@ async fn a_distant_backup_may_hold_writes_longer_but_not_without_limit() {
     let service = world.service.clone();
     let mut held = std::pin::pin!(service.raw_put(put("a", "after")));
     assert!(tokio::time::timeout(4 * HOLD_TIMEOUT, held.as_mut()).await.is_err());
-    assert_eq!(service.store.raw.cuts().hold_timeout(), HOLD_TIMEOUT_MAX);
+    assert_eq!(service.handlers.raw.cuts().hold_timeout(), HOLD_TIMEOUT_MAX);
 
     tokio::time::sleep(HOLD_TIMEOUT_MAX).await;
     assert_eq!(world.write(held).await, RawPutResponse::default());

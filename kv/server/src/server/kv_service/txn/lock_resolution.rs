@@ -28,21 +28,24 @@ use skerry_storage::txn::error::{Error, Result};
 use skerry_storage::txn::resolver::{LockFilter, LockResolver};
 use tonic::Request;
 
-use super::{Call, Reply, TxnHandler, finish_txn, is_skerry_client, keys_cost};
+use super::{Call, Handlers, Reply, finish_txn, is_skerry_client, keys_cost};
 
-impl TxnHandler {
+impl Handlers {
     /// Rolls back a transaction's lock on one key if it has expired, or reports the transaction's commit timestamp.
-    pub(crate) async fn cleanup(&self, request: Request<CleanupRequest>) -> Reply<CleanupResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+    pub(crate) async fn kv_cleanup(
+        &self,
+        request: Request<CleanupRequest>,
+    ) -> Reply<CleanupResponse> {
+        let (call, request) = Call::open(&self.store, request)?;
         let start_ts = Ts::from(request.start_version);
         let current_ts = Ts::from(request.current_ts);
 
         let cleanup = async {
             let key =
-                call.prefer_region_error(self.store.key_codec().encode_key(&request.key)).await?;
+                call.prefer_region_error(self.txn.key_codec().encode_key(&request.key)).await?;
             let command = Cleanup { key: key.clone(), start_ts, current_ts };
             let write = || self.write(&call, request.key.len(), Ok(command.clone()));
-            match (write().await, self.store.resolver()) {
+            match (write().await, self.txn.resolver()) {
                 // The lock has expired, but this key alone does not decide the outcome. Resolve the whole transaction,
                 // then repeat the command to report its outcome.
                 (Err(Error::Locked { lock, .. }), Some(resolver)) if command.has_expired(&lock) => {
@@ -69,11 +72,11 @@ impl TxnHandler {
     }
 
     /// Commits or rolls back the locks on the given keys, or in the whole region if the request has no keys.
-    pub(crate) async fn resolve_lock(
+    pub(crate) async fn kv_resolve_lock(
         &self,
         request: Request<ResolveLockRequest>,
     ) -> Reply<ResolveLockResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let start_ts = Ts::from(request.start_version);
         // A commit timestamp of 0 requests a rollback.
         let commit_ts = Ts::from(request.commit_version);
@@ -93,18 +96,18 @@ impl TxnHandler {
             move |lock: &Lock| outcomes.contains_key(&lock.start_ts)
         };
 
-        let keys = self.store.key_codec().encode_keys(&request.keys);
-        let result = if let Some(resolver) = call.resolver(&self.store) {
+        let keys = self.txn.key_codec().encode_keys(&request.keys);
+        let result = if let Some(resolver) = call.resolver(&self.txn) {
             // A client that is limited to certain keys may have forged locks that misled the caller; see `isolation`.
             call.resolve_checked(resolver, keys, lock_filter(outcomes)).await
         } else if !request.keys.is_empty() {
             let command = keys.map(|keys| ResolveLockLite { keys, start_ts, commit_ts });
             self.write(&call, keys_cost(&request.keys), command).await
-        } else if let Some(resolver) = self.store.resolver() {
+        } else if let Some(resolver) = self.txn.resolver() {
             call.end_transactions(resolver, Vec::new(), lock_filter(outcomes)).await
         } else {
             // A store without ports has no resolver, but it serves only Skerry's client, which is trusted.
-            call.read(self.store.run_region_command(&call.context, ResolveRegion::new(outcomes)))
+            call.read(self.txn.run_region_command(&call.context, ResolveRegion::new(outcomes)))
                 .await
         };
 
@@ -116,20 +119,20 @@ impl TxnHandler {
     }
 
     /// Rolls back a transaction on the given keys. For third-party clients, rolls back its primary key first.
-    pub(crate) async fn batch_rollback(
+    pub(crate) async fn kv_batch_rollback(
         &self,
         request: Request<BatchRollbackRequest>,
     ) -> Reply<BatchRollbackResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let start_ts = Ts::from(request.start_version);
         let bytes = keys_cost(&request.keys);
 
         let roll_back = async {
             let keys =
-                call.prefer_region_error(self.store.key_codec().encode_keys(&request.keys)).await?;
+                call.prefer_region_error(self.txn.key_codec().encode_keys(&request.keys)).await?;
             let rollback = Rollback { keys, start_ts };
 
-            if let Some(resolver) = self.store.resolver()
+            if let Some(resolver) = self.txn.resolver()
                 && !is_skerry_client(&request.context)
             {
                 let write = |rolled_back| {

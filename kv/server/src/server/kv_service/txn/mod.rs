@@ -1,5 +1,5 @@
-//! The transactional calls. Each converts its request to a command ([`super::txn_wire`]), runs it on [`TxnStore`], and
-//! builds the response.
+//! The transactional calls. Each converts its request to a command ([`super::txn_wire`]), runs it on
+//! [`TxnStore`](skerry_storage::txn::TxnStore), and builds the response.
 //!
 //! Key errors go in the response's `error` or `errors`; other errors are sent as for raw calls. A response with pairs
 //! repeats a request-level error in its first pair, where older clients look for it.
@@ -7,7 +7,6 @@
 //! A blocked lock request is retried whenever its turn in the wait queue comes, with a new permit each time, until it
 //! succeeds or reaches its wait timeout or deadline ([`skerry_storage::txn::lock_retry`]).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use skerry_base::time::{Clock, MonotonicTime, SystemClock};
@@ -17,8 +16,9 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 use skerry_storage::error::Refusal;
 use skerry_storage::mvcc::{Key, Lock, Version};
-use skerry_storage::raw::{INLINE_KEYS_MAX, RawStore};
+use skerry_storage::raw::INLINE_KEYS_MAX;
 use skerry_storage::storage::stages::Stage;
+use skerry_storage::txn::WriteCommand;
 use skerry_storage::txn::commands::check_secondary_locks::CheckSecondaryLocks;
 use skerry_storage::txn::commands::check_txn_status::CheckTxnStatus;
 use skerry_storage::txn::commands::commit::Commit;
@@ -36,14 +36,12 @@ use skerry_storage::txn::error::{Error, Result, lock_infos};
 use skerry_storage::txn::key_codec::TxnKeyCodec;
 use skerry_storage::txn::lock_retry::retry_until_locked;
 use skerry_storage::txn::lock_waits::LockTurn;
-use skerry_storage::txn::{TxnStore, WriteCommand};
 use tonic::{Request, Response};
 
-use super::call::{Call, CallEnv, finish_encoded, finish_txn};
+use super::call::{Call, finish_encoded, finish_txn};
 use super::isolation::NON_OWNER_TS;
-use super::lock_wait_history::LockWaitHistory;
 use super::scope::ScopedSearch;
-use super::{Reply, txn_wire as wire};
+use super::{Handlers, Reply, txn_wire as wire};
 
 mod lock_resolution;
 
@@ -51,21 +49,7 @@ mod lock_resolution;
 /// writing this many bytes.
 const KEY_COST_BYTES: usize = 1 << 10;
 
-/// Handles transactional calls.
-#[derive(Clone)]
-pub(super) struct TxnHandler {
-    store: Arc<TxnStore>,
-    /// Says whether a backup delays range deletions.
-    raw: Arc<RawStore>,
-    env: CallEnv,
-    lock_wait_history: Arc<LockWaitHistory>,
-}
-
-impl TxnHandler {
-    pub(super) fn new(store: Arc<TxnStore>, raw: Arc<RawStore>, env: CallEnv) -> TxnHandler {
-        TxnHandler { store, raw, env, lock_wait_history: Arc::default() }
-    }
-
+impl Handlers {
     /// Runs a write command of size `bytes`, or returns the error from building it.
     async fn write<C: WriteCommand>(
         &self,
@@ -74,21 +58,21 @@ impl TxnHandler {
         command: Result<C>,
     ) -> Result<C::Output> {
         let command = call.prefer_region_error(command).await?;
-        call.check_command(&self.store, &command).await?;
-        let write = |permit| self.store.write(&call.context, &command, permit);
-        call.write(self.store.permits(), bytes, write).await
+        call.check_command(&self.txn, &command).await?;
+        let write = |permit| self.txn.write(&call.context, &command, permit);
+        call.write(self.txn.permits(), bytes, write).await
     }
 
-    pub(super) async fn get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+    pub(super) async fn kv_get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
+        let (call, request) = Call::open(&self.store, request)?;
         let version = request.version;
         let need_commit_ts = request.need_commit_ts;
 
         let read = async {
             let rules = wire::read_rules_for_get(&request.context, version, need_commit_ts)?;
-            let key = self.store.key_codec().encode_key(&request.key)?;
-            let get = |rules| self.store.read(&call.context, Get { key: key.clone(), rules });
-            call.read_with_rules(&self.store, rules, get).await
+            let key = self.txn.key_codec().encode_key(&request.key)?;
+            let get = |rules| self.txn.read(&call.context, Get { key: key.clone(), rules });
+            call.read_with_rules(&self.txn, rules, get).await
         };
 
         finish_txn(
@@ -103,30 +87,30 @@ impl TxnHandler {
         )
     }
 
-    pub(super) async fn batch_get(
+    pub(super) async fn kv_batch_get(
         &self,
         request: Request<BatchGetRequest>,
     ) -> Reply<BatchGetResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let version = request.version;
         let need_commit_ts = request.need_commit_ts;
         let call = &call;
         let request = &request;
 
         let get = |rules| async move {
-            let keys = self.store.key_codec().encode_keys(&request.keys)?;
+            let keys = self.txn.key_codec().encode_keys(&request.keys)?;
             let is_short = keys.len() <= INLINE_KEYS_MAX;
             let command =
-                BatchGet { keys, rules, response_bytes_max: self.store.response_bytes_max() };
+                BatchGet { keys, rules, response_bytes_max: self.txn.response_bytes_max() };
             if is_short {
-                self.store.read(&call.context, command).await
+                self.txn.read(&call.context, command).await
             } else {
-                self.store.read_long(&call.context, command).await
+                self.txn.read_long(&call.context, command).await
             }
         };
         let read = async {
             let rules = wire::read_rules_for_get(&request.context, version, need_commit_ts)?;
-            let entries = call.read_with_rules(&self.store, rules, get).await?.entries;
+            let entries = call.read_with_rules(&self.txn, rules, get).await?.entries;
             to_kv_pairs(entries, need_commit_ts)
         };
 
@@ -140,18 +124,18 @@ impl TxnHandler {
         )
     }
 
-    pub(super) async fn scan(&self, request: Request<ScanRequest>) -> Reply<ScanResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+    pub(super) async fn kv_scan(&self, request: Request<ScanRequest>) -> Reply<ScanResponse> {
+        let (call, request) = Call::open(&self.store, request)?;
         let is_from_skerry = is_skerry_client(&request.context);
         let read = async {
-            let command = wire::scan(request, self.store.response_bytes_max())?;
+            let command = wire::scan(request, self.txn.response_bytes_max())?;
             let scan = |rules| {
                 let mut command = command.clone();
                 command.rules = rules;
-                self.store.scan(&call.context, command)
+                self.txn.scan(&call.context, command)
             };
             let entries =
-                call.read_with_rules(&self.store, command.rules.clone(), scan).await?.entries;
+                call.read_with_rules(&self.txn, command.rules.clone(), scan).await?.entries;
             let need_commit_ts = false;
             to_kv_pairs(entries, need_commit_ts)
         };
@@ -163,7 +147,7 @@ impl TxnHandler {
         if let Err(Error::TooOld { ts, .. }) = &result
             && !is_from_skerry
         {
-            call.sleep(self.store.safe_points().propagation_time_left(*ts)).await;
+            call.sleep(self.txn.safe_points().propagation_time_left(*ts)).await;
         }
 
         finish_txn(
@@ -176,13 +160,13 @@ impl TxnHandler {
         )
     }
 
-    pub(super) async fn prewrite(
+    pub(super) async fn kv_prewrite(
         &self,
         request: Request<PrewriteRequest>,
     ) -> Reply<PrewriteResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let bytes = mutations_cost(&request.mutations);
-        self.run_prewrite(&call, bytes, wire::prewrite(self.store.key_codec(), request)).await
+        self.run_prewrite(&call, bytes, wire::prewrite(self.txn.key_codec(), request)).await
     }
 
     /// Runs the command of a prewrite or flush request, whose permit costs `bytes`, and builds the response.
@@ -194,9 +178,9 @@ impl TxnHandler {
     ) -> Reply<PrewriteResponse> {
         let prewrite = async {
             let mut command = call.prefer_region_error(command).await?;
-            command.ttl_ms = call.clamp_ttl(&self.store, command.start_ts, command.ttl_ms);
+            command.ttl_ms = call.clamp_ttl(&self.txn, command.start_ts, command.ttl_ms);
             let result = self.prewrite_with_waits(call, bytes, &command).await?;
-            prewrite_response(self.store.key_codec(), result)
+            prewrite_response(self.txn.key_codec(), result)
         };
 
         let mut reply = finish_txn(
@@ -213,8 +197,8 @@ impl TxnHandler {
 
     /// Counts the conflicts of a request that takes locks, and applies [`Call::mark_locks`] to the conflicting locks.
     fn report_conflicts(&self, call: &Call<'_>, errors: &mut [KeyError]) {
-        self.env.metrics.count_conflict(errors);
-        call.mark_locks(&self.store, errors.iter_mut().filter_map(|error| error.locked.as_mut()));
+        self.store.metrics.count_conflict(errors);
+        call.mark_locks(&self.txn, errors.iter_mut().filter_map(|error| error.locked.as_mut()));
     }
 
     /// Runs a prewrite. Under [contention](skerry_storage::txn::contention), waits briefly for conflicting locks, and
@@ -225,12 +209,12 @@ impl TxnHandler {
         bytes: usize,
         command: &Prewrite,
     ) -> Result<PrewriteResult> {
-        call.check_command(&self.store, command).await?;
+        call.check_command(&self.txn, command).await?;
 
-        let contention = self.store.contention();
+        let contention = self.txn.contention();
         let backoff = |duration| call.backoff(duration);
-        let write = |permit| self.store.write(&call.context, command, permit);
-        let attempt = || call.write(self.store.permits(), bytes, write);
+        let write = |permit| self.txn.write(&call.context, command, permit);
+        let attempt = || call.write(self.txn.permits(), bytes, write);
         let result = contention.retry_while_locked(command.start_ts, attempt, backoff).await;
 
         if let Err(Error::WriteConflict(conflict)) = &result
@@ -245,11 +229,11 @@ impl TxnHandler {
     }
 
     /// Prewrites one batch of a [pipelined transaction](skerry_storage::txn::commands::pipelined).
-    pub(super) async fn flush(&self, request: Request<FlushRequest>) -> Reply<FlushResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+    pub(super) async fn kv_flush(&self, request: Request<FlushRequest>) -> Reply<FlushResponse> {
+        let (call, request) = Call::open(&self.store, request)?;
         let bytes = mutations_cost(&request.mutations);
         let reply =
-            self.run_prewrite(&call, bytes, wire::flush(self.store.key_codec(), request)).await?;
+            self.run_prewrite(&call, bytes, wire::flush(self.txn.key_codec(), request)).await?;
         Ok(reply.map(|response| FlushResponse {
             region_error: response.region_error,
             errors: response.errors,
@@ -257,20 +241,20 @@ impl TxnHandler {
     }
 
     /// Reads values that a pipelined transaction has flushed but not yet committed.
-    pub(super) async fn buffer_batch_get(
+    pub(super) async fn kv_buffer_batch_get(
         &self,
         request: Request<BufferBatchGetRequest>,
     ) -> Reply<BufferBatchGetResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let read = async {
             let command = BufferBatchGet {
-                keys: self.store.key_codec().encode_keys(&request.keys)?,
+                keys: self.txn.key_codec().encode_keys(&request.keys)?,
                 start_ts: Ts::from(request.version),
-                response_bytes_max: self.store.response_bytes_max(),
+                response_bytes_max: self.txn.response_bytes_max(),
             };
 
             let mut pairs = Vec::new();
-            for (key, value) in self.store.read_long(&call.context, command).await? {
+            for (key, value) in self.txn.read_long(&call.context, command).await? {
                 let key = key.user_key()?;
                 let value = value.unwrap_or_default();
                 pairs.push(KvPair { key, value, ..Default::default() });
@@ -285,12 +269,12 @@ impl TxnHandler {
         )
     }
 
-    pub(super) async fn pessimistic_lock(
+    pub(super) async fn kv_pessimistic_lock(
         &self,
         request: Request<PessimisticLockRequest>,
     ) -> Reply<PessimisticLockResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
-        let timeout_max = self.store.lock_wait_timeout();
+        let (call, request) = Call::open(&self.store, request)?;
+        let timeout_max = self.txn.lock_wait_timeout();
         // In the protocol, 0 selects the store's default, and a negative value means not to wait.
         let timeout = match request.wait_timeout {
             0 => timeout_max,
@@ -300,9 +284,9 @@ impl TxnHandler {
         let results_on_error = failed_results(&request);
 
         let mut lock_age = LockAge::default();
-        let result = match wire::pessimistic_lock(self.store.key_codec(), request) {
+        let result = match wire::pessimistic_lock(self.txn.key_codec(), request) {
             Ok(mut command) => {
-                command.ttl_ms = call.clamp_ttl(&self.store, command.start_ts, command.ttl_ms);
+                command.ttl_ms = call.clamp_ttl(&self.txn, command.start_ts, command.ttl_ms);
                 let tag = tag.unwrap_or_default();
                 let results = self.lock(&call, &command, &tag, timeout, &mut lock_age).await;
                 results.map(|results| lock_response(&command, results))
@@ -315,8 +299,8 @@ impl TxnHandler {
             |response| response,
             |region_error, error| {
                 let results = if error.is_some() { results_on_error } else { Vec::new() };
-                let error = error
-                    .map(|error| wire::strip_shared_lock_holders(self.store.key_codec(), error));
+                let error =
+                    error.map(|error| wire::strip_shared_lock_holders(self.txn.key_codec(), error));
                 let errors = error.into_iter().map(|error| lock_age.add_to(error)).collect();
                 PessimisticLockResponse { region_error, errors, results, ..Default::default() }
             },
@@ -334,12 +318,12 @@ impl TxnHandler {
         timeout: Duration,
         lock_age: &mut LockAge,
     ) -> Result<Vec<KeyLockResult>> {
-        call.check_command(&self.store, command).await?;
+        call.check_command(&self.txn, command).await?;
 
         let bytes = command.keys.iter().map(|(key, _)| key.as_bytes().len()).sum();
         let attempt = |turn: Option<LockTurn>| async move {
-            let lock = |permit| self.store.lock_tagged(&call.context, command, tag, turn, permit);
-            call.write(self.store.permits(), bytes, lock).await
+            let lock = |permit| self.txn.lock_tagged(&call.context, command, tag, turn, permit);
+            call.write(self.txn.permits(), bytes, lock).await
         };
         let timeout = call.sleep(timeout);
         let on_wait = |locked: &Error| {
@@ -368,22 +352,22 @@ impl TxnHandler {
         Ok(Response::new(GetLockWaitHistoryResponse { entries, ..Default::default() }))
     }
 
-    pub(super) async fn pessimistic_rollback(
+    pub(super) async fn kv_pessimistic_rollback(
         &self,
         request: Request<PessimisticRollbackRequest>,
     ) -> Reply<PessimisticRollbackResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let start_ts = Ts::from(request.start_version);
         let for_update_ts = Ts::from(request.for_update_ts);
 
         // A transaction that releases its own locks names their keys, and its own `for_update_ts`.
         let is_owner = !request.keys.is_empty() && for_update_ts != NON_OWNER_TS;
-        let result = if let Some(resolver) = call.resolver(&self.store)
+        let result = if let Some(resolver) = call.resolver(&self.txn)
             && !is_owner
         {
             // Forged locks may have misled the caller, so verify that the transaction has ended.
             let command = PessimisticRollback { keys: Vec::new(), start_ts, for_update_ts };
-            let keys = self.store.key_codec().encode_keys(&request.keys);
+            let keys = self.txn.key_codec().encode_keys(&request.keys);
             call.resolve_checked(resolver, keys, move |lock: &Lock| command.should_release(lock))
                 .await
         } else if request.keys.is_empty() {
@@ -393,9 +377,9 @@ impl TxnHandler {
                 caller: call.limited_peer.clone(),
                 keys_of: |command| &mut command.keys,
             };
-            call.read(self.store.run_region_command(&call.context, scoped_search)).await
+            call.read(self.txn.run_region_command(&call.context, scoped_search)).await
         } else {
-            let keys = self.store.key_codec().encode_keys(&request.keys);
+            let keys = self.txn.key_codec().encode_keys(&request.keys);
             let command = keys.map(|keys| PessimisticRollback { keys, start_ts, for_update_ts });
             self.write(&call, keys_cost(&request.keys), command).await
         };
@@ -410,11 +394,11 @@ impl TxnHandler {
         )
     }
 
-    pub(super) async fn commit(&self, request: Request<CommitRequest>) -> Reply<CommitResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+    pub(super) async fn kv_commit(&self, request: Request<CommitRequest>) -> Reply<CommitResponse> {
+        let (call, request) = Call::open(&self.store, request)?;
         let start_ts = Ts::from(request.start_version);
         let commit_ts = Ts::from(request.commit_version);
-        let keys = self.store.key_codec().encode_keys(&request.keys);
+        let keys = self.txn.key_codec().encode_keys(&request.keys);
         let command = keys.map(|keys| Commit { keys, start_ts, commit_ts });
 
         finish_txn(
@@ -424,17 +408,17 @@ impl TxnHandler {
         )
     }
 
-    pub(super) async fn txn_heart_beat(
+    pub(super) async fn kv_txn_heart_beat(
         &self,
         request: Request<TxnHeartBeatRequest>,
     ) -> Reply<TxnHeartBeatResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let command =
-            self.store.key_codec().encode_key(&request.primary_lock).map(|primary| TxnHeartBeat {
+            self.txn.key_codec().encode_key(&request.primary_lock).map(|primary| TxnHeartBeat {
                 primary,
                 start_ts: Ts::from(request.start_version),
                 ttl_ms: call.clamp_ttl(
-                    &self.store,
+                    &self.txn,
                     request.start_version.into(),
                     request.advise_lock_ttl,
                 ),
@@ -452,13 +436,13 @@ impl TxnHandler {
         )
     }
 
-    pub(super) async fn check_txn_status(
+    pub(super) async fn kv_check_txn_status(
         &self,
         request: Request<CheckTxnStatusRequest>,
     ) -> Reply<CheckTxnStatusResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
-        self.store.contention().on_status_check(request.lock_ts.into());
-        let primary = self.store.key_codec().encode_key(&request.primary_key);
+        let (call, request) = Call::open(&self.store, request)?;
+        self.txn.contention().on_status_check(request.lock_ts.into());
+        let primary = self.txn.key_codec().encode_key(&request.primary_key);
         let command = primary.map(|primary| CheckTxnStatus::from_request(primary, &request));
 
         finish_txn(
@@ -472,13 +456,13 @@ impl TxnHandler {
         )
     }
 
-    pub(super) async fn check_secondary_locks(
+    pub(super) async fn kv_check_secondary_locks(
         &self,
         request: Request<CheckSecondaryLocksRequest>,
     ) -> Reply<CheckSecondaryLocksResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let start_ts = Ts::from(request.start_version);
-        let keys = self.store.key_codec().encode_keys(&request.keys);
+        let keys = self.txn.key_codec().encode_keys(&request.keys);
         let command = keys.map(|keys| CheckSecondaryLocks { keys, start_ts });
         let result = self.write(&call, keys_cost(&request.keys), command).await;
 
@@ -496,20 +480,20 @@ impl TxnHandler {
         )
     }
 
-    pub(super) async fn scan_lock(
+    pub(super) async fn kv_scan_lock(
         &self,
         request: Request<ScanLockRequest>,
     ) -> Reply<ScanLockResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let ScanLockRequest { max_version, start_key, end_key, limit, .. } = request;
         let max_ts = wire::read_ts(max_version);
         let command = ScanLock::new(max_ts, start_key, end_key, limit as usize);
 
         let read = async {
-            call.check_ts(&self.store, max_ts).await?;
-            let entries = self.store.read_long(&call.context, command).await?;
+            call.check_ts(&self.txn, max_ts).await?;
+            let entries = self.txn.read_long(&call.context, command).await?;
             let mut locks = lock_infos(&entries)?;
-            call.mark_locks(&self.store, &mut locks);
+            call.mark_locks(&self.txn, &mut locks);
             Ok(locks)
         };
 
@@ -521,11 +505,11 @@ impl TxnHandler {
     }
 
     /// Deletes a range of transactional keys in one region, after ending the transactions that have locks in it.
-    pub(super) async fn delete_range(
+    pub(super) async fn kv_delete_range(
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Reply<DeleteRangeResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let bytes = request.start_key.len() + request.end_key.len();
         let command = DeleteRange { start: request.start_key, end: request.end_key };
 
@@ -534,12 +518,12 @@ impl TxnHandler {
 
             let caller = call.limited_peer.clone();
             let filter = move |lock: &Lock| lock_resolution::may_resolve(caller.as_ref(), lock);
-            call.read(self.store.end_transactions_in(&call.context, &command, filter.clone()))
+            call.read(self.txn.end_transactions_in(&call.context, &command, filter.clone()))
                 .await?;
 
             let write =
-                |permit| self.store.delete_range_ending(&call.context, &command, filter, permit);
-            call.write(self.store.permits(), bytes, write).await
+                |permit| self.txn.delete_range_ending(&call.context, &command, filter, permit);
+            call.write(self.txn.permits(), bytes, write).await
         };
 
         let result = if request.notify_only { Ok(()) } else { Box::pin(delete).await };
@@ -554,10 +538,10 @@ impl TxnHandler {
         &self,
         request: Request<MvccGetByKeyRequest>,
     ) -> Reply<MvccGetByKeyResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let read = async {
-            let key = self.store.key_codec().encode_key(&request.key)?;
-            self.store.mvcc_by_key(&call.context, &key, request.limit).await
+            let key = self.txn.key_codec().encode_key(&request.key)?;
+            self.txn.mvcc_by_key(&call.context, &key, request.limit).await
         };
 
         finish_encoded(
@@ -575,11 +559,11 @@ impl TxnHandler {
         &self,
         request: Request<MvccGetByStartTsRequest>,
     ) -> Reply<MvccGetByStartTsResponse> {
-        let (call, request) = Call::open(&self.env, request)?;
+        let (call, request) = Call::open(&self.store, request)?;
         let read = async {
             let start_ts = Ts::from(request.start_ts);
             let mut response = MvccGetByStartTsResponse::default();
-            if let Some((key, info)) = self.store.mvcc_by_start_ts(&call.context, start_ts).await? {
+            if let Some((key, info)) = self.txn.mvcc_by_start_ts(&call.context, start_ts).await? {
                 response.key = key.user_key()?;
                 response.info = Some(info);
             }
@@ -682,7 +666,7 @@ fn to_key_error(error: Error) -> Result<KeyError> {
 }
 
 /// Wraps a request-level error in a pair, where older clients look for it. Returns no pair if there is no error.
-fn error_pair(error: &Option<KeyError>) -> Vec<KvPair> {
+pub(super) fn error_pair(error: &Option<KeyError>) -> Vec<KvPair> {
     let Some(error) = error else { return Vec::new() };
     vec![KvPair { error: Some(Box::new(error.clone())), ..Default::default() }]
 }
