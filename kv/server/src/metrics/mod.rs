@@ -22,12 +22,13 @@ pub use skerry_base::metrics::process::{
 use skerry_base::metrics::{process, render};
 use skerry_client_core::grpc::scheduler_client::CallOutcome;
 use skerry_proto::kvrpcpb::KeyError;
+use slog::Logger;
 
 pub(crate) mod hot_keys;
 pub(crate) mod requests;
 pub(crate) mod slow_score;
 
-use requests::{RequestRecorder, SlowLog};
+use requests::RequestRecorder;
 
 /// Upper bounds of the duration buckets, in seconds: from an in-memory read to a stuck disk.
 const DURATION_BUCKETS_S: &[f64] = &[
@@ -70,8 +71,8 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Creates and registers the metrics. Without `slow_log`, slow requests are neither logged nor reported.
-    pub fn new(slow_log: Option<SlowLog>) -> Arc<Metrics> {
+    /// Creates and registers the metrics. Slow requests go to `logger`, once a threshold is set.
+    pub fn new(logger: Logger) -> Arc<Metrics> {
         let registry = Registry::new();
         let rpc_seconds_options = HistogramOpts::new(
             "skerry_rpc_seconds",
@@ -111,7 +112,7 @@ impl Metrics {
                 "Old versions removed by garbage collection.",
             )
             .expect(WELL_FORMED),
-            requests: RequestRecorder::new(&registry, slow_log),
+            requests: RequestRecorder::new(&registry, logger),
             registry,
             sources: Mutex::new(vec![Box::new(process::process_samples)]),
         };

@@ -26,6 +26,7 @@ use skerry_raftstore::shared::latencies::BUCKETS;
 use skerry_storage::storage::stages::{Stage, StageTimes};
 use slog::{Logger, info};
 
+use super::WELL_FORMED;
 use super::hot_keys::HotKeys;
 use crate::logging::Redacted;
 
@@ -47,26 +48,14 @@ pub struct RequestInfo {
     pub key: Bytes,
 }
 
-/// The slow log's threshold and destination.
-pub struct SlowLog {
-    /// Requests that take at least this long are logged. 0 turns the log off.
-    pub threshold_ms: AtomicU32,
-    pub logger: Logger,
-}
-
-impl SlowLog {
-    fn is_slow(&self, duration: Duration) -> bool {
-        let threshold_ms = self.threshold_ms.load(Ordering::Relaxed);
-        threshold_ms != 0 && duration.as_millis() >= u128::from(threshold_ms)
-    }
-}
-
 /// Records finished requests for `/metrics`, the slow log and heartbeats.
 pub struct RequestRecorder {
     /// The durations of reads and of writes, indexed by [`Effect`].
     durations: [Histogram; 2],
     lock_wait_seconds: Histogram,
-    slow_log: Option<SlowLog>,
+    /// Requests that take at least this long go to the slow log. 0 turns it off.
+    slow_threshold_ms: AtomicU32,
+    logger: Logger,
     interval: Mutex<IntervalStats>,
 }
 
@@ -85,8 +74,7 @@ struct IntervalStats {
 type BucketCounts = [u64; BUCKETS.len() + 1];
 
 impl RequestRecorder {
-    pub(super) fn new(registry: &Registry, slow_log: Option<SlowLog>) -> RequestRecorder {
-        const WELL_FORMED: &str = "names and buckets are constants of this file";
+    pub(super) fn new(registry: &Registry, logger: Logger) -> RequestRecorder {
         let options = |name, help| HistogramOpts::new(name, help).buckets(BUCKETS.to_vec());
         let seconds = options("skerry_request_seconds", "Time to serve a client's read or write.");
         let seconds = HistogramVec::new(seconds, &["access"]).expect(WELL_FORMED);
@@ -100,7 +88,8 @@ impl RequestRecorder {
         RequestRecorder {
             durations: ["read", "write"].map(|effect| seconds.with_label_values(&[effect])),
             lock_wait_seconds,
-            slow_log,
+            slow_threshold_ms: AtomicU32::new(0),
+            logger,
             interval: Mutex::new(IntervalStats {
                 started_at: SystemClock.monotonic(),
                 ..IntervalStats::default()
@@ -124,10 +113,9 @@ impl RequestRecorder {
             self.interval.lock().hot_keys.count(request.region_id, key, request.effect);
         }
 
-        if let Some(slow_log) = &self.slow_log
-            && slow_log.is_slow(total)
-        {
-            log_slow(&slow_log.logger, request, key, times);
+        let threshold_ms = self.slow_threshold_ms.load(Ordering::Relaxed);
+        if threshold_ms != 0 && total.as_millis() >= u128::from(threshold_ms) {
+            log_slow(&self.logger, request, key, times);
             let slowest = &mut self.interval.lock().slowest;
             slowest.push(slow_request(request, key, times));
             slowest.sort_by_key(|request| Reverse(request.total_us));
@@ -137,9 +125,7 @@ impl RequestRecorder {
 
     /// Changes the threshold of the slow log. 0 turns the log off.
     pub fn set_slow_threshold_ms(&self, threshold_ms: u32) {
-        if let Some(log) = &self.slow_log {
-            log.threshold_ms.store(threshold_ms, Ordering::Relaxed);
-        }
+        self.slow_threshold_ms.store(threshold_ms, Ordering::Relaxed);
     }
 
     /// Returns the activity since the last call.
@@ -246,8 +232,9 @@ mod tests {
 
     fn log() -> RequestRecorder {
         let logger = Logger::root(slog::Discard, slog::o!());
-        let slow_log = SlowLog { threshold_ms: 300.into(), logger };
-        RequestRecorder::new(&Registry::new(), Some(slow_log))
+        let recorder = RequestRecorder::new(&Registry::new(), logger);
+        recorder.set_slow_threshold_ms(300);
+        recorder
     }
 
     fn record(log: &RequestRecorder, effect: Effect, key: &[u8], began_ns: u64, log_ms: u64) {

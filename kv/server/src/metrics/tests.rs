@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn the_metrics_page_shows_counters_durations_and_samples_of_other_sources() {
-    let metrics = Metrics::new(None);
+    let metrics = Metrics::new(crate::fixtures::discard_logger());
     metrics.record_rpc("RawGet", "0", Duration::from_micros(700));
     metrics.record_rpc("RawGet", "0", Duration::from_micros(70));
     metrics.record_scheduler_call("store_heartbeat", super::CallOutcome::Ok);

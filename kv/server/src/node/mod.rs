@@ -47,11 +47,10 @@ use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
 use self::registration::register_store;
+use crate::config::Config;
 use crate::config::address::is_address;
-use crate::config::{Config, ServerConfig};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
-use crate::metrics::requests::SlowLog;
 use crate::scheduler_client::heartbeats::{Heartbeats, StatsSource};
 use crate::scheduler_client::timestamps::{RetryingTimestamps, poll_timestamps};
 use crate::scheduler_client::{SchedulerClient, SchedulerError, check_old_copy};
@@ -236,7 +235,8 @@ impl Node {
         cancelled: &watch::Receiver<bool>,
         logger: Logger,
     ) -> Result<Option<(Node, HeartbeatDeps)>> {
-        let metrics = Metrics::new(Some(slow_log(&config.server, &logger)));
+        let metrics = Metrics::new(logger.clone());
+        metrics.requests.set_slow_threshold_ms(config.server.slow_request_ms);
         let scheduler = with_metrics(connectivity.scheduler_client(&config)?, Arc::clone(&metrics));
         // Load the saved fence before joining, so that it cannot overwrite the scheduler's newer one.
         let quotas = &engines.sources.quotas;
@@ -728,10 +728,6 @@ fn shutdown_signal(stopping: &watch::Sender<bool>) -> impl Future<Output = ()> +
         // An error means the node was dropped, which also counts as stopping.
         let _ = stopping.wait_for(|stop| *stop).await;
     }
-}
-
-fn slow_log(config: &ServerConfig, logger: &Logger) -> SlowLog {
-    SlowLog { threshold_ms: config.slow_request_ms.into(), logger: logger.clone() }
 }
 
 /// Counts the client's calls in `metrics`.

@@ -529,7 +529,7 @@ mod tests {
             identity,
             &engine,
             &txn,
-            &Metrics::new(None),
+            &Metrics::new(discard_logger()),
             &raftstore,
             &config,
             &directory,

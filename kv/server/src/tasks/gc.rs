@@ -230,7 +230,7 @@ mod tests {
         let txn = TxnStore::new(storage.clone(), VERSION, limits, timestamps, reads);
 
         let deps = GcTaskDeps {
-            dropped: crate::metrics::Metrics::new(None).gc_dropped.clone(),
+            dropped: crate::metrics::Metrics::new(discard_logger()).gc_dropped.clone(),
             scheduler: scheduler.client().await,
             store_id,
             txn: Arc::new(txn.with_safe_points(safe_points.clone())),

@@ -22,6 +22,7 @@ use skerry_storage::storage::quotas::Quotas;
 use skerry_storage::storage::{ApiVersion, RequestContext, Storage, check_not_reserved};
 use skerry_storage::txn::commands::read_index::ReadIndex;
 use skerry_storage::txn::lock_waits::LockWaitEdge;
+use slog::{Discard, Logger, o};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
@@ -75,7 +76,7 @@ impl StoreContext {
             receiver: None,
             reporter: None,
             stopping: watch::channel(false).1,
-            metrics: Metrics::new(None),
+            metrics: Metrics::new(Logger::root(Discard, o!())),
             quotas: Arc::default(),
             fence: Arc::default(),
             runtime: None,

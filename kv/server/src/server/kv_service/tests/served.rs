@@ -54,7 +54,7 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
         let services =
             Services { store: service, deadlocks, repair, resolver, admission, etcd: None };
         let security = Default::default();
-        let metrics = Metrics::new(None);
+        let metrics = Metrics::new(discard_logger());
         crate::server::serve(listener, &security, services, &config, metrics, stopped).await;
         store.stop();
     });
