@@ -143,21 +143,23 @@ impl DiskLimits {
     }
 }
 
-/// The engines from which a store can reclaim space.
+/// Reclaims space from the engines of a store.
 pub(super) struct SpaceReclaimer {
     pub(super) engine: Arc<RocksEngine>,
     pub(super) log: Arc<dyn LogEngine>,
+    pub(super) space: Arc<DiskSpace>,
+    pub(super) logger: Logger,
 }
 
 impl SpaceReclaimer {
     /// Compacts garbage until `stop`. A running step holds the engine, so it is finished first.
-    async fn compact(&self, space: &DiskSpace, stop: impl Future<Output = ()>, logger: &Logger) {
+    async fn compact(&self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
         let mut throttle = CompactionThrottle { debt: Duration::ZERO, delay: CHECK_INTERVAL };
         while tokio::time::timeout(throttle.delay, &mut stop).await.is_err() {
             let engine = Arc::clone(&self.engine);
             let started_at = SystemClock.monotonic();
-            let is_full = space.local_usage() >= DiskUsage::Full;
+            let is_full = self.space.local_usage() >= DiskUsage::Full;
             let step = move || {
                 // Run both before checking for errors, so that a persistent failure of one does not block the other.
                 let tables = engine.compact_garbage();
@@ -166,7 +168,7 @@ impl SpaceReclaimer {
             };
             let Ok(result) = spawn_blocking(step).await else { return };
             let freed = result.unwrap_or_else(|error| {
-                warn!(logger, "garbage compaction failed"; "reason" => %error);
+                warn!(self.logger, "garbage compaction failed"; "reason" => %error);
                 0
             });
 
@@ -177,14 +179,14 @@ impl SpaceReclaimer {
 
     /// Runs one blocking reclaim step. Returns whether there may be more to reclaim. Only some steps purge the log:
     /// after too many fruitless purges, the log engine rewrites the entries that pin its files.
-    fn reclaim(&self, step: u32, logger: &Logger) -> bool {
+    fn reclaim(&self, step: u32) -> bool {
         let purge_result =
             if step.is_multiple_of(STEPS_PER_PURGE) { self.log.purge() } else { Ok(Vec::new()) };
         // Only warn: a broken engine also fails its writes, which terminates the process.
         match purge_result.and_then(|_| self.engine.reclaim()) {
             Ok(has_more) => has_more,
             Err(error) => {
-                warn!(logger, "no disk space could be freed"; "reason" => %error);
+                warn!(self.logger, "no disk space could be freed"; "reason" => %error);
                 false
             }
         }
@@ -244,7 +246,6 @@ impl ReclaimSchedule {
 /// Tracks the state of a disk and manages its reserve.
 pub(super) struct DiskMonitor {
     directory: PathBuf,
-    limits: DiskLimits,
     reserve: ReserveFile,
     state: DiskUsage,
     /// The space that snapshots may take, as of the last check.
@@ -256,10 +257,9 @@ pub(super) struct DiskMonitor {
 
 impl DiskMonitor {
     /// Creates a monitor for the disk that holds `directory`.
-    pub(super) fn new(directory: &Path, limits: DiskLimits, logger: Logger) -> DiskMonitor {
+    pub(super) fn new(directory: &Path, logger: Logger) -> DiskMonitor {
         DiskMonitor {
             directory: directory.to_path_buf(),
-            limits,
             reserve: ReserveFile::new(directory),
             state: DiskUsage::Enough,
             snapshot_bytes_max: u64::MAX,
@@ -268,29 +268,23 @@ impl DiskMonitor {
         }
     }
 
-    /// Monitors a store's disk until `stop`, publishing the state to `space`.
+    /// Monitors a store's disk until `stop`, publishing the state to the reclaimer's [`DiskSpace`].
     pub(super) async fn run_store(
         self,
-        space: Arc<DiskSpace>,
         config: watch::Receiver<Config>,
         reclaimer: SpaceReclaimer,
         stop: impl Future<Output = ()>,
     ) {
         let reclaimer = Arc::new(reclaimer);
         let stop = stop.shared();
-        let logger = self.logger.clone();
-        tokio::join!(
-            reclaimer.compact(&space, stop.clone(), &logger),
-            self.monitor(space.clone(), config, reclaimer.clone(), stop)
-        );
+        tokio::join!(reclaimer.compact(stop.clone()), self.monitor(config, &reclaimer, stop));
     }
 
     /// Checks the disk periodically until `stop`, and reclaims space while it is full.
     async fn monitor(
         mut self,
-        space: Arc<DiskSpace>,
         config: watch::Receiver<Config>,
-        reclaimer: Arc<SpaceReclaimer>,
+        reclaimer: &Arc<SpaceReclaimer>,
         stop: impl Future<Output = ()>,
     ) {
         let mut stop = pin!(stop);
@@ -298,11 +292,11 @@ impl DiskMonitor {
         let mut schedule = ReclaimSchedule::default();
         loop {
             // The limits can be changed online.
-            self.limits = DiskLimits::for_store(&config.borrow().storage);
-            let interval = self.check().await;
-            space.set_append_limits(self.append_limits);
-            space.set_local_usage(self.state);
-            space.set_snapshot_bytes_max(self.snapshot_bytes_max);
+            let limits = DiskLimits::for_store(&config.borrow().storage);
+            let interval = self.check(limits).await;
+            reclaimer.space.set_append_limits(self.append_limits);
+            reclaimer.space.set_local_usage(self.state);
+            reclaimer.space.set_snapshot_bytes_max(self.snapshot_bytes_max);
 
             // Reclaim steps run on another thread, one at a time, so that a slow step does not delay the checks.
             if let Some(finished_step) = step.take_if(|step| step.is_finished()) {
@@ -310,9 +304,8 @@ impl DiskMonitor {
             }
             let may_reclaim = self.state >= DiskUsage::Full && step.is_none();
             if let Some(number) = schedule.next_step(may_reclaim) {
-                let reclaimer = Arc::clone(&reclaimer);
-                let logger = self.logger.clone();
-                step = Some(spawn_blocking(move || reclaimer.reclaim(number, &logger)));
+                let reclaimer = Arc::clone(reclaimer);
+                step = Some(spawn_blocking(move || reclaimer.reclaim(number)));
             }
 
             tokio::select! {
@@ -328,21 +321,21 @@ impl DiskMonitor {
     }
 
     /// Monitors a scheduler's disk forever.
-    pub(super) async fn run_scheduler(mut self) {
+    pub(super) async fn run_scheduler(mut self, limits: DiskLimits) {
         loop {
-            let interval = self.check().await;
+            let interval = self.check(limits).await;
             tokio::time::sleep(interval).await;
         }
     }
 
     /// Checks the disk once, and creates or releases the reserve. Returns the time until the next check.
-    async fn check(&mut self) -> Duration {
+    async fn check(&mut self, limits: DiskLimits) -> Duration {
         // If the disk cannot be queried, the failure will surface elsewhere.
         let Ok(DiskStats { capacity, free }) = DiskStats::for_path(&self.directory) else {
             return CHECK_INTERVAL;
         };
 
-        let limits = self.limits.cap_to_disk(capacity);
+        let limits = limits.cap_to_disk(capacity);
         let reserve_size = self.reserve.size();
         self.set_state(limits.classify(free, reserve_size, self.state), free);
         self.snapshot_bytes_max = limits.snapshot_bytes_max(free);
@@ -501,19 +494,19 @@ mod tests {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let limits = DiskLimits { free_min: 1 << 20, reserve: 1 << 20 };
         let logger = Logger::root(slog::Discard, slog::o!());
-        let mut monitor = DiskMonitor::new(directory.path(), limits, logger);
+        let mut monitor = DiskMonitor::new(directory.path(), logger);
 
-        monitor.check().await;
+        monitor.check(limits).await;
         assert_eq!((monitor.reserve.size(), monitor.state), (1 << 20, DiskUsage::Enough));
 
         // A huge sparse reserve file makes the free space look small.
         let free = DiskStats::for_path(directory.path()).expect("a disk").free;
         let reserve = std::fs::File::create(directory.path().join("reserve")).expect("a file");
         reserve.set_len(3 * free).expect("a sparse file takes no space");
-        monitor.check().await;
+        monitor.check(limits).await;
         assert_eq!(monitor.reserve.size(), 0);
 
-        monitor.check().await;
+        monitor.check(limits).await;
         assert_eq!(monitor.reserve.size(), 1 << 20, "there is space again");
     }
 }

@@ -32,7 +32,7 @@ use skerry_client_core::ClientExt as _;
 use skerry_client_core::grpc::{GrpcOptions, GrpcTransport};
 use skerry_net::TokioRuntime;
 use skerry_proto::metapb;
-use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
+use skerry_proto::pdpb::StoreStats;
 use skerry_proto::repairpb::Receiver;
 use skerry_proto::types::{KeyspaceId, Ts};
 use skerry_raftstore::engine::Engine;
@@ -42,7 +42,7 @@ use skerry_storage::raw::RawStore;
 use skerry_storage::storage::{ApiVersion, Storage};
 use skerry_storage::txn::{SafePoints, TxnStore};
 use slog::{Logger, info};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
@@ -60,7 +60,7 @@ use crate::server::kv_service::{KvService, StoreContext};
 use crate::tasks::gc::{GcTask, GcTaskDeps, LeaderCheck};
 use crate::tasks::resolved_ts::ResolvedTsAdvancer;
 use crate::tasks::scrub::Scrubber;
-use crate::tasks::{deadlocks, wait_for};
+use crate::tasks::{deadlocks, shutdown_signal, wait_for};
 
 pub mod backups;
 pub(crate) mod corruption;
@@ -88,7 +88,7 @@ mod servers;
 mod stats;
 mod usage;
 
-use disk::{DiskLimits, DiskMonitor, SpaceReclaimer};
+use disk::{DiskMonitor, SpaceReclaimer};
 use engines::StoreEngines;
 use fence_file::FenceFile;
 use identity::StoreIdentity;
@@ -119,23 +119,6 @@ pub enum Connectivity {
 }
 
 impl Connectivity {
-    /// Makes `txn` report its lock waits to the cluster's deadlock detector, if there can be other stores.
-    fn attach_deadlock_reporter(
-        &self,
-        txn: TxnStore,
-        scheduler: &Arc<SchedulerClient>,
-        logger: &Logger,
-    ) -> TxnStore {
-        match self {
-            Connectivity::Network(_) => {
-                let reporter = deadlocks::start(Arc::clone(scheduler), logger.clone());
-                txn.with_deadlock_watcher(Arc::new(reporter))
-            }
-            // A store finds the cycles among its own waits without a detector.
-            Connectivity::InProcess(_) => txn,
-        }
-    }
-
     fn scheduler_client(&self, config: &Config) -> Result<SchedulerClient> {
         Ok(match self {
             Connectivity::Network(listeners) => SchedulerClient::with_dialer(
@@ -177,11 +160,10 @@ pub struct Node {
     _directory: Arc<DataDirectory>,
 }
 
-/// The running heartbeat task, and the handles for the final heartbeat, which announces the shutdown.
+/// The running heartbeat task, and the source of the final heartbeat, which announces the shutdown.
 struct HeartbeatTask {
     task: JoinHandle<()>,
-    scheduler: Arc<SchedulerClient>,
-    stats_source: Arc<StoreStatsSource>,
+    stats_source: Arc<dyn StatsSource>,
 }
 
 impl Node {
@@ -201,43 +183,37 @@ impl Node {
     ) -> BoxFuture<'static, Result<Option<Node>>> {
         Box::pin(async move {
             let serving =
-                Node::serve(config, requested_version, engines, connectivity, &cancelled, logger);
-            let Some((mut node, mut deps)) = serving.await? else { return Ok(None) };
+                Node::serve(&config, requested_version, engines, connectivity, &cancelled, logger);
+            let Some((mut node, heartbeats)) = serving.await? else { return Ok(None) };
 
-            let registration = unless_cancelled(&cancelled, node.start_heartbeats(&mut deps)).await;
-            let is_cancelled = registration.is_none() || *cancelled.borrow();
-            let address = std::mem::take(&mut deps.config.server.addr);
-            // These references to the store's components must be gone before a possible shutdown.
-            drop(deps);
-
-            if let Some(Err(error)) = registration {
+            // This consumes `heartbeats`, whose references to the store's components must be gone before a shutdown.
+            let registration =
+                unless_cancelled(&cancelled, node.start_heartbeats(heartbeats)).await;
+            if !matches!(registration, Some(Ok(()))) || *cancelled.borrow() {
                 node.stop().await?;
-                return Err(error);
-            }
-            if is_cancelled {
-                node.stop().await?;
+                registration.transpose()?;
                 return Ok(None);
             }
 
             info!(node.logger, "store serves"; "store_id" => node.store_id(),
-                "address" => address, "api" => %node.identity.api_version);
+                "address" => config.server.addr, "api" => %node.identity.api_version);
             Ok(Some(node))
         })
     }
 
-    /// Joins the cluster, and starts the raftstore and the servers (steps 3 to 5). Returns `None` if startup is
-    /// cancelled while the store joins.
+    /// Joins the cluster, and starts the raftstore and the servers (steps 3 to 5). Also returns the heartbeat task,
+    /// which is not running yet. Returns `None` if startup is cancelled while the store joins.
     async fn serve(
-        config: Config,
+        config: &Config,
         requested_version: Option<ApiVersion>,
         engines: StoreEngines,
         connectivity: Connectivity,
         cancelled: &watch::Receiver<bool>,
         logger: Logger,
-    ) -> Result<Option<(Node, HeartbeatDeps)>> {
+    ) -> Result<Option<(Node, Heartbeats)>> {
         let metrics = Metrics::new(logger.clone());
         metrics.requests.set_slow_threshold_ms(config.server.slow_request_ms);
-        let scheduler = with_metrics(connectivity.scheduler_client(&config)?, Arc::clone(&metrics));
+        let scheduler = with_metrics(connectivity.scheduler_client(config)?, Arc::clone(&metrics));
         // Load the saved fence before joining, so that it cannot overwrite the scheduler's newer one.
         let quotas = &engines.sources.quotas;
         let fence = FenceFile::load(engines.directory.path(), scheduler.fence(), quotas, &logger);
@@ -246,7 +222,7 @@ impl Node {
         let (stopping, _) = watch::channel(false);
 
         let joining =
-            join_cluster(&engines, &connectivity, &scheduler, &config, requested_version, &logger);
+            join_cluster(&engines, &connectivity, &scheduler, config, requested_version, &logger);
         let Some(identity) = unless_cancelled(cancelled, joining).await.transpose()? else {
             info!(logger, "store has stopped before it was started");
             tokio::task::block_in_place(|| engines.close())?;
@@ -254,33 +230,46 @@ impl Node {
         };
 
         let (raftstore, reports) =
-            RaftstoreRuntime::start(&engines, &identity, &scheduler, &config, &logger)?;
+            RaftstoreRuntime::start(&engines, &identity, &scheduler, config, &logger)?;
 
         let engine = engines.engine;
         let directory = Arc::new(engines.directory);
-        let raw = Arc::new(build_raw_store(&raftstore, &identity, &config));
         let timestamps = RetryingTimestamps::new(Arc::clone(&scheduler), logger.clone());
-        let txn = build_txn_store(&raftstore, &identity, &config, Arc::clone(&timestamps), &raw);
-        let txn = Arc::new(connectivity.attach_deadlock_reporter(txn, &scheduler, &logger));
+        let (raw, mut txn) = build_apis(&raftstore, &identity, config, &timestamps);
+        // A store without a network finds the cycles among its own waits without a detector.
+        if let Connectivity::Network(_) = connectivity {
+            let reporter = deadlocks::start(Arc::clone(&scheduler), logger.clone());
+            txn = txn.with_deadlock_watcher(Arc::new(reporter));
+        }
+        let txn = Arc::new(txn);
 
         let stats_source = StoreStatsSource::new(
-            identity, &engine, &txn, &metrics, &raftstore, &config, &directory,
+            identity, &engine, &txn, &metrics, &raftstore, config, &directory,
         );
         stats_source.register_metrics(&raftstore);
         let context =
             store_context(&raftstore, &identity, &engine, &metrics, &stopping, &scheduler);
         let service = KvService::new(Arc::clone(&raw), Arc::clone(&txn), context);
 
-        let reclaimer = SpaceReclaimer { engine: Arc::clone(&engine), log: engines.log };
-        let disk_monitor =
-            spawn_disk_monitor(&directory, &raftstore, reclaimer, &config, &stopping, &logger);
+        let reclaimer = SpaceReclaimer {
+            engine: Arc::clone(&engine),
+            log: engines.log,
+            space: raftstore.disk_space.clone(),
+            logger: logger.clone(),
+        };
+        let monitor = DiskMonitor::new(directory.path(), logger.clone());
+        let monitoring = monitor.run_store(
+            raftstore.settings.subscribe(),
+            reclaimer,
+            shutdown_signal(&stopping),
+        );
 
         let mut node = Node {
             identity,
             engine,
             raftstore,
             raw,
-            disk_monitor,
+            disk_monitor: tokio::spawn(monitoring),
             service,
             timestamps,
             metrics,
@@ -297,10 +286,14 @@ impl Node {
         node.start_tasks(&connectivity, &txn, fence);
         if let Connectivity::Network(listeners) = connectivity {
             node.start_maintenance(listeners.security.scopes());
-            node.start_servers(&config, listeners, &stats_source);
+            node.start_servers(config, listeners, &stats_source);
             node.tasks.push(tokio::spawn(node.raftstore.sources.generation.clone().run()));
         }
-        Ok(Some((node, HeartbeatDeps { config, scheduler, stats_source, reports: Some(reports) })))
+
+        let interval = Duration::from_millis(config.server.store_heartbeat_interval_ms.into());
+        let heartbeats =
+            Heartbeats::new(scheduler, stats_source, interval, reports, node.logger.clone());
+        Ok(Some((node, heartbeats)))
     }
 
     /// Starts the tasks that collect garbage, advance resolved timestamps, poll the scheduler's time, clean up
@@ -446,9 +439,9 @@ impl Node {
 
     /// Registers the store and starts its heartbeats (step 6). Does not wait for an unreachable scheduler: a later
     /// heartbeat registers the store.
-    async fn start_heartbeats(&mut self, deps: &mut HeartbeatDeps) -> Result<()> {
-        let HeartbeatDeps { config, scheduler, stats_source, reports } = deps;
-        match scheduler.put_store(stats_source.registration()).await {
+    async fn start_heartbeats(&mut self, heartbeats: Heartbeats) -> Result<()> {
+        let stats_source = heartbeats.stats_source.clone();
+        match self.scheduler().put_store(stats_source.registration()).await {
             Ok(()) | Err(SchedulerError::Unreachable(_)) => {}
             Err(error) => {
                 check_old_copy(&error)?;
@@ -456,29 +449,16 @@ impl Node {
             }
         }
 
-        let reports = reports.take().expect("heartbeats are started only once");
-        let heartbeats = Heartbeats::new(
-            Arc::clone(scheduler),
-            stats_source.clone(),
-            milliseconds(config.server.store_heartbeat_interval_ms),
-            reports,
-            self.logger.clone(),
-        );
-        self.heartbeat = Some(HeartbeatTask {
-            task: tokio::spawn(heartbeats.run()),
-            scheduler: Arc::clone(scheduler),
-            stats_source: Arc::clone(stats_source),
-        });
+        self.heartbeat = Some(HeartbeatTask { task: tokio::spawn(heartbeats.run()), stats_source });
         Ok(())
     }
 
     /// Stops heartbeats, and sends a final one that announces the shutdown.
     async fn announce_shutdown(&mut self) {
-        let Some(HeartbeatTask { task, scheduler, stats_source }) = self.heartbeat.take() else {
-            return;
-        };
+        let Some(HeartbeatTask { task, stats_source }) = self.heartbeat.take() else { return };
         abort_and_join(task).await;
 
+        let scheduler = self.scheduler();
         let stats = StoreStats { is_stopping: true, ..stats_source.store_stats() };
         // If this fails, the scheduler notices the missing heartbeats.
         let _ =
@@ -561,15 +541,6 @@ async fn abort_and_join(task: JoinHandle<()>) {
     let _ = task.await;
 }
 
-/// The inputs of [`Node::start_heartbeats`].
-struct HeartbeatDeps {
-    config: Config,
-    scheduler: Arc<SchedulerClient>,
-    stats_source: Arc<StoreStatsSource>,
-    /// The queue of region heartbeats. `None` once the heartbeat task has taken it.
-    reports: Option<mpsc::Receiver<RegionHeartbeatRequest>>,
-}
-
 /// Obtains the store's identity, bootstraps or joins the cluster, and checks that the data directory is not a copy
 /// (step 3).
 async fn join_cluster(
@@ -621,60 +592,34 @@ fn add_saved_schedulers(directory: &DataDirectory, scheduler: &SchedulerClient) 
     }
 }
 
-/// Starts the task that monitors the store's disk until `stopping` becomes true.
-fn spawn_disk_monitor(
-    directory: &DataDirectory,
-    raftstore: &RaftstoreRuntime,
-    reclaimer: SpaceReclaimer,
-    config: &Config,
-    stopping: &watch::Sender<bool>,
-    logger: &Logger,
-) -> JoinHandle<()> {
-    let limits = DiskLimits::for_store(&config.storage);
-    let monitor = DiskMonitor::new(directory.path(), limits, logger.clone());
-    tokio::spawn(monitor.run_store(
-        raftstore.disk_space.clone(),
-        raftstore.settings.subscribe(),
-        reclaimer,
-        shutdown_signal(stopping),
-    ))
-}
-
-/// Builds the raw API.
-fn build_raw_store(
+/// Builds the raw and the transactional API, which share a read pool.
+fn build_apis(
     raftstore: &RaftstoreRuntime,
     identity: &StoreIdentity,
     config: &Config,
-) -> RawStore {
-    RawStore::new(
+    timestamps: &Arc<RetryingTimestamps>,
+) -> (Arc<RawStore>, TxnStore) {
+    let raw = RawStore::new(
         raftstore.storage.clone(),
         identity.api_version,
         raftstore.sources.clock.clone(),
         config.storage.raw_limits(),
-    )
-}
+    );
 
-/// Builds the transactional API. It shares the raw API's read pool.
-fn build_txn_store(
-    raftstore: &RaftstoreRuntime,
-    identity: &StoreIdentity,
-    config: &Config,
-    timestamps: Arc<RetryingTimestamps>,
-    raw: &RawStore,
-) -> TxnStore {
-    let store = TxnStore::new(
+    let txn = TxnStore::new(
         raftstore.storage.clone(),
         identity.api_version,
         config.storage.txn_limits(),
         timestamps.clone(),
         Arc::clone(raw.read_pool()),
     )
-    .with_deletion_log(timestamps)
+    .with_deletion_log(timestamps.clone())
     .with_runtime(Arc::new(TokioRuntime::current()))
     .with_resolved_ts(identity.store_id, raftstore.handle().stored_replicas());
 
-    raftstore.handle().set_read_guard(store.concurrency().clone());
-    store.with_safe_points(SafePoints::new(Arc::new(SystemClock)))
+    raftstore.handle().set_read_guard(txn.concurrency().clone());
+
+    (Arc::new(raw), txn.with_safe_points(SafePoints::new(Arc::new(SystemClock))))
 }
 
 /// Returns a predicate for whether this store leads a region.
@@ -721,20 +666,7 @@ async fn unless_cancelled<T>(
     }
 }
 
-/// Resolves when the store stops.
-fn shutdown_signal(stopping: &watch::Sender<bool>) -> impl Future<Output = ()> + Send + 'static {
-    let mut stopping = stopping.subscribe();
-    async move {
-        // An error means the node was dropped, which also counts as stopping.
-        let _ = stopping.wait_for(|stop| *stop).await;
-    }
-}
-
 /// Counts the client's calls in `metrics`.
 fn with_metrics(client: SchedulerClient, metrics: Arc<Metrics>) -> Arc<SchedulerClient> {
     Arc::new(client.with_observer(move |call, result| metrics.record_scheduler_call(call, result)))
-}
-
-fn milliseconds(count: u32) -> Duration {
-    Duration::from_millis(u64::from(count))
 }

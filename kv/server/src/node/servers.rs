@@ -10,13 +10,14 @@ use skerry_storage::storage::etcd::EtcdReplicas;
 use super::memory::MemorySources;
 use super::raftstore::RaftstoreRuntime;
 use super::stats::StoreStatsSource;
-use super::{Listeners, Node, leader_check, shutdown_signal};
+use super::{Listeners, Node, leader_check};
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::server::deadlocks::{DeadlockService, IsDetector};
 use crate::server::etcd::{self, EtcdService};
 use crate::server::repair::RepairService;
 use crate::server::{self, Services, status};
+use crate::tasks::shutdown_signal;
 
 impl Node {
     /// Starts the gRPC server, the status server and, if the store has a port for it, the etcd server.

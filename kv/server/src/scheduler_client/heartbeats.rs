@@ -46,21 +46,14 @@ pub(crate) trait StatsSource: Send + Sync {
     fn registration(&self) -> metapb::Store;
 
     /// Saves the schedulers' addresses for the next start.
-    fn save_schedulers(&self, _addresses: String) {}
+    fn save_schedulers(&self, addresses: String);
 
     /// Handles the response to a store heartbeat, whose round trip took `delay`.
-    fn on_store_heartbeat_response(
-        &self,
-        _response: pdpb::StoreHeartbeatResponse,
-        _delay: Duration,
-    ) {
-    }
+    fn on_store_heartbeat_response(&self, response: pdpb::StoreHeartbeatResponse, delay: Duration);
 
     /// Whether the configuration has changed since the last call. If so, the next heartbeat follows at once, because
     /// an operator is waiting to see the change.
-    fn take_config_changed(&self) -> bool {
-        false
-    }
+    fn take_config_changed(&self) -> bool;
 
     /// Handles the scheduler's response to a region heartbeat.
     fn on_region_heartbeat_response(&self, response: pdpb::RegionHeartbeatResponse);
@@ -81,7 +74,7 @@ enum HeartbeatResult {
 /// The heartbeat task.
 pub(crate) struct Heartbeats {
     scheduler: Arc<SchedulerClient>,
-    stats_source: Arc<dyn StatsSource>,
+    pub(crate) stats_source: Arc<dyn StatsSource>,
     interval: Duration,
     logger: Logger,
     /// Reports from replicas. May be closed.
@@ -306,6 +299,14 @@ mod tests {
 
         fn registration(&self) -> metapb::Store {
             metapb::Store { id: 1, ..Default::default() }
+        }
+
+        fn save_schedulers(&self, _: String) {}
+
+        fn on_store_heartbeat_response(&self, _: pdpb::StoreHeartbeatResponse, _: Duration) {}
+
+        fn take_config_changed(&self) -> bool {
+            false
         }
 
         fn on_region_heartbeat_response(&self, _: pdpb::RegionHeartbeatResponse) {}

@@ -23,3 +23,14 @@ pub(crate) async fn wait_for<T>(receiver: &watch::Receiver<T>, condition: impl F
         pending().await
     }
 }
+
+/// Resolves when `stopping` becomes true.
+pub(crate) fn shutdown_signal(
+    stopping: &watch::Sender<bool>,
+) -> impl Future<Output = ()> + Send + use<> {
+    let mut stopping = stopping.subscribe();
+    async move {
+        // An error means that the sender was dropped, which also counts as stopping.
+        let _ = stopping.wait_for(|stop| *stop).await;
+    }
+}

@@ -20,9 +20,9 @@ use super::SchedulerMember;
 use crate::config::online::LOG_LEVEL;
 use crate::error::Result;
 use crate::logging;
-use crate::node::shutdown_signal;
 use crate::server::diagnostics::Diagnostics;
 use crate::server::hooks;
+use crate::tasks::shutdown_signal;
 
 const LOG_LEVEL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 

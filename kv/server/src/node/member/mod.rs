@@ -54,13 +54,14 @@ use tonic::service::Routes;
 
 use self::discovery::DiscoveryState;
 use self::replica::{MemberReplica, open_log};
+use super::ENGINE_CLOSE_TIMEOUT;
 use super::data_dir::DataDir;
 use super::disk::{DiskLimits, DiskMonitor};
 use super::report::{PROCESS_ID, process_stats};
-use super::{ENGINE_CLOSE_TIMEOUT, shutdown_signal};
 use crate::config::StorageConfig;
 use crate::error::Result;
 use crate::http_api::HttpApi;
+use crate::tasks::shutdown_signal;
 use crate::transport::receiver::divert_raft_connections;
 
 /// The delay between an empty process's rounds of discovery.
@@ -203,9 +204,8 @@ impl OpenedScheduler {
     /// Keeps the configured disk reserve until the returned task is aborted, for a scheduler in its own process.
     pub fn spawn_disk_monitor(&self, config: &StorageConfig) -> JoinHandle<()> {
         let SchedulerMember { directory, logger, .. } = &*self.member;
-        let limits = DiskLimits::for_scheduler(config);
-        let monitor = DiskMonitor::new(directory.path(), limits, logger.clone());
-        tokio::spawn(monitor.run_scheduler())
+        let monitor = DiskMonitor::new(directory.path(), logger.clone());
+        tokio::spawn(monitor.run_scheduler(DiskLimits::for_scheduler(config)))
     }
 
     /// Serves until `stop` resolves, then closes the engine. If `stop` returns true, a leader first transfers its

@@ -56,6 +56,7 @@ use crate::metrics::Metrics;
 use crate::scheduler_client::SchedulerClient;
 use crate::scheduler_client::etcd::EtcdTenants;
 use crate::scheduler_client::reporter::Reporter;
+use crate::tasks::shutdown_signal;
 use crate::transport::resolver::AddressResolver;
 
 mod activity;
@@ -243,10 +244,7 @@ impl EtcdService {
 
     /// Resolves after [`EtcdService::begin_shutdown`].
     fn shutdown_begun(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut stopping = self.stopping.subscribe();
-        async move {
-            let _ = stopping.wait_for(|is_stopping| *is_stopping).await;
-        }
+        shutdown_signal(&self.stopping)
     }
 
     /// Ends all tasks, so that they hold no view of the engine.
