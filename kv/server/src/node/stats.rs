@@ -296,7 +296,7 @@ impl StatsSource for StoreStatsSource {
         let report = self.store().map(|store| self.sources.report(&store, safe_point));
         let usage = self.sources.quotas.usage();
 
-        self.reporter.take_flow().add_to(pdpb::StoreStats {
+        self.reporter.take_flow(pdpb::StoreStats {
             activity: Some(activity),
             report,
             usage,

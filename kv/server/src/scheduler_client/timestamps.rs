@@ -1,7 +1,5 @@
 //! Fetches timestamps from the scheduler, retrying until it succeeds, and periodically polls the scheduler's time.
 
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +37,7 @@ impl RetryingTimestamps {
 }
 
 impl TimestampSource for RetryingTimestamps {
-    fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
+    fn fetch_ts(&self) -> BoxFuture<'_, Ts> {
         Box::pin(async {
             loop {
                 let request = retry_while_unreachable(&self.logger, || self.scheduler.timestamp());

@@ -41,8 +41,12 @@ impl Reporter {
 
         let reporter = self.clone();
         self.runtime.spawn(async move {
-            let spans_fixed_boundary = !reporter.missing_boundaries(&request.region).is_empty();
-            reporter.request_split(request).await;
+            let AskSplit { region, peer, keys } = request;
+            let spans_fixed_boundary = !reporter.missing_boundaries(&region).is_empty();
+            // On failure the leader repeats its request. The heartbeat task logs scheduler outages.
+            if let Some(command) = reporter.split_command(&region, keys).await {
+                reporter.submit(PendingCommand::new(&region, peer, command));
+            }
             reporter.pending_splits.lock().remove(&region_id);
 
             if spans_fixed_boundary {
@@ -61,14 +65,6 @@ impl Reporter {
         if store.regions().iter().any(|region| !self.missing_boundaries(region).is_empty()) {
             let include_hibernating = true;
             store.report_regions(include_hibernating);
-        }
-    }
-
-    async fn request_split(self: &Arc<Self>, request: AskSplit) {
-        let AskSplit { region, peer, keys } = request;
-        // On failure the leader repeats its request. The heartbeat task logs scheduler outages.
-        if let Some(command) = self.split_command(&region, keys).await {
-            self.submit(PendingCommand::new(&region, peer, command));
         }
     }
 

@@ -32,7 +32,7 @@ use skerry_proto::types::{PeerId, RegionId};
 use skerry_raftstore::message::effects::{AskSplit, OrphanedPeer, RegionReport};
 use skerry_raftstore::message::external;
 use skerry_raftstore::message::reply::ReplyTracker;
-use skerry_raftstore::region::size::{DataAmount, FlowCounter};
+use skerry_raftstore::region::size::FlowCounter;
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
 use skerry_scheduler::recovery::majority::has_live_majority;
 use slog::{Logger, info};
@@ -77,31 +77,6 @@ pub struct ReporterSettings {
     pub right_derive: bool,
     /// Length of a tick of raftstore.
     pub tick: Duration,
-}
-
-/// A store's traffic during an interval.
-#[derive(Clone, Debug)]
-pub struct StoreFlow {
-    /// Data written to the regions that the store leads.
-    pub written: DataAmount,
-    /// Data read from the store's leaders and followers.
-    pub read: DataAmount,
-    /// Lets the scheduler compute rates.
-    pub interval: pdpb::TimeInterval,
-}
-
-impl StoreFlow {
-    /// Adds this traffic to a store heartbeat's `stats`.
-    pub fn add_to(self, stats: pdpb::StoreStats) -> pdpb::StoreStats {
-        pdpb::StoreStats {
-            interval: Some(self.interval),
-            bytes_written: self.written.bytes,
-            keys_written: self.written.keys,
-            bytes_read: self.read.bytes,
-            keys_read: self.read.keys,
-            ..stats
-        }
-    }
 }
 
 /// The start of the current measurement interval.
@@ -150,13 +125,18 @@ impl Reporter {
         assert!(self.store.set(store.downgrade()).is_ok(), "a reporter serves one store");
     }
 
-    /// Returns the traffic since the last call: the leaders' reported traffic plus follower reads.
-    pub fn take_flow(&self) -> StoreFlow {
+    /// Adds the traffic since the last call to `stats`: the leaders' reported traffic plus follower reads.
+    pub fn take_flow(&self, stats: pdpb::StoreStats) -> pdpb::StoreStats {
         let follower_reads = self.store().map(|store| store.take_follower_reads());
-        StoreFlow {
-            written: self.written.take(),
-            read: self.read.take() + follower_reads.unwrap_or_default(),
-            interval: to_unix_interval(&self.interval_start.take(&SystemClock), &SystemClock),
+        let written = self.written.take();
+        let read = self.read.take() + follower_reads.unwrap_or_default();
+        pdpb::StoreStats {
+            interval: Some(to_unix_interval(&self.interval_start.take(&SystemClock), &SystemClock)),
+            bytes_written: written.bytes,
+            keys_written: written.keys,
+            bytes_read: read.bytes,
+            keys_read: read.keys,
+            ..stats
         }
     }
 

@@ -5,7 +5,7 @@ use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::pdpb::{CheckPolicy, RegionHeartbeatResponse};
 use skerry_raftstore::config::{RaftConfig, RawBoundaries};
 use skerry_raftstore::message::external::ReportSink;
-use skerry_raftstore::region::size::SizeEstimate;
+use skerry_raftstore::region::size::{DataAmount, SizeEstimate};
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::RunningStore;
 use skerry_raftstore::store::{Store, StoreOptions};
@@ -13,19 +13,6 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::fixtures::{FakeScheduler, NoopCluster, discard_logger, store_parts, wait_until};
-
-#[test]
-fn read_and_write_flow_is_reported_with_its_interval() {
-    let interval = pdpb::TimeInterval { start_timestamp: 10, end_timestamp: 20 };
-    let region_size = |bytes, keys| DataAmount { bytes, keys, commit_records: 0 };
-    let written = region_size(1, 2);
-    let read = region_size(3, 4);
-    let others = pdpb::StoreStats { capacity: 5, ..Default::default() };
-    let stats = StoreFlow { written, read, interval }.add_to(others);
-    assert_eq!((stats.bytes_written, stats.keys_written), (1, 2));
-    assert_eq!((stats.bytes_read, stats.keys_read), (3, 4));
-    assert_eq!((stats.interval, stats.capacity), (Some(interval), 5));
-}
 
 #[test]
 fn flow_intervals_neither_overlap_nor_leave_gaps() {
@@ -124,10 +111,13 @@ async fn a_region_report_carries_what_the_leader_knows() {
     assert!(heartbeat.approximate_size > 0, "0 is a size that is not known");
     assert_eq!(heartbeats.try_recv().expect("it is sent on").approximate_size, 0);
 
-    let flow = reporter.take_flow();
-    assert_eq!((flow.written.bytes, flow.written.keys), (300, 15), "of all regions");
-    assert_eq!((flow.read.bytes, flow.read.keys), (600, 24));
-    assert_eq!(reporter.take_flow().written, DataAmount::default(), "it is reported once");
+    let flow = reporter.take_flow(pdpb::StoreStats { capacity: 5, ..Default::default() });
+    assert_eq!(flow.capacity, 5, "the other statistics are kept");
+    assert!(flow.interval.is_some());
+    assert_eq!((flow.bytes_written, flow.keys_written), (300, 15), "of all regions");
+    assert_eq!((flow.bytes_read, flow.keys_read), (600, 24));
+    let flow = reporter.take_flow(Default::default());
+    assert_eq!((flow.bytes_written, flow.keys_written), (0, 0), "it is reported once");
 }
 
 /// A leader keeps asking until its region is split.
