@@ -32,7 +32,7 @@ impl Node {
                 .with_scopes(listeners.security.scopes());
         let repair =
             RepairService::new(self.repair_identity(), self.raftstore.handle(), self.scheduler());
-        let resolver = self.raftstore.receiver.resolver.clone();
+        let resolver = self.raftstore.resolver.clone();
         let admission = server::admission(&config.server);
         let etcd_service = self.start_etcd(config, admission.clone());
         self.etcd = Some(Arc::clone(&etcd_service));
@@ -88,7 +88,7 @@ impl Node {
             clock: self.raftstore.sources.clock.clone(),
             replicas: EtcdReplicas::new(self.raftstore.storage.clone()),
             scheduler: self.scheduler(),
-            resolver: self.raftstore.receiver.resolver.clone(),
+            resolver: self.raftstore.resolver.clone(),
             reporter: self.raftstore.reporter.clone(),
             read_pool: self.raw.read_pool().clone(),
             admission,

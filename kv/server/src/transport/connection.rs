@@ -127,8 +127,10 @@ pub(super) struct ConnectionTask {
     class: TrafficClass,
     queues: Arc<StoreQueues>,
     backoff: Backoff,
-    /// The reason that was last logged since an acknowledgement, and how often it has recurred.
-    logged_failure: Option<(String, u32)>,
+    /// The reason that was last logged since an acknowledgement.
+    logged_failure: Option<String>,
+    /// How often that reason has recurred since it was logged.
+    silent_repeats: u32,
     /// Whether the other store has announced its shutdown, so that failures to reconnect are expected.
     is_remote_stopping: bool,
     /// Whether the previous data connection timed out.
@@ -150,6 +152,7 @@ impl ConnectionTask {
             queues,
             backoff,
             logged_failure: None,
+            silent_repeats: 0,
             is_remote_stopping: false,
             needs_probe: false,
         }
@@ -197,15 +200,13 @@ impl ConnectionTask {
             return;
         }
 
-        let description = reason.to_string();
-        if let Some((logged, repeats)) = &mut self.logged_failure
-            && *logged == description
-            && *repeats < SILENT_REPEATS_MAX
-        {
-            *repeats += 1;
+        let description = Some(reason.to_string());
+        if self.logged_failure == description && self.silent_repeats < SILENT_REPEATS_MAX {
+            self.silent_repeats += 1;
             return;
         }
-        self.logged_failure = Some((description, 0));
+        self.logged_failure = description;
+        self.silent_repeats = 0;
 
         let logger = &self.shared.logger;
         let name = self.shared.resolver.display_name(self.store_id);

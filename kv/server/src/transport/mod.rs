@@ -33,7 +33,7 @@ use skerry_raftstore::transport::TrafficClass;
 use skerry_storage::storage::DiskSpace;
 use slog::Logger;
 use tokio::runtime::Handle;
-use tokio::task::AbortHandle;
+use tokio::task::JoinSet;
 
 use self::connection::ConnectionTask;
 use self::queue::SendQueue;
@@ -60,7 +60,8 @@ pub struct RaftTransport {
 /// The send queues for one store, and the [`ConnectionTask`]s that serve them.
 struct StoreConnection {
     queues: Arc<StoreQueues>,
-    tasks: [AbortHandle; 2],
+    /// Dropping the set aborts the tasks.
+    _tasks: JoinSet<()>,
 }
 
 struct StoreQueues {
@@ -79,14 +80,15 @@ impl StoreQueues {
     }
 }
 
-/// State shared by connections and snapshot transfers.
+/// State shared by connections, snapshot transfers and the receiver.
 pub(super) struct TransportState {
     cluster_id: u64,
+    store_id: StoreId,
     /// This store's id and address, as in the handshake of a connection: `8 HOST:PORT`.
     sender: String,
     pub(super) resolver: Arc<AddressResolver>,
     dialer: Dialer,
-    /// This store's disk space.
+    /// The disk space of this store and the others.
     disk_space: Arc<DiskSpace>,
     snapshot_queue: SnapshotQueue,
     /// Set when the store runs. Weak, because the store holds its transport.
@@ -106,7 +108,8 @@ impl RaftTransport {
     /// Creates a transport whose tasks run on the current runtime. `address` is this store's own address.
     pub fn new(
         cluster_id: u64,
-        (store_id, address): (StoreId, &str),
+        store_id: StoreId,
+        address: &str,
         resolver: Arc<AddressResolver>,
         dialer: Dialer,
         disk_space: Arc<DiskSpace>,
@@ -114,6 +117,7 @@ impl RaftTransport {
     ) -> Arc<RaftTransport> {
         let shared = TransportState {
             cluster_id,
+            store_id,
             sender: format!("{} {address}", store_id.get()),
             resolver,
             dialer,
@@ -176,22 +180,15 @@ impl RaftTransport {
                 data: SendQueue::new(self.shared.disk_space.clone()),
                 is_blocked: AtomicBool::new(false),
             });
-            let tasks = [TrafficClass::Control, TrafficClass::Data].map(|class| {
+            let mut tasks = JoinSet::new();
+            for class in [TrafficClass::Control, TrafficClass::Data] {
                 let task =
                     ConnectionTask::new(self.shared.clone(), store_id, class, queues.clone());
-                self.runtime.spawn(task.run()).abort_handle()
-            });
-            StoreConnection { queues, tasks }
+                tasks.spawn_on(task.run(), &self.runtime);
+            }
+            StoreConnection { queues, _tasks: tasks }
         });
         connection.queues.clone()
-    }
-}
-
-impl Drop for RaftTransport {
-    fn drop(&mut self) {
-        for task in self.connections.get_mut().values().flat_map(|connection| &connection.tasks) {
-            task.abort();
-        }
     }
 }
 

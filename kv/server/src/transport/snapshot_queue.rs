@@ -14,8 +14,13 @@ const PERMITS_PER_DESTINATION: usize = 8;
 /// With half of the permits, one huge snapshot cannot block all others.
 const PERMITS_PER_SNAPSHOT_MAX: u64 = 4;
 
-/// The receiving store, and whether the snapshot has low priority. A repair never waits for balancing.
-type Destination = (StoreId, bool);
+/// Selects the queue of a snapshot.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Destination {
+    pub(super) store_id: StoreId,
+    /// Snapshots of low priority have their own queue, so that a repair never waits for balancing.
+    pub(super) is_low_priority: bool,
+}
 
 /// A first-come, first-served queue for each destination.
 #[derive(Default)]
@@ -75,7 +80,8 @@ mod tests {
         let queue = SnapshotQueue::default();
         let turn = |store, region_id| {
             let id = SnapshotId { region_id, term: 6, index: 9 };
-            queue.wait_for_turn((StoreId::new(store), false), &manager, id, 96 << 20)
+            let destination = Destination { store_id: StoreId::new(store), is_low_priority: false };
+            queue.wait_for_turn(destination, &manager, id, 96 << 20)
         };
 
         let first = turn(1, 1).await.unwrap();

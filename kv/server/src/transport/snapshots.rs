@@ -37,6 +37,7 @@ use tokio::time::timeout;
 
 use super::connection::{self, ConnectionError};
 use super::framing::Upgrade;
+use super::snapshot_queue::Destination;
 use super::{TransportState, snapshot_sender};
 
 /// Chunks that may wait between disk and network, on either side.
@@ -142,7 +143,7 @@ async fn try_send(
     let (id, data) = snapshot::from_message(&message).ok_or(SendError::NoFiles)?;
     let manager = store.snapshots();
     let to_store = message.to_peer.unwrap_or_default().store();
-    let destination = (to_store, message.is_low_priority);
+    let destination = Destination { store_id: to_store, is_low_priority: message.is_low_priority };
     let turn =
         shared.snapshot_queue.wait_for_turn(destination, &manager, id, data.file_size).await?;
     let reader = {

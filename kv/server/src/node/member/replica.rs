@@ -109,14 +109,14 @@ impl MemberReplica {
         // refused.
         let group_id = splitmix64(identity.cluster_id).wrapping_add(identity.generation);
         let resolver = Arc::new(AddressResolver::persistent(None, engine.clone())?);
-        let disk_space = DiskSpace::new(store_id);
         let transport = RaftTransport::new(
             group_id,
-            (store_id, config.advertised_address()),
+            store_id,
+            config.advertised_address(),
             resolver.clone(),
             member.security.dialer(),
-            disk_space.clone(),
-            logger.clone(),
+            DiskSpace::new(store_id),
+            logger,
         );
 
         let last_report = LastReport::default();
@@ -129,15 +129,7 @@ impl MemberReplica {
 
         Ok(MemberReplica {
             group: SchedulerGroup::new(identity.member_id, running.handle(), last_report),
-            receiver: RaftReceiver::new(
-                group_id,
-                store_id,
-                running.handle(),
-                resolver.clone(),
-                disk_space,
-                gateway.stopping(),
-                logger,
-            ),
+            receiver: RaftReceiver::new(&transport, running.handle(), gateway.stopping()),
             resolver,
             transport,
             counters: running.handle().counters(),

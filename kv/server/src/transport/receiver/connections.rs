@@ -141,15 +141,15 @@ async fn receive_snapshot(
     receiver: &RaftReceiver,
     bytes_max: usize,
 ) -> Result<(), ReceiveError> {
-    let RaftReceiver { store_id, store, disk_space, logger, .. } = receiver;
-    if disk_space.local_usage() == DiskUsage::Exhausted {
+    let RaftReceiver { shared, store, .. } = receiver;
+    if shared.disk_space.local_usage() == DiskUsage::Exhausted {
         return Err(SnapshotRefusal::NoSpace.into());
     }
 
     let (chunks, stream) = mpsc::channel(1);
     tokio::select! {
         biased;
-        stored = snapshots::receive(*store_id, store, logger, stream) => Ok(stored?),
+        stored = snapshots::receive(shared.store_id, store, &shared.logger, stream) => Ok(stored?),
         Err(reason) = read_chunks(connection, chunks, bytes_max) => Err(reason),
     }
 }

@@ -16,14 +16,13 @@ use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_raftstore::transport::TooManyFragments;
-use skerry_storage::storage::DiskSpace;
-use slog::{Logger, warn};
+use slog::warn;
 use tokio::sync::watch;
 
 pub(crate) use self::connections::divert_raft_connections;
 use super::framing::{FrameError, PREFACE};
-use super::resolver::AddressResolver;
 use super::snapshots::SnapshotRefusal;
+use super::{RaftTransport, TransportState};
 use crate::config::address::is_address;
 
 mod connections;
@@ -62,38 +61,25 @@ enum ReceiveError {
 /// The receiving side of the raft transport. Cheap to clone.
 #[derive(Clone)]
 pub struct RaftReceiver {
-    cluster_id: u64,
-    store_id: StoreId,
+    shared: Arc<TransportState>,
     store: StoreHandle,
-    pub(crate) resolver: Arc<AddressResolver>,
-    /// Disk space of this store and the others.
-    disk_space: Arc<DiskSpace>,
     /// Becomes true when this store shuts down and needs no more messages.
     stopping: watch::Receiver<bool>,
-    logger: Logger,
     /// The number of received messages that were addressed to another store.
     misdirected: Arc<AtomicU64>,
 }
 
 impl RaftReceiver {
-    /// Accepts messages for a running store until `stopping` is true.
+    /// Accepts messages for the running store that sends through `transport`, until `stopping` is true.
     pub fn new(
-        cluster_id: u64,
-        store_id: StoreId,
+        transport: &RaftTransport,
         store: StoreHandle,
-        resolver: Arc<AddressResolver>,
-        disk_space: Arc<DiskSpace>,
         stopping: watch::Receiver<bool>,
-        logger: Logger,
     ) -> RaftReceiver {
         RaftReceiver {
-            cluster_id,
-            store_id,
+            shared: transport.shared.clone(),
             store,
-            resolver,
-            disk_space,
             stopping,
-            logger,
             misdirected: Arc::default(),
         }
     }
@@ -105,17 +91,18 @@ impl RaftReceiver {
 
     /// Hands a batch to the store. Fails if the sender has a stale address, which it then resolves again.
     fn deliver(&self, batch: BatchRaftMessage) -> Result<(), ReceiveError> {
+        let local = self.shared.store_id;
         let is_misdirected =
-            |message: &&RaftMessage| message.to_peer.unwrap_or_default().store() != self.store_id;
+            |message: &&RaftMessage| message.to_peer.unwrap_or_default().store() != local;
         let misdirected = batch.msgs.iter().filter(is_misdirected).count();
         if misdirected > 0 {
             self.misdirected.fetch_add(misdirected as u64, Ordering::Relaxed);
-            return Err(ReceiveError::WrongStore { local: self.store_id });
+            return Err(ReceiveError::WrongStore { local });
         }
 
         // All messages of a batch come from one store, so the first identifies whose disk usage this is.
         if let Some(sender) = batch.msgs.first().and_then(|message| message.from_peer) {
-            self.disk_space.on_report(sender.store(), batch.disk_usage());
+            self.shared.disk_space.on_report(sender.store(), batch.disk_usage());
         }
         self.store.receive(batch.msgs);
         Ok(())
@@ -124,12 +111,13 @@ impl RaftReceiver {
     /// Checks the cluster id that a connection names, and learns the address of its `sender`.
     fn admit(&self, cluster_id: Option<&str>, sender: Option<&str>) -> Result<(), ReceiveError> {
         let cluster_id = cluster_id.and_then(|text| text.parse::<u64>().ok());
-        if cluster_id != Some(self.cluster_id) {
+        let local = self.shared.cluster_id;
+        if cluster_id != Some(local) {
             let error = match cluster_id {
-                Some(remote) => ReceiveError::WrongCluster { local: self.cluster_id, remote },
+                Some(remote) => ReceiveError::WrongCluster { local, remote },
                 None => ReceiveError::MissingCluster,
             };
-            warn!(self.logger, "refused a stream of raft messages"; "reason" => %error);
+            warn!(self.shared.logger, "refused a stream of raft messages"; "reason" => %error);
             return Err(error);
         }
 
@@ -137,7 +125,7 @@ impl RaftReceiver {
             && let Ok(store_id) = store_id.parse()
             && is_address(address)
         {
-            self.resolver.set_address(StoreId::new(store_id), address);
+            self.shared.resolver.set_address(StoreId::new(store_id), address);
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use skerry_net::{Dialer, Security};
 use skerry_proto::metapb::{DiskUsage, Peer};
 use skerry_proto::raft_serverpb::SnapshotChunk;
 use skerry_raftstore::store::threads::RunningStore;
+use skerry_storage::storage::DiskSpace;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -16,6 +17,7 @@ use crate::fixtures::{
 };
 use crate::node::registration::is_store_running;
 use crate::transport::framing::{self, Ack, PREFACE};
+use crate::transport::resolver::AddressResolver;
 
 const OWN: StoreId = StoreId::new(1);
 const OTHER: StoreId = StoreId::new(8);
@@ -38,17 +40,16 @@ impl World {
         let space = DiskSpace::new(OWN);
         let (stop, stopping) = watch::channel(false);
 
-        let ways = Arc::clone(&resolver);
-        let shared_space = Arc::clone(&space);
-        let receiver = RaftReceiver::new(
+        let transport = RaftTransport::new(
             CLUSTER_ID,
             OWN,
-            store.handle(),
-            ways,
-            shared_space,
-            stopping,
+            "a:1",
+            resolver.clone(),
+            Dialer::default(),
+            space.clone(),
             discard_logger(),
         );
+        let receiver = RaftReceiver::new(&transport, store.handle(), stopping);
 
         let (listener, address) = bind_free_port().await;
         let incoming = Security::default().accept(listener);

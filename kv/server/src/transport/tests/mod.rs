@@ -37,7 +37,8 @@ fn transport() -> (Arc<RaftTransport>, Losses) {
 fn transport_with_scheduler(scheduler: Arc<SchedulerClient>) -> (Arc<RaftTransport>, Losses) {
     let transport = RaftTransport::new(
         CLUSTER_ID,
-        (StoreId::new(1), "a:1"),
+        StoreId::new(1),
+        "a:1",
         Arc::new(AddressResolver::new(scheduler)),
         Dialer::default(),
         DiskSpace::new(StoreId::new(1)),

@@ -24,6 +24,7 @@ use crate::metrics::Metrics;
 use crate::server::Services;
 use crate::server::deadlocks::DeadlockService;
 use crate::server::repair::RepairService;
+use crate::transport::RaftTransport;
 use crate::transport::framing::{self, Ack};
 use crate::transport::receiver::RaftReceiver;
 use crate::transport::resolver::AddressResolver;
@@ -78,15 +79,16 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     let resolver = Arc::new(AddressResolver::new(unreachable_scheduler()));
     let (_end, stopping) = watch::channel(false);
     let handle = store.handle();
-    let receiver = RaftReceiver::new(
+    let transport = RaftTransport::new(
         CLUSTER_ID,
         own,
-        handle,
+        "a:1",
         resolver,
+        Dialer::default(),
         DiskSpace::new(own),
-        stopping,
         discard_logger(),
     );
+    let receiver = RaftReceiver::new(&transport, handle, stopping);
     let service = world.service_in(|store| store.receiver = Some(receiver));
     let config = ServerConfig { request_size_max: ByteSize(1 << 10), ..ServerConfig::default() };
     let Served { address, mut client, stop: _stop, serving: _serving } =
