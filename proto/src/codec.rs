@@ -154,14 +154,6 @@ pub const fn encode_u64_descending(value: u64) -> [u8; 8] {
     (!value).to_be_bytes()
 }
 
-/// Decodes the number at the start of `encoded`. Returns it and the remaining bytes.
-pub fn decode_u64_descending(encoded: &[u8]) -> Result<(u64, &[u8])> {
-    match encoded.split_first_chunk::<8>() {
-        Some((bytes, rest)) => Ok((!u64::from_be_bytes(*bytes), rest)),
-        None => Err(Error::Truncated { length: encoded.len() }),
-    }
-}
-
 /// The encoded empty key. Regions are not split there, because clients would mistake that boundary for an open end.
 pub const EMPTY_KEY: &[u8] = b"\0\0\0\0\0\0\0\0\xF7";
 
@@ -302,10 +294,8 @@ mod tests {
         }
 
         #[test]
-        fn numbers_survive_a_round_trip(value in any::<u64>(), suffix in any_key()) {
-            let mut encoded = encode_u64_descending(value).to_vec();
-            encoded.extend_from_slice(&suffix);
-            prop_assert_eq!(decode_u64_descending(&encoded), Ok((value, suffix.as_slice())));
+        fn larger_numbers_sort_first(left in any::<u64>(), right in any::<u64>()) {
+            prop_assert_eq!(encode_u64_descending(left).cmp(&encode_u64_descending(right)), right.cmp(&left));
         }
 
         #[test]

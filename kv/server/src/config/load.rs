@@ -86,7 +86,7 @@ pub fn check(path: &Path) -> Result<Vec<String>> {
 
 /// Returns all problems in `text`, the contents of the file `name`.
 pub fn problems(name: &str, text: &str) -> Vec<String> {
-    let mut parser = ConfigParser::new(name, text);
+    let mut parser = ConfigParser { name, text, ..ConfigParser::default() };
     parser.read();
     parser.validate_values();
     format_problems(&parser.into_problems())
@@ -103,7 +103,7 @@ fn read_file(path: &Path) -> Result<(String, String)> {
 
 /// Parses `text`, the contents of the file `name`. On failure, returns all its problems.
 pub fn parse(name: &str, text: &str) -> std::result::Result<LoadedConfig, ParseError> {
-    let mut parser = ConfigParser::new(name, text);
+    let mut parser = ConfigParser { name, text, ..ConfigParser::default() };
     parser.read();
     if !parser.problems.is_empty() {
         parser.validate_values();
@@ -124,6 +124,7 @@ enum ValueError {
 }
 
 /// Parser state for one file. A *position* is a byte offset into its text.
+#[derive(Default)]
 struct ConfigParser<'a> {
     name: &'a str,
     text: &'a str,
@@ -137,19 +138,7 @@ struct ConfigParser<'a> {
     warnings: Vec<Problem>,
 }
 
-impl<'a> ConfigParser<'a> {
-    fn new(name: &'a str, text: &'a str) -> ConfigParser<'a> {
-        ConfigParser {
-            name,
-            text,
-            config: Config::default(),
-            key_positions: BTreeMap::new(),
-            invalid_keys: BTreeSet::new(),
-            problems: Vec::new(),
-            warnings: Vec::new(),
-        }
-    }
-
+impl ConfigParser<'_> {
     /// Reads all valid settings. An invalid one keeps its default and is recorded as a problem.
     fn read(&mut self) {
         let sections = match DeTable::parse(self.text) {

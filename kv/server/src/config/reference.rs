@@ -4,8 +4,6 @@
 //! * as a TOML file with every key at its default, for `skerry config default`;
 //! * as text for a terminal, for `skerry config explain`.
 
-use std::fmt::Write;
-
 use skerry_base::config::{Section, Setting, Stability};
 use skerry_net::SecurityConfig;
 use skerry_scheduler::config::SchedulerConfig;
@@ -45,7 +43,7 @@ fn push_tables(text: &mut String, stability: Stability) {
             continue;
         }
 
-        push(text, format_args!("\n### `[{name}]`\n\n{about}\n\n"));
+        text.push_str(&format!("\n### `[{name}]`\n\n{about}\n\n"));
         text.push_str("| key | default | change | what it does |\n| --- | --- | --- | --- |\n");
         for setting in &settings {
             let change = if online_name(setting).is_some() {
@@ -56,7 +54,7 @@ fn push_tables(text: &mut String, stability: Stability) {
                 "restart"
             };
             let Setting { name, default, description, .. } = setting;
-            push(text, format_args!("| `{name}` | `{default}` | {change} | {description} |\n"));
+            text.push_str(&format!("| `{name}` | `{default}` | {change} | {description} |\n"));
         }
     }
 }
@@ -109,7 +107,7 @@ fn is_reloaded(setting: &Setting) -> bool {
 /// Appends a setting's default, description and stability, and how to change it.
 fn explain_setting(text: &mut String, setting: &Setting) {
     let Setting { section, name, default, description, .. } = setting;
-    push(text, format_args!("{section}.{name} = {default}\n"));
+    text.push_str(&format!("{section}.{name} = {default}\n"));
 
     let change = match online_name(setting) {
         Some(online) => {
@@ -127,7 +125,7 @@ fn explain_setting(text: &mut String, setting: &Setting) {
 
     // Only the description is wrapped, because a wrapped command cannot be copied.
     for line in word_wrap(description).into_iter().chain([stability, change]) {
-        push(text, format_args!("    {line}\n"));
+        text.push_str(&format!("    {line}\n"));
     }
 }
 
@@ -137,7 +135,7 @@ pub fn default_toml() -> String {
         "# Every key of Skerry's configuration with its default. Stable keys come first.\n",
     );
     for section in Config::sections() {
-        push(&mut text, format_args!("\n# {}\n[{}]\n", section.about, section.name));
+        text.push_str(&format!("\n# {}\n[{}]\n", section.about, section.name));
         let (stable, advanced): (Vec<Setting>, Vec<Setting>) = section
             .settings
             .into_iter()
@@ -145,10 +143,7 @@ pub fn default_toml() -> String {
 
         push_defaults(&mut text, &stable);
         if !advanced.is_empty() {
-            push(
-                &mut text,
-                format_args!("\n# {ADVANCED_NOTE} the remaining keys of this section.\n\n"),
-            );
+            text.push_str(&format!("\n# {ADVANCED_NOTE} the remaining keys of this section.\n\n"));
             push_defaults(&mut text, &advanced);
         }
     }
@@ -158,14 +153,10 @@ pub fn default_toml() -> String {
 fn push_defaults(text: &mut String, settings: &[Setting]) {
     for setting in settings {
         for line in word_wrap(setting.description) {
-            push(text, format_args!("# {line}\n"));
+            text.push_str(&format!("# {line}\n"));
         }
-        push(text, format_args!("{} = {}\n", setting.name, setting.default));
+        text.push_str(&format!("{} = {}\n", setting.name, setting.default));
     }
-}
-
-fn push(text: &mut String, arguments: std::fmt::Arguments<'_>) {
-    text.write_fmt(arguments).expect("writing to a string cannot fail");
 }
 
 /// Word-wraps a description.

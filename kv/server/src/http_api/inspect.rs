@@ -4,8 +4,6 @@
 //! **Invariant.** A response contains no key outside the caller's ranges. That is why a region has no boundaries here.
 //! Checked by `a_limited_certificate_inspects_only_its_own_keys`.
 
-use std::cmp::min_by;
-
 use serde::Serialize;
 use serde_json::json;
 use skerry_base::key_scope::KeyScope;
@@ -14,7 +12,7 @@ use skerry_client_core::keys::KeyCodec;
 use skerry_client_core::{InspectExt as _, KeyLock, KeyVersion};
 use skerry_proto::codec::KeyMode;
 use skerry_proto::kvrpcpb::MvccLimit;
-use skerry_proto::region::compare_ends;
+use skerry_proto::region::KeyBounds;
 
 use super::reply::{JsonBytes, Reply, Result};
 
@@ -135,11 +133,8 @@ pub(super) fn list_ranges(client: &Client, mode: KeyMode, scope: Option<&KeyScop
 fn user_range(codec: KeyCodec, start: &[u8], end: &[u8]) -> Option<RangeItem> {
     let prefix = codec.to_wire(b"");
     let keyspace_end = codec.to_wire_end(b"");
-    let start = start.max(&prefix[..]);
-    let end = min_by(end, &keyspace_end[..], |first, second| compare_ends(first, second));
-    if !end.is_empty() && start >= end {
-        return None;
-    }
+    let KeyBounds { start, end } =
+        KeyBounds::new(start, end).clamp(&KeyBounds::new(&prefix, &keyspace_end))?;
 
     // An end without the prefix is the end of the keyspace, which is written as the empty key.
     let start = start.strip_prefix(&prefix[..])?;

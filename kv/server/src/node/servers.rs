@@ -27,11 +27,14 @@ impl Node {
         listeners: Listeners,
         stats_source: &Arc<StoreStatsSource>,
     ) {
+        let scopes = listeners.security.scopes();
         let deadlocks =
-            DeadlockService::new(is_detector(&self.raftstore), self.stopping.subscribe())
-                .with_scopes(listeners.security.scopes());
-        let repair =
-            RepairService::new(self.repair_identity(), self.raftstore.handle(), self.scheduler());
+            DeadlockService::new(is_detector(&self.raftstore), scopes, self.stopping.subscribe());
+        let repair = RepairService {
+            identity: self.repair_identity(),
+            store: self.raftstore.handle(),
+            scheduler: self.scheduler(),
+        };
         let resolver = self.raftstore.resolver.clone();
         let admission = server::admission(&config.server);
         let etcd_service = self.start_etcd(config, admission.clone());

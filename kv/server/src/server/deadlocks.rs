@@ -36,15 +36,15 @@ pub struct DeadlockService {
 }
 
 impl DeadlockService {
-    /// Starts with an empty graph. Streams close when `stopping` is true.
-    pub fn new(is_detector: IsDetector, stopping: watch::Receiver<bool>) -> DeadlockService {
-        DeadlockService { detector: Arc::default(), is_detector, stopping }
-    }
-
-    /// Gives the detector the key ranges to which some clients are limited, so that it keeps the waits in different
-    /// scopes apart.
-    pub fn with_scopes(self, scopes: KeyScopes) -> DeadlockService {
-        DeadlockService { detector: Arc::new(Mutex::new(Detector::new(scopes))), ..self }
+    /// Starts with an empty graph, which keeps the waits in the `scopes` of limited clients apart. Streams close when
+    /// `stopping` is true.
+    pub fn new(
+        is_detector: IsDetector,
+        scopes: KeyScopes,
+        stopping: watch::Receiver<bool>,
+    ) -> DeadlockService {
+        let detector = Arc::new(Mutex::new(Detector::new(scopes)));
+        DeadlockService { detector, is_detector, stopping }
     }
 
     /// Locks the wait-for graph. If this store is not the detector, clears the graph and fails.
@@ -128,7 +128,8 @@ mod tests {
         let (stop, stopping) = watch::channel(false);
         let leads = Arc::clone(leads);
         let is_detector = Arc::new(move || leads.load(Ordering::Relaxed));
-        let service = DeadlockServer::new(DeadlockService::new(is_detector, stopping));
+        let service =
+            DeadlockServer::new(DeadlockService::new(is_detector, KeyScopes::default(), stopping));
         let serving = Server::builder().add_service(service);
         tokio::spawn(serving.serve_with_incoming(TcpIncoming::from(listener)));
         let client = DeadlockClient::connect(format!("http://{address}")).await;

@@ -41,11 +41,7 @@ impl Encoding {
         let mut bytes = Vec::with_capacity(GRPC_HEADER_BYTES + message.encoded_len());
         bytes.resize(GRPC_HEADER_BYTES, 0);
         message.encode_raw(&mut bytes);
-        self.finish(bytes)
-    }
 
-    /// Compresses the message in `bytes` if needed, and fills in the header for which `bytes` has left space.
-    fn finish(self, mut bytes: Vec<u8>) -> Bytes {
         if self.is_gzip {
             let header = vec![COMPRESSED_FLAG; GRPC_HEADER_BYTES];
             let mut encoder = GzEncoder::new(header, flate2::Compression::default());

@@ -15,7 +15,6 @@
 //! `garbage_on_every_port_harms_only_its_sender`, `truncated_requests_fail_only_for_their_sender` and
 //! `clients_that_accept_no_responses_take_only_their_shares_and_are_cut_off`.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 

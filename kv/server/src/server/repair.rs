@@ -18,20 +18,12 @@ use crate::tasks::scrub::hash;
 /// Serves the `Repair` calls of one store.
 pub struct RepairService {
     /// The ids of this store and its cluster, which every request must name.
-    identity: StoreIdentity,
-    store: StoreHandle,
-    scheduler: Arc<SchedulerClient>,
+    pub identity: StoreIdentity,
+    pub store: StoreHandle,
+    pub scheduler: Arc<SchedulerClient>,
 }
 
 impl RepairService {
-    pub fn new(
-        identity: StoreIdentity,
-        store: StoreHandle,
-        scheduler: Arc<SchedulerClient>,
-    ) -> RepairService {
-        RepairService { identity, store, scheduler }
-    }
-
     /// Runs `work`, which blocks on the disk, if the request is meant for this store.
     async fn run<T: Send + 'static>(
         &self,

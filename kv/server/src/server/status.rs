@@ -4,7 +4,6 @@
 //!
 //! The pages are read-only. Only GET is served; everything else is 404 or 405 in JSON.
 
-use std::future::Future;
 use std::sync::Arc;
 
 use axum::extract::State;

@@ -186,7 +186,7 @@ impl EtcdService {
             host,
             tenants,
             leaders,
-            relays: relay::new_pool(super::STREAMS_PER_CONNECTION_MAX),
+            relays: RelayPool::for_streams(relay::STREAMS_MAX as usize),
             activities: ActivityRegistry::default(),
             logins: Logins::new(cores(), deps.clock),
             runtime,

@@ -36,7 +36,7 @@ use super::{from_status, to_status};
 /// The header that carries the tenant id of a relayed call.
 pub(super) const TENANT_HEADER: &str = "skerry-etcd-tenant";
 /// The limit on streams per connection. The streams of one Kubernetes control plane fit on one connection.
-const STREAMS_MAX: u32 = 64;
+pub(super) const STREAMS_MAX: u32 = 64;
 /// The HTTP/2 window of a stream: how far the leader may send ahead of what the client has read.
 const STREAM_WINDOW_BYTES: u32 = 32 << 10;
 /// The window of a snapshot, and of a watch whose leader is distant. A window is renewed when half of it is used, so
@@ -61,11 +61,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The relay connections, by tenant, client address, destination store and stream window.
 pub(super) type RelayPool = ConnectionPool<(TenantId, IpAddr, StoreId, u32)>;
-
-/// Returns the pool for stores that accept `streams_max` streams on a connection.
-pub(super) fn new_pool(streams_max: u32) -> RelayPool {
-    ConnectionPool::for_streams(streams_max.min(STREAMS_MAX) as usize)
-}
 
 /// A call that the leader has accepted. The client's requests are attached only afterwards, so that failed attempts to
 /// open the call consume none of them.

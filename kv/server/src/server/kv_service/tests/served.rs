@@ -40,14 +40,17 @@ struct Served {
 async fn serve(service: KvService, config: ServerConfig) -> Served {
     let (listener, address) = bind_free_port().await;
     let (stop, mut stopped) = watch::channel(false);
-    let deadlocks = DeadlockService::new(Arc::new(|| false), stop.subscribe());
+    let deadlocks = DeadlockService::new(Arc::new(|| false), Default::default(), stop.subscribe());
 
     let serving = tokio::spawn(async move {
         let stopped = async move { drop(stopped.wait_for(|stop| *stop).await) };
         let directory = tempfile::tempdir().expect("a temporary directory");
         let store = empty_store(directory.path(), 0);
-        let repair =
-            RepairService::new(Default::default(), store.handle(), unreachable_scheduler());
+        let repair = RepairService {
+            identity: Default::default(),
+            store: store.handle(),
+            scheduler: unreachable_scheduler(),
+        };
         let resolver = Arc::new(AddressResolver::new(unreachable_scheduler()));
         resolver
             .set_address(StoreId::new(1), &listener.local_addr().expect("it is bound").to_string());
