@@ -231,6 +231,7 @@ impl Node {
 
         let (raftstore, reports) =
             RaftstoreRuntime::start(&engines, &identity, &scheduler, config, &logger)?;
+        let disk_monitor = spawn_disk_monitor(&engines, &raftstore, &stopping, &logger);
 
         let engine = engines.engine;
         let directory = Arc::new(engines.directory);
@@ -251,25 +252,12 @@ impl Node {
             store_context(&raftstore, &identity, &engine, &metrics, &stopping, &scheduler);
         let service = KvService::new(Arc::clone(&raw), Arc::clone(&txn), context);
 
-        let reclaimer = SpaceReclaimer {
-            engine: Arc::clone(&engine),
-            log: engines.log,
-            space: raftstore.disk_space.clone(),
-            logger: logger.clone(),
-        };
-        let monitor = DiskMonitor::new(directory.path(), logger.clone());
-        let monitoring = monitor.run_store(
-            raftstore.settings.subscribe(),
-            reclaimer,
-            shutdown_signal(&stopping),
-        );
-
         let mut node = Node {
             identity,
             engine,
             raftstore,
             raw,
-            disk_monitor: tokio::spawn(monitoring),
+            disk_monitor,
             service,
             timestamps,
             metrics,
@@ -590,6 +578,24 @@ fn add_saved_schedulers(directory: &DataDirectory, scheduler: &SchedulerClient) 
     for address in learned_addresses.split(',').filter(|address| is_address(address)) {
         scheduler.add_endpoint(address);
     }
+}
+
+/// Starts the task that monitors the store's disk until `stopping` becomes true.
+fn spawn_disk_monitor(
+    engines: &StoreEngines,
+    raftstore: &RaftstoreRuntime,
+    stopping: &watch::Sender<bool>,
+    logger: &Logger,
+) -> JoinHandle<()> {
+    let reclaimer = SpaceReclaimer {
+        engine: engines.engine.clone(),
+        log: engines.log.clone(),
+        space: raftstore.disk_space.clone(),
+        logger: logger.clone(),
+    };
+    let monitor = DiskMonitor::new(engines.directory.path(), logger.clone());
+    let config = raftstore.settings.subscribe();
+    tokio::spawn(monitor.run_store(config, reclaimer, shutdown_signal(stopping)))
 }
 
 /// Builds the raw and the transactional API, which share a read pool.
