@@ -41,6 +41,7 @@ impl Drain for StderrDrain {
     /// Ignores write errors: there is nowhere to report them.
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
         let time = format_rfc3339(SystemClock.wall_ms());
+        // The line is written at once, so that the lines of concurrent threads do not interleave.
         let line = format!("{time} {} {}\n", record.level(), message_with_fields(record, values));
         let _ = io::stderr().write_all(line.as_bytes());
         Ok(())

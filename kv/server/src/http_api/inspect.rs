@@ -83,6 +83,7 @@ impl Inspect {
 
         let mut inspection =
             Inspection { region, lock: None, versions: Vec::new(), has_more: false };
+        // Raw keys have neither locks nor versions.
         if mode == KeyMode::Transactional {
             let history = client.key_history(&self.key, HISTORY_LIMIT).await?;
             inspection.lock = history.lock.map(|lock| self.lock_item(lock, codec));
@@ -122,6 +123,7 @@ fn version_item(version: &KeyVersion) -> VersionItem {
 /// Lists the ranges of the client's keyspace that a caller with this scope may use.
 pub(super) fn list_ranges(client: &Client, mode: KeyMode, scope: Option<&KeyScope>) -> Reply {
     let codec = KeyCodec::new(mode, client.keyspace());
+    // A caller without a scope may use all keys, which `user_range` narrows to the keyspace.
     let all_keys = KeyScope::new(vec![(Vec::new(), Vec::new())]);
     let wire_ranges = scope.unwrap_or(&all_keys).ranges();
     let ranges: Vec<_> =

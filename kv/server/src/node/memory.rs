@@ -30,6 +30,7 @@ impl MemorySources {
 
         components
             .insert("raft_entry_cache", self.store.counters().cached_bytes.load(Ordering::Relaxed));
+        // If the engine cannot be queried, the other components are still worth showing.
         if let Ok(statistics) = self.engine.statistics() {
             components.insert("block_cache", statistics.block_cache_bytes);
             components.insert("memtables", statistics.write_buffers_bytes);

@@ -44,6 +44,7 @@ impl SnapshotQueue {
         id: SnapshotId,
         bytes: u64,
     ) -> Result<Turn, Busy> {
+        // Register before queueing, so that a store at its limit fails at once.
         let registration = manager.register(id, Activity::Sending)?;
         let semaphore = self.semaphore(destination);
         let permits = (bytes >> 20).clamp(1, PERMITS_PER_SNAPSHOT_MAX) as u32;

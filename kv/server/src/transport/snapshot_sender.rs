@@ -58,8 +58,10 @@ impl Transfer {
     ) -> io::Result<()> {
         let mut frame = Vec::new();
         while let Some(mut chunk) = chunks.recv().await {
+            // An empty chunk is never written here, because the receiver would take it for the end of the snapshot.
             while chunk.message.is_some() || !chunk.data.is_empty() {
                 while !self.encode_next(&mut chunk, &mut frame) {
+                    // `notify_one` stores its signal, so a receipt that has arrived since the check is not missed.
                     self.receipt_arrived.notified().await;
                 }
                 writer.write_all(&frame).await?;
@@ -79,6 +81,7 @@ impl Transfer {
         let now = self.clock.now();
         let Some(limit) = window.batch_limit(now) else { return false };
 
+        // A chunk may be larger than the window allows. Only its first frame carries the raft message.
         let data = chunk.data.split_to(limit.bytes.min(chunk.data.len()));
         framing::encode(&SnapshotChunk { message: chunk.message.take(), data }, frame);
         if window.on_sent(frame.len(), now) {

@@ -121,6 +121,8 @@ impl EtcdCall {
     async fn authenticate(&self, request: AuthenticateRequest) -> Result<Bytes> {
         let AuthenticateRequest { name, password } = request;
         let login = Action::Login(Login { name, now_ms: self.session.logins.now_ms() });
+        // The caller has no token yet, so the store fetches the hash and the token on its own behalf. The token is
+        // released only after the password has matched.
         let (reply, _) = self.execute_auth(&TRUSTED, login).await?;
 
         let AuthReply { header, password_hash, token, .. } = reply;
@@ -129,6 +131,7 @@ impl EtcdCall {
     }
 
     async fn prepare_new_user(&self, mut request: AuthUserAddRequest) -> Result<Action> {
+        // The request goes on to the leader, so it must not keep the password, even one that is not used.
         let password = std::mem::take(&mut request.password);
         if !request.options.unwrap_or_default().no_password {
             request.hashed_password = self.hash_new_password(password).await?;
@@ -141,6 +144,7 @@ impl EtcdCall {
         mut request: AuthUserChangePasswordRequest,
     ) -> Result<Action> {
         let password = std::mem::take(&mut request.password);
+        // Without a password, the request keeps the hash that the client has computed itself.
         if !password.is_empty() {
             request.hashed_password = self.hash_new_password(password).await?;
         }

@@ -62,6 +62,7 @@ impl Logins {
 impl TenantLogins {
     /// Waits for the tenant's turn to compute one hash. The turn ends when the permits are dropped.
     pub(super) async fn wait_for_turn(&self) -> [OwnedSemaphorePermit; 2] {
+        // The tenant's permit comes first, so that one tenant's backlog does not fill the store's queue.
         let tenant_permit = self.tenant_permits.clone().acquire_owned().await;
         let store_permit = self.store_permits.clone().acquire_owned().await;
         [store_permit, tenant_permit].map(|permit| permit.expect("no semaphore is ever closed"))

@@ -39,8 +39,8 @@ pub(super) struct TenantMetrics(Mutex<Counters>);
 
 #[derive(Clone, Default)]
 struct Counters {
-    /// The calls that have begun, by API version and by `unary` or `stream`.
-    started: BTreeMap<(&'static str, &'static str), u64>,
+    /// The calls that have begun.
+    started: BTreeMap<StartLabels, u64>,
     /// The calls that have ended, by method and status code.
     handled: BTreeMap<EtcdMethod, [u64; CODE_NAMES.len()]>,
     /// The last term in which a leader was seen.
@@ -48,16 +48,25 @@ struct Counters {
     leader_changes: u64,
 }
 
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct StartLabels {
+    version: &'static str,
+    /// `unary` or `stream`.
+    kind: &'static str,
+}
+
 impl TenantMetrics {
     /// Counts the start of a call.
     pub(super) fn record_start(&self, method: EtcdMethod, api_version: &[u8]) {
         let version = API_VERSIONS.into_iter().find(|known| known.as_bytes() == api_version);
         let kind = if method.descriptor().is_server_streaming { "stream" } else { "unary" };
-        *self.0.lock().started.entry((version.unwrap_or("unknown"), kind)).or_default() += 1;
+        let labels = StartLabels { version: version.unwrap_or("unknown"), kind };
+        *self.0.lock().started.entry(labels).or_default() += 1;
     }
 
     /// Counts the end of a call.
     pub(super) fn record_end(&self, method: EtcdMethod, code: i32) {
+        // An invalid code becomes `Unknown`, so the index is always in range.
         let index = Code::from_i32(code) as usize;
         self.0.lock().handled.entry(method).or_default()[index] += 1;
     }
@@ -75,6 +84,7 @@ impl TenantMetrics {
                 match &response {
                     Some(Err(error)) => open.end(error.code),
                     Some(Ok(_)) if is_stream => {}
+                    // A call with one response, such as Lock, has succeeded even if its stream is not polled again.
                     _ => open.end(Code::Ok as i32),
                 }
                 response
@@ -93,6 +103,7 @@ impl TenantMetrics {
 
     /// Returns the counters in Prometheus' text format.
     pub(super) fn render(&self) -> String {
+        // Copy the counters, so that calls do not wait for the lock while the page is formatted.
         let Counters { started, handled, leader_changes, .. } = self.0.lock().clone();
 
         let name = "etcd_server_leader_changes_seen_total";
@@ -100,7 +111,7 @@ impl TenantMetrics {
 
         let name = "etcd_server_client_requests_total";
         page += &format!("# TYPE {name} counter\n");
-        for ((version, kind), count) in started {
+        for (StartLabels { version, kind }, count) in started {
             page += &format!("{name}{{client_api_version={version:?},type={kind:?}}} {count}\n");
         }
 

@@ -45,6 +45,7 @@ impl EtcdCall {
     async fn send_snapshot(&self, sender: &mpsc::Sender<Bytes>) -> Result<()> {
         let host = &self.service.host;
         let tenant = self.tenant;
+        // Reserve before taking the view, so that a snapshot that waits for memory pins no data.
         let _memory =
             self.reserve_buffer(SnapshotWriter::memory_bytes(host.config.load_bytes_max)).await;
 
@@ -61,6 +62,7 @@ impl EtcdCall {
         let mut writer = SnapshotWriter::new(reader);
         loop {
             let chunk;
+            // The writer moves to the read pool and back, so no thread is held while the client reads.
             let read = move || Ok((writer.next_chunk()?, writer));
             (chunk, writer) = host.read_blocking(tenant, Lane::Scans, read).await?;
             let Some(mut chunk) = chunk else { return Ok(()) };
@@ -73,6 +75,7 @@ impl EtcdCall {
                     blob,
                     version: VERSION.into(),
                 };
+                // The timeout also covers the wait for memory, which unread responses may be holding.
                 let sending = async { sender.send(self.reserve_and_encode(&response).await).await };
                 timeout(IDLE_TIMEOUT, sending).await.or(Err(Error::TIMEOUT))?.or(Err(STOPPED))?;
             }
