@@ -267,7 +267,7 @@ impl Node {
             etcd_server: None,
             heartbeat: None,
             tasks: Vec::new(),
-            logger,
+            logger: logger.clone(),
             _directory: directory,
         };
 
@@ -275,12 +275,10 @@ impl Node {
         if let Connectivity::Network(listeners) = connectivity {
             node.start_maintenance(listeners.security.scopes());
             node.start_servers(config, listeners, &stats_source);
-            node.tasks.push(tokio::spawn(node.raftstore.sources.generation.clone().run()));
         }
 
         let interval = Duration::from_millis(config.server.store_heartbeat_interval_ms.into());
-        let heartbeats =
-            Heartbeats::new(scheduler, stats_source, interval, reports, node.logger.clone());
+        let heartbeats = Heartbeats::new(scheduler, stats_source, interval, reports, logger);
         Ok(Some((node, heartbeats)))
     }
 
@@ -359,7 +357,8 @@ impl Node {
         client
     }
 
-    /// Starts the scrubber and the usage meter, and makes background work slow down while clients wait.
+    /// Starts the scrubber, the usage meter and the task that advances the generation, and makes background work slow
+    /// down while clients wait.
     fn start_maintenance(&mut self, scopes: KeyScopes) {
         let permits = self.raw.permits().clone();
         let read_pool = Arc::downgrade(self.raw.read_pool());
@@ -389,7 +388,9 @@ impl Node {
             self.raftstore.sources.quotas.clone(),
             self.logger.clone(),
         );
+        let generation = self.raftstore.sources.generation.clone();
         self.tasks.extend([tokio::spawn(scrubber.run()), tokio::spawn(metering)]);
+        self.tasks.push(tokio::spawn(generation.run()));
     }
 
     /// Returns the ids by which repair requests address this store.
