@@ -54,7 +54,11 @@ impl TxnLab {
                 Operation::DeleteRange(..) => panic!("no lab removes a range"),
             };
             let is_latched = latched.iter().any(|key| written.starts_with(key));
-            assert!(is_latched, "{} writes {written:?} without its latch", command.name());
+            assert!(
+                is_latched,
+                "{} writes {written:?} without its latch",
+                std::any::type_name::<C>()
+            );
         }
 
         self.engine.write(effect.batch, Durability::Buffered).expect("memory takes it");

@@ -108,9 +108,6 @@ pub trait ReadCommand: Send + 'static {
 pub trait WriteCommand: Clone + Send + 'static {
     type Output: Send + 'static;
 
-    /// The command's name in logs and metrics.
-    fn name(&self) -> &'static str;
-
     /// The keys that the command reads and writes, possibly with duplicates. All must be in the region, and latched
     /// from before the view until after the write.
     fn keys(&self) -> Vec<Key>;

@@ -49,10 +49,6 @@ impl SecondaryLocksStatus {
 impl WriteCommand for CheckSecondaryLocks {
     type Output = SecondaryLocksStatus;
 
-    fn name(&self) -> &'static str {
-        "check_secondary_locks"
-    }
-
     fn keys(&self) -> Vec<Key> {
         self.keys.clone()
     }

@@ -75,10 +75,6 @@ pub enum TxnStatus {
 impl WriteCommand for CheckTxnStatus {
     type Output = TxnStatus;
 
-    fn name(&self) -> &'static str {
-        "check_txn_status"
-    }
-
     fn keys(&self) -> Vec<Key> {
         vec![self.primary.clone()]
     }

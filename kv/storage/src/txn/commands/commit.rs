@@ -23,10 +23,6 @@ impl WriteCommand for Commit {
     /// The requested commit timestamp.
     type Output = Ts;
 
-    fn name(&self) -> &'static str {
-        "commit"
-    }
-
     fn keys(&self) -> Vec<Key> {
         self.keys.clone()
     }

@@ -77,10 +77,6 @@ pub(crate) struct GcResult {
 impl WriteCommand for GcKeys {
     type Output = GcResult;
 
-    fn name(&self) -> &'static str {
-        "collect_garbage"
-    }
-
     fn keys(&self) -> Vec<Key> {
         self.keys.clone()
     }

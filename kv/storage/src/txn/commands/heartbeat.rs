@@ -25,10 +25,6 @@ impl WriteCommand for TxnHeartBeat {
     /// The lock's resulting TTL in milliseconds.
     type Output = u64;
 
-    fn name(&self) -> &'static str {
-        "heart_beat"
-    }
-
     fn keys(&self) -> Vec<Key> {
         vec![self.primary.clone()]
     }

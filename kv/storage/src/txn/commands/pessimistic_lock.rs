@@ -114,10 +114,6 @@ pub struct KeyLockResult {
 impl WriteCommand for PessimisticLock {
     type Output = PessimisticLockResult;
 
-    fn name(&self) -> &'static str {
-        "pessimistic_lock"
-    }
-
     fn keys(&self) -> Vec<Key> {
         self.keys.iter().map(|(key, _)| key.clone()).collect()
     }

@@ -36,10 +36,6 @@ impl PessimisticRollback {
 impl WriteCommand for PessimisticRollback {
     type Output = ();
 
-    fn name(&self) -> &'static str {
-        "pessimistic_rollback"
-    }
-
     fn keys(&self) -> Vec<Key> {
         self.keys.clone()
     }

@@ -44,10 +44,6 @@ pub struct ResolveLocks {
 impl WriteCommand for ResolveLocks {
     type Output = ();
 
-    fn name(&self) -> &'static str {
-        "resolve_locks"
-    }
-
     fn keys(&self) -> Vec<Key> {
         self.keys.clone()
     }
@@ -101,10 +97,6 @@ pub struct ResolveLockLite {
 impl WriteCommand for ResolveLockLite {
     type Output = ();
 
-    fn name(&self) -> &'static str {
-        "resolve_lite"
-    }
-
     fn keys(&self) -> Vec<Key> {
         self.keys.clone()
     }
@@ -136,10 +128,6 @@ pub struct ResolveCheckedLocks {
 
 impl WriteCommand for ResolveCheckedLocks {
     type Output = ();
-
-    fn name(&self) -> &'static str {
-        "resolve_checked"
-    }
 
     fn keys(&self) -> Vec<Key> {
         self.locks.iter().map(|(key, ..)| key.clone()).collect()

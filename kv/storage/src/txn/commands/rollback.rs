@@ -24,10 +24,6 @@ pub struct Rollback {
 impl WriteCommand for Rollback {
     type Output = ();
 
-    fn name(&self) -> &'static str {
-        "rollback"
-    }
-
     fn keys(&self) -> Vec<Key> {
         self.keys.clone()
     }
@@ -56,10 +52,6 @@ pub struct RollbackWithPrimary {
 
 impl WriteCommand for RollbackWithPrimary {
     type Output = ();
-
-    fn name(&self) -> &'static str {
-        self.rollback.name()
-    }
 
     fn keys(&self) -> Vec<Key> {
         self.rollback.keys()
@@ -111,10 +103,6 @@ impl Cleanup {
 
 impl WriteCommand for Cleanup {
     type Output = ();
-
-    fn name(&self) -> &'static str {
-        "cleanup"
-    }
 
     fn keys(&self) -> Vec<Key> {
         vec![self.key.clone()]

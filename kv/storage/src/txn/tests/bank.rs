@@ -156,7 +156,9 @@ impl Bank {
         {
             return None;
         }
-        if self.does(Mistake::RollbackForgotten) && command.name() == "check_txn_status" {
+        let is_status_check =
+            std::any::TypeId::of::<C>() == std::any::TypeId::of::<CheckTxnStatus>();
+        if self.does(Mistake::RollbackForgotten) && is_status_check {
             return Some(self.world.decide(command).map(|effect| effect.output));
         }
         Some(self.world.write(command).map(|(answer, _)| answer))

@@ -168,10 +168,6 @@ impl MutationOp {
 impl WriteCommand for Prewrite {
     type Output = PrewriteResult;
 
-    fn name(&self) -> &'static str {
-        "prewrite"
-    }
-
     fn keys(&self) -> Vec<Key> {
         self.mutations.iter().map(|mutation| mutation.key.clone()).collect()
     }
