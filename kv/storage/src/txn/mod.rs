@@ -36,7 +36,7 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::{DataSpace, data_range};
 use skerry_raftstore::engine::{KeyRange, WriteBatch};
 
-use crate::mvcc::{Key, Mvcc, ReadRules};
+use crate::mvcc::{Key, Mvcc, MvccReader, ReadRules};
 pub use crate::mvcc::{ReleasedLock, error};
 use crate::storage::{RegionView, check_key, clamp_to_region};
 
@@ -151,14 +151,10 @@ pub trait WriteCommand: Clone + Send + 'static {
         concurrency.raise_max_ts(self.required_max_ts());
     }
 
-    /// Computes the command's effect. All keys are known to be in the region.
-    fn process(
-        &self,
-        view: &RegionView,
-        concurrency: &Arc<ConcurrencyManager>,
-    ) -> Result<WriteEffect<Self::Output>>;
+    /// Records the command's changes in `mvcc`, and returns its output. All keys are known to be in the region.
+    fn process(&self, mvcc: &mut Mvcc<'_>, context: &mut WriteContext<'_>) -> Result<Self::Output>;
 
-    /// Rejects keys outside the region, then calls `process`.
+    /// Rejects keys outside the region, then computes the command's effect with `process`.
     fn run(
         &self,
         view: &RegionView,
@@ -167,8 +163,21 @@ pub trait WriteCommand: Clone + Send + 'static {
         for key in self.keys() {
             check_key(&view.region, key.as_bytes())?;
         }
-        self.process(view, concurrency)
+
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
+        let mut context = WriteContext { view, concurrency, memory_locks: None };
+        let output = self.process(&mut mvcc, &mut context)?;
+        let (batch, released_locks) = mvcc.finish()?;
+        Ok(WriteEffect { batch, output, memory_locks: context.memory_locks, released_locks })
     }
+}
+
+/// What a few write commands need in addition to an [`Mvcc`].
+pub struct WriteContext<'a> {
+    view: &'a RegionView,
+    concurrency: &'a Arc<ConcurrencyManager>,
+    /// Set by a command that has published its locks in memory.
+    memory_locks: Option<MemoryLockGuard>,
 }
 
 /// A region-wide command, split into a series of commands for a few keys each. The search runs without latches and only
@@ -191,24 +200,6 @@ pub struct WriteEffect<A> {
     pub memory_locks: Option<MemoryLockGuard>,
     /// Locks that the batch removes. Their waiters are woken once it is durable.
     pub released_locks: Vec<ReleasedLock>,
-}
-
-impl<A> WriteEffect<A> {
-    /// An effect that writes nothing.
-    pub fn output(output: A) -> WriteEffect<A> {
-        WriteEffect {
-            batch: WriteBatch::new(),
-            output,
-            memory_locks: None,
-            released_locks: Vec::new(),
-        }
-    }
-
-    /// An effect that writes the changes of `mvcc`.
-    pub fn from_mvcc(mvcc: Mvcc<'_>, output: A) -> Result<WriteEffect<A>> {
-        let (batch, released_locks) = mvcc.finish()?;
-        Ok(WriteEffect { batch, output, memory_locks: None, released_locks })
-    }
 }
 
 /// Converts a range of user keys to data keys. An empty `end` is unbounded.

@@ -4,17 +4,13 @@
 //! If all locks exist, the transaction is committed. A missing lock was either committed already, or is now ruled out
 //! by a protected rollback record, so that the transaction can never commit.
 
-use std::sync::Arc;
-
 use skerry_proto::kvrpcpb::CheckSecondaryLocksResponse;
 use skerry_proto::types::Ts;
 
 use crate::account;
-use crate::mvcc::{Key, Lock, Mvcc, MvccReader, RollbackRetention, TxnKeyState};
-use crate::storage::RegionView;
+use crate::mvcc::{Key, Lock, Mvcc, RollbackRetention, TxnKeyState};
 use crate::txn::error::{Result, lock_infos};
-use crate::txn::timestamps::concurrency::ConcurrencyManager;
-use crate::txn::{WriteCommand, WriteEffect};
+use crate::txn::{WriteCommand, WriteContext};
 
 /// Checks an async-commit transaction's secondary keys in one region.
 #[derive(Clone, Debug)]
@@ -58,17 +54,12 @@ impl WriteCommand for CheckSecondaryLocks {
         self.start_ts
     }
 
-    fn process(
-        &self,
-        view: &RegionView,
-        _: &Arc<ConcurrencyManager>,
-    ) -> Result<WriteEffect<SecondaryLocksStatus>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
+    fn process(&self, mvcc: &mut Mvcc<'_>, _: &mut WriteContext<'_>) -> Result<Self::Output> {
         let mut locks = Vec::with_capacity(self.keys.len());
         for key in &self.keys {
             // Check the record first: if a key has both a lock and a commit of the transaction, the commit wins.
             if let TxnKeyState::Committed(commit_ts) = mvcc.recorded_state(key, self.start_ts)? {
-                return WriteEffect::from_mvcc(mvcc, SecondaryLocksStatus::Committed(commit_ts));
+                return Ok(SecondaryLocksStatus::Committed(commit_ts));
             }
 
             let holders = mvcc.reader.locks_without_large_secondaries(key)?;
@@ -82,11 +73,11 @@ impl WriteCommand for CheckSecondaryLocks {
                 // The key was never prewritten. The rollback makes sure that it never is.
                 _ => {
                     mvcc.roll_back(key, self.start_ts, RollbackRetention::Protected)?;
-                    return WriteEffect::from_mvcc(mvcc, SecondaryLocksStatus::RolledBack);
+                    return Ok(SecondaryLocksStatus::RolledBack);
                 }
             }
         }
 
-        WriteEffect::from_mvcc(mvcc, SecondaryLocksStatus::Locked(locks))
+        Ok(SecondaryLocksStatus::Locked(locks))
     }
 }

@@ -18,17 +18,13 @@
 //! one was left by a delayed lock request, and the transaction has changed its primary key since. It is removed, and
 //! the table applies as if it had not existed.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use skerry_proto::kvrpcpb::{Action, CheckTxnStatusRequest, CheckTxnStatusResponse};
 use skerry_proto::types::Ts;
 
-use crate::mvcc::{Key, Lock, Mvcc, MvccReader, RollbackRetention, TxnKeyState};
-use crate::storage::RegionView;
+use crate::mvcc::{Key, Lock, Mvcc, RollbackRetention, TxnKeyState};
 use crate::txn::error::{Error, Result, lock_info};
-use crate::txn::timestamps::concurrency::ConcurrencyManager;
-use crate::txn::{WriteCommand, WriteEffect};
+use crate::txn::{WriteCommand, WriteContext};
 
 /// Timestamps from here on are sentinels for "read the newest version" or "treat the lock as expired". The Go client
 /// sends `u64::MAX`, the Java client `i64::MAX`.
@@ -85,18 +81,11 @@ impl WriteCommand for CheckTxnStatus {
         caller_timestamps.filter(|ts| *ts < SENTINEL_TS_MIN).fold(self.start_ts, Ts::max)
     }
 
-    fn process(
-        &self,
-        view: &RegionView,
-        _: &Arc<ConcurrencyManager>,
-    ) -> Result<WriteEffect<TxnStatus>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
-        let lock = mvcc.reader.txn_lock(&self.primary, self.start_ts)?;
-        let status = match lock {
-            Some(lock) => self.check_existing_lock(&mut mvcc, lock)?,
-            None => self.check_missing_lock(&mut mvcc)?,
-        };
-        WriteEffect::from_mvcc(mvcc, status)
+    fn process(&self, mvcc: &mut Mvcc<'_>, _: &mut WriteContext<'_>) -> Result<TxnStatus> {
+        match mvcc.reader.txn_lock(&self.primary, self.start_ts)? {
+            Some(lock) => self.check_existing_lock(mvcc, lock),
+            None => self.check_missing_lock(mvcc),
+        }
     }
 }
 

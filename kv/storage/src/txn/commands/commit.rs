@@ -1,15 +1,11 @@
 //! Commit: turns a transaction's locks into records. Committing the primary key commits the transaction; the other keys
 //! may follow at any time.
 
-use std::sync::Arc;
-
 use skerry_proto::types::Ts;
 
-use crate::mvcc::{Key, Mvcc, MvccReader};
-use crate::storage::RegionView;
+use crate::mvcc::{Key, Mvcc};
 use crate::txn::error::Result;
-use crate::txn::timestamps::concurrency::ConcurrencyManager;
-use crate::txn::{WriteCommand, WriteEffect};
+use crate::txn::{WriteCommand, WriteContext};
 
 /// Commits transaction `start_ts` at `commit_ts`, for its keys in one region.
 #[derive(Clone, Debug)]
@@ -31,11 +27,10 @@ impl WriteCommand for Commit {
         self.commit_ts
     }
 
-    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<Ts>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
+    fn process(&self, mvcc: &mut Mvcc<'_>, _: &mut WriteContext<'_>) -> Result<Ts> {
         for key in &self.keys {
             mvcc.commit(key, self.start_ts, self.commit_ts)?;
         }
-        WriteEffect::from_mvcc(mvcc, self.commit_ts)
+        Ok(self.commit_ts)
     }
 }

@@ -17,17 +17,14 @@
 //! GC runs under latches and is replicated, like any other write. So a record cannot vanish while a rollback is being
 //! flagged in it, and records need no fence against being written back.
 
-use std::sync::Arc;
-
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Cursor};
 
 use crate::mvcc::key::split_version;
-use crate::mvcc::{Changes, Key, RecordKind, RecordRef};
+use crate::mvcc::{Changes, Key, Mvcc, RecordKind, RecordRef};
 use crate::storage::RegionView;
 use crate::txn::error::Result;
-use crate::txn::timestamps::concurrency::ConcurrencyManager;
-use crate::txn::{RegionCommand, WriteCommand, WriteEffect, range_in_region};
+use crate::txn::{RegionCommand, WriteCommand, WriteContext, range_in_region};
 
 /// The most records that one command drops, to keep its write small.
 const COMMAND_RECORDS_MAX: usize = 4_096;
@@ -81,12 +78,7 @@ impl WriteCommand for GcKeys {
         self.keys.clone()
     }
 
-    fn process(
-        &self,
-        view: &RegionView,
-        _: &Arc<ConcurrencyManager>,
-    ) -> Result<WriteEffect<GcResult>> {
-        let mut changes = Changes::new();
+    fn process(&self, mvcc: &mut Mvcc<'_>, context: &mut WriteContext<'_>) -> Result<GcResult> {
         let mut result = GcResult::default();
         let first_index = self.resume_at.map_or(0, |start| start.key_index);
         for key_index in first_index..self.keys.len() {
@@ -99,15 +91,14 @@ impl WriteCommand for GcKeys {
                     pending_delete_ts: None,
                 },
             };
-            result.resume_at = self.collect(view, start, &mut changes, &mut result)?;
+            result.resume_at = self.collect(context.view, start, &mut mvcc.changes, &mut result)?;
             if result.resume_at.is_some() {
                 break;
             }
         }
 
-        let batch = changes.into_batch();
-        result.bytes = batch.byte_size();
-        Ok(WriteEffect { batch, ..WriteEffect::output(result) })
+        result.bytes = mvcc.changes.byte_size();
+        Ok(result)
     }
 }
 

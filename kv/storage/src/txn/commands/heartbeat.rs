@@ -1,14 +1,10 @@
 //! TxnHeartBeat: extends the TTL of a transaction's primary lock, to show that its client is alive.
 
-use std::sync::Arc;
-
 use skerry_proto::types::Ts;
 
-use crate::mvcc::{Key, Mvcc, MvccReader};
-use crate::storage::RegionView;
+use crate::mvcc::{Key, Mvcc};
 use crate::txn::error::{Error, Result};
-use crate::txn::timestamps::concurrency::ConcurrencyManager;
-use crate::txn::{WriteCommand, WriteEffect};
+use crate::txn::{WriteCommand, WriteContext};
 
 /// Keeps a transaction alive. Fails if its primary lock is gone.
 #[derive(Clone, Debug)]
@@ -33,8 +29,7 @@ impl WriteCommand for TxnHeartBeat {
         self.min_commit_ts
     }
 
-    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<u64>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
+    fn process(&self, mvcc: &mut Mvcc<'_>, _: &mut WriteContext<'_>) -> Result<u64> {
         let Some(mut lock) = mvcc.reader.txn_lock(&self.primary, self.start_ts)? else {
             return Err(Error::TxnNotFound {
                 start_ts: self.start_ts,
@@ -54,6 +49,6 @@ impl WriteCommand for TxnHeartBeat {
             mvcc.changes.put_lock(&self.primary, &lock);
         }
 
-        WriteEffect::from_mvcc(mvcc, lock.ttl_ms)
+        Ok(lock.ttl_ms)
     }
 }

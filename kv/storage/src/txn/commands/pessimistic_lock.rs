@@ -19,18 +19,15 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
 use crate::account;
-use crate::mvcc::{Key, Lock, LockKind, Mvcc, MvccReader, RecordKind, WriteRecord};
-use crate::storage::RegionView;
+use crate::mvcc::{Changes, Key, Lock, LockKind, Mvcc, MvccReader, RecordKind, WriteRecord};
 use crate::txn::error::{Error, Reason, Result, WriteConflict};
 use crate::txn::lock_waits::LockWaits;
-use crate::txn::timestamps::concurrency::ConcurrencyManager;
-use crate::txn::{WriteCommand, WriteEffect};
+use crate::txn::{WriteCommand, WriteContext};
 
 /// The most transactions that may share a key; further ones wait. Every change rewrites all holders' locks.
 pub(crate) const SHARED_HOLDERS_MAX: usize = 256;
@@ -131,14 +128,9 @@ impl WriteCommand for PessimisticLock {
         self.start_ts.max(self.for_update_ts).max(self.min_commit_ts)
     }
 
-    fn process(
-        &self,
-        view: &RegionView,
-        _: &Arc<ConcurrencyManager>,
-    ) -> Result<WriteEffect<PessimisticLockResult>> {
+    fn process(&self, mvcc: &mut Mvcc<'_>, _: &mut WriteContext<'_>) -> Result<Self::Output> {
         self.check_request()?;
 
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         let mut results = Vec::with_capacity(self.keys.len());
         let mut locked_keys = BTreeSet::new();
         for (key, must_not_exist) in &self.keys {
@@ -148,11 +140,15 @@ impl WriteCommand for PessimisticLock {
                     self.lock_again(&mut mvcc.reader, key, *must_not_exist, own_lock, &other_locks)?
                 }
                 None if other_locks.is_empty() || self.mode.can_share(key, &other_locks) => {
-                    self.lock_first_time(&mut mvcc, key, *must_not_exist)?
+                    self.lock_first_time(mvcc, key, *must_not_exist)?
                 }
                 None => {
-                    let wait = PessimisticLockResult::Wait { key: key.clone(), locks: other_locks };
-                    return Ok(WriteEffect::output(wait));
+                    // A request locks all its keys or none.
+                    mvcc.changes = Changes::new();
+                    return Ok(PessimisticLockResult::Wait {
+                        key: key.clone(),
+                        locks: other_locks,
+                    });
                 }
             };
 
@@ -165,7 +161,7 @@ impl WriteCommand for PessimisticLock {
             results.push(result);
         }
 
-        WriteEffect::from_mvcc(mvcc, PessimisticLockResult::Done(results))
+        Ok(PessimisticLockResult::Done(results))
     }
 }
 

@@ -4,16 +4,13 @@
 //! If the client names no keys, the region is searched for all pessimistic locks of the transaction
 //! ([`PessimisticRollbackRegion`]).
 
-use std::sync::Arc;
-
 use skerry_proto::types::Ts;
 
 use super::resolve_lock::LockSearch;
-use crate::mvcc::{Key, Lock, Mvcc, MvccReader};
+use crate::mvcc::{Key, Lock, Mvcc};
 use crate::storage::RegionView;
 use crate::txn::error::Result;
-use crate::txn::timestamps::concurrency::ConcurrencyManager;
-use crate::txn::{RegionCommand, WriteCommand, WriteEffect};
+use crate::txn::{RegionCommand, WriteCommand, WriteContext};
 
 /// Releases the locks of some keys.
 #[derive(Clone, Debug)]
@@ -40,15 +37,14 @@ impl WriteCommand for PessimisticRollback {
         self.keys.clone()
     }
 
-    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
+    fn process(&self, mvcc: &mut Mvcc<'_>, _: &mut WriteContext<'_>) -> Result<()> {
         for key in &self.keys {
             let lock = mvcc.reader.txn_lock(key, self.start_ts)?;
             if let Some(lock) = lock.filter(|lock| self.should_release(lock)) {
                 mvcc.changes.delete_lock(key, &lock);
             }
         }
-        WriteEffect::from_mvcc(mvcc, ())
+        Ok(())
     }
 }
 

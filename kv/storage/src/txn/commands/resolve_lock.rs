@@ -8,17 +8,15 @@
 //! store that serves network clients does that for every search.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 
-use crate::mvcc::{Key, Lock, Mvcc, MvccReader, RecordKind, RollbackRetention};
+use crate::mvcc::{Key, Lock, Mvcc, RecordKind, RollbackRetention};
 use crate::planted::planted_bug;
 use crate::storage::RegionView;
 use crate::txn::error::{Error, Result};
-use crate::txn::timestamps::concurrency::ConcurrencyManager;
-use crate::txn::{RegionCommand, WriteCommand, WriteEffect, range_in_region};
+use crate::txn::{RegionCommand, WriteCommand, WriteContext, range_in_region};
 
 /// The most locks that one command resolves, to keep its latches few and its write small.
 pub(crate) const COMMAND_LOCKS_MAX: usize = 256;
@@ -52,17 +50,16 @@ impl WriteCommand for ResolveLocks {
         self.outcomes.values().copied().fold(Ts::ZERO, Ts::max)
     }
 
-    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
+    fn process(&self, mvcc: &mut Mvcc<'_>, _: &mut WriteContext<'_>) -> Result<()> {
         let unique_keys: BTreeSet<_> = self.keys.iter().collect();
         for key in unique_keys {
             for Lock { start_ts, .. } in mvcc.reader.locks(key)? {
                 if let Some(commit_ts) = self.outcomes.get(&start_ts) {
-                    commit_or_roll_back(&mut mvcc, key, start_ts, *commit_ts)?;
+                    commit_or_roll_back(mvcc, key, start_ts, *commit_ts)?;
                 }
             }
         }
-        WriteEffect::from_mvcc(mvcc, ())
+        Ok(())
     }
 }
 
@@ -110,12 +107,11 @@ impl WriteCommand for ResolveLockLite {
         self.commit_ts
     }
 
-    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
+    fn process(&self, mvcc: &mut Mvcc<'_>, _: &mut WriteContext<'_>) -> Result<()> {
         for key in &self.keys {
-            commit_or_roll_back(&mut mvcc, key, self.start_ts, self.commit_ts)?;
+            commit_or_roll_back(mvcc, key, self.start_ts, self.commit_ts)?;
         }
-        WriteEffect::from_mvcc(mvcc, ())
+        Ok(())
     }
 }
 
@@ -133,8 +129,7 @@ impl WriteCommand for ResolveCheckedLocks {
         self.locks.iter().map(|(key, ..)| key.clone()).collect()
     }
 
-    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
+    fn process(&self, mvcc: &mut Mvcc<'_>, _: &mut WriteContext<'_>) -> Result<()> {
         for (key, checked_lock, commit_ts) in &self.locks {
             // A later statement may have locked the key again, and the check says nothing about that lock.
             let is_same = |lock: &Lock| {
@@ -146,12 +141,12 @@ impl WriteCommand for ResolveCheckedLocks {
                 None => {}
                 Some(lock) if lock.is_pessimistic() => mvcc.changes.delete_lock(key, &lock),
                 Some(lock) => {
-                    let commit_ts = valid_commit_ts(&mvcc, key, &lock, *commit_ts)?;
-                    commit_or_roll_back(&mut mvcc, key, lock.start_ts, commit_ts)?;
+                    let commit_ts = valid_commit_ts(mvcc, key, &lock, *commit_ts)?;
+                    commit_or_roll_back(mvcc, key, lock.start_ts, commit_ts)?;
                 }
             }
         }
-        WriteEffect::from_mvcc(mvcc, ())
+        Ok(())
     }
 }
 

@@ -4,15 +4,12 @@
 //! the predecessor of [`super::check_txn_status`], and handles one key.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use skerry_proto::types::Ts;
 
-use crate::mvcc::{Key, Lock, Mvcc, MvccReader, RollbackRetention};
-use crate::storage::RegionView;
+use crate::mvcc::{Key, Lock, Mvcc, RollbackRetention};
 use crate::txn::error::{Error, Result};
-use crate::txn::timestamps::concurrency::ConcurrencyManager;
-use crate::txn::{WriteCommand, WriteEffect};
+use crate::txn::{WriteCommand, WriteContext};
 
 /// Rolls back some keys, on behalf of the transaction's own client.
 #[derive(Clone, Debug)]
@@ -32,12 +29,11 @@ impl WriteCommand for Rollback {
         self.start_ts
     }
 
-    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
+    fn process(&self, mvcc: &mut Mvcc<'_>, _: &mut WriteContext<'_>) -> Result<()> {
         for key in &self.keys {
             mvcc.roll_back(key, self.start_ts, RollbackRetention::Replaceable)?;
         }
-        WriteEffect::from_mvcc(mvcc, ())
+        Ok(())
     }
 }
 
@@ -61,18 +57,13 @@ impl WriteCommand for RollbackWithPrimary {
         self.rollback.highest_ts()
     }
 
-    fn process(
-        &self,
-        view: &RegionView,
-        concurrency: &Arc<ConcurrencyManager>,
-    ) -> Result<WriteEffect<()>> {
-        let reader = MvccReader::new(&*view.data);
+    fn process(&self, mvcc: &mut Mvcc<'_>, context: &mut WriteContext<'_>) -> Result<()> {
         let keys = &self.rollback.keys;
         let primaries: BTreeSet<_> = keys.iter().chain(&self.rolled_back).collect();
 
         let unique_keys: BTreeSet<_> = keys.iter().collect();
         for key in unique_keys {
-            if let Some(lock) = reader.txn_lock(key, self.rollback.start_ts)?
+            if let Some(lock) = mvcc.reader.txn_lock(key, self.rollback.start_ts)?
                 && !lock.is_pessimistic()
                 && !primaries.contains(&Key::from_user_key(&lock.primary))
             {
@@ -80,7 +71,7 @@ impl WriteCommand for RollbackWithPrimary {
             }
         }
 
-        self.rollback.process(view, concurrency)
+        self.rollback.process(mvcc, context)
     }
 }
 
@@ -112,8 +103,7 @@ impl WriteCommand for Cleanup {
         self.start_ts
     }
 
-    fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
+    fn process(&self, mvcc: &mut Mvcc<'_>, _: &mut WriteContext<'_>) -> Result<()> {
         if let Some(lock) = mvcc.reader.txn_lock(&self.key, self.start_ts)?
             && (lock.use_async_commit || !self.has_expired(&lock))
         {
@@ -121,6 +111,6 @@ impl WriteCommand for Cleanup {
         }
 
         mvcc.roll_back(&self.key, self.start_ts, RollbackRetention::Protected)?;
-        WriteEffect::from_mvcc(mvcc, ())
+        Ok(())
     }
 }

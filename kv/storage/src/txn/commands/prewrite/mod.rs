@@ -31,11 +31,10 @@ use skerry_proto::types::Ts;
 
 use self::checks::KeyCheck;
 use crate::account;
-use crate::mvcc::{Key, Lock, LockKind, Mvcc, MvccReader, TxnKeyState, WriteRecord};
-use crate::storage::RegionView;
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, TxnKeyState, WriteRecord};
 use crate::txn::error::{Error, Result};
 use crate::txn::timestamps::concurrency::{ConcurrencyManager, MemoryLockGuard};
-use crate::txn::{WriteCommand, WriteEffect};
+use crate::txn::{WriteCommand, WriteContext};
 
 mod checks;
 
@@ -194,20 +193,15 @@ impl WriteCommand for Prewrite {
         if checks_existence { self.start_ts } else { Ts::ZERO }
     }
 
-    fn process(
-        &self,
-        view: &RegionView,
-        concurrency: &Arc<ConcurrencyManager>,
-    ) -> Result<WriteEffect<PrewriteResult>> {
+    fn process(&self, mvcc: &mut Mvcc<'_>, context: &mut WriteContext<'_>) -> Result<Self::Output> {
         let last_mutations: BTreeMap<&Key, &Mutation> =
             self.mutations.iter().map(|mutation| (&mutation.key, mutation)).collect();
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
 
         let mut checked = Vec::with_capacity(last_mutations.len());
         let mut lock_errors = Vec::new();
         let mut assertion_error = None;
         for mutation in last_mutations.into_values() {
-            match self.check(&mut mvcc, mutation) {
+            match self.check(mvcc, mutation) {
                 Ok(key_check) => checked.push((mutation, key_check)),
                 // Report a failed assertion last: it suggests inconsistent data, but another error may be its real
                 // cause.
@@ -222,7 +216,7 @@ impl WriteCommand for Prewrite {
                 ) => {
                     let state = mvcc.recorded_state(&mutation.key, self.start_ts)?;
                     if let TxnKeyState::Committed(commit_ts) = state {
-                        return Ok(WriteEffect::output(self.already_done_result(commit_ts)));
+                        return Ok(self.already_done_result(commit_ts));
                     }
                     account::charge(mutation.key.as_bytes().len() + error.charge_memory()?)?;
                     match error {
@@ -236,12 +230,12 @@ impl WriteCommand for Prewrite {
         }
 
         if !lock_errors.is_empty() {
-            return Ok(WriteEffect::output(PrewriteResult::Locked(lock_errors)));
+            return Ok(PrewriteResult::Locked(lock_errors));
         }
         if let Some(assertion_error) = assertion_error {
             return Err(assertion_error);
         }
-        self.finish(mvcc, checked, concurrency)
+        self.finish(mvcc, checked, context)
     }
 }
 
@@ -286,10 +280,10 @@ impl Prewrite {
     /// Creates the locks, once all keys have passed the checks.
     fn finish(
         &self,
-        mut mvcc: Mvcc<'_>,
+        mvcc: &mut Mvcc<'_>,
         checked: Vec<(&Mutation, KeyCheck)>,
-        concurrency: &Arc<ConcurrencyManager>,
-    ) -> Result<WriteEffect<PrewriteResult>> {
+        context: &mut WriteContext<'_>,
+    ) -> Result<PrewriteResult> {
         let mut existing_min_commit_ts = Ts::ZERO;
         // Async and one-phase commit are possible only if every key allows them.
         let mut use_shortcut = self.needs_synced_max_ts();
@@ -320,28 +314,25 @@ impl Prewrite {
             let at_least = self.start_ts.next().max(self.min_commit_ts);
             let min_commit_ts =
                 if existing_min_commit_ts == Ts::ZERO { at_least } else { existing_min_commit_ts };
-            return Ok(WriteEffect::output(self.already_done_result(min_commit_ts)));
+            return Ok(self.already_done_result(min_commit_ts));
         }
 
-        let Some(memory_locks) = self.publish(&locks, concurrency) else {
+        let Some(memory_locks) = self.publish(&locks, context.concurrency) else {
             return Self::write_two_phase_locks(mvcc, locks);
         };
+        let min_commit_ts = memory_locks.min_commit_ts();
+        context.memory_locks = Some(memory_locks);
         if self.commit_mode == CommitMode::OnePhase {
-            return self.commit_one_phase(mvcc, locks, memory_locks);
+            return self.commit_one_phase(mvcc, locks, min_commit_ts);
         }
 
-        let min_commit_ts = memory_locks.min_commit_ts();
         for PendingLock { key, lock, value, .. } in locks {
             let lock = Lock { min_commit_ts, ..self.with_async_commit(&key, lock)? };
             mvcc.lock(&key, lock, value)?;
         }
 
         let min_commit_ts = min_commit_ts.max(existing_min_commit_ts);
-        let output = PrewriteResult::Done { min_commit_ts, one_phase_commit_ts: Ts::ZERO };
-        Ok(WriteEffect {
-            memory_locks: Some(memory_locks),
-            ..WriteEffect::from_mvcc(mvcc, output)?
-        })
+        Ok(PrewriteResult::Done { min_commit_ts, one_phase_commit_ts: Ts::ZERO })
     }
 
     /// Builds the lock for a free key. `previous_lock` is the transaction's own lock that it replaces.
@@ -408,27 +399,24 @@ impl Prewrite {
 
     /// Writes ordinary locks, for which the client must fetch a commit timestamp.
     fn write_two_phase_locks(
-        mut mvcc: Mvcc<'_>,
+        mvcc: &mut Mvcc<'_>,
         locks: Vec<PendingLock>,
-    ) -> Result<WriteEffect<PrewriteResult>> {
+    ) -> Result<PrewriteResult> {
         for PendingLock { key, lock, value, .. } in locks {
             mvcc.lock(&key, lock, value)?;
         }
 
-        let output =
-            PrewriteResult::Done { min_commit_ts: Ts::ZERO, one_phase_commit_ts: Ts::ZERO };
-        WriteEffect::from_mvcc(mvcc, output)
+        Ok(PrewriteResult::Done { min_commit_ts: Ts::ZERO, one_phase_commit_ts: Ts::ZERO })
     }
 
-    /// Writes commit records instead of locks, at the timestamp chosen when `memory_locks` were published.
+    /// Writes commit records instead of locks, at the timestamp that was chosen when the locks were published.
     fn commit_one_phase(
         &self,
-        mut mvcc: Mvcc<'_>,
+        mvcc: &mut Mvcc<'_>,
         locks: Vec<PendingLock>,
-        memory_locks: MemoryLockGuard,
-    ) -> Result<WriteEffect<PrewriteResult>> {
+        commit_ts: Ts,
+    ) -> Result<PrewriteResult> {
         let start_ts = self.start_ts;
-        let commit_ts = memory_locks.min_commit_ts();
         assert!(commit_ts > start_ts, "the commit timestamp must be above the start timestamp");
 
         for PendingLock { key, lock, value, previous_lock, is_newest_seen } in locks {
@@ -444,12 +432,7 @@ impl Prewrite {
             }
         }
 
-        let output =
-            PrewriteResult::Done { min_commit_ts: Ts::ZERO, one_phase_commit_ts: commit_ts };
-        Ok(WriteEffect {
-            memory_locks: Some(memory_locks),
-            ..WriteEffect::from_mvcc(mvcc, output)?
-        })
+        Ok(PrewriteResult::Done { min_commit_ts: Ts::ZERO, one_phase_commit_ts: commit_ts })
     }
 }
 
