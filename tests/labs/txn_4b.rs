@@ -16,7 +16,7 @@ use crate::txn::{Contents, TxnLab, lock, put};
 fn get(lab: &TxnLab, user: &[u8], ts: u64) -> Result<Option<Bytes>, Error> {
     let rules = ReadRules::at(Ts::from(ts));
     let gotten = lab.read(Get { key: Key::from_user_key(user), rules })?;
-    Ok(gotten.version.map(|version| version.value))
+    Ok(gotten.map(|version| version.value))
 }
 
 fn value(lab: &TxnLab, user: &[u8], ts: u64) -> Option<Bytes> {

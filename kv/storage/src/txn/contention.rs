@@ -30,9 +30,9 @@ use skerry_proto::types::Ts;
 
 use super::{Error, Result, TimestampSource};
 use crate::account;
-use crate::mvcc::Key;
+use crate::mvcc::{Key, Version};
 use crate::storage::stages::{Stage, wait_in_stage};
-use crate::txn::commands::get::{GetResult, PairsResult};
+use crate::txn::commands::get::PairsResult;
 use crate::txn::commands::prewrite::PrewriteResult;
 
 /// Bounds on the estimated duration of a write, from which all waits are derived.
@@ -89,7 +89,8 @@ pub trait MaybeLocked {
     }
 }
 
-impl MaybeLocked for GetResult {}
+/// The output of Get.
+impl MaybeLocked for Option<Version> {}
 
 impl MaybeLocked for ExportResponse {}
 

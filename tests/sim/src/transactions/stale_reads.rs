@@ -49,7 +49,7 @@ fn begin_read(server: &mut Server, context: RequestContext, get: Get, is_leader:
     let read = async move {
         match store.read(&context, get.clone()).await {
             Ok(output) => {
-                let commit_ts = output.version.map(|version| version.commit_ts);
+                let commit_ts = output.map(|version| version.commit_ts);
                 let observations = &mut side_channel.borrow_mut().observations;
                 observations.push(Observation::Read(get.key, get.rules.ts, commit_ts));
                 if !is_leader {

@@ -6,7 +6,7 @@
 use skerry_proto::types::Ts;
 
 use crate::account::{self, ResponseSize};
-use crate::mvcc::{Key, Mvcc, MvccReader, ReadRules, Statistics, Version};
+use crate::mvcc::{Key, Mvcc, MvccReader, ReadRules, Version};
 use crate::storage::read_pool::{SLICE_BYTES, SLICE_KEYS};
 use crate::storage::{RegionView, check_key};
 use crate::txn::ReadCommand;
@@ -20,16 +20,9 @@ pub struct Get {
     pub rules: ReadRules,
 }
 
-/// The result of a [`Get`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GetResult {
-    /// `None` if the key has no value at the read timestamp.
-    pub version: Option<Version>,
-    pub statistics: Statistics,
-}
-
 impl ReadCommand for Get {
-    type Output = GetResult;
+    /// `None` if the key has no value at the read timestamp.
+    type Output = Option<Version>;
 
     fn read_ts(&self) -> Option<Ts> {
         Some(self.rules.ts)
@@ -47,18 +40,17 @@ impl ReadCommand for Get {
         Some(&mut self.rules)
     }
 
-    fn run(&self, view: &RegionView) -> Result<GetResult> {
+    fn run(&self, view: &RegionView) -> Result<Option<Version>> {
         check_key(&view.region, self.key.as_bytes())?;
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         let version = mvcc.get_with_rules(&self.key, &self.rules);
 
         // Record the cost of the read even if it has failed.
-        let statistics = mvcc.reader.statistics();
-        statistics.record_read_flow(&view.reads);
+        mvcc.reader.statistics().record_read_flow(&view.reads);
 
         let version = version?;
         account::charge(version.as_ref().map_or(0, |version| version.value.len()))?;
-        Ok(GetResult { version, statistics })
+        Ok(version)
     }
 }
 
@@ -77,17 +69,12 @@ pub struct BatchGet {
 pub struct PairsResult {
     /// Each key with its value or blocking lock, in the order of reading. Keys without a value are left out.
     pub entries: Vec<(Key, Result<Version>)>,
-    pub statistics: Statistics,
     size: ResponseSize,
 }
 
 impl PairsResult {
     pub(super) fn new(bytes_max: usize) -> PairsResult {
-        PairsResult {
-            entries: Vec::new(),
-            statistics: Statistics::default(),
-            size: ResponseSize::new(bytes_max),
-        }
+        PairsResult { entries: Vec::new(), size: ResponseSize::new(bytes_max) }
     }
 
     /// Adds a key with its value or blocking lock. Fails if the response becomes too large.
@@ -99,12 +86,6 @@ impl PairsResult {
         self.size.add(key.as_bytes().len() + bytes)?;
         self.entries.push((key, entry));
         Ok(())
-    }
-
-    /// Adds the cost of a slice.
-    pub(super) fn add_statistics(&mut self, statistics: Statistics, view: &RegionView) {
-        statistics.record_read_flow(&view.reads);
-        self.statistics.add(statistics);
     }
 
     /// Moves the result out, leaving an empty one.
@@ -179,7 +160,7 @@ impl BatchGet {
             }
         }
 
-        pairs.add_statistics(mvcc.reader.statistics(), view);
+        mvcc.reader.statistics().record_read_flow(&view.reads);
         Ok(*keys_read == self.keys.len())
     }
 }

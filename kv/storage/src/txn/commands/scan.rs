@@ -141,7 +141,7 @@ impl Scan {
             }
         }
 
-        pairs.add_statistics(scanner.statistics(), view);
+        scanner.statistics().record_read_flow(&view.reads);
         Ok(progress.last_key.is_none())
     }
 

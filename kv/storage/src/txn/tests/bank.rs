@@ -253,7 +253,7 @@ impl Bank {
         for user in transfer.accounts {
             match self.read_with(Get { key: key(user), rules: rules.clone() }) {
                 Ok(found) => {
-                    read.push(balance(&found.version.expect("every account has a balance").value));
+                    read.push(balance(&found.expect("every account has a balance").value));
                 }
                 Err(Error::Locked { lock, .. }) => {
                     let pushed = self.resolve(&key(user), &lock, transfer.start_ts);

@@ -77,7 +77,7 @@ fn check_reads(world: &World, histories: &[History], safe_point: u64) {
     for (user, history) in KEYS.iter().zip(histories) {
         for ts in safe_point..=LAST {
             let get = Get { key: key(user), rules: ReadRules::at(Ts::from(ts)) };
-            let found = world.read(get).expect("nothing is locked").version;
+            let found = world.read(get).expect("nothing is locked");
             let found = found.map(|version| version.value);
             assert_eq!(found, expected(user, history, ts), "{user} at {ts}, gc at {safe_point}");
         }
@@ -149,5 +149,5 @@ fn a_read_below_the_safe_point_would_see_something_else() {
     let world = world(&histories);
     world.walk(GcRegion::new(Ts::from(30))).expect("memory");
     let get = Get { key: key("a"), rules: ReadRules::at(Ts::from(15)) };
-    assert_eq!(world.read(get).expect("nothing is locked").version, None, "it was there at 15");
+    assert_eq!(world.read(get).expect("nothing is locked"), None, "it was there at 15");
 }

@@ -474,7 +474,7 @@ impl World {
                     if *committed_only { Isolation::ReadCommitted } else { Isolation::Snapshot };
                 let rules = ReadRules { isolation, ..at(when) };
                 if let [user] = &users[..] {
-                    let found = self.read(Get { key: key(user), rules })?.version;
+                    let found = self.read(Get { key: key(user), rules })?;
                     return Ok(found.map_or("nothing".to_string(), |found| show(&found)));
                 }
                 let keys = keys(users);

@@ -78,8 +78,8 @@ impl Handlers {
         finish_txn(
             call.read(read).await,
             |output| {
-                let not_found = output.version.is_none();
-                let Version { value, commit_ts } = output.version.unwrap_or_default();
+                let not_found = output.is_none();
+                let Version { value, commit_ts } = output.unwrap_or_default();
                 let commit_ts = if need_commit_ts { commit_ts.get() } else { 0 };
                 GetResponse { value, not_found, commit_ts, ..Default::default() }
             },

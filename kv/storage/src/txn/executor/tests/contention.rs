@@ -6,7 +6,7 @@ use std::future::{pending, ready};
 use super::*;
 
 /// Begins a get of `k`, whose wait for locks ends at once or never.
-fn waiting_get(world: &World, ts: Ts, may_wait: bool) -> InFlight<Result<GetResult>> {
+fn waiting_get(world: &World, ts: Ts, may_wait: bool) -> InFlight<Result<Option<Version>>> {
     let store = world.store.clone();
     begin(async move {
         let context = context();
@@ -31,7 +31,7 @@ fn a_read_waits_for_a_small_young_transaction_and_sees_its_commit() {
     assert!(is_refused(waiting_get(&world, Ts::from(50), false)), "its time is over");
     assert!(is_refused(waiting_get(&world, Ts::compose(2_000, 0), true)), "the lock is old");
     world.write(commit("k", 10, 20)).unwrap();
-    assert!(poll(&mut get).unwrap().unwrap().version.is_some());
+    assert!(poll(&mut get).unwrap().unwrap().is_some());
     world.write(Prewrite { txn_size: 100, ..put("k", 30, CommitMode::TwoPhase) }).unwrap();
     assert!(is_refused(waiting_get(&world, Ts::from(50), true)), "the transaction is large");
 }

@@ -20,13 +20,13 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::memory::MemoryEngine;
 
 use super::*;
-use crate::mvcc::ReadRules;
+use crate::mvcc::{ReadRules, Version};
 use crate::storage::local::{LocalStorage, ManualWriter, two_regions};
 use crate::txn::commands::check_secondary_locks::CheckSecondaryLocks;
 use crate::txn::commands::check_txn_status::CheckTxnStatus;
 use crate::txn::commands::commit::Commit;
 use crate::txn::commands::delete_range::DeleteRange;
-use crate::txn::commands::get::{BatchGet, Get, GetResult};
+use crate::txn::commands::get::{BatchGet, Get};
 use crate::txn::commands::heartbeat::TxnHeartBeat;
 use crate::txn::commands::pessimistic_rollback::PessimisticRollback;
 use crate::txn::commands::prewrite::{CommitMode, Mutation, MutationOp, Prewrite, PrewriteResult};
@@ -189,10 +189,10 @@ impl World {
         let store = self.store.clone();
         let key = key(user);
         let get = Get { key, rules: ReadRules::at(Ts::from(ts)) };
-        let mut going: InFlight<Result<GetResult>> =
+        let mut going: InFlight<Result<Option<Version>>> =
             begin(async move { store.read(&context(), get).await });
         let gotten = poll(&mut going).expect("a read of local storage does not wait");
-        gotten.map(|gotten| gotten.version.map(|version| version.value))
+        gotten.map(|gotten| gotten.map(|version| version.value))
     }
 }
 

@@ -75,7 +75,7 @@ fn a_commit_during_the_creation_of_a_view_gets_a_timestamp_above_the_reader() {
     };
     let (reply, view) = storage.held.lock().remove(0);
     let _ = reply.send(Ok(view));
-    assert_eq!(world.finish(reading).unwrap().version, None, "its view was taken before");
+    assert_eq!(world.finish(reading).unwrap(), None, "its view was taken before");
     assert!(one_phase_commit_ts > Ts::from(50), "a read at 50 must be repeatable");
 }
 
