@@ -105,19 +105,15 @@ impl Detector {
             if self.edges.len() >= EDGES_MAX {
                 self.remove_expired(now);
             }
+            let guaranteed_edges = EDGES_MAX / (1 + self.scopes.count());
             let scope_edges = self.edges.values().filter(|reported| reported.clients == clients);
-            if self.edges.len() >= EDGES_MAX && scope_edges.count() >= self.guaranteed_edges() {
+            if self.edges.len() >= EDGES_MAX && scope_edges.count() >= guaranteed_edges {
                 return None;
             }
         }
 
         self.edges.insert(edge_id, ReportedEdge { edge, clients, reported_at: now });
         None
-    }
-
-    /// The number of edges that each key scope may have even when the graph is full.
-    fn guaranteed_edges(&self) -> usize {
-        EDGES_MAX / (1 + self.scopes.count())
     }
 
     /// Removes the transaction's edge at `key`.
@@ -157,37 +153,50 @@ impl Detector {
         clients: &[usize],
         now: MonotonicTime,
     ) -> Option<Vec<WaitEdge>> {
-        // Breadth-first search, recording the edge by which each transaction was reached.
-        let mut reached: BTreeMap<Ts, &ReportedEdge> = BTreeMap::new();
-        let mut frontier = VecDeque::from([from]);
-        while let Some(waiter) = frontier.pop_front() {
-            let outgoing = self
-                .edges
+        let waits_of = |waiter: Ts| {
+            self.edges
                 .range((waiter, Bytes::new())..)
-                .take_while(|((start_ts, _), _)| *start_ts == waiter);
-            for (_, reported) in outgoing {
-                if reported.clients != clients || !is_live(reported, now) {
-                    continue;
-                }
-                let holder = reported.edge.holder;
-                if holder != from && !reached.contains_key(&holder) {
-                    reached.insert(holder, reported);
-                    frontier.push_back(holder);
-                }
-            }
-        }
+                .take_while(move |((start_ts, _), _)| *start_ts == waiter)
+                .map(|(_, reported)| (reported.edge.holder, reported))
+                .filter(move |(_, reported)| reported.clients == clients && is_live(reported, now))
+        };
 
-        // Follow the recorded edges backwards from the destination.
-        let mut edges = VecDeque::from([edge_with_wait_time(reached.get(&to)?, now)]);
-        while edges[0].waiter != from {
-            edges.push_front(edge_with_wait_time(reached[&edges[0].waiter], now));
-        }
-        Some(edges.into())
+        let path = shortest_path(from, to, waits_of)?;
+        Some(path.into_iter().map(|reported| edge_with_wait_time(reported, now)).collect())
     }
 }
 
+/// Returns the edges of the shortest path from one transaction to another in a wait-for graph. `waits_of` returns the
+/// edges from a waiter, each with its holder.
+pub(super) fn shortest_path<E, I: Iterator<Item = (Ts, E)>>(
+    from: Ts,
+    to: Ts,
+    waits_of: impl Fn(Ts) -> I,
+) -> Option<Vec<E>> {
+    // Breadth-first search, recording the waiter and the edge by which each transaction was reached.
+    let mut reached: BTreeMap<Ts, (Ts, E)> = BTreeMap::new();
+    let mut frontier = VecDeque::from([from]);
+    while let Some(waiter) = frontier.pop_front() {
+        for (holder, edge) in waits_of(waiter) {
+            if holder != from && !reached.contains_key(&holder) {
+                reached.insert(holder, (waiter, edge));
+                frontier.push_back(holder);
+            }
+        }
+    }
+
+    // Follow the recorded edges backwards from the destination. They end at `from`, which has no entry.
+    let mut path = VecDeque::new();
+    let mut current = to;
+    while let Some((waiter, edge)) = reached.remove(&current) {
+        path.push_front(edge);
+        current = waiter;
+    }
+    (!path.is_empty()).then(|| path.into())
+}
+
 impl WaitEdge {
-    fn from_wire(entry: &WaitForEntry) -> WaitEdge {
+    pub(super) fn from_wire(entry: &WaitForEntry) -> WaitEdge {
         WaitEdge {
             waiter: Ts::from(entry.txn),
             holder: Ts::from(entry.wait_for_txn),

@@ -25,11 +25,9 @@ use skerry_base::runtime::{Runtime, timeout};
 use skerry_proto::deadlock::{
     DeadlockRequest, DeadlockRequestType, DeadlockResponse, WaitForEntry,
 };
-use skerry_proto::types::Ts;
 
-use super::error::key_hash;
-use super::lock_waits::{DeadlockFuture, DeadlockWatcher, LockWaitEdge, WaitInfo};
-use crate::mvcc::Key;
+use super::error::{WaitEdge, key_hash};
+use super::lock_waits::{DeadlockFuture, DeadlockWatcher, WaitInfo};
 
 /// How often a wait is reported. Short enough that an edge does not expire when one report is lost.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -110,7 +108,7 @@ impl DeadlockReporter {
     }
 
     /// Reports a wait repeatedly. Returns only on a deadlock, with the cycle.
-    async fn report_until_deadlock(&self, wait_info: WaitInfo) -> Vec<LockWaitEdge> {
+    async fn report_until_deadlock(&self, wait_info: WaitInfo) -> Vec<WaitEdge> {
         let Ok(key) = wait_info.key.user_key() else { return pending().await };
         let started_at = self.runtime.now();
         // The holder and the wait time are filled in before each report.
@@ -174,15 +172,8 @@ impl Drop for ReportGuard<'_> {
 }
 
 /// Returns the edges of the cycle in order, starting with the one that closed it.
-fn cycle_from_response(response: &DeadlockResponse) -> Vec<LockWaitEdge> {
-    let edge = |entry: &WaitForEntry| LockWaitEdge {
-        waiter: Ts::from(entry.txn),
-        holder: Ts::from(entry.wait_for_txn),
-        key: Key::from_user_key(&entry.key),
-        tag: entry.resource_group_tag.clone(),
-        waited_ms: entry.wait_time,
-    };
-    response.entry.iter().chain(&response.wait_chain).map(edge).collect()
+fn cycle_from_response(response: &DeadlockResponse) -> Vec<WaitEdge> {
+    response.entry.iter().chain(&response.wait_chain).map(WaitEdge::from_wire).collect()
 }
 
 #[cfg(test)]
@@ -192,12 +183,14 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use skerry_base::runtime::BoxFuture;
+    use skerry_proto::types::Ts;
 
     use super::*;
+    use crate::mvcc::Key;
     use crate::txn::deadlock::Detector;
     use crate::txn::lock_waits::{LockTurn, LockWait, LockWaits};
 
-    type Ending = Pin<Box<dyn Future<Output = Result<LockTurn, Vec<LockWaitEdge>>>>>;
+    type Ending = Pin<Box<dyn Future<Output = Result<LockTurn, Vec<WaitEdge>>>>>;
 
     /// Records sent messages, and has a manual clock.
     #[derive(Default)]
@@ -266,7 +259,7 @@ mod tests {
         Box::pin(wait.with_deadlock_watcher(reporter, waiter, &key, &tag).turn_or_deadlock())
     }
 
-    fn poll(ending: &mut Ending) -> Option<Result<LockTurn, Vec<LockWaitEdge>>> {
+    fn poll(ending: &mut Ending) -> Option<Result<LockTurn, Vec<WaitEdge>>> {
         match ending.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(ended) => Some(ended),
             Poll::Pending => None,

@@ -14,7 +14,7 @@ use skerry_base::runtime::run_until;
 
 use super::error::Error;
 use super::executor::LockOutcome;
-use super::lock_waits::{LockTurn, deadlock_error};
+use super::lock_waits::LockTurn;
 use crate::txn::commands::pessimistic_lock::KeyLockResult;
 
 /// Calls `attempt`, with the turn from the previous wait, until it succeeds or `timeout` completes. Before each wait,
@@ -40,7 +40,7 @@ where
         let wait_outcome = pin!(wait.turn_or_deadlock());
         match run_until(timeout.as_mut(), wait_outcome).await {
             Some(Ok(next_turn)) => turn = Some(next_turn),
-            Some(Err(cycle)) => return Err(deadlock_error(&cycle).into()),
+            Some(Err(cycle)) => return Err(Error::Deadlock(cycle).into()),
             None => return Err(locked.into()),
         }
     }

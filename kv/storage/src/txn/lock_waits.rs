@@ -27,7 +27,7 @@
 //! The queues have no clock. The caller decides how long to wait, and leaves the queue by dropping its
 //! wait.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -39,7 +39,8 @@ use parking_lot::Mutex;
 use skerry_base::key_scope::KeyScopes;
 use skerry_proto::types::Ts;
 
-use super::error::{self, Error, WaitEdge};
+use super::deadlock::shortest_path;
+use super::error::WaitEdge;
 use crate::mvcc::Key;
 use crate::planted::planted_bug;
 
@@ -70,6 +71,7 @@ type WaitId = (Ts, u64);
 
 /// The requests that wait for one key.
 struct WaitQueue {
+    user_key: Bytes,
     /// The last known holder of the lock.
     holder: Ts,
     /// The limited clients that may use the key.
@@ -78,35 +80,11 @@ struct WaitQueue {
     waiters: BTreeMap<WaitId, oneshot::Sender<LockTurn>>,
 }
 
-/// An edge of the wait-for graph.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LockWaitEdge {
-    pub waiter: Ts,
-    pub holder: Ts,
-    pub key: Key,
-    /// The client's tag for the waiting request, which identifies the statement.
-    pub tag: Bytes,
-    /// The wait time so far; 0 if unknown.
-    pub waited_ms: u64,
-}
-
-impl LockWaitEdge {
-    /// Converts the wait to its wire form, for diagnostics.
-    pub fn to_wire(&self) -> error::Result<skerry_proto::deadlock::WaitForEntry> {
-        Ok(self.with_user_key()?.to_wire())
-    }
-
-    fn with_user_key(&self) -> error::Result<WaitEdge> {
-        let LockWaitEdge { waiter, holder, waited_ms, .. } = *self;
-        Ok(WaitEdge { waiter, holder, key: self.key.user_key()?, tag: self.tag.clone(), waited_ms })
-    }
-}
-
-/// Returns the error for a deadlock. `cycle` must not be empty.
-pub(super) fn deadlock_error(cycle: &[LockWaitEdge]) -> Error {
-    match cycle.iter().map(LockWaitEdge::with_user_key).collect() {
-        Ok(edges) => Error::Deadlock(edges),
-        Err(error) => error,
+impl WaitQueue {
+    /// Returns the edge from `waiter` to the holder of this queue's key.
+    fn edge(&self, waiter: Ts, tag: &Bytes) -> WaitEdge {
+        let key = self.user_key.clone();
+        WaitEdge { waiter, holder: self.holder, key, tag: tag.clone(), waited_ms: 0 }
     }
 }
 
@@ -128,17 +106,18 @@ impl LockWaits {
         holder: Ts,
         waiter: Ts,
         tag: &Bytes,
-    ) -> std::result::Result<LockWait, Vec<LockWaitEdge>> {
+    ) -> Result<LockWait, Vec<WaitEdge>> {
         let mut queues = self.queues.lock();
         // The lock may have gone to a transaction that never queued. Correct the graph before searching it.
         if let Some(queue) = queues.by_key.get_mut(key) {
             queue.holder = holder;
         }
 
-        let clients = queues.scopes.clients_for_key(&key.user_key().unwrap_or_default());
+        let user_key = key.user_key().unwrap_or_default();
+        let clients = queues.scopes.clients_for_key(&user_key);
         if let Some(mut cycle) = queues.find_path(holder, waiter, &clients) {
             let closing_edge =
-                LockWaitEdge { waiter, holder, key: key.clone(), tag: tag.clone(), waited_ms: 0 };
+                WaitEdge { waiter, holder, key: user_key, tag: tag.clone(), waited_ms: 0 };
             cycle.insert(0, closing_edge);
             return Err(cycle);
         }
@@ -147,6 +126,7 @@ impl LockWaits {
         queues.next_ticket += 1;
         let (sender, turn) = oneshot::channel();
         let queue = queues.by_key.entry(key.clone()).or_insert_with(|| WaitQueue {
+            user_key,
             holder,
             clients,
             waiters: BTreeMap::new(),
@@ -187,13 +167,10 @@ impl LockWaits {
     }
 
     /// Returns the current wait-for edges, oldest waiter first.
-    pub fn edges(&self) -> Vec<LockWaitEdge> {
+    pub fn edges(&self) -> Vec<WaitEdge> {
         let queues = self.queues.lock();
-        let edges = queues.waits.iter().map(|(&(waiter, _), (key, tag))| {
-            let holder = queues.by_key[key].holder;
-            LockWaitEdge { waiter, holder, key: key.clone(), tag: tag.clone(), waited_ms: 0 }
-        });
-        edges.collect()
+        let waits = queues.waits.iter();
+        waits.map(|(&(waiter, _), (key, tag))| queues.by_key[key].edge(waiter, tag)).collect()
     }
 
     /// Returns the holder of `key`, or `None` if no request waits for it.
@@ -228,36 +205,18 @@ impl WaitQueues {
     }
 
     /// Returns the shortest path of wait-for edges from one transaction to another, over keys of these `clients`.
-    fn find_path(&self, from: Ts, to: Ts, clients: &[usize]) -> Option<Vec<LockWaitEdge>> {
-        // Breadth-first search, recording the edge by which each transaction was reached.
-        let mut reached: BTreeMap<Ts, LockWaitEdge> = BTreeMap::new();
-        let mut frontier = VecDeque::from([from]);
-        while let Some(waiter) = frontier.pop_front() {
-            for (_id, (key, tag)) in self.waits.range((waiter, 0)..=(waiter, u64::MAX)) {
+    fn find_path(&self, from: Ts, to: Ts, clients: &[usize]) -> Option<Vec<WaitEdge>> {
+        let waits_of = |waiter: Ts| {
+            let waits = self.waits.range((waiter, 0)..=(waiter, u64::MAX));
+            waits.filter_map(move |(_id, (key, tag))| {
                 let queue = &self.by_key[key];
-                planted_bug!(DeadlockEdgeForgotten if queue.waiters.keys().next() != Some(_id), continue);
-                let holder = queue.holder;
-                if queue.clients != clients || holder == from || reached.contains_key(&holder) {
-                    continue;
-                }
-                let edge = LockWaitEdge {
-                    waiter,
-                    holder,
-                    key: key.clone(),
-                    tag: tag.clone(),
-                    waited_ms: 0,
-                };
-                reached.insert(holder, edge);
-                frontier.push_back(holder);
-            }
-        }
+                planted_bug!(DeadlockEdgeForgotten if queue.waiters.keys().next() != Some(_id), return None);
+                (queue.clients == clients).then_some((queue.holder, (queue, waiter, tag)))
+            })
+        };
 
-        // Follow the recorded edges backwards from the destination.
-        let mut edges = VecDeque::from([reached.get(&to)?.clone()]);
-        while edges[0].waiter != from {
-            edges.push_front(reached[&edges[0].waiter].clone());
-        }
-        Some(edges.into())
+        let path = shortest_path(from, to, waits_of)?;
+        Some(path.into_iter().map(|(queue, waiter, tag)| queue.edge(waiter, tag)).collect())
     }
 }
 
@@ -269,7 +228,7 @@ pub trait DeadlockWatcher: Send + Sync {
 }
 
 /// Completes with the cycle if a wait is deadlocked, and stays pending otherwise.
-pub type DeadlockFuture = Pin<Box<dyn Future<Output = Vec<LockWaitEdge>> + Send>>;
+pub type DeadlockFuture = Pin<Box<dyn Future<Output = Vec<WaitEdge>> + Send>>;
 
 /// Describes a wait to a [`DeadlockWatcher`].
 #[derive(Clone)]
@@ -315,7 +274,7 @@ impl LockWait {
     }
 
     /// Waits for the turn, or returns the cycle if the wait is deadlocked.
-    pub async fn turn_or_deadlock(mut self) -> std::result::Result<LockTurn, Vec<LockWaitEdge>> {
+    pub async fn turn_or_deadlock(mut self) -> Result<LockTurn, Vec<WaitEdge>> {
         poll_fn(|context| {
             // Poll the turn first: if it has come, any reported cycle is already broken.
             if let Poll::Ready(turn) = Pin::new(&mut self.turn).poll(context) {
@@ -470,7 +429,7 @@ mod tests {
             .iter()
             .map(|edge| (edge.waiter.get(), edge.holder.get(), edge.key.clone()))
             .collect();
-        assert_eq!(edges, [(3, 1, key("a")), (1, 2, key("b")), (2, 3, key("c"))]);
+        assert_eq!(edges, [(3, 1, "a".into()), (1, 2, "b".into()), (2, 3, "c".into())]);
         assert_eq!(cycle[0].tag, tag);
 
         drop(second);
@@ -481,7 +440,7 @@ mod tests {
     }
 
     /// Always reports the given cycle.
-    struct FixedCycle(Vec<LockWaitEdge>);
+    struct FixedCycle(Vec<WaitEdge>);
 
     impl DeadlockWatcher for FixedCycle {
         fn watch(&self, waiting: WaitInfo) -> DeadlockFuture {
@@ -499,10 +458,10 @@ mod tests {
         let joined = waits.enqueue(&key("k"), Ts::from(10), waiter, &tag);
         let Ok(wait) = joined else { panic!("there is no cycle here") };
 
-        let edge = LockWaitEdge {
+        let edge = WaitEdge {
             waiter,
             holder: Ts::from(10),
-            key: key("k"),
+            key: Bytes::from("k"),
             tag: tag.clone(),
             waited_ms: 7,
         };

@@ -8,7 +8,8 @@ use shuttle::thread;
 use skerry_proto::types::Ts;
 
 use crate::kv::mvcc::Key;
-use crate::kv::txn::lock_waits::{LockTurn, LockWait, LockWaitEdge, LockWaits};
+use crate::kv::txn::error::WaitEdge;
+use crate::kv::txn::lock_waits::{LockTurn, LockWait, LockWaits};
 use crate::sync::Mutex;
 use crate::{in_any_order, poll_once};
 
@@ -29,7 +30,7 @@ impl Locked {
         waits: &Arc<LockWaits>,
         asks: Ts,
         turn: Option<LockTurn>,
-    ) -> Result<Option<LockWait>, Vec<LockWaitEdge>> {
+    ) -> Result<Option<LockWait>, Vec<WaitEdge>> {
         let mut latched = self.holder.lock();
         let wait = match *latched {
             Some(holder) => Some(waits.enqueue(&self.key, holder, asks, &Bytes::new())?),
@@ -46,7 +47,7 @@ impl Locked {
     }
 
     /// Retries until it has the lock, or returns the deadlock cycle.
-    fn lock(&self, waits: &Arc<LockWaits>, asks: Ts) -> Result<(), Vec<LockWaitEdge>> {
+    fn lock(&self, waits: &Arc<LockWaits>, asks: Ts) -> Result<(), Vec<WaitEdge>> {
         let mut turn = None;
         while let Some(wait) = self.ask(waits, asks, turn.take())? {
             turn = Some(block_on(wait.turn()));

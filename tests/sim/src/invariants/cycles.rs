@@ -27,7 +27,7 @@ use skerry_proto::deadlock::{DeadlockResponse, WaitForEntry};
 use skerry_proto::types::Ts;
 use skerry_storage::mvcc::Key;
 use skerry_storage::txn::deadlock::EDGE_TTL;
-use skerry_storage::txn::lock_waits::LockWaitEdge;
+use skerry_storage::txn::error::WaitEdge;
 
 use super::{CYCLES_BREAK, InvariantViolation, NO_FALSE_DEADLOCK, ensure};
 use crate::trace::{Moment, SECOND};
@@ -169,10 +169,9 @@ impl DeadlockInvariants {
     }
 
     /// Records that these waits exist now.
-    pub fn record_edges(&mut self, edges: &[LockWaitEdge], now: Moment) {
+    pub fn record_edges(&mut self, edges: &[WaitEdge], now: Moment) {
         for edge in edges {
-            let key = edge.key.user_key().expect("clients use valid keys");
-            self.seen.insert((edge.waiter, key, edge.holder), now);
+            self.seen.insert((edge.waiter, edge.key.clone(), edge.holder), now);
         }
     }
 
@@ -301,10 +300,10 @@ mod tests {
             key: key.into(),
             ..WaitForEntry::default()
         };
-        let edge = |waiter: u64, holder: u64, key: &str| LockWaitEdge {
+        let edge = |waiter: u64, holder: u64, key: &str| WaitEdge {
             waiter: Ts::from(waiter),
             holder: Ts::from(holder),
-            key: Key::from_user_key(key.as_bytes()),
+            key: Bytes::copy_from_slice(key.as_bytes()),
             tag: Bytes::new(),
             waited_ms: 0,
         };

@@ -24,7 +24,8 @@ use skerry_raftstore::engine::keys::region_key;
 use skerry_storage::storage::future::{ResultSender, StorageFuture};
 use skerry_storage::txn::deadlock::Detector;
 use skerry_storage::txn::deadlock_reporter::{DeadlockReporter, DetectorTransport, ReportedWaits};
-use skerry_storage::txn::lock_waits::{DeadlockFuture, DeadlockWatcher, LockWaitEdge, WaitInfo};
+use skerry_storage::txn::error::WaitEdge;
+use skerry_storage::txn::lock_waits::{DeadlockFuture, DeadlockWatcher, WaitInfo};
 
 use super::TxnEvent;
 use super::server::{Server, lock_holder};
@@ -139,7 +140,7 @@ pub(super) struct DetectorOutput {
     timers: Vec<(Duration, ResultSender<()>)>,
     /// The edge of each wait, recorded at every point at which it could have been reported. Inspecting the queues
     /// later is not enough, because by then the wait may have ended or the lock may have another holder.
-    pub(super) edges: Vec<LockWaitEdge>,
+    pub(super) edges: Vec<WaitEdge>,
 }
 
 /// Wraps the production reporter to record each wait in [`DetectorOutput::edges`].
@@ -155,7 +156,8 @@ impl DeadlockWatcher for RecordingWatcher {
         Box::pin(std::future::poll_fn(move |context| {
             let WaitInfo { waiter, key, tag, .. } = wait.clone();
             if let Some(holder) = wait.holder() {
-                let edge = LockWaitEdge { waiter, holder, key, tag, waited_ms: 0 };
+                let key = key.user_key().expect("clients use valid keys");
+                let edge = WaitEdge { waiter, holder, key, tag, waited_ms: 0 };
                 transport.outgoing.lock().edges.push(edge);
             }
             watch.as_mut().poll(context)

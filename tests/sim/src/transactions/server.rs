@@ -52,7 +52,7 @@ use skerry_storage::storage::{
     RequestContext, Storage, StorageFuture,
 };
 use skerry_storage::txn::commands::delete_range::DeletionLog;
-use skerry_storage::txn::lock_waits::LockWaitEdge;
+use skerry_storage::txn::error::WaitEdge;
 use skerry_storage::txn::resolved::ResolvedTs;
 use skerry_storage::txn::{SafePoints, TimestampSource, TxnLimits, TxnStore};
 use tokio::sync::oneshot;
@@ -410,17 +410,17 @@ impl Server {
     fn track_waits(&mut self) {
         let follows_hang = std::mem::take(&mut self.side_channel.borrow_mut().hang_has_ended);
         let mut edges = self.store.wait_for_edges();
-        edges.retain(|edge| !hostile::owns_key(&edge.key));
+        edges.retain(|edge| !hostile::owns(&edge.key));
 
-        let is_same = |wait: &LockWait, edge: &LockWaitEdge| {
-            wait.waiter == edge.waiter && wait.key == edge.key
+        let is_same = |wait: &LockWait, edge: &WaitEdge| {
+            wait.waiter == edge.waiter && wait.key == Key::from_user_key(&edge.key)
         };
         self.lock_waits.retain(|_, wait| edges.iter().any(|edge| is_same(wait, edge)));
         for edge in edges {
             if !self.lock_waits.values().any(|wait| is_same(wait, &edge)) {
                 let wait = LockWait {
                     waiter: edge.waiter,
-                    key: edge.key,
+                    key: Key::from_user_key(&edge.key),
                     holder: edge.holder,
                     follows_hang,
                 };

@@ -9,9 +9,7 @@ use parking_lot::Mutex;
 use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 use skerry_proto::deadlock::WaitForEntry;
 use skerry_proto::types::Ts;
-use skerry_storage::mvcc::Key;
-use skerry_storage::txn::error::Error;
-use skerry_storage::txn::lock_waits::LockWaitEdge;
+use skerry_storage::txn::error::{Error, WaitEdge};
 
 /// The number of waits that are kept.
 const ENTRIES_MAX: usize = 512;
@@ -26,7 +24,7 @@ pub(super) struct LockWaitHistory {
 
 /// A wait in progress. Dropping it adds the wait to the history.
 pub(super) struct LockWaitGuard {
-    edge: LockWaitEdge,
+    edge: WaitEdge,
     started_at: MonotonicTime,
     history: Arc<LockWaitHistory>,
 }
@@ -44,13 +42,7 @@ impl LockWaitHistory {
         // Copy the tag, because a slice would keep the whole request in memory.
         let tag =
             if tag.len() > TAG_BYTES_MAX { Bytes::new() } else { Bytes::copy_from_slice(tag) };
-        let edge = LockWaitEdge {
-            waiter,
-            holder: lock.start_ts,
-            key: Key::from_user_key(key),
-            tag,
-            waited_ms: 0,
-        };
+        let edge = WaitEdge { waiter, holder: lock.start_ts, key: key.clone(), tag, waited_ms: 0 };
         Some(LockWaitGuard { edge, started_at: SystemClock.monotonic(), history: Arc::clone(self) })
     }
 
@@ -64,8 +56,7 @@ impl Drop for LockWaitGuard {
     fn drop(&mut self) {
         let waited_ms = SystemClock.monotonic().saturating_sub(self.started_at).as_millis();
         self.edge.waited_ms = u64::try_from(waited_ms).unwrap_or(u64::MAX);
-        // Fails only for an invalid key, which cannot have waiters.
-        let Ok(entry) = self.edge.to_wire() else { return };
+        let entry = self.edge.to_wire();
 
         let mut entries = self.history.entries.lock();
         if entries.len() == ENTRIES_MAX {
@@ -77,7 +68,7 @@ impl Drop for LockWaitGuard {
 
 #[cfg(test)]
 mod tests {
-    use skerry_storage::mvcc::{Lock, LockKind};
+    use skerry_storage::mvcc::{Key, Lock, LockKind};
 
     use super::*;
 

@@ -21,7 +21,7 @@ use skerry_storage::error::{Error, Refusal, Result};
 use skerry_storage::storage::quotas::Quotas;
 use skerry_storage::storage::{ApiVersion, RequestContext, Storage, check_not_reserved};
 use skerry_storage::txn::commands::read_index::ReadIndex;
-use skerry_storage::txn::lock_waits::LockWaitEdge;
+use skerry_storage::txn::error::WaitEdge;
 use slog::{Discard, Logger, o};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
@@ -305,17 +305,7 @@ impl Handlers {
         &self,
         _: Request<GetLockWaitInfoRequest>,
     ) -> Reply<GetLockWaitInfoResponse> {
-        let edges = self.txn.wait_for_edges();
-        let entries: skerry_storage::txn::Result<Vec<_>> =
-            edges.iter().map(LockWaitEdge::to_wire).collect();
-        finish(
-            entries.map_err(into_storage_error),
-            |entries| GetLockWaitInfoResponse { entries, ..Default::default() },
-            |region_error, error| GetLockWaitInfoResponse {
-                region_error,
-                error,
-                ..Default::default()
-            },
-        )
+        let entries = self.txn.wait_for_edges().iter().map(WaitEdge::to_wire).collect();
+        Ok(Response::new(GetLockWaitInfoResponse { entries, ..Default::default() }))
     }
 }

@@ -59,11 +59,9 @@ use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::store::stored::StoredReplicas;
 
 use super::contention::ContentionManager;
-use super::error::{Error, Result};
+use super::error::{Error, Result, WaitEdge};
 use super::key_codec::TxnKeyCodec;
-use super::lock_waits::{
-    DeadlockWatcher, LockTurn, LockWait, LockWaitEdge, LockWaits, deadlock_error,
-};
+use super::lock_waits::{DeadlockWatcher, LockTurn, LockWait, LockWaits};
 use super::resolved::ResolvedTs;
 use super::timestamps::concurrency::{ConcurrencyManager, MemoryLockGuard};
 use super::timestamps::horizon::{TimestampSource, TsHorizon};
@@ -270,7 +268,7 @@ impl TxnStore {
     }
 
     /// Returns this store's wait-for graph.
-    pub fn wait_for_edges(&self) -> Vec<LockWaitEdge> {
+    pub fn wait_for_edges(&self) -> Vec<WaitEdge> {
         self.waits.edges()
     }
 
@@ -412,10 +410,7 @@ impl TxnStore {
         // Join the queue while holding the latch. Unlocking needs the latch too, so no wake-up can be missed.
         let waiter = command.start_ts;
         let holder = locks[0].start_ts;
-        let wait = self
-            .waits
-            .enqueue(&key, holder, waiter, tag)
-            .map_err(|cycle| deadlock_error(&cycle))?;
+        let wait = self.waits.enqueue(&key, holder, waiter, tag).map_err(Error::Deadlock)?;
         if command.is_shared() {
             wait.mark_shared();
         }
