@@ -27,7 +27,6 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::call::{Call, finish, finish_txn};
-use super::txn::into_storage_error;
 use super::{Handlers, Reply, txn_wire};
 use crate::metrics::Metrics;
 use crate::metrics::slow_score::slow_score;

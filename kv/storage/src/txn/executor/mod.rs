@@ -349,19 +349,9 @@ impl TxnStore {
         self.finish_write(context, prepared).await
     }
 
-    /// Runs a lock request until it succeeds or has to wait. `turn` is set when retrying after a wait.
+    /// Runs a lock request until it succeeds or has to wait. `turn` is set when retrying after a wait. The client's
+    /// `tag` identifies the request in a deadlock report.
     pub async fn lock(
-        &self,
-        context: &RequestContext,
-        command: &PessimisticLock,
-        turn: Option<LockTurn>,
-        permit: Permit,
-    ) -> Result<LockOutcome> {
-        self.lock_tagged(context, command, &Bytes::new(), turn, permit).await
-    }
-
-    /// Like [`TxnStore::lock`], with a client tag that identifies the request in a deadlock report.
-    pub async fn lock_tagged(
         &self,
         context: &RequestContext,
         command: &PessimisticLock,

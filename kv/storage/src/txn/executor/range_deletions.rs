@@ -115,19 +115,9 @@ impl TxnStore {
         Ok(())
     }
 
-    /// Removes a range of the region, and aborts all live transactions that have prewritten keys in it.
-    pub async fn delete_range(
-        &self,
-        context: &RequestContext,
-        command: &DeleteRange,
-        permit: Permit,
-    ) -> Result<()> {
-        self.delete_range_ending(context, command, |_: &Lock| true, permit).await
-    }
-
     /// Removes a range of the region, and aborts the live transactions in it that `may_abort` selects. Fails with a
     /// busy error if a prewritten lock cannot be resolved. After an error, the first keys may already be deleted.
-    pub async fn delete_range_ending(
+    pub async fn delete_range(
         &self,
         context: &RequestContext,
         command: &DeleteRange,

@@ -322,7 +322,7 @@ impl Handlers {
 
         let bytes = command.keys.iter().map(|(key, _)| key.as_bytes().len()).sum();
         let attempt = |turn: Option<LockTurn>| async move {
-            let lock = |permit| self.txn.lock_tagged(&call.context, command, tag, turn, permit);
+            let lock = |permit| self.txn.lock(&call.context, command, tag, turn, permit);
             call.write(self.txn.permits(), bytes, lock).await
         };
         let timeout = call.sleep(timeout);
@@ -521,8 +521,7 @@ impl Handlers {
             call.read(self.txn.end_transactions_in(&call.context, &command, filter.clone()))
                 .await?;
 
-            let write =
-                |permit| self.txn.delete_range_ending(&call.context, &command, filter, permit);
+            let write = |permit| self.txn.delete_range(&call.context, &command, filter, permit);
             call.write(self.txn.permits(), bytes, write).await
         };
 

@@ -148,7 +148,7 @@ impl World {
         let store = self.store.clone();
         begin(async move {
             let permit = store.permits().acquire(1).await;
-            store.lock(&context(), &command, turn, permit).await
+            store.lock(&context(), &command, &Bytes::new(), turn, permit).await
         })
     }
 

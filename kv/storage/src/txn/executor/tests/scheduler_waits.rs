@@ -112,7 +112,7 @@ fn a_range_deletion_waits_for_the_scheduler_only_while_its_region_is_served() {
         let all = DeleteRange { start: "a".into(), end: Bytes::new() };
         begin(async move {
             let permit = store.permits().acquire(1).await;
-            store.delete_range(&context(), &all, permit).await
+            store.delete_range(&context(), &all, |_: &crate::mvcc::Lock| true, permit).await
         })
     });
 }

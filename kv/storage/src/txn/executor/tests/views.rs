@@ -90,7 +90,7 @@ fn a_write_decided_in_a_former_term_is_refused() {
     let store = world.store.clone();
     let delete = begin(async move {
         let permit = store.permits().acquire(1).await;
-        store.delete_range(&context(), &all, permit).await
+        store.delete_range(&context(), &all, |_: &crate::mvcc::Lock| true, permit).await
     });
 
     for write in [
@@ -123,7 +123,7 @@ fn no_range_is_removed_between_the_decision_of_a_commit_and_its_record() {
     let all = DeleteRange { start: "a".into(), end: Bytes::new() };
     let deleting = begin(async move {
         let permit = store.permits().acquire(1).await;
-        store.delete_range(&context(), &all, permit).await
+        store.delete_range(&context(), &all, |_: &crate::mvcc::Lock| true, permit).await
     });
 
     // Nor does the next transaction decide before the range is gone.
@@ -146,7 +146,14 @@ fn an_export_waits_for_a_range_deletion_in_flight() {
     let store = world.store.clone();
     let all = DeleteRange { start: "a".into(), end: Bytes::new() };
     let mut deleting = begin(async move {
-        store.delete_range(&context(), &all, store.permits().acquire(1).await).await
+        store
+            .delete_range(
+                &context(),
+                &all,
+                |_: &crate::mvcc::Lock| true,
+                store.permits().acquire(1).await,
+            )
+            .await
     });
     world.reads.run_next_slice();
     assert!(poll(&mut deleting).is_none());
@@ -230,9 +237,16 @@ fn delete_locked_key(world: &mut World, primary: Primary) -> InFlight<Result<()>
     world.store.set_status_client(Arc::new(primary));
     let store = world.store.clone();
     let all = DeleteRange { start: "a".into(), end: Bytes::new() };
-    begin(
-        async move { store.delete_range(&context(), &all, store.permits().acquire(1).await).await },
-    )
+    begin(async move {
+        store
+            .delete_range(
+                &context(),
+                &all,
+                |_: &crate::mvcc::Lock| true,
+                store.permits().acquire(1).await,
+            )
+            .await
+    })
 }
 
 #[test]
