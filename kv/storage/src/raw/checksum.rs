@@ -10,11 +10,9 @@ use bytes::Bytes;
 use skerry_proto::kvrpcpb::ChecksumAlgorithm;
 
 use super::RawStore;
-use super::key::RawKeyCodec;
 use super::range_scanner::RangeScanner;
 use crate::error::{Error, Result};
-use crate::storage::read_pool::ReadJob;
-use crate::storage::{RegionView, RequestContext};
+use crate::storage::RequestContext;
 
 /// The checksum of some ranges.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,8 +46,20 @@ impl RawStore {
             scanners.extend(RangeScanner::new(&view, codec, start, end, reverse)?);
         }
 
-        let job = ChecksumJob { view, scanners, codec, now_seconds, sum: Checksum::default() };
-        self.read_pool.run(job).await
+        let mut sum = Checksum::default();
+        let run_slice = move || -> Result<Option<Checksum>> {
+            let Some(scanner) = scanners.front_mut() else { return Ok(Some(sum)) };
+            let is_finished = scanner.scan_slice(&view, now_seconds, |key, value| {
+                sum.add(&codec.decode_key(key)?, value);
+                Ok(ControlFlow::Continue(()))
+            })?;
+
+            if is_finished {
+                scanners.pop_front();
+            }
+            Ok(scanners.is_empty().then_some(sum))
+        };
+        self.read_pool.run(run_slice).await
     }
 }
 
@@ -62,33 +72,6 @@ impl Checksum {
         self.checksum ^= digest.sum64();
         self.total_pairs += 1;
         self.total_bytes += (key.len() + value.len()) as u64;
-    }
-}
-
-/// Computes a checksum on the read pool, one slice at a time.
-struct ChecksumJob {
-    view: RegionView,
-    /// The unfinished ranges. The first is in progress.
-    scanners: VecDeque<RangeScanner>,
-    codec: RawKeyCodec,
-    now_seconds: u64,
-    sum: Checksum,
-}
-
-impl ReadJob for ChecksumJob {
-    type Output = Checksum;
-
-    fn run_slice(&mut self) -> Result<Option<Checksum>> {
-        let Some(scanner) = self.scanners.front_mut() else { return Ok(Some(self.sum)) };
-        let is_finished = scanner.scan_slice(&self.view, self.now_seconds, |key, value| {
-            self.sum.add(&self.codec.decode_key(key)?, value);
-            Ok(ControlFlow::Continue(()))
-        })?;
-
-        if is_finished {
-            self.scanners.pop_front();
-        }
-        Ok(self.scanners.is_empty().then_some(self.sum))
     }
 }
 

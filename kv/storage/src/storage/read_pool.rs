@@ -56,18 +56,16 @@ pub trait ReadJob: Send + 'static {
     fn run_slice(&mut self) -> Result<Option<Self::Output>>;
 }
 
-/// A read job whose slices are the calls of a function.
-pub struct FnReadJob<F>(pub F);
-
-impl<F, T> ReadJob for FnReadJob<F>
+/// A function is a job whose slices are its calls.
+impl<F, T> ReadJob for F
 where
-    F: FnMut() -> Option<T> + Send + 'static,
+    F: FnMut() -> Result<Option<T>> + Send + 'static,
     T: Send + 'static,
 {
     type Output = T;
 
     fn run_slice(&mut self) -> Result<Option<T>> {
-        Ok((self.0)())
+        self()
     }
 }
 
@@ -186,7 +184,7 @@ impl ReadPool {
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
         let mut read = Some(read);
-        let job = FnReadJob(move || read.take().map(|read| read()));
+        let job = move || -> Result<Option<T>> { Ok(read.take().map(|read| read())) };
         wait_in_stage(Stage::Other, self.short.submit(job, None)).await
     }
 

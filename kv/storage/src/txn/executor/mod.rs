@@ -70,7 +70,7 @@ use super::{ReadCommand, RegionCommand, ReleasedLock, WriteCommand, WriteEffect}
 use crate::account;
 use crate::mvcc::{Isolation, Key};
 use crate::planted::planted_bug;
-use crate::storage::read_pool::{FnReadJob, ReadJob, try_read_cached};
+use crate::storage::read_pool::{ReadJob, try_read_cached};
 use crate::storage::{
     ApiVersion, Latch, Latches, Permit, Permits, ReadPool, RegionView, RequestContext, Storage,
     check_not_reserved,
@@ -776,7 +776,7 @@ impl Drop for WakeOnDrop {
 fn read_job<T: Send + 'static>(
     mut slice: impl FnMut() -> Result<Option<T>> + Send + 'static,
 ) -> impl ReadJob<Output = Result<T>> {
-    FnReadJob(move || slice().transpose())
+    move || -> crate::Result<_> { Ok(slice().transpose()) }
 }
 
 #[cfg(test)]
