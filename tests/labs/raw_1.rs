@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use skerry_base::time::ManualClock;
-use skerry_proto::kvrpcpb::Context;
+use skerry_proto::kvrpcpb::{self, Context};
 use skerry_proto::metapb::{Peer, Region, RegionEpoch};
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::memory::MemoryEngine;
@@ -73,7 +73,8 @@ impl Lab {
     }
 
     async fn raw_scan(&self, start: &[u8], limit: u32) -> Vec<(Bytes, Bytes)> {
-        let ranges = vec![(Bytes::copy_from_slice(start), Bytes::new())];
+        let start_key = Bytes::copy_from_slice(start);
+        let ranges = vec![kvrpcpb::KeyRange { start_key, end_key: Bytes::new() }];
         let scan = Scan { ranges, limit, ..Scan::default() };
         let pairs = self.raw.scan(&self.context, "", scan).await.expect("the scan succeeds");
         pairs.into_iter().map(|pair| (pair.key, pair.value)).collect()

@@ -66,7 +66,11 @@ pub struct GcWorker {
 /// The safe point reached, by region id and version. After a split, a region counts as new.
 type SafePointByRegion = BTreeMap<RegionIdAndVersion, u64>;
 
-type RegionIdAndVersion = (u64, u64);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RegionIdAndVersion {
+    id: u64,
+    version: u64,
+}
 
 /// Identifies the transactional data of a region. Raw writes, elections and log truncations do not change it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -396,8 +400,8 @@ impl GcWorker {
         regions.retain(|region| TenantId::from_region(region).is_none());
 
         if progress.region_states.len() > led_versions.len() + FORMER_REGIONS_MAX {
-            let is_led = |id: u64| led_versions.range((id, 0)..=(id, u64::MAX)).next().is_some();
-            progress.region_states.retain(|id, _| is_led(*id));
+            let led_ids: BTreeSet<u64> = led_versions.iter().map(|region| region.id).collect();
+            progress.region_states.retain(|id, _| led_ids.contains(id));
         }
 
         // A new region goes last. After a restart all regions are new, so ties are broken by a hash: the order must not
@@ -432,5 +436,5 @@ impl GcWorker {
 }
 
 fn id_and_version(region: &metapb::Region) -> RegionIdAndVersion {
-    (region.id, region.epoch().version)
+    RegionIdAndVersion { id: region.id, version: region.epoch().version }
 }

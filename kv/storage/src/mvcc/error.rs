@@ -113,8 +113,8 @@ pub enum Error {
     Deadlock(Vec<WaitEdge>),
 
     /// The client's assertion that a key does or does not exist is wrong.
-    #[error("assertion {:?} on key \"{}\" failed", .0.assertion, Redacted(&.0.key))]
-    AssertionFailed(Box<AssertionFailed>),
+    #[error("assertion {:?} on key \"{}\" failed", .0.assertion(), Redacted(&.0.key))]
+    AssertionFailed(Box<kvrpcpb::AssertionFailed>),
 
     /// The key in the request is not the primary key of the transaction that locks it.
     #[error("key \"{}\" is not the primary key of its lock, \"{}\" is", Redacted(.key), Redacted(&.lock.primary))]
@@ -154,16 +154,6 @@ pub struct WaitEdge {
     pub tag: Bytes,
     /// The wait time so far; 0 if unknown.
     pub waited_ms: u64,
-}
-
-/// The details of an [`Error::AssertionFailed`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AssertionFailed {
-    pub key: Bytes,
-    pub start_ts: Ts,
-    pub assertion: kvrpcpb::Assertion,
-    /// The start and commit timestamps of the contradicting record; zeros if there is none.
-    pub existing: (Ts, Ts),
 }
 
 impl From<crate::Error> for Error {
@@ -306,7 +296,7 @@ impl Error {
                 wire.retryable = format!("TxnLockNotFound: {text}");
             }
             Error::Deadlock(cycle) => wire.deadlock = Some(deadlock_to_wire(cycle)),
-            Error::AssertionFailed(failed) => wire.assertion_failed = Some(failed.to_wire()),
+            Error::AssertionFailed(failed) => wire.assertion_failed = Some((**failed).clone()),
             Error::PrimaryMismatch { key, lock } => {
                 let lock_info = Some(lock_info(key, lock));
                 wire.primary_mismatch = Some(kvrpcpb::PrimaryMismatch { lock_info });
@@ -371,19 +361,6 @@ fn deadlock_to_wire(cycle: &[WaitEdge]) -> kvrpcpb::Deadlock {
 /// Clients use this hash to recognize a deadlock on a key of their current statement, which they then retry.
 pub fn key_hash(key: &[u8]) -> u64 {
     farmhash::fingerprint64(key)
-}
-
-impl AssertionFailed {
-    fn to_wire(&self) -> kvrpcpb::AssertionFailed {
-        let (existing_start_ts, existing_commit_ts) = self.existing;
-        kvrpcpb::AssertionFailed {
-            start_ts: self.start_ts.get(),
-            key: self.key.clone(),
-            assertion: self.assertion.into(),
-            existing_start_ts: existing_start_ts.get(),
-            existing_commit_ts: existing_commit_ts.get(),
-        }
-    }
 }
 
 /// Converts a lock to its wire form; `key` is the user key.

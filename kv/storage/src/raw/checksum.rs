@@ -6,8 +6,7 @@
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
-use bytes::Bytes;
-use skerry_proto::kvrpcpb::ChecksumAlgorithm;
+use skerry_proto::kvrpcpb::{ChecksumAlgorithm, KeyRange};
 
 use super::RawStore;
 use super::range_scanner::RangeScanner;
@@ -31,7 +30,7 @@ impl RawStore {
         &self,
         context: &RequestContext,
         algorithm: i32,
-        ranges: Vec<(Bytes, Bytes)>,
+        ranges: Vec<KeyRange>,
     ) -> Result<Checksum> {
         let codec = self.check_request(context, "")?;
         if ChecksumAlgorithm::try_from(algorithm) != Ok(ChecksumAlgorithm::Crc64Xor) {
@@ -42,8 +41,8 @@ impl RawStore {
         let view = self.storage.async_snapshot(context).await?;
         let reverse = false;
         let mut scanners = VecDeque::with_capacity(ranges.len());
-        for (start, end) in &ranges {
-            scanners.extend(RangeScanner::new(&view, codec, start, end, reverse)?);
+        for KeyRange { start_key, end_key } in &ranges {
+            scanners.extend(RangeScanner::new(&view, codec, start_key, end_key, reverse)?);
         }
 
         let mut sum = Checksum::default();

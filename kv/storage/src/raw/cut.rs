@@ -26,7 +26,7 @@
 //! A backup that range deletions keep interrupting can also delay the deletions ([`RawStore::delay_deletions`]).
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
 use std::pin::pin;
 use std::sync::Arc;
@@ -42,13 +42,14 @@ use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::compare_ends;
-use skerry_proto::types::{StoreId, Term};
+use skerry_proto::types::StoreId;
 use skerry_raftstore::shared::local_reader::UnconfirmedView;
 
 use super::RawStore;
 use crate::error::{Error, Result};
 use crate::planted::planted_bug;
 use crate::storage::{RegionView, RequestContext};
+use crate::txn::timestamps::max_ts_sync::LeaderTerm;
 
 /// The longest that a write waits for a cut, unless the backup requests more time for a slow network.
 pub const HOLD_TIMEOUT: Duration = Duration::from_millis(500);
@@ -96,8 +97,8 @@ enum CutStage {
 /// The state of the store when it began to hold writes.
 #[derive(Clone)]
 struct HoldState {
-    /// The term and epoch version of each region that the store led, by region id.
-    terms: BTreeMap<u64, (Term, u64)>,
+    /// The term and epoch version of each region that the store led.
+    terms: BTreeSet<LeaderTerm>,
     /// The sequence number of the change log.
     sequence: u64,
     started_at: MonotonicTime,
@@ -138,7 +139,7 @@ impl PinnedViews {
         let held_view = self
             .unconfirmed
             .remove(&read.region.id)
-            .filter(|view| term_and_version(view) == term_and_version(&read));
+            .filter(|view| LeaderTerm::from_view(view) == LeaderTerm::from_view(&read));
         let is_unchanged = self.sequence.is_some_and(|sequence| raw_sequence <= sequence);
         planted_bug!(CutTakesLateView, let held_view = Some(read.clone()));
         let Some(view) = held_view.or(is_unchanged.then_some(read)) else { return };
@@ -276,7 +277,7 @@ impl RawStore {
             .storage
             .unconfirmed_views()
             .into_iter()
-            .map(|UnconfirmedView { view, .. }| (view.region.id, term_and_version(&view)))
+            .map(|UnconfirmedView { view, .. }| LeaderTerm::from_view(&view))
             .collect();
         let hold = HoldState {
             terms,
@@ -353,7 +354,7 @@ impl RawStore {
         views.extend(caught_up);
 
         // In another term or version, another store may have led some keys in between, and taken writes.
-        views.retain(|view| terms.get(&view.region.id) == Some(&term_and_version(view)));
+        views.retain(|view| terms.contains(&LeaderTerm::from_view(view)));
         let pinned = PinnedViews {
             unconfirmed: views.into_iter().map(|view| (view.region.id, view)).collect(),
             views: BTreeMap::new(),
@@ -442,10 +443,6 @@ impl RawStore {
             .take_until(timeout)
             .flat_map(stream::iter)
     }
-}
-
-fn term_and_version(view: &RegionView) -> (Term, u64) {
-    (view.term, view.region.epoch().version)
 }
 
 #[cfg(test)]

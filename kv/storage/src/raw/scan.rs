@@ -9,7 +9,7 @@ use std::mem;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use skerry_proto::kvrpcpb::KvPair;
+use skerry_proto::kvrpcpb::{KeyRange, KvPair};
 
 use super::RawStore;
 use super::get::BoundedPairs;
@@ -23,9 +23,8 @@ use crate::storage::{RegionView, RequestContext};
 /// A scan request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scan {
-    /// The start and end of each range. A reverse range starts at its exclusive upper bound and ends at its inclusive
-    /// lower bound.
-    pub ranges: Vec<(Bytes, Bytes)>,
+    /// A reverse range starts at its exclusive upper bound, and ends at its inclusive lower bound.
+    pub ranges: Vec<KeyRange>,
     /// The most pairs per range; 0 returns nothing.
     pub limit: u32,
     /// Leaves the values empty.
@@ -36,11 +35,13 @@ pub struct Scan {
 impl Scan {
     /// Returns the effective end of the range at `index`: an open-ended range stops where the next one starts.
     fn range_end(&self, index: usize) -> &[u8] {
-        let (start, end) = &self.ranges[index];
+        let KeyRange { start_key: start, end_key: end } = &self.ranges[index];
         if !end.is_empty() {
             return end;
         }
-        let Some((next_start, _)) = self.ranges.get(index + 1) else { return end };
+        let Some(KeyRange { start_key: next_start, .. }) = self.ranges.get(index + 1) else {
+            return end;
+        };
 
         let is_next_ahead = if self.reverse {
             // A reverse range without a start begins above all keys.
@@ -65,9 +66,9 @@ impl RawStore {
         let view = self.storage.async_snapshot(context).await?;
 
         let mut scanners = VecDeque::with_capacity(scan.ranges.len());
-        for (index, (start, _)) in scan.ranges.iter().enumerate() {
+        for (index, range) in scan.ranges.iter().enumerate() {
             let end = scan.range_end(index);
-            scanners.extend(RangeScanner::new(&view, codec, start, end, scan.reverse)?);
+            scanners.extend(RangeScanner::new(&view, codec, &range.start_key, end, scan.reverse)?);
         }
         if scanners.is_empty() || scan.limit == 0 {
             return Ok(Vec::new());

@@ -14,9 +14,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
 use skerry_net::Peer;
-use skerry_proto::kvrpcpb::KeyRange;
 use skerry_proto::metapb::Region;
 use skerry_storage::raw::RawStore;
 use skerry_storage::txn::TxnStore;
@@ -111,10 +109,6 @@ impl KvService {
 
 /// The result of a unary gRPC handler.
 type Reply<T> = Result<Response<T>, Status>;
-
-fn to_key_pairs(ranges: Vec<KeyRange>) -> Vec<(Bytes, Bytes)> {
-    ranges.into_iter().map(|range| (range.start_key, range.end_key)).collect()
-}
 
 #[cfg(test)]
 mod tests;

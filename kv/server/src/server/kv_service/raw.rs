@@ -13,7 +13,7 @@ use tonic::{Request, Response};
 
 use super::call::{Call, finish};
 use super::txn::{error_pair, is_skerry_client};
-use super::{Handlers, Reply, to_key_pairs};
+use super::{Handlers, Reply};
 
 impl Handlers {
     pub(super) async fn raw_get(&self, request: Request<RawGetRequest>) -> Reply<RawGetResponse> {
@@ -123,7 +123,7 @@ impl Handlers {
     ) -> Reply<RawScanResponse> {
         let (call, request) = Call::open(&self.store, request)?;
         let scan = Scan {
-            ranges: vec![(request.start_key, request.end_key)],
+            ranges: vec![KeyRange { start_key: request.start_key, end_key: request.end_key }],
             limit: request.limit,
             key_only: request.key_only,
             reverse: request.reverse,
@@ -139,7 +139,7 @@ impl Handlers {
     ) -> Reply<RawBatchScanResponse> {
         let (call, request) = Call::open(&self.store, request)?;
         let scan = Scan {
-            ranges: to_key_pairs(request.ranges),
+            ranges: request.ranges,
             limit: request.each_limit,
             key_only: request.key_only,
             reverse: request.reverse,
@@ -234,7 +234,7 @@ impl Handlers {
         request: Request<RawChecksumRequest>,
     ) -> Reply<RawChecksumResponse> {
         let (call, request) = Call::open(&self.store, request)?;
-        let ranges = to_key_pairs(request.ranges);
+        let ranges = request.ranges;
         let result = call.read(self.raw.checksum(&call.context, request.algorithm, ranges)).await;
         finish(
             result,

@@ -241,7 +241,7 @@ impl Handlers {
         let (call, request) = Call::open(&self.store, request)?;
         let read = async {
             let rules = txn_wire::read_rules(&request.context, request.start_ts)?;
-            let ranges = super::to_key_pairs(request.ranges);
+            let ranges = request.ranges;
             let read =
                 |rules| self.txn.read(&call.context, ReadIndex { rules, ranges: ranges.clone() });
             call.read_with_rules(&self.txn, rules, read).await

@@ -30,6 +30,10 @@ const PREFIX: &[u8] = b"r\0\0\0";
 const PREFIX_END: &[u8] = b"r\0\0\x01";
 const STORE: u64 = 7;
 
+fn key_range((start_key, end_key): (Bytes, Bytes)) -> skerry_proto::kvrpcpb::KeyRange {
+    skerry_proto::kvrpcpb::KeyRange { start_key, end_key }
+}
+
 /// A store with three regions and everything around it.
 struct World {
     version: ApiVersion,
@@ -328,7 +332,7 @@ impl Runner {
                 let context = self.context(from, *region);
                 let turn = |(low, high)| if *reverse { (high, low) } else { (low, high) };
                 let scan = Scan {
-                    ranges: ranges.iter().map(|range| turn(self.range(range))).collect(),
+                    ranges: ranges.iter().map(|range| key_range(turn(self.range(range)))).collect(),
                     limit: limit.unwrap_or(10),
                     key_only: *key_only,
                     reverse: *reverse,
@@ -378,7 +382,7 @@ impl Runner {
             Command::Checksum { ranges, algorithm } => {
                 let from = ranges[0].split("..").next().unwrap_or_default();
                 let context = self.context(from, None);
-                let ranges = ranges.iter().map(|range| self.range(range)).collect();
+                let ranges = ranges.iter().map(|range| key_range(self.range(range))).collect();
                 let sum = block_on(raw.checksum(&context, algorithm.unwrap_or(0), ranges))?;
                 let pairs = sum.total_pairs;
                 let bytes = sum.total_bytes;
@@ -499,7 +503,7 @@ fn scan_of_many(
     world.engine.write(batch, Durability::Synced).expect("written");
 
     let (start, end) = world.range("", "");
-    let ranges = vec![if reverse { (end, start) } else { (start, end) }];
+    let ranges = vec![key_range(if reverse { (end, start) } else { (start, end) })];
     let scan = Scan { ranges, limit, key_only: true, reverse };
     let pairs = block_on(world.raw.scan(&world.context(1), "", scan)).expect("a scan");
 
@@ -561,13 +565,13 @@ fn every_read_through_a_view_is_counted() {
     block_on(world.raw.batch_get(&context, "", keys)).expect("read");
     assert_eq!(reads.take().keys, 3, "also what is not there was looked for");
 
-    let scan = Scan { ranges: vec![world.range("", "")], limit: 2, ..Scan::default() };
+    let scan = Scan { ranges: vec![key_range(world.range("", ""))], limit: 2, ..Scan::default() };
     block_on(world.raw.scan(&context, "", scan)).expect("read");
     let read = reads.take();
     assert_eq!(read.keys, 2);
     assert!(read.bytes >= 2 * "a".len() as u64 + 2 * "value".len() as u64, "{read:?}");
 
-    block_on(world.raw.checksum(&context, 0, vec![world.range("", "")])).expect("read");
+    block_on(world.raw.checksum(&context, 0, vec![key_range(world.range("", ""))])).expect("read");
     assert_eq!(reads.take().keys, 3);
 }
 
@@ -580,7 +584,7 @@ fn corruption_in_the_engine_is_reported_only_to_the_reader() {
     let context = world.context(1);
     let read = block_on(world.raw.get(&context, "", b"bad"));
     assert!(matches!(read.expect_err("corrupted").into_wire(), WireError::Corrupted(_)));
-    let scan = Scan { ranges: vec![world.range("", "")], limit: 1, ..Scan::default() };
+    let scan = Scan { ranges: vec![key_range(world.range("", ""))], limit: 1, ..Scan::default() };
     assert!(block_on(world.raw.scan(&context, "", scan)).is_err());
     assert_eq!(block_on(world.raw.get(&context, "", b"fine")).expect("read"), None);
 }

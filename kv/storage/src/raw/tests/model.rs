@@ -225,7 +225,7 @@ impl Pair {
                     if *reverse { (end, start) } else { (start, end) }
                 };
                 let scan = Scan {
-                    ranges: ranges.iter().map(wire).collect(),
+                    ranges: ranges.iter().map(wire).map(key_range).collect(),
                     limit: *limit,
                     key_only: *key_only,
                     reverse: *reverse,
@@ -266,7 +266,7 @@ impl Pair {
             Arc::new(LocalStorage::new(engine.clone(), World::regions(self.world.version)));
         let after = World::over(self.world.version, RawLimits::default(), engine, storage);
         after.clock.set_wall_ms(self.world.clock.wall_ms());
-        let ranges = vec![after.range("", "")];
+        let ranges = vec![key_range(after.range("", ""))];
         let scan = Scan { ranges, limit: u32::MAX, ..Scan::default() };
         self.user_pairs(&block_on(after.raw.scan(&self.context, "", scan)).expect("read"))
     }

@@ -7,8 +7,8 @@
 //! The command guarantees nothing for reads without a timestamp. A follower may have applied more than its
 //! leader; only raft's own ReadIndex keeps the leader from falling behind that.
 
-use bytes::Bytes;
 use prost::Message as _;
+use skerry_proto::kvrpcpb::KeyRange;
 use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_proto::types::Ts;
 use skerry_raftstore::CorruptionKind;
@@ -26,7 +26,7 @@ pub struct ReadIndex {
     /// The rules of the upcoming read.
     pub rules: ReadRules,
     /// The ranges of user keys that the upcoming read covers.
-    pub ranges: Vec<(Bytes, Bytes)>,
+    pub ranges: Vec<KeyRange>,
 }
 
 impl ReadCommand for ReadIndex {
@@ -38,8 +38,8 @@ impl ReadCommand for ReadIndex {
     }
 
     fn check_memory_locks(&mut self, concurrency: &ConcurrencyManager) -> Result<()> {
-        for (start, end) in &self.ranges {
-            concurrency.check_range(&encode_range(start, end), &self.rules)?;
+        for KeyRange { start_key, end_key } in &self.ranges {
+            concurrency.check_range(&encode_range(start_key, end_key), &self.rules)?;
         }
         Ok(())
     }

@@ -27,6 +27,7 @@ use skerry_proto::metapb::{PeerRole, Region};
 use skerry_proto::region::{KeyBounds, is_before_end};
 use skerry_proto::types::{RegionId, StoreId, Ts};
 use skerry_proto::watchpb::{Position, RegionState, RegionsRequest, RegionsResponse};
+use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::engine::keys::region_key;
 use skerry_raftstore::shared::lock_table::Locks;
 use skerry_raftstore::shared::replica_table::PublishedLeader;
@@ -427,7 +428,7 @@ impl Leaders {
         &mut self,
         local_store: StoreId,
         sequence: u64,
-    ) -> Option<Vec<(Bytes, Bytes)>> {
+    ) -> Option<Vec<KeyRange>> {
         if sequence != self.sequence {
             return None;
         }
@@ -497,14 +498,16 @@ impl LedRegion {
     }
 
     /// Returns the ranges that something other than a stored lock holds back.
-    fn held_ranges(&self) -> Vec<(Bytes, Bytes)> {
+    fn held_ranges(&self) -> Vec<KeyRange> {
         match &self.confirmed {
             Some((leader, Limits { memory_locks, ts_max: None })) if leader.locks.is_some() => {
                 let keys = memory_locks.iter().filter_map(|(key, _)| region_key(key));
-                keys.map(|key| (Bytes::copy_from_slice(key), [key, &[0]].concat().into())).collect()
+                keys.map(|key| KeyRange::new(key.to_vec(), [key, &[0]].concat())).collect()
             }
             // The whole region is held back if it is unconfirmed or capped, or if its locks are unknown.
-            _ => vec![(self.region().start_key.clone(), self.region().end_key.clone())],
+            _ => {
+                vec![KeyRange::new(self.region().start_key.clone(), self.region().end_key.clone())]
+            }
         }
     }
 

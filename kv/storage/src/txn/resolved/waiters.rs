@@ -5,7 +5,6 @@
 
 use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
 use futures_channel::oneshot;
 use skerry_proto::backuppb::Space;
 use skerry_proto::region::KeyBounds;
@@ -83,7 +82,7 @@ impl Waiters {
 
     /// Wakes the requests that a finished round at `ts` affects. `advanced` has the ranges that may have advanced
     /// without being written.
-    pub(super) fn wake(&mut self, ts: Ts, advanced: &[(Bytes, Bytes)]) {
+    pub(super) fn wake(&mut self, ts: Ts, advanced: &[KeyRange]) {
         self.has_urgent = false;
         let Some(entries) = self.entries.take() else {
             // Any key may have been written.
@@ -92,7 +91,7 @@ impl Waiters {
         };
 
         let mut changed_ranges: Vec<_> =
-            advanced.iter().map(|(start, end)| KeyBounds::new(start, end)).collect();
+            advanced.iter().map(|range| KeyBounds::new(&range.start, &range.end)).collect();
         let mut written_keys = Vec::new();
         for operation in entries.iter().flat_map(|entry| entry.iter()) {
             match operation {

@@ -118,7 +118,9 @@ fn every_kind_of_read_meets_the_lock_of_a_commit_in_flight() {
         world.read(BatchGet { keys, rules: rules(), response_bytes_max: 1_000 }).map(drop)
     };
     let index = |start: &'static str, end: &'static str| {
-        world.read(ReadIndex { rules: rules(), ranges: vec![(start.into(), end.into())] }).map(drop)
+        let range =
+            skerry_proto::kvrpcpb::KeyRange { start_key: start.into(), end_key: end.into() };
+        world.read(ReadIndex { rules: rules(), ranges: vec![range] }).map(drop)
     };
 
     for (read, answer) in [

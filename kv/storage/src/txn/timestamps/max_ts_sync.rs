@@ -31,7 +31,7 @@ pub(crate) struct MaxTsSync {
 }
 
 /// One leader's term over one key range. The region version identifies the range.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LeaderTerm {
     region_id: u64,
     term: Term,

@@ -18,13 +18,13 @@
 //! this transaction's reads may be out of date.
 
 use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
-use skerry_proto::kvrpcpb::{Assertion, AssertionLevel};
+use skerry_proto::kvrpcpb::{Assertion, AssertionFailed, AssertionLevel};
 use skerry_proto::types::Ts;
 
 use super::{Mutation, MutationOp, Prewrite};
 use crate::mvcc::{Key, Lock, LockKind, Mvcc, MvccReader, RecordKind, TxnKeyState, WriteRecord};
 use crate::planted::planted_bug;
-use crate::txn::error::{AssertionFailed, Error, Reason, Result};
+use crate::txn::error::{Error, Reason, Result};
 
 /// The result for a key that passed the checks.
 pub(super) enum KeyCheck {
@@ -313,10 +313,12 @@ impl Prewrite {
 
         Err(Error::AssertionFailed(Box::new(AssertionFailed {
             key: mutation.key.user_key()?,
-            start_ts: self.start_ts,
-            assertion: mutation.assertion,
-            existing: newest_change
-                .map_or((Ts::ZERO, Ts::ZERO), |(ts, record)| (record.start_ts, ts)),
+            start_ts: self.start_ts.get(),
+            assertion: mutation.assertion.into(),
+            existing_start_ts: newest_change
+                .as_ref()
+                .map_or(0, |(_, record)| record.start_ts.get()),
+            existing_commit_ts: newest_change.map_or(0, |(ts, _)| ts.get()),
         })))
     }
 
