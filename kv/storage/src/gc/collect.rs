@@ -7,8 +7,6 @@
 //!
 //! A split or leader change ends the run with an error. No work is lost: the current leader removes the rest.
 
-use std::future::Future;
-
 use skerry_proto::types::Ts;
 
 use crate::planted::planted_bug;
@@ -22,16 +20,12 @@ const STEP_BYTES: usize = 64 << 10;
 
 /// Removes the versions that no read at or above `safe_point` can see. Returns the lowest safe point at which the
 /// remaining ones will have garbage. Awaits `pace` with the bytes and the removed records of each step.
-pub(crate) async fn collect_region<P, F>(
+pub(crate) async fn collect_region<F: Future<Output = ()>>(
     store: &TxnStore,
     context: &RequestContext,
     safe_point: Ts,
-    pace: P,
-) -> Result<Ts>
-where
-    P: Fn(u64, u64) -> F,
-    F: Future<Output = ()>,
-{
+    pace: impl Fn(u64, u64) -> F,
+) -> Result<Ts> {
     let enforced = store.safe_points().enforced();
     assert!(
         safe_point <= enforced,

@@ -14,7 +14,6 @@
 //! the simulator.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -209,11 +208,7 @@ impl GcWorker {
 
     /// Carries out the current task, trying each region once. Returns the number of records removed. Awaits `pace`
     /// with the bytes read or written while collecting.
-    pub async fn run_pass<P, F>(&self, pace: P) -> u64
-    where
-        P: Fn(u64) -> F,
-        F: Future<Output = ()>,
-    {
+    pub async fn run_pass<F: Future<Output = ()>>(&self, pace: impl Fn(u64) -> F) -> u64 {
         let task = self.progress.lock().task.clone();
         let enforced = self.enforced_safe_point();
         let role_changes = self.replica_table().map(ReplicaTable::role_changes);
@@ -302,11 +297,12 @@ impl GcWorker {
 
     /// Collects the remaining regions, and returns the number of records removed. Stops early if a new task to resolve
     /// locks arrives.
-    async fn collect<P, F>(&self, up_to: u64, last_error: &mut String, pace: P) -> u64
-    where
-        P: Fn(u64) -> F,
-        F: Future<Output = ()>,
-    {
+    async fn collect<F: Future<Output = ()>>(
+        &self,
+        up_to: u64,
+        last_error: &mut String,
+        pace: impl Fn(u64) -> F,
+    ) -> u64 {
         let dropped_before = self.progress.lock().records_dropped;
         let queue = Mutex::new(self.pending_regions(up_to).into_iter());
         let next_region = || queue.lock().next();

@@ -29,9 +29,7 @@ pub const SHORT_VALUE_BYTES_MAX: usize = 255;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReleasedLock {
     pub key: Key,
-    /// The transaction that held the lock.
-    pub start_ts: Ts,
-    /// When that transaction committed; 0 if it did not.
+    /// When its transaction committed; 0 if it did not.
     pub commit_ts: Ts,
 }
 
@@ -106,7 +104,7 @@ impl Changes {
         let Lock { start_ts, is_shared, .. } = *lock;
         planted_bug!(SharersForgotten, let is_shared = false);
 
-        self.released.push(ReleasedLock { key: key.clone(), start_ts, commit_ts });
+        self.released.push(ReleasedLock { key: key.clone(), commit_ts });
         if is_shared {
             self.shared_locks.entry(key.clone()).or_default().insert(start_ts, None);
         } else {

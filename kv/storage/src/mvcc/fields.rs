@@ -90,16 +90,6 @@ impl<'a> FieldDecoder<'a> {
     }
 }
 
-/// Appends a number.
-pub(super) fn put_u64(target: &mut Vec<u8>, number: u64) {
-    target.put_u64(number);
-}
-
-/// Appends a timestamp.
-pub(super) fn put_ts(target: &mut Vec<u8>, ts: Ts) {
-    target.put_u64(ts.get());
-}
-
 /// Appends a length-prefixed byte string.
 pub(super) fn put_bytes(target: &mut Vec<u8>, bytes: &[u8]) {
     let length = u32::try_from(bytes.len()).expect("requests are far smaller than 4 GiB");

@@ -14,7 +14,7 @@
 //! | `s` number of other holders (8), each one's lock a string | | a shared lock |
 //! | `v` short value | string | a put with a short value |
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
 use skerry_proto::types::Ts;
 
 use super::fields::{self, FieldDecoder};
@@ -103,33 +103,33 @@ impl Lock {
 
         let mut bytes = Vec::with_capacity(64 + self.primary.len());
         bytes.extend_from_slice(&[fields::FORMAT_VERSION, self.kind.to_tag()]);
-        fields::put_ts(&mut bytes, self.start_ts);
-        fields::put_u64(&mut bytes, self.ttl_ms);
-        fields::put_u64(&mut bytes, self.txn_size);
+        bytes.put_u64(self.start_ts.get());
+        bytes.put_u64(self.ttl_ms);
+        bytes.put_u64(self.txn_size);
         fields::put_bytes(&mut bytes, &self.primary);
 
         if self.use_async_commit {
             bytes.push(b'a');
-            fields::put_u64(&mut bytes, self.secondaries.len() as u64);
+            bytes.put_u64(self.secondaries.len() as u64);
             for key in &self.secondaries {
                 fields::put_bytes(&mut bytes, key);
             }
         }
         if self.min_commit_ts != Ts::ZERO {
             bytes.push(b'c');
-            fields::put_ts(&mut bytes, self.min_commit_ts);
+            bytes.put_u64(self.min_commit_ts.get());
         }
         if self.for_update_ts != Ts::ZERO {
             bytes.push(b'f');
-            fields::put_ts(&mut bytes, self.for_update_ts);
+            bytes.put_u64(self.for_update_ts.get());
         }
         if self.generation != 0 {
             bytes.push(b'g');
-            fields::put_u64(&mut bytes, self.generation);
+            bytes.put_u64(self.generation);
         }
         if self.is_shared {
             bytes.push(b's');
-            fields::put_u64(&mut bytes, others.len() as u64);
+            bytes.put_u64(others.len() as u64);
             for other in others {
                 // The outer lock's tag marks all holders as shared.
                 let other = Lock { is_shared: false, ..other.clone() };
@@ -160,7 +160,7 @@ impl Lock {
         Lock::decode_entry(bytes, Lock::BYTES_MAX)
     }
 
-    fn decode_entry(bytes: &[u8], secondaries_bytes_max: usize) -> Result<Vec<Lock>> {
+    pub(super) fn decode_entry(bytes: &[u8], secondaries_bytes_max: usize) -> Result<Vec<Lock>> {
         let mut locks = Vec::with_capacity(1);
         let first = Lock::decode_with(bytes, secondaries_bytes_max, Some(&mut locks))?;
         locks.push(first);

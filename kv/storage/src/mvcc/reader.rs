@@ -45,28 +45,23 @@ impl<'view> MvccReader<'view> {
 
     /// Returns the locks on `key`, the oldest transaction first.
     pub fn locks(&self, key: &Key) -> Result<Vec<Lock>> {
-        self.read_locks(key, Lock::decode_all, usize::MAX)
+        self.read_locks(key, usize::MAX)
     }
 
     /// Like [`MvccReader::locks`], but omits secondary keys that exceed [`Lock::BYTES_MAX`], and does not charge for
     /// them. Lock resolution reads hundreds of locks at once, and must not fail because of their size.
     pub fn locks_without_large_secondaries(&self, key: &Key) -> Result<Vec<Lock>> {
-        self.read_locks(key, Lock::decode_all_without_large_secondaries, Lock::BYTES_MAX)
+        self.read_locks(key, Lock::BYTES_MAX)
     }
 
-    fn read_locks(
-        &self,
-        key: &Key,
-        decode: fn(&[u8]) -> Result<Vec<Lock>>,
-        charged_bytes_max: usize,
-    ) -> Result<Vec<Lock>> {
+    fn read_locks(&self, key: &Key, bytes_max: usize) -> Result<Vec<Lock>> {
         let bytes = self.view.get(ColumnFamily::Lock, key.as_bytes())?;
         let Some(bytes) = bytes else { return Ok(Vec::new()) };
-        let locks = decode(&bytes)?;
+        let locks = Lock::decode_entry(&bytes, bytes_max)?;
 
         // Charge even if the command does not keep the locks. This also bounds the running time of a request that names
         // the same key many times.
-        let size = bytes.len().max(locks[0].key_bytes()).min(charged_bytes_max);
+        let size = bytes.len().max(locks[0].key_bytes()).min(bytes_max);
         if size > UNCHARGED_BYTES_MAX {
             account::charge(size)?;
         }

@@ -7,7 +7,7 @@
 //! | `p` protected | | a rollback that must stay |
 //! | `v` short value | string | a put with a short value |
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
 use skerry_proto::types::Ts;
 
 use super::fields::{self, FieldDecoder};
@@ -38,7 +38,7 @@ impl WriteRecord {
         let value_bytes = self.short_value.as_ref().map_or(0, Bytes::len);
         let mut bytes = Vec::with_capacity(OVERHEAD_BYTES_MAX + value_bytes);
         bytes.extend_from_slice(&[fields::FORMAT_VERSION, self.kind.to_tag()]);
-        fields::put_ts(&mut bytes, self.start_ts);
+        bytes.put_u64(self.start_ts.get());
 
         if self.overlapped_rollback {
             bytes.push(b'o');

@@ -4,13 +4,13 @@
 //! spans, it returns a checksum and the pairs that have changed.
 
 use bytes::Bytes;
-use skerry_proto::backuppb::{ExportRequest, ExportResponse, Position, Record, Space};
+use skerry_proto::backuppb::{ExportRequest, ExportResponse, Position, Record};
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::engine::ColumnFamily;
-use skerry_raftstore::engine::keys::{DataSpace, region_key};
+use skerry_raftstore::engine::keys::region_key;
 use skerry_raftstore::shared::changes::ChangeLog;
 
-use super::key::RawKeyCodec;
+use super::key::{RawKeyCodec, data_space};
 use super::{RawStore, value};
 use crate::error::Result;
 use crate::storage::RegionView;
@@ -20,14 +20,8 @@ use crate::storage::incremental::IncrementalExport;
 impl RawStore {
     /// Returns the next page of the request's range.
     pub async fn export(&self, request: ExportRequest) -> Result<ExportResponse> {
-        let space = match request.space() {
-            Space::RawLock => DataSpace::RawLock,
-            Space::RawWrite => DataSpace::RawWrite,
-            Space::Raw | Space::Transactional => DataSpace::Main,
-        };
-
         let view = self.pinned_view(request.cut, &request.start)?;
-        let codec = RawKeyCodec { space, ..self.codec };
+        let codec = RawKeyCodec { space: data_space(request.space()), ..self.codec };
         let now_seconds = self.now_seconds();
         let changes = self.storage.change_log();
         let read = move || read_page(&request, &view, &changes, codec, now_seconds).map(Some);

@@ -14,6 +14,7 @@
 //! Checked by `both_key_encodings_preserve_the_order_of_user_keys`.
 
 use bytes::Bytes;
+use skerry_proto::backuppb::Space;
 use skerry_proto::codec::{self, KeyMode};
 use skerry_proto::redaction::Redacted;
 use skerry_proto::region::KeyBounds;
@@ -126,6 +127,15 @@ impl RawKeyCodec {
                 Err(error) => Err(corrupted(error.to_string()).into()),
             },
         }
+    }
+}
+
+/// Returns the data space that holds the keys of a backup's or a watch's `space`.
+pub(crate) fn data_space(space: Space) -> DataSpace {
+    match space {
+        Space::RawLock => DataSpace::RawLock,
+        Space::RawWrite => DataSpace::RawWrite,
+        Space::Raw | Space::Transactional => DataSpace::Main,
     }
 }
 

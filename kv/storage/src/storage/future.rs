@@ -1,6 +1,5 @@
 //! The future that a storage call returns. It does not allocate if the result is available immediately.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 

@@ -13,7 +13,6 @@
 //!
 //! The server's limits bound the number of waiters: each is one request on one connection.
 
-use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 

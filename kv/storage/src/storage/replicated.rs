@@ -131,7 +131,9 @@ impl Storage for ReplicatedStorage {
         {
             return StorageFuture::ready(read.map_err(Error::from));
         }
-        self.request_view(*context, consistency(context))
+        let consistency =
+            if context.replica_read { Consistency::Replica } else { Consistency::Leader };
+        self.request_view(*context, consistency)
     }
 
     fn async_snapshot_at(&self, context: &RequestContext, ts: Ts) -> StorageFuture<RegionView> {
@@ -192,10 +194,6 @@ impl std::fmt::Debug for ReplicatedStorage {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "replicated storage of {}", self.store_id)
     }
-}
-
-fn consistency(context: &RequestContext) -> Consistency {
-    if context.replica_read { Consistency::Replica } else { Consistency::Leader }
 }
 
 /// Converts a raftstore outcome to this crate's result.

@@ -11,7 +11,7 @@
 //! `a_pending_stage_left_by_another_poll_is_ignored`.
 
 use std::cell::Cell;
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

@@ -47,6 +47,15 @@ impl TxnKeyCodec {
         user_keys.into_iter().map(|user_key| self.encode_key(user_key)).collect()
     }
 
+    /// Rejects the bounds of a range if one is too long.
+    pub fn check_bounds(&self, start: &[u8], end: &[u8]) -> Result<()> {
+        // Allow one extra zero byte, which forms the bound just after a key.
+        for bound in [start, end] {
+            self.check_size(bound.strip_suffix(&[0]).unwrap_or(bound))?;
+        }
+        Ok(())
+    }
+
     /// Rejects a key, or a bound that will be stored, if it is too long.
     pub fn check_size(&self, user_key: &[u8]) -> crate::Result<()> {
         let bytes = user_key.len();

@@ -7,7 +7,6 @@
 //!
 //! This module has no clock. The caller supplies the timeout as a future.
 
-use std::future::Future;
 use std::pin::pin;
 
 use skerry_base::runtime::run_until;

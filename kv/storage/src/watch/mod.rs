@@ -23,10 +23,10 @@ use skerry_proto::types::Ts;
 use skerry_proto::watchpb::change::Kind;
 use skerry_proto::watchpb::{Change, DeletionsResponse, Subject};
 use skerry_raftstore::engine::KeyRange;
-use skerry_raftstore::engine::keys::{DataSpace, region_key};
+use skerry_raftstore::engine::keys::region_key;
 
 use crate::mvcc::{Key, RecordKind, RecordRef};
-use crate::raw::key::RawKeyCodec;
+use crate::raw::key::{RawKeyCodec, data_space};
 use crate::raw::value::StoredValue;
 use crate::storage::ApiVersion;
 use crate::txn::commands::delete_range::DeletionLog;
@@ -85,20 +85,12 @@ pub struct WatchRange {
 
 impl WatchRange {
     pub fn new(subject: Subject, txn_codec: TxnKeyCodec) -> Result<WatchRange> {
-        // The bound just after a key of maximum length has an extra zero byte, which must not count.
-        for bound in [&subject.start_key, &subject.end_key] {
-            txn_codec.check_size(bound.strip_suffix(&[0]).unwrap_or(bound))?;
-        }
+        txn_codec.check_bounds(&subject.start_key, &subject.end_key)?;
 
-        let space = match subject.space() {
-            Space::RawLock => DataSpace::RawLock,
-            Space::RawWrite => DataSpace::RawWrite,
-            Space::Raw | Space::Transactional => DataSpace::Main,
-        };
         let codec = RawKeyCodec {
             version: txn_codec.version,
             key_bytes_max: txn_codec.key_bytes_max,
-            space,
+            space: data_space(subject.space()),
         };
         let mut watch = WatchRange {
             space: subject.space(),

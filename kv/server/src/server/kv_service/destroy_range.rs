@@ -51,7 +51,8 @@ impl Handlers {
             // Convert the error to text. Otherwise `Call::read` would look for a region error, although this call names
             // no region.
             self.txn
-                .check_deletion_bounds(&command.start, &command.end)
+                .key_codec()
+                .check_bounds(&command.start, &command.end)
                 .map_err(|error| txn::Error::Invalid(error.to_string()))?;
             let raw_ranges = command.raw_ranges(self.txn.key_codec().version)?;
 

@@ -106,15 +106,6 @@ impl TxnStore {
         resolver.with_forced_expiry().search_and_resolve(context, search, abortable).await
     }
 
-    /// Rejects bounds that exceed the key size limit, because the scheduler stores them.
-    pub fn check_deletion_bounds(&self, start: &[u8], end: &[u8]) -> Result<()> {
-        // Allow one extra zero byte, which forms the bound just after a key.
-        for bound in [start, end] {
-            self.key_codec.check_size(bound.strip_suffix(&[0]).unwrap_or(bound))?;
-        }
-        Ok(())
-    }
-
     /// Removes a range of the region, and aborts the live transactions in it that `may_abort` selects. Fails with a
     /// busy error if a prewritten lock cannot be resolved. After an error, the first keys may already be deleted.
     pub async fn delete_range(
@@ -124,7 +115,7 @@ impl TxnStore {
         may_abort: impl LockFilter,
         mut permit: Permit,
     ) -> Result<()> {
-        self.check_deletion_bounds(&command.start, &command.end)?;
+        self.key_codec.check_bounds(&command.start, &command.end)?;
 
         let mut remaining = command.clone();
         let mut bytes_max = STEP_BYTES_MAX;

@@ -182,7 +182,7 @@ impl World {
     ) -> ScriptResult {
         let (answer, released) = self.write(command)?;
         let mut output = show(answer);
-        for ReleasedLock { key, commit_ts, .. } in released {
+        for ReleasedLock { key, commit_ts } in released {
             let how = if commit_ts == Ts::ZERO { "unlocked" } else { "committed" };
             write!(output, "; {key:?} {how}").expect("writing to a string cannot fail");
         }

@@ -29,13 +29,12 @@
 //! read accepted by another replica is trusted. A lock based on a timestamp that another store chose is checked against
 //! this store's horizon.
 
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use skerry_base::time::MonotonicTime;
 use skerry_proto::types::Ts;
@@ -54,7 +53,7 @@ const COMMIT_DRIFT_TOLERANCE_MS: u64 = 4_000;
 /// A source of scheduler timestamps, with a clock to measure the time between them.
 pub trait TimestampSource: Send + Sync {
     /// Returns a timestamp above all those issued before. Waits while the scheduler is unreachable.
-    fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>>;
+    fn fetch_ts(&self) -> BoxFuture<'_, Ts>;
 
     /// Returns monotonic time since an arbitrary origin.
     fn monotonic(&self) -> MonotonicTime;
@@ -189,7 +188,7 @@ mod tests {
     }
 
     impl TimestampSource for Source {
-        fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
+        fn fetch_ts(&self) -> BoxFuture<'_, Ts> {
             self.asked.fetch_add(1, Ordering::Relaxed);
             Box::pin(std::future::ready(at(self.newest_ms.load(Ordering::Relaxed))))
         }
@@ -212,7 +211,7 @@ mod tests {
     }
 
     impl TimestampSource for Slow {
-        fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
+        fn fetch_ts(&self) -> BoxFuture<'_, Ts> {
             let (sender, answer) = oneshot::channel();
             let before = self.0.lock().replace(sender);
             assert!(before.is_none(), "one request is in flight at a time");
