@@ -6,8 +6,8 @@ use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 
 use super::RawStore;
 use super::key::RawRange;
-use crate::error::{Refusal, Result};
-use crate::storage::{ApiVersion, Permit, RequestContext, clamp_to_region};
+use crate::error::Result;
+use crate::storage::{ApiVersion, Permit, RequestContext};
 
 impl RawStore {
     /// Removes the part of the range that is inside the region. The range must start there. An end beyond the region is
@@ -51,18 +51,9 @@ impl RawStore {
         permit: Permit,
     ) -> Result<()> {
         let view = self.storage.async_snapshot(context).await?;
-        if range.bounds().is_empty() {
+        let must_start_inside = true;
+        let Some(data_range) = range.clamp(&view.region, space, must_start_inside)? else {
             return Ok(());
-        }
-
-        let starts_inside = view.region.contains_key(&range.start);
-        let data_range = match clamp_to_region(&view.region, space, &range.bounds()) {
-            Some(data_range) if starts_inside => data_range,
-            _ => {
-                return Err(
-                    Refusal::KeyNotInRegion { key: range.start, region: view.region }.into()
-                );
-            }
         };
         // Only the region's bounds were needed, so do not hold the view during the write.
         drop(view);

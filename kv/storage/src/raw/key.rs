@@ -13,16 +13,20 @@
 //! **Invariant.** Both encodings preserve the order of client keys, so the results of a range need no filtering.
 //! Checked by `both_key_encodings_preserve_the_order_of_user_keys`.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use skerry_proto::backuppb::Space;
 use skerry_proto::codec::{self, KeyMode};
+use skerry_proto::metapb::Region;
 use skerry_proto::redaction::Redacted;
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::CorruptionKind;
+use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::engine::keys::{self, DataSpace};
 
-use crate::error::{Error, Result};
-use crate::storage::ApiVersion;
+use crate::error::{Error, Refusal, Result};
+use crate::storage::{ApiVersion, clamp_to_region};
 
 /// The length of the mode and keyspace id that precede an application's key in API V2.
 const PREFIX_BYTES: usize = 4;
@@ -50,8 +54,25 @@ pub(crate) struct RawRange {
 }
 
 impl RawRange {
-    pub(crate) fn bounds(&self) -> KeyBounds<'_> {
-        KeyBounds::new(&self.start, &self.end)
+    /// Returns the data keys of the part in `region`, or `None` for an empty range. Fails if the range lies outside the
+    /// region, or starts outside it although it `must_start_inside`.
+    pub(crate) fn clamp(
+        self,
+        region: &Arc<Region>,
+        space: DataSpace,
+        must_start_inside: bool,
+    ) -> Result<Option<KeyRange>> {
+        let bounds = KeyBounds::new(&self.start, &self.end);
+        if bounds.is_empty() {
+            return Ok(None);
+        }
+
+        match clamp_to_region(region, space, &bounds) {
+            Some(range) if !must_start_inside || region.contains_key(&self.start) => {
+                Ok(Some(range))
+            }
+            _ => Err(Refusal::KeyNotInRegion { key: self.start, region: region.clone() }.into()),
+        }
     }
 }
 

@@ -8,9 +8,9 @@ use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange};
 
 use super::key::RawKeyCodec;
 use super::value;
-use crate::error::{Error, Refusal, Result};
+use crate::error::Result;
+use crate::storage::RegionView;
 use crate::storage::read_pool::{FIRST_SLICE_PAIRS, SLICE_BYTES, SLICE_PAIRS};
-use crate::storage::{RegionView, clamp_to_region};
 
 /// The progress of a scan through one range.
 #[derive(Clone)]
@@ -36,21 +36,8 @@ impl RangeScanner {
         reverse: bool,
     ) -> Result<Option<RangeScanner>> {
         let (low, high) = if reverse { (end, start) } else { (start, end) };
-        let range = codec.encode_range(low, high)?;
-        if range.bounds().is_empty() {
-            return Ok(None);
-        }
-
-        let begins_inside = reverse || view.region.contains_key(&range.start);
-        match clamp_to_region(&view.region, codec.space, &range.bounds()) {
-            Some(remaining) if begins_inside => {
-                Ok(Some(RangeScanner { remaining, reverse, pairs_max: FIRST_SLICE_PAIRS }))
-            }
-            _ => Err(Error::Refused(Refusal::KeyNotInRegion {
-                key: range.start,
-                region: view.region.clone(),
-            })),
-        }
+        let range = codec.encode_range(low, high)?.clamp(&view.region, codec.space, !reverse)?;
+        Ok(range.map(|remaining| RangeScanner { remaining, reverse, pairs_max: FIRST_SLICE_PAIRS }))
     }
 
     /// Calls `visit` with the data key and user value of each live pair in the next slice. Returns `true` if the range
