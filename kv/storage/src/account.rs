@@ -30,12 +30,8 @@ use crate::error::{Error, Result};
 pub const PAIR_BYTES: usize = 128;
 /// The memory of a lock and its error in a response, besides their keys.
 pub(crate) const LOCK_BYTES: usize = 2 << 10;
-/// A request that has run out of memory retries with this multiple of its usage, so that it restarts only a few times.
-const RETRY_GROWTH_FACTOR: usize = 4;
 /// The margin for the parts of a response that are not charged.
 const RESPONSE_MARGIN_BYTES: usize = UNACCOUNTED_BYTES_MAX / 4;
-/// A reservation grows by an extra part, its size divided by this, so that most charges avoid the budget's mutex.
-const HEADROOM_DIVISOR: usize = 8;
 
 thread_local!(static CURRENT: RefCell<Option<RequestAccount>> = const { RefCell::new(None) });
 
@@ -65,10 +61,12 @@ impl State {
 
         let needed_bytes = bytes + margin_bytes;
         let available_bytes = UNACCOUNTED_BYTES_MAX.max(self.memory.bytes());
+        // Reserve an eighth more, so that most charges avoid the budget's mutex.
         if needed_bytes > available_bytes
-            && !self.memory.try_resize(needed_bytes + needed_bytes / HEADROOM_DIVISOR)
+            && !self.memory.try_resize(needed_bytes + needed_bytes / 8)
         {
-            self.retry_bytes = Some((RETRY_GROWTH_FACTOR * bytes).min(self.bytes_max));
+            // Quadruple the size, so that a large request restarts only a few times.
+            self.retry_bytes = Some((4 * bytes).min(self.bytes_max));
             return Err(Error::ServerIsBusy(
                 "this client's responses fill its share of server.requests-in-flight-size-max",
             ));

@@ -8,9 +8,6 @@ use std::collections::BTreeMap;
 
 use crate::account::ResourceGroup;
 
-/// Multiplies the cost of background work, which thus gets one turn while each busy resource group gets this many.
-const BACKGROUND_COST_FACTOR: u128 = 4;
-
 /// Identifies a flow. Each resource group has one flow for each kind of work.
 pub type Flow = (ResourceGroup, WorkKind);
 
@@ -72,9 +69,9 @@ impl<T> FairQueue<T> {
 
     /// Appends `item` to `flow`. Returns the ticket with which it can be removed early.
     pub fn push(&mut self, flow: Flow, cost: usize, item: T) -> Ticket {
+        // Background work gets one turn while each busy resource group gets four.
         let (group, _) = flow;
-        let cost_factor =
-            if group == ResourceGroup::Background { BACKGROUND_COST_FACTOR } else { 1 };
+        let cost_factor = if group == ResourceGroup::Background { 4 } else { 1 };
 
         let empty_flow = FlowState { item_count: 0, finish_time: self.virtual_time };
         let state = self.flows.entry(flow).or_insert(empty_flow);

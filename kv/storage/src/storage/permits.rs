@@ -27,10 +27,6 @@ use crate::account;
 
 /// A write of at least this size counts as large.
 const LARGE_WRITE_BYTES: usize = 32 << 10;
-/// Large writes together may use the byte capacity divided by this number.
-const LARGE_WRITE_SHARE_DIVISOR: usize = 8;
-/// While small writes are arriving, a large write counts this many times its size against the large writes' share.
-const CONTENDED_LARGE_WRITE_WEIGHT: usize = 8;
 
 /// The semaphore and its wait queue.
 pub struct Permits {
@@ -62,10 +58,9 @@ impl Permits {
         Permits::with_large_write_permits(commands_max, bytes_max, None)
     }
 
-    /// Like [`Permits::new`], but also limits large writes to a share of `bytes_max`.
+    /// Like [`Permits::new`], but also limits large writes to an eighth of `bytes_max`.
     pub fn for_writes(commands_max: usize, bytes_max: usize) -> Arc<Permits> {
-        let large_write_permits =
-            Permits::new(commands_max, bytes_max.div_ceil(LARGE_WRITE_SHARE_DIVISOR));
+        let large_write_permits = Permits::new(commands_max, bytes_max.div_ceil(8));
         Permits::with_large_write_permits(commands_max, bytes_max, Some(large_write_permits))
     }
 
@@ -109,8 +104,9 @@ impl Permits {
         }
         let share = self.large_write_permits.as_ref()?;
 
+        // While small writes are arriving, a large one counts eight times, so that fewer are ahead of them in the log.
         let is_contended = self.state.lock().contended_bytes_left > 0;
-        let weight = if is_contended { CONTENDED_LARGE_WRITE_WEIGHT } else { 1 };
+        let weight = if is_contended { 8 } else { 1 };
         Some(share.acquire(bytes.saturating_mul(weight)).await)
     }
 

@@ -37,8 +37,6 @@ pub(crate) const SLICE_BYTES: usize = 1 << 20;
 /// The most pairs in the first slice of a scan, which counts as a short read.
 pub(crate) const FIRST_SLICE_PAIRS: usize = 256;
 
-/// The number of threads for short reads per thread for long reads. A network disk needs many concurrent reads.
-const DISK_THREADS_PER_READ_THREAD: usize = 32;
 /// The most threads for short reads.
 const DISK_THREADS_MAX: usize = 256;
 
@@ -145,7 +143,8 @@ impl ReadPool {
     /// Starts a pool that holds at most `jobs_max` reads. If `threads` is 0, the caller must call
     /// [`ReadPool::run_next_slice`].
     pub fn start(threads: usize, jobs_max: usize) -> Arc<ReadPool> {
-        let disk_threads = (threads * DISK_THREADS_PER_READ_THREAD).min(DISK_THREADS_MAX);
+        // Short reads mostly wait, and a network disk needs many of them at a time.
+        let disk_threads = (threads * 32).min(DISK_THREADS_MAX);
         Arc::new(ReadPool {
             permits: Permits::new(jobs_max, jobs_max),
             long: WorkerPool::new("read", threads),

@@ -38,13 +38,6 @@ use crate::txn::commands::prewrite::PrewriteResult;
 /// Bounds on the estimated duration of a write, from which all waits are derived.
 const WRITE_TIME_MIN: Duration = Duration::from_millis(1);
 const WRITE_TIME_MAX: Duration = Duration::from_millis(10);
-/// The newest write has a weight of one in this many in the moving average of write times.
-const WRITE_TIME_SMOOTHING: u32 = 8;
-/// How long a request waits for locks, as a multiple of the write time.
-const LOCK_WAIT_WRITES: u32 = 8;
-/// The interval between two conflicts reported for a key, as a multiple of the write time. It allows for a prewrite, a
-/// commit, a rollback, and the client's own work.
-const CONFLICT_INTERVAL_WRITES: u32 = 4;
 /// A conflict is reported after this long at the latest.
 const CONFLICT_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Requests do not wait for a transaction with more keys than this, because it is unlikely to commit soon.
@@ -137,7 +130,7 @@ impl ContentionManager {
     }
 
     /// Runs `attempt` for a request at `ts`, and retries it while short-lived locks block it. All retries share one
-    /// short timeout, after which the last result is returned.
+    /// timeout, as long as eight writes, after which the last result is returned.
     pub async fn retry_while_locked<
         T: MaybeLocked,
         A: Future<Output = Result<T>>,
@@ -153,9 +146,8 @@ impl ContentionManager {
         loop {
             let result = attempt().await;
             let Some(key) = short_lived_lock_key(&result, ts) else { return result };
-            let timeout = timeout.get_or_insert_with(|| {
-                Box::pin(sleep(self.state.lock().time_for_writes(LOCK_WAIT_WRITES)))
-            });
+            let timeout = timeout
+                .get_or_insert_with(|| Box::pin(sleep(self.state.lock().time_for_writes(8))));
 
             // Wait only if we subscribed to this key before the attempt. Otherwise its lock may have been released
             // unnoticed, so subscribe and retry at once.
@@ -224,8 +216,8 @@ impl State {
         let report_at =
             self.next_conflict_at.remove(&key).unwrap_or(now).min(now + CONFLICT_DELAY_MAX);
         if self.next_conflict_at.len() < HOT_KEYS_MAX {
-            self.next_conflict_at
-                .insert(key, report_at + self.time_for_writes(CONFLICT_INTERVAL_WRITES));
+            // The interval allows for a prewrite, a commit, a rollback, and the client's own work.
+            self.next_conflict_at.insert(key, report_at + self.time_for_writes(4));
         }
         report_at - now
     }
@@ -262,9 +254,8 @@ impl Drop for WriteGuard {
     fn drop(&mut self) {
         let elapsed = self.contention.clock.monotonic().saturating_sub(self.started_at);
         let mut state = self.contention.state.lock();
-        let weighted_sum =
-            state.write_time * (WRITE_TIME_SMOOTHING - 1) + elapsed.min(WRITE_TIME_MAX);
-        state.write_time = weighted_sum / WRITE_TIME_SMOOTHING;
+        // In the moving average, the newest write has a weight of one eighth.
+        state.write_time = (state.write_time * 7 + elapsed.min(WRITE_TIME_MAX)) / 8;
 
         if !state.waiters.is_empty() {
             for key in self.keys.drain(..) {

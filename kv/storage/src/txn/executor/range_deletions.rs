@@ -27,8 +27,6 @@ const STEP_BYTES_MIN: usize = 64;
 /// The size of a step on exhausted disks. Its write can be three times as large ([`DeletionPlanner::bytes_max`]), so
 /// dividing the limit by four leaves a margin.
 const STEP_BYTES_EXHAUSTED: usize = EXHAUSTED_DELETION_BYTES_MAX / 4;
-/// A step that exceeds the size limit of a raft entry is retried with its size divided by this.
-const STEP_SHRINK_DIVISOR: usize = 4;
 
 /// The ranges in which prewrites are refused, because a deletion is resolving their locks. Without that, a steady
 /// stream of transactions could delay the deletion forever.
@@ -139,7 +137,7 @@ impl TxnStore {
                     if matches!(*error, crate::Error::Refused(Refusal::EntryTooLarge { .. }))
                         && bytes_max > STEP_BYTES_MIN =>
                 {
-                    bytes_max /= STEP_SHRINK_DIVISOR;
+                    bytes_max /= 4;
                 }
                 Err(Error::Other(error))
                     if matches!(*error, crate::Error::DiskFull { .. })

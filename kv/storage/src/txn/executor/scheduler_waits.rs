@@ -35,6 +35,7 @@ impl TxnStore {
         let Some(runtime) = &self.runtime else { return pending().await };
         loop {
             runtime.sleep(CHECK_INTERVAL).await;
+            // The view itself is not needed. Taking one fails with the region error that the client must get.
             if let Err(error) = self.view(context).await {
                 return error;
             }
