@@ -33,7 +33,9 @@ async fn load(
     callers: usize,
     puts: Arc<AtomicU64>,
 ) -> JoinSet<()> {
-    let scheduler = SchedulerClient::connect(&[address.to_string()]).await.expect("it is ready");
+    let scheduler = SchedulerClient::connect_with(&[address.to_string()], Default::default())
+        .await
+        .expect("it is ready");
     let client = Client::from_scheduler(scheduler.into(), grpc.unwrap_or(GrpcOptions::UNARY))
         .await
         .expect("it is ready");

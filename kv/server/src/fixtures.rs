@@ -200,7 +200,8 @@ type Header = Option<ResponseHeader>;
 
 /// A client of the schedulers at these addresses.
 pub(crate) fn new_scheduler_client(addresses: &[String]) -> Arc<SchedulerClient> {
-    let client = SchedulerClient::new(addresses).expect("the addresses are valid");
+    let client = SchedulerClient::with_dialer(addresses, Default::default())
+        .expect("the addresses are valid");
     client.expect_cluster(CLUSTER_ID);
     Arc::new(client)
 }

@@ -21,7 +21,8 @@ pub struct SchedulerLoad {
 impl SchedulerLoad {
     pub fn start(scheduler: SocketAddr) -> SchedulerLoad {
         let client = retrying_client(scheduler);
-        let allocator = block_on(SchedulerClient::connect(&[scheduler.to_string()]));
+        let allocator =
+            block_on(SchedulerClient::connect_with(&[scheduler.to_string()], Default::default()));
         let allocator = allocator.expect("it has just responded");
 
         let commits = Workload::builder(scheduler)

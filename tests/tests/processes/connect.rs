@@ -76,7 +76,8 @@ mod slow {
         let env = TestEnv::new();
         let process = env.playground().start();
         let addresses = [process.addresses().scheduler.to_string()];
-        let scheduler = SchedulerClient::connect(&addresses).await.expect("it serves");
+        let scheduler =
+            SchedulerClient::connect_with(&addresses, Default::default()).await.expect("it serves");
 
         let store = scheduler.stores().await.expect("it serves").remove(0);
         let region = scheduler.region(b"a").await.expect("it serves").region.expect("a region");

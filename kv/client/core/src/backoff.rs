@@ -13,9 +13,6 @@ use crate::error::{Error, Result};
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// A retry needs this many times its delay to be left: once for the pause, and once for the attempt itself.
-const DELAYS_PER_RETRY: u32 = 2;
-
 /// Exponential backoff for one step, until the client's timeout or deadline.
 pub(crate) struct Backoff<'a> {
     client: &'a Client,
@@ -46,8 +43,9 @@ impl<'a> Backoff<'a> {
 
     /// Pauses before the next attempt, or returns `error` if there is no time for one.
     pub(crate) async fn delay(&mut self, error: Error) -> Result<()> {
-        // An attempt with almost no time would turn a clear refusal into an unknown outcome.
-        if self.time_left() <= DELAYS_PER_RETRY * self.delays.peek() {
+        // The delay must fit twice: for the pause, and for the attempt. An attempt with almost no time would turn a
+        // clear refusal into an unknown outcome.
+        if self.time_left() <= 2 * self.delays.peek() {
             return Err(error);
         }
 

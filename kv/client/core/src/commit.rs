@@ -87,13 +87,6 @@ pub(crate) struct LockOwner {
 }
 
 impl LockOwner {
-    /// Fetches the start timestamp of a new transaction.
-    pub(crate) async fn begin(client: &Client) -> Result<LockOwner> {
-        let started_at = client.runtime().now();
-        let start_ts = client.timestamp().await?;
-        Ok(LockOwner::new(client.clone(), start_ts, started_at))
-    }
-
     /// Returns an owner that has no locks yet.
     pub(crate) fn new(client: Client, start_ts: Ts, started_at: MonotonicTime) -> LockOwner {
         LockOwner { client, start_ts, primary: Bytes::new(), for_update_ts: Ts::ZERO, started_at }
@@ -177,12 +170,9 @@ enum CommitProgress {
 }
 
 impl Committer {
-    /// Returns `None` if there is nothing to commit.
-    pub(crate) fn new(
-        mut owner: LockOwner,
-        buffer: BTreeMap<Bytes, BufferEntry>,
-    ) -> Option<Committer> {
-        let first_key = buffer.keys().next()?;
+    /// `buffer` must not be empty.
+    pub(crate) fn new(mut owner: LockOwner, buffer: BTreeMap<Bytes, BufferEntry>) -> Committer {
+        let first_key = buffer.keys().next().expect("a commit has at least one key");
         if owner.for_update_ts == Ts::ZERO {
             owner.primary = first_key.clone();
         }
@@ -190,14 +180,14 @@ impl Committer {
         let is_async = owner.client.options.commit == CommitMode::Async
             && buffer.len() <= ASYNC_KEYS_MAX
             && buffer.keys().map(Bytes::len).sum::<usize>() <= ASYNC_KEY_BYTES_MAX;
-        Some(Committer {
+        Committer {
             owner,
             changes: buffer.into_iter().collect(),
             is_one_phase: false,
             is_async,
             may_have_committed: false,
             refused_keys: BTreeSet::new(),
-        })
+        }
     }
 
     /// Commits the transaction. After a failure, rolls it back unless it may have committed.

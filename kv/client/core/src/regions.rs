@@ -11,7 +11,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::RwLock;
 use skerry_proto::metapb::{Peer, Region};
 
 /// A region, and the replica to send its requests to.
@@ -47,14 +47,14 @@ pub struct RegionCache(RwLock<BTreeMap<Bytes, Route>>);
 impl RegionCache {
     /// Returns the route to the region that contains `boundary`, which is any key in [boundary form](crate::keys).
     pub fn find(&self, boundary: &[u8]) -> Option<Route> {
-        let routes = self.routes();
+        let routes = self.0.read();
         let (_, route) = routes.range::<[u8], _>((Unbounded, Included(boundary))).next_back()?;
         route.region.contains_key(boundary).then(|| route.clone())
     }
 
     /// Returns how many regions are cached.
     pub fn count(&self) -> usize {
-        self.routes().len()
+        self.0.read().len()
     }
 
     /// Replaces the routes that overlap this one, unless one of them is newer.
@@ -86,13 +86,9 @@ impl RegionCache {
     /// Returns the start of the last cached region that starts before `end`. An empty `end` is unbounded. If there is
     /// no such region, returns the empty key, at which the cluster's first region starts.
     pub(crate) fn last_start_before(&self, end: &[u8]) -> Bytes {
-        let routes = self.routes();
+        let routes = self.0.read();
         let last = starting_before(&routes, end).next();
         last.map(|region| region.start_key.clone()).unwrap_or_default()
-    }
-
-    fn routes(&self) -> RwLockReadGuard<'_, BTreeMap<Bytes, Route>> {
-        self.0.read()
     }
 }
 

@@ -32,10 +32,6 @@ use crate::read_set::ReadSet;
 use crate::scan::{self, PageSource, Pair, Scan, ScanCursor};
 use crate::wire::key_error;
 
-/// A store waits for a lock for at most the attempt's timeout divided by this number. The remaining time lets its
-/// response, which names the lock's holder, arrive before the attempt times out.
-const LOCK_WAIT_DIVISOR: u32 = 2;
-
 /// A transaction with snapshot isolation. Dropping it rolls it back.
 pub struct Transaction {
     owner: LockOwner,
@@ -66,7 +62,9 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn begin(&self) -> Result<Transaction> {
-        Ok(Transaction::new(LockOwner::begin(self).await?))
+        let started_at = self.runtime().now();
+        let start_ts = self.timestamp().await?;
+        Ok(Transaction::new(LockOwner::new(self.clone(), start_ts, started_at)))
     }
 
     /// Begins a read-only transaction on a consistent snapshot from `staleness` ago, which the nearest replicas serve.
@@ -341,12 +339,8 @@ impl Transaction {
             return Ok(());
         }
 
-        match Committer::new(self.owner.clone(), std::mem::take(&mut self.buffer)) {
-            Some(committer) => {
-                run_to_completion(self.owner.client.runtime(), committer.run().boxed()).await
-            }
-            None => Ok(()),
-        }
+        let committer = Committer::new(self.owner.clone(), std::mem::take(&mut self.buffer));
+        run_to_completion(self.owner.client.runtime(), committer.run().boxed()).await
     }
 
     /// Discards all writes and releases all locks. A lock that cannot be reached expires after a few seconds.
@@ -520,7 +514,8 @@ impl Transaction {
             // transaction's, so a key that was read is locked as of the snapshot.
             let for_update_ts =
                 if was_read { self.owner.start_ts } else { self.owner.for_update_ts };
-            let wait = backoff.attempt_timeout() / LOCK_WAIT_DIVISOR;
+            // The other half lets the store's response, which names the lock's holder, arrive before the timeout.
+            let wait = backoff.attempt_timeout() / 2;
             let request = self.owner.lock_request(key, for_update_ts, wait);
 
             let mut response = client.call_for_key(client.txn_codec(), key, &request).await?;

@@ -137,7 +137,8 @@ mod tests {
         let (listener, address) = bind_free_port().await;
         let service = Server::builder().add_service(PdServer::new(FlakyScheduler::default()));
         tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
-        let scheduler = SchedulerClient::new(&[address]).expect("an address");
+        let scheduler =
+            SchedulerClient::with_dialer(&[address], Default::default()).expect("an address");
         let timestamps = RetryingTimestamps::new(Arc::new(scheduler), Logger::root(Discard, o!()));
         let time = PausedTime::new();
         tokio::select! {

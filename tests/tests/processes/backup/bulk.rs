@@ -54,7 +54,8 @@ mod slow {
             assert_eq!(regions(), before + 1, "{name}");
 
             // Regression: it was split at a raw key, and TiKV's transactional clients failed in both parts.
-            let scheduler = SchedulerClient::connect(&[to.to_string()]).await.unwrap();
+            let scheduler =
+                SchedulerClient::connect_with(&[to.to_string()], Default::default()).await.unwrap();
             for region in scheduler.scan_regions(b"", 100).await.unwrap() {
                 let start = region.region.unwrap().start_key;
                 assert!(start.is_empty() || decode_bytes(&start).is_ok(), "{name}: {start:?}");

@@ -39,7 +39,9 @@ async fn scans_find_the_empty_key_beside_the_lowest_boundary() {
     let env = TestEnv::new();
     let (_process, at) = start_cluster(&env, "data");
     ctl_ok(at, "config set raw-boundaries allow");
-    let scheduler = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");
+    let scheduler = SchedulerClient::connect_with(&[at.to_string()], Default::default())
+        .await
+        .expect("a scheduler");
     let split = async || scheduler.split_regions(vec!["\0".into(), EMPTY_KEY.into()]).await;
     until_async("it is split", async || split().await.ok()?.then_some(())).await;
     let region = scheduler.region(EMPTY_KEY).await.expect("a response").region.expect("a region");

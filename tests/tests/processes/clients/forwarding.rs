@@ -76,7 +76,9 @@ mod slow {
         let scheduler = env.scheduler().flag("--config", config).start();
         let at = scheduler.addresses().scheduler;
         let running = ["a", "b"].map(|name| env.named_server(at, name).start());
-        let client = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");
+        let client = SchedulerClient::connect_with(&[at.to_string()], Default::default())
+            .await
+            .expect("a scheduler");
         let transport = GrpcTransport::new(client.into(), GrpcOptions::UNARY);
         let stores: Vec<_> = transport.stores().await.expect("a list").into_iter().collect();
         let forward = || transport.forward(stores[0], stores[1], RawGetRequest::default().into());

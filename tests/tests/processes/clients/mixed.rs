@@ -22,7 +22,9 @@ report-interval = '1s'
 
 /// Waits until the number of boundaries at raw keys is as wanted.
 async fn until_raw_boundaries(address: &str, is_wanted: fn(usize) -> bool) {
-    let scheduler = SchedulerClient::connect(&[address.into()]).await.expect("a scheduler");
+    let scheduler = SchedulerClient::connect_with(&[address.into()], Default::default())
+        .await
+        .expect("a scheduler");
     wait::until_async("the regions follow the data", async || {
         let regions =
             scheduler.scan_regions(b"", 100).await.ok()?.into_iter().flat_map(|route| route.region);

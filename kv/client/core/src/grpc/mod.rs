@@ -204,12 +204,8 @@ impl GrpcTransport {
 
     /// Returns the pooled connections to a store, looking up its address if necessary.
     async fn connections(&self, store: StoreId) -> Result<Arc<Pooled<StoreConnections>>> {
-        let lookup = || self.lookup_address(store);
+        let lookup = || async move { Ok(self.scheduler.store(store).await?.address) };
         self.stores.resolve(store, lookup, |address| self.connect(store, address)).await
-    }
-
-    async fn lookup_address(&self, store: StoreId) -> Result<String> {
-        Ok(self.scheduler.store(store).await?.address)
     }
 
     /// Creates the connections to a store. They open on first use.

@@ -33,8 +33,6 @@ use crate::locks::check_key_error;
 use crate::planted::planted_bug;
 use crate::range_locks::OnBlocking;
 
-/// By default, one response may take at most the watch's buffer size divided by this number.
-const RESPONSES_PER_BUFFER: u64 = 4;
 /// The pause after a failure, and between two lookups.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The pause after a read that has not advanced, because its leader has just moved.
@@ -212,11 +210,10 @@ impl InFlightRequests {
         (Some(Context { api_version, ..Context::default() }), Some(self.subject.wire.clone()))
     }
 
-    /// Returns the size limit for a response: the client's own limit, or a share of the buffer if that limit is 0
-    /// (unset).
+    /// Returns the size limit for a response: the client's own limit if it has one, or a quarter of the buffer.
     fn response_bytes(&self) -> u64 {
         match self.client.response_bytes_max {
-            0 => self.subject.options.buffer_bytes_max as u64 / RESPONSES_PER_BUFFER,
+            0 => self.subject.options.buffer_bytes_max as u64 / 4,
             bytes => bytes.into(),
         }
     }

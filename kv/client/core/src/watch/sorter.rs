@@ -29,9 +29,6 @@ use super::{Change, Event, WatchOptions};
 use crate::error::{Error, Result};
 use crate::planted::planted_bug;
 
-/// When commits must be dropped, the buffer shrinks by this factor, which leaves space for older commits that are still
-/// to arrive.
-const SHRINK_FACTOR: usize = 2;
 /// The memory of a waiting change, besides its key and value.
 pub(super) const CHANGE_BYTES: usize = 128;
 
@@ -170,17 +167,18 @@ impl EventSorter {
     fn enforce_memory_limit(&mut self) {
         let WatchOptions { buffer_bytes_max, commit_bytes_max, .. } = self.subject.options;
         if self.bytes > buffer_bytes_max {
-            self.drop_newest(buffer_bytes_max / SHRINK_FACTOR);
+            // Dropping half leaves space for the older commits that are still to arrive.
+            self.drop_newest(buffer_bytes_max / 2);
         }
         if self.bytes > buffer_bytes_max.max(commit_bytes_max) {
             self.replace_commit_with_reload();
         }
     }
 
-    /// Frees some of the memory of the waiting commits. Returns `false` if there are none.
+    /// Frees about half of the memory of the waiting commits. Returns `false` if there are none.
     pub(super) fn shrink(&mut self) -> bool {
         let bytes_before = self.bytes;
-        self.drop_newest(bytes_before / SHRINK_FACTOR);
+        self.drop_newest(bytes_before / 2);
         if self.bytes == bytes_before {
             self.replace_commit_with_reload();
         }

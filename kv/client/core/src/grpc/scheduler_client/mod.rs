@@ -158,11 +158,6 @@ pub fn parse_addresses(list: &str) -> Vec<String> {
 
 impl SchedulerClient {
     /// Creates a client of the schedulers at `addresses` (`HOST:PORT`), without connecting.
-    pub fn new(addresses: &[String]) -> Result<SchedulerClient> {
-        SchedulerClient::with_dialer(addresses, Dialer::default())
-    }
-
-    /// Like [`SchedulerClient::new`], with TLS if `dialer` has certificates.
     pub fn with_dialer(addresses: &[String], dialer: Dialer) -> Result<SchedulerClient> {
         if addresses.is_empty() {
             return Err(Error::Invalid("no scheduler address was given".into()));
@@ -193,11 +188,6 @@ impl SchedulerClient {
     }
 
     /// Connects, and ties the client to the cluster that it finds.
-    pub async fn connect(addresses: &[String]) -> Result<SchedulerClient> {
-        SchedulerClient::connect_with(addresses, Dialer::default()).await
-    }
-
-    /// Like [`SchedulerClient::connect`], with TLS if `dialer` has certificates.
     pub async fn connect_with(addresses: &[String], dialer: Dialer) -> Result<SchedulerClient> {
         let scheduler = SchedulerClient::with_dialer(addresses, dialer)?;
         match scheduler.cluster_id().await {
