@@ -48,6 +48,7 @@ impl StoreLatencies {
 
     /// Avoids `store` until its next measurement.
     pub(crate) fn on_failure(&mut self, store: StoreId, now: MonotonicTime) {
+        // A store that is already avoided keeps its time, or steady failures would postpone its measurement forever.
         if self.round_trips.remove(&store).is_some() {
             self.next_probes.insert(store, now + PROBE_INTERVAL);
         }

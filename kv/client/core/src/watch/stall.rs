@@ -37,6 +37,7 @@ impl StallDetector {
             return Ok(());
         }
 
+        // Each check without progress stands for an equal part of the timeout.
         self.waited = Duration::ZERO;
         self.failed_checks += 1;
         if self.failed_checks < CHECKS_PER_TIMEOUT {

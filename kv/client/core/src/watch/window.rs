@@ -35,6 +35,7 @@ impl<S: Ord> ResponseWindow<S> {
     /// Returns the size limit for a read that is about to be sent.
     pub(super) fn begin_read(&mut self, source: S) -> usize {
         let total_bytes = (self.large_in_flight.len() + 1) * LARGE_RESPONSE_BYTES;
+        // The mark is used up even if the memory is refused. The next response sets it again if the backlog remains.
         if self.backlogged.remove(&source) && (self.borrow)(total_bytes) {
             self.large_in_flight.insert(source);
             return LARGE_RESPONSE_BYTES;
