@@ -9,10 +9,6 @@ use parking_lot::Mutex;
 use crate::config::SecurityConfig;
 use crate::counters::OpenConnections;
 
-/// On the etcd port, one [`SlotOwner`] may hold this many times the number of slots that are still free. That is seven
-/// eighths of the slots that other owners leave.
-const ETCD_SHARE: u64 = 7;
-
 /// The open connections of either the etcd ports of a process, or all its other ports.
 pub(crate) struct ConnectionLimiter {
     limits: Limits,
@@ -107,9 +103,8 @@ impl ConnectionLimiter {
             Limits::Fixed { per_address, .. } if owner_count >= per_address => {
                 return Err(LimitReached::PerAddress);
             }
-            Limits::Etcd { total }
-                if owner_count >= ETCD_SHARE * total.saturating_sub(open_count) =>
-            {
+            // Seven times the free slots is seven eighths of the slots that the other owners leave.
+            Limits::Etcd { total } if owner_count >= 7 * total.saturating_sub(open_count) => {
                 return Err(LimitReached::EtcdShare);
             }
             _ => {}

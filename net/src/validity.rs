@@ -6,13 +6,6 @@
 pub const DAY_S: u64 = 24 * HOUR_S;
 const HOUR_S: u64 = 60 * 60;
 
-/// A renewal is overdue in the last fifth of the lifetime, but for at most 30 days.
-const OVERDUE_DIVISOR: u64 = 5;
-const OVERDUE_S_MAX: u64 = 30 * DAY_S;
-/// A renewal is critical in the last twentieth of the lifetime, but for at most a day.
-const CRITICAL_DIVISOR: u64 = 20;
-const CRITICAL_S_MAX: u64 = DAY_S;
-
 /// The period in which a certificate is valid.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Validity {
@@ -45,10 +38,11 @@ impl Validity {
         self.expiry_s.saturating_sub(now_s)
     }
 
-    /// Returns how urgent a renewal is at `now_s`.
+    /// Returns how urgent a renewal is at `now_s`: overdue in the last fifth of the lifetime, and critical in the last
+    /// twentieth.
     pub fn renewal(self, now_s: u64) -> RenewalStatus {
-        let critical_s = (self.lifetime_s / CRITICAL_DIVISOR).min(CRITICAL_S_MAX);
-        let overdue_s = (self.lifetime_s / OVERDUE_DIVISOR).min(OVERDUE_S_MAX);
+        let critical_s = (self.lifetime_s / 20).min(DAY_S);
+        let overdue_s = (self.lifetime_s / 5).min(30 * DAY_S);
 
         let remaining_s = self.seconds_left(now_s);
         if remaining_s <= critical_s {

@@ -1,5 +1,5 @@
-//! Reads the body of a request, and tells the connection's [`backlog`](super::backlog) what it has consumed and whether
-//! it is busy. Every admitted request is read this way.
+//! Reads the body of a request, and reports to the connection's [`backlog`](super::backlog) what it has consumed and
+//! whether it is busy. Every admitted request is read this way.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -12,13 +12,14 @@
 //! A reservation is attached to the [`Bytes`] that it covers. It lasts as long as any slice of them, even in a write
 //! whose caller has gone or in the queue of an HTTP/2 connection. A connection whose responses stay unsent is closed.
 //!
-//! A fourth, smaller budget (`BACKLOGS_DIVISOR`) is for the data that HTTP/2 buffers while a message waits (`backlog`).
-//! CPU time is shared in [`TimeSlices`].
+//! Three smaller budgets come in addition:
 //!
-//! The responses of watches have a budget of their own (`WATCHES_DIVISOR`). So a client that stops reading its
-//! watches takes no memory from reads, and `slow_readers` keeps it from starving other watches. The responses to
-//! lease keep-alives have another budget (`KEEP_ALIVES_DIVISOR`): a lease could expire while they waited behind
-//! watches.
+//! * Half the size, for the data that HTTP/2 buffers while a message waits (`backlog`).
+//! * A quarter, for the responses of watches. So a client that stops reading its watches takes no memory from reads,
+//!   and `slow_readers` keeps it from starving other watches.
+//! * An eighth, for the responses to lease keep-alives. A lease could expire while they waited behind watches.
+//!
+//! CPU time is shared in [`TimeSlices`].
 //!
 //! A scheduler applies admission as one layer ([`crate::AdmissionLayer`]). A store and the HTTP API for keys call it
 //! directly.
@@ -67,12 +68,7 @@ use crate::calls::{self, Access};
 const CALL_BYTES: usize = 8 << 10;
 /// The memory of a header besides its text, with the copy that a handler gets. [`CALL_BYTES`] covers the usual ones.
 const HEADER_OVERHEAD_BYTES: usize = 384;
-// Each of the three smaller budgets has the size of one main budget, divided by its number below. They are in addition
-// to the main budgets.
-const BACKLOGS_DIVISOR: usize = 2;
-const WATCHES_DIVISOR: usize = 4;
-const KEEP_ALIVES_DIVISOR: usize = 8;
-/// How long a refused client is told to wait before it retries.
+/// How long a refused client is asked to wait before it retries.
 pub(crate) const RETRY_PUSHBACK_MS: u32 = 100;
 /// The smallest backlog budget. It fits several busy connections, whose windows do not shrink with the budgets.
 const BACKLOGS_BYTES_MIN: usize = 64 << 20;
@@ -217,9 +213,9 @@ impl Admission {
             received: Budget::new(budget_bytes),
             decoded: Budget::new(budget_bytes),
             responses: Budget::new(budget_bytes),
-            watches: StreamBudget::new(budget_bytes / WATCHES_DIVISOR),
-            keep_alives: StreamBudget::new(budget_bytes / KEEP_ALIVES_DIVISOR),
-            backlogs: Budget::new((budget_bytes / BACKLOGS_DIVISOR).max(BACKLOGS_BYTES_MIN)),
+            watches: StreamBudget::new(budget_bytes / 4),
+            keep_alives: StreamBudget::new(budget_bytes / 8),
+            backlogs: Budget::new((budget_bytes / 2).max(BACKLOGS_BYTES_MIN)),
             time_slices: Mutex::default(),
         })
     }
