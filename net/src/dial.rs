@@ -75,7 +75,7 @@ impl Dialer {
 
     /// Dials TLS with the `ca.crt` of a directory, and the first of `admin`, `client`, `metrics` and `tls` whose `.key`
     /// is there, with its `.crt`.
-    pub fn with_folder(path: impl AsRef<Path>) -> Result<Dialer> {
+    pub fn with_directory(path: impl AsRef<Path>) -> Result<Dialer> {
         let mut config = SecurityConfig::default();
         config.use_client_cert_directory(&CertDirectory::new(path.as_ref()))?;
         Dialer::from_config(&config)

@@ -116,7 +116,7 @@ pub(crate) fn certs_from_env() -> Option<PathBuf> {
 /// Creates certificates for the servers that this process starts in `scratch`, and uses them for its own connections.
 pub(crate) fn create_scratch_certs(scratch: &Path) -> Result<()> {
     let certs = cert::create(&scratch.join(SCRATCH_CERTS), &[], cert::DEFAULT_VALIDITY_DAYS)?;
-    set_dialer(Dialer::with_folder(certs.path())?);
+    set_dialer(Dialer::with_directory(certs.path())?);
     Ok(())
 }
 

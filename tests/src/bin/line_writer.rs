@@ -9,7 +9,7 @@ use skerry_tests::{is_full_size, wait};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<_> = std::env::args().collect();
-    let mut client = Client::connect_with(&arguments[1], Dialer::with_folder(&arguments[2])?)?;
+    let mut client = Client::connect_with(&arguments[1], Dialer::with_directory(&arguments[2])?)?;
     if !is_full_size() {
         client = client.with_options(Options::default().with_timeout(wait::WAIT_TIMEOUT));
     }

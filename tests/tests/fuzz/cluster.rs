@@ -108,7 +108,7 @@ impl Cluster {
         }
 
         // HTTP knows keyspaces by their names.
-        let admin = Dialer::with_folder(certs.path()).expect("its files");
+        let admin = Dialer::with_directory(certs.path()).expect("its files");
         let mut admin =
             HttpConnection::open(&admin, process.addresses().scheduler).await.expect("it is ready");
         for id in (1..=KEYSPACE + 1).filter(|_| matches!(keys, Keys::Keyspace)) {

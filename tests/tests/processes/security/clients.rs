@@ -74,7 +74,7 @@ mod slow {
 
         let db = Db::connect_with(
             &scheduler.to_string(),
-            Dialer::with_folder(directory.path()).expect("a directory"),
+            Dialer::with_directory(directory.path()).expect("a directory"),
         );
         assert_eq!(db.expect("a cluster").raw().get("hello"), Ok(Some(b"world".to_vec())));
 
