@@ -6,11 +6,13 @@
 //! 1. [`Backlog::receive`] counts the DATA frames that arrive, and the [readers](super::body_reader) count those that
 //!    they consume. The difference is *unread*.
 //! 2. An unread frame keeps the whole buffer alive into which it was read. So the bytes that arrived between the frames
-//!    of a stream count too. They are called *interleaved*.
+//!    of a stream count too. They are called *interleaved*. A client could otherwise put one unread byte into each
+//!    buffer, and fill the rest with other frames.
 //! 3. Most data is read at once. [`Backlog::check`] reserves memory only for what stays unread for a whole interval,
-//!    and the connection is closed if there is none.
-//! 4. `h2` discards the frames of a call that has ended, and no reader counts those. But a reader that waits for a
-//!    frame has nothing unread. So if no reader is *busy* with something else, the unread frames have been discarded.
+//!    and the connection is closed if there is no memory for that.
+//! 4. `h2` discards the frames of a call that has ended, and no reader counts those. A reader is *busy* unless it is
+//!    waiting for a frame, and only a busy reader can have unread frames. So if no reader is busy at the end of an
+//!    interval, what has stayed unread was discarded.
 //!
 //! Trailers would be buffered too, at up to a hundred times their size. No client sends any, so they are refused.
 
@@ -22,7 +24,7 @@ use std::time::Duration;
 
 use tokio::time::{Sleep, sleep};
 
-use super::{AdmissionClient, Reservation};
+use super::{AdmissionClient, Budget, Reservation, ResourceGroup};
 use crate::frames::{FrameHeader, FrameScanner, HEADER_BYTES, kind};
 
 /// How long data may stay unread before it needs a reservation.
@@ -94,68 +96,72 @@ impl Backlog {
     /// Subtracts the frames that readers have consumed, and updates the reservation if an interval has ended. After an
     /// error, the caller must close the connection.
     pub(crate) fn check(&mut self, context: &mut Context<'_>) -> Result<(), BacklogError> {
-        let ReceivedFrames { unread, interleaved_bytes, .. } = &mut self.received;
+        let received = &mut self.received;
         let mut readers = self.client.connection.readers.lock();
-        *unread = unread.saturating_sub(std::mem::take(&mut readers.consumed));
-        readers.is_congested = unread.small_frames >= CONGESTION_FRAMES && !readers.busy.is_empty();
+        let has_busy_readers = !readers.busy.is_empty();
+        received.unread = received.unread.saturating_sub(std::mem::take(&mut readers.consumed));
+        readers.is_congested =
+            has_busy_readers && received.unread.small_frames >= CONGESTION_FRAMES;
 
         let mut memory = None;
         if let Some(interval) = &mut self.interval {
-            interval.unread_min = interval.unread_min.min(*unread);
+            interval.unread_min = interval.unread_min.min(received.unread);
             if interval.timer.as_mut().poll(context).is_pending() {
                 return Ok(());
             }
 
-            memory = interval.reserve(&self.client, &readers)?;
-            if memory.is_none() {
+            // The interval has ended. A connection without a budget has had no call, and so has no reader.
+            if has_busy_readers && let Some(budget) = self.client.connection.backlogs.get() {
+                let bytes = readers.backlog_bytes(interval.unread_min, interval.interleaved_bytes);
+                memory = Some(interval.reserve(bytes, budget, self.client.resource_group)?);
+            } else {
                 // No reader is holding this data up, so it was discarded with calls that have ended.
-                *unread = unread.saturating_sub(interval.unread_min);
+                received.unread = received.unread.saturating_sub(interval.unread_min);
             }
             readers.interleaved_bytes = interval.interleaved_bytes;
         }
 
-        if readers.backlog_bytes(*unread, *interleaved_bytes) <= BYTES_MIN {
+        if readers.backlog_bytes(received.unread, received.interleaved_bytes) > BYTES_MIN {
+            self.interval = Some(Interval::start(received, memory, context));
+        } else {
+            // A small backlog needs neither a timer nor a reservation.
             self.interval = None;
-            readers.interleaved_bytes = *interleaved_bytes;
-            return Ok(());
+            readers.interleaved_bytes = received.interleaved_bytes;
         }
-
-        // The timer must be polled once, or it would not wake this task.
-        let mut timer = Box::pin(sleep(CHECK_INTERVAL));
-        if timer.as_mut().poll(context).is_ready() {
-            context.waker().wake_by_ref();
-        }
-        self.interval = Some(Interval {
-            timer,
-            unread_min: *unread,
-            interleaved_bytes: *interleaved_bytes,
-            memory,
-        });
         Ok(())
     }
 }
 
 impl Interval {
-    /// Returns the memory for what has stayed unread throughout this interval, or `None` if no reader is busy.
-    fn reserve(
-        &mut self,
-        client: &AdmissionClient,
-        readers: &BodyReaders,
-    ) -> Result<Option<Reservation>, BacklogError> {
-        // The connection gets its budget with its first call, and has no reader before.
-        let Some(budget) = client.connection.backlogs.get() else { return Ok(None) };
-        if readers.busy.is_empty() {
-            return Ok(None);
+    /// Starts an interval, which keeps the `memory` that the previous one has reserved.
+    fn start(
+        received: &ReceivedFrames,
+        memory: Option<Reservation>,
+        context: &mut Context<'_>,
+    ) -> Interval {
+        // The timer must be polled once, or it would not wake this task.
+        let mut timer = Box::pin(sleep(CHECK_INTERVAL));
+        if timer.as_mut().poll(context).is_ready() {
+            context.waker().wake_by_ref();
         }
 
-        let bytes = readers.backlog_bytes(self.unread_min, self.interleaved_bytes);
-        let mut memory =
-            self.memory.take().unwrap_or_else(|| budget.empty_reservation(client.resource_group));
+        let ReceivedFrames { unread, interleaved_bytes, .. } = *received;
+        Interval { timer, unread_min: unread, interleaved_bytes, memory }
+    }
+
+    /// Takes this interval's reservation, or a new one, and resizes it to `bytes`.
+    fn reserve(
+        &mut self,
+        bytes: usize,
+        budget: &Arc<Budget>,
+        group: ResourceGroup,
+    ) -> Result<Reservation, BacklogError> {
+        let mut memory = self.memory.take().unwrap_or_else(|| budget.empty_reservation(group));
         // `try_resize` would silently cap a larger size at `bytes_max`.
         if bytes > budget.bytes_max() || !memory.try_resize(bytes) {
             return Err(BacklogError::TooLarge);
         }
-        Ok(Some(memory))
+        Ok(memory)
     }
 }
 
@@ -237,7 +243,7 @@ impl FrameTally {
 pub(super) struct BodyReaders {
     /// The frames that were consumed since the last [`Backlog::check`].
     consumed: FrameTally,
-    /// A recent value of the connection's interleaved bytes.
+    /// The connection's interleaved bytes as of a recent check. An older value can only raise the estimate.
     interleaved_bytes: u64,
     /// The number of busy readers, by when they became busy. No entry is 0.
     busy: BTreeMap<BusySince, usize>,
@@ -275,10 +281,11 @@ impl BodyReaders {
     fn backlog_bytes(&self, unread: FrameTally, interleaved_bytes: u64) -> usize {
         let frame_bytes = unread.bytes.min(UNREAD_BYTES_MAX + self.extra_window_bytes);
 
-        // Their buffers hold at most what was interleaved since the first reader became busy.
+        // The rest of their buffers has two bounds: what was interleaved since the first reader became busy, and what
+        // this many frames can keep alive.
         let earliest = self.busy.keys().next().map_or(self.interleaved_bytes, |since| since.0);
-        let buffer_bytes_max = frame_bytes + BUFFER_BYTES * unread.small_frames;
-        let buffer_bytes = interleaved_bytes.saturating_sub(earliest).min(buffer_bytes_max as u64);
-        frame_bytes + buffer_bytes as usize
+        let interleaved_since = interleaved_bytes.saturating_sub(earliest);
+        let kept_alive_max = frame_bytes + BUFFER_BYTES * unread.small_frames;
+        frame_bytes + interleaved_since.min(kept_alive_max as u64) as usize
     }
 }
