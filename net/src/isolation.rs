@@ -40,6 +40,7 @@ pub(crate) fn with_switch(io: Box<dyn Io>, switch: Option<&IsolationSwitch>) -> 
     }
 }
 
+/// The switch wakes no task, so an idle connection fails only when it is next polled.
 struct SwitchedIo {
     io: Box<dyn Io>,
     switch: IsolationSwitch,

@@ -36,6 +36,7 @@ impl PingMonitor {
         self.written_since_read += bytes.len() as u64;
         self.scanner.scan(bytes, |header, _| {
             let is_ping = header.kind == kind::PING && !header.has_flag(flag::ACK);
+            // A later ping must not extend the time that the first one has.
             if is_ping && self.timer.is_none() {
                 let queueing = Duration::from_secs(self.written_since_read / BYTES_PER_SECOND_MIN);
                 self.timer = Some(Box::pin(sleep(SILENCE_MAX + queueing)));

@@ -125,6 +125,7 @@ impl TenantCa {
         let trusted: Vec<CertificateDer<'static>> =
             CertificateDer::pem_slice_iter(&context.files.ca).flatten().collect();
 
+        // Compare keys, because an authority can have several certificates.
         let shares_key = trusted
             .iter()
             .filter_map(parse_certificate)
@@ -250,6 +251,8 @@ impl TenantTrust {
             tenants.authorities.insert(name.to_string(), (record, ca));
         }
 
+        // Only an earlier authority can have admitted connections. `tenants` stays locked, so that none is registered
+        // under that authority after this check.
         if previous.is_some() {
             self.connections.lock().retain(|(issuer, connection)| {
                 issuer.tenant_name != name
@@ -299,6 +302,7 @@ impl TenantTrust {
         let tenants = self.tenants.read();
         let mut candidates = Vec::new();
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        // A tenant may trust an intermediate authority, so look for the issuer of each certificate in the chain.
         for depth in 0..CHAIN_LENGTH_MAX.min(intermediates.len() + 1) {
             let last = match intermediates[..depth].last() {
                 Some(intermediate) => parse_certificate(intermediate)?,
@@ -322,6 +326,7 @@ impl TenantTrust {
         // turns, so that a file full of lookalikes displaces no other tenant.
         candidates.sort_by_key(|(turn, _, _, root)| (root.key_id.is_none(), *turn));
 
+        // Go on after a success, because a chain that is valid for two tenants must be refused.
         let mut failure = None;
         let mut signers: Vec<(&Tenant, &Root)> = Vec::new();
         for (_, depth, tenant, root) in candidates.into_iter().take(CANDIDATES_MAX) {
@@ -388,6 +393,7 @@ impl ClientCertVerifier for EtcdVerifier {
             Err(refusal) => refusal,
         };
 
+        // If the chain names no tenant's authority, the cluster's reason for refusing it stands.
         let issuer = self.tenants.verify(leaf, intermediates, now).unwrap_or(Err(refusal))?;
         self.issuer.get_or_init(|| issuer);
         Ok(ClientCertVerified::assertion())
