@@ -448,6 +448,7 @@ impl RawStore {
 #[cfg(test)]
 mod tests {
     use skerry_proto::metapb::RegionEpoch;
+    use skerry_proto::types::Term;
     use skerry_raftstore::engine::Engine;
     use skerry_raftstore::engine::memory::MemoryEngine;
 
