@@ -18,7 +18,7 @@
 //! The detector has no clock and no streams, sends no requests, and does not know whether it is the active
 //! detector.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,6 +31,7 @@ use skerry_proto::types::Ts;
 
 pub use super::error::WaitEdge;
 use super::error::key_hash;
+use super::lock_waits::shortest_path;
 use crate::planted::planted_bug;
 
 /// An edge expires if it is not reported again within this time.
@@ -164,35 +165,6 @@ impl Detector {
         let path = shortest_path(from, to, waits_of)?;
         Some(path.into_iter().map(|reported| edge_with_wait_time(reported, now)).collect())
     }
-}
-
-/// Returns the edges of the shortest path from one transaction to another in a wait-for graph. `waits_of` returns the
-/// edges from a waiter, each with its holder.
-pub(super) fn shortest_path<E, I: Iterator<Item = (Ts, E)>>(
-    from: Ts,
-    to: Ts,
-    waits_of: impl Fn(Ts) -> I,
-) -> Option<Vec<E>> {
-    // Breadth-first search, recording the waiter and the edge by which each transaction was reached.
-    let mut reached: BTreeMap<Ts, (Ts, E)> = BTreeMap::new();
-    let mut frontier = VecDeque::from([from]);
-    while let Some(waiter) = frontier.pop_front() {
-        for (holder, edge) in waits_of(waiter) {
-            if holder != from && !reached.contains_key(&holder) {
-                reached.insert(holder, (waiter, edge));
-                frontier.push_back(holder);
-            }
-        }
-    }
-
-    // Follow the recorded edges backwards from the destination. They end at `from`, which has no entry.
-    let mut path = VecDeque::new();
-    let mut current = to;
-    while let Some((waiter, edge)) = reached.remove(&current) {
-        path.push_front(edge);
-        current = waiter;
-    }
-    (!path.is_empty()).then(|| path.into())
 }
 
 impl WaitEdge {

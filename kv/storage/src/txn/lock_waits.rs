@@ -27,7 +27,7 @@
 //! The queues have no clock. The caller decides how long to wait, and leaves the queue by dropping its
 //! wait.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -39,7 +39,6 @@ use parking_lot::Mutex;
 use skerry_base::key_scope::KeyScopes;
 use skerry_proto::types::Ts;
 
-use super::deadlock::shortest_path;
 use super::error::WaitEdge;
 use crate::mvcc::Key;
 use crate::planted::planted_bug;
@@ -218,6 +217,35 @@ impl WaitQueues {
         let path = shortest_path(from, to, waits_of)?;
         Some(path.into_iter().map(|(queue, waiter, tag)| queue.edge(waiter, tag)).collect())
     }
+}
+
+/// Returns the edges of the shortest path from one transaction to another in a wait-for graph. `waits_of` returns the
+/// edges from a waiter, each with its holder.
+pub(super) fn shortest_path<E, I: Iterator<Item = (Ts, E)>>(
+    from: Ts,
+    to: Ts,
+    waits_of: impl Fn(Ts) -> I,
+) -> Option<Vec<E>> {
+    // Breadth-first search, recording the waiter and the edge by which each transaction was reached.
+    let mut reached: BTreeMap<Ts, (Ts, E)> = BTreeMap::new();
+    let mut frontier = VecDeque::from([from]);
+    while let Some(waiter) = frontier.pop_front() {
+        for (holder, edge) in waits_of(waiter) {
+            if holder != from && !reached.contains_key(&holder) {
+                reached.insert(holder, (waiter, edge));
+                frontier.push_back(holder);
+            }
+        }
+    }
+
+    // Follow the recorded edges backwards from the destination. They end at `from`, which has no entry.
+    let mut path = VecDeque::new();
+    let mut current = to;
+    while let Some((waiter, edge)) = reached.remove(&current) {
+        path.push_front(edge);
+        current = waiter;
+    }
+    (!path.is_empty()).then(|| path.into())
 }
 
 /// Detects deadlocks that a single store cannot see.
