@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use skerry_client_core::BackupExt as _;
+use skerry_client_core::{BackupExt as _, ColumnFamilyExt as _};
 use skerry_proto::etcd::{TenantId, is_reserved};
 
 use crate::cluster::Admin;

@@ -374,9 +374,23 @@ pub trait ColumnFamilyExt {
 
     /// Like [`RawKeys::delete_range`], in a column family.
     async fn delete_range_in(&self, family: &str, range: &Scan) -> Result<usize>;
+
+    /// Whether a column family has any raw key from `start` up to but not including `end`.
+    async fn has_keys_in(&self, family: &str, start: &[u8], end: &[u8]) -> Result<bool>;
 }
 
 impl ColumnFamilyExt for Client {
+    async fn has_keys_in(&self, family: &str, start: &[u8], end: &[u8]) -> Result<bool> {
+        let first_key = Scan { limit: Some(1), keys_only: true, ..Scan::range(start, end) };
+        let mut cursor = ScanCursor::new(self.raw_codec(), &first_key);
+        while !cursor.is_done {
+            if !self.next_raw_page(family, &mut cursor).await?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     async fn get_in(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let key = self.raw_codec().to_wire(key);
         let request = RawGetRequest { context: self.raw().read_context(), key, cf: family.into() };
@@ -430,18 +444,6 @@ impl PageSource for Client {
 }
 
 impl Client {
-    /// Whether a column family has any raw key from `start` up to but not including `end`.
-    pub async fn has_keys_in(&self, family: &str, start: &[u8], end: &[u8]) -> Result<bool> {
-        let first_key = Scan { limit: Some(1), keys_only: true, ..Scan::range(start, end) };
-        let mut cursor = ScanCursor::new(self.raw_codec(), &first_key);
-        while !cursor.is_done {
-            if !self.next_raw_page(family, &mut cursor).await?.is_empty() {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
     /// Converts a pair from a response to the application's form, or returns the error that it carries.
     fn raw_pair(&self, pair: KvPair) -> Result<Pair> {
         match pair.error {

@@ -1,5 +1,6 @@
 //! A standby is promoted and takes writes, and then its scheduler goes back to a state in which it is still a standby.
 
+use skerry_client_core::ColumnFamilyExt as _;
 use skerry_tests::cluster::{Cluster, Instance};
 use skerry_tests::corruption::copy_directory;
 use skerry_tests::etcd::EtcdTestClient;
