@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use skerry_proto::backuppb::{Space, Span, Sum};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::KeyspaceId;
@@ -61,20 +61,6 @@ pub struct Manifest {
     pub progress_ts: u64,
     /// How many times the current run has saved its progress. Set only in an unfinished backup.
     pub saves: u64,
-}
-
-/// The number of a backup, and a timestamp at which it is read.
-#[derive(Clone, Copy, Default, PartialEq, Deserialize)]
-pub(crate) struct BackupPoint {
-    pub(crate) number: u64,
-    pub(crate) ts: u64,
-}
-
-/// The scheduler's records have it as an array, which the derived `Deserialize` also accepts.
-impl Serialize for BackupPoint {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        (self.number, self.ts).serialize(serializer)
-    }
 }
 
 /// A range of transactional keys that cannot be restored strictly between the timestamps `after` and `before`, because

@@ -23,8 +23,8 @@ use skerry_client_core::ClientExt as _;
 use skerry_proto::types::Ts;
 use skerry_scheduler::cluster::backups::BackupChange;
 use skerry_scheduler::state::backup::{
-    BackupDamage, BackupSchedule, BackupState, BackupStatus, LogStatus, RecoveryWindow,
-    ReplacedRecord,
+    BackupDamage, BackupPoint, BackupSchedule, BackupState, BackupStatus, LogStatus,
+    RecoveryWindow, ReplacedRecord,
 };
 use slog::{Logger, info, warn};
 
@@ -261,12 +261,12 @@ impl Service<'_> {
         }
 
         // A number is used again only if the location has lost backups.
-        let reuses_number = status.last_backup.is_some_and(|(last, _)| last >= manifest.number);
+        let reuses_number = status.last_backup.is_some_and(|last| last.number >= manifest.number);
         if damage.is_some() || reuses_number || !manifest.corrupted.is_empty() {
             status.repaired_ms = Some(status.began_ms);
         }
         status.last_backup_ms = Some(status.began_ms);
-        status.last_backup = Some((manifest.number, manifest.ts));
+        status.last_backup = Some(BackupPoint { number: manifest.number, ts: manifest.ts });
 
         let state = read_state(cluster).await;
         if let Some(keep) = schedule.keep_seconds.map(Duration::from_secs)

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value};
 use skerry_base::time::CLOCK_TOLERANCE_MS;
 
@@ -106,7 +106,7 @@ pub struct BackupStatus {
     pub ended_ms: u64,
     pub error: Option<String>,
     /// The number and the timestamp of the last completed backup.
-    pub last_backup: Option<(u64, u64)>,
+    pub last_backup: Option<BackupPoint>,
     /// When the last completed backup began.
     pub last_backup_ms: Option<u64>,
     /// When a backup last replaced files that were corrupted or missing.
@@ -221,13 +221,27 @@ pub struct ReplacedRecord {
     pub by_cluster_id: u64,
 }
 
+/// The number of a backup, and a timestamp at which it is read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub struct BackupPoint {
+    pub number: u64,
+    pub ts: u64,
+}
+
+/// Stored records and JSON responses have it as an array, which the derived `Deserialize` also accepts.
+impl Serialize for BackupPoint {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.number, self.ts).serialize(serializer)
+    }
+}
+
 /// A restore or an import that has begun to write.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RestoreRecord {
     pub source: String,
     /// The number of the backup, and the timestamp in it. An import has none.
-    pub moment: Option<(u64, u64)>,
+    pub moment: Option<BackupPoint>,
     /// When the command last saved this record.
     pub updated_ms: u64,
     /// Set if the command saved the record and did not continue its work.
@@ -273,7 +287,7 @@ impl BackupState {
 
     /// Returns the timestamp of the schedule's last completed backup, or 0 if there is none.
     pub fn last_backup_ts(&self) -> u64 {
-        self.status.as_ref().and_then(|status| status.last_backup).map_or(0, |(_, ts)| ts)
+        self.status.as_ref().and_then(|status| status.last_backup).map_or(0, |backup| backup.ts)
     }
 
     /// Returns the damage of the location, unless a backup was completed after it was found.
@@ -385,7 +399,7 @@ impl RestoreRecord {
     /// Returns a phrase such as `restore of backup 3 from s3://bucket`.
     pub fn describe(&self) -> String {
         let operation = match self.moment {
-            Some((number, _)) => format!("restore of backup {number}"),
+            Some(BackupPoint { number, .. }) => format!("restore of backup {number}"),
             None => "import".to_string(),
         };
         if self.source.is_empty() { operation } else { format!("{operation} from {}", self.source) }
@@ -412,8 +426,12 @@ mod tests {
 
     #[test]
     fn one_backup_follows_each_start_of_the_log_and_each_damage() {
-        let completed =
-            |ts| Some(BackupStatus { last_backup: Some((1, ts)), ..BackupStatus::default() });
+        let completed = |ts| {
+            Some(BackupStatus {
+                last_backup: Some(BackupPoint { number: 1, ts }),
+                ..BackupStatus::default()
+            })
+        };
         let log = |since| Some(LogStatus { since, ..LogStatus::default() });
         let schedule =
             Some(BackupSchedule { interval_seconds: 3_600, ..BackupSchedule::default() });

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use skerry_proto::backuppb::Space;
+use skerry_scheduler::state::backup::BackupPoint;
 
 use super::etcd::EtcdRestore;
 use super::log::LogRestore;
@@ -22,7 +23,7 @@ use crate::cluster::{Admin, CallFuture, wall_clock};
 use crate::error::{Error, Result};
 use crate::jobs::StoreWorkers;
 use crate::log::DeletedRange;
-use crate::manifest::{BackupPoint, ClusterMetadata, Gap, KeyspaceSettings, Manifest, is_raw};
+use crate::manifest::{ClusterMetadata, Gap, KeyspaceSettings, Manifest, is_raw};
 use crate::meter::ProgressMeter;
 use crate::moment::Moment;
 use crate::pin::Pin;

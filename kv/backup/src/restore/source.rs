@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use skerry_proto::types::Ts;
-use skerry_scheduler::state::backup::VerifiedObjects;
+use skerry_scheduler::state::backup::{BackupPoint, VerifiedObjects};
 
 use super::request::{RestorePoint, RestoreRequest, TenantSelection};
 use super::tracker::RestoreProgress;
 use crate::error::{Error, Result};
 use crate::inspect::inspect;
 use crate::log::{Replay, SegmentHeader, referenced_files};
-use crate::manifest::{BackupPoint, ClusterMetadata, Manifest};
+use crate::manifest::{ClusterMetadata, Manifest};
 use crate::moment::first_backup_since;
 use crate::repository::Repository;
 use crate::text::{format_ts, ts_before};

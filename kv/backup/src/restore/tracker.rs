@@ -14,14 +14,15 @@ use serde_json::json;
 use skerry_client_core::ClientExt as _;
 use skerry_proto::codec::boundary_near;
 use skerry_scheduler::cluster::backups::BackupChange;
-use skerry_scheduler::state::backup::{RESTORE_HEARTBEAT_INTERVAL, RestoreRecord, STANDBY_RESTORE};
+use skerry_scheduler::state::backup::{
+    BackupPoint, RESTORE_HEARTBEAT_INTERVAL, RestoreRecord, STANDBY_RESTORE,
+};
 
 use super::request::Destination;
 use crate::cluster::{Admin, sleep};
 use crate::encryption::sha256;
 use crate::error::{Error, Result};
 use crate::log::Replay;
-use crate::manifest::BackupPoint;
 use crate::target::Checkpoint;
 use crate::text::format_ts;
 

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use skerry_scheduler::state::backup::{LogStatus, OnlineSettings, StandbyRecord};
+use skerry_scheduler::state::backup::{BackupPoint, LogStatus, OnlineSettings, StandbyRecord};
 
 use super::journal::Journal;
 use crate::error::{Error, Result};
 use crate::history::Origin;
 use crate::log::{LogPosition, SegmentHeader, TenantRevision};
-use crate::manifest::{BackupPoint, ClusterMetadata, Manifest};
+use crate::manifest::{ClusterMetadata, Manifest};
 use crate::range::Keyspace;
 use crate::text::join_truncated;
 

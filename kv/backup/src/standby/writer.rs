@@ -14,7 +14,7 @@ use skerry_client_core::{BackupExt as _, ClientExt as _};
 use skerry_proto::backuppb::cut_request::Step as CutStep;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_scheduler::cluster::backups::BackupChange;
-use skerry_scheduler::state::backup::{LogStatus, STANDBY_RESTORE, StandbyRecord};
+use skerry_scheduler::state::backup::{BackupPoint, LogStatus, STANDBY_RESTORE, StandbyRecord};
 
 use super::journal::JournalStore;
 use super::mirror::Mirror;
@@ -24,7 +24,6 @@ use super::step::{StartPoint, StepReader, next_segments};
 use crate::cluster::{Admin, sleep};
 use crate::error::{Error, Result};
 use crate::etcd::live_tenants;
-use crate::manifest::BackupPoint;
 use crate::meter::ProgressMeter;
 use crate::pin::{Pin, RENEW_INTERVAL};
 use crate::planted::planted_bug;

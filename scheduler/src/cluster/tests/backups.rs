@@ -6,8 +6,8 @@ use skerry_proto::types::StoreId;
 use super::fixture::{Fixture, at};
 use crate::cluster::backups::BackupChange;
 use crate::state::backup::{
-    BackupSchedule, BackupStatus, LogStatus, RecoveryWindow, ReplacedRecord, RestoreRecord,
-    STANDBY_RESTORE, StandbyRecord,
+    BackupPoint, BackupSchedule, BackupStatus, LogStatus, RecoveryWindow, ReplacedRecord,
+    RestoreRecord, STANDBY_RESTORE, StandbyRecord,
 };
 
 fn set_schedule(url: &str) -> BackupChange {
@@ -26,7 +26,7 @@ fn standby(writer: u64, version: u64) -> StandbyRecord {
 fn save_restore(name: &str) -> BackupChange {
     let record = RestoreRecord {
         source: "/backups".into(),
-        moment: Some((3, 9)),
+        moment: Some(BackupPoint { number: 3, ts: 9 }),
         ..RestoreRecord::default()
     };
     BackupChange::SaveRestore { name: name.into(), record }

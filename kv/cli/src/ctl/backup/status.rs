@@ -67,7 +67,7 @@ fn format_schedule(state: &BackupState, schedule: &BackupSchedule, now_ms: u64) 
         ("kept for", Some(schedule.keep_seconds.map_or("ever".to_string(), format_seconds))),
         (
             "last",
-            last_backup.map(|(number, ts)| format!("backup {number}, taken {}", format_ts(ts))),
+            last_backup.map(|last| format!("backup {}, taken {}", last.number, format_ts(last.ts))),
         ),
         ("log", state.log.as_ref().map(|log| format_progress(log, now_ms))),
         (
