@@ -5,8 +5,8 @@
 //!
 //! **Invariant.** Once a leader has sent `MsgTimeoutNow`, it has no lease for the rest of its term: the message may be
 //! delayed indefinitely, and its receiver campaigns without waiting for an election timeout. Checked by
-//! `a_leader_that_lets_another_one_take_over_reads_nothing_by_the_lease_that_it_had` and
-//! `a_leader_whose_transfer_came_to_nothing_gets_into_a_term_in_which_it_may_read_alone`.
+//! `a_leader_that_transfers_leadership_serves_no_lease_read` and
+//! `a_leader_regains_its_lease_in_a_new_term_after_a_failed_transfer`.
 //!
 //! **Invariant.** Lease reads stop before any follower is released, and until then use the members that the leader has
 //! last applied. Asserted in `release_followers`, `tick_release` and `assert_delegate_is_current`.

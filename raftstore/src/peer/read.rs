@@ -23,8 +23,8 @@
 //!    any message that lets followers apply more. The follower never serves a read from a view taken more than
 //!    [`ROUND_AGE_MAX`] after it asked.
 //!
-//! Checked by `no_two_rounds_of_reads_have_the_same_context_not_even_in_two_lives_of_a_store`,
-//! `a_read_whose_question_was_lost_is_asked_again_and_one_without_an_answer_ends`,
+//! Checked by `read_index_contexts_are_unique_even_across_restarts`,
+//! `a_lost_read_index_request_is_retried_and_an_unanswered_one_times_out`,
 //! `a_lease_read_is_never_older_than_an_earlier_follower_read` and
 //! `a_follower_that_can_serve_a_read_only_much_later_asks_again`.
 

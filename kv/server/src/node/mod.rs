@@ -18,7 +18,7 @@
 //! **Invariant.** A component stops only after all its users, so the engine is unreachable by the time it closes. Every
 //! shutdown step is bounded, so shutdown terminates. Checked by
 //! `stopping_under_load_answers_every_request_and_keeps_acknowledged_writes` and
-//! `a_server_that_stops_waits_for_seconds_for_what_does_not_end`.
+//! `a_stopping_server_waits_only_seconds_for_requests_that_hang`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

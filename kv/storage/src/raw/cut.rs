@@ -17,7 +17,7 @@
 //! * It has moved, split or merged, but its replica here has applied no raw write since step 2. The linearizable read's
 //!   own view then has nothing newer than T.
 //!
-//! Checked by `a_region_is_pinned_if_it_has_stayed_or_was_not_written` and
+//! Checked by `a_region_is_pinned_if_its_term_and_version_are_unchanged_or_it_was_not_written` and
 //! `a_backup_has_the_raw_pairs_of_all_regions_as_of_one_moment`.
 //!
 //! A backup that dies cannot block clients: a write that has waited too long abandons the cut, and views

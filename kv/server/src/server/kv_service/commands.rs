@@ -15,7 +15,7 @@
 //! retrying a transaction's command would reveal the first attempt's outcome. Older clients take it for *not done*.
 //!
 //! **Invariant.** A command that may have taken effect never gets an error that says it did not. Checked by
-//! `a_batched_write_with_an_unknown_outcome_gets_no_response`.
+//! `a_write_with_an_unknown_outcome_ends_its_stream_after_the_other_responses`.
 
 use std::time::Duration;
 

@@ -13,7 +13,7 @@
 //! The [executor](super::executor) applies them, in the order given in [`crate::txn`].
 //!
 //! **Invariant.** A read either fails, or sees every commit at or below its timestamp. Checked by
-//! `what_commits_while_a_view_is_on_its_way_to_a_reader_commits_above_it` and
+//! `a_commit_during_the_creation_of_a_view_gets_a_timestamp_above_the_reader` and
 //! `a_read_is_admitted_only_if_gc_cannot_have_removed_its_versions`.
 //!
 //! A store issues no timestamps and chooses no safe point. Both come from the scheduler.

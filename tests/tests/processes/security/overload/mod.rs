@@ -277,13 +277,13 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
     );
     let only = skerry_tests::text_from_environment("CALL").unwrap_or_default();
 
+    let is_selected = |path: &str| {
+        let access = Method::from_path(path).map(calls::access);
+        path.contains(&only) && !matches!(access, None | Some(Access::Node | Access::Admin))
+    };
+
     let mut beyond = Vec::new();
-    for (path, method) in methods.filter(|(path, _)| path.contains(&only)).filter(|(path, _)| {
-        !matches!(
-            Method::from_path(path).map(calls::access),
-            None | Some(Access::Node | Access::Admin)
-        )
-    }) {
+    for (path, method) in methods.filter(|(path, _)| is_selected(path)) {
         let site = Site::start("").await;
         let is_store = path.starts_with("/tikvpb");
         let scheduler = site.scheduler.addresses().scheduler;
