@@ -157,7 +157,7 @@ fn test_follower_vote_2aa() {
         let request = from_two(MessageType::MsgRequestVote, 1);
         member.step(Message { from: candidate, ..request }).expect("a request is answered");
 
-        let answer = Message {
+        let response = Message {
             msg_type: MessageType::MsgRequestVoteResponse,
             from: 1,
             to: candidate,
@@ -165,7 +165,7 @@ fn test_follower_vote_2aa() {
             reject,
             ..Message::default()
         };
-        assert_eq!(member.take_messages(), [answer], "{case:?}");
+        assert_eq!(member.take_messages(), [response], "{case:?}");
     }
 }
 
@@ -288,10 +288,11 @@ fn test_vote_from_any_state_2aa() {
 
         let request = from_two(MessageType::MsgRequestVote, next);
         member.step(Message { log_term: next, index: 42, ..request }).expect("a vote is given");
-        let answers = member.take_messages();
-        let answers = answers.iter().map(|answer| (answer.msg_type, answer.to, answer.reject));
+        let responses = member.take_messages();
+        let responses =
+            responses.iter().map(|response| (response.msg_type, response.to, response.reject));
         let granted = (MessageType::MsgRequestVoteResponse, 2, false);
-        assert_eq!(answers.collect::<Vec<_>>(), [granted], "{role:?}");
+        assert_eq!(responses.collect::<Vec<_>>(), [granted], "{role:?}");
         assert_eq!((member.role(), member.vote), ((Follower, next), 2), "{role:?}");
     }
 }

@@ -213,10 +213,10 @@ fn test_old_messages_2ab() {
 fn an_old_leader_learns_the_newer_term_from_a_store() {
     let mut member = Member::start(&store_config(1), &voters(3), hard_state(3, 1, 0), &[]);
     member.step(old_append()).expect("an append is heard");
-    let answers: Vec<_> = member.take_messages();
-    let answers: Vec<_> =
-        answers.iter().map(|message| (message.msg_type, message.to, message.term)).collect();
-    assert_eq!(answers, [(MessageType::MsgAppendResponse, 2, 3)]);
+    let responses: Vec<_> = member.take_messages();
+    let responses: Vec<_> =
+        responses.iter().map(|message| (message.msg_type, message.to, message.term)).collect();
+    assert_eq!(responses, [(MessageType::MsgAppendResponse, 2, 3)]);
     assert_eq!((member.role(), member.terms()), ((Follower, 3), vec![]));
 }
 

@@ -148,12 +148,12 @@ fn test_follower_check_message_type_msg_append_2ab() {
         follower.become_follower(2, 2);
         follower.step(append_after(previous, 2, &[], 0)).expect("an append is answered");
 
-        let answers = follower.take_messages();
-        let answers: Vec<_> = answers
+        let responses = follower.take_messages();
+        let responses: Vec<_> = responses
             .iter()
             .map(|message| (message.msg_type, message.term, message.reject))
             .collect();
-        assert_eq!(answers, [(MessageType::MsgAppendResponse, 2, reject)], "{previous:?}");
+        assert_eq!(responses, [(MessageType::MsgAppendResponse, 2, reject)], "{previous:?}");
     }
 }
 
@@ -217,10 +217,10 @@ fn test_voter_2ab() {
         let mut voter = Member::start(&course_config(1), &voters(2), HardState::default(), &log);
         voter.step(vote_request(3, last)).expect("a request is answered");
 
-        let answers = voter.take_messages();
-        let answers: Vec<_> =
-            answers.iter().map(|message| (message.msg_type, message.reject)).collect();
-        assert_eq!(answers, [(MessageType::MsgRequestVoteResponse, reject)], "{case:?}");
+        let responses = voter.take_messages();
+        let responses: Vec<_> =
+            responses.iter().map(|message| (message.msg_type, message.reject)).collect();
+        assert_eq!(responses, [(MessageType::MsgRequestVoteResponse, reject)], "{case:?}");
     }
 }
 
@@ -235,7 +235,7 @@ fn test_leader_only_commits_log_from_current_term_2ab() {
         leader.step(proposal(1, b"")).expect("a leader takes proposals");
         leader.persist();
 
-        let answer = Message {
+        let response = Message {
             msg_type: MessageType::MsgAppendResponse,
             from: 2,
             to: 1,
@@ -243,7 +243,7 @@ fn test_leader_only_commits_log_from_current_term_2ab() {
             index: acknowledged,
             ..Message::default()
         };
-        leader.step(answer).expect("a leader hears its follower");
+        leader.step(response).expect("a leader hears its follower");
         assert_eq!(leader.raft_log.committed, committed, "acknowledged up to {acknowledged}");
     }
 }
@@ -300,8 +300,9 @@ fn test_handle_message_type_msg_append_2ab() {
 
         assert_eq!(member.raft_log.last_index(), last_index, "{case:?}");
         assert_eq!(member.raft_log.committed, committed, "{case:?}");
-        let answers: Vec<_> = member.take_messages().iter().map(|answer| answer.reject).collect();
-        assert_eq!(answers, [reject], "{case:?}");
+        let responses: Vec<_> =
+            member.take_messages().iter().map(|response| response.reject).collect();
+        assert_eq!(responses, [reject], "{case:?}");
     }
 }
 
@@ -329,10 +330,10 @@ fn test_recv_message_type_msg_request_vote_2ab() {
         voter.state = role;
         voter.step(vote_request(term, (log_term, index))).expect("a request is answered");
 
-        let answers = voter.take_messages();
-        let answers: Vec<_> =
-            answers.iter().map(|message| (message.msg_type, message.reject)).collect();
-        assert_eq!(answers, [(MessageType::MsgRequestVoteResponse, reject)], "{case:?}");
+        let responses = voter.take_messages();
+        let responses: Vec<_> =
+            responses.iter().map(|message| (message.msg_type, message.reject)).collect();
+        assert_eq!(responses, [(MessageType::MsgRequestVoteResponse, reject)], "{case:?}");
     }
 }
 

@@ -67,8 +67,8 @@ fn test_commit_after_remove_node_3a() {
 
     // 2 acknowledges its own removal, and no more.
     let msg_type = MessageType::MsgAppendResponse;
-    let answer = Message { msg_type, from: 2, to: 1, index: removed_at, ..Message::default() };
-    leader.step(answer).expect("a leader hears its follower");
+    let response = Message { msg_type, from: 2, to: 1, index: removed_at, ..Message::default() };
+    leader.step(response).expect("a leader hears its follower");
     let committed = leader.take_committed();
     let types: Vec<_> = committed.iter().map(|entry| entry.entry_type).collect();
     assert_eq!(types, [EntryType::EntryNormal, EntryType::EntryConfChange]);
@@ -92,27 +92,27 @@ fn after_transfer(network: &Network) -> (StateRole, u64) {
     (network[1].state, network[1].leader_id)
 }
 
-/// Transfers leadership to 2 and back. `asked_of` picks the request's recipient from (leader, target).
-fn leadership_goes_and_comes(asked_of: impl Fn(u64, u64) -> u64) {
+/// Transfers leadership to 2 and back. `recipient` picks the member that gets the request from (leader, target).
+fn transfer_and_transfer_back(recipient: impl Fn(u64, u64) -> u64) {
     let mut network = led_by_one(course_config);
-    network.transfer(asked_of(1, 2), 2);
+    network.transfer(recipient(1, 2), 2);
     assert_eq!(after_transfer(&network), (Follower, 2));
 
     // Proposed at the follower, which forwards it.
     network.propose(1, b"between");
     assert_eq!(network[2].data(), [b"between"]);
-    network.transfer(asked_of(2, 1), 1);
+    network.transfer(recipient(2, 1), 1);
     assert_eq!(after_transfer(&network), (Leader, 1));
 }
 
 #[test]
 fn test_leader_transfer_to_up_to_date_node_3a() {
-    leadership_goes_and_comes(|leader, _| leader);
+    transfer_and_transfer_back(|leader, _| leader);
 }
 
 #[test]
 fn test_leader_transfer_to_up_to_date_node_from_follower_3a() {
-    leadership_goes_and_comes(|_, target| target);
+    transfer_and_transfer_back(|_, target| target);
 }
 
 #[test]

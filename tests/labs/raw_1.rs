@@ -107,8 +107,8 @@ fn pair(key: u8, value: u8) -> (Bytes, Bytes) {
 async fn test_raw_get_1() {
     on_every_engine(async |lab| {
         lab.set(&[99], &[42]);
-        let answer = lab.raw_get(&[99], "default").await;
-        assert_eq!(answer, Some(vec![42].into()));
+        let response = lab.raw_get(&[99], "default").await;
+        assert_eq!(response, Some(vec![42].into()));
     })
     .await;
 }
@@ -116,8 +116,8 @@ async fn test_raw_get_1() {
 #[tokio::test]
 async fn test_raw_get_not_found_1() {
     on_every_engine(async |lab| {
-        let answer = lab.raw_get(&[99], "default").await;
-        assert_eq!(answer, None);
+        let response = lab.raw_get(&[99], "default").await;
+        assert_eq!(response, None);
     })
     .await;
 }
@@ -153,8 +153,8 @@ async fn test_raw_get_after_raw_delete_1() {
     on_every_engine(async |lab| {
         lab.set(&[99], &[42]);
         lab.raw_delete(&[99]).await;
-        let answer = lab.raw_get(&[99], "default").await;
-        assert_eq!(answer, None);
+        let response = lab.raw_get(&[99], "default").await;
+        assert_eq!(response, None);
     })
     .await;
 }

@@ -43,19 +43,19 @@ impl Caller {
 
     async fn stream(&mut self) -> (Reports, Streaming<RegionHeartbeatResponse>) {
         let (sender, receiver) = mpsc::channel(16);
-        let answers = self.client.region_heartbeat(ReceiverStream::new(receiver)).await;
-        (sender, answers.expect("the stream opens").into_inner())
+        let responses = self.client.region_heartbeat(ReceiverStream::new(receiver)).await;
+        (sender, responses.expect("the stream opens").into_inner())
     }
 
     async fn store_joins(&mut self, id: u64) {
         let header = self.header();
         let store = Some(new_store(id));
-        let answer = self.client.put_store(PutStoreRequest { header, store }).await;
-        assert_eq!(answer.expect("PutStore").into_inner().header.expect("always").error, None);
+        let response = self.client.put_store(PutStoreRequest { header, store }).await;
+        assert_eq!(response.expect("PutStore").into_inner().header.expect("always").error, None);
         let stats = StoreStats { store_id: id, ..StoreStats::default() };
         let request = StoreHeartbeatRequest { header: self.header(), stats: Some(stats) };
-        let answer = self.client.store_heartbeat(request).await.expect("StoreHeartbeat");
-        assert_eq!(answer.into_inner().header.expect("always").error, None);
+        let response = self.client.store_heartbeat(request).await.expect("StoreHeartbeat");
+        assert_eq!(response.into_inner().header.expect("always").error, None);
     }
 
     async fn known_regions(&mut self) -> Vec<Region> {
@@ -64,9 +64,9 @@ impl Caller {
             limit: i32::try_from(REGIONS + 1).expect("a few thousand"),
             ..ScanRegionsRequest::default()
         };
-        let answer = self.client.scan_regions(request).await.expect("ScanRegions").into_inner();
-        assert_eq!(answer.header.expect("always").error, None);
-        answer.regions
+        let response = self.client.scan_regions(request).await.expect("ScanRegions").into_inner();
+        assert_eq!(response.header.expect("always").error, None);
+        response.regions
     }
 
     /// The report of region `number` of [`REGIONS`]; together they have all keys.
@@ -115,8 +115,8 @@ async fn all_report(url: String, cluster_id: u64) {
         store: Some(new_store(1)),
         region: Some(region(10, (1, 1), (b"", b""), &[1])),
     };
-    let answer = caller.client.bootstrap(request).await.expect("Bootstrap").into_inner();
-    assert_eq!(answer.header.expect("always").error, None);
+    let response = caller.client.bootstrap(request).await.expect("Bootstrap").into_inner();
+    assert_eq!(response.header.expect("always").error, None);
     for store in 1..=3 {
         caller.store_joins(store).await;
     }
@@ -137,14 +137,14 @@ async fn all_report(url: String, cluster_id: u64) {
     let mut receiving = JoinSet::new();
     for (reports, mut answers) in streams.drain(..) {
         receiving.spawn(async move {
-            let answer = answers.message().await;
-            (reports, answer)
+            let response = answers.message().await;
+            (reports, response)
         });
     }
     let first = receiving.join_next().await.expect("there are streams").expect("no panic");
-    let answer = first.1.expect("no error").expect("the stream is open");
-    assert_eq!(answer.header.expect("always").error, None);
-    assert_eq!(answer.target_peer.expect("it has a target peer").store_id, 1);
+    let response = first.1.expect("no error").expect("the stream is open");
+    assert_eq!(response.header.expect("always").error, None);
+    assert_eq!(response.target_peer.expect("it has a target peer").store_id, 1);
 
     let known = loop {
         let known = caller.known_regions().await;

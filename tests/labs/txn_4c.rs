@@ -113,8 +113,8 @@ fn lock_for(lab: &TxnLab, ttl_ms: u64) {
 fn test_check_txn_status_ttl_expired_4c() {
     let lab = TxnLab::new();
     lock_for(&lab, 8);
-    let answer = status(&lab, START, 6 << 40);
-    assert_eq!(answer, TxnStatus::RolledBack(Action::TtlExpireRollback));
+    let response = status(&lab, START, 6 << 40);
+    assert_eq!(response, TxnStatus::RolledBack(Action::TtlExpireRollback));
     let writes = vec![(vec![3], START, WriteRecord::rollback(Ts::from(START), true))];
     assert_eq!(lab.contents(), Contents { writes, ..Contents::default() });
 }
@@ -153,8 +153,8 @@ fn test_check_txn_status_committed_4c() {
 #[test]
 fn test_check_txn_status_no_lock_no_write_4c() {
     let lab = TxnLab::new();
-    let answer = status(&lab, START, 6 << 40);
-    assert_eq!(answer, TxnStatus::RolledBack(Action::LockNotExistRollback));
+    let response = status(&lab, START, 6 << 40);
+    assert_eq!(response, TxnStatus::RolledBack(Action::LockNotExistRollback));
     let writes = vec![(vec![3], START, WriteRecord::rollback(Ts::from(START), true))];
     assert_eq!(lab.contents(), Contents { writes, ..Contents::default() });
 }

@@ -96,9 +96,9 @@ impl Prometheus {
             .arg(format!("http://127.0.0.1:{}/api/v1/query", self.port))
             .output()
             .expect("curl is installed");
-        let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        assert_ne!(answer["errorType"], "bad_data", "{query}: {answer}");
-        answer["data"]["result"].as_array().cloned().unwrap_or_default()
+        let response: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        assert_ne!(response["errorType"], "bad_data", "{query}: {response}");
+        response["data"]["result"].as_array().cloned().unwrap_or_default()
     }
 
     /// Waits until `query` matches some series, or none if `finds` is false. Returns the series.

@@ -184,10 +184,10 @@ impl Service {
                     }
                     to_real.send(beat).await.ok()?;
                 }
-                answer = from_real.message() => {
-                    let answer = answer.ok()??;
+                response = from_real.message() => {
+                    let response = response.ok()??;
                     if wanted.is_none() {
-                        answers.send(Ok(answer)).await.ok()?;
+                        answers.send(Ok(response)).await.ok()?;
                     }
                 }
             }

@@ -17,16 +17,23 @@ pub fn read_repository_file(file: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{file}: {error}"))
 }
 
-/// Returns the tag and the text of each fenced block of a page, such as `docs/use/go.md`.
-fn fenced_blocks(page: &str) -> Vec<(String, String)> {
+/// A fenced block of a Markdown page.
+struct Block {
+    tag: String,
+    text: String,
+}
+
+/// Returns the fenced blocks of a page, such as `docs/use/go.md`.
+fn fenced_blocks(page: &str) -> Vec<Block> {
     let text = read_repository_file(page);
     let blocks = text.split("\n```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
-    blocks.map(|(tag, text)| (tag.to_string(), format!("{text}\n"))).collect()
+    blocks.map(|(tag, text)| Block { tag: tag.to_string(), text: format!("{text}\n") }).collect()
 }
 
 /// Returns the text of a page's blocks with this tag.
 pub fn blocks(page: &str, tag: &str) -> Vec<String> {
-    fenced_blocks(page).into_iter().filter(|block| block.0 == tag).map(|block| block.1).collect()
+    let tagged = fenced_blocks(page).into_iter().filter(|block| block.tag == tag);
+    tagged.map(|block| block.text).collect()
 }
 
 /// Runs the page's programs in their order, and compares what they print. Each is written to a file called
@@ -41,11 +48,12 @@ pub fn run(page: &str, tag: &str, file_name: &str, command: impl Fn(&Path) -> Co
         let scheduler = cluster.addresses().scheduler.to_string();
 
         let mut has_run = false;
-        for (index, (found, code)) in blocks.iter().enumerate() {
-            if found != tag || code.contains("certs/") != has_tls {
+        for (index, block) in blocks.iter().enumerate() {
+            let code = &block.text;
+            if block.tag != tag || code.contains("certs/") != has_tls {
                 continue;
             }
-            let Some((_, expected)) = blocks.get(index + 1).filter(|next| next.0 == "text") else {
+            let Some(expected) = blocks.get(index + 1).filter(|next| next.tag == "text") else {
                 panic!("{page}: no `text` block says what this prints:\n{code}");
             };
 
@@ -54,7 +62,7 @@ pub fn run(page: &str, tag: &str, file_name: &str, command: impl Fn(&Path) -> Co
             // A playground keeps `certs` in its data directory.
             let printed =
                 checked_output(command(&file).env("no_proxy", "*").current_dir(env.path("data")));
-            assert_eq!(&printed, expected, "{page}:\n{code}");
+            assert_eq!(printed, expected.text, "{page}:\n{code}");
             has_run = true;
         }
 
@@ -67,8 +75,8 @@ pub fn run(page: &str, tag: &str, file_name: &str, command: impl Fn(&Path) -> Co
 #[track_caller]
 pub fn checked_output(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let [out, err] =
+    let [stdout, stderr] =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    assert!(output.status.success(), "{command:?}: {}\n{out}\n{err}", output.status);
-    out
+    assert!(output.status.success(), "{command:?}: {}\n{stdout}\n{stderr}", output.status);
+    stdout
 }

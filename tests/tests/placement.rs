@@ -309,13 +309,13 @@ async fn take_timestamps(address: SocketAddr, is_over: Arc<AtomicBool>) -> (u64,
             let mut stream = scheduler.tso(tokio_stream::once(request)).await.ok()?.into_inner();
             stream.message().await.ok()?
         };
-        let answer = tokio::time::timeout(Duration::from_secs(1), asked).await;
-        let Ok(Some(answer)) = answer else {
+        let response = tokio::time::timeout(Duration::from_secs(1), asked).await;
+        let Ok(Some(response)) = response else {
             sleep_for_async(Duration::from_millis(5)).await;
             continue;
         };
 
-        let timestamp = answer.timestamp.expect("an answer has a timestamp");
+        let timestamp = response.timestamp.expect("an answer has a timestamp");
         let part = |part: i64| u64::try_from(part).expect("timestamps are positive");
         // The last of the batch.
         let last = Ts::compose(part(timestamp.physical), part(timestamp.logical));

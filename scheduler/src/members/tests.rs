@@ -110,10 +110,11 @@ fn a_removal_must_leave_a_healthy_majority_and_a_removed_leader_hands_over() {
 fn only_the_lowest_address_bootstraps_and_only_once_all_have_responded() {
     let founds = |own: &str, known_to_c: &[&str]| {
         let known = known_to_c.iter().map(ToString::to_string).collect();
-        let answer = HelloMessage { known, ..hello("c", 1) };
-        let answers =
-            BTreeMap::from(["alias", "c"].map(|dialled| (dialled.to_string(), answer.clone())));
-        KnownSchedulers::default().decide(&hello(own, 2), &answers) == DiscoveryDecision::Bootstrap
+        let response = HelloMessage { known, ..hello("c", 1) };
+        let responses =
+            BTreeMap::from(["alias", "c"].map(|dialled| (dialled.to_string(), response.clone())));
+        KnownSchedulers::default().decide(&hello(own, 2), &responses)
+            == DiscoveryDecision::Bootstrap
     };
     assert_eq!([founds("b", &["b"]), founds("d", &[]), founds("b", &["e"])], [true, false, false]);
 }
@@ -131,13 +132,13 @@ fn a_mistyped_address_is_forgotten_once_corrected_and_a_shared_address_does_not_
 #[test]
 fn a_member_whose_clock_is_ahead_of_most_others_does_not_bootstrap() {
     let at = |address: &str, wall_ms| HelloMessage { wall_ms, ..hello(address, 1) };
-    let answers = BTreeMap::from([("b".into(), at("b", 0)), ("c".into(), at("c", 60_000))]);
+    let responses = BTreeMap::from([("b".into(), at("b", 0)), ("c".into(), at("c", 60_000))]);
     assert_eq!(
-        KnownSchedulers::default().decide(&at("a", 61_000), &answers),
+        KnownSchedulers::default().decide(&at("a", 61_000), &responses),
         DiscoveryDecision::Bootstrap
     );
     assert_ne!(
-        KnownSchedulers::default().decide(&at("a", 63_000), &answers),
+        KnownSchedulers::default().decide(&at("a", 63_000), &responses),
         DiscoveryDecision::Bootstrap
     );
 }

@@ -265,9 +265,9 @@ impl RawClient {
         let context = self.context();
         let key = self.key(key);
         let request = kvrpcpb::RawGetRequest { context, key, ..Default::default() };
-        let answer = self.store().raw_get(request).await?.into_inner();
-        check_errors(answer.region_error, answer.error)?;
-        Ok((!answer.not_found).then_some(answer.value))
+        let response = self.store().raw_get(request).await?.into_inner();
+        check_errors(response.region_error, response.error)?;
+        Ok((!response.not_found).then_some(response.value))
     }
 
     /// Sets `key`.
@@ -294,8 +294,8 @@ impl RawClient {
             ..Default::default()
         };
 
-        let answer = self.store().raw_put(request).await?.into_inner();
-        check_errors(answer.region_error, answer.error)
+        let response = self.store().raw_put(request).await?.into_inner();
+        check_errors(response.region_error, response.error)
     }
 
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> RequestResult<()> {
@@ -303,8 +303,8 @@ impl RawClient {
         let key = self.key(key);
         let request =
             kvrpcpb::RawDeleteRequest { context, key, for_cas: self.for_cas, ..Default::default() };
-        let answer = self.store().raw_delete(request).await?.into_inner();
-        check_errors(answer.region_error, answer.error)
+        let response = self.store().raw_delete(request).await?.into_inner();
+        check_errors(response.region_error, response.error)
     }
 
     /// Sets `key` if it has the `expected` value. Returns the value that it had.
@@ -323,9 +323,9 @@ impl RawClient {
             ..Default::default()
         };
 
-        let answer = self.store().raw_compare_and_swap(request).await?.into_inner();
-        check_errors(answer.region_error, answer.error)?;
-        Ok((!answer.previous_not_exist).then_some(answer.previous_value))
+        let response = self.store().raw_compare_and_swap(request).await?.into_inner();
+        check_errors(response.region_error, response.error)?;
+        Ok((!response.previous_not_exist).then_some(response.previous_value))
     }
 
     /// Sets several keys at once.
@@ -338,8 +338,8 @@ impl RawClient {
         let context = self.context();
         let pairs = pairs.into_iter().map(pair).collect();
         let request = kvrpcpb::RawBatchPutRequest { context, pairs, ..Default::default() };
-        let answer = self.store().raw_batch_put(request).await?.into_inner();
-        check_errors(answer.region_error, answer.error)
+        let response = self.store().raw_batch_put(request).await?.into_inner();
+        check_errors(response.region_error, response.error)
     }
 
     /// Returns the pairs of the keys that exist, in request order.
@@ -350,9 +350,9 @@ impl RawClient {
         let context = self.context();
         let keys = keys.into_iter().map(|key| self.key(key)).collect();
         let request = kvrpcpb::RawBatchGetRequest { context, keys, ..Default::default() };
-        let answer = self.store().raw_batch_get(request).await?.into_inner();
-        check_errors(answer.region_error, String::new())?;
-        self.pairs(answer.pairs)
+        let response = self.store().raw_batch_get(request).await?.into_inner();
+        check_errors(response.region_error, String::new())?;
+        self.pairs(response.pairs)
     }
 
     /// Returns at most `limit` pairs in `start..end`, in ascending order. An empty `end` is unbounded.
@@ -375,9 +375,9 @@ impl RawClient {
         &self,
         scan: kvrpcpb::RawScanRequest,
     ) -> RequestResult<Vec<(Bytes, Bytes)>> {
-        let answer = self.store().raw_scan(scan).await?.into_inner();
-        check_errors(answer.region_error, String::new())?;
-        self.pairs(answer.kvs)
+        let response = self.store().raw_scan(scan).await?.into_inner();
+        check_errors(response.region_error, String::new())?;
+        self.pairs(response.kvs)
     }
 
     /// Strips the keyspace prefix from pairs. Scans and batches report an error in the first pair.

@@ -52,15 +52,15 @@ impl Router {
         let limit = self.timeout;
         let route = self.route(key)?;
 
-        let answer = block_on(async { timeout(limit, request(&route.replicas[0])).await })
+        let response = block_on(async { timeout(limit, request(&route.replicas[0])).await })
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time").into()));
 
-        if answer.is_err() {
+        if response.is_err() {
             route.has_failed = true;
             route.replicas.rotate_left(1);
         }
 
-        answer
+        response
     }
 
     pub fn get(&mut self, key: &str) -> RequestResult<Option<Bytes>> {

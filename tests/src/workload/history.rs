@@ -256,7 +256,7 @@ fn execute_and_record(
 
 /// Sends the request once: a repeated write could take effect twice.
 fn send_once(router: &mut Router, key: &[u8], action: &Action) -> OperationResult {
-    let answer = router.call(key, async |client| {
+    let response = router.call(key, async |client| {
         let client = client.atomic();
         match action.clone() {
             Action::Get => client.get(key).await.map(OperationResult::Found),
@@ -268,7 +268,7 @@ fn send_once(router: &mut Router, key: &[u8], action: &Action) -> OperationResul
         }
     });
 
-    match answer {
+    match response {
         Ok(ending) => ending,
         // A read without a response has changed nothing.
         Err(failure) if failure.is_undetermined() && !matches!(action, Action::Get) => {

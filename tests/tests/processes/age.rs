@@ -92,11 +92,11 @@ async fn reads_wait_for_the_disk_together_while_the_only_network_thread_serves_c
     wait::until("all of them read at once", || (disk.hanging_reads() >= 32).then_some(()));
 
     for kind in 0..8 {
-        assert!(request(client.clone(), kind, key(9_020 - 2 * kind)).await.expect("an answer"));
+        assert!(request(client.clone(), kind, key(9_020 - 2 * kind)).await.expect("a response"));
     }
 
     disk.set_sync_delay(Duration::ZERO);
-    assert!(cold.join_all().await.into_iter().all(|result| result.expect("an answer")));
+    assert!(cold.join_all().await.into_iter().all(|result| result.expect("a response")));
 }
 
 mod slow {

@@ -145,8 +145,8 @@ async fn a_wrong_request_context_gets_a_region_error() {
     let truth = client.context().expect("a region was found");
     let ask = async |context: Option<kvrpcpb::Context>| {
         let get = kvrpcpb::RawGetRequest { context, key: "k".into(), ..Default::default() };
-        let answer = client.store().raw_get(get).await.expect("an answer").into_inner();
-        answer.region_error.expect("a region error")
+        let response = client.store().raw_get(get).await.expect("a response").into_inner();
+        response.region_error.expect("a region error")
     };
 
     let no_region = kvrpcpb::Context { region_id: 999_999, ..truth.clone() };

@@ -85,7 +85,7 @@ mod slow {
 
         let mut ids = Vec::new();
         for _ in 0..2 {
-            assert!(!scheduler.bootstrap(store.clone(), region.clone()).await.expect("an answer"));
+            assert!(!scheduler.bootstrap(store.clone(), region.clone()).await.expect("a response"));
             scheduler.put_store(store.clone()).await.expect("it is the same store");
             assert!(scheduler.set_barrier("twice", ts, 60).await.expect("it is set") <= ts);
             ids.extend(scheduler.allocate_ids(2).await.expect("new ids"));

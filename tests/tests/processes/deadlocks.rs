@@ -42,7 +42,7 @@ async fn lock(mut leader: RegionLeader, key: &str, start: u64) -> PessimisticLoc
         ..Default::default()
     };
 
-    leader.store.kv_pessimistic_lock(request).await.expect("an answer").into_inner()
+    leader.store.kv_pessimistic_lock(request).await.expect("a response").into_inner()
 }
 
 async fn unlock(mut leader: RegionLeader, key: &str, start: u64) {
@@ -52,7 +52,7 @@ async fn unlock(mut leader: RegionLeader, key: &str, start: u64) {
         for_update_ts: start,
         keys: vec![key.to_string().into()],
     };
-    leader.store.kv_pessimistic_rollback(request).await.expect("an answer");
+    leader.store.kv_pessimistic_rollback(request).await.expect("a response");
 }
 
 fn waiting(
@@ -90,8 +90,8 @@ async fn edges(leader: &RegionLeader, address: SocketAddr) -> Option<Vec<WaitFor
     let store: serde_json::Value = serde_json::from_str(&body).expect("JSON");
     let store_address = store["store"]["address"].as_str().expect("an address").to_string();
     let mut detector = DeadlockClient::new(channel(store_address));
-    let answer = detector.get_wait_for_entries(WaitForEntriesRequest {}).await.ok()?;
-    Some(answer.into_inner().entries)
+    let response = detector.get_wait_for_entries(WaitForEntriesRequest {}).await.ok()?;
+    Some(response.into_inner().entries)
 }
 
 /// Three transactions have a key each, and the first two wait for the next one's.
@@ -102,8 +102,8 @@ async fn two_of_three_wait(address: SocketAddr) -> [RegionLeader; 3] {
         leader(address, KEYS[2]).await,
     ];
     for (index, key) in KEYS.iter().enumerate() {
-        let answer = lock(leaders[index].clone(), key, 10 + index as u64).await;
-        assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
+        let response = lock(leaders[index].clone(), key, 10 + index as u64).await;
+        assert!(response.errors.is_empty() && response.region_error.is_none(), "{response:?}");
     }
     leaders
 }
@@ -131,9 +131,9 @@ async fn a_cycle_of_three_transactions_on_three_stores_is_broken_and_reported() 
     assert!(edges(&leaders[1], address).await.is_none(), "one store is the detector");
 
     let watch = Stopwatch::start();
-    let answer = lock(leaders[0].clone(), "a", 12).await;
+    let response = lock(leaders[0].clone(), "a", 12).await;
     report_measurement("time to break a deadlock", &watch.elapsed(), "goal: at most 1 s");
-    let found = answer.errors[0].deadlock.as_ref().expect("a deadlock");
+    let found = response.errors[0].deadlock.as_ref().expect("a deadlock");
     assert_eq!((found.lock_ts, &found.lock_key[..]), (10, &b"a"[..]));
     let chain: Vec<(u64, u64, &[u8], &[u8])> = found
         .wait_chain
@@ -157,13 +157,13 @@ async fn a_cycle_of_three_transactions_on_three_stores_is_broken_and_reported() 
         (edges(&detector, address).await?.len() == 2).then_some(())
     })
     .await;
-    let answer = lock(detector.clone(), "a", 12).await;
-    assert_eq!(answer.errors[0].deadlock.as_ref().expect("a deadlock").wait_chain.len(), 3);
+    let response = lock(detector.clone(), "a", 12).await;
+    assert_eq!(response.errors[0].deadlock.as_ref().expect("a deadlock").wait_chain.len(), 3);
 
     // The victim releases its key, and the waiter gets a retry error.
     unlock(leaders[2].clone(), "z", 12).await;
-    let answer = second.await.expect("no panic");
-    assert!(answer.errors[0].conflict.is_some(), "{answer:?}");
+    let response = second.await.expect("no panic");
+    assert!(response.errors[0].conflict.is_some(), "{response:?}");
     first.abort();
     until_async("no transaction waits", async || {
         edges(&detector, address).await?.is_empty().then_some(())
@@ -179,8 +179,8 @@ async fn a_timed_out_lock_request_reports_how_long_the_lock_was_held() {
     let address = process.addresses().scheduler;
     let mut leader = leader(address, "a").await;
 
-    let answer = lock(leader.clone(), "a", 10).await;
-    assert!(answer.errors.is_empty(), "{answer:?}");
+    let response = lock(leader.clone(), "a", 10).await;
+    assert!(response.errors.is_empty(), "{response:?}");
 
     let mutation =
         Mutation { op: kvrpcpb::Op::PessimisticLock.into(), key: "a".into(), ..Default::default() };
@@ -194,9 +194,10 @@ async fn a_timed_out_lock_request_reports_how_long_the_lock_was_held() {
         wait_timeout: 50,
         ..Default::default()
     };
-    let answer = leader.store.kv_pessimistic_lock(request).await.expect("an answer").into_inner();
+    let response =
+        leader.store.kv_pessimistic_lock(request).await.expect("a response").into_inner();
 
-    let locked = answer.errors[0].locked.as_ref().expect("it is locked");
+    let locked = response.errors[0].locked.as_ref().expect("it is locked");
     assert!(locked.duration_to_last_update_ms >= 50, "{locked:?}");
 
     process.stop().assert_success();

@@ -64,15 +64,15 @@ async fn write_errors(RegionLeader { mut store, context }: RegionLeader) -> Erro
         ..Default::default()
     };
 
-    store.kv_prewrite(prewrite(10)).await.expect("an answer");
-    store.kv_commit(commit(10)).await.expect("an answer");
+    store.kv_prewrite(prewrite(10)).await.expect("a response");
+    store.kv_commit(commit(10)).await.expect("a response");
 
-    let conflict = store.kv_prewrite(prewrite(11)).await.expect("an answer").into_inner();
-    let unlocked = store.kv_commit(commit(11)).await.expect("an answer").into_inner();
+    let conflict = store.kv_prewrite(prewrite(11)).await.expect("a response").into_inner();
+    let unlocked = store.kv_commit(commit(11)).await.expect("a response").into_inner();
 
     let pessimistic_actions = vec![PessimisticAction::DoPessimisticCheck.into()];
     let pessimistic = PrewriteRequest { for_update_ts: 12, pessimistic_actions, ..prewrite(12) };
-    let lost = store.kv_prewrite(pessimistic).await.expect("an answer").into_inner();
+    let lost = store.kv_prewrite(pessimistic).await.expect("a response").into_inner();
 
     let lock = Mutation { op: Op::PessimisticLock.into(), key: "k".into(), ..Default::default() };
     let after_commit = PessimisticLockRequest {
@@ -83,7 +83,7 @@ async fn write_errors(RegionLeader { mut store, context }: RegionLeader) -> Erro
         for_update_ts: 21,
         ..Default::default()
     };
-    let over = store.kv_pessimistic_lock(after_commit).await.expect("an answer").into_inner();
+    let over = store.kv_pessimistic_lock(after_commit).await.expect("a response").into_inner();
 
     ErrorTexts::from([
         ("a prewrite meets a newer commit", conflict.errors[0].retryable.clone()),
@@ -99,7 +99,7 @@ async fn scheduler_errors(address: SocketAddr) -> ErrorTexts {
     let header = || Some(pdpb::RequestHeader { cluster_id, ..Default::default() });
 
     let raise = pdpb::UpdateGcSafePointRequest { header: header(), safe_point: SAFE_POINT };
-    scheduler.update_gc_safe_point(raise).await.expect("an answer");
+    scheduler.update_gc_safe_point(raise).await.expect("a response");
 
     let store = pdpb::GetStoreRequest { header: header(), store_id: 999 };
     let above = pdpb::AdvanceGcSafePointRequest {
@@ -163,8 +163,8 @@ async fn read_errors(
     let slow = get(u64::MAX / 4, Context { max_execution_duration_ms: 50, ..context });
     let requests = vec![Request { cmd: Some(Cmd::Get(Box::new(slow))) }];
     let frame = BatchCommandsRequest { requests, request_ids: vec![1], ..Default::default() };
-    let answers = store.batch_commands(stream::iter([frame]).chain(stream::pending())).await;
-    let frame = answers.expect("a stream").into_inner().message().await;
+    let responses = store.batch_commands(stream::iter([frame]).chain(stream::pending())).await;
+    let frame = responses.expect("a stream").into_inner().message().await;
     let frame = frame.expect("the stream is open").expect("a response");
     let Some(CommandResponse::Get(late)) = &frame.responses[0].cmd else {
         panic!("not the response to a get: {frame:?}");

@@ -349,8 +349,9 @@ mod slow {
         let end_key = "kez".into();
         let request = UnsafeDestroyRangeRequest { context: None, start_key, end_key };
         let mut store = client::store(scenario.cluster.store(VICTIM).addresses().store);
-        let answer = store.unsafe_destroy_range(request).await.expect("it is served").into_inner();
-        assert_eq!(answer.error, "");
+        let response =
+            store.unsafe_destroy_range(request).await.expect("it is served").into_inner();
+        assert_eq!(response.error, "");
         let count_checks =
             || scenario.cluster.store(VICTIM).log().matches("has found no corruption").count();
         let checks_before = count_checks();

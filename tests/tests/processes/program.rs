@@ -144,10 +144,10 @@ async fn timestamps(address: SocketAddr, count: u32) -> Vec<i64> {
 
     let request = TsoRequest { header: Some(header), count: 7 };
     let requests = tokio_stream::iter(vec![request; count as usize]);
-    let mut answers = scheduler.tso(requests).await.expect("a stream").into_inner();
+    let mut responses = scheduler.tso(requests).await.expect("a stream").into_inner();
 
     let mut timestamps = Vec::new();
-    while let Some(answer) = answers.message().await.expect("an answer") {
+    while let Some(answer) = responses.message().await.expect("a response") {
         let timestamp = answer.timestamp.expect("an answer carries a timestamp");
         assert_eq!(answer.count, 7);
         timestamps.push((timestamp.physical << 18) + timestamp.logical);
@@ -460,7 +460,7 @@ mod slow {
         let context =
             client.context().map(|context| Context { max_execution_duration_ms: 5_000, ..context });
         let get = GetRequest { context, key: "k".into(), version: given, ..GetRequest::default() };
-        let got = client.store().kv_get(get).await.expect("an answer").into_inner();
+        let got = client.store().kv_get(get).await.expect("a response").into_inner();
         assert!(got.not_found && got.region_error.is_none() && got.error.is_none(), "{got:?}");
 
         store.stop().assert_success();

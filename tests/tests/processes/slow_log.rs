@@ -58,7 +58,7 @@ async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
         let context = client.context();
         let key = client.key(KEY);
         let swap = RawCasRequest { context, key, previous_not_exist: true, ..Default::default() };
-        client.store().raw_compare_and_swap(swap).await.expect("an answer");
+        client.store().raw_compare_and_swap(swap).await.expect("a response");
     };
 
     tokio::join!(swap(), swap(), swap());
@@ -84,7 +84,7 @@ async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
             lock_ttl: 600_000,
             ..Default::default()
         };
-        leader.store.kv_pessimistic_lock(lock).await.expect("an answer");
+        leader.store.kv_pessimistic_lock(lock).await.expect("a response");
     }
 
     logged(&process, "KvPessimisticLock", "lock_ms");
@@ -136,7 +136,7 @@ mod slow {
         let cluster_id = client::cluster_id(&mut scheduler).await.expect("an id");
         let header = Some(RequestHeader { cluster_id, ..Default::default() });
         let store = scheduler.get_store(GetStoreRequest { header, store_id: 1 }).await;
-        let stats = store.expect("an answer").into_inner().stats.expect("it has sent heartbeats");
+        let stats = store.expect("a response").into_inner().stats.expect("it has sent heartbeats");
         assert_eq!(stats.activity, None);
         process.stop().assert_success();
     }

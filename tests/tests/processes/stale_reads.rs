@@ -70,7 +70,7 @@ async fn a_lone_follower_serves_stale_reads_only_up_to_the_resolved_timestamp() 
         lock_ttl: 600_000,
         ..Default::default()
     };
-    let answer = leader.store.kv_prewrite(prewrite).await.expect("an answer");
+    let answer = leader.store.kv_prewrite(prewrite).await.expect("a response");
     assert_eq!(answer.into_inner(), PrewriteResponse::default());
 
     let store_id = cluster.store_id(follower);
@@ -81,7 +81,7 @@ async fn a_lone_follower_serves_stale_reads_only_up_to_the_resolved_timestamp() 
     let get = async |version| {
         let get =
             GetRequest { context: context.clone(), key: "k".into(), version, ..Default::default() };
-        store.clone().kv_get(get).await.expect("an answer").into_inner()
+        store.clone().kv_get(get).await.expect("a response").into_inner()
     };
 
     let newer = now(&cluster).await;

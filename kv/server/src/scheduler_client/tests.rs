@@ -46,8 +46,8 @@ async fn exactly_the_allocated_ids_are_used() {
 async fn a_response_from_another_cluster_is_rejected() {
     let client = FakeScheduler::default().client().await;
     client.expect_cluster(CLUSTER_ID + 1);
-    let answer = client.allocate_ids(1).await;
-    assert!(matches!(answer, Err(SchedulerError::WrongCluster(_))), "{answer:?}");
+    let response = client.allocate_ids(1).await;
+    assert!(matches!(response, Err(SchedulerError::WrongCluster(_))), "{response:?}");
     client.expect_cluster(CLUSTER_ID);
     client.allocate_ids(1).await.expect("this one is ours");
 }

@@ -176,7 +176,7 @@ fn a_closure_that_takes_longer_than_versions_live_is_not_run_again() {
     let db = open_with_clock(&directory, &clock, 0);
 
     let mut runs = 0;
-    let answer = db.transaction(|txn| {
+    let response = db.transaction(|txn| {
         runs += 1;
         txn.put("k", "never")?;
         clock.advance_ms(LIFE_MS + MINUTE_MS);
@@ -184,7 +184,7 @@ fn a_closure_that_takes_longer_than_versions_live_is_not_run_again() {
         Ok(())
     });
 
-    assert!(matches!(answer, Err(Error::TooOld(_))), "{answer:?}");
+    assert!(matches!(response, Err(Error::TooOld(_))), "{response:?}");
     assert_eq!(runs, 1, "it would take as long again");
     assert_eq!(db.begin().unwrap().get("k"), Ok(None));
 }

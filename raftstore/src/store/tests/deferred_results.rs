@@ -28,9 +28,9 @@ fn a_put_takes_two_turns_of_the_leaders_worker_and_one_of_each_followers() {
     let leader = cluster.leader(1).0;
     let order = [leader, leader % 3 + 1, (leader + 1) % 3 + 1, leader];
     for key in ["a", "b", "c"] {
-        let answers = cluster.begin_put(1, key, "v");
+        let responses = cluster.begin_put(1, key, "v");
         assert_eq!(order.map(|store| cluster.worker_turns(store)), [1, 1, 1, 1], "for {key}");
-        done(answers.try_recv().expect("it is answered"));
+        done(responses.try_recv().expect("it is answered"));
     }
     let before = cluster.leader(1).1;
     assert_eq!(before.applied + 1, before.commit, "the last result is a deferred result");
@@ -44,12 +44,12 @@ fn a_commit_that_lacks_only_the_leaders_disk_follows_its_sync_at_once() {
     let leader = cluster.leader(1).0;
     cluster.machine(leader % 3 + 1).is_cut_off = true;
     cluster.hang(leader, is_log_writer);
-    let answers = cluster.begin_put(1, "a", "1");
+    let responses = cluster.begin_put(1, "a", "1");
     cluster.settle();
-    assert!(answers.try_recv().is_err(), "one follower is no majority");
+    assert!(responses.try_recv().is_err(), "one follower is no majority");
     cluster.hanging = None;
     cluster.settle();
-    done(answers.try_recv().expect("no tick is needed"));
+    done(responses.try_recv().expect("no tick is needed"));
 }
 
 #[test]

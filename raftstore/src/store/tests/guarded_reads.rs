@@ -59,18 +59,18 @@ fn a_read_at_a_follower_waits_until_its_leader_is_prepared() {
     let (mut cluster, guards, follower) = guarded();
     let leader = cluster.leader(1).0;
 
-    let answers = cluster.ask_at(follower, 70);
+    let responses = cluster.ask_at(follower, 70);
     let lower = cluster.ask_at(follower, 60);
     cluster.settle();
 
     assert_eq!(guards[&leader].asked(), [70], "the highest of a round");
-    assert!(answers.try_recv().is_err() && lower.try_recv().is_err(), "it is held back");
+    assert!(responses.try_recv().is_err() && lower.try_recv().is_err(), "it is held back");
 
     // The blocking write is applied now, so the follower's read includes it.
     guards[&leader].lets_pass.store(true, Ordering::SeqCst);
     done(cluster.put(1, "a", "2"));
-    for answers in [answers, lower] {
-        let view = done(cluster.wait(&answers));
+    for responses in [responses, lower] {
+        let view = done(cluster.wait(&responses));
         let value = view.data.get(RAW, &data_key(b"a")).expect("get");
         assert_eq!(value.as_deref(), Some(&b"2"[..]));
     }
@@ -83,7 +83,7 @@ fn a_read_that_was_held_back_by_a_former_leader_is_prepared_by_the_next() {
     let (mut cluster, guards, follower) = guarded();
     let former = cluster.leader(1).0;
 
-    let answers = cluster.ask_at(follower, 70);
+    let responses = cluster.ask_at(follower, 70);
     cluster.settle();
     assert_eq!(guards[&former].asked(), [70]);
 
@@ -98,7 +98,7 @@ fn a_read_that_was_held_back_by_a_former_leader_is_prepared_by_the_next() {
     let request = TransferLeaderRequest { peer, peers: Vec::new() };
     done(cluster.admin(1, admin_request::Command::TransferLeader(request)));
 
-    done(cluster.wait(&answers));
+    done(cluster.wait(&responses));
     assert_eq!(cluster.leader(1).0, transferee);
     assert_eq!(guards[&transferee].asked().last(), Some(&70));
 }

@@ -53,12 +53,12 @@ impl Cluster {
     /// Writes more than any credit allows for.
     pub(super) fn overload(&mut self) -> Vec<Receiver<Outcome<WriteReceipt>>> {
         let value = "v".repeat(LIMIT.as_usize() / 4);
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for number in 0..20 {
-            answers.push(self.begin_put(1, &format!("k{number}"), &value));
+            responses.push(self.begin_put(1, &format!("k{number}"), &value));
             self.settle();
         }
-        answers
+        responses
     }
 }
 
@@ -69,14 +69,14 @@ fn a_leader_keeps_leading_while_its_data_engine_stalls_and_writes_resume_afterwa
     let mut cluster = Cluster::with_little_credit();
     let (store, before) = cluster.leader(1);
     cluster.hang(store, is_applier);
-    let answers = cluster.overload();
+    let responses = cluster.overload();
     cluster.run(40);
     let (leader, status) = cluster.leader(1);
     assert_eq!((leader, status.term), (store, before.term));
     cluster.hanging = None;
     cluster.run(10);
-    for answer in answers {
-        assert!(matches!(answer.try_recv(), Ok(Outcome::Done(_))));
+    for response in responses {
+        assert!(matches!(response.try_recv(), Ok(Outcome::Done(_))));
     }
 }
 

@@ -99,7 +99,7 @@ fn followers_that_keep_up_get_no_snapshot_however_fast_the_log_grows() {
 
     let follower = store % 3 + 1;
     cluster.hang(follower, |actor| matches!(actor, Actor::LogWriter));
-    let answers = cluster.begin_put(1, "last", "v");
+    let responses = cluster.begin_put(1, "last", "v");
     cluster.run(config().log_gc_ticks as usize + 1);
 
     let (_, status) = cluster.leader(1);
@@ -107,5 +107,5 @@ fn followers_that_keep_up_get_no_snapshot_however_fast_the_log_grows() {
     let matched = cluster.machines[&follower].store.peer_statuses()[0].applied;
     assert!(status.truncated <= matched, "what one lacks stays: {status:?}, {matched}");
 
-    drop(answers);
+    drop(responses);
 }

@@ -61,8 +61,9 @@ fn an_unneeded_snapshot_is_recognized_before_its_data_arrives() {
         machine.store.run_actor(actor).expect("it works");
     }
     let sent = machine.store.take_sent();
-    let answers = sent.iter().map(|sent| Message::parse_from_bytes(&sent.message).expect("raft's"));
+    let responses =
+        sent.iter().map(|sent| Message::parse_from_bytes(&sent.message).expect("raft's"));
     let mut acks =
-        answers.filter(|message| message.get_msg_type() == MessageType::MsgAppendResponse);
+        responses.filter(|message| message.get_msg_type() == MessageType::MsgAppendResponse);
     assert!(acks.any(|ack| ack.index >= applied && !ack.reject), "{sent:?}");
 }

@@ -29,21 +29,21 @@ fn a_write_that_no_leader_decides_is_reported_once_as_unknown_after_a_timeout() 
     let mut cluster = Cluster::with_leader(3, 3);
     let (leader, _) = cluster.leader(1);
     cluster.machine(leader).is_cut_off = true;
-    let answers = cluster.begin_put(1, "a", "1");
+    let responses = cluster.begin_put(1, "a", "1");
     cluster.run(1);
     let early = config().unknown_after_ticks as usize - 10;
     cluster.run(early);
     assert!(!cluster.machine(leader).store.peer_statuses()[0].is_leader, "it has lost its quorum");
-    assert!(answers.try_recv().is_err(), "a new leader may decide yet");
+    assert!(responses.try_recv().is_err(), "a new leader may decide yet");
     cluster.run(20);
-    let outcome = answers.try_recv();
+    let outcome = responses.try_recv();
     assert!(matches!(outcome, Ok(Outcome::Unknown(_))), "{outcome:?}");
 
     // Whatever happens to the entry now, there is no second reply, and the region keeps serving.
     cluster.machine(leader).is_cut_off = false;
     cluster.run(60);
     done(cluster.put(1, "b", "2"));
-    assert!(answers.try_recv().is_err());
+    assert!(responses.try_recv().is_err());
     assert_eq!(cluster.replies.dropped(), 0);
 }
 
@@ -51,7 +51,7 @@ fn a_write_that_no_leader_decides_is_reported_once_as_unknown_after_a_timeout() 
 fn a_write_that_its_leader_still_works_on_is_waited_for() {
     let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
-    let answers = cluster.begin_put(1, "a", "1");
+    let responses = cluster.begin_put(1, "a", "1");
 
     // Its followers answer heartbeats, but persist nothing.
     for _ in 0..2 * config().unknown_after_ticks {
@@ -64,14 +64,14 @@ fn a_write_that_its_leader_still_works_on_is_waited_for() {
 
         // Otherwise check-quorum would end its leadership.
         let beats = machine.store.take_sent();
-        let answers = beats.iter().filter_map(heartbeat_response).collect::<Vec<_>>();
-        for answer in answers {
-            cluster.machine(leader).store.receive(answer);
+        let responses = beats.iter().filter_map(heartbeat_response).collect::<Vec<_>>();
+        for response in responses {
+            cluster.machine(leader).store.receive(response);
         }
     }
 
     assert!(cluster.machine(leader).store.peer_statuses()[0].is_leader);
-    assert!(answers.try_recv().is_err(), "its leader can still decide");
+    assert!(responses.try_recv().is_err(), "its leader can still decide");
 }
 
 /// Builds a follower's response to a heartbeat.
@@ -83,13 +83,13 @@ pub(super) fn heartbeat_response(received: &RaftMessage) -> Option<RaftMessage> 
     if beat.get_msg_type() != MessageType::MsgHeartbeat {
         return None;
     }
-    let mut answer =
+    let mut response =
         Message { from: beat.to, to: beat.from, term: beat.term, ..Default::default() };
-    answer.set_msg_type(MessageType::MsgHeartbeatResponse);
+    response.set_msg_type(MessageType::MsgHeartbeatResponse);
     Some(RaftMessage {
         from_peer: received.to_peer,
         to_peer: received.from_peer,
-        message: answer.write_to_bytes().expect("no required fields").into(),
+        message: response.write_to_bytes().expect("no required fields").into(),
         start_key: Default::default(),
         end_key: Default::default(),
         ..received.clone()
@@ -128,10 +128,10 @@ fn peak_queued_bytes(
     cluster.reopen(1, small);
     cluster.run(2);
     let mut most = 0;
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for number in 0..64 {
         let value = "v".repeat(VALUE.as_usize());
-        answers.push(cluster.begin_put(1, &format!("k{number}"), &value));
+        responses.push(cluster.begin_put(1, &format!("k{number}"), &value));
         let store = &mut cluster.machine(1).store;
         // While the log is slow a write does not wake the worker, but a tick does.
         store.tick();
@@ -142,10 +142,10 @@ fn peak_queued_bytes(
         }
         most = most.max(waiting(store));
     }
-    assert!(answers.iter().all(|answer| answer.try_recv().is_err()), "its work is not done");
+    assert!(responses.iter().all(|response| response.try_recv().is_err()), "its work is not done");
     cluster.settle();
-    for answer in answers {
-        done(answer.try_recv().expect("what had to wait goes on by itself"));
+    for response in responses {
+        done(response.try_recv().expect("what had to wait goes on by itself"));
     }
     most
 }

@@ -149,7 +149,7 @@ fn results_for_a_former_replica_are_ignored_by_the_current_one() {
     cluster.run(2);
     let (_, before) = cluster.leader(1);
 
-    let answers = cluster.begin_put(1, "a", "1");
+    let responses = cluster.begin_put(1, "a", "1");
     let region_id = RegionId::new(1);
     let serial = PeerSerial(99);
     let store = &mut cluster.machine(1).store;
@@ -167,5 +167,5 @@ fn results_for_a_former_replica_are_ignored_by_the_current_one() {
     assert_eq!((now.commit, now.applied), (before.commit, before.applied));
 
     cluster.settle();
-    done(answers.try_recv().expect("now it is durable"));
+    done(responses.try_recv().expect("now it is durable"));
 }

@@ -132,7 +132,7 @@ fn a_response_to_a_non_member_does_not_reveal_the_conf_ver() {
     }
 
     let sent = machine.store.take_sent();
-    let answer =
-        sent.iter().find(|message| message.to_peer == Some(non_member)).expect("an answer");
-    assert_eq!(answer.region_epoch.map(|epoch| epoch.conf_ver), Some(0));
+    let response =
+        sent.iter().find(|message| message.to_peer == Some(non_member)).expect("a response");
+    assert_eq!(response.region_epoch.map(|epoch| epoch.conf_ver), Some(0));
 }

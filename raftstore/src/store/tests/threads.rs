@@ -40,12 +40,12 @@ fn a_rate_limited_transfer_stops_waiting_when_the_store_stops() {
 fn a_client_that_waits_for_a_replica_is_answered_when_the_store_stops() {
     let mut cluster = Cluster::with_leader(3, 3);
     let leader = cluster.leader(1).0;
-    let answers = cluster.begin_put(1, "a", "1");
+    let responses = cluster.begin_put(1, "a", "1");
     let mut store = cluster.machines.remove(&leader).expect("it is there").store;
     turn_all(&mut store).expect("nothing fails");
-    assert!(answers.try_recv().is_err(), "no follower has it");
+    assert!(responses.try_recv().is_err(), "no follower has it");
     store.run(Arc::new(NoNetwork), Arc::new(NoNetwork)).stop();
-    assert!(matches!(answers.try_recv(), Ok(Outcome::Unknown(_))));
+    assert!(matches!(responses.try_recv(), Ok(Outcome::Unknown(_))));
     assert_eq!(cluster.replies.dropped(), 0);
 }
 
@@ -83,8 +83,8 @@ fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_inline_turn() {
     let context = RequestContext { peer_id: PeerId::new(99), ..context };
     let kind = CommandKind::Read { consistency: Consistency::Leader, reply };
     running.handle().send_command(Command { context, kind });
-    let answer = answers.recv_timeout(timeout);
-    assert!(matches!(answer, Ok(Outcome::Refused(Refusal::PeerMismatch { .. }))), "{answer:?}");
+    let response = answers.recv_timeout(timeout);
+    assert!(matches!(response, Ok(Outcome::Refused(Refusal::PeerMismatch { .. }))), "{response:?}");
 
     drop(release);
     running.stop();

@@ -50,9 +50,9 @@ impl World {
         let request =
             ReleaseRequest { cluster_id, address, what, kind: None, replicas: region.map(replica) };
         let decision = self.cluster.release_corrupted_replicas(store, &request, self.now());
-        let answer = self.take(decision)?;
+        let response = self.take(decision)?;
         let lines =
             self.cluster.corruptions(self.now()).map(|report| format!("health: {report}\n"));
-        Ok(format!("{answer:?}\n{}", lines.collect::<String>()))
+        Ok(format!("{response:?}\n{}", lines.collect::<String>()))
     }
 }

@@ -33,8 +33,8 @@ async fn status(address: std::net::SocketAddr, headers: &str, body: &str) -> u16
         "{method} /pd/api/v1/config HTTP/1.1\r\n{}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}",
         headers.replace("; ", "\r\n")
     );
-    let answer = String::from_utf8(send(address, request.into(), false).await).expect("text");
-    answer.split(' ').nth(1).expect("a status line").parse().expect("a number")
+    let response = String::from_utf8(send(address, request.into(), false).await).expect("text");
+    response.split(' ').nth(1).expect("a status line").parse().expect("a number")
 }
 
 async fn is_halted(served: &Served) -> bool {

@@ -19,9 +19,9 @@ use crate::config::SchedulerConfig;
 async fn report(served: &Served, request: ReportRequest) -> ReportResponse {
     let mut client = GcClient::connect(served.url()).await.expect("connect");
     let request = ReportRequest { header: served.header(), store_id: 1, ..request };
-    let answer = client.report(request).await.expect("a response").into_inner();
-    assert_eq!(answer.header.as_ref().expect("always").error, None);
-    answer
+    let response = client.report(request).await.expect("a response").into_inner();
+    assert_eq!(response.header.as_ref().expect("always").error, None);
+    response
 }
 
 /// Repeats a report until the scheduler, which ticks ten times a second, gives the expected response.
@@ -32,9 +32,9 @@ async fn report_until(
 ) -> ReportResponse {
     super::harness::with_timeout(async {
         loop {
-            let answer = report(served, request.clone()).await;
-            if is_wanted(&answer) {
-                return answer;
+            let response = report(served, request.clone()).await;
+            if is_wanted(&response) {
+                return response;
             }
             tokio::task::yield_now().await;
         }

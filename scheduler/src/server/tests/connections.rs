@@ -50,15 +50,15 @@ async fn requests_may_be_as_large_as_the_configuration_says_and_no_larger() {
         let list = GetAllKeyspacesRequest { header: header.clone(), ..Default::default() };
         let report = ReportRequest { header, store_id: 1, ..ReportRequest::default() };
 
-        let answers = [
+        let responses = [
             client.get_gc_safe_point(ask).await.map(drop),
             keyspaces.get_all_keyspaces(list).await.map(drop),
             gc.report(report).await.map(drop),
         ];
         assert_eq!(
-            answers.each_ref().map(|answer| answer.is_ok()),
+            responses.each_ref().map(|response| response.is_ok()),
             is_read,
-            "{bytes}: {answers:?}"
+            "{bytes}: {responses:?}"
         );
     }
 }
@@ -83,8 +83,8 @@ async fn a_connection_that_asks_for_too_much_at_once_gets_an_error_until_a_reque
     let mut open = Vec::new();
     for _ in 0..8 {
         let (requests, receiver) = mpsc::channel::<TsoRequest>(1);
-        let answers = client.clone().tso(ReceiverStream::new(receiver)).await.expect("a stream");
-        open.push((requests, answers));
+        let responses = client.clone().tso(ReceiverStream::new(receiver)).await.expect("a stream");
+        open.push((requests, responses));
     }
     let ask = GetGcSafePointRequest { header: served.header() };
     let refusal = with_timeout(client.clone().get_gc_safe_point(ask.clone())).await.unwrap_err();

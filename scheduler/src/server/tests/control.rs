@@ -477,8 +477,8 @@ async fn region_statistics_count_the_regions_of_a_range_per_store() {
 async fn regions_are_listed_by_their_problem() {
     let served = cluster_of_four().await;
     const NONE: [u64; 0] = [];
-    let ids = |answer: Value| -> Vec<u64> {
-        let regions = answer["regions"].as_array().expect("a list").clone();
+    let ids = |response: Value| -> Vec<u64> {
+        let regions = response["regions"].as_array().expect("a list").clone();
         regions.iter().map(|region| region["id"].as_u64().expect("a number")).collect()
     };
     assert_eq!(ids(get(&served, "/regions/check/miss-peer").await), NONE);
@@ -530,8 +530,8 @@ async fn regions_are_listed_by_their_problem() {
     };
     let mut client = served.client().await;
     for (regions, is_error) in [(vec![77], true), (vec![77, 2], false)] {
-        let answer = client.scatter_region(scatter(regions)).await.expect("a response");
-        let error = answer.into_inner().header.and_then(|header| header.error);
+        let response = client.scatter_region(scatter(regions)).await.expect("a response");
+        let error = response.into_inner().header.and_then(|header| header.error);
         assert_eq!(error.is_some(), is_error, "{error:?}");
     }
 }
@@ -541,8 +541,8 @@ async fn regions_are_listed_by_their_problem() {
 async fn a_split_that_no_store_performs_is_given_up() {
     let served = cluster_of_four().await;
     let request = json!({ "split_keys": ["6D"] });
-    let answer = with_timeout(assert_done(&served, "POST", "/regions/split", request)).await;
-    assert_eq!(answer, json!({ "processed-percentage": 0, "regions-id": [] }));
+    let response = with_timeout(assert_done(&served, "POST", "/regions/split", request)).await;
+    assert_eq!(response, json!({ "processed-percentage": 0, "regions-id": [] }));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -125,8 +125,9 @@ impl Served {
             store: Some(store(1)),
             region: Some(region(2, 1, "", "")),
         };
-        let answer = self.client().await.bootstrap(request).await.expect("bootstrap").into_inner();
-        assert_eq!(answer.header.expect("always").error, None);
+        let response =
+            self.client().await.bootstrap(request).await.expect("bootstrap").into_inner();
+        assert_eq!(response.header.expect("always").error, None);
     }
 
     /// Lets time pass while the scheduler runs. It would take one long step of the clock for a pause of its own,
@@ -142,8 +143,8 @@ impl Served {
     pub(super) async fn store_beat(&self, id: u64) {
         let stats = StoreStats { store_id: id, ..StoreStats::default() };
         let request = StoreHeartbeatRequest { header: self.header(), stats: Some(stats) };
-        let answer = self.client().await.store_heartbeat(request).await.expect("StoreHeartbeat");
-        assert_eq!(answer.into_inner().header.expect("always").error, None);
+        let response = self.client().await.store_heartbeat(request).await.expect("StoreHeartbeat");
+        assert_eq!(response.into_inner().header.expect("always").error, None);
     }
 
     /// The region that contains `key`, with its leader.
@@ -157,8 +158,8 @@ impl Served {
     pub(super) async fn timestamps(&self) -> (mpsc::Sender<TsoRequest>, Streaming<TsoResponse>) {
         let (sender, receiver) = mpsc::channel(1_000);
         let mut client = self.client().await;
-        let answers = with_timeout(client.tso(ReceiverStream::new(receiver))).await;
-        (sender, answers.expect("the stream opens").into_inner())
+        let responses = with_timeout(client.tso(ReceiverStream::new(receiver))).await;
+        (sender, responses.expect("the stream opens").into_inner())
     }
 
     /// A stream of region heartbeats, as a store opens it.
@@ -167,8 +168,8 @@ impl Served {
     ) -> (mpsc::Sender<RegionHeartbeatRequest>, Streaming<RegionHeartbeatResponse>) {
         let (sender, receiver) = mpsc::channel(1_000);
         let mut client = self.client().await;
-        let answers = with_timeout(client.region_heartbeat(ReceiverStream::new(receiver))).await;
-        (sender, answers.expect("the stream opens").into_inner())
+        let responses = with_timeout(client.region_heartbeat(ReceiverStream::new(receiver))).await;
+        (sender, responses.expect("the stream opens").into_inner())
     }
 
     /// A heartbeat of `region`, led by its first peer.

@@ -21,9 +21,9 @@ pub(super) async fn send(address: SocketAddr, bytes: Vec<u8>, hang_up: bool) -> 
         if hang_up {
             let _ = connection.shutdown(Shutdown::Write);
         }
-        let mut answer = Vec::new();
-        let _ = connection.read_to_end(&mut answer);
-        answer
+        let mut response = Vec::new();
+        let _ = connection.read_to_end(&mut response);
+        response
     });
     exchange.await.expect("no panic")
 }
@@ -31,9 +31,9 @@ pub(super) async fn send(address: SocketAddr, bytes: Vec<u8>, hang_up: bool) -> 
 /// Status and body of one request.
 pub(super) async fn ask(served: &Served, method: &str, path: &str) -> (u16, String) {
     let request = format!("{method} {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
-    let answer =
+    let response =
         String::from_utf8(send(served.address, request.into(), false).await).expect("text");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head and a body");
     let status = head.split(' ').nth(1).expect("a status line").parse().expect("a number");
     (status, body.to_string())
 }
@@ -51,9 +51,9 @@ pub(super) async fn call_api(
         "{method} /pd/api/v1{path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
          Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {length}\r\n\r\n{body}"
     );
-    let answer =
+    let response =
         String::from_utf8(send(served.address, request.into(), false).await).expect("text");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head and a body");
     let status = head.split(' ').nth(1).expect("a status line").parse().expect("a number");
     (status, serde_json::from_str(body).unwrap_or(Value::Null))
 }
@@ -355,14 +355,14 @@ async fn garbage_does_not_affect_other_clients() {
     for bytes in garbage {
         let shown = bytes.escape_ascii().to_string();
         let hang_up = !bytes.starts_with(b"POST");
-        let answer = with_timeout(send(served.address, bytes, hang_up)).await;
-        let fine = answer.starts_with(b"HTTP/1.1 200")
-            && !answer.windows(11).any(|at| at == b"grpc-status");
-        assert!(!fine, "{shown} was answered as if it were good: {}", answer.escape_ascii());
+        let response = with_timeout(send(served.address, bytes, hang_up)).await;
+        let fine = response.starts_with(b"HTTP/1.1 200")
+            && !response.windows(11).any(|at| at == b"grpc-status");
+        assert!(!fine, "{shown} was answered as if it were good: {}", response.escape_ascii());
 
         assert_eq!(served.region("any").await.region, Some(region(2, 1, "", "")), "after {shown}");
         requests.send(TsoRequest { header: served.header(), count: 1 }).await.expect("open");
-        let answer = with_timeout(answers.message()).await.expect("good").expect("open");
-        assert_eq!(answer.count, 1);
+        let response = with_timeout(answers.message()).await.expect("good").expect("open");
+        assert_eq!(response.count, 1);
     }
 }

@@ -53,8 +53,8 @@ async fn hold(served: &Served, id: u32, barrier_ts: u64) -> bool {
         barrier_ts,
         ttl_seconds: i64::MAX,
     };
-    let answer = served.client().await.set_gc_barrier(request).await.expect("a response");
-    answer.into_inner().new_barrier_info.is_some()
+    let response = served.client().await.set_gc_barrier(request).await.expect("a response");
+    response.into_inner().new_barrier_info.is_some()
 }
 
 /// The txn safe points of the cluster and of each keyspace, after a tick.
@@ -64,8 +64,8 @@ async fn txn_safe_points(served: &Served) -> Vec<u64> {
         .decide(|cluster, now| cluster.tick_gc(Some(Ts::compose(now.wall_ms, 0)), now));
     tick.await.expect("a tick");
     let request = GetAllKeyspacesGcStatesRequest { header: served.header(), ..Default::default() };
-    let answer = served.client().await.get_all_keyspaces_gc_states(request).await;
-    answer
+    let response = served.client().await.get_all_keyspaces_gc_states(request).await;
+    response
         .expect("a response")
         .get_ref()
         .gc_states
@@ -133,9 +133,9 @@ async fn a_keyspace_holds_the_cluster_safe_point_back_until_it_is_archived() {
             id: Some(2),
             state: state.into(),
         };
-        let answer = served.keyspace_client().await.update_keyspace_state(request).await;
+        let response = served.keyspace_client().await.update_keyspace_state(request).await;
         assert_eq!(
-            answer.expect("a response").into_inner().keyspace.map(|keyspace| keyspace.state()),
+            response.expect("a response").into_inner().keyspace.map(|keyspace| keyspace.state()),
             Some(state)
         );
         assert_eq!(advance(&served, CLUSTER, 100).await.new_txn_safe_point, reached);

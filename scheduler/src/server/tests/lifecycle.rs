@@ -159,11 +159,11 @@ async fn every_kind_of_lookup_returns_the_whole_region() {
     let pending_peers = beat.pending_peers;
     let down_peers = beat.down_peers;
     let whole = Region { region: Some(first), leader, down_peers, pending_peers };
-    let region_of = |answer: GetRegionResponse| Region {
-        region: answer.region,
-        leader: answer.leader,
-        down_peers: answer.down_peers,
-        pending_peers: answer.pending_peers,
+    let region_of = |response: GetRegionResponse| Region {
+        region: response.region,
+        leader: response.leader,
+        down_peers: response.down_peers,
+        pending_peers: response.pending_peers,
     };
     let header = served.header();
     let region_key = "h".into();
@@ -171,8 +171,8 @@ async fn every_kind_of_lookup_returns_the_whole_region() {
     let previous = client.get_prev_region(previous).await.expect("ask").into_inner();
     let by_id = GetRegionByIdRequest { header: header.clone(), region_id: 2 };
     let by_id = client.get_region_by_id(by_id).await.expect("ask").into_inner();
-    for answer in [served.region("a").await, previous, by_id] {
-        assert_eq!(region_of(answer), whole);
+    for response in [served.region("a").await, previous, by_id] {
+        assert_eq!(region_of(response), whole);
     }
     let scan = ScanRegionsRequest { header: header.clone(), limit: 1, ..Default::default() };
     let scan = client.scan_regions(scan).await.expect("scan").into_inner();
@@ -186,8 +186,8 @@ async fn every_kind_of_lookup_returns_the_whole_region() {
     let keys = vec!["a".into()];
     let prev_keys = vec!["h".into()];
     let query = QueryRegionRequest { header, keys, prev_keys, ..Default::default() };
-    let answers = client.query_region(tokio_stream::once(query)).await.expect("a stream");
-    let found = with_timeout(answers.into_inner().message()).await.expect("good").expect("open");
+    let responses = client.query_region(tokio_stream::once(query)).await.expect("a stream");
+    let found = with_timeout(responses.into_inner().message()).await.expect("good").expect("open");
     assert_eq!((found.key_id_map, found.prev_key_id_map), (vec![2], vec![2]));
     let RegionResponse { region, leader, down_peers, pending_peers, .. } =
         found.regions_by_id[&2].clone();

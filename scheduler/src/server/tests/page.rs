@@ -45,10 +45,13 @@ async fn with_two_regions() -> Served {
 #[tokio::test]
 async fn the_page_is_served_under_a_strict_policy_even_before_there_is_a_cluster() {
     let served = Served::start().await;
-    let answer = send(served.address, b"GET / HTTP/1.0\r\n\r\n".to_vec(), false).await;
-    let answer = String::from_utf8(answer).expect("text");
-    assert!(answer.contains("content-security-policy: default-src 'none'; script-src 'self';"));
-    assert!(answer.contains("<title>Skerry</title>") && !answer.contains("unsafe-"), "{answer}");
+    let response = send(served.address, b"GET / HTTP/1.0\r\n\r\n".to_vec(), false).await;
+    let response = String::from_utf8(response).expect("text");
+    assert!(response.contains("content-security-policy: default-src 'none'; script-src 'self';"));
+    assert!(
+        response.contains("<title>Skerry</title>") && !response.contains("unsafe-"),
+        "{response}"
+    );
     until_findings(&served, &["No store has joined yet"]).await;
     assert_eq!(get(&served, "/page/regions").await["id"], json!([]));
 }

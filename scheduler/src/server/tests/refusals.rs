@@ -35,10 +35,10 @@ async fn refusal_reason(served: &Served, beat: RegionHeartbeatRequest) -> String
     let (beats, mut answers) = served.heartbeats().await;
     beats.send(beat).await.expect("open");
     loop {
-        let answer = with_timeout(answers.message()).await.expect("good").expect("open");
-        match answer.header.expect("always").error {
+        let response = with_timeout(answers.message()).await.expect("good").expect("open");
+        match response.header.expect("always").error {
             Some(error) => return error.message,
-            None => assert_eq!(answer.region_id, 0, "a refused heartbeat gets no instruction"),
+            None => assert_eq!(response.region_id, 0, "a refused heartbeat gets no instruction"),
         }
     }
 }
@@ -109,8 +109,9 @@ async fn requests_from_unknown_or_removed_stores_are_refused() {
     for (id, words) in [(9, "store 9 not found"), (0, "store 0 not found"), (4, "is a tombstone")] {
         let stats = Some(StoreStats { store_id: id, ..StoreStats::default() });
         let request = StoreHeartbeatRequest { header: served.header(), stats };
-        let answer = served.client().await.store_heartbeat(request).await.expect("StoreHeartbeat");
-        let message = reason(answer.into_inner().header);
+        let response =
+            served.client().await.store_heartbeat(request).await.expect("StoreHeartbeat");
+        let message = reason(response.into_inner().header);
         assert!(message.contains(words), "{message}");
 
         // Accepting its lock report could drop versions that are still needed.
@@ -155,8 +156,9 @@ async fn invalid_stores_cannot_register() {
 
     for (store, words) in wrong {
         let request = PutStoreRequest { header: served.header(), store };
-        let answer = served.client().await.put_store(request).await.expect("PutStore").into_inner();
-        let reason = reason(answer.header);
+        let response =
+            served.client().await.put_store(request).await.expect("PutStore").into_inner();
+        let reason = reason(response.header);
         assert!(reason.contains(words), "{reason}, and not {words}");
     }
 
@@ -184,10 +186,10 @@ async fn invalid_splits_and_cluster_settings_are_refused() {
     ];
     let mut client = served.client().await;
     for (request, words) in asks {
-        let answer = client.ask_batch_split(request).await.expect("AskBatchSplit").into_inner();
-        let reason = reason(answer.header);
+        let response = client.ask_batch_split(request).await.expect("AskBatchSplit").into_inner();
+        let reason = reason(response.header);
         assert!(reason.contains(words), "{reason}, and not {words}");
-        assert_eq!(answer.ids, []);
+        assert_eq!(response.ids, []);
     }
 
     let reports = [
@@ -203,8 +205,8 @@ async fn invalid_splits_and_cluster_settings_are_refused() {
     ];
     for (regions, words) in reports {
         let request = ReportBatchSplitRequest { header: served.header(), regions };
-        let answer = client.report_batch_split(request).await.expect("ReportBatchSplit");
-        let reason = reason(answer.into_inner().header);
+        let response = client.report_batch_split(request).await.expect("ReportBatchSplit");
+        let reason = reason(response.into_inner().header);
         assert!(reason.contains(words) && reason.is_empty() == words.is_empty(), "{reason}");
     }
 
@@ -216,8 +218,8 @@ async fn invalid_splits_and_cluster_settings_are_refused() {
     ];
     for (cluster, words) in changes {
         let request = PutClusterConfigRequest { header: served.header(), cluster };
-        let answer = client.put_cluster_config(request).await.expect("PutClusterConfig");
-        let reason = reason(answer.into_inner().header);
+        let response = client.put_cluster_config(request).await.expect("PutClusterConfig");
+        let reason = reason(response.into_inner().header);
         assert!(reason.contains(words), "{reason}, and not {words}");
     }
 

@@ -45,10 +45,10 @@ async fn each_timestamp_request_gets_one_response_in_order() {
 
     let mut newest = 0;
     for count in counts {
-        let answer = with_timeout(answers.message()).await.expect("good").expect("open");
-        assert_eq!(answer.header.as_ref().expect("always").cluster_id, served.cluster_id);
-        assert_eq!(answer.count, count);
-        let (smallest, largest) = versions(&answer);
+        let response = with_timeout(answers.message()).await.expect("good").expect("open");
+        assert_eq!(response.header.as_ref().expect("always").cluster_id, served.cluster_id);
+        assert_eq!(response.count, count);
+        let (smallest, largest) = versions(&response);
         assert!(smallest > newest, "{smallest} after {newest}");
         newest = largest;
     }
@@ -67,8 +67,8 @@ async fn many_streams_and_calls_never_get_the_same_timestamp() {
             for _ in 0..100 {
                 let request = TsoRequest { header: served.header(), count: 50 };
                 requests.send(request).await.expect("open");
-                let answer = with_timeout(answers.message()).await.expect("good").expect("open");
-                runs.push(versions(&answer));
+                let response = with_timeout(answers.message()).await.expect("good").expect("open");
+                runs.push(versions(&response));
             }
             runs
         }));
@@ -121,8 +121,8 @@ async fn a_bad_request_for_timestamps_ends_the_stream_behind_the_good_ones() {
 async fn a_region_query_returns_one_result_for_each_requested_item() {
     let served = Served::start().await;
     let (sender, receiver) = mpsc::channel(10);
-    let answers = served.client().await.query_region(ReceiverStream::new(receiver)).await;
-    let mut answers = answers.expect("the stream opens").into_inner();
+    let responses = served.client().await.query_region(ReceiverStream::new(receiver)).await;
+    let mut responses = responses.expect("the stream opens").into_inner();
     let query = QueryRegionRequest {
         header: served.header(),
         ids: vec![4, 99],
@@ -130,7 +130,7 @@ async fn a_region_query_returns_one_result_for_each_requested_item() {
         prev_keys: vec!["a".into(), "x".into()],
     };
     sender.send(query.clone()).await.expect("open");
-    let early = with_timeout(answers.message()).await.expect("good").expect("open");
+    let early = with_timeout(responses.message()).await.expect("good").expect("open");
     let error = early.header.expect("always").error.expect("a refusal");
     assert_eq!(error.r#type(), ErrorType::NotBootstrapped);
 
@@ -139,7 +139,7 @@ async fn a_region_query_returns_one_result_for_each_requested_item() {
     let report = ReportBatchSplitRequest { header: served.header(), regions };
     served.client().await.report_batch_split(report).await.expect("report");
     sender.send(query).await.expect("open");
-    let found = with_timeout(answers.message()).await.expect("good").expect("open");
+    let found = with_timeout(responses.message()).await.expect("good").expect("open");
     assert_eq!(found.header.expect("always").cluster_id, served.cluster_id);
     // Nothing is known from p on.
     assert_eq!(found.key_id_map, [2, 0, 4]);
@@ -148,7 +148,7 @@ async fn a_region_query_returns_one_result_for_each_requested_item() {
     assert_eq!(found.regions_by_id[&4].region, Some(region(4, 2, "g", "p")));
 
     sender.send(QueryRegionRequest::default()).await.expect("open");
-    let refused = with_timeout(answers.message()).await.expect_err("no cluster id");
+    let refused = with_timeout(responses.message()).await.expect_err("no cluster id");
     assert_eq!(refused.code(), Code::FailedPrecondition);
 }
 
@@ -192,9 +192,9 @@ async fn next_instruction(
     answers: &mut tonic::Streaming<RegionHeartbeatResponse>,
 ) -> RegionHeartbeatResponse {
     loop {
-        let answer = with_timeout(answers.message()).await.expect("good").expect("open");
-        if answer.target_peer.is_some() {
-            return answer;
+        let response = with_timeout(answers.message()).await.expect("good").expect("open");
+        if response.target_peer.is_some() {
+            return response;
         }
     }
 }
@@ -354,8 +354,8 @@ async fn a_region_is_split_on_request_and_its_operator_is_shown() {
     let right = skerry_proto::metapb::Region { start_key: boundary, ..region(8, 2, "", "") };
     beats.send(served.report(left)).await.expect("open");
     beats.send(served.report(right)).await.expect("open");
-    let answer = with_timeout(asked).await.expect("no panic").expect("SplitRegions").into_inner();
-    assert_eq!((answer.finished_percentage, answer.regions_id), (100, vec![8]));
+    let response = with_timeout(asked).await.expect("no panic").expect("SplitRegions").into_inner();
+    assert_eq!((response.finished_percentage, response.regions_id), (100, vec![8]));
     let done = served.client().await.get_operator(request).await.expect("ask").into_inner();
     assert_eq!(done.status(), OperatorStatus::Success);
 }
@@ -411,12 +411,12 @@ async fn a_follower_passes_heartbeats_on_until_the_leader_changes() {
     let mut client = pd_client::PdClient::connect(format!("http://{address}")).await.expect("open");
     let (reports, receiver) = mpsc::channel(2);
     let opened = with_timeout(client.region_heartbeat(ReceiverStream::new(receiver))).await;
-    let mut answers = opened.expect("it is passed on").into_inner();
+    let mut responses = opened.expect("it is passed on").into_inner();
     for version in [3, 2] {
         reports.send(served.report(region(2, version, "", "m"))).await.expect("open");
     }
-    let answer = next_instruction(&mut answers).await;
-    assert!(answer.header.is_some_and(|header| header.error.is_some()), "the second is stale");
+    let response = next_instruction(&mut responses).await;
+    assert!(response.header.is_some_and(|header| header.error.is_some()), "the second is stale");
     assert_eq!(served.region("a").await.region.expect("it is known").end_key, "m");
 
     let mut twice = tonic::Request::new(tokio_stream::pending());
@@ -428,7 +428,7 @@ async fn a_follower_passes_heartbeats_on_until_the_leader_changes() {
     let elsewhere = Channel::from_static("http://127.0.0.1:1").connect_lazy();
     follower.follow(2, "another", elsewhere);
     // Keep-alives that were on their way may come before the end.
-    with_timeout(async { while let Ok(Some(_)) = answers.message().await {} }).await;
+    with_timeout(async { while let Ok(Some(_)) = responses.message().await {} }).await;
 }
 
 /// Regression: the body of a broken stream repeats its error for ever, without yielding. A follower that read on
@@ -459,11 +459,11 @@ fn a_follower_outlives_heartbeat_streams_that_break() {
             };
 
             // The link is lost once the stream is open.
-            let mut answers = tokio::select! {
+            let mut responses = tokio::select! {
                 opened = client.region_heartbeat(tokio_stream::pending()) => opened.unwrap(),
                 ended = link => panic!("{ended:?}"),
             };
-            while let Ok(keep_alive) = answers.get_mut().message().await {
+            while let Ok(keep_alive) = responses.get_mut().message().await {
                 keep_alive.expect("it ends with an error");
             }
         }

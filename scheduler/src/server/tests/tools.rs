@@ -39,8 +39,8 @@ async fn leaders_are_kept_away_from_a_second_store_too() {
 async fn pd_settings_without_effect_are_accepted_with_a_notice() {
     let served = cluster_of_four().await;
     let change = json!({ "patrol-region-interval": "10ms", "leader-schedule-limit": 9 });
-    let answer = done(&served, "POST", "/config", change).await;
-    assert!(answer.as_str().expect("words").contains("patrol-region-interval"), "{answer}");
+    let response = done(&served, "POST", "/config", change).await;
+    assert!(response.as_str().expect("words").contains("patrol-region-interval"), "{response}");
     assert_eq!(get(&served, "/config/schedule").await["leader-schedule-limit"], 9);
     let wrong = call_api(&served, "POST", "/config", r#"{"max-merge-region-sise": 1}"#).await;
     assert_eq!(wrong.0, 400, "{}", wrong.1);

@@ -74,10 +74,10 @@ pub(super) async fn inject(world: &World, standby: &Arc<Site>) {
             Fault::Rollback => roll_back(world).await,
             Fault::Clone => start_clone(world).await,
             Fault::UnrelatedCluster => {
-                let stranger = Arc::new(Site::new("stranger", world.api_version));
-                count_event(&stranger.name, "fault: second cluster in the location");
-                start_rival(world, &stranger);
-                set_schedule(&stranger, &world.location()).await;
+                let unrelated = Arc::new(Site::new("stranger", world.api_version));
+                count_event(&unrelated.name, "fault: second cluster in the location");
+                start_rival(world, &unrelated);
+                set_schedule(&unrelated, &world.location()).await;
             }
         }
     }

@@ -194,9 +194,9 @@ mod slow {
             lock_ttl: TTL.as_millis() as u64,
             ..Default::default()
         };
-        let answer =
-            direct_client.store().kv_prewrite(prewrite).await.expect("an answer").into_inner();
-        assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
+        let response =
+            direct_client.store().kv_prewrite(prewrite).await.expect("a response").into_inner();
+        assert!(response.errors.is_empty() && response.region_error.is_none(), "{response:?}");
 
         wait::until_async("the lock is over", async || {
             let options = TransactionOptions::new_optimistic().drop_check(CheckLevel::None);

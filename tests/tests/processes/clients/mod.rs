@@ -495,8 +495,9 @@ mod slow {
             let key = Bytes::from([DEFAULT_KEYSPACE, b"k"].concat());
             let get = kvrpcpb::RawGetRequest { context: Some(context), key, ..Default::default() };
 
-            let answer = direct_client.store().raw_get(get).await.expect("an answer").into_inner();
-            assert!(answer.error.contains(its_name), "{answer:?}");
+            let response =
+                direct_client.store().raw_get(get).await.expect("a response").into_inner();
+            assert!(response.error.contains(its_name), "{response:?}");
 
             // A client with the right API version still works.
             cluster.client.put("k".to_string(), "v").await.expect("a put");

@@ -107,8 +107,9 @@ async fn a_client_that_dies_between_its_phases_blocks_others_no_longer_than_its_
         lock_ttl: 300,
         ..Default::default()
     };
-    let answer = direct_client.store().kv_prewrite(prewrite).await.expect("an answer").into_inner();
-    assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
+    let response =
+        direct_client.store().kv_prewrite(prewrite).await.expect("a response").into_inner();
+    assert!(response.errors.is_empty() && response.region_error.is_none(), "{response:?}");
 
     // Both hit the lock, check the primary key, and roll the dead transaction back once its TTL has expired.
     let read = wait::until_async("the lock is over", async || {

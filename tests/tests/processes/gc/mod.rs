@@ -97,9 +97,9 @@ impl LeaderClient {
             key: key.to_string().into(),
             limit: None,
         };
-        let found = self.0.store.mvcc_get_by_key(request).await.expect("an answer").into_inner();
+        let found = self.0.store.mvcc_get_by_key(request).await.expect("a response").into_inner();
         assert_eq!(found.region_error, None);
-        found.info.expect("an answer").writes.len()
+        found.info.expect("a response").writes.len()
     }
 
     async fn prewrite(&mut self, key: &str, primary: &str, start: u64) {
@@ -129,8 +129,8 @@ impl LeaderClient {
             ..Default::default()
         };
 
-        let answer = self.0.store.kv_prewrite(request).await.expect("an answer").into_inner();
-        assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
+        let response = self.0.store.kv_prewrite(request).await.expect("a response").into_inner();
+        assert!(response.errors.is_empty() && response.region_error.is_none(), "{response:?}");
     }
 
     async fn commit(&mut self, key: &str, start: u64, at: u64) {
@@ -141,8 +141,8 @@ impl LeaderClient {
             commit_version: at,
             ..Default::default()
         };
-        let answer = self.0.store.kv_commit(request).await.expect("an answer").into_inner();
-        assert!(answer.error.is_none() && answer.region_error.is_none(), "{answer:?}");
+        let response = self.0.store.kv_commit(request).await.expect("a response").into_inner();
+        assert!(response.error.is_none() && response.region_error.is_none(), "{response:?}");
     }
 
     /// Takes a pessimistic lock.
@@ -163,14 +163,14 @@ impl LeaderClient {
         };
 
         let store = &mut self.0.store;
-        let answer = store.kv_pessimistic_lock(request).await.expect("an answer").into_inner();
-        assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
+        let response = store.kv_pessimistic_lock(request).await.expect("a response").into_inner();
+        assert!(response.errors.is_empty() && response.region_error.is_none(), "{response:?}");
     }
 
     async fn locks(&mut self, up_to: u64) -> usize {
         let request =
             ScanLockRequest { context: self.context(), max_version: up_to, ..Default::default() };
-        self.0.store.kv_scan_lock(request).await.expect("an answer").into_inner().locks.len()
+        self.0.store.kv_scan_lock(request).await.expect("a response").into_inner().locks.len()
     }
 }
 
@@ -213,11 +213,12 @@ async fn old_versions_vanish_and_reads_below_the_safe_point_are_refused() {
         lock_ttl: 3_000,
         ..Default::default()
     };
-    let answer = store.0.store.kv_prewrite(request.clone()).await.expect("an answer").into_inner();
-    assert!(answer.errors[0].abort.contains("GC life time"), "{answer:?}");
+    let response =
+        store.0.store.kv_prewrite(request.clone()).await.expect("a response").into_inner();
+    assert!(response.errors[0].abort.contains("GC life time"), "{response:?}");
     request.start_version = after;
-    let answer = store.0.store.kv_prewrite(request).await.expect("an answer").into_inner();
-    assert!(answer.errors.is_empty(), "{answer:?}");
+    let response = store.0.store.kv_prewrite(request).await.expect("a response").into_inner();
+    assert!(response.errors.is_empty(), "{response:?}");
 
     let summary = ctl(address, "status");
     assert!(summary.stdout.contains("idle") && summary.stdout.contains("nothing"), "{summary:?}");
@@ -342,9 +343,9 @@ mod slow {
             ttl: 3_600,
             safe_point: needed,
         };
-        let answer = pd.update_service_gc_safe_point(service.clone()).await.expect("an answer");
+        let response = pd.update_service_gc_safe_point(service.clone()).await.expect("a response");
         assert_eq!(
-            answer.into_inner().service_id,
+            response.into_inner().service_id,
             Bytes::from("gc_worker"),
             "nothing was collected"
         );
@@ -359,7 +360,7 @@ mod slow {
         assert_eq!(get(&client, "k", needed).await, Some("two".to_string()));
 
         service.ttl = 0;
-        pd.update_service_gc_safe_point(service).await.expect("an answer");
+        pd.update_service_gc_safe_point(service).await.expect("a response");
         collect(address, needed + 1);
         assert_eq!(store.records("k").await, 1);
         assert_eq!(get(&client, "k", now(&client).await).await, Some("three".to_string()));

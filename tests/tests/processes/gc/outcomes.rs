@@ -13,7 +13,7 @@ impl LeaderClient {
         let context = self.context();
         let key = key.to_string().into();
         let request = CleanupRequest { context, key, start_version, current_ts };
-        self.0.store.kv_cleanup(request).await.expect("an answer").into_inner()
+        self.0.store.kv_cleanup(request).await.expect("a response").into_inner()
     }
 
     /// Returns whether the store has agreed.
@@ -22,17 +22,19 @@ impl LeaderClient {
             self.context().map(|context| Context { request_source: source.into(), ..context });
         let keys = keys.iter().map(|key| key.to_string().into()).collect();
         let request = BatchRollbackRequest { context, keys, start_version };
-        let answer = self.0.store.kv_batch_rollback(request).await.expect("an answer").into_inner();
-        assert_eq!(answer.region_error, None);
-        answer.error.is_none()
+        let response =
+            self.0.store.kv_batch_rollback(request).await.expect("a response").into_inner();
+        assert_eq!(response.region_error, None);
+        response.error.is_none()
     }
 
     async fn resolve(&mut self, start_version: u64, commit_version: u64) {
         let context = self.context();
         let request =
             ResolveLockRequest { context, start_version, commit_version, ..Default::default() };
-        let answer = self.0.store.kv_resolve_lock(request).await.expect("an answer").into_inner();
-        assert_eq!(answer, Default::default());
+        let response =
+            self.0.store.kv_resolve_lock(request).await.expect("a response").into_inner();
+        assert_eq!(response, Default::default());
     }
 }
 
@@ -147,12 +149,12 @@ mod slow {
                 "{primary} has not expired"
             );
 
-            let answer = right.cleanup(primary, start, 0).await;
-            assert!(answer.error.is_none() && answer.region_error.is_none(), "{answer:?}");
-            assert_eq!(answer.commit_version > start, is_committed, "{primary}");
-            assert_eq!(right.cleanup(primary, start, 0).await, answer);
-            left.resolve(start, answer.commit_version).await;
-            right.resolve(start, answer.commit_version).await;
+            let response = right.cleanup(primary, start, 0).await;
+            assert!(response.error.is_none() && response.region_error.is_none(), "{response:?}");
+            assert_eq!(response.commit_version > start, is_committed, "{primary}");
+            assert_eq!(right.cleanup(primary, start, 0).await, response);
+            left.resolve(start, response.commit_version).await;
+            right.resolve(start, response.commit_version).await;
         }
         cluster.ends_with(&["a1", "y1", "z1", "z4"]).await;
     }

@@ -292,7 +292,8 @@ mod slow {
 
         http.expect_status(204, "PUT /kv/raw/k?ttl=1", "").await;
         let is_gone = async || {
-            (http.request_with_long_timeout("GET /kv/raw/k", b"").await.status == 404).then_some(())
+            let response = http.request_with_long_timeout("GET /kv/raw/k", b"").await;
+            (response.status == 404).then_some(())
         };
         until_async("it expires", is_gone).await;
     }
@@ -330,12 +331,10 @@ mod slow {
             let mut body = json!({"if": [{"key": "held", "exists": false}]});
             http.expect_status(200, "POST /kv/txn", body.to_string()).await;
             body["then"] = json!([{"op": "delete", "key": "free"}]);
-            (http
-                .request_with_long_timeout("POST /kv/txn?timeout=1", body.to_string().as_bytes())
-                .await
-                .status
-                == 409)
-                .then_some(())
+            let body = body.to_string();
+            let response =
+                http.request_with_long_timeout("POST /kv/txn?timeout=1", body.as_bytes()).await;
+            (response.status == 409).then_some(())
         })
         .await;
     }
@@ -346,7 +345,7 @@ mod slow {
         let cluster = env.playground().start();
         let (mut http, client) = connect(&cluster).await;
 
-        let vanish = async |head| {
+        let send_and_disconnect = async |head| {
             let mut caller = HttpConnection::open_plaintext(cluster.addresses().scheduler).await;
             caller.send(head, b"value").await.unwrap();
             sleep_for_async(std::time::Duration::from_millis(200)).await;
@@ -355,8 +354,8 @@ mod slow {
         until_async("the write is done", async || {
             let mut holder = client.begin().await.ok()?;
             holder.get_for_update("whole").await.ok()?;
-            vanish("PUT /kv/txn/whole?timeout=60").await;
-            vanish("PUT /kv/raw/half\nContent-Length: 10").await;
+            send_and_disconnect("PUT /kv/txn/whole?timeout=60").await;
+            send_and_disconnect("PUT /kv/raw/half\nContent-Length: 10").await;
             holder.rollback().await;
             sleep_for_async(std::time::Duration::from_millis(300)).await;
             client.begin().await.ok()?.get("whole").await.ok()?
@@ -428,8 +427,8 @@ mod slow {
 
         admin("PUT", "/shop/state", r#"{"state": "DISABLED"}"#);
         let is_refused = async || {
-            (http.request_with_long_timeout("GET /kv/raw?keyspace=shop", b"").await.status == 403)
-                .then_some(())
+            let response = http.request_with_long_timeout("GET /kv/raw?keyspace=shop", b"").await;
+            (response.status == 403).then_some(())
         };
         until_async("it is disabled", is_refused).await;
     }
@@ -439,13 +438,14 @@ mod slow {
         let env = TestEnv::new();
         let cluster = env.playground().start();
 
-        let ask = async |status, head: &str, body| {
+        let request = async |status, head: &str, body| {
             HttpConnection::open_plaintext(cluster.addresses().scheduler)
                 .await
                 .expect_status(status, head, body)
                 .await
         };
-        ask(204, "PUT /kv/txn/a.html\nContent-Type: text/html", "<script>alert(1)</script>").await;
+        request(204, "PUT /kv/txn/a.html\nContent-Type: text/html", "<script>alert(1)</script>")
+            .await;
 
         for headers in [
             "Origin: https://evil.example",
@@ -458,12 +458,13 @@ mod slow {
             for line in
                 ["GET /kv/txn/a.html", "DELETE /kv/txn/a.html", "POST /kv/txn", "OPTIONS /kv/txn"]
             {
-                ask(403, &format!("{line}\n{headers}"), "").await;
+                request(403, &format!("{line}\n{headers}"), "").await;
             }
         }
 
         let value =
-            ask(200, "GET /kv/txn/a.html\nAccept: text/html\nOrigin: http://localhost", "").await;
+            request(200, "GET /kv/txn/a.html\nAccept: text/html\nOrigin: http://localhost", "")
+                .await;
         assert_eq!(
             ["content-type", "x-content-type-options", "content-security-policy"]
                 .map(|name| value.header(name)),
@@ -471,7 +472,7 @@ mod slow {
         );
 
         // What Node's `fetch` sends to a service of Kubernetes.
-        ask(
+        request(
             200,
             "GET /kv/txn\nHost: skerry.default.svc\nAccept-Language: *\nSec-Fetch-Mode: cors",
             "",

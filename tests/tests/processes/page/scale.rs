@@ -102,8 +102,8 @@ async fn populate(address: SocketAddr, count: u64) {
     }
 
     for led in by_leader.into_values() {
-        let answers = client.region_heartbeat(tokio_stream::iter(led)).await.expect("a stream");
-        answers.into_inner().all(|_| true).await;
+        let responses = client.region_heartbeat(tokio_stream::iter(led)).await.expect("a stream");
+        responses.into_inner().all(|_| true).await;
     }
 }
 

@@ -30,17 +30,17 @@ impl Port {
     async fn admits(&self, peer: &Peer, certs: &Certs) -> bool {
         match peer {
             Peer::Dialing(dialer) if self.request == RAFT_CONNECTION => {
-                let mut answer = Vec::new();
+                let mut response = Vec::new();
                 if let Ok(mut line) = dialer.connect_raft(&self.address.to_string()).await {
                     // A refused handshake fails either call.
                     let _ =
                         line.write_all(RAFT_CONNECTION.as_bytes()).await.and(line.flush().await);
-                    let _ = line.read_to_end(&mut answer).await;
+                    let _ = line.read_to_end(&mut response).await;
                 }
 
-                let answer = String::from_utf8_lossy(&answer);
-                answer.contains("belongs to cluster")
-                    || answer.contains("receives no raft messages")
+                let response = String::from_utf8_lossy(&response);
+                response.contains("belongs to cluster")
+                    || response.contains("receives no raft messages")
             }
             Peer::Dialing(dialer) if self.request.starts_with('/') => {
                 call(dialer, self.address, self.request)

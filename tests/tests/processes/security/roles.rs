@@ -3,11 +3,15 @@
 use futures_util::TryStreamExt;
 use skerry_client::{Error, Scan};
 use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
+use skerry_proto::codec::encode_bytes;
+use skerry_proto::gcpb::ListRangeDeletionsRequest;
+use skerry_proto::gcpb::gc_client::GcClient;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd;
 use skerry_proto::tikvpb::batch_commands_response::response::Cmd as CommandResponse;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::{BatchCommandsRequest, batch_commands_request};
+use skerry_tests::client::RegionLeader;
 
 use super::*;
 
@@ -60,7 +64,11 @@ async fn every_scheduler_enforces_roles_and_audits_admins() {
 }
 
 /// Sends commands in one frame. Returns their responses in the same order.
-async fn streamed(dialer: &Dialer, store: SocketAddr, commands: Vec<Cmd>) -> Vec<CommandResponse> {
+async fn send_batch(
+    dialer: &Dialer,
+    store: SocketAddr,
+    commands: Vec<Cmd>,
+) -> Vec<CommandResponse> {
     let request_ids: Vec<u64> = (0..commands.len() as u64).collect();
     let mut responses = vec![None; commands.len()];
 
@@ -135,12 +143,10 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
         txn.commit().await.expect("its own key");
     }
 
-    let mut gc =
-        skerry_proto::gcpb::gc_client::GcClient::new(channel(&shop, process.addresses().scheduler));
+    let mut gc = GcClient::new(channel(&shop, process.addresses().scheduler));
     for (start, code) in [("shop/", Code::Ok), ("bank/", Code::PermissionDenied)] {
-        let [start_key, end_key] =
-            [start, "shop0"].map(|key| skerry_proto::codec::encode_bytes(key.as_bytes()).into());
-        let list = skerry_proto::gcpb::ListRangeDeletionsRequest {
+        let [start_key, end_key] = [start, "shop0"].map(|key| encode_bytes(key.as_bytes()).into());
+        let list = ListRangeDeletionsRequest {
             header: scheduler.header(),
             start_key,
             end_key,
@@ -162,7 +168,7 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
             ..Default::default()
         })),
     ];
-    let responses = streamed(&shop, process.addresses().store, commands).await;
+    let responses = send_batch(&shop, process.addresses().store, commands).await;
 
     let [
         CommandResponse::RawGet(get),
@@ -187,13 +193,8 @@ async fn a_limited_client_ends_no_transaction_at_a_foreign_primary_key() {
     let shop = issue(&certs, "shop");
     let process = certs.secure(env.playground(), &format!("{LIMITS}mode = 'accept'\n")).start();
 
-    let leader = skerry_tests::client::RegionLeader::for_key(
-        process.addresses().scheduler,
-        b"a",
-        ApiVersion::V1,
-    )
-    .await;
-    let skerry_tests::client::RegionLeader { mut store, context, .. } = leader.expect("a leader");
+    let leader = RegionLeader::for_key(process.addresses().scheduler, b"a", ApiVersion::V1).await;
+    let RegionLeader { mut store, context, .. } = leader.expect("a leader");
     let context = Some(context);
     let start_version = 5;
 
@@ -236,9 +237,10 @@ async fn a_client_limited_to_a_keyspace_reaches_all_of_it_and_no_other() {
     let process = certs.secure(env.playground().flag("--api-version", "2"), LIMITS).start();
     let scheduler = process.addresses().scheduler;
     start_load(scheduler, connect(scheduler, tenant.clone()).await).finish();
-    assert_eq!(
-        count(&connect(scheduler, tenant).await, &Scan::default()).await.expect("its keyspace"),
-        2
-    );
-    assert_outside(count(&connect(scheduler, neighbour).await, &Scan::default()).await);
+
+    let tenant = connect(scheduler, tenant).await;
+    assert_eq!(count(&tenant, &Scan::default()).await.expect("its keyspace"), 2);
+
+    let neighbour = connect(scheduler, neighbour).await;
+    assert_outside(count(&neighbour, &Scan::default()).await);
 }

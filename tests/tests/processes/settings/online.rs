@@ -77,7 +77,7 @@ async fn the_log_and_the_wait_for_locks_change() {
             lock_ttl: 600_000,
             ..Default::default()
         };
-        leader.store.kv_pessimistic_lock(lock).await.expect("an answer");
+        leader.store.kv_pessimistic_lock(lock).await.expect("a response");
     }
 
     until_logged(&process, "slow request");

@@ -40,7 +40,7 @@ impl Cluster {
     async fn region(&self, region_id: u64) -> Option<(metapb::Region, metapb::Peer)> {
         let mut scheduler = client::scheduler(self.process.addresses().scheduler);
         let question = GetRegionByIdRequest { header: self.header().await, region_id };
-        let found = scheduler.get_region_by_id(question).await.expect("an answer").into_inner();
+        let found = scheduler.get_region_by_id(question).await.expect("a response").into_inner();
         Some((found.region?, found.leader?))
     }
 
@@ -54,7 +54,7 @@ impl Cluster {
     async fn store(&self, store_id: u64) -> TikvClient {
         let mut scheduler = client::scheduler(self.process.addresses().scheduler);
         let question = GetStoreRequest { header: self.header().await, store_id };
-        let found = scheduler.get_store(question).await.expect("an answer").into_inner();
+        let found = scheduler.get_store(question).await.expect("a response").into_inner();
         client::store(found.store.expect("it is known").address)
     }
 

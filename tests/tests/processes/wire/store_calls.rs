@@ -28,8 +28,8 @@ impl Cluster {
             lock_ttl: 1_000,
             ..Default::default()
         };
-        let answer = self.client.store().kv_prewrite(prewrite).await.expect("an answer");
-        assert_eq!(*answer.get_ref(), PrewriteResponse::default());
+        let response = self.client.store().kv_prewrite(prewrite).await.expect("a response");
+        assert_eq!(*response.get_ref(), PrewriteResponse::default());
 
         let commit = CommitRequest {
             context,
@@ -38,8 +38,9 @@ impl Cluster {
             commit_version: start + 1,
             ..Default::default()
         };
-        let answer = self.client.store().kv_commit(commit).await.expect("an answer").into_inner();
-        assert!(answer.error.is_none() && answer.region_error.is_none(), "{answer:?}");
+        let response =
+            self.client.store().kv_commit(commit).await.expect("a response").into_inner();
+        assert!(response.error.is_none() && response.region_error.is_none(), "{response:?}");
     }
 
     /// Prewrites one pair with async commit, and returns the timestamp that the store chose.
@@ -58,7 +59,7 @@ impl Cluster {
             ..Default::default()
         };
 
-        let written = self.client.store().kv_prewrite(prewrite).await.expect("an answer");
+        let written = self.client.store().kv_prewrite(prewrite).await.expect("a response");
         let written = written.into_inner();
         assert!(written.errors.is_empty() && written.region_error.is_none(), "{written:?}");
         written.min_commit_ts
@@ -74,7 +75,7 @@ impl Cluster {
     ) -> GetResponse {
         let context = Some(context);
         let request = GetRequest { context, key: key.into(), version, ..Default::default() };
-        store.kv_get(request).await.expect("an answer").into_inner()
+        store.kv_get(request).await.expect("a response").into_inner()
     }
 }
 
@@ -89,28 +90,28 @@ async fn a_region_is_split_at_the_keys_that_a_client_requests() {
         is_raw_kv: true,
         ..Default::default()
     };
-    let answer = cluster.client.store().split_region(split.clone()).await.expect("an answer");
-    let answer = answer.into_inner();
+    let response = cluster.client.store().split_region(split.clone()).await.expect("a response");
+    let response = response.into_inner();
 
-    assert!(answer.region_error.is_none() && answer.errors.is_empty(), "{answer:?}");
-    let starts: Vec<_> = answer.regions.iter().map(|region| region.start_key.clone()).collect();
+    assert!(response.region_error.is_none() && response.errors.is_empty(), "{response:?}");
+    let starts: Vec<_> = response.regions.iter().map(|region| region.start_key.clone()).collect();
     assert_eq!(starts, [Vec::new(), encode_bytes(b"f"), encode_bytes(b"m")]);
 
     let known = until_async("the scheduler knows the parts", async || {
         let mut scheduler = client::scheduler(cluster.process.addresses().scheduler);
         let question = GetRegionRequest { header: cluster.header().await, region_key: "g".into() };
-        let found = scheduler.get_region(question).await.expect("an answer").into_inner();
+        let found = scheduler.get_region(question).await.expect("a response").into_inner();
         found.region.filter(|region| region.start_key == starts[1])
     });
     assert_eq!(known.await.end_key, starts[2]);
 
     // The client's epoch is stale now, and the error carries the new regions.
-    let again = cluster.client.store().split_region(split).await.expect("an answer").into_inner();
+    let again = cluster.client.store().split_region(split).await.expect("a response").into_inner();
     let error = again.region_error.expect("the region has changed");
     assert!(error.epoch_not_match.is_some_and(|mismatch| !mismatch.current_regions.is_empty()));
 
     // A split at an existing boundary does nothing; one in another region is refused.
-    let part = answer.regions[1].clone();
+    let part = response.regions[1].clone();
     let split_at = async |key: &'static str| {
         let (region, leader) = cluster.region(part.id).await?;
         let request = SplitRegionRequest {
@@ -125,13 +126,13 @@ async fn a_region_is_split_at_the_keys_that_a_client_requests() {
             ..Default::default()
         };
         let mut store = cluster.store(leader.store_id).await;
-        Some(store.split_region(request).await.expect("an answer").into_inner())
+        Some(store.split_region(request).await.expect("a response").into_inner())
     };
 
     // Its leader may be any of the three, and may change while it is asked.
     until_async("the leader of the part finds nothing to do", async || {
-        let answer = split_at("f").await?;
-        answer.region_error.is_none().then(|| assert_eq!(answer.regions.len(), 1))
+        let response = split_at("f").await?;
+        response.region_error.is_none().then(|| assert_eq!(response.regions.len(), 1))
     })
     .await;
 
@@ -166,12 +167,15 @@ async fn destroying_a_range_removes_exactly_its_keys_from_every_store() {
         // No context, because the request is not about a region.
         let request =
             UnsafeDestroyRangeRequest { context: None, start_key: "b".into(), end_key: "z".into() };
-        let answer = client::store(&store.address).unsafe_destroy_range(request).await;
-        assert_eq!(answer.expect("an answer").into_inner(), UnsafeDestroyRangeResponse::default());
+        let response = client::store(&store.address).unsafe_destroy_range(request).await;
+        assert_eq!(
+            response.expect("a response").into_inner(),
+            UnsafeDestroyRangeResponse::default()
+        );
 
         let open = UnsafeDestroyRangeRequest { start_key: "b".into(), ..Default::default() };
         let refused = client::store(&store.address).unsafe_destroy_range(open).await;
-        assert!(refused.expect("an answer").into_inner().error.contains("a start and an end"));
+        assert!(refused.expect("a response").into_inner().error.contains("a start and an end"));
     }
 
     let mut store = cluster.client.store();
@@ -207,11 +211,11 @@ async fn keys_of_a_destroyed_range_reappear_on_no_replica() {
             let start_key = "b".into();
             let end_key = "z".into();
             let request = UnsafeDestroyRangeRequest { context: None, start_key, end_key };
-            store.unsafe_destroy_range(request).await.expect("an answer").into_inner()
+            store.unsafe_destroy_range(request).await.expect("a response").into_inner()
         });
 
-        for answer in join_all(destroy).await {
-            assert_eq!(answer, UnsafeDestroyRangeResponse::default());
+        for response in join_all(destroy).await {
+            assert_eq!(response, UnsafeDestroyRangeResponse::default());
         }
 
         for (peer, store) in peers.iter().zip(&mut stores) {
@@ -284,11 +288,14 @@ async fn a_store_serves_health_checks_and_read_indexes_only_for_its_cluster() {
     let mut store = cluster.client.store();
     let address = format!("http://{}", cluster.process.addresses().store);
     let mut probe = HealthClient::connect(address).await.expect("connect");
-    let health = probe.check(HealthCheckRequest::default()).await.expect("an answer");
+    let health = probe.check(HealthCheckRequest::default()).await.expect("a response");
     assert_eq!(health.into_inner().status(), ServingStatus::Serving);
     let health = store.get_health_feedback(GetHealthFeedbackRequest::default()).await;
-    let health =
-        health.expect("an answer").into_inner().health_feedback.expect("the response has feedback");
+    let health = health
+        .expect("a response")
+        .into_inner()
+        .health_feedback
+        .expect("the response has feedback");
     assert_eq!(health.slow_score, 1);
     let cluster_id = cluster.header().await.expect("always").cluster_id;
     let store_id =
@@ -301,7 +308,7 @@ async fn a_store_serves_health_checks_and_read_indexes_only_for_its_cluster() {
 
     let context = cluster.client.context();
     let index = ReadIndexRequest { context: context.clone(), start_ts: 7, ranges: Vec::new() };
-    let index = store.read_index(index).await.expect("an answer").into_inner();
+    let index = store.read_index(index).await.expect("a response").into_inner();
     assert!(index.read_index >= 5 && index.region_error.is_none(), "{index:?}");
 
     let elsewhere = context.map(|context| Context { cluster_id: 1, ..context });

@@ -106,11 +106,11 @@ async fn a_thousand_commands_on_one_stream_are_each_answered_once() {
         stream.send(commands).await;
     }
 
-    let mut answers = stream.take(1_000).await.expect("answers");
-    answers.sort_by_key(|(id, _)| *id);
-    let ids = answers.iter().map(|(id, _)| *id);
+    let mut responses = stream.take(1_000).await.expect("answers");
+    responses.sort_by_key(|(id, _)| *id);
+    let ids = responses.iter().map(|(id, _)| *id);
     assert!(ids.eq(1..=1_000), "each number once");
-    for (id, answer) in &answers {
+    for (id, answer) in &responses {
         // Numbers of commands begin with 1.
         assert!(is_good(id - 1, answer), "{id}: {answer:?}");
     }
@@ -135,13 +135,13 @@ mod slow {
         let context = cluster.client.context();
         let mut stream = CommandStream::open(cluster.client.store()).await.expect("a stream");
         let first = stream.send([lock(&context, 10)]).await;
-        let answers = stream.take(1).await.expect("an answer");
-        assert!(matches!(&answers[..], [(id, Some(Answer::PessimisticLock(_)))] if *id == first));
+        let responses = stream.take(1).await.expect("a response");
+        assert!(matches!(&responses[..], [(id, Some(Answer::PessimisticLock(_)))] if *id == first));
 
         let waits = stream.send([lock(&context, 11)]).await;
         let fast = stream.send((0..500).map(|number| any(&context, number))).await;
-        let answers = stream.take(500).await.expect("answers");
-        let ids: BTreeSet<u64> = answers.iter().map(|(id, _)| *id).collect();
+        let responses = stream.take(500).await.expect("answers");
+        let ids: BTreeSet<u64> = responses.iter().map(|(id, _)| *id).collect();
         assert!(ids.into_iter().eq(fast..fast + 500), "all but the one that waits");
 
         let release = PessimisticRollbackRequest {
@@ -151,10 +151,12 @@ mod slow {
             keys: vec!["locked".into()],
         };
         let release = stream.send([Command::PessimisticRollback(Box::new(release))]).await;
-        let mut answers = stream.take(2).await.expect("answers");
-        answers.sort_by_key(|(id, _)| *id);
-        assert_eq!((answers[0].0, answers[1].0), (waits, release));
-        let Some(Answer::PessimisticLock(locked)) = &answers[0].1 else { panic!("{answers:?}") };
+        let mut responses = stream.take(2).await.expect("answers");
+        responses.sort_by_key(|(id, _)| *id);
+        assert_eq!((responses[0].0, responses[1].0), (waits, release));
+        let Some(Answer::PessimisticLock(locked)) = &responses[0].1 else {
+            panic!("{responses:?}")
+        };
         assert!(locked.errors[0].conflict.is_some(), "it is to ask again: {locked:?}");
         drop(stream);
         cluster.stop();
@@ -173,10 +175,10 @@ mod slow {
             stream.send((0..200).map(|number| put(&context, format!("{number}"), "w"))).await;
         stream.send([nothing(1)]).await;
 
-        let answers = stream.take(401).await.expect("the stream goes on");
-        let ids: BTreeSet<u64> = answers.iter().map(|(id, _)| *id).collect();
+        let responses = stream.take(401).await.expect("the stream goes on");
+        let ids: BTreeSet<u64> = responses.iter().map(|(id, _)| *id).collect();
         assert!(ids.into_iter().eq(sent..sent + 401), "each is answered once");
-        for (id, answer) in answers.iter().filter(|(id, _)| (after..after + 200).contains(id)) {
+        for (id, answer) in responses.iter().filter(|(id, _)| (after..after + 200).contains(id)) {
             let Some(Answer::RawPut(answer)) = answer else { panic!("{id}: {answer:?}") };
             let error = answer.region_error.as_ref().expect("another one leads");
             assert!(error.not_leader.is_some(), "{id}: {error:?}");
@@ -185,8 +187,8 @@ mod slow {
         let now = connect(&cluster.process).await;
         let mut stream = CommandStream::open(now.store()).await.expect("a stream");
         stream.send([put(&now.context(), "0", "x")]).await;
-        let answers = stream.take(1).await.expect("an answer");
-        assert_eq!(answers[0].1, Some(Answer::RawPut(Box::default())));
+        let responses = stream.take(1).await.expect("a response");
+        assert_eq!(responses[0].1, Some(Answer::RawPut(Box::default())));
 
         drop(stream);
         cluster.stop();
@@ -210,8 +212,8 @@ mod slow {
             assert_eq!(end.code(), Code::InvalidArgument);
 
             let first = well.send((0..50).map(|number| any(&context, 1_000 + number))).await;
-            let answers = well.take(50).await.expect("answers");
-            let ids: BTreeSet<u64> = answers.iter().map(|(id, _)| *id).collect();
+            let responses = well.take(50).await.expect("answers");
+            let ids: BTreeSet<u64> = responses.iter().map(|(id, _)| *id).collect();
             assert!(ids.into_iter().eq(first..first + 50));
         }
 
@@ -227,14 +229,14 @@ mod slow {
         let mut stream = CommandStream::open(cluster.client.store()).await.expect("a stream");
         let value = Bytes::from(vec![7; 1 << 20]);
         stream.send((0..16).map(|number| put(&context, format!("{number}"), value.clone()))).await;
-        let answers = stream.take(16).await.expect("answers");
+        let responses = stream.take(16).await.expect("answers");
         assert!(
-            answers.iter().all(|(_, answer)| *answer == Some(Answer::RawPut(Default::default())))
+            responses.iter().all(|(_, answer)| *answer == Some(Answer::RawPut(Default::default())))
         );
         stream.send((0..16).map(|number| get(&context, format!("{number}")))).await;
-        let answers = stream.take(16).await.expect("answers");
+        let responses = stream.take(16).await.expect("answers");
         let is_complete = |answer: &Option<Answer>| matches!(answer, Some(Answer::RawGet(got)) if got.value == value);
-        assert!(answers.iter().all(|(_, answer)| is_complete(answer)));
+        assert!(responses.iter().all(|(_, answer)| is_complete(answer)));
 
         let before = resident(&cluster);
         let count = 30_000;
@@ -242,8 +244,8 @@ mod slow {
         let request_ids = (0..count as u64).collect();
         let frame = BatchCommandsRequest { requests, request_ids, ..Default::default() };
         stream.send_frame(frame).await;
-        let answers = stream.take(count).await.expect("answers");
-        assert!(answers.iter().all(|(_, answer)| answer.is_none()), "there is no such command");
+        let responses = stream.take(count).await.expect("answers");
+        assert!(responses.iter().all(|(_, answer)| answer.is_none()), "there is no such command");
         let grown = resident(&cluster).saturating_sub(before);
         println!("{count} commands in a frame: {} MiB more", grown >> 20);
         assert!(grown < 256 << 20, "{grown} bytes more");
@@ -272,7 +274,7 @@ mod slow {
                 stream.send([nothing(round)]).await;
             }
             for stream in &mut streams {
-                assert_eq!(stream.take(1).await.expect("an answer").len(), 1);
+                assert_eq!(stream.take(1).await.expect("a response").len(), 1);
             }
         }
 

@@ -61,10 +61,10 @@ impl World {
     /// Sends `bytes` on a new connection, and returns all answers.
     async fn answers_to(&self, bytes: &[u8]) -> String {
         let mut socket = self.send(bytes).await;
-        let mut answers = String::new();
+        let mut responses = String::new();
         socket.shutdown().await.expect("it is open");
-        socket.read_to_string(&mut answers).await.expect("it is closed in order");
-        answers
+        socket.read_to_string(&mut responses).await.expect("it is closed in order");
+        responses
     }
 
     async fn send(&self, bytes: &[u8]) -> TcpStream {
@@ -115,8 +115,8 @@ async fn a_store_whose_disk_is_full_to_the_last_takes_no_snapshot() {
         (DiskUsage::Exhausted, SnapshotRefusal::NoSpace),
     ] {
         world.space.set_local_usage(space);
-        let answers = world.answers_to(&empty_snapshot).await;
-        assert!(answers.ends_with(&format!("refused: {refusal}\n")), "{space:?}: {answers}");
+        let responses = world.answers_to(&empty_snapshot).await;
+        assert!(responses.ends_with(&format!("refused: {refusal}\n")), "{space:?}: {responses}");
     }
     world.store.stop();
 }
@@ -128,9 +128,9 @@ async fn a_store_that_stops_does_not_wait_for_an_incoming_snapshot() {
     assert_eq!(Ack::read(&mut socket).await, Some(Ack::Upgraded));
 
     world.stop.send_replace(true);
-    let mut answers = String::new();
-    socket.read_to_string(&mut answers).await.expect("it is closed in order");
-    assert!(answers.ends_with("stopping\n"), "{answers}");
+    let mut responses = String::new();
+    socket.read_to_string(&mut responses).await.expect("it is closed in order");
+    assert!(responses.ends_with("stopping\n"), "{responses}");
     world.store.stop();
 }
 
@@ -162,9 +162,9 @@ async fn a_connection_brings_the_address_and_the_disk_of_its_sender_and_ends_wit
     wait_until("the batch has arrived", || !world.has_space()).await;
     assert_eq!(world.resolver.address(OTHER).await.expect("the store has sent it"), "127.0.0.1:88");
     world.stop.send_replace(true);
-    let mut answers = String::new();
-    socket.read_to_string(&mut answers).await.expect("it is closed in order");
-    assert_eq!(answers, "ok\nstopping\n");
+    let mut responses = String::new();
+    socket.read_to_string(&mut responses).await.expect("it is closed in order");
+    assert_eq!(responses, "ok\nstopping\n");
     world.store.stop();
 }
 
@@ -188,9 +188,9 @@ async fn a_bad_connection_is_refused_with_a_reason_and_delivers_nothing() {
         (b"skerry raft messages v2\n7 8 a:1\n".to_vec(), "begins with"),
         (vec![b's'; 100_000], "begins with"),
     ] {
-        let answers = world.answers_to(&bytes).await;
-        let last = answers.lines().last().unwrap_or_default();
-        assert!(last.starts_with("refused: ") && last.contains(reason), "{reason}: {answers}");
+        let responses = world.answers_to(&bytes).await;
+        let last = responses.lines().last().unwrap_or_default();
+        assert!(last.starts_with("refused: ") && last.contains(reason), "{reason}: {responses}");
         assert!(world.has_space(), "{reason}");
     }
     world.store.stop();
@@ -207,8 +207,8 @@ async fn a_data_connection_is_upgraded_and_confirms_a_compressed_batch() {
     framing::request_receipt(&mut frame);
 
     let handshake = format!("{PREFACE}\n{CLUSTER_ID} 8 127.0.0.1:88 data\n");
-    let answers = world.answers_to(&[handshake.into_bytes(), frame].concat()).await;
-    assert!(answers.starts_with("upgraded\n") && answers.contains("receipt\n"), "{answers}");
+    let responses = world.answers_to(&[handshake.into_bytes(), frame].concat()).await;
+    assert!(responses.starts_with("upgraded\n") && responses.contains("receipt\n"), "{responses}");
     assert!(!world.has_space(), "the batch was delivered");
     world.store.stop();
 }

@@ -145,13 +145,13 @@ impl Runner {
         let mut mvcc = Mvcc::new(MvccReader::new(&*view));
         let mut output = String::new();
         for key in &keys {
-            let answer = match mvcc.get_with_rules(key, rules) {
+            let response = match mvcc.get_with_rules(key, rules) {
                 Ok(Some(version)) => show_version(&version),
                 Ok(None) => "nothing".to_string(),
                 Err(Error::Locked { lock, .. }) => format!("locked: {}", show_lock(&lock)),
                 Err(error) => panic!("{error}"),
             };
-            writeln!(output, "{key:?} {answer}").expect("writing to a string cannot fail");
+            writeln!(output, "{key:?} {response}").expect("writing to a string cannot fail");
         }
         if cost {
             output += &show_cost(mvcc.reader.statistics());

@@ -217,7 +217,7 @@ impl World {
             }
             Command::Secondaries { start, keys: users } => {
                 let command = CheckSecondaryLocks { keys: keys(users), start_ts: ts(start) };
-                self.run_write(&command, |answer| match answer {
+                self.run_write(&command, |response| match response {
                     SecondaryLocksStatus::Locked(locks) => {
                         let locks =
                             locks.iter().map(|(key, lock)| format!("{key:?} {}", show_lock(lock)));
@@ -401,7 +401,7 @@ impl World {
             verify_is_primary: *verify,
         };
 
-        self.run_write(&command, |answer| match answer {
+        self.run_write(&command, |response| match response {
             TxnStatus::Committed(at) => format!("committed at {}", number(at)),
             TxnStatus::RolledBack(action) => format!("rolled back ({action:?})"),
             TxnStatus::Alive { lock, is_pushed } => {
@@ -445,7 +445,7 @@ impl World {
             mode: if *shared { LockMode::SHARED } else { LockMode::Exclusive },
         };
 
-        self.run_write(&command, |answer| match answer {
+        self.run_write(&command, |response| match response {
             PessimisticLockResult::Wait { key, locks } => {
                 format!("waits for {key:?}: {}", show_locks(&locks))
             }

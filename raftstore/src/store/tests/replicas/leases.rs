@@ -54,15 +54,15 @@ fn a_leader_that_learns_of_a_later_term_serves_no_lease_read() {
     assert_eq!(cluster.read_by_lease(leader, &context, "a").as_deref(), Some("1"));
 
     let follower = peer(10 + leader % 3 + 1, leader % 3 + 1);
-    let mut answer = Message { from: follower.id, to: status.peer.id, ..Default::default() };
-    answer.set_msg_type(MessageType::MsgAppendResponse);
-    answer.term = status.term + 1;
+    let mut response = Message { from: follower.id, to: status.peer.id, ..Default::default() };
+    response.set_msg_type(MessageType::MsgAppendResponse);
+    response.term = status.term + 1;
     let store = &mut cluster.machine(leader).store;
     store.receive(RaftMessage {
         region_id: 1,
         from_peer: Some(follower),
         to_peer: Some(status.peer),
-        message: answer.write_to_bytes().expect("no required fields").into(),
+        message: response.write_to_bytes().expect("no required fields").into(),
         region_epoch: status.region.region_epoch,
         ..RaftMessage::default()
     });

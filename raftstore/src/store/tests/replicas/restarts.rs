@@ -23,8 +23,8 @@ impl Cluster {
             ..RaftMessage::default()
         };
         let is_vote = |sent: &RaftMessage| {
-            let answer = Message::parse_from_bytes(&sent.message).expect("raft has made it");
-            answer.get_msg_type() == MessageType::MsgRequestPreVoteResponse && !answer.reject
+            let response = Message::parse_from_bytes(&sent.message).expect("raft has made it");
+            response.get_msg_type() == MessageType::MsgRequestPreVoteResponse && !response.reject
         };
         let votes = |ticks: &usize| {
             self.run(usize::from(*ticks > 0));

@@ -61,7 +61,7 @@ fn a_follower_whose_data_engine_is_slow_takes_no_more_than_it_has_space_for() {
     cluster.hanging = None;
     cluster.run(20);
     assert!(cluster.value_on(slow, "k19").is_some(), "it has caught up");
-    assert!(written.iter().all(|answer| matches!(answer.try_recv(), Ok(Outcome::Done(_)))));
+    assert!(written.iter().all(|response| matches!(response.try_recv(), Ok(Outcome::Done(_)))));
 }
 
 /// Readers wait for the whole batch, and it is held in memory twice.
@@ -86,7 +86,7 @@ fn a_large_apply_backlog_is_written_in_several_batches() {
     assert_eq!(batches(&cluster) - before, 2);
 
     cluster.settle();
-    assert!(written.iter().all(|answer| matches!(answer.try_recv(), Ok(Outcome::Done(_)))));
+    assert!(written.iter().all(|response| matches!(response.try_recv(), Ok(Outcome::Done(_)))));
 }
 
 /// A follower that never acknowledges entries must not keep the others from catching up.

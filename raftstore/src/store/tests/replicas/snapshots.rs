@@ -54,8 +54,8 @@ fn the_entries_behind_a_snapshot_stay_until_its_follower_has_it() {
     cluster.hanging = None;
     cluster.settle();
     let to_it = |sent: &&RaftMessage| sent.to_peer == Some(peer(10 + away, away));
-    let answer = cluster.sent_messages.iter().filter(to_it).find_map(heartbeat_response);
-    cluster.machine(leader).store.receive(answer.expect("its leader beats"));
+    let response = cluster.sent_messages.iter().filter(to_it).find_map(heartbeat_response);
+    cluster.machine(leader).store.receive(response.expect("its leader beats"));
     cluster.settle();
     assert!(cluster.sent_messages.iter().any(crate::snapshot::is_snapshot), "it was sent");
     keep_busy(&mut cluster);

@@ -406,9 +406,9 @@ mod slow {
         site.assert_friend_is_served().await;
 
         let ping = tokio_stream::once(commands(Cmd::Empty(Box::default()), 1));
-        let mut answers =
+        let mut responses =
             site.leader.store.clone().batch_commands(ping).await.expect("a stream").into_inner();
-        assert!(answers.message().await.expect("an answer").is_some());
+        assert!(responses.message().await.expect("a response").is_some());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -149,10 +149,10 @@ async fn a_region_error_is_returned_in_the_response_of_its_own_command() {
     let lost =
         RawGetRequest { context: other_store_context(), key: "k".into(), ..Default::default() };
     stream.send([(1, Some(Command::RawGet(Box::new(lost)))), (2, raw_get("k"))]).await;
-    let mut answers = stream.next().await;
-    answers.sort_by_key(|(id, _)| *id);
-    let [(1, Some(Answer::RawGet(lost))), (2, Some(Answer::RawGet(got)))] = &answers[..] else {
-        panic!("{answers:?}")
+    let mut responses = stream.next().await;
+    responses.sort_by_key(|(id, _)| *id);
+    let [(1, Some(Answer::RawGet(lost))), (2, Some(Answer::RawGet(got)))] = &responses[..] else {
+        panic!("{responses:?}")
     };
     assert!(lost.region_error.as_ref().is_some_and(|error| error.store_not_match.is_some()));
     assert!(got.not_found && got.region_error.is_none());

@@ -111,11 +111,11 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     let (mut connection, _) =
         framing::open(&dialer, &address, CLUSTER_ID, "").await.expect("it listens");
     connection.write_all(&frame).await.and(connection.flush().await).expect("it reads");
-    let mut answer = Some(Ack::Ok);
-    while answer == Some(Ack::Ok) {
-        answer = Ack::read(&mut connection).await;
+    let mut response = Some(Ack::Ok);
+    while response == Some(Ack::Ok) {
+        response = Ack::read(&mut connection).await;
     }
-    assert_eq!(answer, Some(Ack::Refused("this is store 1".to_string())), "it is looked at");
+    assert_eq!(response, Some(Ack::Refused("this is store 1".to_string())), "it is looked at");
     store.stop();
 }
 
