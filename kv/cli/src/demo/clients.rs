@@ -197,10 +197,12 @@ impl Shared {
 
             let started_at = SystemClock.monotonic();
             let result = self.cluster.raw().put(&key, value).await;
+            let latency = SystemClock.monotonic() - started_at;
+
             if result.is_ok() {
                 self.record_write(&key, |last_write| last_write.acknowledged = sequence);
             }
-            self.stats.lock().count_write(result.is_ok(), SystemClock.monotonic() - started_at);
+            self.stats.lock().count_write(result.is_ok(), latency);
             tokio::time::sleep(self.load.write_interval).await;
         }
     }
