@@ -116,7 +116,8 @@ impl Budget {
     /// Whether a group that holds `held` bytes may take `extra` bytes, to grow a reservation to `total` bytes.
     fn fits(&self, state: &State, held: usize, extra: usize, total: usize) -> bool {
         let free = self.capacity.saturating_sub(state.used + extra);
-        // A group may usually hold twice the free bytes, and never more than seven times as much.
+        // A group may usually hold twice the free bytes. The two exceptions below allow up to seven times the free
+        // bytes.
         let usual_share = 2 * free;
         let share_max = 7 * free;
         let threshold = if total <= SMALL_BYTES {

@@ -38,8 +38,8 @@ impl Validity {
         self.expiry_s.saturating_sub(now_s)
     }
 
-    /// Returns how urgent a renewal is at `now_s`: overdue in the last fifth of the lifetime, and critical in the last
-    /// twentieth.
+    /// Returns how urgent a renewal is at `now_s`: overdue in the last 30 days, and critical on the last day. A
+    /// short-lived certificate is overdue only in the last fifth of its lifetime, and critical in the last twentieth.
     pub fn renewal(self, now_s: u64) -> RenewalStatus {
         let critical_s = (self.lifetime_s / 20).min(DAY_S);
         let overdue_s = (self.lifetime_s / 5).min(30 * DAY_S);

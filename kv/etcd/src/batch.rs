@@ -155,7 +155,7 @@ impl BatchInput {
             state.removing = state.removing.max(revision);
         }
         if state.removed < state.removing {
-            // Four more rows for each request are more than it is likely to add.
+            // A request rarely adds four rows, so removing four for each keeps up with the writes.
             compaction::remove_compacted_rows(writer, REMOVALS_MIN + 4 * self.requests.len())?;
         }
 

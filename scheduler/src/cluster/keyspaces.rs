@@ -7,7 +7,7 @@ use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use super::{Cluster, Decision, invalid, limits};
 use crate::Result;
 use crate::persist::Change;
-use crate::state::keyspace::{DEFAULT_NAME, check_name, default_keyspace, is_live};
+use crate::state::keyspace::{DEFAULT_NAME, check_name, is_live};
 use crate::state::moment::Moment;
 
 /// Where a new keyspace or its config comes from.
@@ -93,8 +93,10 @@ impl Cluster {
         Ok(save_keyspace(KeyspaceMeta {
             id,
             name: name.to_string(),
+            state: KeyspaceState::Enabled.into(),
+            created_at: unix_seconds(now),
+            state_changed_at: unix_seconds(now),
             config,
-            ..default_keyspace(now.wall_ms)
         }))
     }
 

@@ -243,8 +243,11 @@ impl Cluster {
             }
         }
 
-        let has_keyspaces = self.placement.has_keyspaces();
-        for keyspace in self.keyspaces.iter().filter(|_| has_keyspaces) {
+        if !self.placement.has_keyspaces() {
+            return names;
+        }
+
+        for keyspace in self.keyspaces.iter() {
             let id = QuotaScope::Keyspace(keyspace.id.unwrap_or_default());
             if is_live(keyspace.state()) || quotas.contains_key(&id) || usage.get(&id) > Some(&0) {
                 names.insert(QuotaScope::Keyspace(keyspace.name.clone()), id);

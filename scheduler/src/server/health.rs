@@ -67,7 +67,7 @@ impl Health for HealthService {
             (initial_status == ServingStatus::Serving).then_some(ServingStatus::NotServing)
         };
         let statuses = stream::iter([initial_status])
-            .chain(stream::once(shutdown_notice).flat_map(stream::iter));
+            .chain(stream::once(shutdown_notice).filter_map(std::future::ready));
         let responses = statuses.map(|status| Ok(HealthCheckResponse { status: status.into() }));
         Ok(Response::new(Box::pin(responses)))
     }

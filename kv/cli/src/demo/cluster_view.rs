@@ -3,6 +3,8 @@
 //! A demo uses only the public API. Stores and regions come from separate requests, so each store's replica and leader
 //! counts are derived from the regions, which keeps the display consistent.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 use skerry_base::time::{Clock, SystemClock};
 use skerry_scheduler::api::paths;
@@ -15,8 +17,6 @@ use skerry_scheduler::state::stores::Liveness;
 use crate::bench::servers::REPLICAS;
 use crate::error::Result;
 use crate::http::HttpClient;
-
-use std::collections::BTreeSet;
 
 /// How long a finished operator stays on display.
 const FINISHED_OPERATOR_SECONDS: u64 = 20;

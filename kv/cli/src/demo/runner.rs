@@ -67,9 +67,9 @@ impl Signals {
     /// Runs `work`, unless a signal arrives first.
     async fn or_quit<T>(&mut self, work: impl Future<Output = T>) -> Result<T, StopReason> {
         tokio::select! {
-        output = work => Ok(output),
-        () = self.stop.next() => Err(StopReason::Quit),
-        _ = self.hangup.recv() => Err(StopReason::Quit),
+            output = work => Ok(output),
+            () = self.stop.next() => Err(StopReason::Quit),
+            _ = self.hangup.recv() => Err(StopReason::Quit),
         }
     }
 }

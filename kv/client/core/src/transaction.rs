@@ -514,7 +514,7 @@ impl Transaction {
             // transaction's, so a key that was read is locked as of the snapshot.
             let for_update_ts =
                 if was_read { self.owner.start_ts } else { self.owner.for_update_ts };
-            // The other half lets the store's response, which names the lock's holder, arrive before the timeout.
+            // Wait for half of the timeout, so that the response, which names the lock's holder, arrives in time.
             let wait = backoff.attempt_timeout() / 2;
             let request = self.owner.lock_request(key, for_update_ts, wait);
 

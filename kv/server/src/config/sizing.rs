@@ -76,6 +76,7 @@ impl Sizing<'_> {
         storage.read_threads = (cores / 2).max(2) as usize;
         rocksdb.background_jobs_max = (cores / 2).max(2) as u32;
         raft_engine.recovery_threads = cores.min(16) as u32;
+        // Four open files for each MiB of the budget.
         rocksdb.open_files_max = (budget / MIB * 4).min(1_000_000) as u32;
         self.set_size(
             "gc.io-bytes-per-second",

@@ -189,9 +189,12 @@ impl Node {
             // This consumes `heartbeats`, whose references to the store's components must be gone before a shutdown.
             let registration =
                 unless_cancelled(&cancelled, node.start_heartbeats(heartbeats)).await;
-            if !matches!(registration, Some(Ok(()))) || *cancelled.borrow() {
+            if let Some(Err(error)) = registration {
                 node.stop().await?;
-                registration.transpose()?;
+                return Err(error);
+            }
+            if registration.is_none() || *cancelled.borrow() {
+                node.stop().await?;
                 return Ok(None);
             }
 

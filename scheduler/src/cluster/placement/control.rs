@@ -163,7 +163,7 @@ impl Placement {
                 self.check_has_replica(record, *from)?;
                 self.check_target_store(record, *to, Some(*from), now)?;
                 if self.view(now).has_only_default_rule(record) {
-                    placement.without(*from).with_replica(*to, true)
+                    placement.without(*from).with_voter(*to)
                 } else {
                     placement.with_move(*from, *to)
                 }
@@ -185,11 +185,12 @@ impl Placement {
                 if peer.is_none_or(|peer| !peer.is_learner()) {
                     self.check_target_store(record, *store, None, now)?;
                 }
-                placement.with_replica(*store, true)
+                placement.with_voter(*store)
             }
             AdminRequest::AddLearner(store) => {
                 self.check_target_store(record, *store, None, now)?;
-                placement.with_replica(*store, false)
+                let is_voter = false;
+                placement.with_replica(*store, is_voter)
             }
             AdminRequest::RemovePeer(store) => {
                 self.check_has_replica(record, *store)?;

@@ -176,7 +176,7 @@ impl Placement {
 
     /// Continues the work of the previous process, once all its rows are installed.
     pub(super) fn resume(&mut self) {
-        // The previous process may have issued any id up to the bound.
+        // The previous process may have issued any id up to the bound, which is already durable.
         self.ids.skip_to(self.ids.bound());
         self.manual_learners.resume();
     }

@@ -214,7 +214,7 @@ impl Placement {
         group.remove(id);
         let fit = view.fit(&record).map(|fit| scatter_fit(&view, &record, fit, group));
         let (voters, learners) = match &fit {
-            Some(fit) => (stores_with_role(fit, true), stores_with_role(fit, false)),
+            Some(fit) => voter_and_learner_stores(fit),
             None => (choose_voter_stores(&view, &record, group), Vec::new()),
         };
 
@@ -419,8 +419,11 @@ fn scatter_fit<'a>(
     fit
 }
 
-/// Returns the stores of the fit's voters, or of its learners.
-fn stores_with_role(fit: &RegionFit<'_>, is_voter: bool) -> Vec<StoreId> {
-    let replicas = fit.replicas().iter().filter(|replica| replica.is_voter == is_voter);
-    replicas.map(|replica| replica.store.id()).collect()
+fn voter_and_learner_stores(fit: &RegionFit<'_>) -> (Vec<StoreId>, Vec<StoreId>) {
+    let voters = fit.replicas().iter().filter(|replica| replica.is_voter);
+    let learners = fit.replicas().iter().filter(|replica| !replica.is_voter);
+    (
+        voters.map(|voter| voter.store.id()).collect(),
+        learners.map(|learner| learner.store.id()).collect(),
+    )
 }

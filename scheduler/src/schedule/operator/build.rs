@@ -56,6 +56,11 @@ impl TargetPlacement {
         }
     }
 
+    pub fn with_voter(self, store: StoreId) -> TargetPlacement {
+        let is_voter = true;
+        self.with_replica(store, is_voter)
+    }
+
     /// Sets the store's replica to a voter or a learner.
     pub fn with_replica(self, store: StoreId, is_voter: bool) -> TargetPlacement {
         let mut goal = self.without(store);

@@ -117,7 +117,7 @@ impl Servers {
 
     /// Returns the resource usage of the server `name`, which is zero if it is not running.
     pub fn resource_usage_of(&self, name: &str) -> Result<ResourceUsage> {
-        self.command(name)?;
+        self.check_exists(name)?;
         Ok(ResourceUsage::from_pids(self.running.get(name).map(Process::id)))
     }
 
@@ -158,7 +158,7 @@ impl Servers {
 
     /// Kills a server with SIGKILL.
     pub fn kill(&mut self, name: &str) -> Result<()> {
-        self.command(name)?;
+        self.check_exists(name)?;
         self.running.remove(name);
         Ok(())
     }
@@ -191,6 +191,10 @@ impl Servers {
             let others = server.status_addresses.iter().chain(&server.etcd_address);
             others.chain([&server.address]).any(|address| address.ends_with(&suffix))
         })
+    }
+
+    fn check_exists(&self, name: &str) -> Result<()> {
+        self.command(name).map(drop)
     }
 
     fn command(&self, name: &str) -> Result<&ServerCommand> {

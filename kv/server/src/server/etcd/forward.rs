@@ -89,6 +89,7 @@ impl Cluster for CommandForwarder {
                         if error == Error::RESPONSE_TOO_LARGE
                             && reply_bytes < self.reply_bytes_max =>
                     {
+                        // Grow fast, because each attempt runs the command again.
                         reply_bytes = (8 * reply_bytes).min(self.reply_bytes_max);
                     }
                     reply => {
