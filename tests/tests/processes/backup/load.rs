@@ -139,11 +139,8 @@ mod slow {
         let location = path_text(&env, "backups");
         let bucket = format!("s3://{BUCKET}/some/path");
         let with_s3 = |address, words: &str| {
-            json_output(
-                ctl_launcher(address, &format!("--json {words}"))
-                    .environment(s3.environment())
-                    .run_to_end(),
-            )
+            let launcher = ctl_launcher(address, &format!("--json {words}"));
+            json_output(launcher.environment(s3.environment()).run_to_end())
         };
         let create = |url: &str| with_s3(from, &format!("backup create {url}"));
 
@@ -174,10 +171,8 @@ mod slow {
             assert!(*backup != last || raw == raw_pairs(&client).await, "the raw keys differ");
         }
 
-        assert_eq!(
-            with_s3(from, &format!("backup expire {bucket} --keep 0s"))["deleted_backups"],
-            2
-        );
+        let expired = with_s3(from, &format!("backup expire {bucket} --keep 0s"));
+        assert_eq!(expired["deleted_backups"], 2);
         assert_eq!(with_s3(from, &format!("backup verify {bucket}"))["backups"], 1);
         assert!(s3.failures() > 10);
     }

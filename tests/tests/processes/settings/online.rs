@@ -88,6 +88,30 @@ async fn the_log_and_the_wait_for_locks_change() {
 mod slow {
     use super::*;
 
+    /// `small_store` is the id of a store whose file sets `region-size-max` to 100 MiB.
+    fn assert_invalid_changes_are_refused(scheduler: SocketAddr, small_store: u64) {
+        for (words, reason) in [
+            (
+                "split-size 120MiB",
+                &format!("on store {small_store}, raftstore.region-size-max is 100MiB")[..],
+            ),
+            ("block-cache-size 1KiB", "from 1MiB"),
+            ("block-cache-size 1GB", "not a size"),
+            ("log.level loud", "debug"),
+            ("region-keys-max -1", r#"raftstore.region-keys-max: "-1" is not a whole number"#),
+            ("lock-wait-ms 5", "did you mean storage.lock-wait-timeout?"),
+            ("lock-wait-timeout 5", "5 has no unit"),
+            ("log-level debug", "did you mean log.level?"),
+            ("tick-interval 50ms", "needs a restart"),
+            ("security.mode accept", "needs a restart"),
+            ("gc-interval 5s", "needs a restart"),
+            ("store-limit 5 --store 1", "leave out --store"),
+            ("log.level debug --store 999", "no store 999"),
+        ] {
+            ctl(scheduler, &format!("config set {words}")).assert_failed(&[reason]);
+        }
+    }
+
     #[test]
     fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
         let env = TestEnv::new();
@@ -122,26 +146,8 @@ mod slow {
             "{shown}"
         );
 
-        for (words, reason) in [
-            (
-                "split-size 120MiB",
-                &format!("on store {id}, raftstore.region-size-max is 100MiB")[..],
-            ),
-            ("block-cache-size 1KiB", "from 1MiB"),
-            ("block-cache-size 1GB", "not a size"),
-            ("log.level loud", "debug"),
-            ("region-keys-max -1", r#"raftstore.region-keys-max: "-1" is not a whole number"#),
-            ("lock-wait-ms 5", "did you mean storage.lock-wait-timeout?"),
-            ("lock-wait-timeout 5", "5 has no unit"),
-            ("log-level debug", "did you mean log.level?"),
-            ("tick-interval 50ms", "needs a restart"),
-            ("security.mode accept", "needs a restart"),
-            ("gc-interval 5s", "needs a restart"),
-            ("store-limit 5 --store 1", "leave out --store"),
-            ("log.level debug --store 999", "no store 999"),
-        ] {
-            ctl(at, &format!("config set {words}")).assert_failed(&[reason]);
-        }
+        assert_invalid_changes_are_refused(at, id);
+
         assert!(set(&first, "report-interval 30s").contains("is 30s on all stores"));
         assert_eq!(ctl_ok(at, "config get report-interval"), "30s");
         set(&first, "region-size-max 1GiB");
