@@ -161,6 +161,11 @@ fn format_rows(reports: &[StoreRecoveryInfo], timestamp_limit_ms: u64) -> Result
             "the stores use data format {highest_format}; recover with a newer release"
         )));
     }
+    if highest_format > format::UNMARKED && format::is_too_old(highest_format) {
+        return Err(Error::Recover(format!(
+            "the stores use data format {highest_format}; recover with Skerry 0.2.0, and finish the upgrade with it"
+        )));
+    }
 
     // Watches and backups trust the records of range deletions, which are lost.
     let deletion = assume_deleted_before(timestamp_limit_ms);
@@ -303,6 +308,11 @@ mod tests {
 
         reports[0].format += 1;
         assert!(reason(&reports, &[]).contains("a newer release"));
+
+        for report in &mut reports {
+            report.format = format::OLDEST - 1;
+        }
+        assert!(reason(&reports, &[]).contains("recover with Skerry 0.2.0"));
     }
 
     #[test]
