@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, SystemClock, fatal};
 use skerry_proto::codec::{KeyMode, decode_bytes, keyspace_prefix};
 use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::types::{KeyspaceId, Ts};
@@ -344,6 +344,11 @@ impl StatsSource for StoreStatsSource {
         if let Some(directory) = self.data_directory.upgrade()
             && format > self.data_format()
         {
+            // A new store learns its cluster's format only here. With that mark, it would refuse its own directory.
+            if format::is_too_old(format) {
+                fatal(&format!("cannot join this cluster: {}", format::too_old_reason(format)));
+            }
+
             // If this fails, the next heartbeat tries again. Until then the scheduler does not enable the new format.
             let _ = tokio::task::block_in_place(|| directory.raise_format(format));
         }
