@@ -8,7 +8,7 @@ use skerry_net::{Security, TlsMode};
 use skerry_server::config::address::{is_loopback, port_of};
 use skerry_server::config::load::LoadedConfig;
 use skerry_server::config::{Config, load, reference};
-use skerry_server::node::data_dir::ProcessKind;
+use skerry_server::node::data_dir::{ProcessKind, check_formats};
 use slog::{Discard, Logger, o};
 
 use crate::cert::bare_host;
@@ -141,6 +141,9 @@ fn directory_problem(loaded: &LoadedConfig, logger: &Logger) -> Option<String> {
     let root = Path::new(&storage.data_dir);
     if let Some(file) = root.ancestors().find(|path| path.is_file()) {
         return Some(format!("storage.data-dir: {} is not a directory", file.display()));
+    }
+    if let Err(error) = check_formats(root) {
+        return Some(error.to_string());
     }
 
     let entries = own_join_entries(loaded);

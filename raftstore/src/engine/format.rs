@@ -24,6 +24,6 @@ pub fn too_old_reason(format: u32) -> String {
     format!(
         "its data format {format} is too old; start the cluster with Skerry 0.2.0, run `skerry ctl upgrade finish`, \
          and wait until `skerry ctl upgrade status` shows format {OLDEST} for every store. Start an embedded \
-         database for this with `skerry playground --data-dir PATH --stores COUNT`"
+         database for this with `skerry playground --data-dir DIRECTORY --stores COUNT`"
     )
 }

@@ -11,8 +11,8 @@ use skerry_raftstore::engine::format;
 use skerry_tests::cluster::{Cluster, Placement, split_evenly};
 use skerry_tests::etcd::{EtcdTestClient, block_on};
 use skerry_tests::http::HttpConnection;
-use skerry_tests::process::{Process, TestEnv, binary, ctl};
-use skerry_tests::wait::{self};
+use skerry_tests::process::{Launcher, Process, TestEnv, binary, ctl};
+use skerry_tests::wait;
 use skerry_tests::workload::{KeyPattern, Workload};
 use skerry_tests::{report_skipped, text_from_environment};
 
@@ -116,10 +116,15 @@ fn data_that_the_oldest_release_has_upgraded_is_read_and_backed_up() {
 
     let process = env.playground().start();
     assert_has_the_pairs(&process);
-    for verb in ["create", "verify"] {
-        let words = format!("backup {verb} {}", env.path("backups").display());
-        ctl(process.addresses().scheduler, &words).assert_success();
-    }
+
+    // The archive was made in another directory, so the cluster may be a copy.
+    let scheduler = process.addresses().scheduler;
+    let location = env.path("backups").display().to_string();
+    ctl(scheduler, &format!("backup create {location}")).assert_failed(&["confirm-move"]);
+    ctl(scheduler, "backup confirm-move").assert_success();
+
+    ctl(scheduler, &format!("backup create {location}")).assert_success();
+    ctl(scheduler, &format!("backup verify {location}")).assert_success();
 }
 
 #[test]
@@ -131,9 +136,15 @@ fn data_of_an_unsupported_format_is_refused_with_advice_and_left_unchanged() {
 
     let scheduler = env.scheduler().flag("--data-dir", data.join("scheduler"));
     let store = env.named_server(scheduler.addresses().scheduler, "data/store-1");
-    for launcher in [scheduler, store, env.playground()] {
+    let larger_playground = env.playground().flag("--stores", "3");
+    for launcher in [scheduler, store, env.playground(), larger_playground] {
         launcher.run_to_end().assert_refused(&advice);
     }
+
+    let file = env.write_file("old.toml", &format!("storage.data-dir = '{}'", data.display()));
+    let checked = Launcher::new("config").arg("check").arg(file).run_to_end();
+    assert!(advice.iter().all(|words| checked.stdout.contains(words)), "{checked:?}");
+    assert!(!checked.status.success(), "{checked:?}");
 
     let Err(error) = Db::open(&data) else { panic!("the embedded database has opened") };
     assert!(advice.iter().all(|words| error.to_string().contains(words)), "{error}");

@@ -16,7 +16,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use skerry_net::Dialer;
-use skerry_raftstore::engine::directory::{DirectoryInfo, DirectoryKind, inspect, is_locked};
+use skerry_raftstore::engine::directory::{
+    DirectoryInfo, DirectoryKind, check_format, inspect, is_locked,
+};
 use slog::{Logger, warn};
 
 use crate::config::address::port_of;
@@ -327,7 +329,18 @@ impl DataDir {
 
 /// Checks the directory of a playground or an embedded database, which joins no other process.
 pub fn check_single_process_cluster(root: &Path, logger: &Logger) -> Result<()> {
+    // The stores open concurrently, so new ones would be created while an existing one is refused.
+    check_formats(root)?;
     DataDir::locate(root, ProcessKind::Cluster, DirLayout::Direct, logger).check_start(&[], "")
+}
+
+/// Fails if a store in or below `root` has a data format that this program does not read. Changes nothing.
+pub fn check_formats(root: &Path) -> Result<()> {
+    // A node's store is two levels down.
+    for (path, _) in find_data_dirs(root, 2) {
+        check_format(&path)?;
+    }
+    Ok(())
 }
 
 /// Returns the ids of the clusters that have a running scheduler in or beside one of `data_dirs`.

@@ -486,6 +486,17 @@ pub struct DirectoryInfo {
     pub cluster_id: Option<u64>,
 }
 
+/// Fails if the manifest in `path` has a format that this program does not read. Other problems are left to
+/// [`DataDirectory::open`].
+pub fn check_format(path: &Path) -> Result<()> {
+    let manifest_path = path.join(MANIFEST);
+    let Ok(bytes) = fs::read(&manifest_path) else { return Ok(()) };
+    match Manifest::decode(&bytes, &manifest_path) {
+        Err(error @ Error::DirectoryMismatch { .. }) => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// Identifies a data directory without opening or changing it. A process uses this to search for its data.
 ///
 /// Returns `None` unless `path` is a data directory that has been part of a cluster, or the remains of one.

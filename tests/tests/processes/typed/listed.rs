@@ -65,6 +65,10 @@ pub(super) const LISTED: &[(&str, Handling)] = &[
     ("skerry ctl quota unset ...", ParseOnly(TENANTS)),
     ("skerry ctl rule set ...", ParseOnly("tests/tests/processes/placement_rules.rs runs it")),
     ("skerry ctl rule delete ...", ParseOnly("tests/tests/processes/placement_rules.rs runs it")),
+    (
+        "skerry playground --data-dir DIRECTORY --stores COUNT",
+        Skip("is for 0.2.0; tests/tests/processes/embedded.rs runs it with this release"),
+    ),
     ("skerry cert create HOST", After("HOST=localhost")),
     ("skerry cert issue shop", After("skerry cert create")),
     ("skerry cert revoke certs/shop.crt", After("skerry cert create; skerry cert issue shop")),
