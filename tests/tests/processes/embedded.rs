@@ -286,13 +286,13 @@ mod slow {
     #[test]
     fn an_embedded_cluster_has_a_profiler_once_its_application_installs_the_hooks() {
         let env = TestEnv::new();
-        let (file, port) = config(&env, 3);
-        let scheduler = ([127, 0, 0, 1], port).into();
+        let (file, scheduler_port) = config(&env, 3);
+        let status_address = ([127, 0, 0, 1], scheduler_port + 1).into();
         let db = Db::from_config(&file).expect("three servers start");
 
         // Only a profiler knows that this duration is invalid, and it need not run to say so.
         let request_profile =
-            || skerry_tests::client::http(scheduler, "GET", "/debug/pprof/profile?seconds=0");
+            || skerry_tests::client::http(status_address, "GET", "/debug/pprof/profile?seconds=0");
         let (status, body) = request_profile();
         assert_eq!(status, 501, "{body}");
         assert!(body.contains("install_hooks"), "{body}");
