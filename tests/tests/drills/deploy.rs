@@ -154,7 +154,7 @@ impl Operator {
         self.until("skerry ctl backup status", ", taken ");
         // Only the backup has the old value now.
         self.machines.run("admin", "skerry ctl txn put hello again");
-        assert!(self.follow("6. Try a restore").ends_with("world\n"));
+        assert!(self.follow("6. Try a restore").ends_with("world"));
     }
 
     fn grows_and_shrinks(&mut self) {
@@ -223,7 +223,7 @@ mod slow {
         let mut operator = Operator { machines, sections };
         operator.follow("1. Install");
         operator.machines.run("admin", ISSUER);
-        assert!(operator.follow(OWN_AUTHORITY).ends_with("world\n"));
+        assert!(operator.follow(OWN_AUTHORITY).ends_with("world"));
 
         operator.machines.run("admin", ISSUER);
         for host in ["db1", "db2", "db3"] {

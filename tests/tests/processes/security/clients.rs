@@ -34,7 +34,7 @@ mod slow {
 
         assert!(process.ready_line().contains("status https://"));
         shell(&process.next_line());
-        assert_eq!(shell(&process.next_line()), "world\n");
+        assert_eq!(shell(&process.next_line()), "world");
         let get = process.next_line();
         assert_eq!(shell(&get), "world");
         assert!(shell(&format!("{get} --head --http2")).contains("content-length: 5"));

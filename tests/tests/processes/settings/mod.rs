@@ -162,15 +162,13 @@ mod slow {
         let file = env.write_file("old.toml", "[rocksdb]\nblock-size = \"4KiB\"\n");
 
         let checked = config(&["check", &file.display().to_string()]);
-        checked.assert_success();
-        assert!(checked.stderr.contains(WARNING), "{checked:?}");
+        assert!(checked.status.success() && checked.stderr.contains(WARNING), "{checked:?}");
 
         let process = env.playground().flag("--config", &file).start();
-        assert!(process.stderr().contains(WARNING), "{}", process.stderr());
+        skerry_tests::wait::until("the playground warns", || process.stderr().find(WARNING));
 
         let changed = ctl(process.addresses().scheduler, "config set block-size 4KiB");
-        changed.assert_success();
-        assert!(changed.stderr.contains(WARNING), "{changed:?}");
+        assert!(changed.status.success() && changed.stderr.contains(WARNING), "{changed:?}");
     }
 
     #[test]
