@@ -514,6 +514,7 @@ const RECOVERY: SeedKind = SeedKind {
         "recovery: uncommitted entries kept",
         "recovery: interrupted",
         "healthy verdict checked",
+        "frozen replica notified of its removal",
     ],
 };
 
@@ -605,7 +606,6 @@ const SWARM: SeedKind = SeedKind {
         "merge",
         "merge by snapshot",
         "thaw",
-        "frozen replica notified of its removal",
         "corrupted replica given up",
         "healthy verdict checked",
         "txn: stale read at a follower",
