@@ -72,8 +72,6 @@ pub enum Planted {
     FoundedTwice,
     /// The leader trusts its own clock.
     WallClockBelieved,
-    /// The format is raised while a store cannot read it.
-    FormatIgnored,
     /// A lost majority is recovered from the replica that is furthest behind.
     OldestReplicaChosen,
     /// A range deletion is not recorded.

@@ -15,7 +15,6 @@ use skerry_raftstore::engine::format;
 use super::{Cluster, Decision, invalid};
 use crate::Result;
 use crate::persist::Change;
-use crate::planted::planted_bug;
 
 /// Returns the newest format that a store can read. A store that reports none can read only the oldest.
 pub(crate) fn newest_format(store: &Store) -> u32 {
@@ -41,7 +40,6 @@ impl Cluster {
         let stores = self.placement.stores()?.filter(|record| !record.is_tombstone());
         let outdated = stores.filter(|record| newest_format(&record.store) < target);
         let outdated: Vec<String> = outdated.map(|record| record.store.id.to_string()).collect();
-        planted_bug!(FormatIgnored, let outdated = Vec::new());
         if !outdated.is_empty() {
             let stores = outdated.join(", ");
             return Err(invalid(format!("these stores still run an older release: {stores}")));
