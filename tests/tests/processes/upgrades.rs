@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use skerry_kv::embedded::Db;
 use skerry_raftstore::engine::format;
 use skerry_tests::cluster::{Cluster, Placement, split_evenly};
+use skerry_tests::corruption::copy_directory;
 use skerry_tests::etcd::{EtcdTestClient, block_on};
 use skerry_tests::http::HttpConnection;
 use skerry_tests::process::{Launcher, Process, TestEnv, binary, ctl};
@@ -150,6 +151,15 @@ fn data_of_an_unsupported_format_is_refused_with_advice_and_left_unchanged() {
     assert!(advice.iter().all(|words| error.to_string().contains(words)), "{error}");
 
     assert!(read_files(&data) == files_before, "a refused directory has changed");
+}
+
+#[test]
+fn a_copy_of_unsupported_data_in_the_data_directory_does_not_prevent_a_start() {
+    let env = unpack("0.2.0");
+    let old = unpack("format-5");
+    copy_directory(&old.path("data"), &env.path("data/before-upgrade"));
+
+    assert_has_the_pairs(&env.playground().start());
 }
 
 #[test]

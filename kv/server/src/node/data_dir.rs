@@ -336,11 +336,20 @@ pub fn check_single_process_cluster(root: &Path, logger: &Logger) -> Result<()> 
 
 /// Fails if a store in or below `root` has a data format that this program does not read. Changes nothing.
 pub fn check_formats(root: &Path) -> Result<()> {
-    // A node's store is two levels down.
+    // A node's store is two levels down. Directories with other names, such as an operator's copy, are never opened.
     for (path, _) in find_data_dirs(root, 2) {
-        check_format(&path)?;
+        let mut names = path.strip_prefix(root).unwrap_or(&path).iter();
+        if names.all(|name| is_store_or_node_name(&name.to_string_lossy())) {
+            check_format(&path)?;
+        }
     }
     Ok(())
+}
+
+/// Whether a process gives this name to a store's or a node's directory: `store`, `store-N` or `node-N`.
+fn is_store_or_node_name(name: &str) -> bool {
+    let number = name.strip_prefix("store-").or_else(|| name.strip_prefix("node-"));
+    name == "store" || number.is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
 /// Returns the ids of the clusters that have a running scheduler in or beside one of `data_dirs`.
