@@ -7,6 +7,9 @@
 //! Followers learn the commit index from the next append. If none has followed by the next tick, the leader sends
 //! `MsgCommit`, which has no response. A follower that misses it asks ([`super::promise`]).
 //!
+//! Lag is measured in *rounds*, as in section 4.2.1 of the raft dissertation. A round ends when the follower has what
+//! was committed at its start. A busy follower always lacks some entries, but its rounds are short.
+//!
 //! **Invariant.** A follower that lacks entries gets heartbeats until it responds or its store is unreachable. Checked
 //! by `a_lost_append_is_repaired_without_another_write`.
 
@@ -25,6 +28,8 @@ use crate::shared::liveness::StoreStatus;
 
 /// After this many election timeouts without progress, a failure to send means that entries cannot reach a follower.
 const STALL_TIMEOUTS_MAX: u64 = 5;
+/// A follower falls behind when a round lasts this many election timeouts. It has caught up when a round lasts only one.
+const ROUND_TIMEOUTS_MAX: u64 = 3;
 
 /// A leader's knowledge of its followers, beyond raft's.
 #[derive(Debug, Default)]
@@ -47,6 +52,29 @@ struct Activity {
     is_blocked: bool,
     /// Whether it needs no periodic heartbeats.
     skips_heartbeats: bool,
+    round: Round,
+}
+
+/// A follower's current round of replication.
+#[derive(Clone, Copy, Debug, Default)]
+struct Round {
+    /// The commit index at the start of the round, or 0 before the first.
+    target: u64,
+    ticks: u64,
+    /// Whether the previous round took at most an election timeout, and this one has not taken longer yet.
+    is_keeping_up: bool,
+}
+
+impl Round {
+    fn tick(&mut self, matched: u64, committed: u64, election_ticks: u64) {
+        self.ticks += 1;
+        let is_short = self.target > 0 && self.ticks <= election_ticks;
+        if matched >= self.target {
+            *self = Round { target: committed, ticks: 0, is_keeping_up: is_short };
+        } else {
+            self.is_keeping_up &= is_short;
+        }
+    }
 }
 
 impl Followers {
@@ -162,6 +190,21 @@ impl Peer {
             || !self.has_present_quorum()
     }
 
+    /// Whether a follower lacks committed entries that it cannot be expected to have in a moment.
+    pub(super) fn is_behind(&self, follower: PeerId, matched: u64) -> bool {
+        let Some(leader) = self.role.leader() else { return false };
+        if matched >= self.raft_group.raft.raft_log.committed {
+            return false;
+        }
+
+        let activity = leader.followers.activity.get(&follower);
+        let round = activity.map(|activity| activity.round).unwrap_or_default();
+        let ticks_max = ROUND_TIMEOUTS_MAX * self.store_context.config.election_ticks as u64;
+        // The first response of a follower that returns, or that has a new leader, does not show that it has caught up.
+        let is_recovering = leader.reports.unhealthy().contains(&follower) && !round.is_keeping_up;
+        self.is_absent(follower) || is_recovering || round.ticks > ticks_max
+    }
+
     /// Counts a tick, and returns whether a member's acknowledgement is overdue.
     fn tick_stall_check(&mut self, member: &metapb::Peer) -> bool {
         planted_bug!(LostAppendIgnored, return false);
@@ -173,6 +216,8 @@ impl Peer {
         let activity = leader.followers.activity.entry(member.peer_id()).or_default();
         let has_advanced = matched > activity.matched;
         activity.matched = matched;
+        let election_ticks = self.store_context.config.election_ticks as u64;
+        activity.round.tick(matched, raft.raft_log.committed, election_ticks);
 
         if has_advanced || is_absent || matched == raft.raft_log.last_index() {
             activity.stalled_ticks = 0;

@@ -1,6 +1,7 @@
 //! A leader's region reports to the scheduler. A report is sent:
 //!
 //! * at once after an election, a split or a membership change, because clients are waiting for the new route;
+//! * when a replica falls behind, because the scheduler must not count on it if another one fails;
 //! * when a replica recovers, because the scheduler promotes only healthy replicas;
 //! * periodically, and more often during a membership change. An idle region repeats its last report a few times, in
 //!   case it was lost, and then only rarely.
@@ -102,7 +103,7 @@ impl Peer {
         let report_ticks = self.store_context.config.report_ticks;
         let interval =
             if is_settled { report_ticks } else { report_ticks.min(CONF_CHANGE_REPORT_TICKS) };
-        if self.ticks.is_multiple_of(interval) {
+        if self.ticks.is_multiple_of(interval) || self.has_unreported_pending_peer() {
             self.report(effects);
         }
 
@@ -187,6 +188,12 @@ impl Peer {
         self.store_context.follower_reads.record(keys, bytes);
     }
 
+    /// Whether a replica is pending that the last report listed as neither pending nor down.
+    fn has_unreported_pending_peer(&self) -> bool {
+        let Some(leader) = self.role.leader() else { return false };
+        self.pending_ids().any(|id| !leader.reports.unhealthy.contains(&id))
+    }
+
     /// Whether a replica that was reported as pending or down is neither any more.
     fn has_recovered_peer(&self) -> bool {
         let Some(leader) = self.role.leader() else { return false };
@@ -211,29 +218,21 @@ impl Peer {
             || voters.any(|peer| unhealthy.contains(&peer.peer_id()))
     }
 
-    /// Replicas that need a snapshot to catch up, or would if the log's limits were not scaled, and those that are
-    /// paused (`peer::full_disk`) because their disks are full.
-    fn pending_peers(&self) -> Vec<PeerId> {
-        let raft = &self.raft_group.raft;
-        let storage = self.raft_group.store();
-        let truncated = storage.log.truncated().index;
-        let unscaled_bytes_max = self.store_context.config.log_gc_size_max.bytes();
-        let is_far_behind = |matched| {
-            // Uncommitted entries do not count as lag.
-            self.log_limit_factor() > 1
-                && storage.bytes_after(matched)
-                    > unscaled_bytes_max + storage.bytes_after(raft.raft_log.committed)
-        };
-
-        let mut pending = Vec::new();
-        for (id, progress) in raft.prs().iter() {
-            if progress.state == ProgressState::Snapshot
+    /// Replicas that are behind or need a snapshot, and those that are paused (`peer::full_disk`) for lack of space.
+    fn pending_ids(&self) -> impl Iterator<Item = PeerId> {
+        let truncated = self.raft_group.store().log.truncated().index;
+        self.raft_group.raft.prs().iter().filter_map(move |(id, progress)| {
+            let id = PeerId::new(*id);
+            let is_pending = progress.state == ProgressState::Snapshot
                 || progress.matched < truncated
-                || is_far_behind(progress.matched)
-            {
-                pending.push(PeerId::new(*id));
-            }
-        }
+                || self.is_behind(id, progress.matched);
+            is_pending.then_some(id)
+        })
+    }
+
+    /// The pending replicas, ordered by id.
+    fn pending_peers(&self) -> Vec<PeerId> {
+        let mut pending: Vec<_> = self.pending_ids().collect();
         pending.sort_unstable();
         pending
     }

@@ -1,7 +1,8 @@
 //! Finds the replicas of a restarted store that have not caught up, for its readiness probe.
 //!
-//! The scheduler knows only about replicas that need a snapshot. A replica read is exact: it succeeds once the replica
-//! has applied all that its leader had committed when the read began.
+//! The scheduler knows only what a replica's log lacks, and from leaders of release 0.2.0 only whether it needs a
+//! snapshot. A replica read is exact: it succeeds once the replica has applied all that its leader had committed when
+//! the read began.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! How quickly a new replica catches up.
+//! How quickly a new replica catches up, and when a leader reports a replica as pending.
 
 use super::*;
 
@@ -49,4 +49,61 @@ fn a_new_replica_is_pending_until_its_snapshot_is_installed() {
     drop(applying);
     cluster.run(20);
     assert_eq!(last_pending(&mut cluster), []);
+}
+
+impl Cluster {
+    /// Returns the pending replicas in each report that a store has sent since the last call.
+    fn take_pending(&mut self, store: u64) -> Vec<Vec<PeerId>> {
+        let reports = self.machine(store).store.take_reports();
+        reports.into_iter().map(|report| report.pending).collect()
+    }
+}
+
+/// Regression: it was reported as healthy at its first response, however much of the log it lacked.
+#[test]
+fn a_follower_that_misses_a_write_is_pending_until_it_has_it() {
+    let mut cluster = Cluster::with_leader(3, 3);
+    let leader = cluster.leader(1).0;
+    let away = leader % 3 + 1;
+    let pending = vec![PeerId::new(10 + away)];
+    cluster.take_pending(leader);
+
+    cluster.machine(away).is_cut_off = true;
+    done(cluster.put(1, "k", "v"));
+    cluster.run(25);
+    assert_eq!(cluster.take_pending(leader), [pending], "it is reported once, and unasked");
+
+    // The follower responds to heartbeats again, but gets no entries.
+    cluster.machine(away).is_cut_off = false;
+    cluster.appends_lost_from = Some(leader);
+    cluster.run(15);
+    assert!(cluster.leader(1).1.absent.is_empty());
+    assert!(cluster.take_pending(leader).iter().all(|pending| !pending.is_empty()));
+
+    cluster.appends_lost_from = None;
+    cluster.run(10);
+    assert_eq!(cluster.take_pending(leader).pop(), Some(vec![]));
+}
+
+#[test]
+fn a_follower_on_a_running_store_is_pending_only_after_it_has_lagged_for_seconds() {
+    let mut cluster = Cluster::with_leader(3, 3);
+    let leader = cluster.leader(1).0;
+    let slow = leader % 3 + 1;
+    cluster.take_pending(leader);
+
+    // At every tick the follower lacks the latest write, but it has the earlier ones a moment later.
+    for _ in 0..20 {
+        cluster.muted_to = Some((1, slow));
+        done(cluster.put(1, "k", "v"));
+        cluster.run(3);
+        cluster.muted_to = None;
+        done(cluster.put(1, "k", "v"));
+    }
+    assert!(cluster.take_pending(leader).iter().all(Vec::is_empty));
+
+    cluster.muted_to = Some((1, slow));
+    done(cluster.put(1, "k", "v"));
+    cluster.run(40);
+    assert_eq!(cluster.take_pending(leader).pop(), Some(vec![PeerId::new(10 + slow)]));
 }

@@ -180,11 +180,12 @@ fn log_limits_grow_with_the_size_of_the_region() {
                 cluster.handle(leader).router.dispatch(Effects { workers, ..Effects::default() });
                 cluster.run(5);
             }
-            (cluster.leader(REGION).1.truncated > before.last_index, cluster.is_pending(leader))
+            cluster.leader(REGION).1.truncated > before.last_index
         };
 
-        assert_eq!(is_cut_after(within), (false, within > 256));
-        assert_eq!(is_cut_after(beyond), (true, true));
+        assert!(!is_cut_after(within));
+        assert!(is_cut_after(beyond));
+        assert!(cluster.is_pending(leader));
     }
 }
 
