@@ -204,6 +204,11 @@ impl DiskSpace {
         }
     }
 
+    /// Returns the followers of this store's leaders that wait for a snapshot that does not fit.
+    pub fn followers_without_snapshot_space(&self) -> Vec<PeerId> {
+        self.without_snapshot_space.lock().iter().copied().collect()
+    }
+
     /// Records the result of a disk check. Recent appends stay charged.
     pub fn set_append_limits(&self, limits: Option<AppendLimits>) {
         self.append_budget.lock().limits = limits;

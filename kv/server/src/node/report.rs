@@ -106,6 +106,7 @@ impl ReportSources {
         let mut inconsistent_regions: Vec<u64> =
             self.inconsistent_regions.lock().iter().copied().collect();
         inconsistent_regions.retain(|id| store.region(RegionId::new(*id)).is_some());
+        let without_space = store.disk_space().followers_without_snapshot_space();
 
         StoreReport {
             node: Some(node_report(*PROCESS_ID, &self.clock, &self.dialer, Some(process_stats()))),
@@ -115,6 +116,7 @@ impl ReportSources {
             safe_point,
             led_regions: store.led_region_ids().iter().map(|id| id.get()).collect(),
             inconsistent_regions,
+            peers_without_snapshot_space: without_space.iter().map(|id| id.get()).collect(),
             oldest_lock: self.oldest_lock.lock().clone(),
             links: store.link_stats().iter().map(summarise_link).collect(),
             was_standby: self.was_standby.load(Ordering::Relaxed),
