@@ -80,4 +80,6 @@ pub enum Planted {
     OldCopyBelieved,
     /// A region counts as led for as long as its last leader's store sends heartbeats.
     LostLeaderOverlooked,
+    /// The health report counts on a replica that responds, however far behind it is.
+    LaggingReplicasIgnored,
 }

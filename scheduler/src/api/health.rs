@@ -108,6 +108,7 @@ async fn verdict(State(api): State<Api>) -> ApiResult<Value> {
             findings,
             silent_stores: silent_stores.map(|store| store.record.store.id).collect(),
             leaderless_regions: survey.condition_counts[RegionCondition::Leaderless as usize],
+            regions_at_risk: survey.fault_counts.at_risk,
             certificate_days_left: certificate_time_left(DAY_S),
             certificate_seconds_left: certificate_time_left(1),
             recovery_point: RecoveryPointInfo::from_state(&inputs.backups, inputs.now.wall_ms),
@@ -121,7 +122,7 @@ impl Api {
     /// Returns a recent survey of the regions. This may visit all of them, so call it on a blocking thread.
     pub(super) fn survey(&self) -> Result<Arc<RegionSurvey>> {
         let leader_state = &self.leader_state;
-        leader_state.survey.get_or_take(leader_state.now(), || {
+        leader_state.survey.get_or_take(leader_state.now(), |previous| {
             if !leader_state.cluster().is_bootstrapped() {
                 return Ok(RegionSurvey::default());
             }
@@ -131,6 +132,7 @@ impl Api {
             let regions = leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
             let mut inputs = self.health_inputs();
             inputs.regions = classifier.classify_all(regions);
+            inputs.catch_up_peaks.clone_from(&previous.catch_up_peaks);
             Ok(RegionSurvey::new(&inputs, &classifier.faults))
         })
     }

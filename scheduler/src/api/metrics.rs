@@ -362,6 +362,7 @@ fn region_samples(survey: &RegionSurvey) -> Vec<MetricSample> {
         fault_sample("miss-peer", counts.miss_peer),
         fault_sample("down-peer", counts.down_peer),
         fault_sample("pending-peer", counts.pending_peer),
+        fault_sample("at-risk", counts.at_risk),
     ]
 }
 

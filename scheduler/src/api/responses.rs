@@ -454,6 +454,8 @@ pub struct HealthResponse<F = Finding> {
     pub findings: Vec<F>,
     pub silent_stores: Vec<u64>,
     pub leaderless_regions: usize,
+    /// The number of regions that could not lose another voter.
+    pub regions_at_risk: u64,
     /// The days until each certificate expires, by holder.
     pub certificate_days_left: BTreeMap<String, u64>,
     /// The seconds until each certificate expires, by holder.

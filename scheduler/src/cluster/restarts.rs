@@ -1,7 +1,8 @@
 //! Rolling restarts by a supervisor that knows nothing about regions, such as Kubernetes: stores stop one at a time.
 //!
 //! 1. A store that is about to stop requests the *restart lock* ([`Cluster::prepare_stop`]). It gets the lock once no
-//!    other store has it or is still starting, and the other voters of all its regions are healthy.
+//!    other store has it or is still starting, and all its regions
+//!    [can lose it](super::placement::fault_tolerance).
 //! 2. After its start, it asks whether a region still waits for it ([`Cluster::finish_start`]). If none does, the store
 //!    is ready, and the lock is released.
 //!
@@ -13,18 +14,18 @@
 //!
 //! The lock is advisory: it cannot keep a store from stopping. `api/restarts.rs` checks the scheduler's members.
 
-use skerry_proto::metapb::{Peer, Store};
+use std::time::Duration;
+
+use skerry_proto::metapb::Store;
 use skerry_proto::types::{RegionId, StoreId};
 
+use super::placement::fault_tolerance::{FaultTolerance, Risk};
 use super::{Cluster, Decision};
 use crate::Result;
 use crate::persist::Change;
 use crate::state::moment::Moment;
 use crate::state::records::{Record, RestartLock};
 use crate::state::region_tree::RegionRecord;
-
-/// The fewest voters with which a region keeps its quorum when one of them stops.
-const VOTERS_MIN: usize = 3;
 
 /// The reason why the store must wait and retry, or `None` if it may proceed.
 pub type WaitReason = Option<String>;
@@ -48,8 +49,10 @@ impl Cluster {
             return Ok(Decision::unchanged(Some(format!("the store at {other} is restarting"))));
         }
 
+        // The store asks again in a second, so no replica needs a grace period.
+        let tolerance = self.placement.fault_tolerance(Duration::ZERO, now);
         let mut records = regions.on_store(id);
-        if let Some(reason) = records.find_map(|record| self.stop_blocker(record, id, now)) {
+        if let Some(reason) = records.find_map(|record| stop_blocker(&tolerance, record, id)) {
             return Ok(Decision::unchanged(Some(reason)));
         }
 
@@ -83,8 +86,9 @@ impl Cluster {
             ))));
         }
 
+        let tolerance = self.placement.fault_tolerance(Duration::ZERO, now);
         let mut records = regions.iter_after(RegionId::new(0), usize::MAX);
-        if let Some(record) = records.find(|record| self.blocks_readiness(record, id)) {
+        if let Some(record) = records.find(|record| blocks_readiness(&tolerance, record, id)) {
             let reason = format!("region {} waits for its replica on this store", record.region.id);
             return Ok(Decision::unchanged(Some(reason)));
         }
@@ -123,37 +127,24 @@ impl Cluster {
             .filter(move |lock| u128::from(now.wall_ms.abs_diff(lock.since_ms)) < expiry_ms)
             .map(|lock| lock.address)
     }
+}
 
-    /// Returns why the region cannot tolerate a stop of store `id` now, or `None` if it can.
-    fn stop_blocker(&self, record: &RegionRecord, id: StoreId, now: Moment) -> WaitReason {
-        let is_healthy = |peer: &Peer| {
-            record.is_peer_healthy(peer) && self.placement.is_responding(peer.store(), now)
-        };
-        let problem = match record.voters().find(|peer| peer.store() != id && !is_healthy(peer)) {
-            Some(peer) => format!("has no healthy replica on store {}", peer.store_id),
-            None if record.leader.is_none() => "has not reported yet".to_string(),
-            None if self.has_too_few_replicas(record, record.voters().count()) => {
-                "lacks a replica".to_string()
-            }
-            None => return None,
-        };
-        Some(format!("region {} {problem}", record.region.id))
-    }
+/// Returns why the region cannot tolerate a stop of store `id` now, or `None` if it can.
+fn stop_blocker(tolerance: &FaultTolerance, record: &RegionRecord, id: StoreId) -> WaitReason {
+    let problem = match tolerance.risk_of_losing(record, id)? {
+        Risk::VoterNotWorking(store) => format!("has no healthy replica on store {}", store.get()),
+        Risk::Unreported => "has not reported yet".to_string(),
+        Risk::TooFewVoters => "lacks a replica".to_string(),
+    };
+    Some(format!("region {} {problem}", record.region.id))
+}
 
-    /// Whether the region still needs store `id` to catch up or to receive a replica. A learner that only balances the
-    /// stores does not count, because a new store receives those for hours.
-    fn blocks_readiness(&self, record: &RegionRecord, id: StoreId) -> bool {
-        match record.region.peer_on_store(id) {
-            Some(peer) if record.is_peer_healthy(peer) => false,
-            Some(peer) => {
-                !peer.is_learner() || self.has_too_few_replicas(record, record.voters().count())
-            }
-            None => self.has_too_few_replicas(record, record.region.peers.len()),
-        }
-    }
-
-    /// Whether `count` replicas are fewer than the region should have, and too few to lose one.
-    fn has_too_few_replicas(&self, record: &RegionRecord, count: usize) -> bool {
-        count < VOTERS_MIN && count < self.placement.required_replicas(record)
+/// Whether the region still needs store `id` to catch up or to receive a replica. A learner that only balances the
+/// stores does not count, because a new store receives those for hours.
+fn blocks_readiness(tolerance: &FaultTolerance, record: &RegionRecord, id: StoreId) -> bool {
+    match record.region.peer_on_store(id) {
+        Some(peer) if !tolerance.is_behind(record, peer) => false,
+        Some(peer) => !peer.is_learner() || tolerance.are_too_few(record, record.voters().count()),
+        None => tolerance.are_too_few(record, record.region.peers.len()),
     }
 }

@@ -1,6 +1,6 @@
 //! The checks behind the [verdict](super), and the advice that goes with each finding.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skerry_net::validity::{RenewalStatus, describe_time_left};
@@ -21,13 +21,12 @@ use crate::cluster::watches::named_watches;
 use crate::gc::GcPhase;
 use crate::health::backups;
 use crate::state::backup::SCHEDULED_BARRIER_PREFIX;
-use crate::state::region_tree::RegionRecord;
 use crate::state::stores::{Liveness, SLOW_SCORE_MIN};
 
 /// The maximum number of regions that a finding lists, and of [quota scopes](crate::cluster::quotas) that get a
 /// finding.
 const EXAMPLES_MAX: usize = 5;
-/// The time that leaders have to report after a scheduler has taken over, or after a split.
+/// The time that leaders have to report after a split.
 const REPORT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// A clock that is further than this from the cluster's time is a fault.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(5);
@@ -120,9 +119,12 @@ fn regions(inputs: &HealthInputs) -> Vec<Finding> {
     findings.into_iter().flatten().collect()
 }
 
-/// Checks that regions have all their replicas, and that missing ones can be replaced.
+/// Checks that regions have all their replicas, that these have caught up, and that missing ones can be replaced.
 fn replicas(inputs: &HealthInputs) -> Vec<Finding> {
-    degraded(inputs).into_iter().chain(stuck_repairs(inputs)).collect()
+    let mut findings = super::catch_up::findings(inputs);
+    findings.extend(degraded(inputs));
+    findings.extend(stuck_repairs(inputs));
+    findings
 }
 
 /// Reports keys that belong to no region: between two regions, before the first or after the last.
@@ -501,27 +503,21 @@ fn leaderless(inputs: &HealthInputs) -> Option<Finding> {
 
 /// Reports the regions whose responding stores form a majority only if those without space are counted.
 fn out_of_space(inputs: &HealthInputs) -> Option<Finding> {
-    let mut full = BTreeSet::new();
-    let mut free_bytes = BTreeMap::new();
-    for store in inputs.stores.iter().filter(|store| !inputs.is_silent(store)) {
-        let id = store.record.id().get();
-        if store.record.has_full_disk() {
-            full.insert(id);
-        }
-        free_bytes.insert(id, store.record.stats().map_or(u64::MAX, |stats| stats.available));
-    }
-    if full.is_empty() {
+    let responding = inputs.stores.iter().filter(|store| !inputs.is_silent(store));
+    let responding: BTreeSet<_> = responding.map(|store| store.record.id()).collect();
+    let full = inputs.stores.iter().filter(|store| store.record.has_full_disk());
+    let full: BTreeSet<_> = full.map(|store| store.record.id()).collect();
+    let without_space = inputs.peers_without_snapshot_space();
+    if full.is_empty() && without_space.is_empty() {
         return None;
     }
 
-    let is_responding = |peer: &Peer| free_bytes.contains_key(&peer.store_id);
+    let is_responding = |peer: &Peer| responding.contains(&peer.store());
+    let is_writable = |peer: &Peer| {
+        is_responding(peer) && !full.contains(&peer.store()) && !without_space.contains(&peer.id)
+    };
     let mut refusing = Vec::new();
     for (record, _) in &inputs.regions {
-        let is_writable = |peer: &Peer| {
-            is_responding(peer)
-                && !full.contains(&peer.store_id)
-                && !lacks_snapshot_space(record, peer, &free_bytes)
-        };
         if !has_quorum(&record.region, is_writable) && has_quorum(&record.region, is_responding) {
             refusing.push(record.region.id);
         }
@@ -531,20 +527,6 @@ fn out_of_space(inputs: &HealthInputs) -> Option<Finding> {
     let advice = "No majority of their stores responds and has disk space. Free space, delete data, start the stores \
         that have stopped, or add a store.";
     Some(Finding::fault(title, advice).with_regions("no-space", refusing))
-}
-
-/// Whether a replica lags, and its store or the leader's has too few `free_bytes` for a snapshot. A snapshot needs up
-/// to twice the region's size.
-fn lacks_snapshot_space(
-    record: &RegionRecord,
-    peer: &Peer,
-    free_bytes: &BTreeMap<u64, u64>,
-) -> bool {
-    let required_bytes = record.size_mib.saturating_mul(2 << 20);
-    let is_too_small =
-        |peer: &Peer| free_bytes.get(&peer.store_id).is_some_and(|free| *free < required_bytes);
-    !record.is_peer_healthy(peer)
-        && (is_too_small(peer) || record.leader.as_ref().is_some_and(is_too_small))
 }
 
 /// Reports regions that lack a replica. That is only a warning if the cluster has too few stores for all replicas.
@@ -558,7 +540,7 @@ fn degraded(inputs: &HealthInputs) -> Option<Finding> {
             format!("{expected} replicas are required, each on its own store. Add a store.");
         Finding::warning(title, advice)
     } else {
-        let advice = "They still serve clients, but a replica is missing or not responding, so they tolerate fewer failures.";
+        let advice = "They still serve clients, but a replica is missing, behind or not responding, so they tolerate fewer failures.";
         Finding::fault(title, advice)
     };
     Some(finding.with_regions("degraded", regions))
@@ -579,19 +561,11 @@ fn stuck_repairs(inputs: &HealthInputs) -> Option<Finding> {
     Some(Finding::warning(title, advice).with_regions("stuck", regions))
 }
 
-/// Reports regions whose leaders have not sent a heartbeat to this scheduler yet.
+/// Reports regions whose leaders have not sent a heartbeat to this scheduler yet. Any of their replicas may be behind.
 fn unreported(inputs: &HealthInputs) -> Option<Finding> {
     let regions = inputs.region_ids(RegionCondition::Unreported);
     let title =
         count_phrase(regions.len(), "region has not reported", "regions have not reported")?;
     let advice = "This is normal for some seconds after a scheduler has started or taken over.";
-
-    // A group remembers the last leaders, which clients can try meanwhile.
-    let has_hints = inputs.regions.iter().all(|(record, _)| record.likely_leader().is_some());
-    let is_late = inputs.regions.iter().any(|(record, condition)| {
-        *condition == RegionCondition::Unreported
-            && inputs.now.since(record.split_at) > REPORT_GRACE_PERIOD
-    });
-    let level = if has_hints && !is_late { FindingLevel::Warning } else { FindingLevel::Fault };
-    Some(Finding::new(level, title, advice).with_regions("unreported", regions))
+    Some(Finding::fault(title, advice).with_regions("unreported", regions))
 }

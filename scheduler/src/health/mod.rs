@@ -5,7 +5,8 @@
 //! 2. [`HealthInputs::evaluate`] turns them into findings, each with advice (`findings`).
 //! 3. The server keeps what it has derived from the regions, and shares it among requests (`survey`).
 //!
-//! The cluster is *healthy* if no finding is a [fault](FindingLevel::Fault).
+//! The cluster is *healthy* if no finding is a [fault](FindingLevel::Fault). Every region can then
+//! [lose one more voter](crate::cluster::placement::fault_tolerance), unless it has too few stores or is not meant to.
 //!
 //! **Invariant.** If the verdict has been healthy for a minute, every key can be read and, within its quota, written,
 //! and the newest scheduled backup could be restored when it was checked. `docs/operate/faults.md` lists what leaves no
@@ -15,6 +16,7 @@
 
 pub mod backups;
 mod boundaries;
+mod catch_up;
 mod findings;
 mod links;
 mod region_condition;
@@ -23,7 +25,7 @@ pub(crate) mod survey;
 mod tests;
 mod zones;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -36,6 +38,7 @@ use self::survey::RegionSurvey;
 use crate::cluster::alarms::Alarm;
 use crate::cluster::corruption::CorruptionReport;
 use crate::cluster::gc::GcStatus;
+use crate::cluster::placement::fault_tolerance::{FaultTolerance, LAG_GRACE_PERIOD};
 use crate::cluster::placement::summaries::StoreSummary;
 use crate::cluster::quotas::QuotaUsage;
 use crate::cluster::saved_time::ClockConflict;
@@ -134,7 +137,10 @@ pub struct HealthInputs {
     /// The bad links of schedulers that share no machine with a store.
     pub(crate) member_links: Diagnosis,
     pub(crate) member_names: BTreeMap<u64, String>,
+    /// The most replicas that were behind on each store during its current catch-up, as of the previous survey.
+    pub(crate) catch_up_peaks: BTreeMap<StoreId, usize>,
 
+    tolerance: FaultTolerance,
     store_timeouts: StoreTimeouts,
     expected_replicas: usize,
     /// Whether the setting `halt-scheduling` is on.
@@ -188,6 +194,8 @@ impl HealthInputs {
             links: placement.links().clone(),
             member_links: Diagnosis::default(),
             member_names: BTreeMap::new(),
+            catch_up_peaks: BTreeMap::new(),
+            tolerance: placement.fault_tolerance(LAG_GRACE_PERIOD, now),
             store_timeouts: placement.store_timeouts(),
             expected_replicas: placement.meta().map_or(0, |meta| meta.max_peer_count as usize),
             location_labels: settings.location_labels.clone(),
@@ -273,6 +281,15 @@ impl HealthInputs {
     fn region_ids(&self, condition: RegionCondition) -> Vec<u64> {
         let matching = self.regions.iter().filter(|(_, actual)| *actual == condition);
         matching.map(|(record, _)| record.region.id).collect()
+    }
+
+    /// Returns the ids of the replicas whose leaders have found that their snapshots do not fit.
+    fn peers_without_snapshot_space(&self) -> BTreeSet<u64> {
+        let responding = self.stores.iter().filter(|store| !self.is_silent(store));
+        responding
+            .flat_map(|store| &store.record.report.peers_without_snapshot_space)
+            .copied()
+            .collect()
     }
 
     pub(crate) fn is_silent(&self, summary: &StoreSummary) -> bool {

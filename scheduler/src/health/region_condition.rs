@@ -9,6 +9,7 @@ use skerry_proto::types::{RegionId, StoreId};
 
 use crate::Result;
 use crate::cluster::Cluster;
+use crate::cluster::placement::fault_tolerance::{FaultTolerance, LAG_GRACE_PERIOD};
 use crate::cluster::placement::summaries::{FaultCheck, RegionFault};
 use crate::planted::planted_bug;
 use crate::state::moment::Moment;
@@ -24,7 +25,7 @@ pub enum RegionCondition {
     Changing,
     /// The region's leader has not reported to this scheduler yet.
     Unreported,
-    /// A replica is missing or silent.
+    /// A replica is missing or silent, or the region could not lose another.
     Degraded,
     /// The leader has stepped down or is silent, or at least half of the voters are silent.
     Leaderless,
@@ -50,7 +51,7 @@ pub struct RegionClassifier {
     /// Regions, each with a store that no longer leads it.
     lost_leaders: BTreeSet<(RegionId, StoreId)>,
     pub(crate) faults: FaultCheck,
-    now: Moment,
+    tolerance: FaultTolerance,
 }
 
 impl RegionClassifier {
@@ -68,7 +69,7 @@ impl RegionClassifier {
             stopping_stores: stopping.map(|store| store.id()).collect(),
             regions_with_operator: placement.operators()?.map(|operator| operator.region).collect(),
             faults: placement.fault_check(now)?,
-            now,
+            tolerance: placement.fault_tolerance(LAG_GRACE_PERIOD, now),
         })
     }
 
@@ -105,6 +106,8 @@ impl RegionClassifier {
             RegionCondition::Degraded
         } else if record.leader.is_none() {
             RegionCondition::Unreported
+        } else if self.tolerance.is_at_risk(record) {
+            RegionCondition::Degraded
         } else if self.regions_with_operator.contains(&record.id()) {
             RegionCondition::Changing
         } else {
@@ -112,10 +115,12 @@ impl RegionClassifier {
         }
     }
 
-    /// Whether a replica's store sends no heartbeats, or the replica does not respond to its leader.
+    /// Whether a replica's store sends no heartbeats, or a voter does not respond to its leader.
     pub fn is_silent(&self, record: &RegionRecord, peer: &Peer) -> bool {
-        // A replica sends nothing while it installs a snapshot, which is part of every move.
-        let is_down = record.is_peer_down(peer) && !record.is_peer_new(peer, self.now);
+        // A learner sends nothing while it installs a snapshot, which is part of every move.
+        let is_down = !peer.is_learner()
+            && record.is_peer_down(peer)
+            && self.tolerance.is_behind(record, peer);
         self.silent_stores.contains(&peer.store()) || is_down
     }
 }

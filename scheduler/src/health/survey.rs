@@ -3,10 +3,12 @@
 //! A survey of a large cluster is reused for a time that grows with the number of regions. Surveys therefore take a
 //! bounded share of a core, however many readers there are. Findings that need no regions are always current.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skerry_proto::types::StoreId;
 
 use super::{Finding, HealthInputs, RegionCondition};
 use crate::Result;
@@ -38,6 +40,8 @@ pub(crate) struct FaultCounts {
     pub(crate) miss_peer: u64,
     pub(crate) down_peer: u64,
     pub(crate) pending_peer: u64,
+    /// The regions that could not lose another voter.
+    pub(crate) at_risk: u64,
 }
 
 /// Everything that is derived from visiting all regions.
@@ -48,6 +52,8 @@ pub(crate) struct RegionSurvey {
     /// The number of regions in each condition, in the order of [`RegionCondition::ALL`].
     pub(crate) condition_counts: [usize; RegionCondition::ALL.len()],
     pub(crate) fault_counts: FaultCounts,
+    /// What the next survey takes as [`HealthInputs::catch_up_peaks`].
+    pub(crate) catch_up_peaks: BTreeMap<StoreId, usize>,
     /// The findings of the checks that visit regions.
     pub(super) findings: Vec<Finding>,
     taken_at: Moment,
@@ -57,6 +63,7 @@ impl RegionSurvey {
     pub(crate) fn new(inputs: &HealthInputs, check: &FaultCheck) -> RegionSurvey {
         let mut survey = RegionSurvey {
             regions: Vec::with_capacity(inputs.regions.len()),
+            catch_up_peaks: super::catch_up::peaks(inputs),
             findings: inputs.region_findings(),
             taken_at: inputs.now,
             ..RegionSurvey::default()
@@ -69,6 +76,7 @@ impl RegionSurvey {
             counts.miss_peer += u64::from(check.has_fault(RegionFault::MissPeer, record));
             counts.down_peer += u64::from(check.has_fault(RegionFault::DownPeer, record));
             counts.pending_peer += u64::from(check.has_fault(RegionFault::PendingPeer, record));
+            counts.at_risk += u64::from(inputs.tolerance.is_at_risk(record));
             survey.condition_counts[*condition as usize] += 1;
 
             // The record of a leaderless region still names the leader that reported last.
@@ -99,15 +107,15 @@ pub(crate) struct SurveyCache {
 }
 
 impl SurveyCache {
-    /// Returns the latest survey, or calls `take` if it is too old. Other callers wait, and share the result.
+    /// Returns the latest survey, or passes it to `take` if it is too old. Other callers wait, and share the result.
     pub(crate) fn get_or_take(
         &self,
         now: Moment,
-        take: impl FnOnce() -> Result<RegionSurvey>,
+        take: impl FnOnce(&RegionSurvey) -> Result<RegionSurvey>,
     ) -> Result<Arc<RegionSurvey>> {
         let mut latest = self.latest.lock();
         if !latest.is_reusable(now) {
-            *latest = Arc::new(take()?);
+            *latest = Arc::new(take(&latest)?);
         }
         Ok(Arc::clone(&latest))
     }
@@ -141,7 +149,7 @@ mod tests {
 
             for tenths in 0..10 {
                 let now = Moment { monotonic: Duration::from_millis(100 * tenths), wall_ms: 0 };
-                let take = || {
+                let take = |_: &RegionSurvey| {
                     surveys += 1;
                     Ok(RegionSurvey { taken_at: now, ..RegionSurvey::of_healthy_regions(regions) })
                 };

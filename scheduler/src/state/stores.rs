@@ -27,6 +27,8 @@ pub struct StoreRecord {
     pub heartbeat: Option<Heartbeat>,
     /// When this process learned of the store. Silence counts from here until the first heartbeat.
     pub known_since: Moment,
+    /// When the first heartbeat of the store's current process arrived.
+    pub running_since: Moment,
     /// When the store fell silent, in Unix milliseconds. Only a group saves this, for its next leader.
     pub silent_since_ms: Option<u64>,
     pub tuning: StoreTuning,
@@ -417,6 +419,10 @@ impl Stores {
                 .collect();
             self.links.record(id.get(), std::mem::take(&mut report.links), at);
             record.report = report;
+        }
+
+        if record.stats().is_none_or(|previous| previous.start_time != stats.start_time) {
+            record.running_since = at;
         }
 
         // Move these out of the statistics, which any client can read.

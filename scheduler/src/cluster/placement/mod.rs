@@ -46,6 +46,7 @@ use crate::{Error, Result};
 pub(crate) mod control;
 pub(crate) mod explain;
 mod failover;
+pub mod fault_tolerance;
 mod links;
 mod manual_learners;
 pub(super) mod patrol;

@@ -75,9 +75,4 @@ impl Placement {
         changes.extend(self.put_meta(Some(meta))?.changes);
         Ok(changes)
     }
-
-    /// Returns the number of voters and learners that the rules require of a region.
-    pub(in crate::cluster) fn required_replicas(&self, record: &RegionRecord) -> usize {
-        self.rules.replicas_at(&record.region.start_key)
-    }
 }

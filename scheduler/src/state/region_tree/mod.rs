@@ -49,9 +49,6 @@ pub use self::totals::{HOT_RATE, RegionSet, StoreTotals};
 /// Caps the MiB and the keys that a leader reports, so that sums over regions cannot overflow.
 const REPORTED_SIZE_MAX: u64 = 1 << 36;
 
-/// How long a replica counts as new after it was added to its region.
-const NEW_PEER_PERIOD: Duration = Duration::from_secs(30);
-
 /// A region and its leader's latest report. Shared and immutable: each heartbeat creates a new record.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RegionRecord {
@@ -69,8 +66,8 @@ pub struct RegionRecord {
     pub pending_peers: Vec<Peer>,
     /// When each of `pending_peers` was first reported as pending.
     pending_since: Vec<Moment>,
-    /// The ids of recently added peers, and when each was first reported.
-    new_peers: Vec<(PeerId, Moment)>,
+    /// Since when each peer that is down or pending has been one or the other.
+    unhealthy_since: Vec<(PeerId, Moment)>,
     /// The approximate size, or 0 if unknown. A known size is at least 1, however small the region.
     pub size_mib: u64,
     /// Approximate number of keys.
@@ -145,10 +142,8 @@ impl RegionRecord {
             .iter()
             .map(|peer| previous.and_then(|previous| previous.pending_since(peer)).unwrap_or(now))
             .collect();
-        let new_peers =
-            previous.map(|previous| previous.new_peers_of(&region, now)).unwrap_or_default();
 
-        RegionRecord {
+        let mut record = RegionRecord {
             load: load.with_heartbeat(flow, report.interval.and_then(interval_duration), now),
             flow,
             region,
@@ -158,32 +153,30 @@ impl RegionRecord {
             down_peers: report.down_peers,
             pending_peers: report.pending_peers,
             pending_since,
-            new_peers,
+            unhealthy_since: Vec::new(),
             size_mib,
             keys,
             size_bound: report.is_size_bound.then_some(report.approximate_size),
             is_size_assumed: !report.is_size_bound
                 && previous.is_some_and(|previous| previous.is_size_assumed),
             split_at: now,
-        }
+        };
+
+        let since = |peer: &Peer| match previous {
+            // The peer may have been unhealthy for any time before the first report to this scheduler.
+            Some(previous) if previous.leader.is_none() => Moment::default(),
+            Some(previous) => previous.unhealthy_since(peer).unwrap_or(now),
+            None => now,
+        };
+        let unhealthy = record.region.peers.iter().filter(|peer| !record.is_peer_healthy(peer));
+        record.unhealthy_since = unhealthy.map(|peer| (peer.peer_id(), since(peer))).collect();
+        record
     }
 
-    /// Returns the recently added peers of `region`, which is a newer state of this region.
-    fn new_peers_of(&self, region: &Region, now: Moment) -> Vec<(PeerId, Moment)> {
-        let mut new_peers = self.new_peers.clone();
-        new_peers.retain(|(_, added_at)| now.since(*added_at) <= NEW_PEER_PERIOD);
-
-        let added =
-            region.peers.iter().filter(|peer| self.region.peer_by_id(peer.peer_id()).is_none());
-        new_peers.extend(added.map(|peer| (peer.peer_id(), now)));
-        new_peers
-    }
-
-    /// Whether this replica was added so recently that it may still be installing its first snapshot.
-    pub fn is_peer_new(&self, peer: &Peer, now: Moment) -> bool {
-        self.new_peers
-            .iter()
-            .any(|(id, added_at)| *id == peer.peer_id() && now.since(*added_at) <= NEW_PEER_PERIOD)
+    /// Since when this replica has been reported as down or pending without a break, if it is.
+    pub fn unhealthy_since(&self, peer: &Peer) -> Option<Moment> {
+        let entry = self.unhealthy_since.iter().find(|(id, _)| *id == peer.peer_id());
+        entry.map(|(_, since)| *since)
     }
 
     /// The replica that clients should try first.

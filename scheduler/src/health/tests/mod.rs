@@ -5,7 +5,7 @@ use std::time::Duration;
 use skerry_proto::gcpb::{RangeDeletion, ReportRequest};
 use skerry_proto::metapb::{DiskUsage, Peer, Region, RegionEpoch, Store};
 use skerry_proto::nodepb::{NodeReport, OldLock, Share, StoreReport, Usage, Watermark};
-use skerry_proto::pdpb::{PeerStats, RegionHeartbeatRequest, StoreStats};
+use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, StoreId, Ts};
 use skerry_raftstore::engine::format;
@@ -18,6 +18,8 @@ use crate::state::backup::StandbyRecord;
 use crate::state::moment::Moment;
 use crate::state::records::Record;
 use crate::state::region_tree::RegionRecord;
+
+mod fault_tolerance;
 
 const STORE: StoreId = StoreId::new(1);
 
@@ -142,24 +144,6 @@ fn a_stopping_store_gets_time_to_transfer_its_leaders() {
 }
 
 #[test]
-fn a_moved_replica_gets_time_to_install_its_snapshot() {
-    let cluster = cluster("");
-    let before = RegionRecord::from_heartbeat(heartbeat_with_voters(&[2, 3, 4]), None, at(0));
-    let moving =
-        RegionRecord::from_heartbeat(heartbeat_with_voters(&[2, 3, 4, 5]), Some(&before), at(1));
-    let condition = |down_store, seconds| {
-        let mut heartbeat = heartbeat_with_voters(&[2, 3, 5]);
-        heartbeat.down_peers = vec![PeerStats { peer: Some(voter(down_store)), down_seconds: 2 }];
-        let moved = RegionRecord::from_heartbeat(heartbeat, Some(&moving), at(4));
-        RegionClassifier::new(&cluster, at(seconds)).unwrap().condition(&moved)
-    };
-
-    assert_eq!(condition(5, 4), RegionCondition::Well);
-    assert_eq!(condition(5, 32), RegionCondition::Degraded, "the new replica stays silent");
-    assert_eq!(condition(3, 4), RegionCondition::Degraded, "an old replica is silent");
-}
-
-#[test]
 fn a_region_without_a_majority_that_has_space_is_named() {
     let mut cluster = cluster("");
     let disk_usage = DiskUsage::Full.into();
@@ -169,31 +153,6 @@ fn a_region_without_a_majority_that_has_space_is_named() {
 
     let titles = titles(&inputs(&cluster, 1));
     assert!(titles.starts_with("Fault: 1 region refuses new data; "), "{titles}");
-}
-
-#[test]
-fn a_lagging_replica_without_space_for_a_snapshot_counts_as_full() {
-    for (available, is_refusing) in [(50 << 20, true), (500 << 20, false)] {
-        let mut cluster = cluster("");
-        after(&mut cluster, 1, leading());
-        let mut inputs = inputs(&cluster, 1);
-        let template = inputs.stores.remove(0);
-        for (id, usage) in [(1, DiskUsage::Short), (2, DiskUsage::Short), (3, DiskUsage::Full)] {
-            let mut store = template.clone();
-            store.record.store.id = id;
-            let stats = &mut store.record.heartbeat.as_mut().unwrap().stats;
-            stats.available = available;
-            stats.disk_usage = usage.into();
-            inputs.stores.push(store);
-        }
-
-        let record = std::sync::Arc::make_mut(&mut inputs.regions[0].0);
-        let peer = |store_id| Peer { id: 2 + store_id, store_id, ..Peer::default() };
-        record.region.peers = vec![peer(1), peer(2), peer(3)];
-        record.pending_peers = vec![peer(2)];
-        record.size_mib = 100;
-        assert_eq!(titles(&inputs).contains("1 region refuses new data"), is_refusing);
-    }
 }
 
 #[test]
