@@ -102,6 +102,8 @@ mod slow {
             health.stdout.starts_with(&first).then_some(health)
         });
         degraded.assert_failed(&["not healthy"]);
+        ctl(address, "health --wait 5s").assert_failed(&["waiting, NOT healthy: ", "not healthy"]);
+        ctl(address, "ready --replicas 3").assert_failed(&["not ready"]);
         let explained = ctl(address, &format!("operator explain {region}")).stdout;
         assert!(explained.contains(&format!("store {} stopped ", ids[2])), "{explained}");
         assert!(explained.contains("replaced after 10m"), "{explained}");

@@ -2,11 +2,12 @@
 //! followed by advice and details. Also `skerry ctl alarm`.
 //!
 //! The command adds only two checks that no scheduler can make: whether this machine can reach the stores, and whether
-//! this client's certificate must be renewed.
+//! this client's certificate must be renewed. With `--wait`, it repeats all checks until the cluster is healthy.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde_json::json;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_net::validity::{DAY_S, RenewalStatus, describe_time_left};
@@ -21,6 +22,7 @@ use skerry_scheduler::health::{Finding, FindingLevel};
 use super::lag::lag_by_store;
 use super::output::{CommandOutput, text_row};
 use super::probe::{describe_unreachable, to_store_meta, unreachable_stores};
+use crate::duration_flags::parse_seconds;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, WithJson, decode_json};
 use crate::output::text::{format_seconds, table};
@@ -28,6 +30,15 @@ use crate::security::dialer;
 
 /// The names of the scheduler's region checks.
 const REGION_CHECKS: [&str; 3] = ["miss-peer", "down-peer", "pending-peer"];
+/// The delay between two checks of `--wait`.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// Wait until the cluster is healthy, and show the progress; for up to TIME, or else an hour
+    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "1h", value_parser = parse_seconds::<u32>)]
+    wait: Option<u32>,
+}
 
 #[derive(Debug, Subcommand)]
 pub(super) enum AlarmCommand {
@@ -50,8 +61,34 @@ pub(super) async fn run_alarm(command: AlarmCommand, http: &HttpClient) -> Resul
     Ok(CommandOutput { text, json })
 }
 
-/// Returns the report, and the result that decides the exit code: an error if the cluster is unhealthy.
-pub(super) async fn health(http: &HttpClient) -> Result<(CommandOutput, Result<()>)> {
+/// Returns the last report, and the result that decides the exit code: an error if the cluster is unhealthy.
+pub(super) async fn run(
+    arguments: Arguments,
+    http: &HttpClient,
+) -> Result<(CommandOutput, Result<()>)> {
+    let deadline =
+        SystemClock.monotonic() + Duration::from_secs(arguments.wait.unwrap_or(0).into());
+    let mut last_progress = String::new();
+    loop {
+        let outcome = check_health(http).await;
+        let progress = match &outcome {
+            Ok((_, Ok(()))) => return outcome,
+            _ if SystemClock.monotonic() >= deadline => return outcome,
+            Ok((report, Err(_))) => report.text.lines().next().unwrap_or_default().to_string(),
+            // The node that was restarted may have led the schedulers.
+            Err(error) => error.to_string(),
+        };
+
+        if progress != last_progress {
+            eprintln!("waiting, {progress}");
+            last_progress = progress;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Runs all checks once.
+async fn check_health(http: &HttpClient) -> Result<(CommandOutput, Result<()>)> {
     let members: WithJson<Vec<MemberHealth>> = http.get(paths::HEALTH).await?;
 
     // Listing the stores fails until the first one has joined. The error is ignored, because the verdict explains it.

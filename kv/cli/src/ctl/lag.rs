@@ -21,7 +21,7 @@ pub(super) struct StoreLag {
     replicas: u64,
     /// How much data these replicas still have to receive.
     bytes: u64,
-    /// The estimated time until the slowest replica has caught up. `None` if one of them is not catching up.
+    /// The estimated time until the slowest replica has caught up. `None` if one waits for a snapshot, or is stuck.
     seconds_left: Option<u64>,
 }
 
@@ -69,7 +69,7 @@ impl StoreLag {
         let mib = self.bytes >> 20;
         let estimate = match self.seconds_left {
             Some(seconds) => format!("about {seconds} s"),
-            None => "not catching up".to_string(),
+            None => "time left unknown".to_string(),
         };
         format!("{} {replicas_lack} {mib} MiB, {estimate}", self.replicas)
     }
@@ -90,7 +90,7 @@ mod tests {
         let reported = [replica(2, 40, Some(3)), replica(3, 5, None), replica(2, 60, Some(9))];
         let stores = sum_by_store(reported.iter());
         assert_eq!(stores[&2].describe(), "2 replicas lack 100 MiB, about 9 s");
-        assert_eq!(stores[&3].describe(), "1 replica lacks 5 MiB, not catching up");
+        assert_eq!(stores[&3].describe(), "1 replica lacks 5 MiB, time left unknown");
         let stuck = [replica(2, 1, Some(3)), replica(2, 1, None)];
         assert_eq!(sum_by_store(stuck.iter())[&2].seconds_left, None);
     }

@@ -140,7 +140,7 @@ enum Command {
     Recover(recover::Arguments),
     /// Report whether the cluster is healthy, also in the exit code
     #[command(visible_alias = "status")]
-    Health,
+    Health(health::Arguments),
     /// Write an archive for a bug report, without keys, values or secrets
     Diagnose(diagnose::Arguments),
     /// Show and disarm the alarms, which are raised when something was lost
@@ -221,8 +221,8 @@ pub(super) fn run(arguments: Arguments, tls_files: &TlsFiles) -> Result<()> {
             Command::Diagnose(arguments) => diagnose::run(arguments, globals).await,
             Command::Clock(command) => clock::run(command, http).await,
             Command::Alarm(command) => health::run_alarm(command, http).await,
-            Command::Health => {
-                let (mut output, health_result) = health::health(http).await?;
+            Command::Health(arguments) => {
+                let (mut output, health_result) = health::run(arguments, http).await?;
                 exit_result = health_result;
                 locks::add_to_health(&mut output, &globals.schedulers).await;
                 Ok(output)

@@ -2,9 +2,10 @@
 //!
 //! 1. The scheduler must know at least the initial regions, each with a leader and `--replicas` caught-up replicas. A
 //!    new cluster starts with one replica, so losing that store would lose its data.
-//! 2. One key is read, which succeeds only if the leader has a quorum.
+//! 2. From three replicas on, the scheduler must also find that every region could lose a voter, as for `ctl health`.
+//! 3. One key is read, which succeeds only if the leader has a quorum.
 //!
-//! With `--wait` both are retried until they succeed or time runs out. Nothing is written.
+//! With `--wait` all are retried until they succeed or time runs out. Nothing is written.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,13 +16,16 @@ use skerry_base::time::{Clock, SystemClock};
 use skerry_client::Client;
 use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions};
 use skerry_proto::pdpb;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::responses::HealthResponse;
+use skerry_scheduler::cluster::placement::fault_tolerance::VOTERS_MIN;
 use skerry_storage::storage::ApiVersion;
 
 use super::connection::REGIONS_MAX;
 use super::output::CommandOutput;
 use crate::duration_flags::parse_seconds;
 use crate::error::{Error, Result};
-use crate::http::connect_scheduler;
+use crate::http::{connect_scheduler, http_client};
 
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -95,10 +99,27 @@ async fn check_ready(addresses: &[String], required_replicas: usize) -> Result<R
         let reason = format!("a region has {replicas} of {required_replicas} replicas");
         return Err(Error(reason));
     }
+    if required_replicas >= VOTERS_MIN {
+        check_fault_tolerance(addresses).await?;
+    }
 
     let client = Client::from_scheduler(scheduler.into(), GrpcOptions::UNARY).await?;
     client.with_deadline(READ_TIMEOUT).raw().get(PROBE_KEY).await?;
     Ok(ReadyCluster { regions: region_count, replicas })
+}
+
+/// Fails if a region could not lose a voter. Its last report alone does not show a store that has just stopped.
+async fn check_fault_tolerance(addresses: &[String]) -> Result<()> {
+    match http_client(addresses.to_vec()).get::<HealthResponse>(paths::VERDICT).await {
+        // The client role may list the regions, but not read the health report.
+        Ok(HealthResponse { regions_at_risk: 0, .. }) | Err(skerry_admin::Error::Denied(_)) => {
+            Ok(())
+        }
+        Ok(HealthResponse { regions_at_risk, .. }) => {
+            Err(Error(format!("{regions_at_risk} regions would not survive the loss of a store")))
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Counts the voters that are neither down nor pending. A learner does not help a region survive the loss of a store.
