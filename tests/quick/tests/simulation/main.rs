@@ -184,6 +184,7 @@ const GOVERNED: SeedKind = SeedKind {
         "clock: far behind",
         "clock: wrong from the start",
         "healthy verdict checked",
+        "fault tolerance checked",
     ],
 };
 

@@ -190,6 +190,7 @@ invariants! {
     IDLE_CLUSTER_IS_QUIET = "an idle cluster stays quiet";
     // Any time.
     HEALTH_IS_TRUE = "a cluster that stays healthy serves every key, and can restore its backup";
+    HEALTH_TOLERATES_A_LOSS = "while a cluster is healthy, every region can lose any one store";
     STORE_LIVES = "a store does not stop while its disk works";
 }
 
