@@ -105,7 +105,7 @@ config:
 
 # Lets a drain evict one pod at a time, of nodes and stores together.
 podDisruptionBudget: true
-# A pod that is told to stop goes on serving while another is down or restarts, until 30 seconds before this time.
+# A pod that is told to stop goes on serving while a region needs it or another restarts, until 30 seconds before this time.
 terminationGracePeriodSeconds: 1800
 
 clusterDomain: cluster.local
