@@ -28,7 +28,7 @@ use crate::shared::liveness::StoreStatus;
 
 /// After this many election timeouts without progress, a failure to send means that entries cannot reach a follower.
 const STALL_TIMEOUTS_MAX: u64 = 5;
-/// A follower falls behind when a round lasts this many election timeouts. It has caught up when a round lasts only one.
+/// A follower falls behind when a round lasts this many election timeouts. It has caught up after a round of one.
 const ROUND_TIMEOUTS_MAX: u64 = 3;
 
 /// A leader's knowledge of its followers, beyond raft's.

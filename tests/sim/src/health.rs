@@ -31,8 +31,8 @@ const INTERVAL: Moment = SECOND / 4;
 /// unresponsive store within seconds.
 const WINDOW: Moment = 60 * SECOND;
 
-/// How long a voter may lack a committed entry, or a region a voter, while the verdict is healthy. A leader takes 3 s to
-/// notice a lag, and the scheduler excuses it for 10 s. The rest is for a report that the simulated network loses.
+/// How long a voter may lack a committed entry, or a region a voter, while the verdict is healthy. A leader takes 3 s
+/// to notice a lag, and the scheduler excuses it for 10 s. The rest is for a report that the simulated network loses.
 const REPORTING_DELAY: Moment = 20 * SECOND;
 
 /// What the health check remembers between its runs.

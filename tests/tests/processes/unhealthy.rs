@@ -102,7 +102,9 @@ mod slow {
             health.stdout.starts_with(&first).then_some(health)
         });
         degraded.assert_failed(&["not healthy"]);
-        ctl(address, "health --wait 5s").assert_failed(&["waiting, NOT healthy: ", "not healthy"]);
+        let waited = ctl(address, "health --wait 5s");
+        waited.assert_failed(&["not healthy"]);
+        assert!(waited.stderr.starts_with("waiting, NOT healthy: "), "{waited:?}");
         ctl(address, "ready --replicas 3").assert_failed(&["not ready"]);
         let explained = ctl(address, &format!("operator explain {region}")).stdout;
         assert!(explained.contains(&format!("store {} stopped ", ids[2])), "{explained}");
