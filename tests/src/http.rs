@@ -150,7 +150,8 @@ impl HttpConnection {
 impl Response {
     /// Returns the value of a header, or the empty string if it is missing.
     pub fn header(&self, name: &str) -> &str {
-        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).unwrap_or("")
+        let mut headers = self.head.lines().filter_map(|line| line.split_once(": "));
+        headers.find(|(found, _)| found.eq_ignore_ascii_case(name)).map_or("", |(_, value)| value)
     }
 
     pub fn text(&self) -> String {

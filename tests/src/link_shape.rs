@@ -23,6 +23,8 @@ pub struct LinkShape {
     round_trip: Duration,
     megabits_per_second: Option<u64>,
     loss_percent: u64,
+    packet_bytes_max: Option<usize>,
+    drops_new_connections: bool,
 }
 
 impl LinkShape {
@@ -39,6 +41,16 @@ impl LinkShape {
 
     pub fn loss_percent(self, loss_percent: u64) -> Self {
         Self { loss_percent, ..self }
+    }
+
+    /// Drops larger packets without an ICMP message, as an MTU black hole does. A proxy ignores this.
+    pub fn packet_bytes_max(self, bytes: usize) -> Self {
+        Self { packet_bytes_max: Some(bytes), ..self }
+    }
+
+    /// Drops the packets that open a connection, as a firewall with a full table does. A proxy ignores this.
+    pub fn drop_new_connections(self) -> Self {
+        Self { drops_new_connections: true, ..self }
     }
 }
 
@@ -67,6 +79,12 @@ impl ShapedLink {
         let sent_at = self.enqueue(bytes, now);
         let delay = self.shape.round_trip / 2 + self.recovery_time(bytes);
         Transmission { sent_at, arrives_at: sent_at + delay }
+    }
+
+    /// Returns whether the link drops every packet of this kind.
+    pub(crate) fn filters_out(&self, bytes: usize, opens_connection: bool) -> bool {
+        let is_too_large = self.shape.packet_bytes_max.is_some_and(|limit| bytes > limit);
+        is_too_large || (opens_connection && self.shape.drops_new_connections)
     }
 
     /// Queues one IP packet. Returns when it arrives, or `None` if it is lost.

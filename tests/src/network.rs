@@ -9,7 +9,7 @@
 //!
 //! Unlike the proxies of `proxy.rs`, this can lose acknowledgements and leave connections half open.
 //!
-//! A test has at most one network, which lives and ends with the test's [own namespaces](crate::root).
+//! A test has at most one network at a time, in the test's [own namespaces](crate::root).
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
@@ -24,6 +24,8 @@ const BRIDGE: &str = "br0";
 const INNER_INTERFACE: &str = "eth0";
 /// The device inside the namespace that leads to the relay.
 const RELAY_INTERFACE: &str = "relay0";
+/// The same for the test itself, and for the other clients beside it.
+const CLIENT_RELAY_INTERFACE: &str = "relay1";
 /// The last number of the bridge's address; members count from one.
 const BRIDGE_HOST: u8 = 254;
 
@@ -74,32 +76,42 @@ impl Network {
         }
     }
 
-    /// Sets the delay, bandwidth and loss of one direction. This needs access to `/dev/net/tun`.
-    pub fn shape_link(&self, from: usize, to: usize, shape: LinkShape) {
-        let [from, to] = [from, to].map(member);
+    /// Sets the shape of one direction. `None` stands for the clients. This needs access to `/dev/net/tun`.
+    pub fn shape_link(&self, from: Option<usize>, to: Option<usize>, shape: LinkShape) {
+        let [from, to] = [from, to].map(|end| end.map_or(BRIDGE_HOST, member));
         let configure = |words: String| ip(&words).expect("a link can be shaped");
+        let relay_device = |end| match end {
+            BRIDGE_HOST => (String::new(), CLIENT_RELAY_INTERFACE),
+            _ => (format!("-n {} ", namespace(end)), RELAY_INTERFACE),
+        };
 
         let mut relay = self.relay.lock();
         let relay = relay.get_or_insert_with(PacketRelay::new);
         for end in [from, to] {
             if !relay.has_device(address(end)) {
-                let namespace = namespace(end);
-                let device =
-                    create_tun_device(RELAY_INTERFACE).expect("a TUN device can be created");
-                configure(format!("link set {RELAY_INTERFACE} netns {namespace}"));
-                configure(format!("-n {namespace} link set {RELAY_INTERFACE} mtu {MTU} up"));
+                let (in_namespace, interface) = relay_device(end);
+                let device = create_tun_device(interface).expect("a TUN device can be created");
+                if end != BRIDGE_HOST {
+                    configure(format!("link set {interface} netns {}", namespace(end)));
+                }
+                configure(format!("{in_namespace}link set {interface} mtu {MTU} up"));
                 relay.add_device(address(end), device);
             }
         }
         relay.shape_link(address(from), address(to), shape);
 
         // The route of a blocked link has the metric 0, and so takes precedence.
+        let (in_namespace, interface) = relay_device(from);
         configure(format!(
-            "-n {} route replace {}/32 dev {RELAY_INTERFACE} src {} metric 1",
-            namespace(from),
+            "{in_namespace}route replace {}/32 dev {interface} src {} metric 1",
             address(to),
             address(from)
         ));
+    }
+
+    /// Returns how many packets the links have dropped since they got their present shapes.
+    pub fn dropped_packets(&self) -> u64 {
+        self.relay.lock().as_ref().map_or(0, PacketRelay::dropped_packets)
     }
 
     /// Unblocks all links. They keep their shapes.
@@ -107,6 +119,19 @@ impl Network {
         let cuts = std::mem::take(&mut *self.blocked_links.lock());
         for (from, to) in cuts {
             route("del", from, to);
+        }
+    }
+}
+
+impl Drop for Network {
+    /// Frees the names for the test's next network. The kernel would remove a namespace's devices only later.
+    fn drop(&mut self) {
+        for member in 1..=*self.members.get_mut() {
+            let _ = ip(&format!("link del veth{member}"));
+            let _ = ip(&format!("netns del {}", namespace(member)));
+        }
+        for interface in [CLIENT_RELAY_INTERFACE, BRIDGE] {
+            let _ = ip(&format!("link del {interface}"));
         }
     }
 }

@@ -37,6 +37,20 @@ struct Direction {
     link: ShapedLink,
     /// Packets, each with the time of its arrival.
     in_flight: mpsc::Sender<(Duration, Vec<u8>)>,
+    dropped_packets: u64,
+}
+
+impl Direction {
+    fn send(&mut self, packet: &[u8]) {
+        if !self.link.filters_out(packet.len(), opens_connection(packet))
+            && let Some(arrives_at) =
+                self.link.transmit_packet(packet.len(), SystemClock.monotonic())
+        {
+            let _dropped_if_full = self.in_flight.try_send((arrives_at, packet.to_vec()));
+        } else {
+            self.dropped_packets += 1;
+        }
+    }
 }
 
 pub(crate) struct PacketRelay {
@@ -93,7 +107,14 @@ impl PacketRelay {
 
         let seed = (u64::from(from.to_bits()) << 32) + u64::from(to.to_bits());
         let link = ShapedLink::new(shape, seed);
-        self.directions.lock().insert((from, to), Direction { link, in_flight });
+        self.directions
+            .lock()
+            .insert((from, to), Direction { link, in_flight, dropped_packets: 0 });
+    }
+
+    /// Returns how many packets the links have dropped since they got their present shapes.
+    pub(crate) fn dropped_packets(&self) -> u64 {
+        self.directions.lock().values().map(|direction| direction.dropped_packets).sum()
     }
 }
 
@@ -116,10 +137,8 @@ async fn receive(from: Ipv4Addr, device: Device, directions: Directions) {
 
         if let Some(to) = destination(packet)
             && let Some(direction) = directions.lock().get_mut(&(from, to))
-            && let Some(arrives_at) =
-                direction.link.transmit_packet(length, SystemClock.monotonic())
         {
-            let _dropped_if_full = direction.in_flight.try_send((arrives_at, packet.to_vec()));
+            direction.send(packet);
         }
     }
 }
@@ -138,6 +157,18 @@ fn destination(packet: &[u8]) -> Option<Ipv4Addr> {
     let octets: [u8; 4] = packet.get(16..20)?.try_into().ok()?;
     let version = packet[0] >> 4;
     (version == 4).then_some(Ipv4Addr::from(octets))
+}
+
+/// Returns whether an IPv4 packet is the first of a TCP handshake.
+fn opens_connection(packet: &[u8]) -> bool {
+    const TCP: u8 = 6;
+    const SYN: u8 = 0x02;
+    const ACK: u8 = 0x10;
+
+    let protocol = packet[9];
+    let header_bytes = 4 * usize::from(packet[0] & 0x0f);
+    let tcp_flags = packet.get(header_bytes + 13);
+    protocol == TCP && tcp_flags.is_some_and(|flags| flags & (SYN | ACK) == SYN)
 }
 
 /// Creates a device that exists until the file is closed. Each read or write of the file carries one IP packet.

@@ -221,12 +221,17 @@ impl Cluster {
 
     /// Shapes both directions between two stores or nodes. [`LinkShape::default`] restores the link.
     pub fn shape_link(&self, one: usize, other: usize, shape: LinkShape) {
-        for (from, to) in [(one, other), (other, one)] {
-            if let Links::Namespaces(network) = &self.links {
-                network.shape_link(self.store(from).index, self.store(to).index, shape);
-            } else {
-                self.proxies().shape_link(Some(from), Some(to), shape);
-            }
+        self.shape_direction(Some(one), Some(other), shape);
+        self.shape_direction(Some(other), Some(one), shape);
+    }
+
+    /// Shapes what one store or node sends to another. `None` stands for the clients.
+    pub fn shape_direction(&self, from: Option<usize>, to: Option<usize>, shape: LinkShape) {
+        if let Links::Namespaces(network) = &self.links {
+            let [from, to] = [from, to].map(|end| end.map(|store| self.store(store).index));
+            network.shape_link(from, to, shape);
+        } else {
+            self.proxies().shape_link(from, to, shape);
         }
     }
 
@@ -246,8 +251,16 @@ impl Cluster {
 
     /// Shapes the link between a store or node and all its clients.
     pub fn shape_client_link(&self, store: usize, shape: LinkShape) {
-        self.proxies().shape_link(None, Some(store), shape);
-        self.proxies().shape_link(Some(store), None, shape);
+        self.shape_direction(None, Some(store), shape);
+        self.shape_direction(Some(store), None, shape);
+    }
+
+    /// Returns how many packets the links have dropped since they got their present shapes.
+    pub fn dropped_packets(&self) -> u64 {
+        let Links::Namespaces(network) = &self.links else {
+            panic!("only namespaces drop packets")
+        };
+        network.dropped_packets()
     }
 
     fn proxies(&self) -> &ProxySet {

@@ -1,13 +1,12 @@
 //! Tests stores with aged data: data that is no longer cached, has been deleted, or no longer changes.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use skerry_base::time::splitmix64;
 use skerry_client::Client;
 use skerry_tests::client::http;
 use skerry_tests::process::{Process, TestEnv, ctl};
-use skerry_tests::slow_disk::SlowDisk;
+use skerry_tests::slow_disk::{DiskCall, DiskFault, SlowDisk};
 use skerry_tests::wait;
 use tokio::task::JoinSet;
 
@@ -86,16 +85,16 @@ async fn reads_wait_for_the_disk_together_while_the_only_network_thread_serves_c
     // These are in the memtable. Blocks would not stay cached, because RocksDB rewrites files after a start.
     load(&client, 9_000..9_500, 8).await;
 
-    disk.hang_reads();
+    disk.inject(DiskCall::TableRead, DiskFault::Hang);
     let cold: JoinSet<_> =
         (1..=32).map(|number| request(client.clone(), number, key(200 * number))).collect();
-    wait::until("all of them read at once", || (disk.hanging_reads() >= 32).then_some(()));
+    wait::until("all of them read at once", || (disk.affected_calls() >= 32).then_some(()));
 
     for kind in 0..8 {
         assert!(request(client.clone(), kind, key(9_020 - 2 * kind)).await.expect("a response"));
     }
 
-    disk.set_sync_delay(Duration::ZERO);
+    disk.repair();
     assert!(cold.join_all().await.into_iter().all(|result| result.expect("a response")));
 }
 
