@@ -36,5 +36,7 @@ mod drills {
     mod restarts;
     mod scheduler_away;
     mod scheduler_lost;
+    #[cfg(target_os = "linux")]
+    mod sick_node;
     mod standby;
 }
