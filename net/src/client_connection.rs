@@ -24,6 +24,8 @@ pub struct ClientConnection {
     peer_trust: Option<Arc<PeerTrust>>,
     /// `None` unless the protocol is HTTP/2.
     pings: Option<PingMonitor>,
+    /// Held while the connection is open, for an owner that counts its connections.
+    pub(crate) counter: Option<Arc<()>>,
 }
 
 impl ClientConnection {
@@ -34,7 +36,7 @@ impl ClientConnection {
     ) -> ClientConnection {
         let io = if protocol == Protocol::Http2 { Box::new(WriteCoalescer::new(io)) } else { io };
         let pings = (protocol == Protocol::Http2).then(PingMonitor::new);
-        ClientConnection { io, peer_trust, pings }
+        ClientConnection { io, peer_trust, pings, counter: None }
     }
 
     /// Passes the first `count` bytes of `parts`, which were just written, to the ping monitor.

@@ -8,8 +8,8 @@ use std::error::Error as _;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -35,6 +35,9 @@ use crate::protocol::Protocol;
 use crate::tls_context::PresentedChain;
 use crate::validity::ChainValidity;
 
+/// How long a channel may take to connect, including DNS and TLS. `Endpoint::connect_timeout` would not do: its error
+/// is no `ConnectError`, so a caller could not tell that its request was never sent.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long one of several addresses may take, so that a dead one leaves time for the others.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
 /// An HTTP/2 connection fails once the other machine has acknowledged no data for this long. Unlike the timeout of a
@@ -86,17 +89,22 @@ impl Dialer {
         self.credentials.is_some()
     }
 
-    /// Returns the service through which a tonic channel opens its connections.
+    /// Returns the service through which a tonic channel opens its connections. Each holds a reference to `counter`.
     fn connector(
         &self,
+        counter: Weak<()>,
     ) -> impl Service<Uri, Response = TokioIo<ClientConnection>, Error = io::Error, Future: Send> + use<>
     {
         let dialer = self.clone();
         tower::service_fn(move |uri: Uri| {
             let dialer = dialer.clone();
-            let address = uri.authority().map(ToString::to_string);
+            let counter = counter.clone();
+            let address = uri.authority().map(ToString::to_string).unwrap_or_default();
             async move {
-                dialer.open(&address.unwrap_or_default(), Protocol::Http2).await.map(TokioIo::new)
+                let opening = timeout(CONNECT_TIMEOUT, dialer.open(&address, Protocol::Http2));
+                let mut connection = opening.await.or(Err(io::ErrorKind::TimedOut))??;
+                connection.counter = counter.upgrade();
+                Ok(TokioIo::new(connection))
             }
         })
     }
@@ -184,6 +192,9 @@ pub trait DialerExt {
     /// Returns a channel that connects on first use. The scheme of `endpoint` must be `http`, even with TLS.
     fn connect_lazy(&self, endpoint: &Endpoint) -> Channel;
 
+    /// Like [`DialerExt::connect_lazy`]. While the channel is connected, it holds a strong reference to `counter`.
+    fn connect_lazy_counted(&self, endpoint: &Endpoint, counter: Weak<()>) -> Channel;
+
     /// Like [`DialerExt::connect_lazy`], but connects now.
     async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error>;
 
@@ -211,11 +222,15 @@ impl DialerExt for Dialer {
     }
 
     fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
-        endpoint.connect_with_connector_lazy(self.connector())
+        self.connect_lazy_counted(endpoint, Weak::new())
+    }
+
+    fn connect_lazy_counted(&self, endpoint: &Endpoint, counter: Weak<()>) -> Channel {
+        endpoint.connect_with_connector_lazy(self.connector(counter))
     }
 
     async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
-        endpoint.connect_with_connector(self.connector()).await
+        endpoint.connect_with_connector(self.connector(Weak::new())).await
     }
 
     async fn connect_http(&self, address: &str) -> io::Result<ClientConnection> {

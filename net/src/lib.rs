@@ -133,7 +133,7 @@ pub use self::client_connection::ClientConnection;
 pub use self::config::{LimitedClient, SecurityConfig, TlsMode};
 pub use self::dial::{Dialer, DialerExt};
 pub use self::error::{Error, Result, RoleFileError};
-pub use self::protocol::{CALLER_HEADER, Protocol, TLS_REQUIRED};
+pub use self::protocol::{CALLER_HEADER, NOT_FORWARDED, Protocol, TLS_REQUIRED};
 pub use self::role_file::ParseSection;
 pub use self::runtime::TokioRuntime;
 

@@ -160,7 +160,8 @@ impl<K: Ord + Clone, C> ConnectionPool<K, C> {
         self.entries.write().retain(|key, _| keep(key));
     }
 
-    fn get(&self, key: &K) -> Option<Arc<Pooled<C>>> {
+    /// Returns the connection of `key`, if there is one.
+    pub fn get(&self, key: &K) -> Option<Arc<Pooled<C>>> {
         self.acquire(self.entries.read().get(key)?)
     }
 

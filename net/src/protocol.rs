@@ -13,6 +13,9 @@ pub(crate) const ALPN_RAFT: &[u8] = b"skerry-raft";
 pub const TLS_REQUIRED: &str =
     "this port needs TLS with a client certificate (skerry ctl: --certs)";
 
+/// How the message of a proxy begins if it could not connect to the target, so that the call has had no effect.
+pub const NOT_FORWARDED: &str = "cannot forward the call";
+
 /// Names the caller on whose behalf a node makes a call.
 pub const CALLER_HEADER: &str = "skerry-caller";
 

@@ -19,11 +19,13 @@ use tonic::transport::Channel;
 use tonic::{Code, ConnectError, Status};
 use tower::ServiceExt as _;
 
+use crate::protocol::NOT_FORWARDED;
+
 /// Why a forwarded call has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
     /// No connection could be opened, so the call has had no effect.
-    #[error("cannot forward the call: {reason}")]
+    #[error("{NOT_FORWARDED}: {reason}")]
     NotSent { reason: String },
 
     /// The upstream may have executed the call.

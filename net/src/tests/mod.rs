@@ -1,6 +1,7 @@
 //! Both ends over real sockets, without HTTP. `tests/tests/processes/security/mod.rs` has whole clusters.
 
 mod audit;
+mod channels;
 mod handshakes;
 mod impersonation;
 mod own_authority;

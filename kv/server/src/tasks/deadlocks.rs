@@ -30,7 +30,6 @@ use crate::transport::resolver::AddressResolver;
 const QUEUED_MAX: usize = 4_096;
 /// The pause after a stream breaks.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The keep-alive interval and timeout. Short, so that reports do not go to a dead machine for minutes.
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
 
@@ -139,7 +138,6 @@ impl StreamTask {
         let address = self.resolver.address(leader).await?;
 
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?
-            .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .tcp_nodelay(true);
