@@ -53,7 +53,7 @@ impl Client {
         request.context().standby_writer = self.standby_writer;
         request.context().peer = Some(Peer { store_id: store.get(), ..Peer::default() });
 
-        let result = self.send(store, request, self.options.attempt_timeout).await;
+        let result = self.send(store, request, self.options.attempt_timeout, None).await;
         let mut response = result.map_err(Error::unknown_to_busy)?;
         match response.region_error().take() {
             Some(error) => Err(Error::Busy(region_error_details(error))),
@@ -177,6 +177,10 @@ impl BackupExt for Client {
         timeout: Duration,
     ) -> Result<JobResponse> {
         request.context.get_or_insert_default().standby_writer = self.standby_writer;
+        if let Some(probe) = self.probe_if_needed(store, JobRequest::RETRY_SAFETY) {
+            self.wait_for_probe(store, probe, self.options.attempt_timeout).await?;
+        }
+
         self.run_with_timeout(timeout, self.transport().send(store, request.into()))
             .await?
             .try_into()

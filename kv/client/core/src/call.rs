@@ -1,21 +1,22 @@
 //! Sends a request to the leader of a region, and retries until it is served.
 //!
-//! 1. Find the region in the cache, or ask the scheduler.
-//! 2. Build the request for that region and send it.
+//! 1. Find the region in the cache, or ask the scheduler. Ask it as well if the [store](crate::stores) in the cache has
+//!    failed since the route was checked, or is silent.
+//! 2. Build the request for that region and send it. If the store is down, send nothing unless a probe succeeds.
 //! 3. If the store redirects or does not respond: correct the cache, back off, and go to 1. The request is built again,
 //!    because the region may have split.
+//!
+//! **Invariant.** A store that has failed gets no request for any region until a probe succeeds, unless it is
+//! forwarded. Checked by `one_timeout_steers_all_regions_away_from_a_store`.
 //!
 //! **Invariant.** Once a write was sent and its response lost, the caller learns of it: by [`Error::Unknown`], or by
 //! [`Reply::has_lost_attempt`]. Checked by `a_lost_raw_write_is_repeated_only_on_request_and_a_swap_never`.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
-use skerry_base::runtime;
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::ApiVersion;
 use skerry_proto::metapb::{Peer, Region};
@@ -24,17 +25,16 @@ use skerry_proto::types::{StoreId, Ts};
 
 use crate::backoff::Backoff;
 use crate::client::{Client, ClientExt as _};
-use crate::error::{Error, ErrorDetails, ErrorKind, Result};
-use crate::forwarding::Proxies;
+use crate::error::{Error, ErrorDetails, Result};
 use crate::keys::KeyCodec;
 use crate::message::{Request, Response, RetrySafety, StoreRequest};
 use crate::regions::Route;
 use crate::wire::region_error_details;
 
-/// How long to wait for the scheduler when the cache has another replica to try.
-const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
-/// The fastest of this many pings counts as the round trip to a store. The first may have to open the connection.
-const PINGS_PER_PROBE: usize = 3;
+/// How long a request waits for a probe, before it looks for another leader.
+const PROBE_WAIT: Duration = Duration::from_secs(1);
+/// The precision with which a store's last service is recorded, so that few responses need a write lock.
+const SERVED_AT_PRECISION: Duration = Duration::from_millis(500);
 
 /// Selects a region by a [boundary](crate::keys): any key, in the form in which regions store their ranges.
 #[derive(Clone, Copy)]
@@ -135,11 +135,16 @@ impl Client {
 
             let attempts = async {
                 loop {
-                    let route = self.route(target, &mut backoff).await?;
-                    // A request that cannot be sent twice gets all the time there is.
-                    let timeout =
-                        if may_repeat { backoff.attempt_timeout() } else { backoff.time_left() };
-                    let reason = match self.attempt(&route, build(&route.region), timeout).await {
+                    let mut route = self.route(target, &mut backoff).await?;
+                    let mut request = build(&route.region);
+                    if self.needs_route_check(&route, &mut request) {
+                        // Boxed, so that the futures of all operations need no space for this rare step.
+                        Box::pin(self.check_route(route, retry_safety, &backoff)).await;
+                        route = self.route(target, &mut backoff).await?;
+                        request = build(&route.region);
+                    }
+
+                    let reason = match self.attempt(&route, request, may_repeat, &backoff).await {
                         Ok(response) => {
                             return Ok(Reply { response, region: route.region, has_lost_attempt });
                         }
@@ -169,145 +174,140 @@ impl Client {
         })
     }
 
+    /// Returns whether `request` depends on `route`, and its store gives reason to doubt that route.
+    fn needs_route_check(&self, route: &Route, request: &mut Request) -> bool {
+        let now = self.runtime().now();
+        let stores = self.shared.stores.read();
+        !self.is_replica_read(request)
+            && stores.get(route.peer.store()).needs_route_check(route, now)
+    }
+
+    /// Returns whether any replica may be chosen for `request`.
+    fn is_replica_read(&self, request: &mut Request) -> bool {
+        let context = request.context();
+        context.replica_read || (context.stale_read && self.options.nearest_reads)
+    }
+
+    /// Replaces a cached route with the scheduler's. The route stays if the scheduler knows no leader, or is down.
+    async fn check_route(&self, route: Route, retry_safety: RetrySafety, backoff: &Backoff<'_>) {
+        // Usually the route is right, so a probe that the request will need runs meanwhile.
+        self.probe_if_needed(route.peer.store(), retry_safety);
+
+        // A silent scheduler must leave the request some of its time.
+        let found = self.look_up_route(&route, backoff.time_left() / 2).await;
+
+        // Renew the old route first, because the cache ignores the scheduler's region if the cached region is newer.
+        self.cache_route(route);
+        if let Some(route) = found {
+            self.cache_route(route);
+        }
+    }
+
     /// Sends a request once. If that fails, corrects the cache for the next attempt.
     async fn attempt(
         &self,
         route: &Route,
         mut request: Request,
-        timeout: Duration,
+        may_repeat: bool,
+        backoff: &Backoff<'_>,
     ) -> Result<Response, AttemptError> {
         if request.returns_values() {
             request.context().response_bytes_max = self.response_bytes_max;
         }
 
+        let is_replica_read = self.is_replica_read(&mut request);
+        let peer = if is_replica_read { self.select_replica(route) } else { route.peer };
         let context = request.context();
-        let is_nearest_read =
-            self.options.nearest_reads && (context.replica_read || context.stale_read);
-        let peer = if is_nearest_read {
-            self.nearest_replica(route)
-        } else if context.replica_read {
-            route.rotated(self.shared.replica_reads.fetch_add(1, Ordering::Relaxed)).peer
-        } else {
-            route.peer
-        };
         context.peer = Some(peer);
         context.standby_writer = self.standby_writer;
         context.region_id = route.region.id;
         context.region_epoch = route.region.region_epoch;
         context.api_version = self.keyspace().map_or(ApiVersion::V1, |_| ApiVersion::V2).into();
 
-        let mut result = self.send(peer.store(), request, timeout).await;
-        if is_nearest_read && is_replica_failure(&mut result) {
-            self.shared.latencies.lock().on_failure(peer.store(), self.runtime().now());
-        }
+        // With no time left nothing is sent, so the failure says nothing about the route.
+        let has_time = !backoff.time_left().is_zero();
+        let failure = match self.deliver(route, peer.store(), request, may_repeat, backoff).await {
+            Ok(mut response) => {
+                let Some(error) = response.region_error().take() else {
+                    // A store that has lost all its leaders may still serve replica reads.
+                    if !is_replica_read {
+                        self.record_service(peer.store());
+                    }
+                    return Ok(response);
+                };
 
-        let failure = match result {
-            Ok(mut response) => match response.region_error().take() {
-                None => return Ok(response),
+                // Another replica might serve the read, but an outdated epoch fails at all of them.
+                if is_replica_read && error.epoch_not_match.is_none() {
+                    let now = self.runtime().now();
+                    self.shared.stores.write().get_mut(peer.store()).on_refused_read(now);
+                }
+
                 // The route needs no lookup if the store is merely busy, or has named a better route.
-                Some(error)
-                    if error.server_is_busy.is_some() || self.apply_redirect(route, &error) =>
-                {
+                if error.server_is_busy.is_some() || self.apply_redirect(route, &error) {
                     return Err(AttemptError::Refused(region_error_details(error)));
                 }
-                Some(error) => region_failure(error),
-            },
+                region_failure(error)
+            }
             Err(error) => AttemptError::from(error),
         };
 
-        // With a timeout of zero nothing was sent, so the failure says nothing about the route.
-        if !matches!(failure, AttemptError::Fatal(_)) && !timeout.is_zero() {
+        if has_time && !matches!(failure, AttemptError::Fatal(_)) {
             // Boxed, so that the futures of all operations need no space for this rare step.
             Box::pin(self.reroute(route, peer.id)).await;
         }
         Err(failure)
     }
 
-    /// Returns the nearest replica as far as is known, and starts the measurements that are due.
-    fn nearest_replica(&self, route: &Route) -> Peer {
+    /// Sends a request to `store`, after a probe if it needs one, and waits for the response.
+    async fn deliver(
+        &self,
+        route: &Route,
+        store: StoreId,
+        request: Request,
+        may_repeat: bool,
+        backoff: &Backoff<'_>,
+    ) -> Result<Response> {
+        if let Some(probe) = self.probe_if_needed(store, request.retry_safety()) {
+            let timeout = backoff.time_left().min(PROBE_WAIT);
+            Box::pin(self.wait_for_probe(store, probe, timeout)).await?;
+        }
+
+        // A request that cannot be sent twice gets all the time there is, as long as its store leads the region.
+        let timeout = if may_repeat { backoff.attempt_timeout() } else { backoff.time_left() };
+        self.send(store, request, timeout, (!may_repeat).then_some(route)).await
+    }
+
+    /// Records that `store` has served a request.
+    fn record_service(&self, store: StoreId) {
         let now = self.runtime().now();
+        if now > self.shared.stores.read().get(store).served_at + SERVED_AT_PRECISION {
+            self.shared.stores.write().get_mut(store).served_at = now;
+        }
+    }
+
+    /// Returns the replica for a read that any may serve, and starts the measurements that are due.
+    fn select_replica(&self, route: &Route) -> Peer {
         for peer in &route.region.peers {
-            let is_due = self.shared.latencies.lock().begin_probe_if_due(peer.store(), now);
-            if is_due {
-                self.runtime().spawn(Box::pin(self.clone().probe(peer.store())));
-            }
+            self.measure_if_due(peer.store());
         }
-        self.shared.latencies.lock().nearest(route)
-    }
 
-    /// Measures and records the round-trip time to a store.
-    async fn probe(self, store: StoreId) {
-        let mut fastest = Duration::MAX;
-        for _ in 0..PINGS_PER_PROBE {
-            let started_at = self.runtime().now();
-            let ping = self.transport().ping(store);
-            if self.run_with_timeout(self.options.attempt_timeout, ping).await.is_err() {
-                self.shared.latencies.lock().on_failure(store, self.runtime().now());
-                return;
-            }
-            fastest = fastest.min(self.runtime().now().saturating_sub(started_at));
-        }
-        self.shared.latencies.lock().record(store, fastest);
-    }
-
-    /// Sends a request to a store once, and waits for `timeout` at most.
-    pub(crate) async fn send(
-        &self,
-        store: StoreId,
-        request: Request,
-        timeout: Duration,
-    ) -> Result<Response> {
-        // A proxy may deliver a request late, so only requests for which that is safe are forwarded.
-        let may_be_late = self.forwards_overwrites
-            || matches!(request.retry_safety(), RetrySafety::Harmless | RetrySafety::Idempotent);
-        let may_forward = may_be_late && !timeout.is_zero();
-        match self.proxies.as_deref() {
-            // Boxed, so that the futures of other clients need no space for it.
-            Some(proxies) if may_forward => {
-                Box::pin(self.send_or_forward(proxies, store, request, timeout)).await
-            }
-            _ => {
-                self.run_with_timeout(timeout, async {
-                    self.transport().send(store, request).await
-                })
-                .await
-            }
+        let stores = self.shared.stores.read();
+        if self.options.nearest_reads {
+            stores.nearest(route)
+        } else {
+            stores.replica_in_turn(route, self.shared.replica_reads.fetch_add(1, Ordering::Relaxed))
         }
     }
 
-    /// Sends a request through the store's current proxy, or directly if it has none. After a failure, selects another
-    /// path for later requests.
-    async fn send_or_forward(
-        &self,
-        proxies: &Mutex<Proxies>,
-        store: StoreId,
-        request: Request,
-        timeout: Duration,
-    ) -> Result<Response> {
-        let transport = self.transport();
-        let proxy = proxies.lock().proxy_for(store, self.runtime().now());
-        let response = match proxy {
-            Some(proxy) => transport.forward(proxy, store, request),
-            None => transport.send(store, request),
-        };
-        let result = self.run_with_timeout(timeout, response).await;
-
-        if let Err(Error::Busy(_) | Error::Unknown(_)) = result {
-            let is_refresh_due = proxies.lock().begin_refresh_if_due(self.runtime().now());
-            if is_refresh_due
-                && let Ok(stores) = self.run_with_timeout(REFRESH_TIMEOUT, transport.stores()).await
-            {
-                proxies.lock().stores = stores;
-            }
-            proxies.lock().on_failure(store, proxy, self.runtime().now());
-        }
-        result
+    /// Caches a route that was just checked.
+    fn cache_route(&self, route: Route) {
+        self.region_cache().insert(Route { checked_at: self.runtime().now(), ..route });
     }
 
     /// Corrects the cache from a store's redirect. Returns `false` if the redirect did not replace the failed route.
     fn apply_redirect(&self, failed: &Route, error: &errorpb::Error) -> bool {
         if let Some(peer) = error.not_leader.as_ref().and_then(|hint| hint.leader) {
-            self.region_cache().insert(Route { peer, ..failed.clone() });
+            self.cache_route(Route { peer, ..failed.clone() });
             return true;
         }
 
@@ -332,14 +332,10 @@ impl Client {
             |route: Route| if route.peer.id == failed_peer { route.rotated(1) } else { route };
 
         // Insert the fallback first, because the cache ignores the scheduler's region if the cached region is newer.
-        self.region_cache().insert(avoid_failed_peer(failed.clone()));
+        self.cache_route(avoid_failed_peer(failed.clone()));
 
-        let timeout = Backoff::new(self).time_left().min(REFRESH_TIMEOUT);
-        let lookup =
-            self.run_with_timeout(timeout, self.transport().region(&failed.region.start_key)).await;
-        if let Ok((region, leader)) = lookup {
-            let route = Route::new(region, leader.or(Some(failed.peer)));
-            self.region_cache().insert(avoid_failed_peer(route));
+        if let Some(route) = self.look_up_route(failed, Backoff::new(self).time_left()).await {
+            self.cache_route(avoid_failed_peer(route));
         }
     }
 
@@ -377,7 +373,8 @@ impl Client {
                 .await;
             match lookup.map_err(Error::unknown_to_busy) {
                 Ok((region, leader)) => {
-                    let route = Route::new(region, leader);
+                    let checked_at = self.runtime().now();
+                    let route = Route { checked_at, ..Route::new(region, leader) };
                     self.region_cache().insert(route.clone());
                     return Ok(route);
                 }
@@ -385,38 +382,6 @@ impl Client {
                 Err(error) => return Err(error),
             }
         }
-    }
-
-    /// Gives up on `work` after `timeout`, with [`Error::Unknown`]. If the timeout is zero, `work` is not started and
-    /// the error is [`Error::Busy`].
-    pub(crate) async fn run_with_timeout<T>(
-        &self,
-        timeout: Duration,
-        work: impl Future<Output = Result<T>>,
-    ) -> Result<T> {
-        if timeout.is_zero() {
-            return Err(Error::Busy(ErrorDetails::new(
-                ErrorKind::TimedOut,
-                "the deadline has passed",
-            )));
-        }
-
-        match runtime::timeout(self.runtime(), timeout, pin!(work)).await {
-            Some(result) => result,
-            None => {
-                Err(Error::Unknown(ErrorDetails::new(ErrorKind::TimedOut, "no response in time")))
-            }
-        }
-    }
-}
-
-/// Returns whether a read has failed in a way that another replica might not. An outdated epoch fails at all of them.
-fn is_replica_failure(result: &mut Result<Response>) -> bool {
-    match result {
-        Ok(response) => {
-            response.region_error().as_ref().is_some_and(|error| error.epoch_not_match.is_none())
-        }
-        Err(error) => matches!(error, Error::Busy(_) | Error::Unknown(_)),
     }
 }
 

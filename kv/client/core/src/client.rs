@@ -5,20 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use skerry_base::runtime::Runtime;
 use skerry_base::time::MonotonicTime;
 use skerry_proto::codec::KeyMode;
 use skerry_proto::types::{KeyspaceId, Ts};
 
 use crate::cancellation::run_to_completion;
-use crate::forwarding::Proxies;
 use crate::keys::KeyCodec;
-use crate::nearest::StoreLatencies;
 use crate::regions::RegionCache;
+use crate::stores::StoreStates;
 use crate::transport::{BoxFuture, Transport};
 
-/// An async client of one cluster. Clones are cheap, and share connections and the region cache.
+/// An async client of one cluster. Clones are cheap, and share connections, routes and the stores' states.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
@@ -34,8 +33,8 @@ pub struct Client {
     pub(crate) standby_writer: u64,
     /// Whether even requests that overwrite data are forwarded. Only for ranges that are being destroyed.
     pub(crate) forwards_overwrites: bool,
-    /// The proxies for unreachable stores, or `None` if forwarding is off.
-    pub(crate) proxies: Option<Arc<Mutex<Proxies>>>,
+    /// Whether a store that is down is reached through another one.
+    pub(crate) has_forwarding: bool,
     keyspace: Option<KeyspaceId>,
 }
 
@@ -59,7 +58,7 @@ pub(crate) struct Shared {
     pub(crate) replica_reads: AtomicUsize,
     /// A backup has resolved all locks in the cluster that could commit at or below this timestamp.
     pub(crate) locks_resolved_ts: AtomicU64,
-    pub(crate) latencies: Mutex<StoreLatencies>,
+    pub(crate) stores: RwLock<StoreStates>,
     /// The timestamp from which stale reads derive theirs, and the time just before it was requested.
     pub(crate) recent_ts: Mutex<Option<(Ts, MonotonicTime)>>,
     regions: RegionCache,
@@ -273,7 +272,7 @@ impl ClientExt for Client {
             retries: AtomicU64::new(0),
             replica_reads: AtomicUsize::new(0),
             locks_resolved_ts: AtomicU64::new(0),
-            latencies: Mutex::default(),
+            stores: RwLock::default(),
             recent_ts: Mutex::default(),
         });
         Client {
@@ -284,7 +283,7 @@ impl ClientExt for Client {
             response_bytes_max: 0,
             standby_writer: 0,
             forwards_overwrites: false,
-            proxies: None,
+            has_forwarding: false,
             keyspace,
         }
     }
@@ -298,7 +297,7 @@ impl ClientExt for Client {
     }
 
     fn with_forwarding(&self) -> Client {
-        Client { proxies: Some(Arc::default()), ..self.clone() }
+        Client { has_forwarding: true, ..self.clone() }
     }
 
     fn raw_codec(&self) -> KeyCodec {

@@ -206,6 +206,10 @@ impl ErrorDetails {
         self
     }
 
+    pub(crate) fn kind(&self) -> ErrorKind {
+        self.0.kind
+    }
+
     /// Returns the message. It is complete, so there is no need to append the message of the source.
     pub fn message(&self) -> &str {
         &self.0.message

@@ -15,11 +15,11 @@
 //! | `wire` | classifies the errors that servers send |
 //! | `message` | the requests to stores, and their responses |
 //! | `transport` | the interface to the outside |
-//! | `forwarding` | the choice of a store through which to reach another |
-//! | `nearest` | the choice of the nearest replica |
+//! | `stores` | the state of each store: whether it is down, how far away it is, and its proxy |
 //! | `cancellation` | finishes commits and rollbacks whose futures are dropped |
 //! | `client` | the client and its options |
 //! | `backoff` | the pauses between retries |
+//! | `send` | sends one request to one store, and probes stores |
 //! | `call` | sends a request to the leader of a region, and retries |
 //! | `batch`, `scan` | divide many keys, or a range, among regions |
 //! | `locks` | resolves the locks of other transactions |
@@ -46,19 +46,19 @@ mod client;
 mod commit;
 mod delete_range;
 mod error;
-mod forwarding;
 pub mod grpc;
 mod inspect;
 pub mod keys;
 mod locks;
 pub mod message;
-mod nearest;
 pub mod planted;
 mod range_locks;
 mod raw;
 mod read_set;
 pub mod regions;
 mod scan;
+mod send;
+mod stores;
 #[cfg(test)]
 mod tests;
 mod transaction;

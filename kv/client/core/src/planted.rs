@@ -40,4 +40,6 @@ pub enum Planted {
     SkippedBacklogNotReloaded,
     /// A lock accepts a newer version of a key that its transaction has read.
     LockIgnoresReads,
+    /// The client forgets that a store has failed, so each of its regions loses a request of its own.
+    StoreFailureForgotten,
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
+use skerry_base::time::MonotonicTime;
 use skerry_proto::metapb::{Peer, Region};
 
 /// A region, and the replica to send its requests to.
@@ -21,6 +22,8 @@ pub struct Route {
     pub region: Arc<Region>,
     /// The region's leader, or a guess at it.
     pub peer: Peer,
+    /// When the client last asked the scheduler for this route, or was redirected to it.
+    pub(crate) checked_at: MonotonicTime,
 }
 
 impl Route {
@@ -28,7 +31,11 @@ impl Route {
     /// replica, which redirects the client. A region without peers gets store id 0, so requests to it fail.
     pub fn new(region: Region, leader: Option<Peer>) -> Route {
         let peer = leader.filter(|leader| leader.id != 0).or(region.peers.first().copied());
-        Route { region: Arc::new(region), peer: peer.unwrap_or_default() }
+        Route {
+            region: Arc::new(region),
+            peer: peer.unwrap_or_default(),
+            checked_at: MonotonicTime::ZERO,
+        }
     }
 
     /// Returns the route to the voter that is `steps` positions after this replica, wrapping around.
@@ -36,7 +43,7 @@ impl Route {
         let voters: Vec<_> = self.region.peers.iter().filter(|peer| !peer.is_learner()).collect();
         let index = voters.iter().position(|peer| peer.id == self.peer.id).unwrap_or(0);
         let next = voters.get(index.wrapping_add(steps) % voters.len().max(1));
-        Route { region: Arc::clone(&self.region), peer: next.map_or(self.peer, |peer| **peer) }
+        Route { peer: next.map_or(self.peer, |peer| **peer), ..self.clone() }
     }
 }
 

@@ -31,9 +31,14 @@ pub trait Transport: Send + Sync {
         self.send(store, request)
     }
 
-    /// Makes one round trip to a store. By default, as for a transport without a network, that takes no time.
+    /// Connects to a store, and makes one round trip. By default, as without a network, that takes no time.
     fn ping(&self, _store: StoreId) -> BoxFuture<'_, Result<()>> {
         Box::pin(async { Ok(()) })
+    }
+
+    /// Returns whether a request to `store` would be sent without waiting for a connection.
+    fn is_connected(&self, _store: StoreId) -> bool {
+        true
     }
 
     /// Returns the stores that may [`forward`](Transport::forward).

@@ -3,7 +3,7 @@
 //! For some errors TiKV's protocol has only a string. This module recognizes them by the constants of [`error_text`],
 //! from which stores build their messages, so that all other code can decide by [`ErrorKind`].
 
-use skerry_net::TLS_REQUIRED;
+use skerry_net::{NOT_FORWARDED, TLS_REQUIRED};
 use skerry_proto::grpc::{FORWARDED_HOST_HEADER, RETRY_HEADER};
 use skerry_proto::kvrpcpb::KeyError;
 use skerry_proto::kvrpcpb::write_conflict::Reason;
@@ -127,8 +127,10 @@ pub(crate) fn status_error(status: Status) -> Error {
 
 /// Like [`status_error`], for a call that went through another store.
 pub(crate) fn forwarded_status_error(status: Status) -> Error {
-    if status.message().contains(FORWARDED_HOST_HEADER) {
-        // The proxy does not know the target, which has moved or was removed.
+    if status.message().contains(FORWARDED_HOST_HEADER)
+        || status.message().starts_with(NOT_FORWARDED)
+    {
+        // The proxy cannot connect to the target, or does not know it because it has moved or was removed.
         Error::Busy(status_details(ErrorKind::Unavailable, status))
     } else {
         status_error(status)
@@ -271,6 +273,13 @@ mod tests {
             errorpb::Error { server_is_busy: Some(Default::default()), ..Default::default() };
         assert_eq!(kind(full), ErrorKind::DiskFull);
         assert_eq!(kind(busy), ErrorKind::Overloaded);
+    }
+
+    #[test]
+    fn a_call_that_a_proxy_could_not_send_is_not_unknown() {
+        let unsent = Status::unavailable("cannot forward the call: timed out");
+        assert!(matches!(forwarded_status_error(unsent), Error::Busy(_)));
+        assert!(matches!(forwarded_status_error(Status::unavailable("reset")), Error::Unknown(_)));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use skerry_base::runtime::Runtime;
 use skerry_net::pool::{ConnectionPool, Pooled};
 use skerry_net::{CALLER_HEADER, Dialer, DialerExt as _, TokioRuntime};
@@ -42,7 +43,6 @@ mod timestamps;
 pub use self::scheduler_client::SchedulerClient;
 pub use crate::wire::describe_status;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A machine that loses power closes no connection, so a silent one is pinged. PD treats more frequent pings as abuse.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// A ping may wait behind data on a slow link. The dialer notices a dead link or a frozen peer much sooner.
@@ -58,7 +58,6 @@ pub fn endpoint(address: &str) -> Result<Endpoint> {
         Error::Open(ErrorDetails::from(message).with_source(error))
     })?;
     Ok(endpoint
-        .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT))
@@ -163,6 +162,8 @@ struct StoreConnections {
     connections: Vec<Connection>,
     /// Counts requests, to select the connections in turn.
     next: AtomicUsize,
+    /// Has one further reference for each connection that is open.
+    open: Arc<()>,
 }
 
 /// One connection to a store.
@@ -219,8 +220,9 @@ impl GrpcTransport {
 
         // The tasks of a connection must outlive the runtime of the caller that happens to need it first.
         let _entered = self.runtime.enter();
+        let open = Arc::new(());
         let connect = |_| {
-            let channel = dialer.connect_lazy(&endpoint);
+            let channel = dialer.connect_lazy_counted(&endpoint, Arc::downgrade(&open));
             let client = TikvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
             let stream = self.options.is_streamed.then(|| {
                 SharedStream::new(BatchCommandsProtocol {
@@ -232,7 +234,19 @@ impl GrpcTransport {
         };
 
         let connections = (0..self.options.connections.max(1)).map(connect).collect();
-        Ok(StoreConnections { connections, next: AtomicUsize::new(0) })
+        Ok(StoreConnections { connections, next: AtomicUsize::new(0), open })
+    }
+}
+
+impl Connection {
+    /// Makes one round trip. A refusal will do, because it comes from the store too.
+    async fn ping(&self) -> Result<()> {
+        let mut client = HealthClient::new(self.channel.clone());
+        match client.check(HealthCheckRequest::default()).await.map_err(status_error) {
+            Ok(_) | Err(Error::Invalid(_)) => Ok(()),
+            Err(error) if error.kind() == ErrorKind::Overloaded => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 }
 
@@ -306,12 +320,16 @@ impl Transport for GrpcTransport {
     fn ping(&self, store: StoreId) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let target = self.connections(store).await?;
-            let mut client = HealthClient::new(target.connection().connections[0].channel.clone());
-            if let Err(status) = client.check(HealthCheckRequest::default()).await {
-                target.invalidate_address();
-                return Err(status_error(status));
-            }
+            let pings = target.connection().connections.iter().map(Connection::ping);
+            try_join_all(pings).await.inspect_err(|_| target.invalidate_address())?;
             Ok(())
+        })
+    }
+
+    fn is_connected(&self, store: StoreId) -> bool {
+        self.stores.get(&store).is_some_and(|target| {
+            let StoreConnections { connections, open, .. } = target.connection();
+            Arc::strong_count(open) > connections.len()
         })
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Response, Status, Streaming};
+use tonic::{Code, ConnectError, Response, Status, Streaming};
 
 use crate::transport::BoxFuture;
 use crate::wire::describe_status;
@@ -113,9 +113,14 @@ impl<P: StreamProtocol> StreamTask<P> {
             if status.code() != Code::Unavailable {
                 status = Status::unknown(describe_status(&status));
             }
-            let unsent_caller = self.next_request.take().map(|(_, caller)| caller);
-            for caller in std::mem::take(&mut self.callers).into_values().chain(unsent_caller) {
+            for caller in std::mem::take(&mut self.callers).into_values() {
                 let _ = caller.send(Err(status.clone()));
+            }
+
+            // This request was never sent, so for its caller the connection has failed to open.
+            if let Some((_, caller)) = self.next_request.take() {
+                let error = ConnectError(describe_status(&status).into());
+                let _ = caller.send(Err(Status::from_error(Box::new(error))));
             }
         }
     }

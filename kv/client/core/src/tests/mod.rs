@@ -3,8 +3,10 @@
 //! Against real stores it is tested in `kv/src/embedded/tests/mod.rs`, and under faults by the simulator's
 //! transactions.
 
+mod silent_stores;
+
 use std::collections::{BTreeSet, VecDeque};
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -30,7 +32,7 @@ use crate::regions::{RegionCache, Route};
 use crate::transport::BoxFuture;
 use crate::{Client, CommitMode, Error, Options, Result, TransactionExt as _, Transport};
 
-/// Gives the scripted responses in order, and then refuses. Its scheduler knows one region at most.
+/// Gives the scripted responses in order, and then refuses. Its scheduler knows only the scripted regions.
 #[derive(Default)]
 struct Script(Arc<Mutex<State>>);
 
@@ -42,12 +44,24 @@ struct State {
     proxies: Vec<u64>,
     /// How often the stores were listed.
     lists: usize,
-    region: Option<Region>,
+    regions: Vec<Region>,
+    /// The store that the scheduler names as the leader of all regions.
+    leader: Option<u64>,
+    lookups: usize,
+    /// The stores that never respond to a request.
+    hung: Vec<u64>,
+    /// The stores to which a ping fails.
+    unreachable: Vec<u64>,
+    /// The stores that were pinged.
+    pings: Vec<u64>,
+    is_disconnected: bool,
     now: Duration,
     ts: u64,
     /// Whether each response is pending once, so that a test can drop a future while it waits.
     is_slow: bool,
-    /// The background tasks. They run only if a test takes them.
+    /// Whether background tasks do not even start by themselves.
+    holds_tasks: bool,
+    /// The background tasks that have not finished at once. They go on only if a test takes them.
     spawned: Vec<BoxFuture<'static, ()>>,
 }
 
@@ -78,6 +92,10 @@ impl Transport for Script {
     ) -> BoxFuture<'_, Result<Response>> {
         self.state().proxies.push(proxy.get());
         self.state().sent.push((store.get(), request));
+        if self.state().hung.contains(&store.get()) {
+            return Box::pin(pending());
+        }
+
         let is_slow = self.state().is_slow;
         Box::pin(async move {
             if is_slow {
@@ -85,6 +103,18 @@ impl Transport for Script {
             }
             self.state().responses.pop_front().unwrap_or_else(refused)
         })
+    }
+
+    fn ping(&self, store: StoreId) -> BoxFuture<'_, Result<()>> {
+        self.state().pings.push(store.get());
+        let is_reachable = !self.state().unreachable.contains(&store.get());
+        Box::pin(async move {
+            if is_reachable { Ok(()) } else { Err(Error::Unknown("no pong".into())) }
+        })
+    }
+
+    fn is_connected(&self, _: StoreId) -> bool {
+        !self.state().is_disconnected
     }
 
     fn stores(&self) -> BoxFuture<'_, Result<BTreeSet<StoreId>>> {
@@ -95,9 +125,12 @@ impl Transport for Script {
         })
     }
 
-    fn region<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
+    fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
         Box::pin(async {
-            self.state().region.clone().map_or_else(refused, |region| Ok((region, None)))
+            let mut state = self.state();
+            state.lookups += 1;
+            let region = state.regions.iter().find(|region| region.contains_key(boundary));
+            region.map_or_else(refused, |region| Ok((region.clone(), state.leader.map(peer))))
         })
     }
 
@@ -119,15 +152,18 @@ impl Runtime for Script {
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
         // A timer would otherwise always win against a pending response.
         if self.state().is_slow {
-            return Box::pin(std::future::pending());
+            return Box::pin(pending());
         }
 
         let state = Arc::clone(&self.0);
         Box::pin(async move { state.lock().now += time })
     }
 
-    fn spawn(&self, task: BoxFuture<'static, ()>) {
-        self.state().spawned.push(task);
+    fn spawn(&self, mut task: BoxFuture<'static, ()>) {
+        let holds_tasks = self.state().holds_tasks;
+        if holds_tasks || task.as_mut().now_or_never().is_none() {
+            self.state().spawned.push(task);
+        }
     }
 }
 
@@ -215,14 +251,14 @@ fn without_a_scheduler_the_leader_is_found_by_hints_and_by_trying_each_replica()
 }
 
 fn send(client: &Client, request: impl Into<Request>) {
-    let _ = block_on(client.send(StoreId::new(1), request.into(), Duration::from_secs(1)));
+    let _ = block_on(client.send(StoreId::new(1), request.into(), Duration::from_secs(1), None));
 }
 
 #[test]
-fn proxies_take_turns_and_one_that_works_stays_for_a_minute() {
+fn proxies_take_turns_until_a_probe_of_the_direct_link_succeeds() {
     let invalid = || Err(Error::Invalid("too large".into()));
     let (client, script) =
-        scripted([lost(), refused(), lost(), invalid(), lost(), put(None), invalid(), put(None)]);
+        scripted([lost(), refused(), lost(), invalid(), put(None), put(None), put(None)]);
     let client = client.with_forwarding();
     let check = |times| {
         for _ in 0..times {
@@ -230,13 +266,15 @@ fn proxies_take_turns_and_one_that_works_stays_for_a_minute() {
         }
     };
 
-    check(8);
+    script.state().unreachable = vec![1];
+    check(5);
 
     // The scheduler is down by then, so its last list serves.
-    script.state().now += Duration::from_secs(60);
+    script.state().now += Duration::from_secs(30);
+    script.state().unreachable.clear();
     check(2);
 
-    assert_eq!(script.state().proxies, [0, 2, 3, 0, 0, 2, 2, 2, 0, 2]);
+    assert_eq!(script.state().proxies, [0, 2, 3, 2, 2, 2, 0]);
     assert_eq!(script.state().lists, 2);
 }
 
@@ -245,7 +283,7 @@ fn a_request_without_time_left_does_not_count_against_the_link() {
     let (client, script) = scripted([]);
     let client = client.with_forwarding();
     let request = CommitRequest::default();
-    let late = client.send(StoreId::new(1), request.clone().into(), Duration::ZERO);
+    let late = client.send(StoreId::new(1), request.clone().into(), Duration::ZERO, None);
     assert!(matches!(block_on(late), Err(Error::Busy(_))));
     send(&client, request);
     assert_eq!(script.state().proxies, [0]);
@@ -268,7 +306,7 @@ fn the_scheduler_is_asked_if_a_region_has_none_of_its_former_keys() {
     let epoch_not_match = Some(EpochNotMatch { current_regions: vec![region(3, "m", "")] });
     let (client, script) =
         scripted([put(Some(errorpb::Error { epoch_not_match, ..Default::default() })), put(None)]);
-    script.state().region = Some(Region { id: 2, ..region(3, "", "m") });
+    script.state().regions = vec![Region { id: 2, ..region(3, "", "m") }];
     block_on(client.raw().put("c", "v")).unwrap();
     let ids: Vec<_> =
         script.state().sent.iter_mut().map(|(_, request)| request.context().region_id).collect();
@@ -606,7 +644,8 @@ fn reads_go_to_the_leader_then_to_the_nearest_replica_that_works() {
     block_on(txn.get("k")).unwrap();
 
     for (store, millis) in [(1, 100), (2, 30), (3, 1)] {
-        client.shared.latencies.lock().record(StoreId::new(store), Duration::from_millis(millis));
+        let mut stores = client.shared.stores.write();
+        stores.get_mut(StoreId::new(store)).round_trip = Some(Duration::from_millis(millis));
     }
     for _ in 0..2 {
         block_on(txn.get("k")).unwrap();
@@ -641,6 +680,7 @@ fn a_commit_that_is_dropped_at_any_request_finishes_in_the_background() {
         let (client, script) =
             scripted([prewritten(|_| {}), prewritten(|_| {}), committed(None), committed(None)]);
         script.state().is_slow = true;
+        script.state().holds_tasks = true;
 
         let mut commit =
             Box::pin(client.transaction(async |txn| txn.put_many([("a", "1"), ("z", "2")])));
