@@ -1,7 +1,7 @@
 //! Finds the store that leads a tenant, so that calls can be forwarded or relayed to it.
 //!
 //! If this store has a replica, the replica knows the leader. Otherwise, the store queries the scheduler or, if that
-//! fails, all stores. The result is cached until a request to that leader fails or is slow.
+//! fails, all stores. The result is cached until a request to that leader fails or is slow, or the tenant is idle.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,6 +28,9 @@ const UNKNOWN_LEADER: u64 = 0;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a former leader has to respond. After a transfer it is alive, and still knows the outcome.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// A cached leader that was not used for this long is looked up again. It may have gone silent meanwhile, and a write
+/// that is sent to it would have an unknown outcome.
+const IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// Looks up and caches the leaders of tenants.
 pub(super) struct LeaderCache {
@@ -40,8 +43,20 @@ pub(super) struct LeaderCache {
 #[derive(Default)]
 struct RemoteTenant {
     location: Location,
+    /// When the leader was last asked for.
+    used_at: MonotonicTime,
     /// The earliest time of the next lookup. It is locked during a lookup, so that concurrent callers share the result.
     next_lookup: Arc<tokio::sync::Mutex<MonotonicTime>>,
+}
+
+impl RemoteTenant {
+    /// Returns the cached leader for a request at `now`. Forgets it first if the tenant has been idle.
+    fn use_leader(&mut self, now: MonotonicTime) -> u64 {
+        if now > std::mem::replace(&mut self.used_at, now) + IDLE_MAX {
+            self.location.leader = UNKNOWN_LEADER;
+        }
+        self.location.leader
+    }
 }
 
 impl LeaderCache {
@@ -53,11 +68,9 @@ impl LeaderCache {
     pub(super) async fn leader(&self, tenant: TenantId) -> Option<StoreId> {
         let cached_leader = match self.replicas.status(tenant) {
             Some(status) => status.leader?.get(),
-            None => self
-                .remote
-                .lock()
-                .get(&tenant)
-                .map_or(UNKNOWN_LEADER, |remote| remote.location.leader),
+            None => {
+                self.remote.lock().entry(tenant).or_default().use_leader(SystemClock.monotonic())
+            }
         };
         if let Some(leader) = self.other_store(cached_leader) {
             return Some(leader);
@@ -155,4 +168,18 @@ impl LeaderCache {
 fn location(region: &Region, leader: u64) -> Location {
     let voters = region.peers.iter().filter(|peer| !peer.is_learner());
     Location { leader, voters: voters.map(|peer| peer.store_id).collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_leader_of_an_idle_tenant_is_forgotten_for_all_requests() {
+        let mut tenant = RemoteTenant::default();
+        tenant.location.leader = 7;
+
+        let leaders = [4, 8, 12, 60, 60].map(|now| tenant.use_leader(Duration::from_secs(now)));
+        assert_eq!(leaders, [7, 7, 7, UNKNOWN_LEADER, UNKNOWN_LEADER]);
+    }
 }
