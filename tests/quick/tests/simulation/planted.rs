@@ -275,11 +275,12 @@ fn bugs_planted_in_members_are_found() {
 #[test]
 #[ignore = "nightly"]
 fn bugs_planted_in_executors_are_found() {
-    use skerry_client_core::planted::Planted::LockIgnoresReads;
+    use skerry_client_core::planted::Planted::{LockIgnoresReads, StoreFailureForgotten};
     use skerry_storage::planted::Planted::*;
 
     find_all(&[
         (Client(LockIgnoresReads), TRANSACTIONAL.settings, 9),
+        (Client(StoreFailureForgotten), TRANSACTIONAL.settings, 1),
         (Executor(RollbackForgotten), TRANSACTIONAL.settings, 1),
         (Executor(RollbackUnprotected), TRANSACTIONAL.settings, 1),
         (Executor(MaxTsNotRaised), TRANSACTIONAL.settings, 1),

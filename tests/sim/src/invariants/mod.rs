@@ -163,6 +163,7 @@ invariants! {
     NO_FALSE_DEADLOCK = "a reported deadlock is a cycle of real waits";
     SNAPSHOT_ISOLATION = "every transaction sees a snapshot, and no update is lost";
     CLIENT_RESULTS_VALID = "transactional clients get valid results";
+    FAILED_STORE_AVOIDED = "a client that has lost a request to a store sends it no other until a probe succeeds";
     RESTORE_IS_CORRECT = "a backup has deleted keys as they were, or names a gap";
     CHECKPOINT_IS_TRUE = "a checkpoint follows exactly the commits at or below it";
     MIRROR_IS_TRUE = "a mirror that is built from a watch equals the stores";

@@ -26,6 +26,7 @@ use super::raw_pairs::RawWrite;
 use super::server::{Message, request_context};
 use super::transport::ClientLink;
 use crate::checker::isolation::{self, Read, Write};
+use crate::invariants::{CLIENT_RESULTS_VALID, InvariantViolation};
 use crate::timeline::hooks;
 use crate::trace::Moment;
 
@@ -63,7 +64,7 @@ pub(super) struct SharedState {
     pub(super) raw_writes: RefCell<Vec<RawWrite>>,
     pub(super) watches: RefCell<super::watches::WatchModel>,
     /// The first violation that a client has seen.
-    pub(super) violation: RefCell<Option<String>>,
+    pub(super) violation: RefCell<Option<InvariantViolation>>,
 }
 
 /// The state of a client that survives its restarts.
@@ -218,7 +219,8 @@ impl ClientLink {
     }
 
     /// Fails the run. Only the first violation is kept.
-    pub(super) fn report_violation(&self, violation: String) {
+    pub(super) fn report_violation(&self, details: String) {
+        let violation = InvariantViolation { invariant: CLIENT_RESULTS_VALID, details };
         self.shared.violation.borrow_mut().get_or_insert(violation);
     }
 }

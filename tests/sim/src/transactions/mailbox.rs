@@ -12,7 +12,7 @@ use skerry_client::Result;
 use skerry_client_core::message::Response;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{Peer, Region};
-use skerry_proto::types::Ts;
+use skerry_proto::types::{StoreId, Ts};
 use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
 use tokio::sync::oneshot;
 
@@ -76,6 +76,8 @@ pub(super) enum Effect {
     CheckOwner(OwnerCheck, oneshot::Sender<Option<OwnerVerdict>>),
     /// Send a request.
     Send(Rpc),
+    /// Ping a store. Yields whether it has responded.
+    Ping(StoreId, Slot<bool>),
     /// Add a line to the trace.
     Trace(String),
     /// Count an event.
@@ -114,6 +116,13 @@ impl Outbox {
     pub(super) async fn look_up_region(&self, boundary: Vec<u8>) -> Option<(Region, Option<Peer>)> {
         let slot = Slot::new();
         self.push(Effect::LookUpRegion(boundary, slot.clone()));
+        slot.take().await
+    }
+
+    /// Pings a store, and returns whether it has responded.
+    pub(super) async fn ping(&self, store: StoreId) -> bool {
+        let slot = Slot::new();
+        self.push(Effect::Ping(store, slot.clone()));
         slot.take().await
     }
 

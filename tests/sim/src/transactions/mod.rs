@@ -42,14 +42,12 @@ use skerry_client_core::ClientExt as _;
 use skerry_proto::gcpb::{RangeDeletion, ReportResponse};
 use skerry_proto::kvrpcpb;
 use skerry_proto::metapb::Peer;
-use skerry_proto::types::Ts;
+use skerry_proto::types::{StoreId, Ts};
 use skerry_scheduler::state::backup::BackupStatus;
 
 use super::invariants::cycles::DeadlockInvariants;
 use super::invariants::records::TxnInvariants;
-use super::invariants::{
-    CLIENT_RESULTS_VALID, InvariantViolation, OUTCOME_IS_FINAL, SNAPSHOT_ISOLATION, ensure,
-};
+use super::invariants::{InvariantViolation, OUTCOME_IS_FINAL, SNAPSHOT_ISOLATION, ensure};
 use super::queue::Event;
 use super::trace::{MILLISECOND, Moment, SECOND};
 use super::world::World;
@@ -514,10 +512,7 @@ impl World {
         for effect in effects {
             self.run_effect(number, incarnation, effect);
         }
-        match violation {
-            Some(details) => Err(InvariantViolation { invariant: CLIENT_RESULTS_VALID, details }),
-            None => Ok(()),
-        }
+        violation.map_or(Ok(()), Err)
     }
 
     /// Performs an action for a client, and schedules the delivery of its result.
@@ -576,6 +571,7 @@ impl World {
                 self.schedule_client_delivery(client, incarnation, delivery);
             }
             Effect::Send(rpc) => self.send_rpc(client, incarnation, rpc),
+            Effect::Ping(store, slot) => self.send_ping(client, incarnation, store, slot),
             Effect::Trace(line) => {
                 hooks::instant(self.now, Category::Client, format_args!("t{client}"), || line);
             }
@@ -637,6 +633,18 @@ impl World {
             self.now + delay,
             TxnEvent::Request { client, incarnation, rpc: Box::new(rpc) },
         );
+    }
+
+    /// Schedules the outcome of a ping. A paused store responds when it resumes, and one whose executor hangs at once.
+    fn send_ping(&mut self, client: usize, incarnation: u64, store: StoreId, slot: Slot<bool>) {
+        let node = self.node_of(store.get()).filter(|node| self.nodes[*node].server.is_some());
+        let responds_at = node.map(|node| self.paused_until(node).unwrap_or(self.now));
+        let breaks_at = self.now + CONNECTION_TIMEOUT;
+        let responds_at = responds_at.filter(|at| *at < breaks_at);
+
+        let delivery = Box::new(move || slot.fill(responds_at.is_some()));
+        let at = responds_at.unwrap_or(breaks_at) + self.rng.between(100, MILLISECOND);
+        self.schedule_txn_event(at, TxnEvent::Deliver { client, incarnation, delivery });
     }
 
     /// Schedules a delivery to a client after a random network delay.

@@ -3,8 +3,12 @@
 //! A transport must be `Send`, and the simulator's mailbox is not. So the transport only queues jobs, and
 //! [`SimTransport::drive`] runs them beside the client's own future. Dropping that future kills the client with all its
 //! background tasks.
+//!
+//! The transport also checks that a silent store costs a client no more than a dead one: once a request to it is lost,
+//! no request for any region follows until a ping succeeds.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -30,6 +34,7 @@ use super::client::SharedState;
 use super::dialect::{self, Dialect};
 use super::mailbox::Outbox;
 use super::server::{Message, WakeFlag};
+use crate::invariants::{FAILED_STORE_AVOIDED, InvariantViolation};
 use crate::trace::Moment;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
@@ -52,6 +57,16 @@ struct State {
     now: Moment,
     /// The jobs that [`SimTransport::drive`] has not started yet.
     jobs: Vec<Box<dyn FnOnce(Rc<ClientLink>) -> Task + Send>>,
+    stores: BTreeMap<StoreId, StoreHistory>,
+}
+
+/// What the client has been told about a store.
+#[derive(Default)]
+struct StoreHistory {
+    /// When a ping last succeeded.
+    pinged_at: Moment,
+    /// When the client first learned of the loss of a request that it had sent after that ping.
+    lost_at: Option<Moment>,
 }
 
 /// Discards the jobs that the destructors of a crashed client queue. They hold the transport, so they would leak it.
@@ -115,14 +130,68 @@ impl SimTransport {
         Box::pin(async { receiver.await.expect("jobs are dropped only with their client") })
     }
 
+    /// Fails the run if `request` is for a region, and goes to a store that the client must avoid.
+    fn check_destination(&self, store: StoreId, request: &mut Request) {
+        let mut state = self.state();
+        let now = state.now;
+        let lost_at = state.stores.entry(store).or_default().lost_at;
+        let region = request.context().region_id;
+
+        // A request may have been cleared for sending in the very moment of the loss.
+        let Some(lost_at) = lost_at.filter(|lost_at| region != 0 && *lost_at < now) else { return };
+        let details = format!(
+            "{} for region {region} goes to {store}, {} µs after a request to it was lost",
+            request.name(),
+            now - lost_at
+        );
+        state.jobs.push(Box::new(|link| {
+            let violation = InvariantViolation { invariant: FAILED_STORE_AVOIDED, details };
+            link.shared.violation.borrow_mut().get_or_insert(violation);
+            Box::pin(async {})
+        }));
+    }
+
+    /// Records that a request to `store` from the moment `sent_at` has been lost.
+    fn record_loss(&self, store: StoreId, sent_at: Moment) {
+        let mut state = self.state();
+        let now = state.now;
+        let history = state.stores.entry(store).or_default();
+        if sent_at > history.pinged_at {
+            history.lost_at.get_or_insert(now);
+        }
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock()
     }
 }
 
 impl Transport for SimTransport {
-    fn send(&self, _: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
-        self.run(async move |link| link.exchange(request).await)
+    fn send(&self, store: StoreId, mut request: Request) -> BoxFuture<'_, Result<Response>> {
+        self.check_destination(store, &mut request);
+
+        let sent_at = self.state().now;
+        let response = self.run(async move |link| link.exchange(request).await);
+        Box::pin(async move {
+            let result = response.await;
+            if matches!(result, Err(Error::Unknown(_))) {
+                self.record_loss(store, sent_at);
+            }
+            result
+        })
+    }
+
+    fn ping(&self, store: StoreId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            if !self.run(async move |link| link.outbox.ping(store).await).await {
+                return Err(Error::Unknown("the connection broke".into()));
+            }
+
+            let mut state = self.state();
+            let history = StoreHistory { pinged_at: state.now, lost_at: None };
+            state.stores.insert(store, history);
+            Ok(())
+        })
     }
 
     fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
