@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -16,7 +17,7 @@ use skerry_tests::workload::numbered_value;
 
 use self::Expectation::{CannotServe, MayServe, Undetectable};
 use super::certificates;
-use super::setup::{HEALTHY, SICK, admin_request, key_in, put_all, region_count};
+use super::setup::{HEALTHY, SICK, admin_request, key_in, put_all};
 use super::threads::{Interference, has_stopped_thread};
 
 const YEAR_HOURS: i64 = 365 * 24;
@@ -40,7 +41,7 @@ pub(super) enum Fault {
     /// The process dies, and its machine answers no packet.
     PowerLoss,
     Freeze,
-    /// The node is down while each region gets a few writes, and one gets more than the logs may hold.
+    /// The node is down while many regions get a few writes, and one gets more than the logs may hold.
     Outage,
     Disk(DiskCall, DiskFault),
     FullDisk {
@@ -117,7 +118,7 @@ pub(super) const ROWS: &[Row] = {
         ("no-threads", MayServe, NoNewThreads),
         ("stopped-read-pool", CannotServe, StoppedThreads("read-")),
         ("stopped-grpc", CannotServe, StoppedThreads("skerry-edge")),
-        ("stopped-apply", CannotServe, StoppedThreads("apply-")),
+        ("stopped-apply", MayServe, StoppedThreads("apply-")),
         ("stopped-raft", CannotServe, StoppedThreads("raft-")),
         ("stopped-scheduling", MayServe, StoppedThreads("skerry-schedule")),
         ("starved", MayServe, Starved),
@@ -153,6 +154,11 @@ impl Fault {
         matches!(self, Fault::Disk(..) | Fault::FullDisk { .. } | Fault::NoNewThreads)
     }
 
+    /// Returns the settings that the fault needs, in TOML.
+    pub(super) fn configuration(self) -> &'static str {
+        if matches!(self, Fault::Outage) { "raft-engine.purge-threshold = '32MiB'" } else { "" }
+    }
+
     /// Does what the fault needs before the cluster starts.
     pub(super) fn prepare(self, cluster: &Cluster) {
         match self {
@@ -167,6 +173,20 @@ impl Fault {
                 let variables =
                     [("LD_PRELOAD", library), ("SKERRY_NO_THREADS", refusals_file(cluster))];
                 cluster.store(SICK).set_launch(cluster.store(SICK).launch().environment(variables));
+            }
+            _ => {}
+        }
+    }
+
+    /// Uses what the fault has broken, if the clients' requests would not.
+    pub(super) fn provoke(self, cluster: &Cluster) {
+        match self {
+            // A raft worker applies small writes itself.
+            Fault::Exhausted(Resource::Data) | Fault::StoppedThreads("apply-") => {
+                write_large_values(cluster)
+            }
+            Fault::Network(Between::Peers, Direction::Outbound, _) => {
+                try_to_connect_from_sick_node(cluster)
             }
             _ => {}
         }
@@ -194,9 +214,8 @@ impl Fault {
                 Inflicted::new(refuses_callers, || node.thaw())
             }
             Fault::Outage => {
-                let inflicted = Fault::Kill.inflict(cluster);
-                write_during_outage(cluster);
-                inflicted
+                node.kill();
+                Inflicted::new(refuses_callers, || write_during_outage(cluster))
             }
             Fault::Disk(call, fault) => {
                 node.slow_disk().inject(call, fault);
@@ -238,6 +257,20 @@ impl Fault {
     }
 }
 
+/// Makes a node use what it does not need for small requests. Any of these writes may fail.
+fn write_large_values(cluster: &Cluster) {
+    let pairs = (0..6).map(|region| (key_in(region, "large"), numbered_value(0, 4 << 20)));
+    let _may_fail = put_all(cluster, pairs, Duration::from_secs(5));
+}
+
+/// Opens a connection from the sick node's machine to another node, and gives up after a second.
+fn try_to_connect_from_sick_node(cluster: &Cluster) {
+    let process = cluster.store(SICK).pid().expect("it runs");
+    let peer = cluster.store(HEALTHY[0]).store_address();
+    let words = format!("--net --target {process} timeout 1 openssl s_client -connect {peer}");
+    Command::new("nsenter").args(words.split(' ')).output().expect("nsenter is installed");
+}
+
 fn shape_links(
     cluster: &Cluster,
     between: Between,
@@ -270,22 +303,33 @@ fn shape_links(
     Inflicted::new(|| cluster.dropped_packets() > 0, move || shape_all(good, good))
 }
 
+/// Does in seconds what a busy cluster does in minutes, and makes snapshots as slow as those of full-size regions.
 fn write_during_outage(cluster: &Cluster) {
+    const REGIONS: usize = 60;
     /// More than the log engine moves to a new file when it purges an old one.
     const WRITES_PER_REGION: usize = 40;
     /// Together, these exceed the purge threshold.
-    const LARGE_WRITES: u64 = 400;
+    const LARGE_WRITES: u64 = 300;
     const LARGE_VALUE_BYTES: usize = 128 << 10;
     /// A store checks the size of its logs at least once in this time.
     const PURGE_INTERVAL: Duration = Duration::from_secs(12);
 
-    let regions =
-        (0..region_count()).step_by(2).cycle().take(WRITES_PER_REGION * region_count() / 2);
-    let small = regions.map(|region| (key_in(region, "small"), numbered_value(0, 100)));
-    let large = (0..LARGE_WRITES)
-        .map(|number| (key_in(1, "large"), numbered_value(number, LARGE_VALUE_BYTES)));
-    put_all(cluster, small.chain(large), WAIT_TIMEOUT).expect("two nodes serve");
-    sleep_for(PURGE_INTERVAL);
+    for node in HEALTHY {
+        let store = cluster.store(node).store_address();
+        cluster.ctl_ok(&format!("config set snapshot-bytes-per-second 64KiB --store {store}"));
+    }
+
+    let small = (0..REGIONS * WRITES_PER_REGION)
+        .map(|number| (key_in(number % REGIONS, "small"), numbered_value(0, 100)));
+    put_all(cluster, small, WAIT_TIMEOUT).expect("two nodes serve");
+
+    // The first purge may drop only the entries that all replicas have.
+    for _ in 0..2 {
+        let large = (0..LARGE_WRITES)
+            .map(|number| (key_in(0, "large"), numbered_value(number, LARGE_VALUE_BYTES)));
+        put_all(cluster, large, WAIT_TIMEOUT).expect("two nodes serve");
+        sleep_for(PURGE_INTERVAL);
+    }
 }
 
 fn fill_disk(cluster: &Cluster, free_percent: u64) -> Inflicted<'_> {

@@ -95,13 +95,13 @@ mod slow {
         let Some(settings) = Settings::new() else { return };
         let mut outcomes: Vec<Outcome> = Vec::new();
 
-        for row in selected_rows() {
-            let Some(cluster) = setup::build() else { return };
+        for row @ (name, _, fault) in selected_rows() {
+            let Some(cluster) = setup::build(fault.configuration()) else { return };
             // Without the control, a row is compared with nodes that do nothing.
             let control = outcomes.iter().find(|outcome| outcome.name == CONTROL);
             let control = control.map_or(IdleWork::default(), |outcome| outcome.idle_work);
 
-            let mut outcome = Outcome { name: row.0, ..Outcome::default() };
+            let mut outcome = Outcome { name, ..Outcome::default() };
             let run =
                 AssertUnwindSafe(|| trial::run(&cluster, row, &settings, control, &mut outcome));
             if let Err(panic) = catch_unwind(run) {

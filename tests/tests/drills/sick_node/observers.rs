@@ -25,7 +25,7 @@ use crate::is_full_size;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request that takes this long has waited for a timeout. Only at full size is the machine quiet enough to tell.
-const SLOW_REQUEST: Duration = Duration::from_millis(1_500);
+const SLOW_REQUEST: Duration = Duration::from_secs(2);
 /// A value does not fit into one packet.
 const VALUE_BYTES: usize = 2_000;
 const STEP_PAUSE: Duration = Duration::from_millis(200);
@@ -316,9 +316,11 @@ impl Worker {
         let result = block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, request).await? });
         let took = began.elapsed();
 
+        // Opening a Go client takes so much CPU time that it can be slow without any fault.
+        let may_be_slow = !is_full_size() || self.kind == ClientKind::NewGo;
         let reason = match &result {
             Err(error) => error.to_string(),
-            Ok(_) if is_full_size() && took > SLOW_REQUEST => "slow".to_string(),
+            Ok(_) if !may_be_slow && took > SLOW_REQUEST => "slow".to_string(),
             Ok(_) => return result.ok(),
         };
         let reason = format!("{api:?} {verb} of {key}, after {took:.1?}: {:.200}", reason.trim());

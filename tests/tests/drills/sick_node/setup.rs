@@ -24,13 +24,8 @@ use crate::is_full_size;
 pub(super) const SICK: usize = 0;
 pub(super) const HEALTHY: [usize; 2] = [1, 2];
 
-/// Timeouts are the defaults. Sizes are small, so that reads need the disk, and an outage of seconds has the effect of
-/// one of minutes: the logs reach their limit, and the snapshots of all regions take long.
-const CONFIGURATION: &str = "
-rocksdb = { write-buffer-size = '4MiB', block-cache-size = '1MiB' }
-raft-engine.purge-threshold = '32MiB'
-raftstore.snapshot-bytes-per-second = '256KiB'
-";
+/// Timeouts are the defaults. Sizes are small, so that reads need the disk.
+const CONFIGURATION: &str = "rocksdb = { write-buffer-size = '4MiB', block-cache-size = '1MiB' }";
 const DISK_MIB: u64 = 512;
 /// With 300 regions, the cold values fill the write buffer four times.
 const COLD_VALUES: usize = 1_200;
@@ -59,8 +54,9 @@ fn numbered_cold_pair(number: usize) -> (String, Bytes) {
 }
 
 /// Returns a cluster that does not run yet, or `None` if this machine cannot provide it.
-pub(super) fn build() -> Option<Cluster> {
-    let mut builder = Cluster::builder().config(CONFIGURATION).namespaces();
+pub(super) fn build(more_configuration: &str) -> Option<Cluster> {
+    let configuration = format!("{CONFIGURATION}\n{more_configuration}");
+    let mut builder = Cluster::builder().config(&configuration).namespaces();
     if let Some(program) = text_from_environment("SKERRY_PROGRAM") {
         builder = builder.program(program.as_ref());
     }

@@ -35,6 +35,14 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(240);
 /// The time for an election and a write in every region, on a quiet machine.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Healthy,
+    Unhealthy,
+    /// `health` has failed to ask the cluster.
+    Missing,
+}
+
 struct Trial<'a> {
     cluster: &'a Cluster,
     settings: &'a Settings,
@@ -45,6 +53,8 @@ struct Trial<'a> {
     exited: Option<Stopwatch>,
     exits: usize,
     has_seen_effect: bool,
+    /// When the last `health` began whose verdict was wrong or missing, counted from the fault.
+    last_bad_verdict: Option<(Duration, Verdict)>,
     outcome: &'a mut Outcome,
 }
 
@@ -77,11 +87,13 @@ pub(super) fn run(
         exited: None,
         exits: 0,
         has_seen_effect: false,
+        last_bad_verdict: None,
         outcome,
     };
 
     trial.observers.begin_round(third(0));
     let inflicted = fault.inflict(cluster);
+    fault.provoke(cluster);
     trial.observe(&inflicted);
     trial.judge_service(inflicted.began);
     trial.judge_idle_work(control);
@@ -150,6 +162,7 @@ impl Trial<'_> {
         inflicted: &Inflicted,
     ) -> bool {
         let failures = self.observers.failures().len();
+        let bad_verdict = self.last_bad_verdict;
         let round = Stopwatch::start();
         self.observers.begin_round(regions);
 
@@ -157,7 +170,7 @@ impl Trial<'_> {
             self.poll(inflicted);
             let has_finished = self.observers.has_finished_round();
             if !self.has_seen_effect
-                || self.is_health_wrong()
+                || self.last_bad_verdict != bad_verdict
                 || self.observers.failures().len() > failures
             {
                 return false;
@@ -169,26 +182,36 @@ impl Trial<'_> {
         false
     }
 
-    fn is_health_wrong(&self) -> bool {
-        self.expectation == Expectation::CannotServe && self.outcome.unhealthy_since.is_none()
-    }
-
     /// Waits for a moment, and then looks at the sick node and at `health`.
     fn poll(&mut self, inflicted: &Inflicted) {
         sleep_for(HEALTH_INTERVAL);
         self.has_seen_effect = self.has_seen_effect || (inflicted.is_in_effect)();
         self.supervise();
 
-        let (is_healthy, summary) = self.ask_health();
+        let asked = inflicted.began.elapsed();
+        let (verdict, summary) = self.ask_health();
+        let is_wrong = verdict == Verdict::Healthy && self.expectation == Expectation::CannotServe;
+        if is_wrong || verdict == Verdict::Missing {
+            self.last_bad_verdict = Some((asked, verdict));
+        }
+
         let since = self.outcome.unhealthy_since.unwrap_or(inflicted.began.elapsed());
-        self.outcome.unhealthy_since = (!is_healthy).then_some(since);
+        self.outcome.unhealthy_since = (verdict == Verdict::Unhealthy).then_some(since);
         self.outcome.health = summary;
     }
 
-    fn ask_health(&self) -> (bool, String) {
+    /// Returns the verdict of `ctl health` at a healthy node, and its first line.
+    fn ask_health(&self) -> (Verdict, String) {
         let output = self.cluster.ctl("health");
         let summary = output.stdout.lines().chain(output.stderr.lines()).next().unwrap_or_default();
-        (output.status.success(), summary.to_string())
+        let verdict = if output.status.success() {
+            Verdict::Healthy
+        } else if output.stdout.is_empty() {
+            Verdict::Missing
+        } else {
+            Verdict::Unhealthy
+        };
+        (verdict, summary.to_string())
     }
 
     /// Notices an exit of the sick node, and restarts it as systemd would.
@@ -250,14 +273,15 @@ impl Trial<'_> {
             return;
         }
 
-        // The last round comes after the limit, and `health` must be right from its first poll on.
-        let must_be_unhealthy = self.expectation == Expectation::CannotServe;
-        let is_in_time =
-            self.outcome.unhealthy_since.is_some_and(|since| since <= limit + 2 * HEALTH_INTERVAL);
-        if must_be_unhealthy && !is_in_time {
-            self.outcome
-                .violations
-                .push("`health` said healthy about a node that cannot serve".to_string());
+        if let Some((asked, verdict)) = self.last_bad_verdict
+            && asked >= limit
+        {
+            let said = if verdict == Verdict::Healthy {
+                "healthy, but the node cannot serve"
+            } else {
+                "nothing"
+            };
+            self.outcome.violations.push(format!("after {asked:.0?}, `health` said {said}"));
         }
         self.outcome.violations.extend(late);
     }
@@ -316,7 +340,7 @@ impl Trial<'_> {
         self.supervise();
         self.cluster.store(SICK).spawn();
 
-        while let (false, summary) = self.ask_health() {
+        while let (Verdict::Unhealthy | Verdict::Missing, summary) = self.ask_health() {
             if lifted.elapsed() > REPAIR_TIMEOUT {
                 self.outcome
                     .violations
