@@ -10,11 +10,11 @@
 //! | a store is away until its backlog would fill a disk | the others keep to their budgets |
 //! | a replica of an etcd tenant of 6 GiB moves as slowly as one of 32 GiB | no failed request, and one snapshot |
 //! | the leader's disk hangs forever | writes resume within 5 s, and the process exits by itself |
-//! | one store's syncs take half a second, then four | after 10 s clients have 70 % of their previous rate |
+//! | one of three nodes half works, in some thirty ways | after 15 s clients are served as well as after a kill |
 //! | all disks fill up | every write is answered, and writes go on after a quarter was deleted |
 //! | the scheduler's data is lost | a new one recovers from the stores |
 //! | the leader of three schedulers is killed; hands over | timestamps after 1 s in the median, 2 s at most; 50 ms |
-//! | one of three nodes is killed, frozen, cut off or wiped | nothing is lost, and nothing is done by hand |
+//! | one of three nodes is killed or wiped | nothing is lost, and nothing is done by hand |
 //! | the cause of each alert; 30 minutes without faults | Prometheus raises that alert; none |
 //! | the Helm chart is installed, scaled and upgraded | no failed write, and never two pods down |
 //! | a cluster that was set up by the production page loses a node | an alert fires; its backup can be restored |

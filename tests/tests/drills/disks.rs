@@ -1,18 +1,16 @@
-//! Disks that are slow or hang.
+//! A disk that hangs for so long that its store exits.
 
 use std::time::Duration;
 
 use skerry_tests::cluster::Cluster;
 use skerry_tests::report_measurement;
-use skerry_tests::wait::{Stopwatch, sleep_for, until, until_within};
+use skerry_tests::wait::{Stopwatch, sleep_for, until_within};
 use skerry_tests::workload::{RequestMode, Workload};
 
 use crate::is_full_size;
 
 /// Three times the default of `hang-exit-timeout`.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(180);
-/// How long clients may notice a slow disk.
-const NOTICED: Duration = Duration::from_secs(10);
 
 mod slow {
     use super::*;
@@ -64,35 +62,6 @@ mod slow {
         cluster.store(leader).start();
         cluster.wait_until_replicated(3);
         println!("drill: {} writes by one client, none lost", writer.finish());
-        cluster.stop();
-    }
-
-    #[test]
-    fn clients_keep_their_rate_while_one_disk_is_slow() {
-        let Some(cluster) = Cluster::builder().separate_processes(1, 3).slow_disks().try_start()
-        else {
-            return;
-        };
-
-        let writers =
-            Workload::builder(cluster.address()).writers(8).value_size(1_000).pause_ms(0).start();
-        let window = Duration::from_secs(if is_full_size() { 10 } else { 2 });
-        sleep_for(window / 2);
-        let before = writers.rate_over(window);
-
-        let leader = cluster.leader();
-
-        for delay in [500, 4_000].map(Duration::from_millis) {
-            cluster.store(leader).slow_disk().set_sync_delay(delay);
-            sleep_for(NOTICED);
-            let rate = writers.rate_over(window);
-            let what = format!("writes per second while one disk takes {delay:?} to sync");
-            report_measurement(&what, &rate, &format!("goal: 70 % of the {before:.0} before"));
-        }
-
-        until("another store leads", || (cluster.leader() != leader).then_some(()));
-        cluster.store(leader).slow_disk().set_sync_delay(Duration::ZERO);
-        writers.finish();
         cluster.stop();
     }
 }

@@ -1,10 +1,8 @@
-//! One of three `skerry node` processes is killed, frozen, partitioned or wiped. Recovery must take no more than
-//! restarting it with the same command line.
-
-use std::time::Duration;
+//! One of three `skerry node` processes is killed or wiped. Recovery must take no more than restarting it with the
+//! same command line.
 
 use skerry_tests::cluster::Cluster;
-use skerry_tests::wait::{Stopwatch, sleep_for, until};
+use skerry_tests::wait::{Stopwatch, until};
 use skerry_tests::workload::SchedulerLoad;
 
 use crate::is_full_size;
@@ -31,11 +29,9 @@ mod slow {
 
     #[test]
     fn three_nodes_recover_from_faults_without_an_operator() {
-        let cluster =
-            Cluster::builder().proxies().config(if is_full_size() { "" } else { QUICK }).start();
+        let cluster = Cluster::builder().config(if is_full_size() { "" } else { QUICK }).start();
         until_healthy(&cluster);
         let load = SchedulerLoad::start(cluster.address());
-        let outage = Duration::from_secs(if is_full_size() { 10 } else { 2 });
 
         let report = |what: &str, cluster: &Cluster| {
             let healing = Stopwatch::start();
@@ -64,20 +60,6 @@ mod slow {
             served("killed");
             cluster.store(killed).spawn();
             report("started again", &cluster);
-
-            let frozen = victim(&cluster);
-            cluster.store(frozen).freeze();
-            served("frozen");
-            sleep_for(outage);
-            cluster.store(frozen).thaw();
-            report("thawed", &cluster);
-
-            let isolated = victim(&cluster);
-            cluster.isolate(isolated);
-            sleep_for(outage);
-            served("cut off for a while");
-            cluster.heal_partitions();
-            report("connected again", &cluster);
 
             let wiped = victim(&cluster);
             cluster.store(wiped).wipe();
