@@ -14,7 +14,8 @@ typedef int create_function(pthread_t *, const pthread_attr_t *, void *(*)(void 
 __attribute__((visibility("default"))) int pthread_create(pthread_t *thread, const pthread_attr_t *attributes,
                                                           void *(*body)(void *), void *argument) {
     int refusals = open(getenv("SKERRY_NO_THREADS"), O_WRONLY | O_APPEND | O_CLOEXEC);
-    if (refusals < 0) return ((create_function *)dlsym(RTLD_NEXT, "pthread_create"))(thread, attributes, body, argument);
+    create_function *real = (create_function *)dlsym(RTLD_NEXT, "pthread_create");
+    if (refusals < 0) return real(thread, attributes, body, argument);
 
     if (write(refusals, "r", 1) != 1) abort();
     close(refusals);

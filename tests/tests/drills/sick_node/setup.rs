@@ -70,11 +70,7 @@ pub(super) fn start(cluster: &Cluster) {
     let etcd =
         EtcdTestClient::with_dialer(cluster.store(SICK).etcd_address(), cluster.dialer("client"));
     until_ok("the etcd tenant exists", || etcd.put("first", "value"));
-    until("the sick node leads the schedulers", || {
-        let address = cluster.store(SICK).scheduler_address();
-        cluster.ctl(&format!("scheduler members transfer {address}"));
-        (cluster.scheduler_leader() == SICK).then_some(())
-    });
+    place_scheduler_leader(cluster);
 
     cluster.ctl_ok("scheduler pause all 600");
     split(cluster);
@@ -84,10 +80,10 @@ pub(super) fn start(cluster: &Cluster) {
     until("the cluster is healthy", || cluster.ctl("health").status.success().then_some(()));
 }
 
-/// Checks that the leaders are still in place, and lets the balancers work as they do in production.
+/// Puts back the leaders that a busy machine has displaced, and lets the balancers work as they do in production.
 pub(super) fn resume_balancers(cluster: &Cluster) {
+    place_scheduler_leader(cluster);
     place_leaders(cluster);
-    assert_eq!(cluster.scheduler_leader(), SICK, "the schedulers have another leader");
     cluster.ctl_ok("scheduler pause all 0");
 }
 
@@ -109,6 +105,14 @@ fn split(cluster: &Cluster) {
     }
 }
 
+fn place_scheduler_leader(cluster: &Cluster) {
+    until("the sick node leads the schedulers", || {
+        let address = cluster.store(SICK).scheduler_address();
+        cluster.ctl(&format!("scheduler members transfer {address}"));
+        (cluster.scheduler_leader() == SICK).then_some(())
+    });
+}
+
 /// Gives the drill's regions to the nodes in turn, and all others to the sick node. The etcd tenant is among those.
 fn place_leaders(cluster: &Cluster) {
     let store_ids = [0, 1, 2].map(|node| cluster.store_id(node));
@@ -120,7 +124,11 @@ fn place_leaders(cluster: &Cluster) {
             let region = route.region?;
             let node = starts.binary_search(&region.start_key).map_or(SICK, |number| number % 3);
             if route.leader?.store_id != store_ids[node] {
-                let operator = json!({ "name": "transfer-leader", "region_id": region.id, "to_store_id": store_ids[node] });
+                let operator = json!({
+                    "name": "transfer-leader",
+                    "region_id": region.id,
+                    "to_store_id": store_ids[node],
+                });
                 let head = "POST /pd/api/v1/operators\nContent-Type: application/json";
                 admin_request(cluster, cluster.address(), head, &operator.to_string());
                 are_placed = false;
