@@ -57,6 +57,7 @@ field raft_serverpb.Liveness 5 acknowledged_sent_at_us uint64
 field raft_serverpb.Liveness 6 acknowledgement_delay_us uint64
 field raft_serverpb.Liveness 7 snapshot_bytes_max optional uint64
 field raft_serverpb.Liveness 8 releases repeated raft_serverpb.Release
+field raft_serverpb.Liveness 9 compaction_bytes optional uint64
 message raft_serverpb.Release - - -
 field raft_serverpb.Release 1 region_id uint64
 field raft_serverpb.Release 2 from_peer_id uint64

@@ -451,7 +451,7 @@ impl Peer {
         // Sizes are estimates, so catching up must save at least an eighth. The snapshot must also fit in the free
         // space, because the old copy stays until it is installed.
         let local_bytes = self.size.bytes();
-        let free_bytes = self.store_context.disk_space.receive_bytes_max();
+        let free_bytes = self.store_context.disk_space.snapshot_space().bytes_max(local_bytes);
         let bytes_max = (local_bytes - local_bytes / 8).min(free_bytes);
         self.send_extra_message(leader, SpaceReport::CatchUpLimit(bytes_max).encode(), effects);
     }

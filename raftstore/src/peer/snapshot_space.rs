@@ -1,7 +1,7 @@
 //! Snapshots that do not fit on a disk. A snapshot is a second copy of its region on both the leader's disk and the
 //! follower's, so it may be too large for a disk that is not full.
 //!
-//! 1. Each store says in its liveness heartbeats how large a snapshot it can receive.
+//! 1. Each store says in its liveness heartbeats how much space it has for a snapshot.
 //! 2. A leader compares sizes before it builds a snapshot. A follower whose snapshot does not fit is
 //!    [paused](super::full_disk), and the region's writes are admitted as if that follower's disk were full.
 //! 3. The leader compares again periodically, until the region has shrunk or the disk has space.
@@ -82,10 +82,13 @@ impl Peer {
         }
 
         let mut local_bytes = self.store_context.disk_space.build_bytes_max();
-        if self.policy().has_large_snapshots && local_bytes < u64::MAX {
+        let mut table_bytes_max = u64::MAX;
+        if self.policy().has_large_snapshots {
             local_bytes = snapshot::large_bytes_max(local_bytes);
+            table_bytes_max = self.store_context.config.snapshot_table_size.bytes();
         }
-        let remote_bytes = self.store_context.liveness.snapshot_bytes_max(member.store());
+        let remote_space = self.store_context.liveness.snapshot_space(member.store());
+        let remote_bytes = remote_space.bytes_max(table_bytes_max);
         !self.snapshot_fits(local_bytes.min(remote_bytes))
     }
 

@@ -58,6 +58,33 @@ pub struct AppendLimits {
     pub caught_up: u64,
 }
 
+/// The space that a store has for receiving a snapshot.
+///
+/// Installing a snapshot makes no second copy: the engine takes over its tables as hard links. But the data that they
+/// replace is freed only by compactions that rewrite them, so the largest table must fit once more. That copy is
+/// temporary, and may use the space that is kept free for such work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotSpace {
+    /// The bytes that snapshots may take.
+    pub free_bytes: u64,
+    /// The further bytes that only compactions may take.
+    pub compaction_bytes: u64,
+}
+
+impl SnapshotSpace {
+    /// The space of a disk that is not monitored.
+    pub const UNLIMITED: SnapshotSpace =
+        SnapshotSpace { free_bytes: u64::MAX, compaction_bytes: u64::MAX };
+
+    /// Returns the size of the largest snapshot that fits, if none of its tables exceeds `table_bytes_max`.
+    pub fn bytes_max(self, table_bytes_max: u64) -> u64 {
+        let Some(total) = self.free_bytes.checked_add(self.compaction_bytes) else {
+            return self.free_bytes;
+        };
+        self.free_bytes.min(total - table_bytes_max.min(total.div_ceil(2)))
+    }
+}
+
 /// Disk space promised to recent appends, which the last disk check may not have seen.
 #[derive(Default)]
 struct Charges {
@@ -120,7 +147,8 @@ pub struct DiskSpace {
     store_id: StoreId,
     /// The [`DiskUsage`] of this store, as its wire value.
     local_usage: AtomicI32,
-    snapshot_bytes_max: AtomicU64,
+    build_bytes_max: AtomicU64,
+    snapshot_space: Mutex<SnapshotSpace>,
     append_budget: Mutex<AppendBudget>,
     /// Whether any of `reports` is full or exhausted. Lets almost all writes skip the mutex.
     is_any_other_full: AtomicBool,
@@ -148,7 +176,8 @@ impl DiskSpace {
         Arc::new(DiskSpace {
             store_id,
             local_usage: AtomicI32::new(DiskUsage::Enough.into()),
-            snapshot_bytes_max: AtomicU64::new(u64::MAX),
+            build_bytes_max: AtomicU64::new(u64::MAX),
+            snapshot_space: Mutex::new(SnapshotSpace::UNLIMITED),
             append_budget: Mutex::default(),
             is_any_other_full: AtomicBool::new(false),
             reports: Mutex::default(),
@@ -169,29 +198,22 @@ impl DiskSpace {
         self.local_usage.store(usage.into(), Ordering::Relaxed);
     }
 
-    /// How many more bytes of snapshots this store can receive and still have space for deletes.
-    pub fn snapshot_bytes_max(&self) -> u64 {
-        self.snapshot_bytes_max.load(Ordering::Relaxed)
+    /// The space for the snapshots that this store receives.
+    pub fn snapshot_space(&self) -> SnapshotSpace {
+        *self.snapshot_space.lock()
     }
 
-    /// The size of the largest snapshot that this store should accept. It must fit twice: only a compaction that
-    /// rewrites the ingested tables frees the data that they replace, or anything that is later deleted from them.
-    pub fn receive_bytes_max(&self) -> u64 {
-        match self.snapshot_bytes_max() {
-            u64::MAX => u64::MAX,
-            bytes => bytes / 2,
-        }
+    pub fn set_snapshot_space(&self, space: SnapshotSpace) {
+        *self.snapshot_space.lock() = space;
     }
 
-    pub fn set_snapshot_bytes_max(&self, bytes: u64) {
-        self.snapshot_bytes_max.store(bytes, Ordering::Relaxed);
-    }
-
-    /// How large a snapshot this store can build. Replicas must be able to leave a nearly exhausted disk, so a build
-    /// may also borrow the space that is kept for deletes.
+    /// How large a snapshot this store can build.
     pub(crate) fn build_bytes_max(&self) -> u64 {
-        let borrowed = self.append_budget.lock().limits.map_or(0, |limits| limits.caught_up);
-        self.snapshot_bytes_max().saturating_add(borrowed)
+        self.build_bytes_max.load(Ordering::Relaxed)
+    }
+
+    pub fn set_build_bytes_max(&self, bytes: u64) {
+        self.build_bytes_max.store(bytes, Ordering::Relaxed);
     }
 
     /// Records whether a follower waits for a snapshot that does not fit on its disk or on this one.
@@ -473,6 +495,16 @@ mod tests {
 
         clock.advance_ms(5_000);
         assert!(space.charge_append(100, false));
+    }
+
+    #[test]
+    fn a_snapshot_must_fit_once_and_its_largest_table_must_fit_a_compaction() {
+        let space = SnapshotSpace { free_bytes: 1_000, compaction_bytes: 200 };
+        assert_eq!(space.bytes_max(200), 1_000);
+        assert_eq!(space.bytes_max(300), 900);
+        assert_eq!(space.bytes_max(u64::MAX), 600);
+        assert_eq!(SnapshotSpace { free_bytes: 150, ..space }.bytes_max(u64::MAX), 150);
+        assert_eq!(SnapshotSpace::UNLIMITED.bytes_max(u64::MAX), u64::MAX);
     }
 
     #[test]

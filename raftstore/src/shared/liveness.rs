@@ -25,6 +25,7 @@ use crate::config::RaftConfig;
 use crate::lease::{Acknowledgement, Epoch, Grant, Heartbeat, Lease, RestartWait, Support};
 use crate::planted::planted_bug;
 use crate::shared::disk_health::DiskHealth;
+use crate::shared::disk_space::SnapshotSpace;
 
 /// The sync latency that a store reports while its disk hangs.
 const HUNG_DISK_SYNC_US: u64 = u64::MAX;
@@ -85,8 +86,8 @@ struct Link {
     election_ms: u64,
     /// Its sync latency in microseconds, or [`HUNG_DISK_SYNC_US`].
     sync_us: u64,
-    /// The largest snapshot for which it has space, if it has said so.
-    snapshot_bytes_max: Option<u64>,
+    /// Its space for snapshots. Unlimited until it has said otherwise.
+    snapshot_space: SnapshotSpace,
     /// The releases for the next heartbeats, by region id.
     releases: BTreeMap<u64, Release>,
     /// The keys of `releases`, oldest first.
@@ -241,9 +242,9 @@ impl StoreLiveness {
         }
     }
 
-    /// Returns the largest snapshot for which another store has space, or `u64::MAX` if that is not known.
-    pub(crate) fn snapshot_bytes_max(&self, store: StoreId) -> u64 {
-        self.links.read().get(&store).and_then(|link| link.snapshot_bytes_max).unwrap_or(u64::MAX)
+    /// Returns another store's space for snapshots, which is unlimited if it is not known.
+    pub(crate) fn snapshot_space(&self, store: StoreId) -> SnapshotSpace {
+        self.links.read().get(&store).map_or(SnapshotSpace::UNLIMITED, |link| link.snapshot_space)
     }
 
     /// Starts exchanging heartbeats with the other stores of a region that `worker` owns.
@@ -328,7 +329,10 @@ impl StoreLiveness {
         link.is_requested = !liveness.is_response_only;
         link.election_ms = extra.election_ms;
         link.sync_us = extra.sync_us;
-        link.snapshot_bytes_max = liveness.snapshot_bytes_max;
+        link.snapshot_space = SnapshotSpace {
+            free_bytes: liveness.snapshot_bytes_max.unwrap_or(u64::MAX),
+            compaction_bytes: liveness.compaction_bytes.unwrap_or(u64::MAX),
+        };
 
         let heartbeat = Heartbeat {
             incarnation: liveness.acknowledged_incarnation,
@@ -355,7 +359,7 @@ impl StoreLiveness {
         &self,
         now: MonotonicTime,
         disk: &DiskHealth,
-        snapshot_bytes_max: u64,
+        snapshot_space: SnapshotSpace,
     ) -> Vec<RaftMessage> {
         let ticks = 1 + self.ticks.fetch_add(1, Ordering::SeqCst);
 
@@ -380,7 +384,7 @@ impl StoreLiveness {
             // round trip exceeds an eighth of the election timeout.
             let is_slow = link.round_trip > Some(self.support_duration() / 8);
             if link.is_in_use() && !is_silent && (is_due || is_slow) {
-                heartbeats.push(self.heartbeat_to(*store, link, now, sync_us, snapshot_bytes_max));
+                heartbeats.push(self.heartbeat_to(*store, link, now, sync_us, snapshot_space));
             }
         }
         heartbeats
@@ -415,12 +419,13 @@ impl StoreLiveness {
         link: &mut Link,
         now: MonotonicTime,
         sync_us: u64,
-        snapshot_bytes_max: u64,
+        snapshot_space: SnapshotSpace,
     ) -> RaftMessage {
         let mut liveness = Liveness {
             sent_at_us: microseconds(now),
             is_response_only: link.workers.is_empty(),
-            snapshot_bytes_max: Some(snapshot_bytes_max),
+            snapshot_bytes_max: Some(snapshot_space.free_bytes),
+            compaction_bytes: Some(snapshot_space.compaction_bytes),
             releases: link.take_releases(),
             ..Liveness::default()
         };
@@ -479,7 +484,7 @@ impl StoreLiveness {
             recent_round_trips: VecDeque::new(),
             election_ms: 0,
             sync_us: 0,
-            snapshot_bytes_max: None,
+            snapshot_space: SnapshotSpace::UNLIMITED,
             releases: BTreeMap::new(),
             release_order: VecDeque::new(),
         }

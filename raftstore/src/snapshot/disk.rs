@@ -15,11 +15,14 @@ const CHECKED_BYTES_MIN: u64 = 256 << 20;
 
 /// Returns the size of the largest snapshot that fits in `free_bytes` and passes [`check_space`].
 pub(crate) fn large_bytes_max(free_bytes: u64) -> u64 {
+    if free_bytes == u64::MAX {
+        return free_bytes;
+    }
     (free_bytes / 2).max(free_bytes.min(CHECKED_BYTES_MIN - 1))
 }
 
-/// Checks that the disk has space for the unwritten rest of a large snapshot, plus its total size once more. The extra
-/// space is for the raft log, which grows meanwhile, and for the receiver's compactions.
+/// Checks that a leader's disk has space for the unbuilt rest of a large snapshot, plus its total size once more. The
+/// extra space is for the raft log, which is not truncated until the snapshot is installed.
 pub(crate) fn check_space(
     directory: &Path,
     total_bytes: u64,

@@ -182,10 +182,7 @@ impl SnapshotWriter {
             let path = self.path(&table);
             let (mut file, mut progress) = match self.writing.take() {
                 Some(writing) => writing,
-                None => {
-                    self.check_space()?;
-                    (disk::create_temporary(&path)?, Progress::default())
-                }
+                None => (disk::create_temporary(&path)?, Progress::default()),
             };
 
             // Anything beyond this table's size belongs to the next table.
@@ -229,17 +226,6 @@ impl SnapshotWriter {
         format::complete(&self.directory, Side::Receiver, self.id, &self.data)?;
         self.is_complete = true;
         Ok(())
-    }
-
-    /// Checks that a large snapshot still fits on the disk. This is repeated for each table, because other snapshots
-    /// may be arriving too.
-    fn check_space(&self) -> Result<()> {
-        if !self.tables.iter().any(TableMeta::is_continuation) {
-            return Ok(());
-        }
-        let written = self.tables[..self.position].iter().map(|table| table.size).sum();
-        disk::check_space(&self.directory, self.data.file_size, written)
-            .map_err(|reason| refused(format!("snapshot {}", self.id), reason))
     }
 
     fn path(&self, table: &TableMeta) -> PathBuf {

@@ -227,8 +227,7 @@ impl Router {
     /// Sends the liveness heartbeats, and queues a tick for each actor that is due one and has taken the previous.
     pub(super) fn tick(&self) {
         let StoreContext { liveness, clock, disk_health, disk_space, .. } = &self.store_context;
-        let heartbeats =
-            liveness.tick(clock.monotonic(), disk_health, disk_space.receive_bytes_max());
+        let heartbeats = liveness.tick(clock.monotonic(), disk_health, disk_space.snapshot_space());
         if !heartbeats.is_empty() {
             self.transport.send(heartbeats);
         }

@@ -28,7 +28,7 @@ use skerry_proto::metapb::DiskUsage;
 use skerry_raftstore::engine::disk::{DiskStats, ReserveFile};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_raftstore::shared::disk_space::AppendLimits;
+use skerry_raftstore::shared::disk_space::{AppendLimits, SnapshotSpace};
 use skerry_storage::storage::DiskSpace;
 use slog::{Logger, error, info, warn};
 use tokio::sync::watch;
@@ -92,14 +92,27 @@ impl DiskLimits {
         (self.reserve / 4).max(self.free_min / 16)
     }
 
-    /// Returns how much of the `free` bytes snapshots may take. They stop well before the disk is exhausted, which
-    /// would also stop the deletes that free space.
-    fn snapshot_bytes_max(self, free: u64) -> u64 {
+    /// Returns how many of the `free` bytes replicas may take to catch up. They stop well before the disk is exhausted,
+    /// which would also stop the deletes that free space.
+    fn catch_up_bytes_max(self, free: u64) -> u64 {
         if self.free_min == 0 {
             u64::MAX
         } else {
             free.saturating_sub(2 * self.exhausted_threshold())
         }
+    }
+
+    /// Returns the space for received snapshots. The reserve is released before the `free` bytes run out, so it counts
+    /// towards the space that they must leave.
+    fn snapshot_space(self, free: u64, reserve_size: u64) -> SnapshotSpace {
+        if self.free_min == 0 {
+            return SnapshotSpace::UNLIMITED;
+        }
+
+        let total = free + reserve_size;
+        let free_bytes = self.catch_up_bytes_max(total).min(free.saturating_sub(self.free_min / 8));
+        let compaction_bytes = (total - free_bytes).saturating_sub(self.exhausted_threshold());
+        SnapshotSpace { free_bytes, compaction_bytes }
     }
 
     /// Returns the `free` bytes without those that came from releasing the reserve, which now has `reserve_size`.
@@ -108,14 +121,14 @@ impl DiskLimits {
         free.saturating_sub(released)
     }
 
-    /// Returns how many of the `free` bytes of a full disk raft entries may take. Replicas with a backlog stop at the
-    /// same point as snapshots, and get no part of a released reserve.
+    /// Returns how many of the `free` bytes of a full disk raft entries may take. Replicas with a backlog get no
+    /// part of a released reserve.
     fn append_limits(self, free: u64, reserve_size: u64) -> AppendLimits {
         let threshold = self.exhausted_threshold();
         // Replicas that have caught up may go below the threshold, so that their deletes continue.
         let caught_up_free_min = threshold / 2;
         AppendLimits {
-            general: self.snapshot_bytes_max(self.spare_bytes(free, reserve_size)),
+            general: self.catch_up_bytes_max(self.spare_bytes(free, reserve_size)),
             caught_up: free.saturating_sub(caught_up_free_min).min(threshold),
         }
     }
@@ -248,8 +261,10 @@ pub(super) struct DiskMonitor {
     directory: PathBuf,
     reserve: ReserveFile,
     state: DiskUsage,
-    /// The space that snapshots may take, as of the last check.
-    snapshot_bytes_max: u64,
+    /// The space for received snapshots, as of the last check.
+    snapshot_space: SnapshotSpace,
+    /// The size of the largest snapshot that may be built.
+    build_bytes_max: u64,
     /// The space that raft entries may take on a full disk. `None` before the first successful check.
     append_limits: Option<AppendLimits>,
     logger: Logger,
@@ -262,7 +277,8 @@ impl DiskMonitor {
             directory: directory.to_path_buf(),
             reserve: ReserveFile::new(directory),
             state: DiskUsage::Enough,
-            snapshot_bytes_max: u64::MAX,
+            snapshot_space: SnapshotSpace::UNLIMITED,
+            build_bytes_max: u64::MAX,
             append_limits: None,
             logger,
         }
@@ -296,7 +312,8 @@ impl DiskMonitor {
             let interval = self.check(limits).await;
             reclaimer.space.set_append_limits(self.append_limits);
             reclaimer.space.set_local_usage(self.state);
-            reclaimer.space.set_snapshot_bytes_max(self.snapshot_bytes_max);
+            reclaimer.space.set_snapshot_space(self.snapshot_space);
+            reclaimer.space.set_build_bytes_max(self.build_bytes_max);
 
             // Reclaim steps run on another thread, one at a time, so that a slow step does not delay the checks.
             if let Some(finished_step) = step.take_if(|step| step.is_finished()) {
@@ -338,8 +355,12 @@ impl DiskMonitor {
         let limits = limits.cap_to_disk(capacity);
         let reserve_size = self.reserve.size();
         self.set_state(limits.classify(free, reserve_size, self.state), free);
-        self.snapshot_bytes_max = limits.snapshot_bytes_max(free);
-        self.append_limits = Some(limits.append_limits(free, reserve_size));
+        self.snapshot_space = limits.snapshot_space(free, reserve_size);
+        let append_limits = limits.append_limits(free, reserve_size);
+        self.append_limits = Some(append_limits);
+        // Replicas must be able to leave a nearly exhausted disk, so a build may borrow the space for deletes.
+        self.build_bytes_max =
+            limits.catch_up_bytes_max(free).saturating_add(append_limits.caught_up);
 
         // The reserve is released before the disk has run out, and is otherwise kept at its configured size.
         let target_size = if free < reserve_size / 2 { 0 } else { limits.reserve };
@@ -424,6 +445,19 @@ mod tests {
         assert_eq!(limits.append_limits(700, 160), AppendLimits { general: 600, caught_up: 50 });
         assert_eq!(limits.append_limits(239, 0), AppendLimits { general: 0, caught_up: 50 });
         assert_eq!(limits.append_limits(25, 0), AppendLimits { general: 0, caught_up: 0 });
+    }
+
+    #[test]
+    fn a_snapshot_that_fits_once_leaves_space_for_deletes_and_for_its_compaction() {
+        let limits = DiskLimits { free_min: 20, reserve: 100 };
+        let bytes_max = |free, reserve| limits.snapshot_space(free, reserve).bytes_max(80);
+        assert_eq!(bytes_max(110, 100), 105);
+        assert_eq!(bytes_max(110, 0), 42, "the reserve is gone, and the table must be rewritten");
+        assert_eq!(bytes_max(50, 0), 0);
+
+        // With the defaults, any ordinary region needs only its own size, and the space for deletes.
+        let space = DiskLimits::for_store(&StorageConfig::default()).snapshot_space(GIB, GIB);
+        assert_eq!(space.bytes_max(u64::MAX), GIB - 5 * GIB / 8);
     }
 
     #[test]

@@ -242,7 +242,10 @@ pub(super) async fn receive(
         SnapshotPrecheck::StaleTerm => return Err(SnapshotRefusal::StaleTerm),
     }
 
-    check_space(data.file_size, store.disk_space().receive_bytes_max())?;
+    let tables = data.meta.iter().flat_map(|meta| &meta.cf_files);
+    let table_bytes_max = tables.map(|table| table.size).max().unwrap_or(0);
+    check_space(data.file_size, store.disk_space().snapshot_space().bytes_max(table_bytes_max))?;
+
     let manager = store.snapshots();
     let registration = manager.register(id, Activity::Receiving)?;
 
@@ -261,7 +264,7 @@ pub(super) async fn receive(
 
     while let Some(chunk) = next_chunk(&mut chunks).await? {
         // Other snapshots, or another program, may have taken the space since. The writer removes the partial files.
-        check_space(chunk.data.len() as u64, store.disk_space().snapshot_bytes_max())?;
+        check_space(chunk.data.len() as u64, store.disk_space().snapshot_space().free_bytes)?;
         if chunk_sender.send(chunk.data).await.is_err() {
             // The writer has exited; its result is handled below.
             break;
@@ -330,6 +333,7 @@ mod tests {
     use skerry_raftstore::engine::keys::data_key;
     use skerry_raftstore::engine::memory::MemoryEngine;
     use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
+    use skerry_raftstore::shared::disk_space::SnapshotSpace;
     use skerry_raftstore::snapshot::SnapshotId;
     use skerry_raftstore::store::threads::RunningStore;
     use tempfile::TempDir;
@@ -624,17 +628,20 @@ mod tests {
         let receiver = empty_store(to.path(), 0);
         let space = receiver.handle().disk_space().clone();
 
-        space.set_snapshot_bytes_max(2 * data.file_size - 1);
-        let (_chunks, answer) = begin_transfer(&receiver, &data);
-        let refused = answer.await.expect("no panic").expect_err("it does not fit");
-        assert!(matches!(refused, SnapshotRefusal::NoSpace), "{refused}");
+        let size = data.file_size;
+        for (free_bytes, compaction_bytes) in [(size - 1, 2 * size), (size, 0)] {
+            space.set_snapshot_space(SnapshotSpace { free_bytes, compaction_bytes });
+            let (_chunks, answer) = begin_transfer(&receiver, &data);
+            let refused = answer.await.expect("no panic").expect_err("it does not fit");
+            assert!(matches!(refused, SnapshotRefusal::NoSpace), "{refused}");
+        }
 
-        space.set_snapshot_bytes_max(2 * data.file_size);
+        space.set_snapshot_space(SnapshotSpace { free_bytes: size, compaction_bytes: size });
         let (chunks, answer) = begin_transfer(&receiver, &data);
         let manager = receiver.handle().snapshots();
         wait_until("it has begun", || manager.count(Activity::Receiving) == 1).await;
 
-        space.set_snapshot_bytes_max(0);
+        space.set_snapshot_space(SnapshotSpace { free_bytes: 0, compaction_bytes: size });
         let piece = SnapshotChunk { message: None, data: pieces(from.path()).remove(0) };
         chunks.send(piece).await.expect("it is open");
         drop(chunks);

@@ -46,14 +46,3 @@ fn a_corrupted_continuation_is_built_again_and_never_installed() {
     let error = receiver.install(&region("d", "m")).unwrap_err().to_string();
     assert!(error.ends_with("[corruption=file name=rev_7_6_120_raw_6.sst]"), "{error}");
 }
-
-#[test]
-fn a_snapshot_that_would_fill_the_disk_is_refused_at_its_first_byte() {
-    let store = Store::holding(Kind::Memory, &neighbourhood("new"));
-    let mut data = build_in_steps(&store);
-    data.file_size += 1 << 60;
-    data.meta.as_mut().unwrap().cf_files[0].size += 1 << 60;
-    let error =
-        SnapshotWriter::begin(&store.snapshots(), ID, &data).unwrap().write(b"x").unwrap_err();
-    assert!(error.to_string().contains("MiB of disk space"), "{error}");
-}

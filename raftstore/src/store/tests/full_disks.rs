@@ -3,7 +3,7 @@
 use skerry_proto::metapb::DiskUsage::{self, Enough, Exhausted, Full};
 
 use super::*;
-use crate::shared::disk_space::{AppendLimits, NoSpace};
+use crate::shared::disk_space::{AppendLimits, NoSpace, SnapshotSpace};
 
 impl Cluster {
     /// A cluster in which store 1 leads, and regions are measured soon after deletes.
@@ -19,6 +19,13 @@ impl Cluster {
     fn set_disk(&mut self, store: u64, usage: DiskUsage) {
         self.machines[&store].store.handle().disk_space().set_local_usage(usage);
         self.run(5);
+    }
+
+    /// Sets the space that a store has for the snapshots that it builds or receives.
+    pub(super) fn set_free_bytes(&mut self, store: u64, free_bytes: u64) {
+        let space = self.machines[&store].store.handle().disk_space().clone();
+        space.set_build_bytes_max(free_bytes);
+        space.set_snapshot_space(SnapshotSpace { free_bytes, compaction_bytes: 200_000 });
     }
 
     /// Deletes a key. Like a client, it tries again if a replica has yet to catch up.
@@ -281,9 +288,7 @@ fn cluster_with_oversized_snapshot(small_store: u64) -> Cluster {
     cluster.put_twenty("k");
     cluster.cut_log(1);
 
-    // The receiver needs space for two copies.
-    let free_bytes = if small_store == 3 { 150_000 } else { 50_000 };
-    cluster.machine(small_store).store.handle().disk_space().set_snapshot_bytes_max(free_bytes);
+    cluster.set_free_bytes(small_store, 50_000);
     cluster.run(5);
     cluster.set_disk(3, Enough);
     cluster
@@ -299,7 +304,8 @@ fn a_snapshot_is_not_built_until_it_fits_on_both_disks() {
         }
         assert_eq!(cluster.stores_with("large"), [1, 2]);
 
-        cluster.machine(small_store).store.handle().disk_space().set_snapshot_bytes_max(300_000);
+        // One copy is enough.
+        cluster.set_free_bytes(small_store, 120_000);
         assert_eq!(cluster.stores_with("large"), [1, 2, 3]);
     }
 }
@@ -330,7 +336,7 @@ fn a_write_is_refused_while_it_needs_a_follower_whose_snapshot_does_not_fit() {
     let Outcome::Refused(refusal) = outcome else { panic!("{outcome:?}") };
     assert_eq!(refusal, Refusal::DiskFull { full: vec![3], silent: vec![2] });
 
-    cluster.machine(3).store.handle().disk_space().set_snapshot_bytes_max(300_000);
+    cluster.set_free_bytes(3, 120_000);
     cluster.run(200);
     done(cluster.try_delete_key(1, "large"));
 }

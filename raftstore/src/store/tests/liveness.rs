@@ -7,6 +7,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::*;
 use crate::shared::disk_health::DiskHealth;
+use crate::shared::disk_space::SnapshotSpace;
 
 impl Cluster {
     /// A hibernating region under the default settings, with the stores of its leader and its followers.
@@ -218,7 +219,7 @@ fn a_lease_has_no_gaps_on_a_slow_link() {
         in_flight.push_back(
             stores
                 .iter()
-                .flat_map(|store| store.tick(now, &DiskHealth::new(1), u64::MAX))
+                .flat_map(|store| store.tick(now, &DiskHealth::new(1), SnapshotSpace::UNLIMITED))
                 .collect(),
         );
         for heartbeat in in_flight.pop_front().unwrap() {
