@@ -7,11 +7,14 @@ skerry_base::section! {
     pub struct RaftEngineConfig in "raft-engine" {
         /// Keep the raft log in raft-engine. `false` keeps it in a RocksDB of its own. Applies only to a new store.
         advanced enable: bool = true,
-        /// Total size of the log files at which old files are purged. Regions that still have entries in them compact
-        /// their logs. Each file has a sixteenth of this size.
+        /// Total size of the log files at which old files are purged. Entries that an absent replica still needs are
+        /// moved to new files if they are cheaper than its snapshot. Each file has a sixteenth of this size. Unless
+        /// this is set, it grows to 1/256 of a disk of over 128 GiB, up to 4 GiB.
         advanced purge_threshold: ByteSize = ByteSize::mib(512),
     }
     without keys {
+        /// The size to which `purge_threshold` may grow with the disk. The binary raises it unless that key is set.
+        purge_threshold_max: ByteSize = ByteSize(0),
         /// Size at which a new log file is started.
         target_file_size: ByteSize = ByteSize::mib(32),
         /// Threads that read the log when the store starts. Their number follows from the cores.

@@ -109,8 +109,10 @@ skerry_base::section! {
         entry_caches_size_max: ByteSize = ByteSize::mib(64),
         /// Ticks between checks of a region's log length.
         log_gc_ticks: u64 = 30,
-        /// Ticks between purges of log files that hold no live entries.
+        /// Ticks between purges of log files, and between checks of the logs that are kept for lagging followers.
         log_purge_ticks: u64 = 100,
+        /// Entries that all leaders of a store together keep for lagging followers. Their index is in memory.
+        kept_entries_max: u64 = 1_000_000,
         /// Number of fully replicated entries at which the log is truncated.
         log_gc_threshold: u64 = 50,
         /// Bytes written to a region before its size is checked again.

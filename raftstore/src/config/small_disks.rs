@@ -1,9 +1,9 @@
 //! Scales engine settings down for small disks. By default, logs, write buffers and compactions can temporarily use a
 //! gigabyte on top of the data. That is too much for a disk of a few gigabytes, so each is limited to a fraction of the
-//! disk's capacity.
+//! disk's capacity. Only the raft log's purge threshold also grows with a large disk.
 //!
-//! **Invariant.** A disk of [`FULL_SIZE_DISK_BYTES_MIN`] or more changes no default, and no setting is ever increased.
-//! Checked by `scaling_changes_nothing_on_a_large_disk_and_stays_valid_on_a_tiny_one`.
+//! **Invariant.** A disk of [`FULL_SIZE_DISK_BYTES_MIN`] or more reduces no default. Checked by
+//! `scaling_changes_nothing_on_a_large_disk_and_stays_valid_on_a_tiny_one`.
 
 use skerry_base::config::ByteSize;
 
@@ -36,8 +36,15 @@ impl RocksConfig {
 }
 
 impl RaftEngineConfig {
-    /// Scales the settings down for a disk of `capacity` bytes.
+    /// Scales the settings for a disk of `capacity` bytes.
     pub fn scaled_for_disk(mut self, capacity: u64) -> RaftEngineConfig {
+        // The later files are purged, the fewer of the entries for an absent follower must be rewritten.
+        let large_disk_share = ByteSize(capacity / 256).min(self.purge_threshold_max);
+        if large_disk_share > self.purge_threshold {
+            self.purge_threshold = large_disk_share;
+            self.derive_values();
+        }
+
         self.target_file_size = at_most(self.target_file_size, capacity / 128, ByteSize::kib(64));
         let two_files = ByteSize(2 * self.target_file_size.bytes());
         self.purge_threshold = at_most(self.purge_threshold, capacity / 8, two_files);
@@ -60,6 +67,21 @@ mod tests {
             let log = raft_engine.clone().scaled_for_disk(capacity);
             assert_eq!((rocks.problems(), log.problems()), (Vec::new(), Vec::new()), "{capacity}");
         }
+    }
+
+    #[test]
+    fn the_purge_threshold_grows_with_the_disk_only_if_it_may() {
+        let fixed = RaftEngineConfig::default();
+        let growing = RaftEngineConfig { purge_threshold_max: ByteSize::gib(4), ..fixed.clone() };
+        let threshold = |config: &RaftEngineConfig, capacity_gib: u64| {
+            config.clone().scaled_for_disk(capacity_gib << 30).purge_threshold
+        };
+
+        assert_eq!(threshold(&fixed, 512), ByteSize::mib(512));
+        assert_eq!(threshold(&growing, 1), ByteSize::mib(128));
+        assert_eq!(threshold(&growing, 64), ByteSize::mib(512));
+        assert_eq!(threshold(&growing, 512), ByteSize::gib(2));
+        assert_eq!(threshold(&growing, 8_192), ByteSize::gib(4));
     }
 
     #[test]

@@ -7,6 +7,10 @@
 //! larger region may scale them with its size, because its snapshots cost more. The entries after a snapshot are
 //! kept for a limited time while the follower installs it. After a large one, they are also kept while it catches up.
 //!
+//! The entries that a follower lacks may pin old log files. They are kept all the same while they are cheaper than a
+//! snapshot, and the log engine moves them to new files. The store limits all such logs together
+//! (`store/log_budget.rs`).
+//!
 //! While the store has active watches, entries are kept for [`RETENTION`], because watches read them. If the log then
 //! exceeds its limits, its older half is truncated anyway, so that no watch can fill a disk.
 //!
@@ -27,7 +31,7 @@ use std::time::Duration;
 
 use skerry_base::time::MonotonicTime;
 use skerry_proto::raft_cmdpb::{CompactLogRequest, admin_request};
-use skerry_proto::types::PeerId;
+use skerry_proto::types::{PeerId, RegionId, StoreId};
 
 use super::Peer;
 use super::full_disk::is_receiving_snapshot;
@@ -40,6 +44,8 @@ use crate::shared::store_context::StoreContext;
 /// The largest factor by which the limit on the number of entries is scaled. The log engine indexes every entry in
 /// memory.
 const COUNT_SCALE_MAX: u64 = 32;
+/// The size of a log that costs as much as building, sending and installing even an empty snapshot.
+const SNAPSHOT_COST_BYTES_MIN: u64 = 1 << 20;
 /// How long a watch may pause and still resume from the log.
 const RETENTION: Duration = Duration::from_secs(30);
 
@@ -50,6 +56,17 @@ enum Compaction {
     Routine,
     /// The log exceeds its limits, or pins old log files.
     Forced,
+}
+
+/// The entries that a leader keeps only because a follower lacks them.
+pub struct KeptLog {
+    pub region_id: RegionId,
+    pub bytes: u64,
+    pub entries: u64,
+    /// Whether they save a snapshot.
+    pub is_useful: bool,
+    /// The stores that hold them.
+    pub stores: Vec<StoreId>,
 }
 
 /// Keeps entries for followers that have just received a snapshot, and for watches.
@@ -253,21 +270,72 @@ impl Peer {
             || (to > from && bytes() > config.log_gc_size_max.bytes().saturating_mul(scale))
     }
 
-    /// Compacts now, because this region's old entries pin whole log files. Truncates the entries that all replicas
-    /// have, however few. If there are none, truncates as far as allowed: an absent follower must not pin files
-    /// forever. A region with scaled limits keeps its entries, and the log engine rewrites them.
-    pub fn force_compact_log(&mut self) {
+    /// Returns the index to truncate up to, if any, when this region's old entries pin whole log files. The entries
+    /// that all replicas have go first, however few. The others go unless they are cheaper than a snapshot.
+    pub fn forced_compaction(&self) -> Option<u64> {
         if !self.is_active() || !self.is_leader() {
-            return;
+            return None;
         }
 
-        let truncated = self.raft_group.store().log.truncated().index;
+        let storage = self.raft_group.store();
+        let truncated = storage.log.truncated().index;
         let limit = self.compaction_limit();
         let replicated = self.replicated_index().min(limit);
-        let index =
-            if replicated > truncated || self.log_limit_factor() > 1 { replicated } else { limit };
-        if index > truncated {
-            self.propose_compaction(index.min(self.retention_limit(Compaction::Forced)), None);
+        if replicated > truncated {
+            return Some(replicated);
+        }
+
+        // An entry is written several times, and a snapshot once. Also, the region's size counts overwrites as growth.
+        let bytes_max = (self.size.bytes() / 2).max(SNAPSHOT_COST_BYTES_MIN);
+        let is_cheaper =
+            !self.size.estimate.is_known || storage.bytes_after(truncated) <= bytes_max;
+        let must_keep = is_cheaper && self.has_follower_that_needs(limit);
+        (limit > truncated && !must_keep).then_some(limit)
+    }
+
+    /// Whether a follower lacks the entry at `index`, and may be able to catch up from the log. A new leader does not
+    /// know where the log of an absent follower ends, and assumes that it can.
+    fn has_follower_that_needs(&self, index: u64) -> bool {
+        let truncated = self.raft_group.store().log.truncated().index;
+        let mut followers = self.raft_group.raft.prs().iter();
+        followers.any(|(_, progress)| progress.matched < index && progress.next_idx > truncated)
+    }
+
+    /// Returns what a leader keeps for followers that still lack entries which were applied at the previous call. So a
+    /// follower that lags only briefly never counts. Neither does a region whose log has scaled limits of its own.
+    pub fn check_kept_log(&mut self) -> Option<KeptLog> {
+        let leader = self.role.leader_mut()?;
+        let earlier_index =
+            std::mem::replace(&mut leader.kept_log_checked_index, self.apply.applied_index());
+
+        let storage = self.raft_group.store();
+        let replicated = self.replicated_index().max(storage.log.truncated().index);
+        let limit = self.compaction_limit();
+        if !self.is_active()
+            || replicated >= earlier_index.min(limit)
+            || self.log_limit_factor() > 1
+        {
+            return None;
+        }
+
+        let followers = self.raft_group.raft.prs();
+        let holders = self.region().peers.iter().filter(|member| {
+            followers.get(member.id).is_some_and(|progress| progress.matched >= earlier_index)
+        });
+        Some(KeptLog {
+            region_id: self.region_id(),
+            bytes: storage.bytes_after(replicated),
+            entries: limit - replicated,
+            is_useful: self.has_follower_that_needs(limit),
+            stores: holders.map(|member| member.store()).collect(),
+        })
+    }
+
+    /// Proposes to truncate up to `index`, or as far as is allowed, even if a follower then needs a snapshot.
+    pub fn force_compact_log(&mut self, index: u64) {
+        let limit = self.compaction_limit().min(self.retention_limit(Compaction::Forced));
+        if self.is_active() && self.is_leader() {
+            self.propose_compaction(index.min(limit), None);
         }
     }
 

@@ -105,6 +105,7 @@ mod urgent;
 
 pub use self::hibernate::WakeReason;
 pub use self::lease::release_for;
+pub use self::log_gc::KeptLog;
 pub use self::step::tombstone_for;
 
 /// The most bytes of uncommitted entries a leader may have. Beyond that, raft refuses proposals.

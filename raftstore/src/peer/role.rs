@@ -73,6 +73,8 @@ pub(super) struct Leader {
     pub(super) since: u64,
     /// The tick of its last attempt to transfer leadership, or else of its election.
     pub(super) transfer_started_at: u64,
+    /// The applied index when the store last checked the size of this log.
+    pub(super) kept_log_checked_index: u64,
     pub(super) lease: LeaderLease,
     pub(super) follower_reads: FollowerReads,
     pub(super) followers: Followers,

@@ -50,6 +50,7 @@ pub mod bootstrap;
 mod deferred_results;
 mod handle;
 mod inbox;
+mod log_budget;
 mod log_writer;
 mod outbox;
 mod peer_table;

@@ -27,6 +27,7 @@ use skerry_proto::repairpb::Replacement;
 use skerry_proto::types::RegionId;
 use slog::{info, warn};
 
+use super::log_budget::regions_over_budget;
 use super::peer_table::{DeferredResult, Flag, PeerEntry, PeerTable};
 use super::recover::StartRecord;
 use super::report_queue::ReportQueue;
@@ -256,10 +257,11 @@ impl RaftWorker {
                 }
             }
             WorkerMessage::ForceCompactLog { region_id } => {
-                // Only a leader can truncate the log, so don't wake a follower.
-                let is_leader = self.peers.get(&region_id).is_some_and(Peer::is_leader);
-                if is_leader && let Some(peer) = self.visit_peer(region_id, effects) {
-                    peer.force_compact_log();
+                // The log engine asks again at every purge, so wake only a leader that has something to truncate.
+                if let Some(index) = self.peers.get(&region_id).and_then(Peer::forced_compaction)
+                    && let Some(peer) = self.visit_peer(region_id, effects)
+                {
+                    peer.force_compact_log(index);
                 }
             }
             WorkerMessage::Wake { region_id } => {
@@ -339,6 +341,7 @@ impl RaftWorker {
 
         self.check_disk_health(effects);
         self.check_disk_space(effects);
+        self.check_log_budget(effects);
 
         for region_id in self.peers.regions_with(Flag::Awake) {
             let PeerEntry { peer, mut flags, .. } =
@@ -437,6 +440,18 @@ impl RaftWorker {
         for region_id in affected_regions {
             if let Some(peer) = self.visit_peer(region_id, effects) {
                 peer.transfer_leader_off_full_disk();
+            }
+        }
+    }
+
+    /// Periodically truncates the logs that are kept for lagging followers, as far as they exceed their budget.
+    fn check_log_budget(&mut self, effects: &mut Effects) {
+        if !self.ticks.is_multiple_of(self.store_context.config.log_purge_ticks) {
+            return;
+        }
+        for region_id in regions_over_budget(&mut self.peers, &self.store_context) {
+            if let Some(peer) = self.visit_peer(region_id, effects) {
+                peer.force_compact_log(u64::MAX);
             }
         }
     }

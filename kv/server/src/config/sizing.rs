@@ -22,6 +22,11 @@ const MIB: u64 = 1 << 20;
 /// The approximate memory of an etcd client connection whose buffers are full.
 const ETCD_CONNECTION_BYTES: u64 = 32 << 10;
 
+/// The memory that the log engine's index takes for one entry.
+const LOG_INDEX_ENTRY_BYTES: u64 = 48;
+/// A start reads all files of the raft log, so its purge threshold grows no further with the disk.
+const PURGE_THRESHOLD_MAX: ByteSize = ByteSize::gib(4);
+
 /// The budget that a store needs for each core that it uses.
 const BUDGET_BYTES_PER_CORE: u64 = 128 * MIB;
 
@@ -100,6 +105,11 @@ impl Sizing<'_> {
             (budget / 32).min(8 * MIB * cores.clamp(4, 16)),
         );
         rocksdb.derive_values();
+
+        config.raftstore.kept_entries_max = budget / 64 / LOG_INDEX_ENTRY_BYTES;
+        if !self.explicit_keys.contains("raft-engine.purge-threshold") {
+            config.raft_engine.purge_threshold_max = PURGE_THRESHOLD_MAX;
+        }
     }
 
     fn size_queues(&self, config: &mut Config) {
@@ -211,5 +221,9 @@ mod tests {
         let cache = |text| fitted(text, 64 << 10, 8).rocksdb.block_cache_size;
         assert_eq!(cache("rocksdb.block-cache-size = '3MiB'"), ByteSize::mib(3));
         assert_eq!(cache("storage.memory-usage-limit = '1GiB'"), ByteSize::mib(264));
+
+        let purge_max = |text| fitted(text, 512, 1).raft_engine.purge_threshold_max;
+        assert_eq!(purge_max("raft-engine.purge-threshold = '512MiB'"), ByteSize(0));
+        assert_eq!(purge_max(""), PURGE_THRESHOLD_MAX);
     }
 }

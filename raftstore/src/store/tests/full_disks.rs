@@ -7,7 +7,7 @@ use crate::shared::disk_space::{AppendLimits, NoSpace, SnapshotSpace};
 
 impl Cluster {
     /// A cluster in which store 1 leads, and regions are measured soon after deletes.
-    fn led_by_first(stores: u64, replicas: u64) -> Cluster {
+    pub(super) fn led_by_first(stores: u64, replicas: u64) -> Cluster {
         let mut cluster = Cluster::new(stores, replicas);
         cluster.reopen_all(&RaftConfig { report_ticks: 20, ..config() });
         if cluster.leader(1).0 != 1 {
@@ -48,7 +48,7 @@ impl Cluster {
     }
 
     /// Returns the stores that have `key` once replication has had time to finish.
-    fn stores_with(&mut self, key: &str) -> Vec<u64> {
+    pub(super) fn stores_with(&mut self, key: &str) -> Vec<u64> {
         self.run(200);
         self.machines.keys().copied().filter(|store| self.value_on(*store, key).is_some()).collect()
     }

@@ -67,26 +67,6 @@ fn a_log_of_few_long_entries_is_cut_although_a_store_is_away_which_then_gets_a_s
     assert!(cluster.value_on(away, "k0").is_some(), "it has caught up");
 }
 
-/// One region's old entries can pin log files that are otherwise obsolete.
-#[test]
-fn a_region_that_holds_old_files_of_the_log_gives_them_up_for_a_store_that_is_away() {
-    let mut cluster = Cluster::with_leader(3, 3);
-    let (leader, before) = cluster.leader(1);
-    cluster.machine(leader % 3 + 1).is_cut_off = true;
-    done(cluster.put(1, "a", "1"));
-
-    let region_id = RegionId::new(1);
-    for _ in 0..2 {
-        // First, truncate the entries that all replicas have.
-        let store = &mut cluster.machine(leader).store;
-        store.handle.router.workers[0].push([WorkerMessage::ForceCompactLog { region_id }]);
-        cluster.run(2);
-    }
-
-    let (_, status) = cluster.leader(1);
-    assert!(status.truncated > before.applied, "{status:?}");
-}
-
 /// Under heavy load the log grows a lot between checks. A follower that lags briefly must not be treated as down.
 #[test]
 fn followers_that_keep_up_get_no_snapshot_however_fast_the_log_grows() {

@@ -38,6 +38,7 @@ mod flow;
 mod full_disks;
 mod guarded_reads;
 mod hang;
+mod kept_logs;
 mod lagging;
 mod liveness;
 mod log;

@@ -14,6 +14,8 @@
 //!    like lost files. It would never free space, and on ext4 a synced write to a recycled file was no faster than to a
 //!    fresh one, which the crate preallocates.
 //! 6. **Two logs in one process** never share a file number (see `log_files::create`).
+//! 7. **A region that keeps many old entries** pins all later files until ten purges have asked it to compact. Only
+//!    then are its entries rewritten, once. Purges are repeated at once if the files would grow too large meanwhile.
 //!
 //! A failed sync panics inside the crate on the writing thread, which terminates the process, as it must.
 //!
@@ -45,6 +47,8 @@ const STATE_KEY: &[u8] = b"state";
 const FIRST_INDEX_KEY: &[u8] = b"oldest";
 /// An unused region id, for writes whose only purpose is to force a sync.
 const NO_REGION: u64 = 0;
+/// The number of purges after which the crate rewrites the entries of a region that has not compacted its log.
+const PURGES_UNTIL_REWRITE: usize = 10;
 
 /// Gives raft-engine the type of our entries, and access to their index.
 struct EntryFormat;
@@ -72,6 +76,8 @@ pub struct RaftEngineLog {
     /// Serialises writers, so that the bounds cannot change between validating a batch and writing it.
     writer: Mutex<WriterState>,
     directory: PathBuf,
+    /// The size of all files at which a purge no longer waits for regions to compact.
+    rewrite_threshold_bytes: u64,
     /// Dropped after the engine, when its files are closed.
     _clean_stop: CleanStopGuard,
 }
@@ -92,6 +98,7 @@ impl RaftEngineLog {
             engine,
             writer: Mutex::default(),
             directory: directory.to_path_buf(),
+            rewrite_threshold_bytes: 2 * config.purge_threshold.bytes(),
             _clean_stop: CleanStopGuard { directory: directory.to_path_buf() },
         };
         log.redo_compactions()?;
@@ -246,10 +253,15 @@ impl LogEngine for RaftEngineLog {
     }
 
     fn purge(&self) -> Result<Vec<u64>> {
-        let mut regions = self
-            .engine
-            .purge_expired_files()
-            .map_err(|error| engine_error("purging the raft log", &self.directory, error))?;
+        let purge_error = |error| engine_error("purging the raft log", &self.directory, error);
+        let mut regions = Vec::new();
+        for _ in 0..PURGES_UNTIL_REWRITE {
+            regions = self.engine.purge_expired_files().map_err(purge_error)?;
+            let is_too_large = self.engine.get_used_size() as u64 > self.rewrite_threshold_bytes;
+            if regions.is_empty() || !is_too_large {
+                break;
+            }
+        }
         regions.sort_unstable();
         Ok(regions)
     }

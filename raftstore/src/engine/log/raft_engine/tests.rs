@@ -232,6 +232,37 @@ fn compacted_entries_do_not_return_when_the_compaction_record_is_purged() {
 }
 
 #[test]
+fn entries_that_a_region_keeps_pin_no_files_and_are_rewritten_only_once() {
+    let root = tempfile::tempdir().expect("a directory");
+    let directory = root.path().join("log");
+    let log = filled(&directory, 40);
+    let kept_size = 40 * 300;
+
+    for first in (1..1_000).step_by(100) {
+        for index in first..first + 100 {
+            let operations = vec![
+                LogOperation::Append(2, vec![entry(index, 1, vec![b'b'; 300])]),
+                LogOperation::CompactTo(2, index),
+            ];
+            log.write(operations, Durability::Buffered).expect("writes");
+        }
+        log.purge().expect("purges");
+        assert!(log.engine.get_used_size() < 4 * kept_size, "after entry {first}");
+    }
+
+    let mut rewritten = log_files::list(&directory).expect("list");
+    rewritten.retain(|path| path.extension().is_some_and(|ending| ending == "rewrite"));
+    let holds_entries = |path: &&PathBuf| {
+        fs::read(path).expect("reads").windows(300).any(|bytes| bytes == [b'a'; 300])
+    };
+    assert_eq!(rewritten.iter().find(holds_entries), rewritten.first(), "they were moved again");
+
+    drop(log);
+    let entries = reopened(&directory).expect("opens").entries(1, 1, 41, usize::MAX);
+    assert_eq!(entries.expect("reads").len(), 40);
+}
+
+#[test]
 fn a_full_disk_is_distinguished_from_corruption_and_other_failures() {
     let path = Path::new("raft");
     let full = std::io::Error::new(std::io::ErrorKind::StorageFull, "nospace");
