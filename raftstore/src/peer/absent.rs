@@ -1,4 +1,5 @@
-//! A leader's record of *absent* members: those that it has not heard from since their store went silent.
+//! A leader's record of *absent* members: those that it has not heard from since their store went silent, or since
+//! they [stalled](super::stalled).
 //!
 //! A hibernating leader sends no heartbeats and its ticks are paused, so it cannot notice by itself that a member is
 //! down. It relies on [store liveness](crate::shared::liveness) instead.
@@ -7,13 +8,13 @@
 //! membership change. While its store is silent, the region may hibernate without it ([`super::hibernate`]).
 //!
 //! **Invariant.** Within a term, only a message from the member itself ends its absence. Once its store has returned,
-//! the region does not hibernate again before the member has caught up. Checked by
+//! the region does not hibernate again before the member has caught up or has stalled. Checked by
 //! `a_region_stays_awake_for_an_absent_member_whose_store_has_returned`.
 
 use std::collections::BTreeMap;
 
 use skerry_base::time::MonotonicTime;
-use skerry_proto::metapb::Region;
+use skerry_proto::metapb::{self, Region};
 use skerry_proto::types::PeerId;
 
 use super::Peer;
@@ -45,7 +46,8 @@ struct Absence {
 }
 
 impl Peer {
-    /// Marks the members on unreachable stores as absent, and notes which stores have returned.
+    /// Marks members as absent if their stores are unreachable, or they are stalled and silent. Notes which stores
+    /// have returned.
     pub(super) fn update_absences(&mut self) {
         let region = self.region().clone();
         let own_id = self.peer.id;
@@ -54,14 +56,16 @@ impl Peer {
             let Some(leader) = self.role.leader_mut() else { return };
             if let Some(absence) = leader.absences.0.get_mut(&member.peer_id()) {
                 absence.is_store_silent = is_store_silent;
-            } else if is_store_silent {
-                self.mark_absent(member.peer_id());
+            } else if is_store_silent
+                || (self.is_stalled(member) && !self.is_recently_active(member.peer_id()))
+            {
+                self.mark_absent(member.peer_id(), is_store_silent);
             }
         }
     }
 
     /// Marks a member as absent, unless it still responds to raft's messages.
-    fn mark_absent(&mut self, member: PeerId) {
+    fn mark_absent(&mut self, member: PeerId, is_store_silent: bool) {
         let Some(leader) = self.role.leader_mut() else { return };
         let timeout = self.store_context.config.election_ticks as u64;
         if leader.followers.responded_at(member).is_some_and(|tick| self.ticks <= tick + timeout) {
@@ -73,7 +77,7 @@ impl Peer {
         let absence = Absence {
             noticed_at: self.store_context.clock.monotonic(),
             earlier_ticks: awake_ticks.max(timeout + 1),
-            is_store_silent: true,
+            is_store_silent,
         };
         leader.absences.0.insert(member, absence);
 
@@ -110,14 +114,26 @@ impl Peer {
         })
     }
 
-    /// Whether the members that are not absent form a quorum.
+    /// Whether the members that are neither absent nor overdue form a quorum.
     pub fn has_present_quorum(&self) -> bool {
-        has_quorum(self.region(), |peer| !self.is_absent(peer.peer_id()))
+        has_quorum(self.region(), |peer| {
+            !self.is_absent(peer.peer_id()) && !self.is_overdue(peer.peer_id())
+        })
     }
 
     /// Whether the member is absent and its store is still silent.
-    pub(super) fn may_hibernate_without(&self, member: PeerId) -> bool {
+    pub(super) fn is_on_silent_store(&self, member: PeerId) -> bool {
         self.absence(member).is_some_and(|absence| absence.is_store_silent)
+    }
+
+    /// Whether the leader can do nothing for a member now. A stalled one that responds must have promised, or it would
+    /// keep waking the leader.
+    pub(super) fn may_hibernate_without(&self, member: &metapb::Peer) -> bool {
+        let id = member.peer_id();
+        let has_promised =
+            || self.has_promised(id, &self.store_context.liveness.status(member.store()));
+        self.is_on_silent_store(id)
+            || (self.is_stalled(member) && (self.is_absent(id) || has_promised()))
     }
 
     /// Returns for how many ticks an absent member has been silent, including the time spent in hibernation.

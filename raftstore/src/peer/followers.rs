@@ -1,8 +1,8 @@
 //! What a leader sends to its followers apart from entries: commit indexes, and heartbeats where they are needed.
 //!
 //! Store liveness *covers* a follower that has promised in the current epoch ([`crate::lease`]), and that either has
-//! the whole log or keeps acknowledging entries. Such a follower counts as active, and gets no periodic heartbeats. Any
-//! other follower is left to plain raft, whose heartbeats request its promise and repair lost appends.
+//! the whole log, keeps acknowledging entries, or is not being sent any. Such a follower counts as active, and gets no
+//! periodic heartbeats. Any other is left to plain raft, whose heartbeats request its promise and repair lost appends.
 //!
 //! Followers learn the commit index from the next append. If none has followed by the next tick, the leader sends
 //! `MsgCommit`, which has no response. A follower that misses it asks ([`super::promise`]).
@@ -10,8 +10,8 @@
 //! Lag is measured in *rounds*, as in section 4.2.1 of the raft dissertation. A round ends when the follower has what
 //! was committed at its start. A busy follower always lacks some entries, but its rounds are short.
 //!
-//! **Invariant.** A follower that lacks entries gets heartbeats until it responds or its store is unreachable. Checked
-//! by `a_lost_append_is_repaired_without_another_write`.
+//! **Invariant.** A follower that lacks entries gets heartbeats until it responds, its store is unreachable, or it is
+//! [stalled](super::stalled). Checked by `a_lost_append_is_repaired_without_another_write`.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ const ROUND_TIMEOUTS_MAX: u64 = 3;
 /// A leader's knowledge of its followers, beyond raft's.
 #[derive(Debug, Default)]
 pub(super) struct Followers {
-    /// What each follower has done since the leader last woke.
+    /// What each follower has done since the leader last woke, or since it last made progress.
     activity: BTreeMap<PeerId, Activity>,
     /// The highest index that was sent with `MsgCommit`.
     announced_commit: u64,
@@ -94,9 +94,21 @@ impl Followers {
         self.activity.get(&follower).is_some_and(|activity| activity.skips_heartbeats)
     }
 
-    /// Forgets all that is measured in ticks, which stop during hibernation.
+    /// Lets the leader wait for a follower again, because it has new reason to expect progress. `overdue_ticks` keeps
+    /// its heartbeats going.
+    pub(super) fn restart_stall(&mut self, follower: PeerId, overdue_ticks: usize) {
+        if let Some(activity) = self.activity.get_mut(&follower) {
+            activity.stalled_ticks = activity.stalled_ticks.min(overdue_ticks as u64);
+        }
+    }
+
+    /// Forgets all that is measured in ticks, which stop during hibernation. Only a stall lasts.
     pub(super) fn on_hibernate(&mut self) {
-        self.activity.clear();
+        self.activity.retain(|_, activity| {
+            activity.responded_at = None;
+            activity.is_blocked = false;
+            activity.stalled_ticks > 0
+        });
     }
 }
 
@@ -111,8 +123,11 @@ impl Peer {
         for member in region.peers.iter().filter(|member| member.id != own_id) {
             let id = member.peer_id();
             let status = self.store_context.liveness.status(member.store());
-            let is_stalled = self.tick_stall_check(member);
-            let is_covered = !needs_all_responses && !is_stalled && self.has_promised(id, &status);
+            let is_late = self.tick_stall_check(member);
+            let is_stalled = self.is_stalled(member);
+            let needs_repair = is_late && !(is_stalled && self.is_replication_suspended(member));
+            let is_covered =
+                !needs_all_responses && !needs_repair && self.has_promised(id, &status);
             if is_covered && let Some(progress) = self.raft_group.raft.mut_prs().get_mut(member.id)
             {
                 // Stand in for the response to a heartbeat.
@@ -121,7 +136,7 @@ impl Peer {
             }
 
             let skips_heartbeats =
-                is_covered || (!needs_all_responses && self.may_hibernate_without(id));
+                is_covered || (!needs_all_responses && self.is_on_silent_store(id));
             if let Some(leader) = self.role.leader_mut() {
                 leader.followers.activity.entry(id).or_default().skips_heartbeats =
                     skips_heartbeats;
@@ -205,10 +220,17 @@ impl Peer {
         self.is_absent(follower) || is_recovering || round.ticks > ticks_max
     }
 
-    /// Counts a tick, and returns whether a member's acknowledgement is overdue.
+    /// For how many ticks awake a member has been paused, or has acknowledged none of the entries that it lacks.
+    pub(super) fn stalled_ticks(&self, member: PeerId) -> u64 {
+        let activity = self.role.leader().and_then(|leader| leader.followers.activity.get(&member));
+        activity.map_or(0, |activity| activity.stalled_ticks)
+    }
+
+    /// Counts a tick, and returns whether a member's acknowledgement is late.
     fn tick_stall_check(&mut self, member: &metapb::Peer) -> bool {
         planted_bug!(LostAppendIgnored, return false);
-        let is_absent = self.is_absent(member.peer_id());
+        let is_store_silent = self.is_on_silent_store(member.peer_id());
+        let is_paused = self.is_follower_paused(member.id);
         let Some(leader) = self.role.leader_mut() else { return false };
 
         let raft = &self.raft_group.raft;
@@ -219,7 +241,8 @@ impl Peer {
         let election_ticks = self.store_context.config.election_ticks as u64;
         activity.round.tick(matched, raft.raft_log.committed, election_ticks);
 
-        if has_advanced || is_absent || matched == raft.raft_log.last_index() {
+        let is_current = matched == raft.raft_log.last_index() && !is_paused;
+        if has_advanced || is_store_silent || is_current {
             activity.stalled_ticks = 0;
             activity.is_blocked = false;
             return false;

@@ -3,9 +3,9 @@
 //! 1. A leader on a full disk transfers its leadership to a store with more space, and no leader transfers to a store
 //!    with less. A full replica may still win an election, because it may have the longest log. It then
 //!    transfers again.
-//! 2. A leader *pauses* a follower on a full disk at the first entry that adds data. From then on the follower gets
-//!    heartbeats, but no entries and no snapshot. It still votes and confirms reads. It is reported as pending, and the
-//!    log is truncated without it, as for a follower that is down.
+//! 2. A leader *pauses* a follower on a full disk at the first entry that adds data. From then on the follower gets no
+//!    entries and no snapshot. It still votes and confirms reads. It is reported as pending, and the log is truncated
+//!    and the region hibernates without it ([`super::stalled`]), as for a follower that is down.
 //! 3. The follower resumes when its store has space again.
 //! 4. It also resumes if no majority is left without it. Writes that add data are then refused
 //!    ([`crate::shared::disk_space`]), but deletes and membership changes must still commit.
@@ -105,6 +105,8 @@ pub(super) struct FullDisks {
     has_paused: bool,
     /// By peer id, the index up to which a follower may catch up because that frees space (step 5).
     shrinking: BTreeMap<u64, u64>,
+    /// By peer id, the region's size when a paused follower was last asked for its limit (step 5).
+    asked_at_bytes: BTreeMap<u64, u64>,
     /// By peer id, the followers that have dropped an append (step 6).
     dropped: BTreeMap<u64, DroppedAppend>,
     /// The peer ids of the followers whose snapshots do not fit. [`super::snapshot_space`] maintains them.
@@ -227,6 +229,7 @@ impl Peer {
             };
             if may_replicate && is_paused(progress) {
                 resume(progress);
+                self.on_follower_resumed(follower.peer_id());
             } else if !may_replicate && !is_receiving_snapshot(progress) {
                 // A transfer in progress runs to its end. The receiver aborts it if space runs out.
                 progress.become_snapshot(PAUSED);
@@ -247,6 +250,18 @@ impl Peer {
         if has_paused && !followers.any(needs_snapshot) {
             storage.outgoing.cancel();
         }
+    }
+
+    fn on_follower_resumed(&mut self, follower: PeerId) {
+        let Some(leader) = self.role.leader_mut() else { return };
+        leader.full_disks.asked_at_bytes.remove(&follower.get());
+        leader.followers.restart_stall(follower, self.store_context.config.election_ticks);
+    }
+
+    /// Whether a paused follower stays paused until a disk, the region's size or the quorum changes.
+    pub(super) fn must_stay_paused(&self, follower: &metapb::Peer) -> bool {
+        let is_needed = false;
+        !self.is_backing_off(follower.id) && !self.may_replicate_to(follower, is_needed)
     }
 
     /// Returns the ids of a smallest quorum of responsive voters. It prefers free space, and then the shortest lag.
@@ -387,11 +402,11 @@ impl Peer {
             return Ok(());
         }
         let space = &self.store_context.disk_space;
-        space.admit_without(self.region(), |peer| peer.id != self.peer.id && self.is_stalled(peer))
+        space.admit_without(self.region(), |peer| peer.id != self.peer.id && self.lacks_space(peer))
     }
 
     /// Whether a follower's disk keeps it from appending a new entry, even if the majority needs it.
-    fn is_stalled(&self, follower: &metapb::Peer) -> bool {
+    fn lacks_space(&self, follower: &metapb::Peer) -> bool {
         let raft = &self.raft_group.raft;
         let Some(progress) = raft.prs().get(follower.id) else { return false };
         if self.disk_usage_rank(follower) < DiskUsage::Full {
@@ -408,9 +423,10 @@ impl Peer {
 
     // ---- Catching up to free space (step 5) ---------------------------------------------------------
 
-    /// Periodically asks the paused followers how small the region must be for them to catch up.
+    /// Checks whether paused followers may catch up: periodically, and before the leader hibernates.
     pub(super) fn tick_paused_followers(&mut self, effects: &mut Effects) {
-        if !self.is_leader() || !self.ticks.is_multiple_of(self.store_context.config.log_gc_ticks) {
+        let is_periodic = self.ticks.is_multiple_of(self.store_context.config.log_gc_ticks);
+        if !self.is_leader() || !(is_periodic || self.hibernation.is_due()) {
             return;
         }
 
@@ -426,18 +442,49 @@ impl Peer {
             followers.get(*id).is_some_and(|progress| progress.matched < *index)
         });
 
-        // A follower that is catching up is asked too: its free space may no longer suffice.
-        let is_shrinking =
-            |id| self.full_disks().is_some_and(|disks| disks.shrinking.contains_key(&id));
-        for peer in &self.region().peers {
-            if self.is_follower_paused(peer.id) || is_shrinking(peer.id) {
+        self.request_catch_up_limits(is_periodic, effects);
+    }
+
+    /// Asks the paused followers how small the region must be for them to catch up. Unless `repeats` is set, a follower
+    /// is asked again only if the region has shrunk since.
+    pub(super) fn request_catch_up_limits(&mut self, repeats: bool, effects: &mut Effects) {
+        if !self.may_have_full_follower() {
+            return;
+        }
+
+        let bytes = self.size.bytes();
+        for peer in &self.region().clone().peers {
+            let may_catch_up = self.is_follower_paused(peer.id)
+                && self.size.estimate.is_upper_bound
+                && bytes
+                    < self.store_context.liveness.snapshot_space(peer.store()).bytes_max(bytes);
+            let Some(leader) = self.role.leader_mut() else { return };
+            let disks = &mut leader.full_disks;
+            let has_shrunk = disks.asked_at_bytes.get(&peer.id).is_none_or(|asked| bytes < *asked);
+
+            // A follower that is catching up is asked too: its free space may no longer suffice.
+            let is_shrinking = disks.shrinking.contains_key(&peer.id);
+            if (may_catch_up && (repeats || has_shrunk)) || (is_shrinking && repeats) {
+                disks.asked_at_bytes.insert(peer.id, bytes);
                 self.send_extra(*peer, ExtraMessageType::MsgCatchUpLimitRequest, effects);
             }
         }
     }
 
+    /// Continues step 5 with a new measurement. Neither side ticks while the region hibernates.
+    pub(super) fn compare_sizes_after_measurement(&mut self, effects: &mut Effects) {
+        if self.is_leader() {
+            let repeats = false;
+            self.request_catch_up_limits(repeats, effects);
+        } else if self.may_be_paused()
+            && let Some(leader) = self.leader()
+        {
+            self.send_catch_up_limit(leader, effects);
+        }
+    }
+
     /// Sends the leader the region size below which catching up would free space here. If entries were applied since
-    /// the last measurement, starts a new one instead, for the leader's next request.
+    /// the last measurement, starts a new one, and responds when that is done.
     pub(super) fn send_catch_up_limit(&mut self, leader: metapb::Peer, effects: &mut Effects) {
         if !self.is_initialised() || self.installing.is_some() || self.size.is_measuring() {
             return;
@@ -477,8 +524,11 @@ impl Peer {
         } else if may_use_log || !is_in_log {
             let last_index = self.raft_group.raft.raft_log.last_index();
             leader.full_disks.shrinking.entry(peer_id).or_insert(last_index);
-        } else if self.is_follower_paused(peer_id) {
-            // The log also has data that was deleted or split off since. Only a snapshot is sure to be smaller.
+        } else if leader.full_disks.asked_at_bytes.remove(&peer_id).is_some()
+            && self.is_follower_paused(peer_id)
+        {
+            // The log also has data that was deleted or split off since. Only a snapshot is sure to be smaller, so ask
+            // again once the log is truncated.
             self.propose_compaction(next_index, None);
         }
     }

@@ -1,8 +1,9 @@
 //! Hibernation: a replica with nothing to do stops ticking. Each replica decides that alone.
 //!
 //! * A leader hibernates when every member has [promised](super::promise) and has the whole log. Members on unreachable
-//!   stores are left out ([`super::absent`]), provided that the others form a quorum. It keeps its lease.
-//! * A follower hibernates when it is bound by its promise and has applied its whole log. It then *relies* on its
+//!   stores ([`super::absent`]) and those that take no entries ([`super::stalled`]) are left out, provided that the
+//!   others form a quorum. It keeps its lease.
+//! * A follower hibernates when it is bound by its promise and has applied all that it can. It then *relies* on its
 //!   leader's store.
 //! * A candidate hibernates when a member reports that the region has a live leader. It relies on that member's
 //!   store, and tries again at the next *sweep*: the raft worker's visit to all its replicas, once per report interval.
@@ -12,7 +13,7 @@
 //!
 //! **Invariants.**
 //!
-//! 1. A leader hibernates only after all members that are not absent have its whole log.
+//! 1. A leader hibernates only after all members that are neither absent nor stalled have its whole log.
 //! 2. No replica hibernates through the silence or the restart of a store that it relies on.
 //!
 //! Asserted in `hibernate_as_leader`.
@@ -21,14 +22,14 @@
 
 use raft::StateRole;
 use skerry_proto::metapb::{self, PeerRole};
-use skerry_proto::types::StoreId;
+use skerry_proto::types::{PeerId, StoreId};
 
 use super::Peer;
 use crate::message::effects::Effects;
 use crate::planted::planted_bug;
 use crate::region::has_quorum;
 
-/// A hibernating follower checks its membership once in this many sweeps.
+/// Once in this many sweeps, a hibernating follower checks its membership, and a leader asks its paused followers.
 const SWEEPS_PER_CHECK: u32 = 10;
 /// For how many election timeouts a leader with a learner stays awake after a membership change. The scheduler's next
 /// step may be waiting for one of its reports.
@@ -121,7 +122,7 @@ impl Hibernation {
         }
     }
 
-    /// Counts a sweep, and returns whether a follower should check its membership at this one.
+    /// Counts a sweep, and returns whether the replica should repeat its rare checks at this one.
     fn count_sweep(&mut self) -> bool {
         match self {
             Hibernation::Awake(_) => false,
@@ -130,6 +131,11 @@ impl Hibernation {
                 period.sweeps.is_multiple_of(SWEEPS_PER_CHECK)
             }
         }
+    }
+
+    /// Whether the replica is going to hibernate at the end of this round.
+    pub(super) fn is_due(&self) -> bool {
+        matches!(self, Hibernation::Awake(Idleness { is_due: true, .. }))
     }
 
     pub(super) fn on_members_changed(&mut self, tick: u64) {
@@ -255,6 +261,7 @@ impl Peer {
         }
 
         self.update_absences();
+        self.recheck_snapshot_space();
         if !self.has_present_quorum() {
             return Some(WakeReason::Election);
         }
@@ -281,7 +288,8 @@ impl Peer {
         if self.is_leader() {
             self.report_in_hibernation(effects);
             self.measure_if_due(effects);
-            return false;
+            self.request_catch_up_limits(is_check_due, effects);
+            return self.retry_stalled_members();
         }
 
         // Store liveness cannot reveal that this replica has been removed.
@@ -329,16 +337,18 @@ impl Peer {
     }
 
     fn hibernate_as_leader(&mut self) {
-        let has_whole_log =
-            |member: &metapb::Peer| self.is_absent(member.peer_id()) || self.has_whole_log(member);
-        assert!(self.other_members().all(has_whole_log), "a member lags (invariant 1)");
+        for member in self.other_members().filter(|member| !self.has_whole_log(member)) {
+            let id = member.peer_id();
+            let is_pending = self.is_stalled(member) && self.is_reported_unhealthy(id);
+            assert!(self.is_absent(id) || is_pending, "a member lags unnoticed (invariant 1)");
+        }
 
         if let Some(leader) = self.role.leader_mut() {
             leader.followers.on_hibernate();
         }
 
         // No tick will notice that a follower has caught up.
-        if self.has_absent_members() {
+        if self.other_members().any(|member| self.may_hibernate_without(member)) {
             self.record_lag();
         } else {
             self.store_context.lag_tracker.remove(self.region_id());
@@ -381,7 +391,11 @@ impl Peer {
         match self.raft_group.raft.state {
             StateRole::Leader => self.is_quiescent() && self.is_group_quiescent(),
             StateRole::Follower => {
-                self.is_quiescent() && !self.needs_leader_check() && self.is_bound()
+                // A follower with uncommitted entries needs a leader check, unless its leader knows that it lags.
+                self.apply.applied_index() == self.raft_group.raft.raft_log.committed
+                    && self.needs_no_ticks()
+                    && !self.needs_leader_check()
+                    && self.is_bound()
             }
             StateRole::PreCandidate => self.dismissed_by().is_some() && self.needs_no_ticks(),
             StateRole::Candidate => false,
@@ -410,14 +424,29 @@ impl Peer {
         let Some(leader) = self.role.leader() else { return false };
         !self.needs_responses_from_all()
             && !self.is_changing_members()
-            && !self.raft_group.store().outgoing.is_pending()
+            // A snapshot that a stalled member keeps refusing waits for the next sweep.
+            && (!self.raft_group.store().outgoing.is_pending()
+                || self.other_members().any(|member| self.is_stalled(member)))
             // Only ticks release the credit of entries that an absent member never acknowledges.
             && leader.catch_up.is_empty()
             && !self.awaits_catch_up_credit()
-            // Stay awake to notify the scheduler that a follower has recovered, and to compact the log.
-            && leader.reports.unhealthy().iter().all(|id| self.may_hibernate_without(*id))
+            // Stay awake to notify the scheduler that a follower has recovered or stalled, and to compact the log.
+            && self.other_members().all(|member| self.is_report_current_for(member))
             && self.due_compaction().is_none()
             && self.are_members_idle()
+    }
+
+    fn is_reported_unhealthy(&self, member: PeerId) -> bool {
+        self.role.leader().is_some_and(|leader| leader.reports.unhealthy().contains(&member))
+    }
+
+    /// Whether the last report about a member stays true during hibernation.
+    fn is_report_current_for(&self, member: &metapb::Peer) -> bool {
+        if self.is_reported_unhealthy(member.peer_id()) {
+            self.may_hibernate_without(member)
+        } else {
+            !self.is_stalled(member)
+        }
     }
 
     fn is_changing_members(&self) -> bool {
@@ -433,14 +462,15 @@ impl Peer {
         })
     }
 
-    /// Whether each other member is on an unreachable store, or has the whole log and expects no heartbeats.
+    /// Whether each other member is left out, or has the whole log and expects no heartbeats.
     fn are_members_idle(&self) -> bool {
         let is_idle = |member: &metapb::Peer| {
             let store = self.store_context.liveness.status(member.store());
-            self.has_whole_log(member) && self.has_promised(member.peer_id(), &store)
+            self.has_whole_log(member)
+                && !self.is_follower_paused(member.id)
+                && self.has_promised(member.peer_id(), &store)
         };
-        self.other_members()
-            .all(|member| self.may_hibernate_without(member.peer_id()) || is_idle(member))
+        self.other_members().all(|member| self.may_hibernate_without(member) || is_idle(member))
     }
 
     fn has_whole_log(&self, member: &metapb::Peer) -> bool {

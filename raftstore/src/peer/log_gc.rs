@@ -72,7 +72,7 @@ pub struct KeptLog {
 /// Keeps entries for followers that have just received a snapshot, and for watches.
 #[derive(Debug, Default)]
 pub(super) struct LogRetention {
-    /// The tick at which the latest snapshot build was requested.
+    /// The store's tick at which the latest snapshot build was requested. The leader may hibernate during the transfer.
     snapshot_requested_at: u64,
     /// The followers that have just received a snapshot, by peer id.
     followers: BTreeMap<u64, SnapshotHold>,
@@ -114,7 +114,8 @@ impl Peer {
         let Some(progress) = self.raft_group.raft.prs().get(follower.get()) else { return };
 
         // To install the snapshot and catch up, the follower gets twice the time that building and sending it took.
-        let elapsed_ticks = self.ticks - self.log_retention.snapshot_requested_at;
+        let elapsed_ticks =
+            self.store_context.liveness.ticks() - self.log_retention.snapshot_requested_at;
         let election_ticks = self.store_context.config.election_ticks as u64;
         let hold = SnapshotHold {
             snapshot_index: progress.pending_snapshot,

@@ -153,6 +153,7 @@ impl Peer {
             std::cmp::min_by_key(written, self.size.split_check.written(), |amount| amount.bytes);
         self.size.estimate = SizeEstimate::measured(size + written);
         self.report(effects);
+        self.compare_sizes_after_measurement(effects);
 
         // A split beside a long raw prefix leaves nearly all data in one part, which only this measurement reveals.
         if !self.policy().never_splits {

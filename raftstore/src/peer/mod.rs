@@ -17,7 +17,9 @@
 //!
 //! Followers promise not to vote (`promise`), which gives the leader its lease (`lease`) and saves most heartbeats
 //! (`followers`). Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate
-//! (`hibernate`), also without members on silent stores (`absent`). Both hold back elections (`election_timer`).
+//! (`hibernate`), also without members that are down (`absent`) or take no entries (`stalled`). Both hold back
+//! elections (`election_timer`).
+//!
 //! Regions are divided (`split`), joined (`merge`) and moved (`membership`). Some have special rules (`policy`).
 //!
 //! **Invariants.**
@@ -100,6 +102,7 @@ mod role;
 mod snapshot;
 mod snapshot_space;
 mod split;
+mod stalled;
 mod step;
 mod urgent;
 
@@ -174,6 +177,8 @@ pub struct PeerStatus {
     pub is_hibernating: bool,
     /// The members that this leader has not heard from since their store went silent.
     pub absent: Vec<PeerId>,
+    /// The members that have acknowledged none of the entries that they lack for an election timeout.
+    pub overdue: Vec<PeerId>,
     /// The merge step that is stored with the region.
     pub merge: Option<mergepb::Step>,
 }
@@ -252,6 +257,7 @@ impl Peer {
 
     pub fn status(&self) -> PeerStatus {
         let raft = &self.raft_group.raft;
+        let members = self.other_members().map(metapb::Peer::peer_id);
         PeerStatus {
             region: self.region().clone(),
             peer: self.peer,
@@ -268,6 +274,7 @@ impl Peer {
             lease: self.lease_expiry(),
             is_hibernating: self.is_hibernating(),
             absent: self.absent_members().collect(),
+            overdue: members.filter(|id| self.is_overdue(*id)).collect(),
             merge: self.merge.step(),
         }
     }

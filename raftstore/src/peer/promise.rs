@@ -169,7 +169,10 @@ impl Peer {
         let Some(follower) = self.role.follower() else { return false };
         let raft = &self.raft_group.raft;
         let leader = self.region().peer_by_id(self.following.leader.peer_id());
-        let awaits_commit = raft.raft_log.committed < raft.raft_log.last_index();
+        // A leader that has committed beyond this log sends the commit index together with the missing entries.
+        let announced = self.following.announced_commit;
+        let is_behind = announced.term == raft.term && announced.index > raft.raft_log.last_index();
+        let awaits_commit = raft.raft_log.committed < raft.raft_log.last_index() && !is_behind;
         // It may have missed its removal, and the sweep checks that only for replicas that hibernate.
         let may_be_stale = follower.leader_check.ticks_without_contact
             >= self.store_context.config.stale_peer_ticks;
@@ -292,7 +295,8 @@ impl Peer {
         planted_bug!(PromiseIgnored, self.on_release(self.following.leader.id, u64::MAX));
         let raft = &self.raft_group.raft;
         let is_leader_alive = if self.is_leader() {
-            request.term <= raft.term + 1
+            // A stalled member may have just been created by a split. No new epoch makes the leader contact it.
+            request.term <= raft.term + 1 && !self.is_stalled(&candidate)
         } else {
             // A candidate with a longer log may know that the leader has been demoted.
             let log = &raft.raft_log;

@@ -121,7 +121,7 @@ impl Peer {
         }
     }
 
-    /// Reports for a hibernating leader: promptly if it has new traffic or absent members, otherwise rarely.
+    /// Reports for a hibernating leader: promptly if it has new traffic or unhealthy members, otherwise rarely.
     pub(super) fn report_in_hibernation(&mut self, effects: &mut Effects) {
         let Some(leader) = self.role.leader() else { return };
         let reports = &leader.reports;
@@ -132,7 +132,8 @@ impl Peer {
         // A lost split request is repeated together with a report.
         let awaits_split =
             !self.policy().never_splits && self.size.estimate.region_size.needs_split(config);
-        let intervals = if has_traffic || self.has_absent_members() {
+        let intervals = if has_traffic || self.has_absent_members() || !reports.unhealthy.is_empty()
+        {
             1
         } else if now < reports.changed_at + REPEAT_PERIOD || awaits_split {
             REPEAT_EVERY
@@ -218,14 +219,15 @@ impl Peer {
             || voters.any(|peer| unhealthy.contains(&peer.peer_id()))
     }
 
-    /// Replicas that are behind or need a snapshot, and those that are paused (`peer::full_disk`) for lack of space.
+    /// Replicas that are behind, stalled or need a snapshot, and those that are paused for lack of space.
     fn pending_ids(&self) -> impl Iterator<Item = PeerId> {
         let truncated = self.raft_group.store().log.truncated().index;
         self.raft_group.raft.prs().iter().filter_map(move |(id, progress)| {
             let id = PeerId::new(*id);
             let is_pending = progress.state == ProgressState::Snapshot
                 || progress.matched < truncated
-                || self.is_behind(id, progress.matched);
+                || self.is_behind(id, progress.matched)
+                || self.region().peer_by_id(id).is_some_and(|member| self.is_stalled(member));
             is_pending.then_some(id)
         })
     }

@@ -74,10 +74,10 @@ impl Peer {
     /// Requests a snapshot if raft wants one. The request queues after all entries handed to the apply worker.
     pub(super) fn request_snapshot_build(&mut self, effects: &mut Effects) {
         if self.raft_group.store().outgoing.is_requested() {
-            self.check_snapshot_space();
+            self.check_snapshot_space(effects);
         }
         if self.raft_group.store().outgoing.start_build() {
-            self.log_retention.on_snapshot_requested(self.ticks);
+            self.log_retention.on_snapshot_requested(self.store_context.liveness.ticks());
             effects
                 .apply
                 .push(ApplyMessage::Snapshot { region_id: self.region_id(), serial: self.serial });
@@ -108,7 +108,8 @@ impl Peer {
     pub fn on_snapshot_sent(&mut self, to: PeerId, arrived: bool) {
         // For a paused follower this is the late result of an earlier transfer, which must not end the pause.
         if self.is_active() && !self.is_follower_paused(to.get()) {
-            if arrived {
+            if arrived && let Some(leader) = self.role.leader_mut() {
+                leader.followers.restart_stall(to, self.store_context.config.election_ticks);
                 self.retain_log_for(to);
             }
             let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };

@@ -16,6 +16,7 @@ use slog::warn;
 use super::Peer;
 use super::full_disk::is_receiving_snapshot;
 use crate::engine::keys;
+use crate::message::effects::Effects;
 use crate::{Result, snapshot};
 
 impl Peer {
@@ -37,7 +38,7 @@ impl Peer {
     }
 
     /// Pauses the followers for which a snapshot would be built in vain. That cancels the build if no other needs it.
-    pub(super) fn check_snapshot_space(&mut self) {
+    pub(super) fn check_snapshot_space(&mut self, effects: &mut Effects) {
         let region = self.region().clone();
         for member in &region.peers {
             if self.is_follower_paused(member.id) || !self.needs_oversized_snapshot(member) {
@@ -48,6 +49,9 @@ impl Peer {
                 "region" => region.id, "store" => member.store_id);
             self.set_lacks_snapshot_space(member.id, true);
             self.update_paused_followers();
+
+            // The estimate counts overwrites as growth, so the snapshot may fit after all.
+            self.measure(effects);
         }
     }
 

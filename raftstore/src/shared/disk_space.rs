@@ -153,6 +153,8 @@ pub struct DiskSpace {
     /// Whether any of `reports` is full or exhausted. Lets almost all writes skip the mutex.
     is_any_other_full: AtomicBool,
     reports: Mutex<BTreeMap<StoreId, Report>>,
+    /// How many times another store has reported more space than its full or exhausted disk had before.
+    recoveries: AtomicU64,
     /// The followers of this store's leaders that cannot catch up, because their snapshots do not fit.
     without_snapshot_space: Mutex<BTreeSet<PeerId>>,
     /// The time without a report after which a store counts as silent.
@@ -181,6 +183,7 @@ impl DiskSpace {
             append_budget: Mutex::default(),
             is_any_other_full: AtomicBool::new(false),
             reports: Mutex::default(),
+            recoveries: AtomicU64::new(0),
             without_snapshot_space: Mutex::default(),
             silent_after: Duration::from_millis(SILENT_AFTER_TIMEOUTS * config.election_ms()),
             refused_writes: AtomicU64::new(0),
@@ -251,14 +254,22 @@ impl DiskSpace {
     pub fn on_report(&self, store_id: StoreId, usage: DiskUsage) {
         let now = self.clock.monotonic();
         let mut reports = self.reports.lock();
-        let is_new = reports.insert(store_id, Report { usage, received_at: now }).is_none();
+        let former = reports.insert(store_id, Report { usage, received_at: now });
+        if former.as_ref().is_some_and(|former| former.usage > usage.max(DiskUsage::Short)) {
+            self.recoveries.fetch_add(1, Ordering::SeqCst);
+        }
 
-        if is_new || usage >= DiskUsage::Full || self.is_any_other_full() {
+        if former.is_none() || usage >= DiskUsage::Full || self.is_any_other_full() {
             let age_max = self.silent_after + REPORT_RETENTION;
             reports.retain(|_, report| now.saturating_sub(report.received_at) < age_max);
             let is_any_full = reports.values().any(|report| report.usage >= DiskUsage::Full);
             self.is_any_other_full.store(is_any_full, Ordering::Relaxed);
         }
+    }
+
+    /// A number that grows whenever a paused follower may have become able to take entries.
+    pub(crate) fn recoveries(&self) -> u64 {
+        self.recoveries.load(Ordering::SeqCst)
     }
 
     /// Whether another store has reported a full or exhausted disk.

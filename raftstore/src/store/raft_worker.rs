@@ -275,9 +275,12 @@ impl RaftWorker {
                 }
             }
             WorkerMessage::Measured { region, size } => {
-                // A hibernating leader can report without waking.
+                // A hibernating leader can report without waking. It wakes if a snapshot fits by the new size.
                 if let Some(peer) = self.peers.get_mut(&region.region_id()) {
                     peer.on_measured(&region, size, effects);
+                    if peer.is_hibernating() && peer.retry_stalled_members() {
+                        self.wake(region.region_id(), effects);
+                    }
                 }
             }
             WorkerMessage::Merge { target, step } => {

@@ -1,4 +1,5 @@
-//! Paces the hibernating replicas that must wake when [store liveness](crate::shared::liveness) changes.
+//! Paces the hibernating replicas that must wake when [store liveness](crate::shared::liveness) changes, or when a
+//! full disk has space again.
 //!
 //! A store's failure or return concerns thousands of replicas. If all woke at once, client requests would stall, and
 //! elections would time out behind each other. So only a limited number of elections and of catch-ups are unfinished at
@@ -66,7 +67,7 @@ impl Queue {
 /// One raft worker's replicas that wait for their turn to wake.
 #[derive(Default)]
 pub(super) struct WakeQueue {
-    /// The version of store liveness that all hibernating replicas have seen.
+    /// The version of store liveness and disk states that all hibernating replicas have seen.
     version: Option<u64>,
     /// The store's tick count at the worker's last tick.
     store_ticks: u64,
@@ -86,10 +87,10 @@ impl WakeQueue {
         peers: &mut PeerTable,
         store_context: &StoreContext,
     ) -> Vec<RegionId> {
-        let StoreContext { liveness, credits, config, .. } = store_context;
+        let StoreContext { liveness, disk_space, credits, config, .. } = store_context;
 
         // The version is read first, so that a change during the scan causes another.
-        let version = liveness.version();
+        let version = liveness.version() + disk_space.recoveries();
         if self.version.replace(version) != Some(version) {
             self.scan(peers);
         }

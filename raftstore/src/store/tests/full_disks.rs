@@ -16,7 +16,7 @@ impl Cluster {
         cluster
     }
 
-    fn set_disk(&mut self, store: u64, usage: DiskUsage) {
+    pub(super) fn set_disk(&mut self, store: u64, usage: DiskUsage) {
         self.machines[&store].store.handle().disk_space().set_local_usage(usage);
         self.run(5);
     }
@@ -38,7 +38,7 @@ impl Cluster {
         done(outcome);
     }
 
-    fn try_delete_key(&mut self, region_id: u64, key: &str) -> Outcome<WriteReceipt> {
+    pub(super) fn try_delete_key(&mut self, region_id: u64, key: &str) -> Outcome<WriteReceipt> {
         let mut batch = WriteBatch::new();
         batch.delete(RAW, data_key(key.as_bytes()));
         let (reply, answers) = self.reply();
@@ -308,6 +308,22 @@ fn a_snapshot_is_not_built_until_it_fits_on_both_disks() {
         cluster.set_free_bytes(small_store, 120_000);
         assert_eq!(cluster.stores_with("large"), [1, 2, 3]);
     }
+}
+
+#[test]
+fn overwrites_do_not_make_a_snapshot_seem_too_large() {
+    let mut cluster = Cluster::led_by_first(3, 3);
+    cluster.set_disk(3, Full);
+    for _ in 0..3 {
+        done(cluster.put(1, "large", &"v".repeat(100_000)));
+    }
+    cluster.cut_log(1);
+
+    // By its tables alone, the snapshot would need an eighth more.
+    cluster.set_free_bytes(3, 105_000);
+    cluster.run(5);
+    cluster.set_disk(3, Enough);
+    assert_eq!(cluster.stores_with("large"), [1, 2, 3]);
 }
 
 #[test]

@@ -54,6 +54,7 @@ mod replicas;
 mod sleep;
 mod snapshots;
 mod split_check;
+mod stalled;
 mod stepped;
 mod stored;
 mod strangers;
@@ -90,6 +91,8 @@ struct Cluster {
     hanging: Option<(u64, usize)>,
     /// How many more snapshot transfers to refuse.
     refusals: usize,
+    /// Whether snapshots neither arrive nor fail, as if they were queued.
+    holds_snapshots: bool,
     /// A store and the total number of turns its actors have left.
     turns_left: Option<(u64, usize)>,
     /// The most bytes that one store sent before any reply could arrive.
@@ -156,6 +159,7 @@ impl Cluster {
             appends_lost_from: None,
             hanging: None,
             refusals: 0,
+            holds_snapshots: false,
             turns_left: None,
             longest_burst: 0,
         }
@@ -237,6 +241,10 @@ impl Cluster {
         if let Some(sender) = self.machines.get(&from) {
             let usage = sender.store.handle().disk_space().local_usage();
             self.machines[&to].store.handle().disk_space().on_report(StoreId::new(from), usage);
+        }
+
+        if self.holds_snapshots && crate::snapshot::is_snapshot(&message) {
+            return;
         }
 
         let directory = |store: u64| self.machines[&store].directory.path();

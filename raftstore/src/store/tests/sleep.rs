@@ -59,7 +59,7 @@ impl Cluster {
     }
 
     /// Counts the region messages and the store liveness heartbeats sent during `ticks`.
-    fn sent_in(&mut self, ticks: usize) -> (usize, usize) {
+    pub(super) fn sent_in(&mut self, ticks: usize) -> (usize, usize) {
         self.sent_messages.clear();
         self.run(ticks);
         let of_stores = self.sent_messages.iter().filter(|message| message.region_id == 0).count();

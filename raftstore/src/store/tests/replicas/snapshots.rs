@@ -172,7 +172,8 @@ fn the_entries_behind_a_snapshot_stay_while_it_is_installed() {
     cluster.run(1);
     assert!(cluster.machines[&4].store.peer_statuses()[0].is_installing);
 
-    done(cluster.put(1, "later", "v"));
+    // A log of this size is not kept for its low cost.
+    done(cluster.put(1, "later", &"v".repeat(2 << 20)));
     for _ in 0..2 {
         let message = WorkerMessage::ForceCompactLog { region_id: RegionId::new(1) };
         let effects = Effects { workers: vec![message], ..Effects::default() };
