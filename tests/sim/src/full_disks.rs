@@ -2,7 +2,7 @@
 //!
 //! * In a run with a [long fault](crate::long_faults), one disk is full or exhausted for the rest of the fault phase.
 //!   No write may be refused because of it, clients must be served as promptly as ever, and the other stores must stay
-//!   within their budgets.
+//!   within their budgets. Then the clients pause: the cluster must become idle, and wake once the disk has space.
 //! * In other runs, any number of disks fill up and are emptied, in addition to the usual faults.
 //!
 //! Disk usage is set directly and not computed from the data, as if another program filled the disks. Deletes therefore
@@ -17,10 +17,15 @@ use skerry_raftstore::shared::disk_space::NoSpace;
 
 use crate::checker::Action;
 use crate::clients::Request;
-use crate::invariants::{FULL_MINORITY_STOPS_NOTHING, FULL_STORE_LAGS, InvariantViolation, ensure};
+use crate::invariants::{
+    FULL_MINORITY_STOPS_NOTHING, FULL_STORE_LAGS, InvariantViolation, WAKES_ON_SPACE, ensure,
+};
 use crate::queue::Event;
-use crate::trace::SECOND;
+use crate::trace::{Moment, SECOND};
 use crate::world::World;
+
+/// How long a leader may hibernate after the disk of a follower has space again. A sweep takes longer.
+const WAKE_DELAY_MAX: Moment = SECOND;
 
 /// The state for injecting and checking full disks.
 pub(super) struct FullDisks {
@@ -103,6 +108,32 @@ impl World {
             })?;
         }
         Ok(false)
+    }
+
+    /// Checks that a cluster without requests is idle although a store is full, and that no leader goes on hibernating
+    /// without a responsive follower once that store has space.
+    pub(super) fn must_hibernate_beside_full_store(
+        &mut self,
+        node: usize,
+    ) -> Result<(), InvariantViolation> {
+        self.is_fault_phase = false;
+        self.has_active_clients = false;
+        self.must_become_idle()?;
+
+        self.nodes[node].set_disk_usage(DiskUsage::Enough);
+        self.run_until(self.now + WAKE_DELAY_MAX)?;
+        for number in 0..self.nodes.len() {
+            for status in self.invariants.statuses(number).filter(|status| status.is_hibernating) {
+                let is_forgotten = status.overdue.iter().any(|id| !status.absent.contains(id));
+                ensure(!is_forgotten, WAKES_ON_SPACE, || format!("{status:?}"))?;
+            }
+        }
+
+        self.has_active_clients = true;
+        for client in 0..self.clients.len() {
+            self.queue.schedule(self.now, Event::ClientSend { client });
+        }
+        Ok(())
     }
 
     /// Checks that the full store of a long fault has no leaders, and that its logs do not grow if it is exhausted.

@@ -147,6 +147,11 @@ impl LongFaultRun {
         }
         LongFaultRun { fault, detected_at, operations: vec![None; clients], checks: 0 }
     }
+
+    /// The store whose disk is full, if that is the fault.
+    pub(super) fn full_store(&self) -> Option<usize> {
+        if let LongFault::DiskFull(node, _) = self.fault { Some(node) } else { None }
+    }
 }
 
 /// Returns the length of a seed's fault phase.

@@ -267,6 +267,9 @@ impl World {
         }
 
         self.run_until(self.settings.fault_duration)?;
+        if let Some(node) = self.long_fault.as_ref().and_then(LongFaultRun::full_store) {
+            self.must_hibernate_beside_full_store(node)?;
+        }
         if self.settings.majority_loss {
             self.lose_majority_and_recover()?;
         } else {

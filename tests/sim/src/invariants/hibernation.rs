@@ -1,7 +1,7 @@
-//! Hibernation invariants: a leader hibernates only with a quorum, and only when all followers that are not absent have
-//! caught up. A hibernating replica reacts when a store that it depends on goes silent.
+//! Hibernation invariants: a leader hibernates only with a quorum, and only when all followers that are neither
+//! absent nor overdue have caught up. A hibernating replica reacts when a store that it depends on goes silent.
 //!
-//! That absent followers catch up after their return is checked at the end of a run, when all replicas must converge.
+//! That the other followers catch up later is checked at the end of a run, when all replicas must converge.
 
 use skerry_proto::metapb::Peer;
 use skerry_proto::raft_serverpb::RaftMessage;
@@ -23,10 +23,11 @@ impl Invariants {
         number: usize,
         status: &PeerStatus,
     ) -> Result<(), InvariantViolation> {
-        let is_present = |peer: &Peer| !status.absent.contains(&peer.peer_id());
+        let left_out = [&status.absent[..], &status.overdue].concat();
+        let is_present = |peer: &Peer| !left_out.contains(&peer.peer_id());
         ensure(has_quorum(&status.region, is_present), WAKES_ON_SILENCE, || {
             let leader = describe_replica(&nodes[number], status);
-            format!("{leader} has no quorum without {:?}", status.absent)
+            format!("{leader} has no quorum without {left_out:?}")
         })?;
 
         let others = status.region.peers.iter().filter(|peer| peer.id != status.peer.id);

@@ -89,6 +89,7 @@ invariants! {
     SAME_DATA = "replicas at the same applied index have the same data";
     HIBERNATES_WHEN_CAUGHT_UP = "a leader hibernates only when its followers have caught up";
     WAKES_ON_SILENCE = "a replica wakes when a store it depends on is silent";
+    WAKES_ON_SPACE = "a leader wakes when the full disk of a follower has space again";
     HANGING_LEADS_NOTHING = "a store whose disk hangs leads nothing that another could lead";
     // Stores and their regions.
     NO_OVERLAP = "regions of a store do not overlap";
