@@ -24,6 +24,8 @@ const YEAR_HOURS: i64 = 365 * 24;
 const YEAR: Duration = Duration::from_secs(YEAR_HOURS as u64 * 3_600);
 /// Long enough for a node to load the certificate before it expires.
 const SHORT_VALIDITY: Duration = Duration::from_secs(8);
+/// A little longer than tokio keeps an idle thread for blocking work.
+const IDLE_THREAD_LIFETIME: Duration = Duration::from_secs(12);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expectation {
@@ -188,6 +190,8 @@ impl Fault {
             Fault::Network(Between::Peers, Direction::Outbound, _) => {
                 try_to_connect_from_sick_node(cluster)
             }
+            // The scheduler's API needs a new thread once its idle one has ended.
+            Fault::NoNewThreads => sleep_for(IDLE_THREAD_LIFETIME),
             _ => {}
         }
     }
