@@ -17,6 +17,7 @@ use super::Peer;
 use super::full_disk::is_receiving_snapshot;
 use crate::engine::keys;
 use crate::message::effects::Effects;
+use crate::region::has_quorum;
 use crate::{Result, snapshot};
 
 impl Peer {
@@ -91,8 +92,17 @@ impl Peer {
             local_bytes = snapshot::large_bytes_max(local_bytes);
             table_bytes_max = self.store_context.config.snapshot_table_size.bytes();
         }
+
+        // A follower that the quorum needs must not wait for the space to compact its old copy away as well.
+        let is_other_present =
+            |peer: &metapb::Peer| peer.id != member.id && !self.is_absent(peer.peer_id());
+        let is_needed = !member.is_learner() && !has_quorum(self.region(), is_other_present);
         let remote_space = self.store_context.liveness.snapshot_space(member.store());
-        let remote_bytes = remote_space.bytes_max(table_bytes_max);
+        let remote_bytes = if is_needed {
+            remote_space.free_bytes
+        } else {
+            remote_space.bytes_max(table_bytes_max)
+        };
         !self.snapshot_fits(local_bytes.min(remote_bytes))
     }
 

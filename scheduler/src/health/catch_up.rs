@@ -43,8 +43,8 @@ pub(super) fn findings(inputs: &HealthInputs) -> Vec<Finding> {
     for (store, regions) in behind_by_store(inputs, |peer| without_space.contains(&peer.id)) {
         let snapshots = count_phrase(regions.len(), "snapshot does", "snapshots do");
         let title = format!("{} not fit for store {}", snapshots.unwrap_or_default(), store.get());
-        let advice = "Its replicas cannot catch up. A snapshot needs free space of up to twice the region's size, on \
-            this store and on the leader's. Free space, delete data, or add a store.";
+        let advice = "Its replicas cannot catch up. A snapshot needs free space of the region's size on this store and \
+            on the leader's, and some more for compactions. Free space, delete data, or add a store.";
         findings.push(finding(
             inputs,
             title,

@@ -311,6 +311,18 @@ fn a_snapshot_is_not_built_until_it_fits_on_both_disks() {
 }
 
 #[test]
+fn a_snapshot_waits_for_the_space_to_compact_only_while_the_quorum_can_do_without_it() {
+    let mut cluster = cluster_with_oversized_snapshot(3);
+    let space = SnapshotSpace { free_bytes: 120_000, compaction_bytes: 0 };
+    cluster.machine(3).store.handle().disk_space().set_snapshot_space(space);
+    assert_eq!(cluster.stores_with("large"), [1, 2]);
+
+    cluster.machine(2).is_cut_off = true;
+    cluster.run(150);
+    done(cluster.put(1, "next", "v"));
+}
+
+#[test]
 fn overwrites_do_not_make_a_snapshot_seem_too_large() {
     let mut cluster = Cluster::led_by_first(3, 3);
     cluster.set_disk(3, Full);
