@@ -58,11 +58,22 @@ field raft_serverpb.Liveness 6 acknowledgement_delay_us uint64
 field raft_serverpb.Liveness 7 snapshot_bytes_max optional uint64
 field raft_serverpb.Liveness 8 releases repeated raft_serverpb.Release
 field raft_serverpb.Liveness 9 compaction_bytes optional uint64
+field raft_serverpb.Liveness 10 check raft_serverpb.StoreCheck
 message raft_serverpb.Release - - -
 field raft_serverpb.Release 1 region_id uint64
 field raft_serverpb.Release 2 from_peer_id uint64
 field raft_serverpb.Release 3 to_peer_id uint64
 field raft_serverpb.Release 4 term uint64
+message raft_serverpb.StoreCheck - - -
+field raft_serverpb.StoreCheck 1 state raft_serverpb.CheckState
+field raft_serverpb.StoreCheck 2 request uint64
+field raft_serverpb.StoreCheck 3 request_bytes uint32
+field raft_serverpb.StoreCheck 4 response uint64
+field raft_serverpb.StoreCheck 5 failure optional string
+enum raft_serverpb.CheckState 0 Passing -
+enum raft_serverpb.CheckState 1 Suspected -
+enum raft_serverpb.CheckState 2 Failing -
+enum raft_serverpb.CheckState 3 Evicted -
 enum metapb.DiskUsage 0 Enough -
 enum metapb.DiskUsage 1 Short -
 enum metapb.DiskUsage 2 Full -

@@ -71,6 +71,8 @@ pub enum Planted {
     LeaseSurvivesSplit,
     /// A store sends liveness heartbeats while a raft worker or its disk hangs.
     HungStoreSupported,
+    /// A store that fails the checks of its peers keeps its leaders.
+    FailedCheckIgnored,
     /// A follower that has promised gets no raft heartbeats, even if it acknowledges nothing.
     LostAppendIgnored,
     /// A hibernating follower never checks whether it is still a member.

@@ -268,6 +268,12 @@ pub trait Engine: Send + Sync {
         Ok(false)
     }
 
+    /// Reads a random block of the stored data from the disk, past all caches, to show that the disk still works.
+    /// Also fails if another read has failed lately.
+    fn read_sample(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Roughly how many bytes `range` occupies, keys and values, within a factor of two for large ranges.
     fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         Ok(self.table_size(family, range)? + self.memtable_size(family, range)?)

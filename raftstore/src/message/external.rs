@@ -8,13 +8,29 @@
 
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftMessage;
+use skerry_proto::types::StoreId;
 
 use crate::message::effects::{AskSplit, OrphanedPeer, RegionReport};
+
+/// A check that this store must make of another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CheckRequest {
+    pub store_id: StoreId,
+    /// Identifies the request. It is 0 for a check that the other store has not asked for.
+    pub number: u64,
+    /// How many bytes to send, and to get back.
+    pub bytes: u32,
+}
 
 /// Delivers messages to other stores.
 pub trait Transport: Send + Sync {
     /// Sends messages, in order within each region and class. A snapshot's files are sent with its message.
     fn send(&self, messages: Vec<RaftMessage>);
+
+    /// Starts a [check](crate::shared::store_check) of another store, whose result goes to
+    /// [`StoreHandle::report_check`](crate::store::threads::StoreHandle::report_check). By default no check is made, so
+    /// no store fails one.
+    fn check_store(&self, _request: CheckRequest) {}
 }
 
 /// Sends reports and requests to the scheduler.

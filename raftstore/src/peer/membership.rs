@@ -16,6 +16,7 @@ use raft::ProgressState;
 use raft::eraftpb::ConfChangeV2;
 use skerry_proto::metapb::{self, PeerRole};
 use skerry_proto::raft_cmdpb::{ChangePeerV2Request, TransferLeaderRequest, admin_request};
+use skerry_proto::raft_serverpb::CheckState;
 use slog::info;
 
 use super::{Peer, assert_same_configuration, epoch_not_match};
@@ -249,7 +250,8 @@ impl Peer {
         self.raft_group.transfer_leader(transferee.id);
     }
 
-    /// Whether `peer` is a voter that has disk space, the latest region change, and nearly the whole log.
+    /// Whether `peer` is a voter on a store that is neither evicted nor fuller than this one, and has the latest region
+    /// change and nearly the whole log.
     fn is_eligible_transferee(&self, peer: &metapb::Peer) -> bool {
         let raft = &self.raft_group.raft;
         let member = self.region().peer_by_id(peer.peer_id());
@@ -262,6 +264,7 @@ impl Peer {
 
         is_voter
             && !self.is_absent(peer.peer_id())
+            && self.store_context.checks.state_of(peer.store()) != CheckState::Evicted
             && !self.has_fuller_disk(peer)
             && !self.is_follower_paused(peer.id)
             && raft.prs().get(peer.id).is_some_and(|progress| {

@@ -194,8 +194,8 @@ impl Peer {
         }
 
         // Pause the election timer of a replica that must not become leader: raft asserts that a new leader's log is
-        // durable, a replica installing a snapshot takes no Ready, and one on a hung disk could not write.
-        if self.unpersisted.is_empty() && self.installing.is_none() && !self.is_disk_hanging() {
+        // durable, a replica installing a snapshot takes no Ready, and one on a faulty store could not serve.
+        if self.unpersisted.is_empty() && self.installing.is_none() && !self.must_not_lead() {
             self.raft_group.tick();
         }
     }
@@ -303,7 +303,9 @@ impl Peer {
             let is_ahead = (request.log_term, request.index) > (log.last_term(), log.last_index());
             !is_ahead && candidate.id != self.following.leader.id && self.is_bound()
         };
-        if is_leader_alive {
+        // A store that receives nothing would only repeat its request.
+        let is_reachable = !self.store_context.liveness.status(candidate.store()).is_unreachable;
+        if is_leader_alive && is_reachable {
             self.send_extra(candidate, ExtraMessageType::MsgLeaderAlive, effects);
         }
         is_leader_alive

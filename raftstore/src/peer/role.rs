@@ -73,6 +73,8 @@ pub(super) struct Leader {
     pub(super) since: u64,
     /// The tick of its last attempt to transfer leadership, or else of its election.
     pub(super) transfer_started_at: u64,
+    /// Whether it has tried to transfer its leadership because its store is evicted.
+    pub(super) has_tried_to_leave: bool,
     /// The applied index when the store last checked the size of this log.
     pub(super) kept_log_checked_index: u64,
     pub(super) lease: LeaderLease,
@@ -90,6 +92,7 @@ impl Leader {
         Leader {
             since: tick,
             transfer_started_at: tick,
+            has_tried_to_leave: false,
             full_disks: FullDisks::new(first_index),
             reports: Reports::new(now),
             ..Leader::default()

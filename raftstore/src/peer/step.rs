@@ -250,8 +250,8 @@ impl Peer {
             MsgSnapshot => message.has_snapshot(),
             // Raft would adopt the higher term of a late rejection and forget its leader, whose lease relies on it.
             MsgRequestPreVoteResponse => self.raft_group.raft.state == StateRole::PreCandidate,
-            // A leader on a hung disk could not write.
-            MsgTimeoutNow => !self.is_disk_hanging(),
+            // A leader on a faulty store could not serve.
+            MsgTimeoutNow => !self.must_not_lead(),
             MsgHeartbeatResponse | MsgRequestVoteResponse | MsgTransferLeader => true,
             // The other types are local to a replica, and proposals are never forwarded.
             _ => false,

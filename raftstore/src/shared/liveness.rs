@@ -18,7 +18,9 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use skerry_base::time::MonotonicTime;
 use skerry_proto::metapb;
-use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, Liveness, RaftMessage, Release};
+use skerry_proto::raft_serverpb::{
+    CheckState, ExtraMessage, ExtraMessageType, Liveness, RaftMessage, Release,
+};
 use skerry_proto::types::{PeerId, StoreId};
 
 use crate::config::RaftConfig;
@@ -26,6 +28,7 @@ use crate::lease::{Acknowledgement, Epoch, Grant, Heartbeat, Lease, RestartWait,
 use crate::planted::planted_bug;
 use crate::shared::disk_health::DiskHealth;
 use crate::shared::disk_space::SnapshotSpace;
+use crate::shared::store_check::StoreChecks;
 
 /// The sync latency that a store reports while its disk hangs.
 const HUNG_DISK_SYNC_US: u64 = u64::MAX;
@@ -34,7 +37,7 @@ const RECENT_ROUND_TRIPS: usize = 75;
 /// The most releases in one heartbeat, which must stay small.
 const RELEASES_MAX: usize = 64;
 /// With this many stores known, heartbeats from unknown ones are ignored. No cluster has that many.
-const STORES_MAX: usize = 65_536;
+pub(super) const STORES_MAX: usize = 65_536;
 
 /// The measurements of the link to another store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +53,10 @@ pub struct LinkStats {
     pub recent_round_trips: Vec<Duration>,
     /// The time since the store's last heartbeat arrived, or `None` if none has.
     pub since_heartbeat: Option<Duration>,
+    /// The state that the store announces of its [checks](super::store_check).
+    pub check_state: CheckState,
+    /// Why it fails the checks that this store makes.
+    pub check_failure: Option<String>,
 }
 
 /// What replicas need to know about another store.
@@ -163,7 +170,7 @@ impl StoreLiveness {
     }
 
     /// Returns the measurements for the stores that share a region with this one, ordered by id.
-    pub fn link_stats(&self) -> Vec<LinkStats> {
+    pub(crate) fn link_stats(&self, checks: &StoreChecks, now: MonotonicTime) -> Vec<LinkStats> {
         let links = self.links.read();
         let shared = links.iter().filter(|(_, link)| !link.workers.is_empty());
         shared
@@ -176,8 +183,19 @@ impl StoreLiveness {
                 since_heartbeat: link
                     .is_known
                     .then(|| self.duration_of(link.ticks_since_heartbeat)),
+                check_state: checks.state_of(*store_id),
+                check_failure: checks.failure_of(*store_id, now),
             })
             .collect()
+    }
+
+    /// Returns the stores with which heartbeats pass in both directions, ordered by id.
+    pub(crate) fn reachable_stores(&self) -> Vec<StoreId> {
+        let links = self.links.read();
+        let reachable = links.iter().filter(|(_, link)| {
+            link.is_in_use() && link.is_known && !self.status_of(link).is_unreachable
+        });
+        reachable.map(|(store_id, _)| *store_id).collect()
     }
 
     /// A number that changes whenever the status of any store does.
@@ -293,6 +311,12 @@ impl StoreLiveness {
         if stalled_ticks.load(Ordering::Relaxed) > 0 {
             stalled_ticks.store(0, Ordering::Relaxed);
         }
+    }
+
+    /// Whether a raft worker has been hung for so long that other stores have replaced its leaders.
+    pub(crate) fn has_worker_lost_leaders(&self, worker: usize) -> bool {
+        // The store goes silent after one election timeout, and an election takes up to two more.
+        self.stalled_ticks[worker].load(Ordering::Relaxed) > 3 * self.timeout_ticks()
     }
 
     /// Handles a liveness heartbeat. Returns the sender's election timeout in milliseconds, if that is news.
@@ -509,10 +533,14 @@ pub fn is_liveness_heartbeat(message: &RaftMessage) -> bool {
     message.region_id == 0 && kind == Some(ExtraMessageType::MsgStoreAlive)
 }
 
+/// Returns the body of a liveness heartbeat.
+pub(crate) fn liveness_in(heartbeat: &RaftMessage) -> Option<&Liveness> {
+    heartbeat.extra_msg.as_ref()?.liveness.as_deref()
+}
+
 /// Returns the releases in a liveness heartbeat as the messages that they stand for.
 pub(crate) fn releases_in(heartbeat: &RaftMessage) -> Vec<RaftMessage> {
-    let liveness = heartbeat.extra_msg.as_ref().and_then(|extra| extra.liveness.as_deref());
-    let Some(liveness) = liveness else { return Vec::new() };
+    let Some(liveness) = liveness_in(heartbeat) else { return Vec::new() };
 
     let to_message = |release: &Release| RaftMessage {
         region_id: release.region_id,

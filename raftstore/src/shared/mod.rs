@@ -5,6 +5,7 @@
 //! | `store_context` | handles to all shared state in one struct, of which each actor has a copy |
 //! | `meta` | the regions of the store and their ranges |
 //! | `liveness` | the heartbeats between stores, on which leases and failure detection rely |
+//! | `store_check` | whether this store and its peers can serve a new caller |
 //! | `local_reader` | reads under a lease, on the caller's thread |
 //! | `published` | the replicas of [reserved ranges](crate::region::policy), and their observer |
 //! | `replica_table`, `lock_table` | the terms, indexes and locks of replicas, for resolved timestamps and watches |
@@ -24,4 +25,5 @@ pub mod lock_table;
 pub(crate) mod meta;
 pub mod published;
 pub mod replica_table;
+pub mod store_check;
 pub mod store_context;

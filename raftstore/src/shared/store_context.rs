@@ -25,6 +25,7 @@ use crate::shared::local_reader::ReadDelegates;
 use crate::shared::meta::StoreMeta;
 use crate::shared::published::PublishedReplicas;
 use crate::shared::replica_table::ReplicaTable;
+use crate::shared::store_check::StoreChecks;
 use crate::snapshot;
 
 /// Handles to a store's shared state. Cheap to clone.
@@ -56,6 +57,7 @@ pub struct StoreContext {
     pub snapshot_rates: Arc<snapshot::RateLimits>,
     pub clock: Arc<dyn Clock>,
     pub liveness: Arc<StoreLiveness>,
+    pub(crate) checks: Arc<StoreChecks>,
     pub disk_health: Arc<DiskHealth>,
     pub disk_space: Arc<DiskSpace>,
     /// Replicas elsewhere that are far behind leaders here.
@@ -95,7 +97,7 @@ pub struct StoreCounters {
     pub cached_bytes: AtomicU64,
     /// How many times another store was found to use a different election timeout.
     pub election_timeout_mismatches: AtomicU64,
-    /// Leader transfers started because the disk hangs or is slow.
+    /// Leader transfers started because the disk hangs or is slow, or the store fails its check.
     pub leaders_evicted: AtomicU64,
     /// Failed leader transfers, which leave the leader without a lease.
     pub transfers_failed: AtomicU64,

@@ -14,7 +14,7 @@ use super::router::{Router, is_control_message, queued_message_bytes};
 use super::{SnapshotPrecheck, raft_worker, snapshot_precheck};
 use crate::config::{RaftConfig, RawBoundaries};
 use crate::corruption::Alarm;
-use crate::message::external::ReadGuard;
+use crate::message::external::{CheckRequest, ReadGuard};
 use crate::message::reply::Refusal;
 use crate::message::{
     BackgroundTask, Command, CommandKind, RegionView, SplitCheckKind, WorkerMessage,
@@ -68,7 +68,16 @@ impl StoreHandle {
     /// Submits a command from a client or the scheduler, or refuses it if the queue is full. Its bytes count against
     /// its permit, not the queue.
     pub fn send_command(&self, command: Command) {
-        let owner = self.router.store_context.worker_of(command.context.region_id);
+        let region_id = command.context.region_id;
+        let owner = self.router.store_context.worker_of(region_id);
+        // Clients with an old route would otherwise wait for a timeout in each region.
+        if self.router.store_context.liveness.has_worker_lost_leaders(owner) {
+            return raft_worker::refuse(
+                command.kind,
+                Refusal::NotLeader { region_id, leader: None },
+            );
+        }
+
         // Only one log write runs at a time, so proposals that arrive during one can wait and share the next.
         let urgency = match command.kind {
             CommandKind::Write { .. } => Urgency::Deferrable,
@@ -114,11 +123,17 @@ impl StoreHandle {
         });
     }
 
-    /// Records a liveness heartbeat, and warns once if its sender has a different election timeout.
+    /// Records a liveness heartbeat, and starts the check that it asks for. Warns once if its sender has a different
+    /// election timeout.
     fn receive_liveness_heartbeat(&self, message: &RaftMessage) {
-        let StoreContext { liveness, clock, config, counters, logger, .. } =
+        let StoreContext { liveness, checks, clock, config, counters, logger, .. } =
             &self.router.store_context;
-        let Some(election_ms) = liveness.receive(message, clock.monotonic()) else { return };
+        let now = clock.monotonic();
+        if let Some(request) = checks.receive(message, now) {
+            self.router.transport.check_store(request);
+        }
+
+        let Some(election_ms) = liveness.receive(message, now) else { return };
         if election_ms != 0 && election_ms != config.election_ms() {
             let store = message.from_peer.unwrap_or_default().store_id;
             warn!(logger, "another store has a different election timeout, which may cause needless elections; \
@@ -126,6 +141,22 @@ impl StoreHandle {
                 "store" => store, "its_ms" => election_ms, "own_ms" => config.election_ms());
             StoreCounters::add(&counters.election_timeout_mismatches, 1);
         }
+    }
+
+    /// Reports the result of a [check](crate::shared::store_check) that this store has made of another.
+    pub fn report_check(&self, request: CheckRequest, failure: Option<&str>) {
+        let StoreContext { checks, clock, .. } = &self.router.store_context;
+        checks.finish(request, failure, clock.monotonic());
+    }
+
+    /// Reports that this store has served clients, who would notice a fault. It is then checked again soon.
+    pub fn report_client_activity(&self) {
+        self.router.store_context.checks.on_client_activity();
+    }
+
+    /// See [`Engine::read_sample`](crate::engine::Engine::read_sample).
+    pub fn read_sample(&self) -> crate::Result<()> {
+        self.router.store_context.engine.read_sample()
     }
 
     /// Reports that a message to a peer could not be sent. The report is dropped if the worker's queue is full.
@@ -255,7 +286,8 @@ impl StoreHandle {
 
     /// The round trip and the silence of each store that shares a region with this one.
     pub fn link_stats(&self) -> Vec<LinkStats> {
-        self.router.store_context.liveness.link_stats()
+        let StoreContext { liveness, checks, clock, .. } = &self.router.store_context;
+        liveness.link_stats(checks, clock.monotonic())
     }
 
     pub fn counters(&self) -> Arc<StoreCounters> {

@@ -37,12 +37,14 @@ use crate::engine::Engine;
 use crate::engine::log::LogEngine;
 use crate::message::credits::Credits;
 use crate::message::effects::{AskSplit, Effects, OrphanedPeer, RegionReport};
+use crate::message::external::CheckRequest;
 use crate::message::{Command, WorkerMessage};
 use crate::peer::PeerStatus;
 use crate::region::policy::RegionPolicies;
 use crate::shared::disk_health::DiskHealth;
 use crate::shared::disk_space::DiskSpace;
 use crate::shared::liveness::StoreLiveness;
+use crate::shared::store_check::StoreChecks;
 use crate::shared::store_context::StoreContext;
 use crate::{Result, snapshot};
 
@@ -129,6 +131,7 @@ impl Store {
             seed: options.seed,
             credits: Arc::new(Credits::new(&config)),
             liveness: Arc::new(liveness),
+            checks: Arc::new(StoreChecks::new(options.store_id)),
             disk_health: Arc::new(DiskHealth::new(config.workers)),
             disk_space: DiskSpace::with_config(options.store_id, &config, options.clock.clone()),
             lag_tracker: Arc::default(),
@@ -306,6 +309,11 @@ impl Store {
     /// Takes the buffered messages for other stores.
     pub fn take_sent(&mut self) -> Vec<RaftMessage> {
         std::mem::take(&mut self.outbox.lock().sent)
+    }
+
+    /// Takes the buffered checks that this store must make of others.
+    pub fn take_check_requests(&mut self) -> Vec<CheckRequest> {
+        std::mem::take(&mut self.outbox.lock().check_requests)
     }
 
     /// Takes the buffered region heartbeats for the scheduler.

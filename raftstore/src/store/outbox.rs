@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use skerry_proto::raft_serverpb::RaftMessage;
 
 use crate::message::effects::{AskSplit, OrphanedPeer, RegionReport};
-use crate::message::external::{ReportSink, Transport};
+use crate::message::external::{CheckRequest, ReportSink, Transport};
 
 /// Stands in for the network and the scheduler, and keeps everything that is sent to them.
 pub(super) type Outbox = Mutex<Output>;
@@ -13,6 +13,7 @@ pub(super) type Outbox = Mutex<Output>;
 #[derive(Default)]
 pub(super) struct Output {
     pub(super) sent: Vec<RaftMessage>,
+    pub(super) check_requests: Vec<CheckRequest>,
     pub(super) reports: Vec<RegionReport>,
     pub(super) split_requests: Vec<AskSplit>,
     pub(super) orphaned: Vec<OrphanedPeer>,
@@ -21,6 +22,10 @@ pub(super) struct Output {
 impl Transport for Outbox {
     fn send(&self, messages: Vec<RaftMessage>) {
         self.lock().sent.extend(messages);
+    }
+
+    fn check_store(&self, request: CheckRequest) {
+        self.lock().check_requests.push(request);
     }
 }
 

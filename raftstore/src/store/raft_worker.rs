@@ -50,6 +50,9 @@ use crate::region::state::{
 use crate::shared::disk_health::{ProgressMonitor, is_slow};
 use crate::shared::store_context::{StoreContext, StoreCounters};
 
+/// How many of a worker's leaders leave an evicted store at a time. More would make the transfers time out.
+const EVICTIONS_MAX: usize = 1_024;
+
 /// The actor that runs raft for a share of the store's regions.
 pub(super) struct RaftWorker {
     store_context: StoreContext,
@@ -345,6 +348,7 @@ impl RaftWorker {
         self.check_disk_health(effects);
         self.check_disk_space(effects);
         self.check_log_budget(effects);
+        self.check_eviction(effects);
 
         for region_id in self.peers.regions_with(Flag::Awake) {
             let PeerEntry { peer, mut flags, .. } =
@@ -455,6 +459,21 @@ impl RaftWorker {
         for region_id in regions_over_budget(&mut self.peers, &self.store_context) {
             if let Some(peer) = self.visit_peer(region_id, effects) {
                 peer.force_compact_log(u64::MAX);
+            }
+        }
+    }
+
+    /// Gives up leaders once per election timeout while the store is [evicted](crate::shared::store_check).
+    fn check_eviction(&mut self, effects: &mut Effects) {
+        let StoreContext { checks, config, .. } = &self.store_context;
+        if !checks.is_evicted() || !self.ticks.is_multiple_of(config.election_ticks as u64) {
+            return;
+        }
+
+        let leaders = self.regions_where(|peer| peer.is_leader() && peer.is_evicted());
+        for region_id in leaders.into_iter().take(EVICTIONS_MAX) {
+            if let Some(peer) = self.visit_peer(region_id, effects) {
+                peer.give_up_leadership(effects);
             }
         }
     }

@@ -226,9 +226,15 @@ impl Router {
 
     /// Sends the liveness heartbeats, and queues a tick for each actor that is due one and has taken the previous.
     pub(super) fn tick(&self) {
-        let StoreContext { liveness, clock, disk_health, disk_space, .. } = &self.store_context;
-        let heartbeats = liveness.tick(clock.monotonic(), disk_health, disk_space.snapshot_space());
+        let StoreContext { liveness, checks, clock, disk_health, disk_space, logger, .. } =
+            &self.store_context;
+        let now = clock.monotonic();
+        let mut heartbeats = liveness.tick(now, disk_health, disk_space.snapshot_space());
         if !heartbeats.is_empty() {
+            checks.tick(&liveness.reachable_stores(), now, logger);
+            for heartbeat in &mut heartbeats {
+                checks.attach_to(heartbeat);
+            }
             self.transport.send(heartbeats);
         }
 

@@ -146,7 +146,9 @@ impl Api {
         let mut inputs = HealthInputs::new(&leader_state.cluster(), Vec::new(), leader_state.now());
         inputs.is_time_settled = is_time_settled;
         inputs.clock_conflict = leader_state.clock_conflict();
-        inputs.member_links = leader_state.member_links().diagnosis;
+        let member_links = leader_state.member_links();
+        inputs.member_links = member_links.diagnosis;
+        inputs.member_monitor = member_links.monitor;
 
         // `MajorityClock` holds the latest report of each node. Collect the reports of the schedulers and stores that
         // respond.

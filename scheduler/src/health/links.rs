@@ -1,9 +1,10 @@
-//! Names the nodes and links that the [link monitors](crate::state::links) have found to be bad.
+//! Names the nodes and links that the [link monitors](crate::state::links) have found to be bad, and the nodes
+//! that fail their [check](skerry_raftstore::shared::store_check).
 
 use std::collections::BTreeMap;
 
 use super::{Finding, FindingLevel, HealthInputs};
-use crate::state::links::{Diagnosis, GEOGRAPHIC_LABEL, Link, LinkFault, NodeId};
+use crate::state::links::{Diagnosis, GEOGRAPHIC_LABEL, Link, LinkFault, LinkMonitor, NodeId};
 
 /// The maximum number of nodes, and of links, that get a finding of their own.
 const FINDINGS_MAX: usize = 5;
@@ -11,25 +12,36 @@ const FINDINGS_MAX: usize = 5;
 pub(super) fn findings(inputs: &HealthInputs) -> Vec<Finding> {
     let stores = inputs.stores.iter().map(|summary| &summary.record);
     let names = stores.map(|record| (record.store.id, record.display_name())).collect();
+    let HealthInputs { links, member_links, member_monitor, member_names, .. } = inputs;
 
-    let mut findings = describe(inputs.links.diagnosis(), "store", &names);
-    findings.extend(describe(&inputs.member_links, "scheduler", &inputs.member_names));
+    let mut findings = describe(links.diagnosis(), links, "store", &names);
+    findings.extend(describe(member_links, member_monitor, "scheduler", member_names));
     findings
 }
 
 /// Returns the findings about one `kind` of node.
-fn describe(diagnosis: &Diagnosis, kind: &str, names: &BTreeMap<NodeId, String>) -> Vec<Finding> {
+fn describe(
+    diagnosis: &Diagnosis,
+    monitor: &LinkMonitor,
+    kind: &str,
+    names: &BTreeMap<NodeId, String>,
+) -> Vec<Finding> {
     let name = |id: NodeId| match names.get(&id) {
         Some(name) => format!("{kind} {name}"),
         None => format!("{kind} {id}"),
+    };
+    let advise = |link: &Link, fault| match monitor.matrix().check_failure(link.ends) {
+        Some(reason) => {
+            format!("Between {} and {}, {reason}.", name(link.ends[0]), name(link.ends[1]))
+        }
+        None => describe_measurement(link, fault, name),
     };
 
     let mut findings = Vec::new();
     for (node, links) in &diagnosis.bad_nodes {
         let Some((link, fault)) = links.iter().max_by_key(|(_, fault)| *fault) else { continue };
         let title = format!("The network of {} is {}", name(*node), fault.name());
-        let advice =
-            format!("{} of its links are bad. {}", links.len(), advise(link, *fault, name));
+        let advice = format!("{} of its links are bad. {}", links.len(), advise(link, *fault));
         // Unlike with one slow link, there is no way around it: its replicas lag, and its clients wait.
         findings.push(Finding::new(FindingLevel::Fault, title, advice).with_subject(name(*node)));
     }
@@ -42,7 +54,7 @@ fn describe(diagnosis: &Diagnosis, kind: &str, names: &BTreeMap<NodeId, String>)
         let [one, other] = link.ends.map(name);
         let subject = format!("The link between {one} and {other}");
         let title = format!("{subject} is {}", fault.name());
-        let finding = Finding::new(level(*fault), title, advise(link, *fault, name));
+        let finding = Finding::new(level(*fault), title, advise(link, *fault));
         findings.push(finding.with_subject(subject));
     }
 
@@ -53,6 +65,17 @@ fn describe(diagnosis: &Diagnosis, kind: &str, names: &BTreeMap<NodeId, String>)
         );
         findings.push(Finding::warning(format!("More links between {kind}s are bad"), advice));
     }
+
+    for (node, check) in monitor.failed_checks().iter().take(FINDINGS_MAX) {
+        let cause = match &check.reason {
+            Some(reason) => format!("Its peers find that {reason}."),
+            None => "It has begun to pass its checks again.".to_string(),
+        };
+        let effect =
+            if check.is_evicted { " It gives up its leaders until it passes." } else { "" };
+        let title = format!("The check of {} fails", name(*node));
+        findings.push(Finding::fault(title, format!("{cause}{effect}")));
+    }
     findings
 }
 
@@ -61,7 +84,7 @@ fn level(fault: LinkFault) -> FindingLevel {
 }
 
 /// Describes what was measured on a link, and what to check.
-fn advise(link: &Link, fault: LinkFault, name: impl Fn(NodeId) -> String) -> String {
+fn describe_measurement(link: &Link, fault: LinkFault, name: impl Fn(NodeId) -> String) -> String {
     let [one, other] = link.ends.map(name);
     match fault {
         LinkFault::Lossy => format!(

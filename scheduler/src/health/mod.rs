@@ -136,6 +136,8 @@ pub struct HealthInputs {
     pub(crate) links: LinkMonitor,
     /// The bad links of schedulers that share no machine with a store.
     pub(crate) member_links: Diagnosis,
+    /// What the schedulers have measured of each other.
+    pub(crate) member_monitor: LinkMonitor,
     pub(crate) member_names: BTreeMap<u64, String>,
     /// The most replicas that were behind on each store during its current catch-up, as of the previous survey.
     pub(crate) catch_up_peaks: BTreeMap<StoreId, usize>,
@@ -193,6 +195,7 @@ impl HealthInputs {
             quota_usages: cluster.quota_usages(now),
             links: placement.links().clone(),
             member_links: Diagnosis::default(),
+            member_monitor: LinkMonitor::default(),
             member_names: BTreeMap::new(),
             catch_up_peaks: BTreeMap::new(),
             tolerance: placement.fault_tolerance(LAG_GRACE_PERIOD, now),

@@ -23,6 +23,8 @@ pub(crate) struct MemberLinks {
     pub(crate) avoided: BTreeSet<u64>,
     /// The faults that no store shows.
     pub(crate) diagnosis: Diagnosis,
+    /// What the members have measured of each other.
+    pub(crate) monitor: LinkMonitor,
 }
 
 /// The ids of the stores on each member's machine, by member id.
@@ -75,6 +77,7 @@ fn judge_by_own_links(
         evicted: known.evicted_members.iter().copied().filter(is_alone).collect(),
         avoided: monitor.avoided().iter().copied().filter(is_alone).collect(),
         diagnosis,
+        monitor: monitor.clone(),
     }
 }
 
@@ -126,7 +129,8 @@ impl LeaderState {
         links.avoided.extend(members_beside(&colocated, &known.avoided_stores));
         // With eviction turned off, the faults are still reported, but leadership does not move.
         if !known.is_eviction_enabled {
-            return MemberLinks { diagnosis: links.diagnosis, ..MemberLinks::default() };
+            links.evicted.clear();
+            links.avoided.clear();
         }
         links
     }

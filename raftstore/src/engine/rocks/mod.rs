@@ -52,6 +52,7 @@ mod compaction_check;
 mod corrupted_table;
 mod expiry;
 pub(super) mod options;
+mod read_check;
 mod read_only;
 mod reclaim;
 mod statistics;
@@ -388,6 +389,10 @@ impl Engine for RocksEngine {
         let pending_bytes_max = options::PENDING_COMPACTION_SLOWDOWN_SIZE.bytes() / 2;
         Ok(self.property(family, num_files_at_level(0))? >= u64::from(files_max)
             || self.property(family, ESTIMATE_PENDING_COMPACTION_BYTES)? > pending_bytes_max)
+    }
+
+    fn read_sample(&self) -> Result<()> {
+        read_check::check(self.database.path())
     }
 
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {

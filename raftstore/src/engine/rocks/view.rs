@@ -18,7 +18,7 @@ use rocksdb::{
 use self_cell::self_cell;
 use skerry_base::time::fatal;
 
-use super::RocksEngine;
+use super::{RocksEngine, read_check};
 use crate::corruption::raise_alarm;
 use crate::engine::empty_ranges::EmptyRangeView;
 use crate::engine::{ColumnFamily, Cursor, KeyRange, View, cache_only};
@@ -83,8 +83,8 @@ pub(super) enum CorruptionPolicy {
 }
 
 impl CorruptionPolicy {
-    /// Converts a RocksDB error, and records it if it is a [`cache_only`] miss. Does not return if the error is
-    /// corruption and the policy is to terminate.
+    /// Converts a RocksDB error, and records it if it is a [`cache_only`] miss or an I/O error. Does not return if the
+    /// error is corruption and the policy is to terminate.
     pub(super) fn handle_error(
         self,
         operation: &'static str,
@@ -95,7 +95,11 @@ impl CorruptionPolicy {
             return cache_only::record_miss();
         }
 
+        let is_io_error = error.kind() == ErrorKind::IOError;
         let error = Error::engine(operation, path, error);
+        if is_io_error && let Error::Engine { reason, .. } = &error {
+            read_check::record_failure(path, reason.clone());
+        }
         if self == CorruptionPolicy::Terminate && matches!(error, Error::Corrupted { .. }) {
             raise_alarm(&error);
             fatal(&format!("{error}; let the cluster replace this store with a new one"));

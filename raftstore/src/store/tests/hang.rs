@@ -120,6 +120,20 @@ fn a_leader_whose_disk_hangs_hands_over_and_writes_go_on() {
     cluster.hand_over(1, store);
 }
 
+#[test]
+fn a_store_whose_worker_hangs_sends_clients_elsewhere() {
+    let mut cluster = Cluster::with_leader(3, 3);
+    cluster.reopen_all(&RaftConfig { workers: 1, ..config() });
+    let (store, _) = cluster.leader(1);
+    let context = cluster.context(1);
+    cluster.hang(store, |actor| matches!(actor, Actor::Worker(_)));
+    cluster.run(4 * config().election_ticks);
+
+    let (reply, outcomes) = cluster.reply::<RegionView>();
+    cluster.send(store, context, CommandKind::Read { consistency: Consistency::Leader, reply });
+    assert!(matches!(outcomes.try_recv(), Ok(Outcome::Refused(Refusal::NotLeader { .. }))));
+}
+
 /// Regression: accepting a snapshot wrote to the data engine on the log writer's thread, which all regions share.
 #[test]
 fn a_data_engine_that_stalls_does_not_hold_up_the_log() {

@@ -8,6 +8,7 @@ use raft::eraftpb::{Message, MessageType};
 use super::*;
 use crate::shared::disk_health::DiskHealth;
 use crate::shared::disk_space::SnapshotSpace;
+use crate::shared::store_check::StoreChecks;
 
 impl Cluster {
     /// A hibernating region under the default settings, with the stores of its leader and its followers.
@@ -228,5 +229,6 @@ fn a_lease_has_no_gaps_on_a_slow_link() {
             }
         }
     }
-    assert_eq!(stores[0].link_stats()[0].round_trip, Some(Duration::from_millis(600)));
+    let links = stores[0].link_stats(&StoreChecks::new(StoreId::new(1)), Duration::ZERO);
+    assert_eq!(links[0].round_trip, Some(Duration::from_millis(600)));
 }

@@ -31,6 +31,7 @@ use crate::snapshot::{Activity, ActivityGuard, SnapshotId};
 mod abandoned;
 mod born;
 mod caught_up;
+mod checks;
 mod crashes;
 mod deferred_results;
 mod entries;

@@ -1,8 +1,8 @@
 //! The one definition of fault tolerance: could this region lose one more voter, and still commit?
 //!
 //! It can if the other *working* voters form a quorum, in both halves of a joint configuration. A voter works if its
-//! store sends heartbeats and has disk space, and its leader reports it as neither down nor pending. Learners do not
-//! count, so the move of a replica changes nothing.
+//! store sends heartbeats, passes its check and has disk space, and its leader reports it as neither down nor pending.
+//! Learners do not count, so the move of a replica changes nothing.
 //!
 //! A region that is configured with one or two voters cannot lose one. It is at risk only while one does not work.
 //!
@@ -46,7 +46,7 @@ pub enum Risk {
 /// A copy of the state that is needed to judge regions without holding the cluster's mutex.
 #[derive(Clone, Debug)]
 pub struct FaultTolerance {
-    /// The stores that send heartbeats and have space, each with the first heartbeat of its process.
+    /// The stores that work, each with the first heartbeat of its process.
     working_stores: BTreeMap<StoreId, Moment>,
     rules: Rules,
     grace_period: Duration,
@@ -56,9 +56,11 @@ pub struct FaultTolerance {
 impl Placement {
     /// Copies the state that fault tolerance depends on. A replica may be down or pending for `grace_period`.
     pub fn fault_tolerance(&self, grace_period: Duration, now: Moment) -> FaultTolerance {
+        let failed_checks = self.links().failed_checks();
         let working = self
             .registered_stores()
-            .filter(|store| self.is_responding(store.id(), now) && !store.has_full_disk());
+            .filter(|store| self.is_responding(store.id(), now) && !store.has_full_disk())
+            .filter(|store| !failed_checks.contains_key(&store.store.id));
         FaultTolerance {
             working_stores: working.map(|store| (store.id(), store.running_since)).collect(),
             rules: self.rules.clone(),
@@ -92,7 +94,7 @@ impl FaultTolerance {
         record.voters().any(|voter| self.risk_of_losing(record, voter.store()).is_some())
     }
 
-    /// Whether a store sends heartbeats, and has disk space.
+    /// Whether a store sends heartbeats, passes its check, and has disk space.
     pub fn is_store_working(&self, store: StoreId) -> bool {
         self.working_stores.contains_key(&store)
     }

@@ -8,7 +8,8 @@
 //! 3. Its leaders are evicted, as with `evict-leader`, until its score has stayed at or below [`HEALTHY_SCORE_MAX`] for
 //!    [`RECOVERY_PERIOD`]. Then `balance-leader` brings leaders back.
 //!
-//! It also evicts the stores that the [link monitor](crate::state::links) has chosen for their bad network.
+//! It also evicts the stores that the [link monitor](crate::state::links) has chosen: for their bad network, or
+//! because they fail their check.
 //!
 //! **Invariant.** At most one store is evicted for its score. Other slow stores keep their leaders, but get no new ones
 //! ([`crate::schedule::filter`]). Checked by `balance_slow_store`.
@@ -108,7 +109,7 @@ fn plan_for_network(
     if plan.is_none() {
         let names: Vec<String> = stores.iter().map(StoreId::to_string).collect();
         report.summary = format!(
-            "{score_summary}; the network of {} is or recently was bad, and {}",
+            "{score_summary}; a bad network or a failed check keeps leaders off {}, and {}",
             names.join(", "),
             report.summary
         );

@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skerry_base::time::MonotonicTime;
 use skerry_proto::nodepb::LinkStats;
+use skerry_proto::raft_serverpb::CheckState;
 
 use crate::state::moment::Moment;
 
@@ -93,6 +94,20 @@ impl Report {
     }
 }
 
+/// Whether the peer fails the checks of the reporting node, but not those of most others.
+fn is_link_failing(stats: &LinkStats) -> bool {
+    stats.check_failure.is_some() && stats.check_state() < CheckState::Failing
+}
+
+/// A node that fails the [checks](skerry_raftstore::shared::store_check) of its peers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FailedCheck {
+    /// What one of the peers has met. `None` if they all see it pass again.
+    pub reason: Option<String>,
+    /// Whether the node is giving up its leaders.
+    pub is_evicted: bool,
+}
+
 /// The latest report of each node. Clones share the reports.
 #[derive(Clone, Debug, Default)]
 pub struct LinkMatrix {
@@ -119,6 +134,29 @@ impl LinkMatrix {
         });
     }
 
+    /// Returns the nodes that fail their checks, as their peers report them. Such a node may not reach the scheduler.
+    pub(super) fn failed_checks(&self) -> BTreeMap<NodeId, FailedCheck> {
+        let mut failed: BTreeMap<NodeId, FailedCheck> = BTreeMap::new();
+        for stats in self.reports.values().flat_map(|report| report.links.iter()) {
+            // A node that is silent has stopped announcing its state, and may have died since.
+            let state =
+                if stats.silent_ms == 0 { stats.check_state() } else { CheckState::Passing };
+            let has_no_report = !self.reports.contains_key(&stats.peer);
+            if state >= CheckState::Failing || (stats.check_failure.is_some() && has_no_report) {
+                let check = failed.entry(stats.peer).or_default();
+                check.is_evicted |= state == CheckState::Evicted;
+                check.reason = check.reason.take().or_else(|| stats.check_failure.clone());
+            }
+        }
+        failed
+    }
+
+    /// Returns why one end of a link fails the checks of the other, if it does.
+    pub fn check_failure(&self, [one, other]: [NodeId; 2]) -> Option<&str> {
+        let failure = |node, peer| self.reports.get(&node)?.link_to(peer)?.check_failure.as_deref();
+        failure(one, other).or_else(|| failure(other, one))
+    }
+
     /// Returns the links that both ends report. A node sends nothing to one that it does not know to be its peer.
     pub fn links(&self) -> Vec<Link> {
         let mut links = Vec::new();
@@ -134,7 +172,10 @@ impl LinkMatrix {
                     ends: [node, forward.peer],
                     round_trip: round_trip_us.map(|micros| Duration::from_micros(micros.into())),
                     late_percent: forward.late_percent.midpoint(back.late_percent).min(100),
-                    is_unheard: [peer.misses(back, report), report.misses(forward, peer)],
+                    is_unheard: [
+                        peer.misses(back, report) || is_link_failing(forward),
+                        report.misses(forward, peer) || is_link_failing(back),
+                    ],
                     reported_at: report.at.min(peer.at),
                 });
             }

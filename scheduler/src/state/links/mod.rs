@@ -5,8 +5,9 @@
 //! 2. Such a link is *suspected*. It is *confirmed* when later reports of both ends still show it, so a dead node never
 //!    has a bad link.
 //! 3. A node with mostly bad links is a *bad node*, and explains those links ([`Diagnosis`]).
-//! 4. Leaders are *evicted* from bad nodes, and from both ends of the other bad links. They return after a recovery
-//!    period, which doubles each time that a node is evicted again.
+//! 4. Leaders are *evicted* from bad nodes, from both ends of the other bad links, and from nodes that give them up
+//!    after a [`FailedCheck`]. They return after a recovery period, which doubles each time that a node is evicted
+//!    again.
 //!
 //! **Invariant.** Leaders avoid at most two nodes, or fewer than half if that is more, and never all.
 //! Checked by `random_faults_never_evict_too_many_nodes`.
@@ -24,7 +25,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skerry_proto::nodepb::LinkStats;
 
-pub use self::matrix::{Link, LinkFault, LinkMatrix, NodeId, percentile};
+pub use self::matrix::{FailedCheck, Link, LinkFault, LinkMatrix, NodeId, percentile};
 pub use self::saved::SavedFaults;
 pub use self::summary::summarise_link;
 use crate::state::moment::Moment;
@@ -153,6 +154,7 @@ pub struct LinkMonitor {
     inherited_at: Option<Moment>,
     suspicions: BTreeMap<[NodeId; 2], Suspicion>,
     diagnosis: Diagnosis,
+    failed_checks: BTreeMap<NodeId, FailedCheck>,
     /// The nodes that were recently bad, and when last.
     blamed_at: BTreeMap<NodeId, Moment>,
     evictions: BTreeMap<NodeId, Eviction>,
@@ -172,6 +174,11 @@ impl LinkMonitor {
     /// Returns the confirmed faults.
     pub fn diagnosis(&self) -> &Diagnosis {
         &self.diagnosis
+    }
+
+    /// Returns the nodes that fail the checks of their peers.
+    pub fn failed_checks(&self) -> &BTreeMap<NodeId, FailedCheck> {
+        &self.failed_checks
     }
 
     /// Returns the nodes that leaders should leave.
@@ -202,6 +209,7 @@ impl LinkMonitor {
         self.updated_at = now;
 
         self.matrix.retain(is_working, now);
+        self.failed_checks = self.matrix.failed_checks();
         if self.awaits_reports(now) {
             return;
         }
@@ -242,6 +250,10 @@ impl LinkMonitor {
         // While a widespread fault is only partly confirmed, it looks as if evicting a few nodes would help.
         let suspects = suspected.nodes_to_evict(counts, limit);
         let unhealthy = &self.diagnosis.nodes_to_evict(counts, limit) & &suspects;
+        // Leaders must not be moved to a node that refuses them, so those nodes come first.
+        let refusing =
+            self.failed_checks.iter().filter(|(_, check)| check.is_evicted).map(|(node, _)| *node);
+        let unhealthy = extend_to_limit(BTreeSet::new(), refusing.chain(unhealthy), limit);
         self.update_evictions(unhealthy, limit, now);
         self.avoided = extend_to_limit(self.evicted.clone(), suspects, limit);
         assert!(self.avoided.len() <= limit, "leaders avoid too many nodes: {:?}", self.avoided);

@@ -32,11 +32,14 @@ pub fn summarise_link(measured: &liveness::LinkStats) -> LinkStats {
         round_trip_us: shortest.map(|time| saturate(time.as_micros())),
         late_percent: (100 * late / samples.len().max(LOSS_SAMPLES_MIN)) as u32,
         silent_ms: saturate(silence.as_millis()),
+        check_state: measured.check_state.into(),
+        check_failure: measured.check_failure.clone(),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use skerry_proto::raft_serverpb::CheckState;
     use skerry_proto::types::StoreId;
 
     use super::*;
@@ -49,6 +52,8 @@ mod tests {
             is_unreachable: false,
             recent_round_trips: (0..100).map(milliseconds).map(Duration::from_millis).collect(),
             since_heartbeat: None,
+            check_state: CheckState::Passing,
+            check_failure: None,
         }
     }
 

@@ -1,6 +1,7 @@
 //! Runs the monitor on networks whose nodes report every three seconds, at different times.
 
 use skerry_base::random::Rng;
+use skerry_proto::raft_serverpb::CheckState;
 
 use super::*;
 
@@ -28,7 +29,7 @@ fn silence() -> LinkStats {
 
 /// Returns measurements in which only the links of node 3 are `bad`.
 fn around_node_3(bad: LinkStats) -> impl Fn(NodeId, NodeId) -> LinkStats {
-    move |node, peer| if node == 3 || peer == 3 { bad } else { delay(1) }
+    move |node, peer| if node == 3 || peer == 3 { bad.clone() } else { delay(1) }
 }
 
 impl Network {
@@ -70,7 +71,7 @@ fn a_bad_node_is_blamed_and_its_peers_are_not() {
         (silence(), LinkFault::Broken),
     ];
     for nodes in [3, 4, 5, 30] {
-        for (stats, fault) in cases {
+        for (stats, fault) in cases.clone() {
             let mut network = Network::new(nodes);
             network.run(9, around_node_3(stats));
 
@@ -170,7 +171,8 @@ fn leaders_stop_returning_to_a_node_that_keeps_failing() {
 fn random_faults_never_evict_too_many_nodes() {
     let extreme =
         LinkStats { round_trip_us: Some(u32::MAX), late_percent: u32::MAX, ..LinkStats::default() };
-    let faults = [delay(200), loss(30), silence(), extreme];
+    let evicted = LinkStats { check_state: CheckState::Evicted.into(), ..delay(1) };
+    let faults = [delay(200), loss(30), silence(), extreme, evicted];
 
     for (nodes, limit) in [(2, 0), (3, 2), (6, 2), (9, 4)] {
         let mut rng = Rng::new(nodes);
@@ -178,9 +180,10 @@ fn random_faults_never_evict_too_many_nodes() {
         for _ in 0..200 {
             let percent = rng.below(100);
             let table: Vec<LinkStats> = (0..100)
-                .map(|_| if rng.percent(percent) { faults[rng.index(4)] } else { delay(1) })
+                .map(|_| if rng.percent(percent) { rng.choose(&faults).unwrap() } else { delay(1) })
                 .collect();
-            network.run(rng.between(1, 15), |node, peer| table[(10 * node + peer) as usize]);
+            network
+                .run(rng.between(1, 15), |node, peer| table[(10 * node + peer) as usize].clone());
 
             assert!(network.monitor.avoided().len() <= limit);
             assert!(network.monitor.evicted().is_subset(network.monitor.avoided()));
