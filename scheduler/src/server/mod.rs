@@ -62,6 +62,7 @@ use tonic::service::Routes;
 
 pub use self::cross_site::with_cross_site_guard;
 pub use self::gateway::{Gateway, ProbeLocation};
+pub use self::scheduling_thread::scheduling_stall;
 use crate::config::SchedulerConfig;
 use crate::leader_state::loading::SavedRegions;
 use crate::leader_state::{LeaderState, StorageBackend};

@@ -5,22 +5,45 @@
 
 use std::panic::resume_unwind;
 use std::sync::LazyLock;
+use std::time::Duration;
 
-use skerry_base::time::fatal;
+use parking_lot::Mutex;
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock, fatal};
 use tokio::runtime::{Builder, Runtime};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::leader_state::LeaderState;
 
+/// How often the thread shows that it is running.
+const TURN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// When it last did, if it has been started.
+static LAST_TURN_AT: Mutex<Option<MonotonicTime>> = Mutex::new(None);
+
 /// Started when the process first leads.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-    Builder::new_multi_thread()
+    let runtime = Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("skerry-schedule")
         .enable_all()
         .build()
-        .unwrap_or_else(|error| fatal(&format!("cannot start the scheduling thread: {error}")))
+        .unwrap_or_else(|error| fatal(&format!("cannot start the scheduling thread: {error}")));
+
+    runtime.spawn(async {
+        loop {
+            // Large responses are built on a blocking thread. This keeps one alive, in case no more can be started.
+            let _ = spawn_blocking(|| *LAST_TURN_AT.lock() = Some(SystemClock.monotonic())).await;
+            tokio::time::sleep(TURN_INTERVAL).await;
+        }
+    });
+    runtime
 });
+
+/// Returns for how long the scheduling thread has been stuck in one piece of work, to within a second.
+pub fn scheduling_stall() -> Duration {
+    let last_turn_at = *LAST_TURN_AT.lock();
+    last_turn_at.map_or(Duration::ZERO, |at| SystemClock.monotonic().saturating_sub(at))
+}
 
 /// Runs `work`, and the tasks that it spawns, on the scheduling thread. Dropping the future cancels `work`.
 pub(super) async fn run<T: Send + 'static>(

@@ -61,6 +61,7 @@ use crate::tasks::gc::{GcTask, GcTaskDeps, LeaderCheck};
 use crate::tasks::resolved_ts::ResolvedTsAdvancer;
 use crate::tasks::scrub::Scrubber;
 use crate::tasks::{deadlocks, shutdown_signal, wait_for};
+use crate::transport::check::ServingThreads;
 
 pub mod backups;
 pub(crate) mod corruption;
@@ -232,7 +233,7 @@ impl Node {
             return Ok(None);
         };
 
-        let (raftstore, reports) =
+        let (mut raftstore, reports) =
             RaftstoreRuntime::start(&engines, &identity, &scheduler, config, &logger)?;
         let disk_monitor = spawn_disk_monitor(&engines, &raftstore, &stopping, &logger);
 
@@ -240,6 +241,7 @@ impl Node {
         let directory = Arc::new(engines.directory);
         let timestamps = RetryingTimestamps::new(Arc::clone(&scheduler), logger.clone());
         let (raw, mut txn) = build_apis(&raftstore, &identity, config, &timestamps);
+        raftstore.receiver.set_serving_threads(ServingThreads::of_store(raw.read_pool()));
         // A store without a network finds the cycles among its own waits without a detector.
         if let Connectivity::Network(_) = connectivity {
             let reporter = deadlocks::start(Arc::clone(&scheduler), logger.clone());

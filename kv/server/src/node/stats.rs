@@ -292,6 +292,11 @@ impl StoreStatsSource {
 impl StatsSource for StoreStatsSource {
     fn store_stats(&self) -> pdpb::StoreStats {
         let activity = self.metrics.requests.take_activity();
+        let has_served = !activity.reads.is_empty() || !activity.writes.is_empty();
+        if has_served && let Some(store) = self.store() {
+            store.report_client_activity();
+        }
+
         let safe_point = self.txn.safe_points().enforced().get();
         let report = self.store().map(|store| self.sources.report(&store, safe_point));
         let usage = self.sources.quotas.usage();

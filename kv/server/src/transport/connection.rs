@@ -3,9 +3,9 @@
 //! 1. When there is a message, it opens a raft connection ([`crate::transport::framing`]).
 //! 2. When the connection breaks, the address is marked stale, because the store may have moved. Messages are dropped
 //!    and reported as lost during a backoff, and then the task starts over.
-//! 3. After a data connection has timed out, the next one must first carry a large probe. A link with a wrong MTU
-//!    passes heartbeats but no entries, so it would look healthy while its leaders commit nothing. While the probe
-//!    fails, all messages to the store are dropped, and elections and link health treat the link as broken.
+//! 3. After a data connection has timed out, the link must pass a [`check`] first. A link with a wrong MTU passes
+//!    heartbeats but no entries, so it would look healthy while its leaders commit nothing. While the check times out,
+//!    all messages to the store are dropped, and elections and link health treat the link as broken.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -17,11 +17,14 @@ use skerry_base::backoff::Backoff;
 use skerry_base::time::entropy;
 use skerry_net::ClientConnection;
 use skerry_proto::types::StoreId;
+use skerry_raftstore::message::external::CheckRequest;
+use skerry_raftstore::shared::store_check::CHECK_BYTES;
 use skerry_raftstore::transport::TrafficClass;
 use slog::{info, warn};
-use tokio::io::{AsyncBufRead, AsyncWrite, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufRead, BufReader};
 use tokio::time::timeout;
 
+use super::check::{self, CheckError};
 use super::queue::{Features, SendQueue};
 use super::{StoreQueues, TransportState};
 use crate::config::address::{host_of, is_loopback};
@@ -36,16 +39,6 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How often a failure to connect may recur before it is logged again.
 const SILENT_REPEATS_MAX: u32 = 30;
-/// The size of a probe, which exceeds a jumbo frame.
-const PROBE_BYTES: usize = 16 << 10;
-const PROBE_TIMEOUT: Duration = KEEP_ALIVE.saturating_mul(2);
-
-/// A receiver decodes this as an empty batch, because batches have no such field.
-#[derive(prost::Message)]
-struct Probe {
-    #[prost(bytes = "vec", tag = "1000")]
-    padding: Vec<u8>,
-}
 
 /// Why a raft connection to another store could not be opened, or has ended.
 #[derive(Debug, thiserror::Error)]
@@ -62,8 +55,8 @@ pub(super) enum ConnectionError {
     #[error("the remote node is not responding")]
     AckTimeout,
 
-    #[error("small packets arrive, but large ones do not; check the MTU of the network")]
-    ProbeTimeout,
+    #[error(transparent)]
+    Blocked(Box<CheckError>),
 
     #[error("the remote node is stopping")]
     RemoteStopping,
@@ -98,26 +91,11 @@ pub(super) async fn open(
         .await
         .map_err(|_| ConnectionError::ConnectTimeout { address: address.clone() })?
         .map_err(|source| ConnectionError::Connect { address: address.clone(), source })?;
-    check_ack(ack)?;
+    let is_upgraded = check_ack(ack)? == Ack::Upgraded;
 
-    let is_upgraded = upgrade.is_some();
     // Within one machine, compression would only cost CPU time.
     let has_compression = is_upgraded && !is_loopback(host_of(&address));
     Ok((connection, Features { has_flow_control: is_upgraded, has_compression }))
-}
-
-/// Checks that a new, upgraded connection carries packets of full size.
-async fn probe(
-    connection: &mut (impl AsyncBufRead + AsyncWrite + Unpin),
-) -> Result<(), ConnectionError> {
-    let mut frame = Vec::new();
-    framing::encode(&Probe { padding: vec![0; PROBE_BYTES] }, &mut frame);
-    framing::request_receipt(&mut frame);
-    connection.write_all(&frame).await.map_err(|_| ConnectionError::Broken)?;
-    connection.flush().await.map_err(|_| ConnectionError::Broken)?;
-
-    while check_ack(Ack::read(connection).await)? != Ack::Receipt {}
-    Ok(())
 }
 
 /// Connects to one store, and reconnects after failures.
@@ -134,7 +112,7 @@ pub(super) struct ConnectionTask {
     /// Whether the other store has announced its shutdown, so that failures to reconnect are expected.
     is_remote_stopping: bool,
     /// Whether the previous data connection timed out.
-    needs_probe: bool,
+    needs_check: bool,
 }
 
 impl ConnectionTask {
@@ -154,7 +132,7 @@ impl ConnectionTask {
             logged_failure: None,
             silent_repeats: 0,
             is_remote_stopping: false,
-            needs_probe: false,
+            needs_check: false,
         }
     }
 
@@ -165,7 +143,9 @@ impl ConnectionTask {
     /// Runs until it is aborted.
     pub(super) async fn run(mut self) {
         loop {
-            if !self.needs_probe {
+            // A blocked link queues no messages, so it must be checked without waiting for one.
+            let is_blocking = self.needs_check && self.queues.is_blocked.load(Ordering::Relaxed);
+            if !is_blocking {
                 self.queue().wait_for_messages().await;
             }
             let Err(reason) = self.connect_and_send().await;
@@ -174,9 +154,12 @@ impl ConnectionTask {
                 // An idle data connection has probably broken too, and would not notice by itself.
                 self.queues.data.ping();
             } else {
-                let is_blocked = matches!(reason, ConnectionError::ProbeTimeout);
-                self.queues.is_blocked.store(is_blocked, Ordering::Relaxed);
-                self.needs_probe = is_blocked || matches!(reason, ConnectionError::AckTimeout);
+                self.needs_check = matches!(
+                    reason,
+                    ConnectionError::Blocked(_)
+                        | ConnectionError::ConnectTimeout { .. }
+                        | ConnectionError::AckTimeout
+                );
             }
 
             self.shared.resolver.invalidate(self.store_id);
@@ -220,15 +203,12 @@ impl ConnectionTask {
 
     /// Connects, and carries messages until the connection breaks. Returns the reason.
     async fn connect_and_send(&mut self) -> Result<Infallible, ConnectionError> {
-        let upgrade = (self.class == TrafficClass::Data).then_some(Upgrade::Data);
-        let (mut connection, features) = open(&self.shared, self.store_id, upgrade).await?;
-
-        if self.needs_probe {
-            let probed = timeout(PROBE_TIMEOUT, probe(&mut connection)).await;
-            probed.map_err(|_| ConnectionError::ProbeTimeout)??;
-            self.queues.is_blocked.store(false, Ordering::Relaxed);
+        if self.needs_check {
+            self.check_link().await?;
         }
 
+        let upgrade = (self.class == TrafficClass::Data).then_some(Upgrade::Data);
+        let (connection, features) = open(&self.shared, self.store_id, upgrade).await?;
         if self.class == TrafficClass::Control {
             let name = self.shared.resolver.display_name(self.store_id);
             info!(self.shared.logger, "raft connection to {} is open", name);
@@ -245,6 +225,23 @@ impl ConnectionTask {
             never = queue.write_to(socket, features) => never,
             broken = self.read_acks(BufReader::new(reader), idle_max) => broken,
         }
+    }
+
+    /// Blocks the link and fails if it loses large packets, and otherwise unblocks it.
+    async fn check_link(&self) -> Result<(), ConnectionError> {
+        let request = CheckRequest { store_id: self.store_id, number: 0, bytes: CHECK_BYTES };
+        let failure =
+            check::call(&self.shared, request).await.err().filter(|failure| match failure {
+                CheckError::TransferTimeout => true,
+                // A TLS handshake needs large packets too. But if not even small ones pass, the store is merely gone.
+                CheckError::ConnectTimeout => self.queues.control.is_connected(),
+                CheckError::Connect(_) | CheckError::Refused { .. } => false,
+            });
+        self.queues.is_blocked.store(failure.is_some(), Ordering::Relaxed);
+
+        let Some(failure) = failure else { return Ok(()) };
+        self.shared.report_check(request, Some(&failure));
+        Err(ConnectionError::Blocked(Box::new(failure)))
     }
 
     /// Reads acknowledgements until the receiver ends the connection or falls silent.

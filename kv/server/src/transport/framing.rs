@@ -16,13 +16,14 @@
 //!
 //! # Upgrades
 //!
-//! The sender may end its second line with the word `data` or `snapshot`, and the receiver agrees with `upgraded\n`.
+//! The sender may end its second line with `data`, `snapshot` or `check`, and the receiver agrees with `upgraded\n`.
 //! A connection for control messages is not upgraded. After an upgrade:
 //!
 //! * The two highest bits of the length are flags, and are also XORed into the checksum. One marks a batch that is
 //!   compressed with LZ4. The other requests `receipt\n`, for flow control ([`skerry_raftstore::transport`]).
 //! * With `data`, a batch may hold fragments of messages.
 //! * With `snapshot`, each frame holds a `SnapshotChunk`, and an empty one is the last. The receiver responds `done\n`.
+//! * With `check`, the connection carries one [store check](skerry_raftstore::shared::store_check).
 //!
 //! Flow control protects the network only. The receiver drops the messages that its store has no space for.
 
@@ -32,7 +33,8 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use prost::Message;
 use skerry_net::{ClientConnection, Dialer, DialerExt as _};
 use tokio::io::{
-    AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
+    AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _,
+    BufReader,
 };
 
 /// The first line that a sender writes.
@@ -65,6 +67,7 @@ const READ_BYTES: usize = 64 << 10;
 pub(super) enum Upgrade {
     Data,
     Snapshot,
+    Check,
 }
 
 impl Upgrade {
@@ -73,12 +76,13 @@ impl Upgrade {
         match self {
             Upgrade::Data => " data",
             Upgrade::Snapshot => " snapshot",
+            Upgrade::Check => " check",
         }
     }
 
     /// Splits a handshake into the part that identifies the sender, and the upgrade that it asks for.
     pub(super) fn split(handshake: &str) -> (&str, Option<Upgrade>) {
-        for upgrade in [Upgrade::Data, Upgrade::Snapshot] {
+        for upgrade in [Upgrade::Data, Upgrade::Snapshot, Upgrade::Check] {
             if let Some(identity) = handshake.strip_suffix(upgrade.suffix()) {
                 return (identity, Some(upgrade));
             }
@@ -111,6 +115,15 @@ impl Ack {
             Ack::Stopping => "stopping\n".to_string(),
             Ack::Refused(reason) => format!("refused: {reason}\n"),
         }
+    }
+
+    /// Sends this acknowledgement at once.
+    pub(super) async fn write(
+        &self,
+        writer: &mut (impl AsyncWrite + Unpin),
+    ) -> std::io::Result<()> {
+        writer.write_all(self.encode().as_bytes()).await?;
+        writer.flush().await
     }
 
     /// Reads one acknowledgement. Returns `None` if the connection ends or the line is invalid.

@@ -1,5 +1,5 @@
 //! Raft messages and snapshots between stores. This file sends the messages and `receiver` receives them, in the format
-//! of `framing`. `snapshots` does both for snapshots, and `resolver` finds the address of a store.
+//! of `framing`. `snapshots` and `check` do both for snapshots and store checks. `resolver` finds a store's address.
 //!
 //! For each store and [`TrafficClass`] there is a `queue`, and a task that keeps a `connection` open. An actor enqueues
 //! all of a round's messages at once, and on a fast link they leave as one batch. On a slow one,
@@ -26,7 +26,7 @@ use skerry_net::Dialer;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 use skerry_raftstore::message::counts::MessageCounts;
-use skerry_raftstore::message::external::Transport;
+use skerry_raftstore::message::external::{CheckRequest, Transport};
 use skerry_raftstore::snapshot::is_snapshot;
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
 use skerry_raftstore::transport::TrafficClass;
@@ -35,11 +35,13 @@ use slog::Logger;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
+use self::check::CheckError;
 use self::connection::ConnectionTask;
 use self::queue::SendQueue;
 use self::resolver::AddressResolver;
 use self::snapshot_queue::SnapshotQueue;
 
+pub(crate) mod check;
 mod connection;
 pub mod framing;
 mod queue;
@@ -218,6 +220,14 @@ impl Transport for RaftTransport {
         }
         self.shared.report_lost(&lost);
     }
+
+    fn check_store(&self, request: CheckRequest) {
+        let shared = self.shared.clone();
+        self.runtime.spawn(async move {
+            let failure = check::call(&shared, request).await.err();
+            shared.report_check(request, failure.as_ref());
+        });
+    }
 }
 
 impl TransportState {
@@ -228,6 +238,12 @@ impl TransportState {
 
     fn set_unreachable_callback(&self, unreachable: UnreachableCallback) {
         assert!(self.unreachable.set(unreachable).is_ok(), "the callback is set only once");
+    }
+
+    fn report_check(&self, request: CheckRequest, failure: Option<&CheckError>) {
+        if let Some(store) = self.store() {
+            store.report_check(request, failure.map(CheckError::to_string).as_deref());
+        }
     }
 
     /// Counts dropped messages, and reports each unreachable replica to the store once.

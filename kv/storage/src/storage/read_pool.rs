@@ -16,9 +16,10 @@
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use skerry_base::time;
+use skerry_base::time::{self, Clock as _, MonotonicTime, SystemClock};
 use skerry_raftstore::engine::cache_only;
 
 use super::fair_queue::{FairQueue, WorkKind};
@@ -45,6 +46,13 @@ const DISK_THREADS_MAX: usize = 256;
 const GROUP_JOBS_MIN: usize = 4;
 /// All slices count the same in the fair queue, because the work of each is bounded.
 const SLICE_COST: usize = 1;
+
+/// A slice that takes this long has stalled.
+const STALL_MIN: Duration = Duration::from_secs(2);
+/// A slice that has been running for this long hangs.
+const HANG_MIN: Duration = Duration::from_secs(5);
+/// Two stalls within this time are no accident.
+const STALL_MEMORY: Duration = Duration::from_secs(30);
 
 /// A read that does its work in bounded slices, between which other reads can run.
 pub trait ReadJob: Send + 'static {
@@ -98,6 +106,38 @@ struct Queue {
     threads: Vec<JoinHandle<()>>,
     /// The threads that wait for a job.
     idle_threads: usize,
+    stalls: Stalls,
+}
+
+/// Notices slices that take far longer than their bounded work can explain.
+#[derive(Default)]
+struct Stalls {
+    /// For each thread, when it began the slice that it is running.
+    running_since: Vec<Option<MonotonicTime>>,
+    /// When the last stall ended, and the one before it.
+    last_ended_at: Option<MonotonicTime>,
+    previous_ended_at: Option<MonotonicTime>,
+}
+
+impl Stalls {
+    fn end_slice(&mut self, thread: usize, now: MonotonicTime) {
+        let Some(started_at) = self.running_since[thread].take() else { return };
+        if now < started_at + STALL_MIN {
+            return;
+        }
+
+        // Slices that overlap have met the same stall.
+        if self.last_ended_at.is_some_and(|ended_at| ended_at < started_at) {
+            self.previous_ended_at = self.last_ended_at;
+        }
+        self.last_ended_at = Some(now);
+    }
+
+    /// One short stall may be an accident, such as a pause of the process.
+    fn are_serious(&self, now: MonotonicTime) -> bool {
+        let is_hung = self.running_since.iter().flatten().any(|at| now >= *at + HANG_MIN);
+        is_hung || self.previous_ended_at.is_some_and(|at| now < at + STALL_MEMORY)
+    }
 }
 
 /// A queued job whose output type is erased.
@@ -156,6 +196,20 @@ impl ReadPool {
     pub fn has_waiting_clients(&self) -> bool {
         let queue = self.long.queue.lock();
         queue.jobs.len() > queue.jobs.group_len(ResourceGroup::Background)
+    }
+
+    /// Whether a read hangs, or reads have stalled more than once lately.
+    pub fn do_reads_stall(&self) -> bool {
+        let now = SystemClock.monotonic();
+        [&self.short, &self.long].iter().any(|pool| pool.queue.lock().stalls.are_serious(now))
+    }
+
+    /// Waits until a thread for short reads and one for long reads have each run an empty job.
+    pub async fn wait_for_turn(&self) {
+        for pool in [&self.short, &self.long] {
+            // This fails only if the pool has stopped.
+            let _ = pool.submit(|| -> Result<Option<()>> { Ok(Some(())) }, None).await;
+        }
     }
 
     /// Runs a long read to completion.
@@ -272,9 +326,11 @@ impl WorkerPool {
 
         queue.jobs.push((group, WorkKind::New), SLICE_COST, (group, task));
         if queue.jobs.len() > queue.idle_threads && queue.threads.len() < self.threads_max {
-            let name = format!("{}-{}", self.name, queue.threads.len());
+            let index = queue.threads.len();
+            let name = format!("{}-{index}", self.name);
             let pool = self.clone();
-            queue.threads.push(time::spawn(&name, move || pool.run()));
+            queue.stalls.running_since.push(None);
+            queue.threads.push(time::spawn(&name, move || pool.run(index)));
         }
         drop(queue);
 
@@ -282,10 +338,11 @@ impl WorkerPool {
         true
     }
 
-    /// A thread's main loop.
-    fn run(&self) {
+    /// The main loop of the thread with this index.
+    fn run(&self, index: usize) {
         loop {
             let mut queue = self.queue.lock();
+            queue.stalls.end_slice(index, SystemClock.monotonic());
             let task = loop {
                 if let Some(task) = queue.jobs.pop() {
                     break task;
@@ -297,6 +354,7 @@ impl WorkerPool {
                 self.job_available.wait(&mut queue);
                 queue.idle_threads -= 1;
             };
+            queue.stalls.running_since[index] = Some(SystemClock.monotonic());
             drop(queue);
             self.run_slice(task);
         }
@@ -392,6 +450,27 @@ mod tests {
             assert!(pool.run_next_slice() && pool.run_next_slice());
             assert!(log.lock().contains(&"short"), "of group {group}");
         }
+    }
+
+    #[test]
+    fn a_hung_read_and_repeated_stalls_are_serious_but_one_stall_is_not() {
+        let at = Duration::from_secs;
+        let mut stalls = Stalls { running_since: vec![Some(at(10)); 2], ..Stalls::default() };
+        assert!(!stalls.are_serious(at(14)));
+        assert!(stalls.are_serious(at(15)));
+
+        stalls.end_slice(0, at(16));
+        stalls.end_slice(1, at(16));
+        assert!(!stalls.are_serious(at(17)), "both threads have met the same stall");
+
+        stalls.running_since[0] = Some(at(20));
+        stalls.end_slice(0, at(21));
+        assert!(!stalls.are_serious(at(21)), "that was only slow");
+
+        stalls.running_since[0] = Some(at(30));
+        stalls.end_slice(0, at(33));
+        assert!(stalls.are_serious(at(33)));
+        assert!(!stalls.are_serious(at(46)));
     }
 
     #[test]

@@ -27,6 +27,7 @@ use tokio::sync::Notify;
 use super::SchedulerMember;
 use crate::error::Result;
 use crate::transport::RaftTransport;
+use crate::transport::check::ServingThreads;
 use crate::transport::receiver::RaftReceiver;
 use crate::transport::resolver::AddressResolver;
 
@@ -127,9 +128,12 @@ impl MemberReplica {
         let running = store.run(transport.clone(), Arc::new(sink));
         transport.attach_store(&running.handle());
 
+        let mut receiver = RaftReceiver::new(&transport, running.handle(), gateway.stopping());
+        receiver.set_serving_threads(ServingThreads::Scheduler);
+
         Ok(MemberReplica {
             group: SchedulerGroup::new(identity.member_id, running.handle(), last_report),
-            receiver: RaftReceiver::new(&transport, running.handle(), gateway.stopping()),
+            receiver,
             resolver,
             transport,
             counters: running.handle().counters(),

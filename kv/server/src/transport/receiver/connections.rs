@@ -68,7 +68,7 @@ async fn serve(mut connection: RaftConnection, receiver: Option<RaftReceiver>, b
     };
 
     let closing = async {
-        send_ack(&mut connection, &final_ack).await.ok()?;
+        final_ack.write(&mut connection).await.ok()?;
         connection.shutdown().await.ok()?;
         tokio::io::copy(&mut connection, &mut tokio::io::sink()).await.ok()
     };
@@ -76,7 +76,7 @@ async fn serve(mut connection: RaftConnection, receiver: Option<RaftReceiver>, b
     let _ = timeout(LINGER, closing).await;
 }
 
-/// Reads the handshake, and then messages or a snapshot. Only a snapshot can end without an error.
+/// Reads the handshake, and then messages, a snapshot or a check. Messages never end without an error.
 async fn receive(
     connection: &mut RaftConnection,
     receiver: &RaftReceiver,
@@ -89,10 +89,13 @@ async fn receive(
     receiver.admit(cluster_id, sender)?;
     let ack = if upgrade.is_some() { Ack::Upgraded } else { Ack::Ok };
     let next_ack_at = SystemClock.monotonic() + ACK_INTERVAL;
-    send_ack(connection, &ack).await?;
+    ack.write(connection).await?;
 
     let idle_timeout = match upgrade {
         Some(Upgrade::Snapshot) => return receive_snapshot(connection, receiver, bytes_max).await,
+        Some(Upgrade::Check) => {
+            return Ok(receiver.responder.respond(connection, &receiver.store).await?);
+        }
         Some(Upgrade::Data) => DATA_IDLE_TIMEOUT,
         None => IDLE_TIMEOUT,
     };
@@ -117,14 +120,14 @@ async fn receive_messages(
             reassembler.reassemble(&mut frame.message.msgs)?;
             receiver.deliver(frame.message)?;
             if frame.wants_receipt {
-                send_ack(connection, &Ack::Receipt).await?;
+                Ack::Receipt.write(connection).await?;
             }
         }
 
         // Acknowledge even in the middle of a batch: on a slow network, a large one outlasts the sender's timeout.
         let now = SystemClock.monotonic();
         if now >= next_ack_at {
-            send_ack(connection, &Ack::Ok).await?;
+            Ack::Ok.write(connection).await?;
             next_ack_at = now + ACK_INTERVAL;
         }
 
@@ -184,7 +187,7 @@ async fn read_chunks(
             _ = ack_timer.tick() => None,
         };
         let Some((permit, frame)) = next else {
-            send_ack(connection, &Ack::Ok).await?;
+            Ack::Ok.write(connection).await?;
             continue;
         };
 
@@ -193,14 +196,14 @@ async fn read_chunks(
         }
         permit.send(frame.message);
         if frame.wants_receipt {
-            send_ack(connection, &Ack::Receipt).await?;
+            Ack::Receipt.write(connection).await?;
         }
     }
 
     drop(chunks);
     loop {
         ack_timer.tick().await;
-        send_ack(connection, &Ack::Ok).await?;
+        Ack::Ok.write(connection).await?;
     }
 }
 
@@ -210,9 +213,4 @@ async fn read_handshake(connection: &mut RaftConnection) -> Option<String> {
         return None;
     }
     read_line(connection).await
-}
-
-async fn send_ack(connection: &mut RaftConnection, ack: &Ack) -> io::Result<()> {
-    connection.write_all(ack.encode().as_bytes()).await?;
-    connection.flush().await
 }

@@ -20,6 +20,7 @@ use slog::warn;
 use tokio::sync::watch;
 
 pub(crate) use self::connections::divert_raft_connections;
+use super::check::{Responder, ResponseError, ServingThreads};
 use super::framing::{FrameError, PREFACE};
 use super::snapshots::SnapshotRefusal;
 use super::{RaftTransport, TransportState};
@@ -55,6 +56,9 @@ enum ReceiveError {
     Snapshot(#[from] SnapshotRefusal),
 
     #[error(transparent)]
+    Check(#[from] ResponseError),
+
+    #[error(transparent)]
     Io(#[from] std::io::Error),
 }
 
@@ -63,6 +67,7 @@ enum ReceiveError {
 pub struct RaftReceiver {
     shared: Arc<TransportState>,
     store: StoreHandle,
+    responder: Responder,
     /// Becomes true when this store shuts down and needs no more messages.
     stopping: watch::Receiver<bool>,
     /// The number of received messages that were addressed to another store.
@@ -79,9 +84,15 @@ impl RaftReceiver {
         RaftReceiver {
             shared: transport.shared.clone(),
             store,
+            responder: Responder::default(),
             stopping,
             misdirected: Arc::default(),
         }
+    }
+
+    /// Makes the checks of this node cover `threads`.
+    pub(crate) fn set_serving_threads(&mut self, threads: ServingThreads) {
+        self.responder.threads = threads;
     }
 
     /// How many messages were for another store.

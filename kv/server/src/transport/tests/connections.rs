@@ -5,6 +5,7 @@ use skerry_raftstore::transport::Reassembler;
 use tokio::io::{AsyncReadExt as _, BufReader};
 
 use super::*;
+use crate::transport::check::Responder;
 use crate::transport::framing::{self, Frame, PREFACE, Upgrade, read_line};
 
 pub(super) struct Receiver {
@@ -146,26 +147,43 @@ async fn a_refusal_loses_the_messages_and_the_connection_is_opened_again() {
 }
 
 #[tokio::test]
-async fn a_link_that_loses_large_packets_carries_nothing_until_a_probe_arrives() {
+async fn a_link_that_loses_large_packets_carries_nothing_until_it_passes_a_check() {
     let (transport, losses) = transport();
     let (listener, address) = bind_free_port().await;
     transport.shared.resolver.set_address(OTHER, &address);
     let time = PausedTime::new();
-    transport.send(append(1, 10));
 
-    // Neither the entry nor the first probe is acknowledged.
-    for expected_messages in [1, 0] {
-        let mut receiver = Receiver::accept(&listener, Ack::Upgraded).await;
-        assert_eq!(receiver.batch().await.msgs.len(), expected_messages);
-        time.advance(Duration::from_millis(5_500)).await;
+    // Neither the entry nor the padding of the first check is acknowledged.
+    for timeout_ms in [5_500, 3_500] {
+        transport.send(append(1, 10));
+        let _receiver = Receiver::accept(&listener, Ack::Upgraded).await;
+        time.advance(Duration::from_millis(timeout_ms)).await;
     }
     transport.send(messages(1, 4, 2, 0));
     assert!(taken(&losses).contains(&(4, 20)));
 
+    let directory = tempfile::tempdir().expect("a temporary directory can be made");
+    let store = empty_store(directory.path(), 0);
+    let mut checked = Receiver::accept(&listener, Ack::Upgraded).await;
+    Responder::default().respond(&mut checked.socket, &store.handle()).await.expect("it passes");
+
     let mut receiver = Receiver::accept(&listener, Ack::Upgraded).await;
-    assert!(receiver.frame().await.wants_receipt);
-    receiver.socket.write_all(b"receipt\n").await.expect("it is open");
     wait_until("the link is used again", || transport.queues(OTHER).data.is_connected()).await;
     transport.send(append(1, 10));
     assert_eq!(receiver.batch().await.msgs, append(1, 10));
+    store.stop();
+}
+
+/// With TLS, large packets are lost before the receiver can respond to the handshake.
+#[tokio::test]
+async fn a_link_on_which_only_an_open_control_connection_works_is_blocked() {
+    let (transport, _listener, mut control) = open().await;
+    let time = PausedTime::new();
+
+    for _ in 0..8 {
+        transport.send(append(1, 10));
+        control.socket.write_all(b"ok\n").await.expect("it is open");
+        time.advance(Duration::from_secs(1)).await;
+    }
+    assert!(transport.queues(OTHER).is_blocked.load(Ordering::Relaxed));
 }
