@@ -21,7 +21,7 @@ use super::Settings;
 use super::clients::{Request, RequestPath};
 use super::faults::ActorKind;
 use super::invariants::{
-    CACHES_BOUNDED, InvariantViolation, LATENCY_BOUNDED, LOGS_BOUNDED, ensure,
+    CACHES_BOUNDED, HEALTH_IS_TRUE, InvariantViolation, LATENCY_BOUNDED, LOGS_BOUNDED, ensure,
 };
 use super::queue::Event;
 use super::trace::{MILLISECOND, Moment, SECOND};
@@ -63,6 +63,8 @@ enum LongFault {
     StoreDown(usize),
     /// A store's raft log writes hang.
     DiskHangs(usize),
+    /// A store responds to no client's read, and fails its check. Its replicas work.
+    ReadsHang(usize),
     /// A store's disk is full or exhausted.
     DiskFull(usize, DiskUsage),
     /// Two stores cannot reach each other, though all others reach both.
@@ -82,6 +84,7 @@ impl LongFault {
             0 | 2 if full_disks => LongFault::DiskFull(store, DiskUsage::Full),
             _ if full_disks => LongFault::DiskFull(store, DiskUsage::Exhausted),
             0 => LongFault::StoreDown(store),
+            1 if seed % 8 == 5 => LongFault::ReadsHang(store),
             1 => LongFault::DiskHangs(store),
             2 if seed % 8 == 6 => LongFault::FullPartition,
             2 => LongFault::ConnectionBroken(store, (store + 1) % stores),
@@ -93,6 +96,7 @@ impl LongFault {
         match self {
             LongFault::StoreDown(_) => "lasting: store down",
             LongFault::DiskHangs(_) => "lasting: disk hangs",
+            LongFault::ReadsHang(_) => "lasting: reads hang",
             LongFault::DiskFull(_, DiskUsage::Exhausted) => "lasting: disk exhausted",
             LongFault::DiskFull(..) => "lasting: disk full",
             LongFault::ConnectionBroken(..) => "lasting: connection broken",
@@ -104,7 +108,9 @@ impl LongFault {
     /// Whether the fault is expected to delay a request to this store.
     fn affects(&self, node: usize, path: RequestPath) -> bool {
         match self {
-            LongFault::StoreDown(faulty) | LongFault::DiskHangs(faulty) => node == *faulty,
+            LongFault::StoreDown(faulty)
+            | LongFault::DiskHangs(faulty)
+            | LongFault::ReadsHang(faulty) => node == *faulty,
             // A follower that cannot reach its leader cannot get a read index.
             LongFault::ConnectionBroken(one, other) => {
                 path == RequestPath::Replica && [*one, *other].contains(&node)
@@ -206,6 +212,13 @@ impl World {
         self.is_fault_phase && (self.long_fault.is_none() || self.now < OPERATOR_STOPS_AT)
     }
 
+    /// Whether a store leaves the reads of clients, and the checks of its peers, without a response.
+    pub(super) fn do_reads_hang(&self, node: usize) -> bool {
+        let has_begun =
+            |run: &LongFaultRun| run.fault == LongFault::ReadsHang(node) && run.checks > 0;
+        self.is_fault_phase && self.long_fault.as_ref().is_some_and(has_begun)
+    }
+
     /// Schedules the start of the fault.
     pub(super) fn schedule_long_fault(&mut self) {
         self.queue.schedule(FAULT_START_MIN, Event::LongFaultTick);
@@ -230,10 +243,12 @@ impl World {
         run.checks += 1;
         let checks = run.checks;
         let fault = run.fault.clone();
-        if let LongFault::DiskFull(node, _) = fault
-            && self.now >= run.detected_at
-        {
-            self.check_full_store_lags(node)?;
+        if self.now >= run.detected_at {
+            match fault {
+                LongFault::DiskFull(node, _) => self.check_full_store_lags(node)?,
+                LongFault::ReadsHang(node) => self.check_evicted(node, &fault)?,
+                _ => {}
+            }
         }
 
         if checks == 1 {
@@ -261,6 +276,7 @@ impl World {
         let stores = match *fault {
             LongFault::StoreDown(node)
             | LongFault::DiskHangs(node)
+            | LongFault::ReadsHang(node)
             | LongFault::DiskFull(node, _) => self.store_names(&[node]),
             LongFault::ConnectionBroken(first, second) => self.store_names(&[first, second]),
             _ => "all stores".to_string(),
@@ -281,6 +297,8 @@ impl World {
             LongFault::DiskHangs(node) => {
                 self.stall(node, ActorKind::LogWriter, end);
             }
+            // The fault itself is in `World::do_reads_hang`.
+            LongFault::ReadsHang(_) => self.report_links(),
             LongFault::DiskFull(node, usage) => self.nodes[node].set_disk_usage(usage),
             LongFault::ConnectionBroken(one, other) => {
                 self.network.close(one, other);
@@ -333,6 +351,19 @@ impl World {
         {
             run.operations[client] = None;
         }
+    }
+
+    /// Checks that a store which cannot serve leads no region, and that the cluster is not reported healthy. A store
+    /// without replicas has no peers to check it, and no clients.
+    fn check_evicted(&self, node: usize, fault: &LongFault) -> Result<(), InvariantViolation> {
+        let description =
+            || format!("{}\n{}", self.describe_long_fault(fault), self.describe_cluster());
+        let leads = self.invariants.statuses(node).any(|status| status.is_leader);
+        ensure(!leads, LATENCY_BOUNDED, || format!("it still leads: {}", description()))?;
+
+        let has_replicas = self.invariants.statuses(node).next().is_some();
+        let is_healthy = self.scheduler.health_inputs(self.now).evaluate().healthy;
+        ensure(!has_replicas || !is_healthy, HEALTH_IS_TRUE, description)
     }
 
     /// Checks that no operation in progress has taken longer than [`LATENCY_MAX`].

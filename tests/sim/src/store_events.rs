@@ -16,6 +16,7 @@ use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::message::counts::peek_message_type;
 use skerry_raftstore::message::effects::{AskSplit, RegionReport};
+use skerry_raftstore::message::external::CheckRequest;
 use skerry_raftstore::message::reply::{Outcome, Refusal};
 use skerry_raftstore::message::{
     Command, CommandKind, Consistency, RegionView, RequestContext, WriteReceipt,
@@ -217,8 +218,14 @@ impl World {
             return self.after_store_event(node);
         }
 
+        let is_hung = request.action == Action::Get && self.do_reads_hang(node);
         let machine = &mut self.nodes[node];
         let Some(store) = &mut machine.store else { return Ok(()) };
+        store.handle().report_client_activity();
+        if is_hung {
+            return Ok(());
+        }
+
         let id = machine.id;
         hooks::request(format_args!("c{}", request.client), &request.key, || {
             format!("reaches {id} via {:?}", request.path)
@@ -319,6 +326,7 @@ impl World {
         let sent = store.take_sent();
         let reports = store.take_reports();
         let split_requests = store.take_split_requests();
+        let check_requests = store.take_check_requests();
 
         for actor in 0..store.actor_count() {
             if !node.scheduled[actor] && store.has_work(actor) {
@@ -347,9 +355,29 @@ impl World {
             self.maybe_disrupt_transfer(number, &message);
             self.send(number, message);
         }
+        self.check_stores(number, check_requests);
         self.respond_to_orphans(number);
         self.send_to_scheduler(number, reports, split_requests)?;
         self.flush_outbox(number)
+    }
+
+    /// Makes the checks that other stores have requested from node `number`. They take no time.
+    fn check_stores(&mut self, number: usize, requests: Vec<CheckRequest>) {
+        for request in requests {
+            let Some(checked) = self.node_of(request.store_id.get()) else { continue };
+            let is_reachable = self.nodes[checked].is_active(self.now)
+                && self.network.is_open(number, checked)
+                && self.network.is_open(checked, number);
+            let failure = if is_reachable {
+                self.do_reads_hang(checked).then_some("reads hang")
+            } else {
+                Some("new connections time out")
+            };
+
+            if let Some(store) = &self.nodes[number].store {
+                store.handle().report_check(request, failure);
+            }
+        }
     }
 
     /// Sends the region reports and split requests of node `number`, if it can reach the scheduler.

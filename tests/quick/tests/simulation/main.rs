@@ -569,6 +569,7 @@ const LASTING: SeedKind = SeedKind {
     required_events: &[
         "lasting: store down",
         "lasting: disk hangs",
+        "lasting: reads hang",
         "lasting: connection broken",
         "lasting: scheduler down",
         "lasting: full partition",

@@ -141,6 +141,7 @@ fn bugs_planted_in_leases_are_found() {
         (Store(LeaseSurvivesSplit), LEASE.settings, 12),
         (Store(StaleLease), LEASE.settings, 1),
         (Store(HungStoreSupported), LEASE.settings, 6),
+        (Store(FailedCheckIgnored), LASTING.settings, 5),
         (Store(LostAppendIgnored), LEASE.settings, 2),
         (Store(RemovalUnnoticed), LEASE.settings, 62),
     ]);

@@ -243,10 +243,15 @@ impl World {
         self.queue.schedule(SECOND / 2, Event::SchedulerTick);
     }
 
+    /// Makes store heartbeats carry the state of links and checks from now on.
+    pub(crate) fn report_links(&mut self) {
+        self.scheduler.startup.reports_links = true;
+    }
+
     /// Hands the placement of a scripted world over to the scheduler.
     pub(crate) fn start_scheduling_for_script(&mut self) {
         self.scheduler.controls_placement = true;
-        self.scheduler.startup.reports_links = true;
+        self.report_links();
         self.expected_voters = Some(REPLICAS);
 
         let next_second = self.now.next_multiple_of(SECOND);
