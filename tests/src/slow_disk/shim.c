@@ -72,8 +72,13 @@ EXPORT int fdatasync(int file) {
     return apply_fault(SYNC, file) ? -1 : real(file);
 }
 
+/* RocksDB calls pread, and Rust calls pread64. */
+EXPORT ssize_t pread64(int file, void *buffer, size_t count, off64_t offset) {
+    return apply_fault(TABLE_READ, file) ? -1 : syscall(SYS_pread64, file, buffer, count, offset);
+}
+
 EXPORT ssize_t pread(int file, void *buffer, size_t count, off_t offset) {
-    return apply_fault(TABLE_READ, file) ? -1 : pread64(file, buffer, count, offset);
+    return pread64(file, buffer, count, offset);
 }
 
 EXPORT ssize_t pwrite(int file, const void *buffer, size_t count, off_t offset) {

@@ -15,7 +15,7 @@ use skerry_tests::slow_disk::{DiskCall, DiskFault};
 use skerry_tests::wait::{Stopwatch, WAIT_TIMEOUT, sleep_for};
 use skerry_tests::workload::numbered_value;
 
-use self::Expectation::{CannotServe, MayServe, Undetectable};
+use self::Expectation::{CannotServe, MayServe, RespondsLate, Undetectable};
 use super::certificates;
 use super::setup::{HEALTHY, SICK, admin_request, key_in, put_all};
 use super::threads::{Interference, has_stopped_thread};
@@ -33,6 +33,9 @@ pub(super) enum Expectation {
     CannotServe,
     /// The node may cope. `health` may say healthy if clients are served.
     MayServe,
+    /// The node responds to everything, but late. TiKV's Go client waits for that once for each of its old routes, and
+    /// the other nodes keep replicating to it. Both are only reported.
+    RespondsLate,
     /// No other node can notice the fault, so the service of clients is only reported.
     Undetectable,
 }
@@ -95,7 +98,7 @@ pub(super) const ROWS: &[Row] = {
         ("frozen", CannotServe, Freeze),
         ("outage", CannotServe, Outage),
         ("hung-reads", CannotServe, Disk(TableRead, Hang)),
-        ("slow-reads", MayServe, Disk(TableRead, Delay(Duration::from_secs(2)))),
+        ("slow-reads", CannotServe, Disk(TableRead, Delay(Duration::from_secs(2)))),
         ("failed-reads", CannotServe, Disk(TableRead, Fail(Errno::IO))),
         ("hung-syncs", CannotServe, Disk(Sync, Hang)),
         ("slow-syncs", MayServe, Disk(Sync, Delay(Duration::from_secs(1)))),
@@ -107,7 +110,7 @@ pub(super) const ROWS: &[Row] = {
         ("isolated", CannotServe, Network(Peers, Both, drop_all)),
         ("inbound-loss", CannotServe, Network(All, Inbound, drop_all)),
         ("outbound-loss", CannotServe, Network(All, Outbound, drop_all)),
-        ("heavy-loss", MayServe, Network(All, Both, |link| link.loss_percent(30))),
+        ("heavy-loss", RespondsLate, Network(All, Both, |link| link.loss_percent(30))),
         ("no-new-inbound", CannotServe, Network(All, Inbound, LinkShape::drop_new_connections)),
         ("no-new-outbound", MayServe, Network(Peers, Outbound, LinkShape::drop_new_connections)),
         ("clients-cut-off", Undetectable, Network(Clients, Both, drop_all)),
@@ -123,7 +126,7 @@ pub(super) const ROWS: &[Row] = {
         ("stopped-apply", MayServe, StoppedThreads("apply-")),
         ("stopped-raft", CannotServe, StoppedThreads("raft-")),
         ("stopped-scheduling", MayServe, StoppedThreads("skerry-schedule")),
-        ("starved", MayServe, Starved),
+        ("starved", RespondsLate, Starved),
     ]
 };
 
@@ -190,8 +193,10 @@ impl Fault {
             Fault::Network(Between::Peers, Direction::Outbound, _) => {
                 try_to_connect_from_sick_node(cluster)
             }
-            // The scheduler's API needs a new thread once its idle one has ended.
-            Fault::NoNewThreads => sleep_for(IDLE_THREAD_LIFETIME),
+            Fault::NoNewThreads => {
+                sleep_for(IDLE_THREAD_LIFETIME);
+                list_regions_concurrently(cluster);
+            }
             _ => {}
         }
     }
@@ -265,6 +270,20 @@ impl Fault {
 fn write_large_values(cluster: &Cluster) {
     let pairs = (0..6).map(|region| (key_in(region, "large"), numbered_value(0, 4 << 20)));
     let _may_fail = put_all(cluster, pairs, Duration::from_secs(5));
+}
+
+/// Makes the sick node's scheduler build several large responses at a time, for which it wants more threads.
+fn list_regions_concurrently(cluster: &Cluster) {
+    let address = cluster.store(SICK).scheduler_address();
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| {
+                for _ in 0..10 {
+                    let _may_fail = admin_request(cluster, address, "GET /pd/api/v1/regions", "");
+                }
+            });
+        }
+    });
 }
 
 /// Opens a connection from the sick node's machine to another node, and gives up after a second.

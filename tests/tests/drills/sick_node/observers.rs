@@ -26,6 +26,8 @@ use crate::is_full_size;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request that takes this long has waited for a timeout. Only at full size is the machine quiet enough to tell.
 const SLOW_REQUEST: Duration = Duration::from_secs(2);
+/// How the reason of a request ends that has succeeded, but too late.
+const SLOW: &str = "slow";
 /// A value does not fit into one packet.
 const VALUE_BYTES: usize = 2_000;
 const STEP_PAUSE: Duration = Duration::from_millis(200);
@@ -45,6 +47,10 @@ pub(super) struct Failure {
 }
 
 impl Failure {
+    pub(super) fn was_only_slow(&self) -> bool {
+        self.reason.ends_with(SLOW)
+    }
+
     /// Returns when the request began and ended, counted from `origin`. Earlier times count as zero.
     pub(super) fn span_since(&self, origin: Stopwatch) -> Range<Duration> {
         let now = origin.elapsed();
@@ -320,7 +326,7 @@ impl Worker {
         let may_be_slow = !is_full_size() || self.kind == ClientKind::NewGo;
         let reason = match &result {
             Err(error) => error.to_string(),
-            Ok(_) if !may_be_slow && took > SLOW_REQUEST => "slow".to_string(),
+            Ok(_) if !may_be_slow && took > SLOW_REQUEST => SLOW.to_string(),
             Ok(_) => return result.ok(),
         };
         let reason = format!("{api:?} {verb} of {key}, after {took:.1?}: {:.200}", reason.trim());

@@ -257,7 +257,11 @@ impl Trial<'_> {
                 own().filter(|failure| failure.span_since(began).start >= limit).collect();
             self.outcome.late_failures += own_late.len();
             if let Some(last) = own_late.last() {
-                late.push(format!(
+                let is_excused = self.expectation == Expectation::RespondsLate
+                    && kind == ClientKind::Go
+                    && own_late.iter().all(|failure| failure.was_only_slow());
+                let list = if is_excused { &mut self.outcome.notes } else { &mut late };
+                list.push(format!(
                     "{kind:?} was not served {} times after {limit:?}: {}",
                     own_late.len(),
                     last.reason
@@ -305,9 +309,14 @@ impl Trial<'_> {
             }
             self.supervise();
         }
-        self.outcome
-            .violations
-            .push(format!("the idle healthy nodes send over {allowed:.0} raft messages a second"));
+
+        let excess =
+            format!("the idle healthy nodes send over {allowed:.0} raft messages a second");
+        if self.expectation == Expectation::RespondsLate {
+            self.outcome.notes.push(excess);
+        } else {
+            self.outcome.violations.push(excess);
+        }
     }
 
     /// Returns the CPU seconds and the raft messages since the nodes have started.
