@@ -53,6 +53,8 @@ struct Replication {
     region: Arc<Region>,
     /// When this configuration was first seen.
     began_at: Moment,
+    /// When the scheduler last had a record of the region.
+    known_at: Moment,
     /// By peer id, the commit index that each replica must reach next, and when it was running and last reached one.
     targets: BTreeMap<u64, (u64, Moment)>,
 }
@@ -133,11 +135,21 @@ impl World {
 
         let regions = self.health.replication.values();
         for replication in regions.filter(|replication| replication.began_at < reported_until) {
+            // A scheduler that has lost a record cannot tell that from a split whose parts have yet to report.
+            if (reported_until..self.now).contains(&replication.known_at) {
+                continue;
+            }
+
             self.trace.count("fault tolerance checked");
             let store = replication.indispensable_store(reported_until);
             ensure(store.is_none(), HEALTH_TOLERATES_A_LOSS, || {
                 let Replication { region, targets, .. } = replication;
-                format!("{region} needs store {store:?}: {targets:?}\n{}", self.describe_cluster())
+                let records = self.scheduler.regions();
+                let record = records.iter().find(|record| record.region.id == region.id);
+                let cluster = self.describe_cluster();
+                format!(
+                    "{region} needs store {store:?}: {targets:?}\nthe scheduler has {record:?}\n{cluster}"
+                )
             })?;
         }
         Ok(())
@@ -145,6 +157,7 @@ impl World {
 
     /// Records which replicas run, and have in their logs what their leaders had committed at an earlier check.
     fn record_replication(&mut self) {
+        let records = self.scheduler.regions();
         let mut previous = std::mem::take(&mut self.health.replication);
         for node in (0..self.nodes.len()).filter(|node| self.nodes[*node].is_active(self.now)) {
             for leader in self.invariants.statuses(node).filter(|status| status.is_leader) {
@@ -156,8 +169,12 @@ impl World {
                 let mut replication = previous.remove(&key).unwrap_or_else(|| Replication {
                     region: leader.region.clone(),
                     began_at: self.now,
+                    known_at: self.now,
                     targets: BTreeMap::new(),
                 });
+                if records.iter().any(|record| record.region.id == leader.region.id) {
+                    replication.known_at = self.now;
+                }
                 for peer in &leader.region.peers {
                     let next_target = (leader.commit, self.now);
                     let target = replication.targets.entry(peer.id).or_insert(next_target);
