@@ -540,7 +540,8 @@ fn degraded(inputs: &HealthInputs) -> Option<Finding> {
             format!("{expected} replicas are required, each on its own store. Add a store.");
         Finding::warning(title, advice)
     } else {
-        let advice = "They still serve clients, but a replica is missing, behind or on a faulty store, so they tolerate fewer failures.";
+        let advice =
+            "A replica is missing, behind or on a faulty store, so they tolerate fewer failures.";
         Finding::fault(title, advice)
     };
     Some(finding.with_regions("degraded", regions))
