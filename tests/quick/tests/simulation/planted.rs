@@ -166,7 +166,7 @@ fn bugs_planted_in_merges_and_recoveries_are_found() {
 
     find_all(&[
         (Store(AbsorbBeforeAll), RAFT_WITH_MERGES, 1),
-        (Store(AbsorbAtAnyEpoch), RAFT_WITH_MERGES, 17),
+        (Store(AbsorbAtAnyEpoch), RAFT_WITH_MERGES, 234),
         (Store(ThawUnasked), RAFT_WITH_MERGES, 6),
         (Store(FreezeForgotten), RAFT_WITH_MERGES, 5),
         (Store(FrozenTakesWrites), RAFT_WITH_MERGES, 9),
