@@ -124,6 +124,10 @@ fn a_failed_check_is_a_fault_but_moves_leaders_only_if_the_store_gives_them_up()
         assert_eq!(titles(&world), std::slice::from_ref(&title));
         assert_eq!(leaders(&world)[2] > 0, leads);
     }
+
+    run(&mut world, 120, &[], good());
+    assert!(titles(&world).is_empty());
+    assert_eq!(leaders(&world)[2], 0, "it may pass only because it has no clients");
 }
 
 #[test]

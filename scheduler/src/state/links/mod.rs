@@ -48,6 +48,8 @@ const BLAME_PERIOD: Duration = Duration::from_secs(15);
 /// How long a node's network must be good before it leads again: after its first eviction, and at most.
 const RECOVERY_PERIOD_MIN: Duration = Duration::from_secs(30);
 const RECOVERY_PERIOD_MAX: Duration = Duration::from_secs(960);
+/// The shortest wait after a failed check. A disk that fails only some reads passes while it has no clients.
+const CHECK_RECOVERY_PERIOD_MIN: Duration = Duration::from_secs(300);
 /// An eviction this long after the previous one gets the shortest recovery period again.
 const BACKOFF_RESET_PERIOD: Duration = Duration::from_secs(3_600);
 
@@ -265,13 +267,16 @@ impl LinkMonitor {
         self.evictions
             .retain(|_, eviction| now.since(eviction.last_unhealthy_at) < BACKOFF_RESET_PERIOD);
         for node in &unhealthy {
-            let recovery_period = match self.evictions.get(node) {
+            let mut recovery_period = match self.evictions.get(node) {
                 None => RECOVERY_PERIOD_MIN,
                 Some(last) if last.is_over(now) => {
                     RECOVERY_PERIOD_MAX.min(2 * last.recovery_period)
                 }
                 Some(current) => current.recovery_period,
             };
+            if self.failed_checks.get(node).is_some_and(|check| check.is_evicted) {
+                recovery_period = recovery_period.max(CHECK_RECOVERY_PERIOD_MIN);
+            }
             self.evictions.insert(*node, Eviction { last_unhealthy_at: now, recovery_period });
         }
 
