@@ -46,6 +46,12 @@ fn a_store_that_fails_its_check_leads_nothing_until_it_passes() {
     let (leader, status) = cluster.leader(1);
     assert_ne!(leader, sick);
     assert_eq!(cluster.reported_check(one, sick), (CheckState::Evicted, Some("a fault".into())));
+
+    // Its own failures to reach another store are not held against that one.
+    let own_check = CheckRequest { store_id: StoreId::new(other), number: 0, bytes: 0 };
+    for _ in 0..5 {
+        cluster.machine(sick).store.handle().report_check(own_check, Some("a fault"));
+    }
     assert_eq!(cluster.reported_check(sick, other), (CheckState::Passing, None));
 
     let request = TransferLeaderRequest { peer: Some(peer(10 + sick, sick)), peers: Vec::new() };
