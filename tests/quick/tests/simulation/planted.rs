@@ -287,7 +287,7 @@ fn bugs_planted_in_executors_are_found() {
         (Executor(MaxTsNotRaised), TRANSACTIONAL.settings, 1),
         (Executor(CommitAtRead), TRANSACTIONAL.settings, 3),
         (Executor(HorizonForgotten), TRANSACTIONAL.settings, 1),
-        (Executor(MaxTsNotFresh), TRANSACTIONAL.settings, 45),
+        (Executor(MaxTsNotFresh), TRANSACTIONAL.settings, 43),
         (Executor(OnePhaseIgnoresLock), TRANSACTIONAL.settings, 3),
         (Executor(LatchReleasedEarly), TRANSACTIONAL.settings, 2),
         (Executor(StaleTerm), TRANSACTIONAL.settings, 1),
