@@ -79,7 +79,7 @@ groups:
           runbook: skerry monitoring explain SkerryStoreCutOff
 
       - alert: SkerryReplicasMissing
-        expr: max by (job) (skerry_scheduler_faulty_regions{fault=~"miss-peer|at-risk"}) > 0
+        expr: max by (job) (skerry_scheduler_faulty_regions{fault=~"miss-peer|down-peer|at-risk"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
