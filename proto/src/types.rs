@@ -130,12 +130,12 @@ impl From<u64> for Ts {
     }
 }
 
-/// `1700000000000.3`, or `max`.
+/// Prints the plain number, as requests and flags take it, or `max`.
 impl fmt::Display for Ts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::MAX => f.write_str("max"),
-            _ => write!(f, "{}.{}", self.physical_ms(), self.logical()),
+            _ => self.get().fmt(f),
         }
     }
 }
@@ -195,9 +195,9 @@ mod tests {
     }
 
     #[test]
-    fn timestamps_print_their_two_parts() {
-        assert_eq!(Ts::compose(1_700_000_000_000, 3).to_string(), "1700000000000.3");
-        assert_eq!(Ts::ZERO.to_string(), "0.0");
+    fn timestamps_print_as_plain_numbers() {
+        assert_eq!(Ts::compose(1_700_000_000_000, 3).to_string(), "445644800000000003");
+        assert_eq!(Ts::ZERO.to_string(), "0");
         assert_eq!(Ts::MAX.to_string(), "max");
     }
 

@@ -61,7 +61,9 @@ impl goldenscript::Runner for Runner {
                 let mut output = String::new();
                 loop {
                     match self.oracle.allocate(*count, self.now()) {
-                        Allocation::Granted(ts) => return Ok(format!("{output}{ts}\n")),
+                        Allocation::Granted(ts) => {
+                            return Ok(format!("{output}{}.{}\n", ts.physical_ms(), ts.logical()));
+                        }
                         Allocation::NeedsWindow if context.tags.contains("wait") => {
                             let limit_ms = self.keep().expect("a caller waits for it");
                             output = format!("limit {limit_ms}\n");
