@@ -135,6 +135,7 @@ field pdpb.StoreHeartbeatResponse 105 is_replaced bool
 field pdpb.PutStoreResponse 100 standby_writer uint64
 field pdpb.PutStoreResponse 101 is_replaced bool
 field kvrpcpb.Context 101 standby_writer uint64
+enum kvrpcpb.Op 100 CheckUnchanged -
 field kvrpcpb.RawCASRequest 100 keep_ttl bool
 field kvrpcpb.MvccGetByKeyRequest 100 limit kvrpcpb.MvccLimit
 field kvrpcpb.MvccInfo 100 has_more bool

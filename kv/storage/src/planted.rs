@@ -34,6 +34,16 @@ pub enum Planted {
     MaxTsNotFresh,
     /// A one-phase commit ignores other transactions' locks.
     OnePhaseIgnoresLock,
+    /// A one-phase commit accepts a read although its key has a newer version.
+    CheckedReadsIgnoreVersions,
+    /// A one-phase commit accepts a read although another transaction has prewritten its key.
+    CheckedReadsIgnoreLocks,
+    /// A one-phase commit does not raise `max_ts` for its reads, so their keys can be written below it.
+    CheckedReadsNotProtected,
+    /// A one-phase commit with reads raises `max_ts` to a timestamp that the scheduler may not have issued.
+    CheckedReadsRaiseTooFar,
+    /// A duplicate of a one-phase commit fails on a read that has changed since the original committed.
+    CheckedReadsHideCommit,
     /// Latches are released before the command's write completes. The latches of an in-memory lock are kept, because
     /// publishing a key twice would panic at once.
     LatchReleasedEarly,

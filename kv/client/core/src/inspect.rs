@@ -131,7 +131,7 @@ fn operation_name(operation: Op) -> &'static str {
         Op::Put | Op::Insert => "put",
         Op::Del => "delete",
         Op::Rollback => "rollback",
-        Op::Lock | Op::SharedLock | Op::CheckNotExists => "lock",
+        Op::Lock | Op::SharedLock | Op::CheckNotExists | Op::CheckUnchanged => "lock",
         Op::PessimisticLock | Op::SharedPessimisticLock => "pessimistic",
     }
 }

@@ -233,6 +233,21 @@ enum LatchTarget {
     },
 }
 
+impl Latch {
+    /// Releases the latches of some of this request's keys, and keeps the others. The request must hold them all.
+    pub fn release_keys(&mut self, released: BTreeSet<Bytes>) {
+        if released.is_empty() {
+            return;
+        }
+
+        let LatchTarget::Keys(keys) = &mut self.target else {
+            unreachable!("a range is released as a whole");
+        };
+        keys.retain(|key| !released.contains(key));
+        self.latches.release(self.ticket, &LatchTarget::Keys(released));
+    }
+}
+
 impl Drop for Latch {
     fn drop(&mut self) {
         self.latches.release(self.ticket, &self.target);

@@ -19,7 +19,7 @@
 //!    write, and repeat until no command is left.
 //!
 //! **Invariant.** A command bases its decision only on keys whose latches it holds. So nothing it relies on changes
-//! between its view and its write. Checked by `concurrent_transfers_preserve_the_total_balance`.
+//! between its view and its commit timestamp. Checked by `concurrent_transfers_preserve_the_total_balance`.
 //!
 //! **Invariant.** Any command may arrive twice, late, or out of order. A duplicate either returns the same result
 //! without changing anything, or fails. Checked by `concurrent_transfers_preserve_the_total_balance`.
@@ -28,6 +28,7 @@
 //! request. Latches and waiting belong to the executor, helped by [`timestamps`], [`contention`], [`lock_waits`],
 //! [`lock_retry`], [`resolved`], [`resolver`], [`deadlock_reporter`] and [`deadlock`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skerry_proto::codec::encode_bytes;
@@ -111,6 +112,12 @@ pub trait WriteCommand: Clone + Send + 'static {
     /// The keys that the command reads and writes, possibly with duplicates. All must be in the region, and latched
     /// from before the view until after the write.
     fn keys(&self) -> Vec<Key>;
+
+    /// Those of the `keys` whose latches are needed only until the command has run, because `max_ts` orders later
+    /// writes after it. Many commands can then have read one key while their writes are in flight.
+    fn read_only_keys(&self) -> BTreeSet<&Key> {
+        BTreeSet::new()
+    }
 
     /// The transaction for which the command may create locks or versions. It must have started above the safe point,
     /// or the records of its conflicts and of its own outcome may be gone.

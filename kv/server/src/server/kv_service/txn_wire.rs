@@ -243,6 +243,7 @@ fn parse_mutation_op(op: i32, value: Bytes) -> Result<MutationOp> {
         Ok(Op::Lock) => Ok(MutationOp::Lock),
         Ok(Op::SharedLock) => Ok(MutationOp::SharedLock),
         Ok(Op::CheckNotExists) => Ok(MutationOp::CheckNotExists),
+        Ok(Op::CheckUnchanged) => Ok(MutationOp::CheckUnchanged),
         _ => Err(Error::Invalid(format!("invalid mutation of kind {op} in a prewrite"))),
     }
 }

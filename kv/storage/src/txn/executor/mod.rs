@@ -36,9 +36,9 @@
 //! A blocked request releases its permit and latches, because the lock's holder cannot commit without them. The caller
 //! gets a [`LockWait`], decides how long to wait, and retries when its turn comes ([`super::lock_waits`]).
 //!
-//! **Invariant.** From a command's view to the end of its write, no other command changes its keys. Latches ensure this
-//! on one store, and the view's term across a change of leader. Asserted in `ConcurrencyManager::publish`. Checked by
-//! `the_second_of_two_racing_prewrites_finds_the_lock_of_the_first` and
+//! **Invariant.** From a command's view to the end of its write, no other command changes a key that it writes. Latches
+//! ensure this on one store, and the view's term across a change of leader. Asserted in `ConcurrencyManager::publish`.
+//! Checked by `the_second_of_two_racing_prewrites_finds_the_lock_of_the_first` and
 //! `a_write_decided_in_a_former_term_is_refused`.
 //!
 //! The executor knows no wire format, tracks no deadlines, and never retries a failed command. It starts
@@ -515,7 +515,9 @@ impl TxnStore {
             }
 
             let term = view.term;
-            let (effect, latch) = self.compute_effect(command, keys.len(), view, latch).await?;
+            let (effect, mut latch) = self.compute_effect(command, keys.len(), view, latch).await?;
+            latch.release_keys(command.read_only_keys().into_iter().map(Key::to_bytes).collect());
+
             // Check disk space last: a retry of a completed command writes nothing, and must succeed again.
             if command.adds_data() && !effect.batch.is_empty() {
                 permit.check_quota()?;

@@ -150,6 +150,7 @@ fn mutation(text: &str, check: &str, expected: &str) -> Mutation {
         "lock" => MutationOp::Lock,
         "share" => MutationOp::SharedLock,
         "check" => MutationOp::CheckNotExists,
+        "read" => MutationOp::CheckUnchanged,
         other => panic!("no mutation is called {other}"),
     };
     let assertion = match words.next() {

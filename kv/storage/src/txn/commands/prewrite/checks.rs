@@ -51,11 +51,42 @@ impl Prewrite {
             return Err(self.lock_not_found_error(key, "the transaction does not share the key")?);
         }
 
-        if self.is_pessimistic() {
+        if mutation.is_read() {
+            self.check_read(&mut mvcc.reader, mutation)
+        } else if self.is_pessimistic() {
             self.check_pessimistic(mvcc, mutation)
         } else {
             self.check_optimistic(mvcc, mutation)
         }
+    }
+
+    /// Checks a key that the transaction has only read. Locks and records that change no data do not matter to it.
+    fn check_read(&self, reader: &mut MvccReader<'_>, mutation: &Mutation) -> Result<KeyCheck> {
+        let key = &mutation.key;
+        let (_, mut other_locks) = reader.own_and_other_locks(key, self.start_ts)?;
+        other_locks.retain(Lock::changes_data);
+        planted_bug!(CheckedReadsIgnoreLocks, other_locks.clear());
+        if !other_locks.is_empty() {
+            return Err(Error::locked_by(key, &other_locks));
+        }
+
+        let newest = reader.newest_change(key, Ts::MAX)?;
+        let newer = newest.as_ref().filter(|(commit_ts, _)| *commit_ts > self.start_ts);
+        planted_bug!(CheckedReadsIgnoreVersions, let newer = newer.filter(|_| false));
+        if let Some((commit_ts, record)) = newer {
+            let requested_lock = self.base_lock(LockKind::Lock);
+            return Err(Error::conflict(
+                key,
+                &requested_lock,
+                *commit_ts,
+                record,
+                Reason::Optimistic,
+            ));
+        }
+
+        // A range deletion leaves no newer version. So the client also asserts that a key which it has found exists.
+        self.check_assertion(reader, mutation, Some(newest))?;
+        Ok(KeyCheck::NoWrite)
     }
 
     /// Checks a key of an optimistic transaction, which conflicts with any record newer than its start.

@@ -19,9 +19,17 @@
 //! A shortcut silently falls back to two-phase commit if its timestamp would exceed `max_commit_ts`, if a lock is
 //! shared, or if an earlier attempt left two-phase locks. A request writes all its keys or none.
 //!
+//! # Keys that are only read
+//!
+//! A serializable transaction can commit in one phase if the request also has the keys that it has only read
+//! ([`MutationOp::CheckUnchanged`]). They are checked under their latches, and `max_ts` is raised to just below the
+//! commit timestamp. So whoever writes such a key next commits at that timestamp or later, and is ordered after this
+//! transaction. `max_ts` is not raised to the commit timestamp itself, which the scheduler may not have issued yet: the
+//! next commit would then be invisible to a transaction that begins after it.
+//!
 //! A pipelined transaction's flush is a two-phase prewrite that may replace its own locks ([`super::pipelined`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -32,6 +40,7 @@ use skerry_proto::types::Ts;
 use self::checks::KeyCheck;
 use crate::account;
 use crate::mvcc::{Key, Lock, LockKind, Mvcc, TxnKeyState, WriteRecord};
+use crate::planted::planted_bug;
 use crate::txn::error::{Error, Result};
 use crate::txn::timestamps::concurrency::{ConcurrencyManager, MemoryLockGuard};
 use crate::txn::{WriteCommand, WriteContext};
@@ -107,6 +116,8 @@ pub enum MutationOp {
     CheckNotExists,
     /// Like `Lock`. Fails if the key exists.
     LockIfAbsent,
+    /// Writes nothing. Fails if another transaction has changed the key since this one began, or is about to.
+    CheckUnchanged,
 }
 
 /// The result of a [`Prewrite`]. If both timestamps are 0, the client must commit in two phases.
@@ -134,6 +145,11 @@ impl Mutation {
             expected_for_update_ts: None,
         }
     }
+
+    /// Whether this stands for a read of a serializable transaction.
+    fn is_read(&self) -> bool {
+        self.op == MutationOp::CheckUnchanged
+    }
 }
 
 impl MutationOp {
@@ -145,7 +161,7 @@ impl MutationOp {
             MutationOp::Lock | MutationOp::SharedLock | MutationOp::LockIfAbsent => {
                 Some(LockKind::Lock)
             }
-            MutationOp::CheckNotExists => None,
+            MutationOp::CheckNotExists | MutationOp::CheckUnchanged => None,
         }
     }
 
@@ -171,6 +187,16 @@ impl WriteCommand for Prewrite {
         self.mutations.iter().map(|mutation| mutation.key.clone()).collect()
     }
 
+    fn read_only_keys(&self) -> BTreeSet<&Key> {
+        let reads = self.mutations.iter().filter(|mutation| mutation.is_read());
+        let mut keys: BTreeSet<&Key> = reads.map(|mutation| &mutation.key).collect();
+        // A request may name a key twice.
+        for mutation in self.mutations.iter().filter(|mutation| !mutation.is_read()) {
+            keys.remove(&mutation.key);
+        }
+        keys
+    }
+
     fn locking_start_ts(&self) -> Option<Ts> {
         Some(self.start_ts)
     }
@@ -187,8 +213,14 @@ impl WriteCommand for Prewrite {
         self.start_ts.max(self.for_update_ts).max(self.min_commit_ts)
     }
 
-    /// An existence check is a read, and its result must stay true.
+    /// What the checks have read must stay true: a read until the commit, and an existence check until the start.
     fn required_max_ts(&self) -> Ts {
+        if self.mutations.iter().any(Mutation::is_read) {
+            planted_bug!(CheckedReadsNotProtected, return Ts::ZERO);
+            planted_bug!(CheckedReadsRaiseTooFar, return self.min_commit_ts);
+            return self.min_commit_ts.max(self.start_ts.next()).previous();
+        }
+
         let checks_existence = self.mutations.iter().any(|mutation| mutation.op.must_not_exist());
         if checks_existence { self.start_ts } else { Ts::ZERO }
     }
@@ -197,10 +229,16 @@ impl WriteCommand for Prewrite {
         let last_mutations: BTreeMap<&Key, &Mutation> =
             self.mutations.iter().map(|mutation| (&mutation.key, mutation)).collect();
 
-        let mut checked = Vec::with_capacity(last_mutations.len());
+        // Reads come last, because only a written key shows that a duplicate request has already committed.
+        let mut mutations: Vec<&Mutation> = last_mutations.into_values().collect();
+        let is_late = |mutation: &&Mutation| mutation.is_read();
+        planted_bug!(CheckedReadsHideCommit, let is_late = |mutation: &&Mutation| !mutation.is_read());
+        mutations.sort_by_key(is_late);
+
+        let mut checked = Vec::with_capacity(mutations.len());
         let mut lock_errors = Vec::new();
         let mut assertion_error = None;
-        for mutation in last_mutations.into_values() {
+        for mutation in mutations {
             match self.check(mvcc, mutation) {
                 Ok(key_check) => checked.push((mutation, key_check)),
                 // Report a failed assertion last: it suggests inconsistent data, but another error may be its real

@@ -382,6 +382,27 @@ fn a_disconnected_client_releases_nothing_before_its_write_is_applied() {
 }
 
 #[test]
+fn a_key_that_is_only_read_is_not_latched_during_the_write() {
+    let mut world = World::new();
+    let reading = |read, written, start_ts| {
+        let mut command = put(written, start_ts, CommitMode::TwoPhase);
+        command.mutations.insert(0, Mutation::new(key(read), MutationOp::CheckUnchanged));
+        command
+    };
+
+    let mut writes =
+        [world.begin(reading("shared", "a", 10)), world.begin(reading("shared", "b", 11))];
+    assert!(world.writer.flush());
+    assert!(writes.iter_mut().all(|write| poll(write).is_some()), "both were in flight together");
+
+    // A request that also writes the key keeps its latch.
+    let _first = world.begin(reading("shared", "shared", 12));
+    let mut second = world.begin(put("shared", 13, CommitMode::TwoPhase));
+    assert!(world.writer.flush());
+    assert!(matches!(poll(&mut second), Some(Ok(PrewriteResult::Locked(_)))));
+}
+
+#[test]
 fn a_commit_in_one_phase_first_learns_a_fresh_timestamp_and_shows_its_lock_while_it_is_written() {
     let mut world = World::new();
     let mut going = world.begin(put("k", 10, CommitMode::OnePhase));
