@@ -98,7 +98,7 @@ impl Run {
             rows.iter()
                 .map(|number| (row(*number), value(number ^ seed, self.arguments.row_bytes))),
         )?;
-        txn.commit().await
+        txn.commit().await.map(drop)
     }
 
     async fn cycle(&self, own: u64, cycle: u64) -> Result<()> {

@@ -266,7 +266,8 @@ impl<'a> Target<'a> {
                 Op::Delete => txn.delete(self.keys.rewrite_key(&pair.key))?,
             }
         }
-        Ok(txn.commit().await?)
+        txn.commit().await?;
+        Ok(())
     }
 
     async fn delete_raw(&self, space: Space, pairs: &[Pair]) -> Result<()> {

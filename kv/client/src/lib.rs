@@ -9,11 +9,12 @@
 //! let motto = txn.get("draft").await?.unwrap_or_default();
 //! txn.delete("draft")?;
 //! txn.put("motto", motto)?;
-//! txn.commit().await
-//! # }
+//! txn.commit().await?;
+//! # Ok(()) }
 //! ```
 //!
-//! Raw pairs and transactional pairs do not see each other. `docs/use/rust.md` is the guide.
+//! Transactions are [serializable](Isolation) by default. Raw pairs and transactional pairs do not see each other.
+//! `docs/use/rust.md` is the guide.
 //!
 //! **Invariant.** Every error except [`Error::Unknown`] means that the write did not happen and never will. The
 //! exceptions are raw writes of many keys, which are not atomic. Checked by
@@ -21,9 +22,9 @@
 //! `a_transaction_is_rolled_back_only_if_it_cannot_have_committed`.
 
 pub use skerry_client_core::{
-    Change, Client, CommitMode, Dialer, Error, ErrorDetails, ErrorKind, Event, KeyspaceId, Options,
-    Pair, Quota, RawKeys, Result, Scan, Start, Swapped, Transaction, TryStreamExt, Ts, Watch,
-    WatchOptions,
+    Change, Client, CommitMode, Dialer, Error, ErrorDetails, ErrorKind, Event, Isolation,
+    KeyspaceId, Options, Pair, Quota, RawKeys, Result, Scan, Start, Swapped, Transaction,
+    TryStreamExt, Ts, Watch, WatchOptions,
 };
 
 /// The same client for code that is not async. Each method waits for the one of the same name in [`crate::Client`].

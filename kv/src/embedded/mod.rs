@@ -71,8 +71,8 @@ mod tests;
 
 pub use skerry_client::blocking::{Pairs, RawKeys, Transaction, Watch};
 pub use skerry_client::{
-    Change, CommitMode, Dialer, Error, ErrorDetails, ErrorKind, Event, Options, Pair, Quota,
-    Result, Scan, Start, Swapped, TryStreamExt, WatchOptions,
+    Change, CommitMode, Dialer, Error, ErrorDetails, ErrorKind, Event, Isolation, Options, Pair,
+    Quota, Result, Scan, Start, Swapped, TryStreamExt, WatchOptions,
 };
 pub use skerry_server::node::backups::Backups;
 

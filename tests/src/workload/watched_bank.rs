@@ -60,7 +60,7 @@ async fn transfer(client: &Client, rng: &mut Rng) -> Result<()> {
     add(&mut txn, account_key(rng.below(ACCOUNTS)), -amount).await?;
     add(&mut txn, account_key(rng.below(ACCOUNTS)), amount).await?;
     add(&mut txn, format!("the-bank/teller/{:?}", client.options().commit), 1).await?;
-    txn.commit().await
+    txn.commit().await.map(drop)
 }
 
 impl WatchedBank {

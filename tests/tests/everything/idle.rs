@@ -109,7 +109,7 @@ async fn send(client: &Client, write: &Write) -> Result<()> {
     }
     let mut txn = client.begin().await?;
     txn.put(&write.key, write.phase)?;
-    txn.commit().await
+    txn.commit().await.map(drop)
 }
 
 /// Reads an acknowledged write, and gives a bad verdict unless it is there.

@@ -112,6 +112,24 @@ impl Client {
     }
 
     blocking! {
+        /// Returns the value of a transactional key.
+        ///
+        /// ```no_run
+        /// # use skerry_client_core::{blocking::Client, *};
+        /// # fn example(client: Client) -> Result<()> {
+        /// client.put("apple", "red")?;
+        /// assert_eq!(client.get("apple")?, Some(b"red".to_vec()));
+        /// client.delete("apple")?;
+        /// # Ok(()) }
+        /// ```
+        fn get(key: impl AsRef<[u8]>) -> Option<Vec<u8>>;
+
+        /// Sets the value of a transactional key, in a transaction of its own.
+        fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> ();
+
+        /// Deletes a transactional key, whether or not it exists, in a transaction of its own.
+        fn delete(key: impl AsRef<[u8]>) -> ();
+
         /// Returns a timestamp above all that the cluster has issued before.
         fn timestamp() -> Ts;
 
@@ -211,7 +229,7 @@ impl Client {
         loop {
             let mut txn = self.begin()?;
             let result = work(&mut txn);
-            if block_on(txn.0.finish_attempt(&self.0, result.is_ok(), &mut backoff))? {
+            if block_on(txn.0.finish_attempt(&self.0, result.is_ok(), &mut backoff))?.is_some() {
                 return result;
             }
         }
@@ -451,18 +469,21 @@ impl Transaction {
         block_on(self.0.get_for_update(key))
     }
 
-    /// Reads a range of the snapshot page by page, with the transaction's own writes.
+    /// Reads a range of the snapshot page by page, with the writes that the transaction has made before this call. It
+    /// may go on writing meanwhile.
     ///
     /// ```no_run
     /// # use skerry_client_core::{blocking::Transaction, *};
     /// # fn example(mut txn: Transaction) -> Result<()> {
     /// for pair in txn.iter(Scan::prefix("user/")) {
     ///     let (key, value) = pair?;
-    ///     println!("{}: {} bytes", key.escape_ascii(), value.len());
+    ///     if value.is_empty() {
+    ///         txn.delete(key)?;
+    ///     }
     /// }
     /// # Ok(()) }
     /// ```
-    pub fn iter(&self, range: impl Into<Scan>) -> Pairs<'_> {
+    pub fn iter(&self, range: impl Into<Scan>) -> Pairs<'static> {
         Pairs(self.0.stream(range))
     }
 
@@ -505,7 +526,20 @@ impl Transaction {
         self.0.delete(key)
     }
 
-    /// Commits all writes, atomically and durably.
+    /// Deletes all keys of a Rust range or a [`Scan`], and returns their number. It reads those keys, so the time and
+    /// memory that it takes grow with their number.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::{blocking::Transaction, *};
+    /// # fn example(mut txn: Transaction) -> Result<()> {
+    /// txn.delete_range(Scan::prefix("cart/7/"))?;
+    /// # Ok(()) }
+    /// ```
+    pub fn delete_range(&mut self, range: impl Into<Scan>) -> Result<usize> {
+        block_on(self.0.delete_range(range))
+    }
+
+    /// Commits all writes, atomically and durably, and returns the commit timestamp.
     ///
     /// ```no_run
     /// # use skerry_client_core::{blocking::Transaction, *};
@@ -514,7 +548,7 @@ impl Transaction {
     /// txn.commit()?;
     /// # Ok(()) }
     /// ```
-    pub fn commit(self) -> Result<()> {
+    pub fn commit(self) -> Result<Ts> {
         block_on(self.0.commit())
     }
 

@@ -89,11 +89,25 @@ pub struct Options {
     /// because a follower first checks with its leader. So this saves traffic between zones, but no time; for that, see
     /// [`Client::begin_stale`]. It overrides [`Options::replica_reads`]. Default: no.
     pub nearest_reads: bool,
+    /// The isolation level of transactions. Default: [`Isolation::Serializable`].
+    pub isolation: Isolation,
     /// The shortcuts that commits may take. Default: [`CommitMode::OnePhase`].
     pub commit: CommitMode,
     /// Save one timestamp per one-phase or async commit. Snapshots stay consistent, but one may then include a
     /// transaction that committed after it began. Default: no.
     pub causal_consistency: bool,
+}
+
+/// What a transaction may assume about the others that run at the same time. With either level, it reads one snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Isolation {
+    /// The transaction behaves as if it ran alone, at one instant before its commit returns. If it writes, its commit
+    /// fails when another transaction has changed any key or range that it has read.
+    Serializable,
+    /// The commit fails only when another transaction has written a key that this one writes, as in TiKV. Two
+    /// transactions can then each change what the other has read, which is called write skew.
+    Snapshot,
 }
 
 /// The shortcuts that a commit may take. A transaction that does not qualify commits in two phases.
@@ -102,10 +116,10 @@ pub struct Options {
 pub enum CommitMode {
     /// Always commit in two phases.
     TwoPhase,
-    /// Commit with a single request if all writes fit into one.
+    /// Commit with a single request if all keys fit into one. A serializable transaction must have scanned no range.
     OnePhase,
     /// Commit with a single request if possible. Otherwise, if there are at most 256 keys, return after the first phase
-    /// and finish in the background.
+    /// and finish in the background. For that, a serializable transaction must write all that it has read.
     Async,
 }
 
@@ -146,6 +160,12 @@ impl Options {
         Options { nearest_reads, ..self }
     }
 
+    /// Sets [`Options::isolation`].
+    #[must_use]
+    pub fn with_isolation(self, isolation: Isolation) -> Options {
+        Options { isolation, ..self }
+    }
+
     /// Sets [`Options::commit`].
     #[must_use]
     pub fn with_commit(self, commit: CommitMode) -> Options {
@@ -168,6 +188,7 @@ impl Default for Options {
             atomic_raw_writes: true,
             replica_reads: false,
             nearest_reads: false,
+            isolation: Isolation::Serializable,
             commit: CommitMode::OnePhase,
             causal_consistency: false,
         }

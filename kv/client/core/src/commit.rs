@@ -1,7 +1,8 @@
 //! Commits a transaction.
 //!
 //! 1. **Prewrite**: lock all keys and store their values, in all regions in parallel.
-//! 2. **Commit the primary key** at a new timestamp.
+//! 2. **Commit the primary key** at a new timestamp. Before that, [validate](crate::validation) the reads as of that
+//!    timestamp, if the transaction is serializable and has read anything that it does not write.
 //! 3. **Commit the other keys.** If this fails, the next reader of such a key finishes it ([`crate::locks`]).
 //!
 //! | mode | the transaction is committed when | the caller waits for |
@@ -9,6 +10,9 @@
 //! | two phases | step 2 is durable | steps 1 to 3 |
 //! | async commit | all locks of step 1 are durable | step 1 |
 //! | one phase | the only request of step 1 is durable | step 1, which leaves no locks |
+//!
+//! Async commit leaves no room for a validation: a resolver would commit the locks of a crashed client without it. A
+//! one-phase commit is possible if the store can check the reads instead, because they are single keys of its region.
 //!
 //! **Invariant.** The client rolls back only a transaction that certainly has not committed. If the response to a
 //! deciding request was lost and no retry settles it, the client returns [`Error::Unknown`] and leaves the locks alone.
@@ -31,9 +35,13 @@ use skerry_proto::types::Ts;
 use crate::backoff::Backoff;
 use crate::batch::BatchItem;
 use crate::client::{Client, ClientExt as _, CommitMode};
-use crate::error::{Error, Result};
-use crate::locks::{extract_locks, lock_details};
+use crate::error::{Error, ErrorKind, Result};
+use crate::locks::{check_key_error, extract_locks, lock_details};
 use crate::message::REQUEST_SOURCE;
+use crate::planted::planted_bug;
+use crate::read_set::ReadSet;
+use crate::snapshot::{Purpose, Snapshot};
+use crate::validation::validate;
 
 /// How long locks outlive the last heartbeat of their client.
 const LOCK_TTL: Duration = Duration::from_secs(3);
@@ -53,6 +61,13 @@ pub(crate) struct BufferEntry {
     pub(crate) is_locked: bool,
     /// The timestamp as of which the lock was granted, or 0 if the key is not locked.
     pub(crate) for_update_ts: Ts,
+}
+
+impl BufferEntry {
+    /// Whether the transaction has only read the key. Such an entry exists only for a one-phase prewrite.
+    fn is_only_read(&self) -> bool {
+        !self.is_written && !self.is_locked
+    }
 }
 
 /// A [wire key](crate::keys) with its entry from the transaction's buffer.
@@ -137,7 +152,7 @@ impl LockOwner {
             primary_lock: self.primary.clone(),
             start_version: self.start_ts.get(),
             for_update_ts: for_update_ts.get(),
-            min_commit_ts: self.for_update_ts.next().get(),
+            // No `min_commit_ts`, because only the prewrite knows whether readers may push the commit.
             lock_ttl: self.ttl_ms(),
             wait_timeout: wait.min(HEARTBEAT_INTERVAL).as_millis().max(1) as i64,
             return_values: true,
@@ -153,6 +168,8 @@ pub(crate) struct Committer {
     owner: LockOwner,
     /// The changes to commit, sorted by key. There is at least one.
     changes: Vec<BufferedChange>,
+    /// The reads that must still be true at the commit timestamp, except those of the keys in `changes`.
+    reads: ReadSet,
     is_one_phase: bool,
     is_async: bool,
     /// The response to a request that could have committed the transaction was lost.
@@ -163,26 +180,37 @@ pub(crate) struct Committer {
 
 /// What is left to do once the transaction is committed.
 enum CommitProgress {
-    /// Nothing is left, because the transaction committed in one phase.
-    Complete,
+    /// Nothing is left, because the transaction committed in one phase, at this timestamp.
+    Complete(Ts),
     /// The locks of these changes still have to be committed at this timestamp.
     Remaining(Vec<BufferedChange>, Ts),
 }
 
 impl Committer {
-    /// `buffer` must not be empty.
-    pub(crate) fn new(mut owner: LockOwner, buffer: BTreeMap<Bytes, BufferEntry>) -> Committer {
+    /// `buffer` must not be empty. The commit validates `reads`.
+    pub(crate) fn new(
+        mut owner: LockOwner,
+        buffer: BTreeMap<Bytes, BufferEntry>,
+        mut reads: ReadSet,
+    ) -> Committer {
         let first_key = buffer.keys().next().expect("a commit has at least one key");
         if owner.for_update_ts == Ts::ZERO {
             owner.primary = first_key.clone();
         }
 
+        // The prewrite or the lock of such a key rules out any newer version, and keeps it so until the commit.
+        reads.keys.retain(|key, _| !buffer.contains_key(key));
+
+        let has_reads = !reads.is_empty();
+        planted_bug!(AsyncCommitSkipsValidation, let has_reads = false);
         let is_async = owner.client.options.commit == CommitMode::Async
+            && !has_reads
             && buffer.len() <= ASYNC_KEYS_MAX
             && buffer.keys().map(Bytes::len).sum::<usize>() <= ASYNC_KEY_BYTES_MAX;
         Committer {
             owner,
             changes: buffer.into_iter().collect(),
+            reads,
             is_one_phase: false,
             is_async,
             may_have_committed: false,
@@ -190,8 +218,8 @@ impl Committer {
         }
     }
 
-    /// Commits the transaction. After a failure, rolls it back unless it may have committed.
-    pub(crate) async fn run(mut self) -> Result<()> {
+    /// Commits the transaction, and returns its timestamp. After a failure, rolls it back unless it may have committed.
+    pub(crate) async fn run(mut self) -> Result<Ts> {
         // A large transaction takes longer than its locks would live without heartbeats.
         let heartbeat = self.owner.clone().keep_alive();
         let outcome = {
@@ -201,41 +229,65 @@ impl Committer {
         };
 
         match outcome {
-            Ok(CommitProgress::Complete) => {}
+            Ok(CommitProgress::Complete(commit_ts)) => Ok(commit_ts),
             Ok(CommitProgress::Remaining(rest, commit_ts)) if self.is_async => {
                 let client = self.owner.client.with_deadline(Duration::MAX);
                 self.owner.client = client.clone();
                 client.runtime().spawn(self.commit_remaining(rest, commit_ts).boxed());
+                Ok(commit_ts)
             }
             Ok(CommitProgress::Remaining(rest, commit_ts)) => {
-                self.commit_remaining(rest, commit_ts).await
+                self.commit_remaining(rest, commit_ts).await;
+                Ok(commit_ts)
             }
-            Err(error) if self.may_have_committed => return Err(error.into_unknown()),
+            Err(error) if self.may_have_committed => Err(error.into_unknown()),
             Err(error) => {
+                let error = self.with_read_conflict(error.unknown_to_busy());
                 self.owner.client.clone().run_cleanup(self.roll_back().boxed()).await;
-                return Err(error.unknown_to_busy());
+                Err(error)
             }
         }
-        Ok(())
+    }
+
+    /// Renames the conflict that a store reports for a key which the transaction has only read.
+    fn with_read_conflict(&self, error: Error) -> Error {
+        let codec = self.owner.client.txn_codec();
+        match (error.kind(), error.key()) {
+            (ErrorKind::WriteConflict, Some(key))
+                if self.reads.keys.contains_key(&codec.to_wire(key)) =>
+            {
+                Error::key_changed(key.to_vec())
+            }
+            _ => error,
+        }
     }
 
     /// Runs the steps up to the point at which the transaction is committed.
     async fn run_to_commit_point(&mut self) -> Result<CommitProgress> {
-        let client = &self.owner.client;
-        self.is_one_phase = client.options.commit != CommitMode::TwoPhase
-            && client.split_into_batches(client.txn_codec(), &self.changes).await?.len() == 1;
+        let one_phase_entries = self.one_phase_entries().await?;
+        self.is_one_phase = one_phase_entries.is_some();
+        let entries = one_phase_entries.unwrap_or_else(|| self.changes.clone());
+        let has_checks = entries.len() > self.changes.len();
 
-        // With one-phase or async commit, the stores choose the commit timestamp. It must be above the snapshots that
-        // exist by now.
-        let floor_ts = if self.commits_on_prewrite() && !client.options.causal_consistency {
-            client.timestamp().await?
-        } else {
-            self.owner.start_ts.max(self.owner.for_update_ts)
+        let min_commit_ts = self.min_commit_ts(has_checks).await?;
+        let responses = match self.prewrite(entries, min_commit_ts).await {
+            // A store of 0.2.0 cannot check reads, and refuses the whole request. Any other refusal recurs.
+            Err(Error::Invalid(_)) if has_checks && !self.may_have_committed => {
+                self.is_one_phase = false;
+                Box::pin(self.prewrite(self.changes.clone(), min_commit_ts)).await?
+            }
+            responses => responses?,
         };
-        let responses = self.prewrite(floor_ts.next()).await?;
+
         // This timestamp is 0 unless the store has committed in one phase.
-        if responses.iter().any(|response| response.one_pc_commit_ts != 0) {
-            return Ok(CommitProgress::Complete);
+        if let Some(response) = responses.iter().find(|response| response.one_pc_commit_ts != 0) {
+            return Ok(CommitProgress::Complete(response.one_pc_commit_ts.into()));
+        }
+        if self.is_one_phase
+            && self.may_have_committed
+            && let Some(commit_ts) = Box::pin(self.lost_commit_ts()).await?
+        {
+            return Ok(CommitProgress::Complete(commit_ts));
         }
 
         // A store declines async commit by returning a `min_commit_ts` of 0.
@@ -252,6 +304,62 @@ impl Committer {
         self.commit_primary().await
     }
 
+    /// Returns the changes and the keys that were only read, in order, if one request can commit them.
+    async fn one_phase_entries(&self) -> Result<Option<Vec<BufferedChange>>> {
+        let client = &self.owner.client;
+        let reads = &self.reads;
+        planted_bug!(OnePhaseSkipsValidation, let reads = &ReadSet::default());
+        let can_check_reads = reads.ranges.is_empty() && reads.is_quick_to_repeat();
+        if client.options.commit == CommitMode::TwoPhase || !can_check_reads {
+            return Ok(None);
+        }
+
+        let mut entries = self.changes.clone();
+        for (key, digest) in &reads.keys {
+            // The store needs to know only whether there was a value.
+            let value = (digest.pairs() > 0).then(Bytes::new);
+            entries.push((key.clone(), BufferEntry { value, ..BufferEntry::default() }));
+        }
+        entries.sort_by(|one, other| one.key().cmp(other.key()));
+
+        let batch_count = client.split_into_batches(client.txn_codec(), &entries).await?.len();
+        Ok((batch_count == 1).then_some(entries))
+    }
+
+    /// Returns the lower bound of the commit timestamp for the prewrite. With 0, readers cannot push the commit.
+    async fn min_commit_ts(&self, has_checks: bool) -> Result<Ts> {
+        // Each push costs another validation, so readers could starve a long one. They wait for it instead. Other
+        // transactions can be pushed, so that readers need not wait for a client that has crashed.
+        if !self.reads.is_quick_to_repeat() {
+            return Ok(Ts::ZERO);
+        }
+
+        // With one-phase or async commit, the stores choose the commit timestamp. It must be above the snapshots that
+        // exist by now. A store that checks reads relies on this being a timestamp from the scheduler.
+        let client = &self.owner.client;
+        let floor_ts =
+            if has_checks || (self.commits_on_prewrite() && !client.options.causal_consistency) {
+                client.timestamp().await?
+            } else {
+                self.owner.start_ts.max(self.owner.for_update_ts)
+            };
+        Ok(floor_ts.next())
+    }
+
+    /// Returns the timestamp at which a one-phase prewrite has committed whose response was lost. If the region has
+    /// split since, the retries were ordinary prewrites, whose responses do not say.
+    async fn lost_commit_ts(&self) -> Result<Option<Ts>> {
+        let LockOwner { client, primary, start_ts, .. } = &self.owner;
+        let request = CheckTxnStatusRequest {
+            primary_key: primary.clone(),
+            lock_ts: start_ts.get(),
+            ..Default::default()
+        };
+        let response = client.call_for_key(client.txn_codec(), primary, &request).await?;
+        check_key_error(response.error)?;
+        Ok((response.commit_version != 0).then(|| response.commit_version.into()))
+    }
+
     /// Whether a successful prewrite alone commits the transaction.
     fn commits_on_prewrite(&self) -> bool {
         self.is_one_phase || self.is_async
@@ -259,14 +367,22 @@ impl Committer {
 
     /// Locks all keys and stores their values, retrying the batches that other locks block. Returns the successful
     /// response for each batch.
-    async fn prewrite(&mut self, min_commit_ts: Ts) -> Result<Vec<PrewriteResponse>> {
+    async fn prewrite(
+        &mut self,
+        mut pending: Vec<BufferedChange>,
+        min_commit_ts: Ts,
+    ) -> Result<Vec<PrewriteResponse>> {
         let client = self.owner.client.clone();
-        let mut pending = self.changes.clone();
+        let entry_count = pending.len();
         let mut responses = Vec::new();
         let mut backoff = Backoff::new(&client);
         let mut has_lost_attempt = false;
         loop {
-            let build = |batch: &[BufferedChange]| self.prewrite_request(batch, min_commit_ts);
+            // The region may have split since `is_one_phase` was decided.
+            let build = |batch: &[BufferedChange]| {
+                let is_one_phase = self.is_one_phase && batch.len() == entry_count;
+                self.prewrite_request(batch, is_one_phase, min_commit_ts)
+            };
             let replies = client.call_batches(client.txn_codec(), &pending, build).await;
 
             // Record this before any error is returned, because it decides whether and where to roll back.
@@ -338,18 +454,27 @@ impl Committer {
         }
     }
 
-    fn prewrite_request(&self, batch: &[BufferedChange], min_commit_ts: Ts) -> PrewriteRequest {
+    fn prewrite_request(
+        &self,
+        batch: &[BufferedChange],
+        is_one_phase: bool,
+        min_commit_ts: Ts,
+    ) -> PrewriteRequest {
+        // Only a request that commits can check reads. Otherwise they are validated later.
+        let batch: Vec<&BufferedChange> =
+            batch.iter().filter(|(_, entry)| is_one_phase || !entry.is_only_read()).collect();
+
         let LockOwner { start_ts, for_update_ts, primary, .. } = &self.owner;
         let mut request = PrewriteRequest {
-            mutations: batch.iter().map(mutation).collect(),
+            mutations: batch.iter().copied().map(mutation).collect(),
             primary_lock: primary.clone(),
             start_version: start_ts.get(),
             for_update_ts: for_update_ts.get(),
             min_commit_ts: min_commit_ts.get(),
             lock_ttl: self.owner.ttl_ms(),
             txn_size: self.changes.len() as u64,
-            // The region may have split since `is_one_phase` was decided.
-            try_one_pc: self.is_one_phase && batch.len() == self.changes.len(),
+            try_one_pc: is_one_phase,
+            assertion_level: AssertionLevel::Strict.into(),
             use_async_commit: self.is_async,
             ..Default::default()
         };
@@ -368,7 +493,7 @@ impl Committer {
                     PessimisticAction::DoConstraintCheck as i32
                 }
             };
-            request.pessimistic_actions = batch.iter().map(action).collect();
+            request.pessimistic_actions = batch.iter().copied().map(action).collect();
 
             // A delayed request may take a lost lock again, over versions that this transaction has not seen.
             for (index, (_, entry)) in (0..).zip(batch) {
@@ -390,8 +515,11 @@ impl Committer {
         let client = self.owner.client.clone();
         let primary_index = self.changes.partition_point(|(key, _)| *key < self.owner.primary);
         let backoff = Backoff::new(&client);
+        let mut was_pushed = false;
         loop {
             let commit_ts = client.timestamp().await?;
+            self.validate_reads(commit_ts, was_pushed).await?;
+
             let build = |batch: &[BufferedChange]| self.commit_request(batch, commit_ts);
             let result = client
                 .call_first_batch(client.txn_codec(), &self.changes[primary_index..], &build)
@@ -413,10 +541,32 @@ impl Committer {
                     return Err(error.into());
                 }
                 // A reader has pushed the commit above this timestamp, so a lost attempt cannot succeed either.
-                Some(_) if !backoff.time_left().is_zero() => {}
+                Some(_) if !backoff.time_left().is_zero() => was_pushed = true,
                 Some(_) => return Err(Error::Busy("readers keep delaying the commit".into())),
             }
         }
+    }
+
+    /// Fails with a conflict unless the reads are still true at `commit_ts`. All keys must be prewritten.
+    async fn validate_reads(&self, commit_ts: Ts, was_pushed: bool) -> Result<()> {
+        planted_bug!(PushedCommitNotRevalidated if was_pushed, return Ok(()));
+        if self.reads.is_empty() {
+            return Ok(());
+        }
+
+        // A new snapshot, because the transactions that earlier reads have pushed may still commit below `commit_ts`.
+        let LockOwner { client, start_ts, .. } = &self.owner;
+        planted_bug!(ValidationBeforeCommitTs, let commit_ts = start_ts.next().min(commit_ts));
+        let snapshot = Snapshot::new(client.clone(), commit_ts, Purpose::Validation(*start_ts));
+
+        // The transaction may have written inside a range that it has scanned. It is fastest if the stores ignore those
+        // locks. But a store with limited clients does not take our word for it, and pushes the commit to make it true.
+        // So if that has perhaps happened, or cannot be done, the snapshot reads those keys separately.
+        planted_bug!(ValidationPushesItself, let was_pushed = false);
+        if !was_pushed && self.reads.is_quick_to_repeat() {
+            snapshot.ignore_locks_of(*start_ts);
+        }
+        validate(&self.reads, &snapshot).await
     }
 
     /// Commits the remaining keys of a committed transaction. Failures are ignored, because readers resolve leftover
@@ -460,6 +610,17 @@ fn keys(changes: &[BufferedChange]) -> Vec<Bytes> {
 }
 
 fn mutation((key, entry): &BufferedChange) -> Mutation {
+    if entry.is_only_read() {
+        let assertion = if entry.value.is_some() { Assertion::Exist } else { Assertion::None };
+        let op = Op::CheckUnchanged.into();
+        return Mutation {
+            op,
+            key: key.clone(),
+            assertion: assertion.into(),
+            ..Default::default()
+        };
+    }
+
     let (op, value) = match &entry.value {
         _ if !entry.is_written => (Op::Lock, Bytes::new()),
         Some(value) => (Op::Put, value.clone()),

@@ -4,7 +4,11 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 
-use skerry_proto::redaction::Redacted;
+use skerry_proto::codec::next_prefix;
+use skerry_proto::redaction::{Redacted, Redaction};
+
+/// The advice with which the message of a conflict ends.
+pub(crate) const RUN_AGAIN: &str = "run the transaction again";
 
 /// The result of every operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -42,6 +46,8 @@ pub enum Error {
 pub enum ErrorKind {
     /// Another transaction has written [`Error::key`] since this one began.
     WriteConflict,
+    /// Another transaction has changed what this one has read: [`Error::key`], or a scanned range that starts there.
+    ReadConflict,
     /// Waiting for [`Error::key`] would have closed a cycle of waiting transactions.
     Deadlock,
     /// Another transaction holds a lock on [`Error::key`].
@@ -54,6 +60,8 @@ pub enum ErrorKind {
     QuotaExceeded(Quota),
     /// The response would exceed the size limit. Read fewer keys at a time.
     ResponseTooLarge,
+    /// A serializable transaction has read more than its commit can check.
+    TransactionTooLarge,
     /// The client is not allowed to make the request.
     PermissionDenied,
     /// The cluster refuses writes because its standby was promoted.
@@ -92,7 +100,7 @@ impl Error {
         self.details().0.kind
     }
 
-    /// Returns the key of a write conflict, a deadlock or a lock, as the application wrote it. Unlike the output of
+    /// Returns the key of a conflict, a deadlock or a lock, as the application wrote it. Unlike the output of
     /// `Display` and `Debug`, it is never redacted.
     pub fn key(&self) -> Option<&[u8]> {
         self.details().0.key.as_deref()
@@ -106,6 +114,32 @@ impl Error {
     /// Returns whether the request was refused, without any effect, because its response would be too large.
     pub fn is_response_too_large(&self) -> bool {
         matches!(self, Error::Invalid(_)) && self.kind() == ErrorKind::ResponseTooLarge
+    }
+
+    /// Returns the conflict of a transaction that has read `user_key`.
+    pub(crate) fn key_changed(user_key: Vec<u8>) -> Error {
+        Error::Conflict(ErrorDetails::about_key(ErrorKind::ReadConflict, user_key, |key| {
+            format!("another transaction has changed key {key} since this one read it; {RUN_AGAIN}")
+        }))
+    }
+
+    /// Returns the conflict of a transaction that has scanned this range of user keys.
+    pub(crate) fn range_changed(start: &[u8], end: &[u8]) -> Error {
+        let describe = |quote: Quote| {
+            let range = match (start, end) {
+                ([], []) => "a key".to_string(),
+                _ if end == next_prefix(start) => format!("a key with the prefix {}", quote(start)),
+                (_, []) => format!("a key from {} on", quote(start)),
+                _ => format!("a key between {} and {}", quote(start), quote(end)),
+            };
+            format!(
+                "another transaction has added, changed or deleted {range} since this one scanned that range; \
+                 {RUN_AGAIN}"
+            )
+        };
+        Error::Conflict(
+            ErrorDetails::quoting(ErrorKind::ReadConflict, describe).with_key(start.to_vec()),
+        )
     }
 
     /// Converts any error to [`Error::Unknown`]. Used for a failure after a lost write, which may have succeeded.
@@ -122,6 +156,10 @@ impl Error {
         }
     }
 
+    fn message_prefix(&self) -> &'static str {
+        if matches!(self, Error::Unknown(_)) { "the outcome is unknown: " } else { "" }
+    }
+
     fn details(&self) -> &ErrorDetails {
         match self {
             Error::Invalid(details)
@@ -135,12 +173,22 @@ impl Error {
     }
 }
 
+/// Reports an error on behalf of another program. Only for Skerry's own crates.
+pub trait ErrorExt {
+    /// Returns the text of the error with its keys, even if this process hides keys. Never log it.
+    fn unredacted_message(&self) -> String;
+}
+
+impl ErrorExt for Error {
+    fn unredacted_message(&self) -> String {
+        let DetailsInner { message, unredacted_message, .. } = &*self.details().0;
+        format!("{}{}", self.message_prefix(), unredacted_message.as_ref().unwrap_or(message))
+    }
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Unknown(details) => write!(formatter, "the outcome is unknown: {details}"),
-            other => formatter.write_str(other.details().message()),
-        }
+        write!(formatter, "{}{}", self.message_prefix(), self.details())
     }
 }
 
@@ -168,6 +216,8 @@ pub struct ErrorDetails(Box<DetailsInner>);
 struct DetailsInner {
     kind: ErrorKind,
     message: String,
+    /// The message with its keys, if `message` hides them.
+    unredacted_message: Option<String>,
     key: Option<Vec<u8>>,
     source: Option<Arc<dyn StdError + Send + Sync>>,
 }
@@ -175,8 +225,31 @@ struct DetailsInner {
 impl ErrorDetails {
     /// Creates details without a source.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> ErrorDetails {
-        let inner = DetailsInner { kind, message: message.into(), key: None, source: None };
+        let message = message.into();
+        let inner =
+            DetailsInner { kind, message, unredacted_message: None, key: None, source: None };
         ErrorDetails(Box::new(inner))
+    }
+
+    /// Creates details about one key. `describe` gets that key in quotes, and returns the message.
+    pub(crate) fn about_key(
+        kind: ErrorKind,
+        user_key: Vec<u8>,
+        describe: impl Fn(String) -> String,
+    ) -> ErrorDetails {
+        ErrorDetails::quoting(kind, |quote| describe(quote(&user_key))).with_key(user_key)
+    }
+
+    /// Creates details whose message has keys, which it hides if this process does.
+    fn quoting(kind: ErrorKind, describe: impl Fn(Quote) -> String) -> ErrorDetails {
+        let readable = describe(quote_readably);
+        if Redaction::current() == Redaction::Shown {
+            return ErrorDetails::new(kind, readable);
+        }
+
+        let mut details = ErrorDetails::new(kind, describe(|key| format!("\"{}\"", Redacted(key))));
+        details.0.unredacted_message = Some(readable);
+        details
     }
 
     /// Wraps another error, and takes over its message.
@@ -197,11 +270,13 @@ impl ErrorDetails {
     /// Puts `context` and a colon before the message.
     #[must_use]
     pub fn with_context(mut self, context: impl fmt::Display) -> ErrorDetails {
-        self.0.message = format!("{context}: {}", self.0.message);
+        for message in std::iter::once(&mut self.0.message).chain(&mut self.0.unredacted_message) {
+            *message = format!("{context}: {message}");
+        }
         self
     }
 
-    pub(crate) fn with_key(mut self, user_key: Vec<u8>) -> ErrorDetails {
+    fn with_key(mut self, user_key: Vec<u8>) -> ErrorDetails {
         self.0.key = Some(user_key);
         self
     }
@@ -213,6 +288,17 @@ impl ErrorDetails {
     /// Returns the message. It is complete, so there is no need to append the message of the source.
     pub fn message(&self) -> &str {
         &self.0.message
+    }
+}
+
+/// Puts a key in quotes, for a message.
+type Quote = fn(&[u8]) -> String;
+
+/// Leaves text in any language as it is, and escapes all else.
+fn quote_readably(key: &[u8]) -> String {
+    match std::str::from_utf8(key) {
+        Ok(text) if !text.contains(char::is_control) => format!("{text:?}"),
+        _ => format!("\"{}\"", key.escape_ascii()),
     }
 }
 

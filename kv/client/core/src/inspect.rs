@@ -7,10 +7,10 @@ use skerry_proto::metapb::Region;
 use skerry_proto::types::{StoreId, Ts};
 
 use crate::client::{Client, ClientExt as _};
-use crate::error::{Error, ErrorDetails, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::keys::KeyCodec;
 use crate::raw::check_raw_error;
-use crate::transaction::Transaction;
+use crate::transaction::{Transaction, check_not_future};
 
 /// Where a key is stored, or would be.
 #[derive(Clone, Debug)]
@@ -92,11 +92,7 @@ impl InspectExt for Client {
     }
 
     async fn snapshot_at(&self, ts: Ts) -> Result<Transaction> {
-        // Transactions can still commit below a future timestamp, so it does not identify a snapshot.
-        if ts > self.timestamp().await? {
-            let message = format!("the timestamp {} is in the future", ts.get());
-            return Err(Error::Invalid(ErrorDetails::new(ErrorKind::FutureTimestamp, message)));
-        }
+        check_not_future(ts, self.timestamp().await?)?;
         Ok(Transaction::stale(self.clone(), ts))
     }
 }

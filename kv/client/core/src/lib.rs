@@ -24,8 +24,10 @@
 //! | `batch`, `scan` | divide many keys, or a range, among regions |
 //! | `locks` | resolves the locks of other transactions |
 //! | `range_locks` | resolves or lists all locks of a range, for watches, backups and operators |
-//! | `commit` | Percolator's two phases, one-phase commit and async commit |
+//! | `snapshot` | reads as of one timestamp |
 //! | `read_set` | what a transaction has read |
+//! | `validation` | repeats those reads, to make a transaction serializable |
+//! | `commit` | Percolator's two phases, one-phase commit and async commit |
 //! | `raw`, `transaction` | the operations that applications call |
 //! | `delete_range` | deletes a range of all kinds of keys, for stores |
 //! | `inspect` | a key's region, versions and lock, and reads in the past |
@@ -58,18 +60,20 @@ mod read_set;
 pub mod regions;
 mod scan;
 mod send;
+mod snapshot;
 mod stores;
 #[cfg(test)]
 mod tests;
 mod transaction;
 pub mod transport;
+mod validation;
 mod watch;
 mod wire;
 
 pub use backup::BackupExt;
-pub use client::{Client, ClientExt, CommitMode, Options};
+pub use client::{Client, ClientExt, CommitMode, Isolation, Options};
 pub use delete_range::DeleteRangeExt;
-pub use error::{Error, ErrorDetails, ErrorKind, Quota, Result};
+pub use error::{Error, ErrorDetails, ErrorExt, ErrorKind, Quota, Result};
 pub use futures_util::stream::TryStreamExt;
 pub use inspect::{InspectExt, KeyHistory, KeyLocation, KeyLock, KeyVersion};
 pub use range_locks::LocksExt;

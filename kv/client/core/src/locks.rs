@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_proto::kvrpcpb::*;
-use skerry_proto::redaction::Redacted;
 use skerry_proto::txn_status::{
     StatusError, TxnStatus, TxnStatusClient, is_pessimistic, txn_status,
 };
@@ -44,9 +43,9 @@ impl Resolution<'_> {
     pub(crate) fn details(&self, codec: KeyCodec) -> ErrorDetails {
         let Some(refusal) = &self.refusal else { return lock_details(self.lock, codec) };
 
-        let message = format!("{}, and cannot be resolved: {refusal}", locked_message(self.lock));
-        ErrorDetails::new(ErrorKind::KeyLocked, message)
-            .with_key(codec.to_user(&self.lock.key))
+        let describe =
+            |key| format!("{}, and cannot be resolved: {refusal}", locked_message(self.lock, key));
+        ErrorDetails::about_key(ErrorKind::KeyLocked, codec.to_user(&self.lock.key), describe)
             .with_source(refusal.clone())
     }
 }
@@ -230,13 +229,12 @@ pub(crate) fn extract_locks(
 
 /// Describes a lock for the error of the request that it blocks.
 pub(crate) fn lock_details(lock: &LockInfo, codec: KeyCodec) -> ErrorDetails {
-    ErrorDetails::new(ErrorKind::KeyLocked, locked_message(lock)).with_key(codec.to_user(&lock.key))
+    let describe = |key| format!("{}; try again when it has ended", locked_message(lock, key));
+    ErrorDetails::about_key(ErrorKind::KeyLocked, codec.to_user(&lock.key), describe)
 }
 
-fn locked_message(lock: &LockInfo) -> String {
-    let key = Redacted(&lock.key);
-    let start_ts = lock.lock_version;
-    format!("key \"{key}\" is locked by the transaction that began at {start_ts}")
+fn locked_message(lock: &LockInfo, quoted_key: String) -> String {
+    format!("key {quoted_key} is locked by the transaction that began at {}", lock.lock_version)
 }
 
 /// Converts the error field of a transactional response to a result.

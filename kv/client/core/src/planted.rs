@@ -40,6 +40,28 @@ pub enum Planted {
     SkippedBacklogNotReloaded,
     /// A lock accepts a newer version of a key that its transaction has read.
     LockIgnoresReads,
+    /// A transaction does not record the keys that it has found missing.
+    MissingKeysNotRecorded,
+    /// A transaction does not record the pages of a scan that were empty.
+    EmptyRangesNotRecorded,
+    /// A validation stops after as many pairs as the transaction has read, and misses those that were added behind them.
+    ValidationStopsAtLastPair,
+    /// A validation reads past the locks of other transactions.
+    ValidationIgnoresLocks,
+    /// A validation waits for younger transactions too, so that two can wait for each other.
+    ValidationWaitsForYounger,
+    /// A validation reads at a timestamp from before the prewrite, and not at the commit timestamp.
+    ValidationBeforeCommitTs,
+    /// A commit that a reader has pushed is not validated again at its new timestamp.
+    PushedCommitNotRevalidated,
+    /// A validation always tells the stores to ignore its own locks, so those with limited clients push it for ever.
+    ValidationPushesItself,
+    /// A transaction with reads to validate uses async commit, so its prewrite alone commits it.
+    AsyncCommitSkipsValidation,
+    /// A transaction with reads to validate commits in one phase, although its prewrite does not check them.
+    OnePhaseSkipsValidation,
+    /// A transaction that continues from an earlier snapshot does not validate those reads at its commit.
+    EarlierReadsNotKept,
     /// The client forgets that a store has failed, so each of its regions loses a request of its own.
     StoreFailureForgotten,
 }

@@ -437,7 +437,7 @@ impl ColumnFamilyExt for Client {
     }
 }
 
-impl PageSource for Client {
+impl PageSource for &Client {
     async fn next_page(&self, cursor: &mut ScanCursor) -> Result<Vec<Pair>> {
         self.next_raw_page("", cursor).await
     }

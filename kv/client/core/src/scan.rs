@@ -83,6 +83,10 @@ impl Scan {
         self.with_limit(lowest)
     }
 
+    fn empty() -> Scan {
+        Scan::range([0], [0])
+    }
+
     fn from_bounds<K: AsRef<[u8]>>(range: impl RangeBounds<K>) -> Scan {
         let successor = |key: &K| [key.as_ref(), &[0]].concat();
         let start = match range.start_bound() {
@@ -92,8 +96,8 @@ impl Scan {
         };
         let end = match range.end_bound() {
             Included(key) => successor(key),
-            // No key is below the empty one. An empty `end` would mean the opposite, so use another empty range.
-            Excluded(key) if key.as_ref().is_empty() => return Scan::range([0], [0]),
+            // No key is below the empty one. An empty `end` would mean the opposite.
+            Excluded(key) if key.as_ref().is_empty() => return Scan::empty(),
             Excluded(key) => key.as_ref().to_vec(),
             Unbounded => Vec::new(),
         };
@@ -188,12 +192,9 @@ impl ScanCursor {
         if self.reverse { (end, start) } else { (start, end) }
     }
 
-    /// Moves past a page that `region` returned. Returns the range of wire keys that the page covers.
-    pub(crate) fn advance(
-        &mut self,
-        region: &Region,
-        page: &[KvPair],
-    ) -> (Bound<Bytes>, Bound<Bytes>) {
+    /// Moves past a page that `region` returned. Returns the wire keys at which the page starts and ends. An
+    /// empty end is unbounded.
+    pub(crate) fn advance(&mut self, region: &Region, page: &[KvPair]) -> (Bytes, Bytes) {
         // After a full page, the region may have more pairs beyond the last key. After a short one, continue in the
         // adjacent region.
         let is_full = page.len() >= self.page_size;
@@ -220,23 +221,39 @@ impl ScanCursor {
             self.start = high.clone();
         }
 
-        (Included(low), if high.is_empty() { Unbounded } else { Excluded(high) })
+        (low, high)
+    }
+
+    /// Converts what [`ScanCursor::advance`] has returned to an ascending scan of user keys.
+    pub(crate) fn to_scan(&self, (low, high): (Bytes, Bytes)) -> Scan {
+        // The end of a keyspace is no key of that keyspace.
+        let is_unbounded = high == self.codec.to_wire_end(b"");
+        let end = if is_unbounded { Vec::new() } else { self.codec.to_user(&high) };
+
+        let is_empty = !is_before_end(&low, &high) || (end.is_empty() && !is_unbounded);
+        let range =
+            if is_empty { Scan::empty() } else { Scan::range(self.codec.to_user(&low), end) };
+        range.with_keys_only(self.keys_only)
     }
 }
 
 /// Reads pages, of raw pairs or of a transaction's snapshot.
-pub(crate) trait PageSource: Sync {
+pub(crate) trait PageSource: Send + Sync {
     /// Reads the next page and advances the cursor.
     fn next_page(&self, cursor: &mut ScanCursor) -> impl Future<Output = Result<Vec<Pair>>> + Send;
 }
 
 /// Returns the pairs of a scan, fetching each page when it is needed.
 pub(crate) fn stream<'a>(
-    source: &'a impl PageSource,
+    source: impl PageSource + 'a,
     codec: KeyCodec,
     scan: &Scan,
 ) -> BoxStream<'a, Result<Pair>> {
-    let pages = stream::try_unfold(ScanCursor::new(codec, scan), move |mut cursor| async move {
+    let limit = scan.limit.unwrap_or(usize::MAX);
+    let state = (source, ScanCursor::new(codec, scan), limit);
+    let pages = stream::try_unfold(state, |(source, mut cursor, pairs_left)| async move {
+        // A transaction conflicts with changes anywhere in the pages that it has read, so read no more than needed.
+        cursor.page_size = cursor.page_size.min(pairs_left);
         while !cursor.is_done {
             match source.next_page(&mut cursor).await {
                 // A store refuses a response that would be too large, so retry with a smaller page. Any other refusal
@@ -244,12 +261,16 @@ pub(crate) fn stream<'a>(
                 Err(Error::Invalid(_)) if cursor.page_size > 1 => {
                     cursor.page_size = cursor.page_size.div_ceil(PAGE_SHRINK_FACTOR);
                 }
-                page => return Ok(Some((stream::iter(page?).map(Ok), cursor))),
+                page => {
+                    let page = page?;
+                    let state = (source, cursor, pairs_left.saturating_sub(page.len()));
+                    return Ok(Some((stream::iter(page).map(Ok), state)));
+                }
             }
         }
         Ok::<_, Error>(None)
     });
-    pages.try_flatten().take(scan.limit.unwrap_or(usize::MAX)).boxed()
+    pages.try_flatten().take(limit).boxed()
 }
 
 #[cfg(test)]

@@ -3,54 +3,86 @@
 //! Each key is optimistic unless [`Transaction::get_for_update`] has locked it. The commit fails if another transaction
 //! has written an optimistic key since this one began. No other transaction can write a locked key.
 //!
+//! A serializable transaction also records what it reads (`read_set.rs`). If it writes or locks anything, its commit
+//! fails unless those reads are still true (`validation.rs`). One that only reads needs no check: its snapshot has
+//! exactly the transactions that have committed up to one instant.
+//!
 //! **Invariant.** A lock never weakens a transaction: it exempts its key from that check only if the transaction has
 //! not read the key, or if the key is unchanged since the snapshot. Checked by
 //! `a_lock_on_a_newer_version_of_what_was_read_is_a_conflict`.
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, mem};
 
 use bytes::Bytes;
-use futures_util::future::{AbortHandle, FutureExt, abortable};
-use futures_util::stream::{BoxStream, TryStreamExt};
+use futures_util::future::{AbortHandle, FutureExt, abortable, ready};
+use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt};
 use parking_lot::Mutex;
-use skerry_proto::kvrpcpb::*;
+use skerry_proto::region::is_before_end;
 use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
 use crate::batch::sorted_keys;
 use crate::cancellation::run_to_completion;
-use crate::client::{Client, ClientExt as _};
+use crate::client::{Client, ClientExt as _, Isolation};
 use crate::commit::{BufferEntry, Committer, LockOwner};
 use crate::error::{Error, ErrorDetails, ErrorKind, Result};
-use crate::keys::KeyCodec;
 use crate::locks::extract_locks;
-use crate::message::REQUEST_SOURCE;
 use crate::planted::planted_bug;
-use crate::read_set::ReadSet;
+use crate::read_set::{Digest, RangeRead, ReadSet};
 use crate::scan::{self, PageSource, Pair, Scan, ScanCursor};
+use crate::snapshot::{Purpose, Snapshot};
+use crate::validation;
 use crate::wire::key_error;
 
-/// A transaction with snapshot isolation. Dropping it rolls it back.
+/// The keys that a transaction has written or locked, by [wire key](crate::keys).
+type Buffer = BTreeMap<Bytes, BufferEntry>;
+
+/// A transaction, which is [serializable](Isolation) by default. Dropping it rolls it back.
 pub struct Transaction {
     owner: LockOwner,
-    /// The keys that the transaction has written, locked or [watched](TransactionExt::get_and_watch), by
-    /// [wire key](crate::keys).
-    buffer: BTreeMap<Bytes, BufferEntry>,
-    /// What the transaction has read from its snapshot.
-    reads: Mutex<ReadSet>,
-    /// Transactions that can commit only above this snapshot, so that reads ignore their locks.
-    pushed_txns: Mutex<Vec<u64>>,
+    /// Open streams share it, and keep their version of it when the transaction writes.
+    buffer: Arc<Buffer>,
+    snapshot: Arc<Snapshot>,
+    /// What the transaction and its streams have read from the snapshot.
+    reads: Arc<Mutex<ReadSet>>,
     /// Stops the task that keeps the transaction's locks alive. It is set when the first key is locked.
     heartbeat: Option<AbortHandle>,
     /// Why a lock request failed. That lock may or may not be held, so the transaction can only roll back.
     failure: Option<Error>,
-    /// Whether the transaction reads the past, as one from [`Client::begin_stale`] does.
-    is_stale: bool,
 }
 
 impl Client {
+    /// Returns the value of a transactional key.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(client: Client) -> Result<()> {
+    /// client.put("apple", "red").await?;
+    /// assert_eq!(client.get("apple").await?, Some(b"red".to_vec()));
+    /// client.delete("apple").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
+        self.begin().await?.get(key).await
+    }
+
+    /// Sets the value of a transactional key, in a transaction of its own.
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
+        let key = key.as_ref();
+        let value = value.as_ref();
+        self.transaction(async |txn| txn.put(key, value)).await
+    }
+
+    /// Deletes a transactional key, whether or not it exists, in a transaction of its own.
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<()> {
+        let key = key.as_ref();
+        self.transaction(async |txn| txn.delete(key)).await
+    }
+
     /// Begins a transaction.
     ///
     /// ```no_run
@@ -64,7 +96,10 @@ impl Client {
     pub async fn begin(&self) -> Result<Transaction> {
         let started_at = self.runtime().now();
         let start_ts = self.timestamp().await?;
-        Ok(Transaction::new(LockOwner::new(self.clone(), start_ts, started_at)))
+        Ok(Transaction::new(
+            LockOwner::new(self.clone(), start_ts, started_at),
+            Purpose::Transaction,
+        ))
     }
 
     /// Begins a read-only transaction on a consistent snapshot from `staleness` ago, which the nearest replicas serve.
@@ -144,39 +179,28 @@ impl Client {
         &self,
         work: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
     ) -> Result<T, E> {
-        let mut backoff = None;
-        loop {
-            let mut txn = self.begin().await?;
-            // An `AsyncFnMut` would need no clone. But its future borrows the closure, and the compiler cannot prove
-            // that future `Send` if the closure captures a reference.
-            let attempt = work.clone();
-            let result = attempt(&mut txn).await;
-            if txn.finish_attempt(self, result.is_ok(), &mut backoff).await? {
-                return result;
-            }
-        }
+        let (output, _) = Transaction::run_with_timestamp(self, work).await?;
+        Ok(output)
     }
 }
 
 impl Transaction {
-    fn new(owner: LockOwner) -> Transaction {
+    fn new(owner: LockOwner, purpose: Purpose) -> Transaction {
+        let snapshot = Snapshot::new(owner.client.clone(), owner.start_ts, purpose);
         Transaction {
             owner,
-            buffer: BTreeMap::new(),
-            reads: Mutex::default(),
-            pushed_txns: Mutex::default(),
+            buffer: Arc::default(),
+            snapshot: Arc::new(snapshot),
+            reads: Arc::default(),
             heartbeat: None,
             failure: None,
-            is_stale: false,
         }
     }
 
     /// Creates a read-only transaction at a timestamp in the past.
     pub(crate) fn stale(client: Client, start_ts: Ts) -> Transaction {
         let now = client.runtime().now();
-        let mut txn = Transaction::new(LockOwner::new(client, start_ts, now));
-        txn.is_stale = true;
-        txn
+        Transaction::new(LockOwner::new(client, start_ts, now), Purpose::Stale)
     }
 
     /// Returns the timestamp of the snapshot.
@@ -211,8 +235,7 @@ impl Transaction {
         &self,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
-        let client = &self.owner.client;
-        self.read(client, sorted_keys(client.txn_codec(), keys)).await
+        self.read(sorted_keys(self.owner.client.txn_codec(), keys)).await
     }
 
     /// Locks a key until the transaction ends, waiting for its present holder. Returns its *latest* value, which later
@@ -260,19 +283,33 @@ impl Transaction {
         self.stream(scan).try_collect().await
     }
 
-    /// Reads a range of the snapshot page by page, with the transaction's own writes.
+    /// Reads a range of the snapshot page by page, with the writes that the transaction has made before this call. It
+    /// may go on writing meanwhile.
     ///
     /// ```no_run
     /// # use skerry_client_core::*;
     /// # async fn example(mut txn: Transaction) -> Result<()> {
     /// let mut pairs = txn.stream(Scan::prefix("user/"));
     /// while let Some((key, value)) = pairs.try_next().await? {
-    ///     println!("{}: {} bytes", key.escape_ascii(), value.len());
+    ///     if value.is_empty() {
+    ///         txn.delete(key)?;
+    ///     }
     /// }
     /// # Ok(()) }
     /// ```
-    pub fn stream(&self, range: impl Into<Scan>) -> BoxStream<'_, Result<Pair>> {
-        scan::stream(self, self.owner.client.txn_codec(), &range.into())
+    pub fn stream(&self, range: impl Into<Scan>) -> BoxStream<'static, Result<Pair>> {
+        if let Err(error) = self.check_usable() {
+            return stream::once(ready(Err(error))).boxed();
+        }
+
+        let requested = Arc::new(range.into());
+        let source = TransactionScan {
+            requested: requested.clone(),
+            buffer: self.buffer.clone(),
+            snapshot: self.snapshot.clone(),
+            reads: self.reads.clone(),
+        };
+        scan::stream(source, self.owner.client.txn_codec(), &requested)
     }
 
     /// Sets the value of a key.
@@ -317,7 +354,28 @@ impl Transaction {
         self.write(key.as_ref(), None)
     }
 
-    /// Commits all writes, atomically and durably.
+    /// Deletes all keys of a Rust range or a [`Scan`], and returns their number. It reads those keys, so the time and
+    /// memory that it takes grow with their number.
+    ///
+    /// ```no_run
+    /// # use skerry_client_core::*;
+    /// # async fn example(mut txn: Transaction) -> Result<()> {
+    /// txn.delete_range(Scan::prefix("cart/7/")).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn delete_range(&mut self, range: impl Into<Scan>) -> Result<usize> {
+        self.check_writable()?;
+
+        // Read all keys first, so that a failure deletes none.
+        let pairs: Vec<Pair> = self.stream(range.into().with_keys_only(true)).try_collect().await?;
+        for (key, _) in &pairs {
+            self.delete(key)?;
+        }
+        Ok(pairs.len())
+    }
+
+    /// Commits all writes, atomically and durably. Returns the commit timestamp: the snapshots from then on have the
+    /// writes. For a transaction that has only read, that is the timestamp of its snapshot.
     ///
     /// If this future is dropped midway, the commit continues in the background, and its outcome is unknown.
     ///
@@ -328,18 +386,27 @@ impl Transaction {
     /// txn.commit().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn commit(mut self) -> Result<()> {
+    pub async fn commit(mut self) -> Result<Ts> {
         if let Some(error) = self.failure.take() {
             self.rollback().await;
             return Err(error);
         }
 
         // The snapshot of a transaction that has only read is consistent without a check.
-        if !self.buffer.values().any(|entry| entry.is_written || entry.is_locked) {
-            return Ok(());
+        if self.buffer.is_empty() {
+            return Ok(self.start_ts());
         }
 
-        let committer = Committer::new(self.owner.clone(), std::mem::take(&mut self.buffer));
+        let reads = match self.owner.client.options.isolation {
+            Isolation::Serializable => mem::take(&mut *self.reads.lock()),
+            Isolation::Snapshot => ReadSet::default(),
+        };
+        if let Err(error) = reads.check_complete() {
+            self.rollback().await;
+            return Err(error);
+        }
+
+        let committer = Committer::new(self.owner.clone(), self.take_buffer(), reads);
         run_to_completion(self.owner.client.runtime(), committer.run().boxed()).await
     }
 
@@ -358,26 +425,27 @@ impl Transaction {
         client.run_cleanup(release.boxed()).await;
     }
 
-    /// Ends one run of [`Client::transaction`]. Returns `false` if the work should run again.
+    /// Ends one run of [`Client::transaction`]. Returns its timestamp, or `None` if the work should run again.
     pub(crate) async fn finish_attempt<'a>(
         self,
         client: &'a Client,
         has_succeeded: bool,
         backoff: &mut Option<Backoff<'a>>,
-    ) -> Result<bool> {
+    ) -> Result<Option<Ts>> {
         // The work's own error type is opaque, so a failed lock is recognized by `failure`, which `commit` returns.
         if !has_succeeded && self.failure.is_none() {
+            let start_ts = self.start_ts();
             self.rollback().await;
-            return Ok(true);
+            return Ok(Some(start_ts));
         }
 
         match self.commit().await {
-            Ok(()) => Ok(true),
+            Ok(commit_ts) => Ok(Some(commit_ts)),
             Err(error) if error.is_retryable() => {
                 // The timeout counts from the first failure, however long the work takes.
                 let backoff = backoff.get_or_insert_with(|| Backoff::new(client));
                 backoff.delay(error).await?;
-                Ok(false)
+                Ok(None)
             }
             Err(error) => Err(error),
         }
@@ -393,99 +461,43 @@ impl Transaction {
 
     /// Fails unless the transaction may write and lock. A stale one may not, because its timestamp is not unique.
     fn check_writable(&self) -> Result<()> {
-        if self.is_stale {
+        if self.snapshot.purpose == Purpose::Stale {
             return Err(Error::Invalid("a stale transaction is read-only".into()));
         }
         self.check_usable()
     }
 
-    /// Returns the context of a read, which lists the transactions whose locks the store may ignore.
-    fn read_context(&self) -> Option<Context> {
-        Some(Context {
-            resolved_locks: self.pushed_txns.lock().clone(),
-            request_source: REQUEST_SOURCE.into(),
-            replica_read: self.owner.client.options.nearest_reads && !self.is_stale,
-            stale_read: self.is_stale,
-            ..Default::default()
-        })
-    }
-
-    /// Resolves or waits for the locks that blocked a read, so that the read can be retried.
-    async fn resolve_read_locks(
-        &self,
-        locks: &[LockInfo],
-        backoff: &mut Backoff<'_>,
-    ) -> Result<()> {
-        let pushed = self.owner.client.resolve_or_back_off(locks, self.start_ts(), backoff).await?;
-        self.pushed_txns.lock().extend(pushed);
-        Ok(())
-    }
-
     /// Buffers a put, or a delete if `value` is `None`.
     fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()> {
         self.check_writable()?;
-        let entry = self.buffer.entry(self.owner.client.txn_codec().to_wire(key)).or_default();
+        let key = self.owner.client.txn_codec().to_wire(key);
+        let entry = Arc::make_mut(&mut self.buffer).entry(key).or_default();
         entry.value = value;
         entry.is_written = true;
         Ok(())
     }
 
-    /// Reads sorted wire keys from the buffer, or else from the snapshot. Retries the batches that locks block.
-    async fn read(&self, client: &Client, keys: Vec<Bytes>) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+    /// Reads sorted wire keys from the buffer, or else from the snapshot.
+    async fn read(&self, keys: Vec<Bytes>) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
         self.check_usable()?;
-        let codec = client.txn_codec();
 
-        let (buffered_keys, mut keys): (Vec<_>, Vec<_>) =
+        let (buffered_keys, keys): (Vec<_>, Vec<_>) =
             keys.into_iter().partition(|key| self.buffer.contains_key(key));
-        self.reads.lock().add_keys(&keys);
-        let mut values = BTreeMap::new();
-        for key in &buffered_keys {
-            self.overlay(&mut values, key);
+        let mut values = self.snapshot.get_many(keys.clone()).await?;
+
+        let mut reads = self.reads.lock();
+        for key in keys {
+            let digest = Digest::of_key(&key, values.get(&key));
+            reads.add_key(key, digest);
         }
 
-        let mut backoff = Backoff::new(client);
-        loop {
-            let build = |keys: &[Bytes]| BatchGetRequest {
-                context: self.read_context(),
-                keys: keys.to_vec(),
-                version: self.start_ts().get(),
-                ..Default::default()
-            };
-
-            let mut blocked = Vec::new();
-            let mut locks = Vec::new();
-            for (batch, reply) in client.call_batches(codec, &keys, build).await? {
-                let BatchGetResponse { mut pairs, error, .. } = reply.response;
-                let batch_locks = take_locks(error, &mut pairs, client.txn_codec())?;
-                if batch_locks.is_empty() {
-                    values.extend(pairs.into_iter().map(|pair| self.user_pair(pair)))
-                } else {
-                    blocked.extend_from_slice(batch)
-                }
-                locks.extend(batch_locks);
+        for key in buffered_keys {
+            if let Some(value) = &self.buffer[&key].value {
+                values.insert(key, value.clone());
             }
-
-            if locks.is_empty() {
-                return Ok(values);
-            }
-
-            self.resolve_read_locks(&locks, &mut backoff).await?;
-            keys = blocked;
-            keys.sort();
         }
-    }
-
-    fn user_pair(&self, pair: KvPair) -> Pair {
-        (self.owner.client.txn_codec().to_user(&pair.key), pair.value.into())
-    }
-
-    /// Applies the buffered entry of `key` to pairs from the snapshot.
-    fn overlay(&self, pairs: &mut BTreeMap<Vec<u8>, Vec<u8>>, key: &Bytes) {
-        let user_key = self.owner.client.txn_codec().to_user(key);
-        match &self.buffer[key].value {
-            Some(value) => pairs.insert(user_key, value.to_vec()),
-            None => pairs.remove(&user_key),
-        };
+        let codec = self.owner.client.txn_codec();
+        Ok(values.into_iter().map(|(key, value)| (codec.to_user(&key), value.into())).collect())
     }
 
     /// Acquires a pessimistic lock on a wire key, and buffers the key's latest value.
@@ -501,12 +513,13 @@ impl Transaction {
         }
 
         // Buffered first, so that a rollback also releases a lock whose response was lost.
-        let entry = self
-            .buffer
+        let entry = Arc::make_mut(&mut self.buffer)
             .entry(key.clone())
             .or_insert(BufferEntry { is_locked: true, ..BufferEntry::default() });
 
-        let was_read = self.reads.get_mut().contains(key);
+        // An open stream may still return the key as of the snapshot.
+        let has_open_stream = Arc::strong_count(&self.snapshot) > 1;
+        let was_read = has_open_stream || self.reads.lock().contains(key, client.txn_codec());
         planted_bug!(LockIgnoresReads, let was_read = false);
         let mut backoff = Backoff::new(&client);
         loop {
@@ -529,7 +542,7 @@ impl Transaction {
                     self.owner.for_update_ts = self.owner.for_update_ts.max(entry.for_update_ts);
 
                     if was_read && entry.for_update_ts > self.owner.start_ts {
-                        return Err(outdated_read_error(client.txn_codec().to_user(key)));
+                        return Err(Error::key_changed(client.txn_codec().to_user(key)));
                     }
                     return Ok(());
                 }
@@ -548,11 +561,14 @@ impl Transaction {
         }
     }
 
+    fn take_buffer(&mut self) -> Buffer {
+        Arc::unwrap_or_clone(mem::take(&mut self.buffer))
+    }
+
     /// Empties the buffer. Returns a future that releases its locks.
     fn release_locks(&mut self) -> impl Future<Output = ()> + use<> {
         let client = self.owner.cleanup_client();
-        let locked =
-            std::mem::take(&mut self.buffer).into_iter().filter(|(_, entry)| entry.is_locked);
+        let locked = self.take_buffer().into_iter().filter(|(_, entry)| entry.is_locked);
         let keys: Vec<Bytes> = locked.map(|(key, _)| key).collect();
 
         let start_ts = self.owner.start_ts.get();
@@ -563,91 +579,134 @@ impl Transaction {
     }
 }
 
-/// The reads of conditional transactions over HTTP. Only for Skerry's own crates.
+/// Runs the transactions of the HTTP API. Only for Skerry's own crates.
 #[allow(async_fn_in_trait, reason = "no caller is generic over this trait")]
 pub trait TransactionExt {
-    /// Like [`Transaction::get`], but the commit fails if another transaction has written the key since this one began,
-    /// even if this one writes only other keys.
-    async fn get_and_watch(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>>;
+    /// Like [`Client::transaction_with_error`], but also returns the commit timestamp.
+    async fn run_with_timestamp<T, E: From<Error>>(
+        client: &Client,
+        work: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
+    ) -> Result<(T, Ts), E>;
 
-    /// Reads and watches all `keys` in one round trip, so that later reads of them need no request. Their regions share
-    /// `bytes_max` equally. If a response exceeds its share, this fails without any effect.
-    async fn watch_many(&mut self, keys: &[Vec<u8>], bytes_max: usize) -> Result<()>;
+    /// Takes over the reads that someone has made from an earlier snapshot, as if this transaction had made them. Fails
+    /// with a conflict unless they return the same data from this transaction's snapshot. Call it before any write.
+    ///
+    /// The earlier timestamp is only read at. It could not be a start timestamp, which must be unique.
+    async fn continue_from(
+        &mut self,
+        snapshot: Ts,
+        keys: &[Vec<u8>],
+        ranges: &[Scan],
+    ) -> Result<()>;
 }
 
 impl TransactionExt for Transaction {
-    async fn get_and_watch(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let value = self.get(key).await?;
-        let wire_key = self.owner.client.txn_codec().to_wire(key);
-        // The commit prewrites every buffered key, and so checks this one for conflicts too.
-        self.buffer.entry(wire_key).or_insert_with(|| BufferEntry {
-            value: value.clone().map(Bytes::from),
-            ..BufferEntry::default()
-        });
-        Ok(value)
+    async fn run_with_timestamp<T, E: From<Error>>(
+        client: &Client,
+        work: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
+    ) -> Result<(T, Ts), E> {
+        let mut backoff = None;
+        loop {
+            let mut txn = client.begin().await?;
+            // An `AsyncFnMut` would need no clone. But its future borrows the closure, and the compiler cannot prove
+            // that future `Send` if the closure captures a reference.
+            let attempt = work.clone();
+            let result = attempt(&mut txn).await;
+            if let Some(ts) = txn.finish_attempt(client, result.is_ok(), &mut backoff).await? {
+                return Ok((result?, ts));
+            }
+        }
     }
 
-    async fn watch_many(&mut self, keys: &[Vec<u8>], bytes_max: usize) -> Result<()> {
-        let codec = self.owner.client.txn_codec();
-        let keys = sorted_keys(codec, keys);
-        let requests = self.owner.client.split_into_batches(codec, &keys).await?.len();
-        let share = (bytes_max / requests.max(1)).clamp(1, u32::MAX as usize);
-        let client = self.owner.client.with_response_limit(share as u32);
+    async fn continue_from(
+        &mut self,
+        snapshot: Ts,
+        keys: &[Vec<u8>],
+        ranges: &[Scan],
+    ) -> Result<()> {
+        check_not_future(snapshot, self.start_ts())?;
+        let client = &self.owner.client;
+        let keys = sorted_keys(client.txn_codec(), keys);
 
-        let mut values = self.read(&client, keys.clone()).await?;
-        for key in keys {
-            let value = values.remove(&codec.to_user(&key)).map(Bytes::from);
-            self.buffer.entry(key).or_insert(BufferEntry { value, ..BufferEntry::default() });
+        let earlier = Snapshot::new(client.clone(), snapshot, Purpose::Transaction);
+        let earlier_reads = validation::record(&keys, ranges, &earlier).await?;
+        validation::validate(&earlier_reads, &self.snapshot).await?;
+
+        planted_bug!(EarlierReadsNotKept, return Ok(()));
+        let mut reads = self.reads.lock();
+        for (key, digest) in earlier_reads.keys {
+            reads.add_key(key, digest);
+        }
+        for range in earlier_reads.ranges {
+            reads.add_range(range);
         }
         Ok(())
     }
 }
 
-impl PageSource for Transaction {
-    async fn next_page(&self, cursor: &mut ScanCursor) -> Result<Vec<Pair>> {
-        self.check_usable()?;
-        let client = &self.owner.client;
-        let (start_key, end_key) = cursor.request_keys();
-        let mut request = ScanRequest {
-            start_key,
-            end_key,
-            limit: cursor.page_size as u32,
-            reverse: cursor.reverse,
-            key_only: cursor.keys_only,
-            version: self.start_ts().get(),
-            ..Default::default()
-        };
+/// Fails if `ts` is above `now`. Transactions can still commit below such a timestamp, so it identifies no snapshot.
+pub(crate) fn check_not_future(ts: Ts, now: Ts) -> Result<()> {
+    if ts > now {
+        let message = format!("the timestamp {ts} is in the future");
+        return Err(Error::Invalid(ErrorDetails::new(ErrorKind::FutureTimestamp, message)));
+    }
+    Ok(())
+}
 
-        let mut backoff = Backoff::new(client);
-        let (region, pairs) = loop {
-            request.context = self.read_context();
-            let reply = client.call(cursor.target(), |_| request.clone()).await?;
-            let ScanResponse { mut pairs, error, .. } = reply.response;
-            let locks = take_locks(error, &mut pairs, client.txn_codec())?;
-            if locks.is_empty() {
-                break (reply.region, pairs);
-            }
-            self.resolve_read_locks(&locks, &mut backoff).await?;
-        };
+/// One scan of a transaction.
+struct TransactionScan {
+    requested: Arc<Scan>,
+    /// The transaction's writes when the scan began.
+    buffer: Arc<Buffer>,
+    snapshot: Arc<Snapshot>,
+    reads: Arc<Mutex<ReadSet>>,
+}
 
-        // Apply the transaction's own writes in the whole range of the page, since they may add keys to it.
-        let page_range = cursor.advance(&region, &pairs);
-        self.reads.lock().add_range(page_range.clone());
-        let mut pairs = pairs.into_iter().map(|pair| self.user_pair(pair)).collect();
-        for (key, _) in self.buffer.range(page_range) {
-            self.overlay(&mut pairs, key);
+impl TransactionScan {
+    /// Applies the transaction's own writes to a page, in the whole range that it covers, since they may add keys.
+    fn overlay(&self, covered: &Scan, pairs: Vec<Pair>) -> Vec<Pair> {
+        let codec = self.snapshot.client.txn_codec();
+        let end = codec.to_wire_end(&covered.end);
+        let from_start =
+            self.buffer.range((Bound::Included(codec.to_wire(&covered.start)), Bound::Unbounded));
+        let mut changes = from_start.take_while(|(key, _)| is_before_end(key, &end)).peekable();
+        if changes.peek().is_none() {
+            return pairs;
         }
 
-        if cursor.keys_only {
-            for value in pairs.values_mut() {
-                value.clear();
-            }
+        let mut pairs: BTreeMap<_, _> = pairs.into_iter().collect();
+        for (key, entry) in changes {
+            match &entry.value {
+                Some(_) if covered.keys_only => pairs.insert(codec.to_user(key), Vec::new()),
+                Some(value) => pairs.insert(codec.to_user(key), value.to_vec()),
+                None => pairs.remove(&codec.to_user(key)),
+            };
         }
-        Ok(if cursor.reverse {
+
+        if self.requested.reverse {
             pairs.into_iter().rev().collect()
         } else {
             pairs.into_iter().collect()
-        })
+        }
+    }
+}
+
+impl PageSource for TransactionScan {
+    async fn next_page(&self, cursor: &mut ScanCursor) -> Result<Vec<Pair>> {
+        let (covered, pairs) = self.snapshot.read_page(cursor).await?;
+
+        let mut digest = Digest::default();
+        for (key, value) in &pairs {
+            digest.add(key, value);
+        }
+
+        let pairs = self.overlay(&covered, pairs);
+        self.reads.lock().add_range(RangeRead {
+            covered,
+            requested: self.requested.clone(),
+            digest,
+        });
+        Ok(pairs)
     }
 }
 
@@ -670,23 +729,5 @@ impl Drop for Transaction {
             let release = self.release_locks();
             self.owner.client.runtime().spawn(release.boxed());
         }
-    }
-}
-
-fn outdated_read_error(user_key: Vec<u8>) -> Error {
-    let message = "write conflict: this transaction has read the key that it locks, and another one has committed \
-                   that key since; run the transaction again";
-    Error::Conflict(ErrorDetails::new(ErrorKind::WriteConflict, message).with_key(user_key))
-}
-
-/// Returns the locks that blocked a read. The response names them either for the whole request or pair by pair.
-fn take_locks(
-    error: Option<KeyError>,
-    pairs: &mut [KvPair],
-    codec: KeyCodec,
-) -> Result<Vec<LockInfo>> {
-    match error {
-        Some(error) => extract_locks([error], codec),
-        None => extract_locks(pairs.iter_mut().filter_map(|pair| Some(*pair.error.take()?)), codec),
     }
 }

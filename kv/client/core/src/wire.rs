@@ -7,40 +7,60 @@ use skerry_net::{NOT_FORWARDED, TLS_REQUIRED};
 use skerry_proto::grpc::{FORWARDED_HOST_HEADER, RETRY_HEADER};
 use skerry_proto::kvrpcpb::KeyError;
 use skerry_proto::kvrpcpb::write_conflict::Reason;
-use skerry_proto::redaction::Redacted;
 use skerry_proto::txn_status::describe_key_error;
 use skerry_proto::{REPLACED_REFUSAL, error_text, errorpb};
 use tonic::{Code, Status};
 
-use crate::error::{Error, ErrorDetails, ErrorKind, Quota};
+use crate::error::{Error, ErrorDetails, ErrorKind, Quota, RUN_AGAIN};
 use crate::keys::KeyCodec;
 
-/// Converts the error of a request that can conflict, and attaches the key in the application's form.
+/// Converts the error of a request that can conflict. The store's message hides the key, so this writes a new one.
 pub(crate) fn key_error(error: KeyError, codec: KeyCodec) -> Error {
-    let deadlock_key = error.deadlock.as_ref().map(|deadlock| &deadlock.lock_key);
-    let conflict_key = error.conflict.as_ref().map(|conflict| &conflict.key);
-    let user_key = deadlock_key.or(conflict_key).map(|key| codec.to_user(key));
-
-    match (Error::from(error), user_key) {
-        (Error::Conflict(details), Some(key)) => Error::Conflict(details.with_key(key)),
-        (error, _) => error,
+    if let Some(deadlock) = &error.deadlock {
+        let key = codec.to_user(&deadlock.lock_key);
+        return Error::Conflict(ErrorDetails::about_key(ErrorKind::Deadlock, key, |key| {
+            format!(
+                "deadlock: the transaction that has locked key {key} is waiting for this one; {RUN_AGAIN}"
+            )
+        }));
     }
+
+    // The only assertion of this client is that a key which it has read still exists.
+    if let Some(assertion) = &error.assertion_failed {
+        return Error::key_changed(codec.to_user(&assertion.key));
+    }
+
+    match &error.conflict {
+        Some(conflict) if conflict.reason() != Reason::SelfRolledBack => {
+            let key = codec.to_user(&conflict.key);
+            Error::Conflict(ErrorDetails::about_key(ErrorKind::WriteConflict, key, |key| {
+                format!(
+                    "another transaction has written or locked key {key} since this one began; {RUN_AGAIN}"
+                )
+            }))
+        }
+        _ => error.into(),
+    }
+}
+
+/// Returns the error of a transaction that has lost its locks.
+fn aborted_error() -> Error {
+    let message = format!(
+        "the transaction was rolled back, usually because its locks had expired; {RUN_AGAIN}"
+    );
+    Error::Conflict(ErrorDetails::new(ErrorKind::Aborted, message))
 }
 
 /// Leaves [`Error::key`] unset, because the form of the key depends on the client's keyspace.
 impl From<KeyError> for Error {
     fn from(error: KeyError) -> Error {
-        if let Some(deadlock) = &error.deadlock {
-            let key = Redacted(&deadlock.lock_key);
-            let message = format!("deadlock while waiting for key \"{key}\"");
-            return Error::Conflict(ErrorDetails::new(ErrorKind::Deadlock, message));
-        }
-
         if !error.retryable.is_empty() {
             let kind = match &error.conflict {
-                Some(conflict) if conflict.reason() == Reason::SelfRolledBack => ErrorKind::Aborted,
+                Some(conflict) if conflict.reason() == Reason::SelfRolledBack => {
+                    return aborted_error();
+                }
                 Some(_) => ErrorKind::WriteConflict,
-                None if error.txn_lock_not_found.is_some() => ErrorKind::Aborted,
+                None if error.txn_lock_not_found.is_some() => return aborted_error(),
                 None => ErrorKind::Other,
             };
             return Error::Conflict(ErrorDetails::new(kind, error.retryable));
@@ -54,7 +74,7 @@ impl From<KeyError> for Error {
         if message.starts_with(error_text::PESSIMISTIC_LOCK_NOT_FOUND)
             || message.contains(error_text::TXN_ALREADY_ENDED)
         {
-            Error::Conflict(ErrorDetails::new(ErrorKind::Aborted, message))
+            aborted_error()
         } else if message.starts_with(error_text::BELOW_SAFE_POINT) {
             Error::TooOld(message.into())
         } else {
@@ -212,7 +232,7 @@ mod tests {
             let error = abort(message);
             assert_eq!(error.kind(), kind, "{message}");
             assert_eq!(error.is_retryable(), kind == ErrorKind::Aborted, "{message}");
-            assert_eq!(error.to_string(), message);
+            assert_eq!(error.to_string() == message, kind != ErrorKind::Aborted, "{message}");
         }
 
         let too_old = abort("GC life time is shorter than transaction duration: timestamp 5");
@@ -237,6 +257,7 @@ mod tests {
             let error = key_error(sent, codec);
             assert_eq!(error.kind(), kind);
             assert_eq!(error.key(), Some(&b"apple"[..]));
+            assert!(error.to_string().contains("key \"apple\""), "{error}");
         }
     }
 

@@ -1,14 +1,11 @@
 //! Parses and executes a transaction that is sent to the HTTP API as one JSON request.
 //!
-//! Snapshot isolation alone would allow write skew: two transactions could each test a key that the other writes. A
-//! transaction that writes therefore also prewrites a lock on every key that it has read, which fails if the key has
-//! changed. A read-only transaction needs no locks.
+//! It runs as a serializable transaction of the client.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
 use skerry_client::Transaction;
-use skerry_client_core::TransactionExt as _;
 
 use super::reply::{JsonBytes, Refusal, Reply, Result, quote_truncated};
 
@@ -18,8 +15,6 @@ const ENTRIES_MAX: usize = 128;
 const TOKENS_MAX: usize = 3 * ENTRIES_MAX * 8;
 /// The memory that the parsed JSON may take for each opening bracket or comma.
 const TOKEN_BYTES: usize = 1 << 10;
-/// From this read limit on, values that are too large to be read together are read one by one.
-const SERIAL_READS_LIMIT: usize = 1 << 20;
 
 /// A transaction that runs `then` if all conditions hold, and `otherwise` if not. Each entry begins with its key.
 #[derive(Default)]
@@ -81,12 +76,9 @@ impl TxnPlan {
             Ok::<_, Refusal>(value)
         };
 
-        let tested_keys: Vec<_> = self.conditions.iter().map(|(key, _)| key.clone()).collect();
-        prefetch(txn, &tested_keys, limit).await?;
-
         let mut succeeded = true;
         for (key, condition) in &self.conditions {
-            let value = charge_read(txn.get_and_watch(key).await?)?;
+            let value = charge_read(txn.get(key).await?)?;
             succeeded &= match condition {
                 Condition::Equals(expected) => value.as_ref() == Some(expected),
                 Condition::Exists(expected) => value.is_some() == *expected,
@@ -94,37 +86,15 @@ impl TxnPlan {
         }
 
         let branch = if succeeded { &self.then } else { &self.otherwise };
-        let read_keys: Vec<_> = branch
-            .iter()
-            .filter(|(_, operation)| matches!(operation, TxnOp::Get))
-            .map(|(key, _)| key.clone())
-            .collect();
-        prefetch(txn, &read_keys, limit).await?;
-
         let mut values = Vec::new();
         for (key, operation) in branch {
             match operation {
-                TxnOp::Get => {
-                    values.push(charge_read(txn.get_and_watch(key).await?)?.map(JsonBytes))
-                }
+                TxnOp::Get => values.push(charge_read(txn.get(key).await?)?.map(JsonBytes)),
                 TxnOp::Put(value) => txn.put(key, value.clone())?,
                 TxnOp::Delete => txn.delete(key)?,
             }
         }
         Ok(Reply::serialize(&TxnOutcome { succeeded, values }))
-    }
-}
-
-/// Reads `keys` into the transaction's buffer in one round trip, if their values are small enough.
-async fn prefetch(txn: &mut Transaction, keys: &[Vec<u8>], limit: usize) -> Result<()> {
-    if keys.len() <= 1 {
-        return Ok(());
-    }
-
-    match txn.watch_many(keys, limit).await {
-        // One region may exceed its share although all values together are within the limit.
-        Err(error) if error.is_response_too_large() && limit >= SERIAL_READS_LIMIT => Ok(()),
-        result => result.map_err(Refusal::from),
     }
 }
 

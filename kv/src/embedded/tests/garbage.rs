@@ -136,7 +136,7 @@ fn a_transaction_reads_its_snapshot_until_the_gc_life_time_has_passed() {
     too_old(reader.get_many(["k", "other"]).map(|_| ()));
     too_old(reader.scan(.., 9).map(|_| ()));
     reader.put("other", "never").expect("it is only kept");
-    too_old(reader.commit());
+    too_old(reader.commit().map(drop));
     assert_eq!(db.begin().unwrap().scan(.., 9), Ok(pairs(&[("k", "6")])), "nothing of it is left");
 }
 
@@ -152,7 +152,8 @@ fn a_kept_transaction_outlives_the_gc_life_time_and_keeping_it_too_late_fails() 
         put(&db, "k", &round.to_string());
     }
 
-    let mut reader = db.begin().unwrap();
+    let options = Options::default().with_isolation(Isolation::Snapshot);
+    let mut reader = db.with_options(options).begin().unwrap();
     assert!(matches!(db.keep(&reader, 8 * day), Err(Error::Invalid(_))));
     let barrier = db.keep(&reader, day).expect("it has just begun");
 

@@ -15,7 +15,6 @@ fn a_locked_key_has_its_latest_value_and_an_unlocked_one_still_conflicts() {
     let [mut locking, mut mixed] = [(); 2].map(|()| db.begin().unwrap());
     db.transaction(|txn| txn.put_many([("a", "new"), ("b", "new")])).unwrap();
 
-    assert_eq!(locking.get("b"), Ok(None));
     assert_eq!(locking.get_for_update("a"), Ok(value("new")));
     assert_eq!(locking.get("a"), Ok(value("new")));
     assert_eq!(locking.get_for_update(HIGH), Ok(None));
@@ -65,10 +64,7 @@ fn a_lock_on_a_newer_version_of_what_was_read_is_a_conflict() {
 
             if is_conflict {
                 let error = locked.expect_err(what);
-                assert_eq!(
-                    (error.kind(), error.key()),
-                    (ErrorKind::WriteConflict, Some(&b"k"[..]))
-                );
+                assert_eq!((error.kind(), error.key()), (ErrorKind::ReadConflict, Some(&b"k"[..])));
                 assert_eq!(txn.commit(), Err(error), "after reading {what}");
             } else {
                 assert_eq!(locked, Ok(new.and_then(value)), "after reading {what}");

@@ -20,6 +20,7 @@ mod garbage;
 mod locking;
 mod resources;
 mod scans;
+mod serializable;
 
 fn temp_directory() -> TempDir {
     tempfile::tempdir().expect("a temporary directory can be made")

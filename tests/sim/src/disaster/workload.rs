@@ -58,7 +58,7 @@ async fn transfer(client: &Client) -> Result<()> {
         let old_balance = txn.get(account).await?.map_or(0, |value| balance(&escape_bytes(&value)));
         txn.put(account, format!("{} {}", old_balance + change, unique_number()))?;
     }
-    txn.commit().await
+    txn.commit().await.map(drop)
 }
 
 /// Parses the balance from an account's value, which has the form `<balance> <unique number>`.
@@ -76,7 +76,7 @@ async fn write_document(client: &Client) -> Result<()> {
         Some(value) => txn.put(pick(&DOCUMENTS), value)?,
         None => txn.delete(pick(&DOCUMENTS))?,
     }
-    txn.commit().await
+    txn.commit().await.map(drop)
 }
 
 /// Deletes a range of documents. It calls the store directly, because the client library has no request to delete a

@@ -141,7 +141,7 @@ impl App {
         let written_keys: Vec<Bytes> = txn.writes.keys().cloned().collect();
 
         let result = if should_commit {
-            txn.commit().await
+            txn.commit().await.map(drop)
         } else {
             txn.inner.rollback().await;
             work_result
@@ -301,6 +301,6 @@ impl Txn {
         };
         let writes = self.writes.into_iter().map(write).collect();
         self.link.shared.history.borrow_mut()[self.history_index].writes = writes;
-        self.inner.commit().await
+        self.inner.commit().await.map(drop)
     }
 }

@@ -5,7 +5,6 @@ use std::ffi::OsString;
 use std::io::Read as _;
 use std::path::PathBuf;
 
-use futures_util::TryStreamExt as _;
 use serde_json::json;
 use skerry_backup::json_lines::{self, LineError};
 use skerry_client::{Pair, Scan, Swapped, Transaction};
@@ -112,9 +111,7 @@ impl Context<'_> {
                 json["regions"] = client.raw().delete_range(scan).await?.into();
                 count
             }
-            KeyKind::Txn => {
-                self.in_transaction(async |txn| delete_range(txn, scan.clone()).await).await?
-            }
+            KeyKind::Txn => self.in_transaction(async |txn| txn.delete_range(&scan).await).await?,
             KeyKind::Etcd(tenant) => tenant.delete_range(&scan).await?,
         };
 
@@ -199,17 +196,6 @@ fn expand_home(path: &str) -> PathBuf {
         (Some(relative), Some(home)) => home.join(relative),
         _ => PathBuf::from(path),
     }
-}
-
-/// Deletes the keys of a range, and returns their number.
-async fn delete_range(txn: &mut Transaction, scan: Scan) -> skerry_client::Result<usize> {
-    // Read all keys first, so that a failed or cancelled command leaves an open transaction unchanged.
-    let scan = scan.with_keys_only(true);
-    let pairs: Vec<Pair> = txn.stream(scan).try_collect().await?;
-    for (key, _) in &pairs {
-        txn.delete(key)?;
-    }
-    Ok(pairs.len())
 }
 
 /// Sets a key if its value is `old`. If another transaction changes the key meanwhile, the commit fails.

@@ -3,7 +3,7 @@
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand, ValueEnum};
 use serde_json::json;
 use skerry_base::config::spelling::nearest;
-use skerry_client::{Options, Transaction};
+use skerry_client::{Isolation, Options, Transaction};
 use skerry_proto::etcd::DEFAULT_NAME;
 
 use super::{playground, words};
@@ -21,8 +21,12 @@ use crate::serve::playground::controls::Action;
 pub(super) enum Command {
     #[command(flatten)]
     Verb(Verb),
-    /// Begin a transaction: it reads one snapshot, and others see its writes only after the commit
-    Begin,
+    /// Begin a serializable transaction: it reads one snapshot, and others see its writes only after the commit
+    Begin {
+        /// Commit even if another transaction has changed keys that this one has only read
+        #[arg(long)]
+        snapshot_isolation: bool,
+    },
     /// Commit the open transaction
     Commit,
     /// Discard the writes of the open transaction, and release its locks
@@ -156,7 +160,8 @@ impl Session {
     pub(super) async fn run(&mut self, command: Command) -> Result<CommandOutput> {
         match command {
             Command::Verb(verb) => self.context().run(verb).await,
-            Command::Begin => self.begin().await,
+            Command::Begin { snapshot_isolation: true } => self.begin(Isolation::Snapshot).await,
+            Command::Begin { .. } => self.begin(Isolation::Serializable).await,
             Command::Commit => self.commit().await,
             Command::Rollback => {
                 self.take_transaction()?.rollback().await;
@@ -206,7 +211,7 @@ impl Session {
         true
     }
 
-    async fn begin(&mut self) -> Result<CommandOutput> {
+    async fn begin(&mut self, isolation: Isolation) -> Result<CommandOutput> {
         self.check_no_transaction()?;
         if !matches!(self.kind, KeyKind::Txn) {
             return Err(Error(
@@ -215,7 +220,8 @@ impl Session {
         }
 
         // The default timeout is longer than that of `ctl`, which leaves a person time to release a lock.
-        let txn = self.connection.client.with_options(Options::default()).begin().await?;
+        let options = Options::default().with_isolation(isolation);
+        let txn = self.connection.client.with_options(options).begin().await?;
         let start_ts = txn.start_ts().get();
         self.txn = Some(txn);
         Ok(CommandOutput {
@@ -226,7 +232,10 @@ impl Session {
 
     async fn commit(&mut self) -> Result<CommandOutput> {
         match self.take_transaction()?.commit().await {
-            Ok(()) => Ok(confirmation("committed")),
+            Ok(commit_ts) => Ok(CommandOutput {
+                text: format!("committed at {commit_ts}\n"),
+                json: json!({ "ok": true, "commit_ts": commit_ts.get() }),
+            }),
             Err(error @ skerry_client::Error::Unknown(_)) => Err(error.into()),
             Err(error) => Err(Error(format!("not committed: {error}"))),
         }

@@ -107,7 +107,7 @@ async fn transfer(client: &Client, accounts: [u64; 2]) -> skerry_client::Result<
     for ((balance, key), change) in balances.into_iter().zip([1, -1]) {
         txn.put(key, account_value(balance.saturating_add(change)))?;
     }
-    txn.commit().await
+    txn.commit().await.map(drop)
 }
 
 fn record(status: &watch::Sender<Status>, result: Result<()>) {

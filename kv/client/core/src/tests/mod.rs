@@ -4,6 +4,7 @@
 //! transactions.
 
 mod silent_stores;
+mod validation;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::future::{pending, poll_fn};
@@ -30,7 +31,7 @@ use crate::message::{REQUEST_SOURCE, Request, Response};
 use crate::range_locks::{ABORT_AFTER, CHECK_INTERVAL, OnBlocking};
 use crate::regions::{RegionCache, Route};
 use crate::transport::BoxFuture;
-use crate::{Client, CommitMode, Error, Options, Result, TransactionExt as _, Transport};
+use crate::{Client, CommitMode, Error, Options, Result, Transport};
 
 /// Gives the scripted responses in order, and then refuses. Its scheduler knows only the scripted regions.
 #[derive(Default)]
@@ -232,7 +233,7 @@ fn committed(error: Option<KeyError>) -> Result<Response> {
 fn write(client: &Client, commit: CommitMode, keys: &[&str]) -> Result<()> {
     let mut txn = block_on(client.with_options(Options { commit, ..Options::default() }).begin())?;
     txn.put_many(keys.iter().map(|key| (key, "v")))?;
-    block_on(txn.commit())
+    block_on(txn.commit()).map(drop)
 }
 
 #[test]
@@ -615,25 +616,6 @@ fn the_deletion_of_a_destroyed_range_waits_for_disk_space_until_its_timeout() {
 
 fn no_pairs() -> Result<Response> {
     Ok(Response::BatchGet(Box::default()))
-}
-
-#[test]
-fn watched_keys_take_one_request_per_region_and_share_the_response_limit() {
-    let (client, script) = scripted([no_pairs(), no_pairs()]);
-    let keys = [b"a", b"y", b"b", b"z"].map(|key| key.to_vec());
-    let mut txn = block_on(client.begin()).unwrap();
-    block_on(txn.watch_many(&keys, 1_000)).unwrap();
-    for key in keys {
-        assert_eq!(block_on(txn.get_and_watch(&key)), Ok(None));
-    }
-
-    let limits: Vec<_> = script
-        .state()
-        .sent
-        .iter_mut()
-        .map(|(_, request)| request.context().response_bytes_max)
-        .collect();
-    assert_eq!(limits, [500, 500]);
 }
 
 #[test]
