@@ -44,7 +44,7 @@ pub enum Planted {
     MissingKeysNotRecorded,
     /// A transaction does not record the pages of a scan that were empty.
     EmptyRangesNotRecorded,
-    /// A validation stops after as many pairs as the transaction has read, and misses those that were added behind them.
+    /// A validation stops after as many pairs as the transaction has read, and misses those added behind them.
     ValidationStopsAtLastPair,
     /// A validation reads past the locks of other transactions.
     ValidationIgnoresLocks,

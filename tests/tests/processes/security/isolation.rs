@@ -1,12 +1,16 @@
 //! The limited client `a` uses the timestamps of client `b`'s transactions, in a region that they share. It must not be
 //! able to change, block or see those transactions, not even by misleading an unrestricted client.
 
+use std::path::Path;
+
+use skerry_client::{ErrorKind, Scan};
 use skerry_proto::backuppb::{ExportRequest, Space};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::Ts;
 use skerry_tests::client::RegionLeader;
-use skerry_tests::process::Process;
+use skerry_tests::process::{Process, binary};
+use skerry_tests::{report_skipped, text_from_environment};
 
 use super::roles::issue;
 use super::*;
@@ -42,6 +46,10 @@ struct Caller {
 
 impl Cluster {
     async fn start(limits: &str) -> Cluster {
+        Cluster::start_program(&binary(), limits).await
+    }
+
+    async fn start_program(program: &Path, limits: &str) -> Cluster {
         let env = TestEnv::new();
         let certs = Certs::create(&env, "certs");
         let dialers = [issue(&certs, "a"), issue(&certs, "b"), certs.dialer("client")];
@@ -49,7 +57,7 @@ impl Cluster {
         let config = format!(
             "storage.lock-wait-timeout = '50s'\n[security]\nmode = 'accept'\nlimited-clients = [{limits}]"
         );
-        let process = certs.secure(env.playground(), &config).start();
+        let process = certs.secure(env.playground().program(program), &config).start();
 
         let scheduler = process.addresses().scheduler;
         let store = process.addresses().store;
@@ -132,6 +140,61 @@ impl Caller {
 
 fn mutation(op: Op, key: &'static str) -> Mutation {
     Mutation { op: op.into(), key: key.into(), value: "new".into(), ..Default::default() }
+}
+
+/// Stores with limited clients distrust the claim of a validation that its own locks can be ignored.
+async fn assert_validation_works(client: &Client) {
+    // Readers can push the commit of the small transaction, but not that of the large one.
+    for key_count in [3, 300] {
+        let keys: Vec<String> = (0..key_count).map(|number| format!("c/{number}")).collect();
+        client
+            .transaction(async |txn| txn.put_many(keys.iter().map(|key| (key, "old"))))
+            .await
+            .unwrap();
+
+        for is_changed in [true, false] {
+            let mut txn = client.begin().await.unwrap();
+            txn.scan(Scan::prefix("c/"), 1_000).await.unwrap();
+            txn.put_many([("c/0", "changed"), ("c/added", "new")]).unwrap();
+            txn.delete("c/1").unwrap();
+            if is_changed {
+                client.put("c/2", "other").await.unwrap();
+            }
+
+            let conflict = txn.commit().await.err().map(|error| error.kind());
+            assert_eq!(conflict, is_changed.then_some(ErrorKind::ReadConflict), "{key_count} keys");
+        }
+    }
+
+    // A store of this release checks such a read itself.
+    for is_changed in [true, false] {
+        let mut txn = client.begin().await.unwrap();
+        txn.get("c/0").await.unwrap();
+        txn.put("c/copy", "changed").unwrap();
+        if is_changed {
+            client.put("c/0", "other").await.unwrap();
+        }
+        assert_eq!(txn.commit().await.is_err(), is_changed);
+    }
+}
+
+#[tokio::test]
+async fn a_transaction_commits_writes_inside_a_range_that_it_has_scanned() {
+    assert_validation_works(&Cluster::start(LIMITS).await.client).await;
+}
+
+mod upgrades {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "nightly"]
+    async fn transactions_are_serializable_on_the_stores_of_the_previous_release() {
+        let Some(before) = text_from_environment("SKERRY_BEFORE") else {
+            return report_skipped("an upgrade", "SKERRY_BEFORE does not name an older binary");
+        };
+        let cluster = Cluster::start_program(Path::new(&before), LIMITS).await;
+        assert_validation_works(&cluster.client).await;
+    }
 }
 
 #[tokio::test]
