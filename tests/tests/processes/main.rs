@@ -30,6 +30,7 @@ mod healing;
 mod help;
 mod hosts;
 mod http_api;
+mod isolation;
 mod keyspaces;
 mod languages;
 mod lifecycle;

@@ -63,7 +63,8 @@ fn a_script_stops_at_its_first_error_and_rolls_back() {
         "# comment\n\nbegin\nput a 'x y'\nscan\ncommit\nuse raw\ncount\nuse etcd\ncount\nexit\nget a",
     );
     output.assert_success();
-    assert!(output.stdout.ends_with("\nok\na\tx y\ncommitted\n0\n0\n"), "{output:?}");
+    assert!(output.stdout.contains("\nok\na\tx y\ncommitted at "), "{output:?}");
+    assert!(output.stdout.ends_with("\n0\n0\n"), "{output:?}");
     assert!(run("help cas").stdout.contains("Examples:\n  cas "));
 
     run("begin\ndelete a --prefix\nrollback").assert_success();
@@ -120,7 +121,11 @@ fn two_shells_conflict_and_wait_for_locks_and_leaving_rolls_back() {
     enter(&mut first, "begin", "began at");
     enter(&mut first, "put seat ann", "ok");
     enter(&mut second, "put seat bob", "ok");
-    enter(&mut first, "commit", "error: not committed");
+    enter(
+        &mut first,
+        "commit",
+        "not committed: another transaction has written or locked key \"seat\"",
+    );
 
     enter(&mut first, "begin", "began at");
     enter(&mut first, "get seat --for-update", "bob");
