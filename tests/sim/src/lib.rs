@@ -47,7 +47,7 @@
 //! * Stores get messages from a later release (`versions`).
 //! * Disks fill up (`full_disks`).
 //! * Clients commit transactions over several keys ([`transactions`]), and their history must satisfy snapshot
-//!   isolation ([`crate::checker::isolation`]).
+//!   isolation ([`crate::checker::isolation`]) or serializability ([`crate::checker::serializability`]).
 //! * Regions are merged, or a majority is lost permanently (`recovery`).
 //! * The stores are in zones, and whole zones fail (`scheduler::zones`).
 //! * The stores also serve etcd tenants, whose responses and events must match a model (`etcd`).
@@ -136,6 +136,8 @@ pub struct Settings {
     pub transactions: bool,
     /// Whether transactions also use stale reads, pipelining and shared locks.
     pub extended_transactions: bool,
+    /// Whether most transactions are serializable, and clients also stall and crash in the middle of their commits.
+    pub serializable: bool,
     /// Whether transactions use the empty key.
     pub empty_key: bool,
     /// Whether one transactional client also makes backups and reads them back.
@@ -219,6 +221,7 @@ impl Settings {
             shuffling: seed.is_multiple_of(3),
             transactions: false,
             extended_transactions: seed.is_multiple_of(3),
+            serializable: false,
             empty_key: seed >= EMPTY_KEY_SEEDS_FROM && seed.is_multiple_of(2),
             backups: false,
             backup_log: matches!(seed % 4, 0 | 3),

@@ -6,6 +6,8 @@
 //! `make sim SEEDS=500 KIND=governed` runs that many of one kind, from `FIRST_SEED` or 1 on, and
 //! `make sim SEED=7 KIND=governed` replays one with its trace.
 
+use std::collections::BTreeSet;
+
 use skerry_base::time::splitmix64;
 use skerry_quick_tests as _;
 use skerry_sim::swarm::{self, Overrides, Selection};
@@ -266,6 +268,63 @@ const TRANSACTIONAL: SeedKind = SeedKind {
 #[test]
 fn transactional_seeds_hold() {
     TRANSACTIONAL.run_and_check(&[]);
+}
+
+/// Returns the faults that keep clients waiting, and the splits that separate adjacent keys. Without them, many more
+/// commits overlap, above all those in one phase.
+fn slow_faults() -> BTreeSet<&'static str> {
+    let cluster_faults = swarm::optional_events().filter(|name| name.starts_with("fault: "));
+    let others = ["txn: prewrite straggles", "txn: request late", "split requested by a store"];
+    cluster_faults.chain(others).collect()
+}
+
+const SERIALIZABLE: SeedKind = SeedKind {
+    name: "serializable",
+    settings: |seed| Settings {
+        serializable: true,
+        hostile: seed % 4 == 1,
+        merges: seed.is_multiple_of(2),
+        stores: 4,
+        fault_duration: 20 * SECOND,
+        disabled: if splitmix64(seed).is_multiple_of(2) { slow_faults() } else { BTreeSet::new() },
+        ..transactional(seed)
+    },
+    seed_count: 40,
+    regression_seeds: &[],
+    has_low_coverage: |summary| summary.isolation.committed < 10,
+    required_events: &[
+        "txn: reads validated",
+        "txn: reads validated again after a push",
+        "txn: validation met a lock",
+        "txn: validation that readers cannot push",
+        "txn: read conflict",
+        "txn: reads checked in one phase",
+        "txn: one-phase check refused",
+        "txn: one-phase response lost",
+        "txn: region split under a one-phase commit",
+        "txn: commit timestamp shared",
+        "txn: of unknown outcome",
+        "txn: client stalled",
+        "txn: client died before a prewrite",
+        "txn: client died after a prewrite",
+        "txn: client died during validation",
+        "txn: client died before committing the primary key",
+        "txn: lock of a dead client resolved",
+        "txn: stream abandoned",
+        "txn: write during a stream",
+        "txn: range deleted",
+        "txn: continued from an earlier snapshot",
+        "txn: earlier snapshot outdated",
+        "hostile: lock forged",
+        "merge",
+    ],
+};
+
+/// The reads of serializable transactions are true when they commit, whatever other clients do, and whatever fails.
+#[test]
+fn serializable_seeds_hold() {
+    SERIALIZABLE
+        .run_and_check(&[("txn: reads validated", 500), ("txn: reads checked in one phase", 100)]);
 }
 
 const BACKUP: SeedKind = SeedKind {

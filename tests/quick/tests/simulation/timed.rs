@@ -8,17 +8,18 @@ use skerry_tests::{number_from_environment, text_from_environment};
 
 use crate::kind::{SeedKind, Speedometer, on_all_cores};
 use crate::{
-    BACKUP, DISASTER, ETCD, GOVERNED, LASTING, LEASE, MEMBER, RAFT, RECOVERY, SWARM, TRANSACTIONAL,
-    WATCH,
+    BACKUP, DISASTER, ETCD, GOVERNED, LASTING, LEASE, MEMBER, RAFT, RECOVERY, SERIALIZABLE, SWARM,
+    TRANSACTIONAL, WATCH,
 };
 
 /// The kinds, each with its share of the time.
-const SHARES: [(SeedKind, u32); 12] = [
-    (SWARM, 22),
+const SHARES: [(SeedKind, u32); 13] = [
+    (SWARM, 24),
     (RAFT, 1),
     (LEASE, 1),
     (GOVERNED, 1),
     (TRANSACTIONAL, 1),
+    (SERIALIZABLE, 1),
     (BACKUP, 1),
     (DISASTER, 1),
     (WATCH, 1),

@@ -9,7 +9,8 @@
 //! 3. Each read must have found the newest committed version at or below its timestamp.
 //! 4. If two transactions wrote the same key, the later transaction must have acquired the key after the earlier
 //!    transaction committed.
-//! 5. A transaction must see the writes of every transaction that ended before it began.
+//! 5. A transaction's snapshot must include the commit or the snapshot of each transaction that ended before it began.
+//! 6. The timestamp that a commit returned must be the one at which the transaction committed.
 //!
 //! | anomaly | how it shows |
 //! | --- | --- |
@@ -18,7 +19,8 @@
 //! | lost update | two transactions held a key at the same time |
 //! | stale snapshot | a start timestamp is below the commit of a transaction that had already ended |
 //!
-//! Write skew is allowed: two transactions may read each other's keys and write their own.
+//! Write skew is allowed: two transactions may read each other's keys and write their own. [`super::serializability`]
+//! rules it out for the transactions that are serializable.
 //!
 //! The checker does not handle unknown outcomes. The caller must first look up in the stores' records how the
 //! transactions of crashed clients ended.
@@ -30,7 +32,7 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 
 /// A transaction as its client observed it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Transaction {
     pub client: usize,
     /// When the client began the transaction, on any monotonic clock that all clients share.
@@ -43,6 +45,16 @@ pub struct Transaction {
     pub writes: Vec<Write>,
     /// `None` if the transaction did not commit.
     pub commit_ts: Option<Ts>,
+    /// The timestamp that the client's `commit` returned, if it succeeded.
+    pub returned_ts: Option<Ts>,
+    pub is_serializable: bool,
+}
+
+impl Transaction {
+    /// Returns the timestamp at which a successful transaction took effect: its commit, or else its snapshot.
+    fn effective_ts(&self) -> Ts {
+        self.commit_ts.unwrap_or(self.start_ts)
+    }
 }
 
 /// A read of one key, and the value that it returned.
@@ -51,6 +63,19 @@ pub struct Read {
     pub key: Bytes,
     pub read_ts: Ts,
     pub found: Option<Bytes>,
+    /// Whether the read shows only if the key exists, as a keys-only scan does.
+    pub is_key_only: bool,
+}
+
+impl Read {
+    /// Whether the read agrees with `value`, which is `None` for a missing key.
+    pub fn matches(&self, value: Option<&Bytes>) -> bool {
+        if self.is_key_only {
+            self.found.is_some() == value.is_some()
+        } else {
+            self.found.as_ref() == value
+        }
+    }
 }
 
 /// A put or delete of one key.
@@ -79,6 +104,8 @@ pub struct CheckStats {
 pub enum Violation {
     /// A transaction's commit timestamp is not above its start timestamp.
     CommitBeforeStart(Box<Transaction>),
+    /// A commit returned a timestamp other than the one at which the transaction took effect.
+    WrongReturnedTs(Box<Transaction>, Ts),
     /// Two transactions committed a key at one timestamp.
     DuplicateCommitTs(Bytes, Ts),
     /// A transaction read a value that was never committed.
@@ -87,7 +114,7 @@ pub enum Violation {
     WrongVersion(Box<Transaction>, Box<Read>, Option<Ts>),
     /// The first transaction committed a key while the second held it.
     LostUpdate(Bytes, Box<Transaction>, Box<Transaction>),
-    /// The second transaction began after the first had ended, but with a timestamp below its commit.
+    /// The second transaction began after the first had ended, but with a timestamp below that of the first.
     StaleSnapshot(Box<Transaction>, Box<Transaction>),
 }
 
@@ -106,6 +133,8 @@ pub fn check(history: &[Transaction]) -> Result<CheckStats, Violation> {
     let mut stats = CheckStats::default();
     let mut versions_by_key: BTreeMap<&Bytes, Versions<'_>> = BTreeMap::new();
     for transaction in history {
+        check_returned_ts(transaction)?;
+
         let Some(commit_ts) = transaction.commit_ts else {
             stats.rolled_back += 1;
             continue;
@@ -143,6 +172,16 @@ pub fn check(history: &[Transaction]) -> Result<CheckStats, Violation> {
     Ok(stats)
 }
 
+/// Checks that a successful commit returned its commit timestamp, or its snapshot if there was nothing to write.
+fn check_returned_ts(transaction: &Transaction) -> Result<(), Violation> {
+    let Some(returned_ts) = transaction.returned_ts else { return Ok(()) };
+    let has_lost_writes = transaction.commit_ts.is_none() && !transaction.writes.is_empty();
+    if has_lost_writes || returned_ts != transaction.effective_ts() {
+        return Err(Violation::WrongReturnedTs(transaction.into(), returned_ts));
+    }
+    Ok(())
+}
+
 /// Checks for lost updates: each writer of a key must have acquired it after the previous writer committed.
 fn check_no_overlapping_writers(key: &Bytes, versions: &Versions<'_>) -> Result<(), Violation> {
     for ((earlier_commit_ts, earlier), later) in versions.iter().zip(versions.values().skip(1)) {
@@ -165,12 +204,12 @@ fn check_read_is_newest(
 ) -> Result<(), Violation> {
     let newest = versions.range(..=read.read_ts).next_back();
     let value = newest.and_then(|(_, version)| version.value.as_ref());
-    if value == read.found.as_ref() {
+    if read.matches(value) {
         return Ok(());
     }
 
-    let was_committed =
-        read.found.is_none() || versions.values().any(|version| *version.value == read.found);
+    let was_committed = read.found.is_none()
+        || versions.values().any(|version| read.matches(version.value.as_ref()));
     if !was_committed {
         return Err(Violation::DirtyRead(transaction.into(), Box::new(read.clone())));
     }
@@ -178,27 +217,25 @@ fn check_read_is_newest(
     Err(Violation::WrongVersion(transaction.into(), Box::new(read.clone()), newest))
 }
 
-/// Checks that each start timestamp is at or above the commits of all transactions that had already ended.
+/// Checks that each start timestamp is at or above the timestamps of all transactions that had already ended.
 fn check_real_time_order(history: &[Transaction]) -> Result<(), Violation> {
-    let mut by_end: Vec<&Transaction> = history
-        .iter()
-        .filter(|transaction| transaction.ended != u64::MAX && transaction.commit_ts.is_some())
-        .collect();
+    let mut by_end: Vec<&Transaction> =
+        history.iter().filter(|transaction| transaction.ended != u64::MAX).collect();
     by_end.sort_by_key(|transaction| transaction.ended);
     let mut by_start: Vec<&Transaction> = history.iter().collect();
     by_start.sort_by_key(|transaction| transaction.began);
 
-    // Sweep in order of beginning, tracking the highest commit among the transactions that have ended.
+    // Sweep in order of beginning, tracking the highest timestamp among the transactions that have ended.
     let mut ended = by_end.into_iter().peekable();
     let mut latest: Option<&Transaction> = None;
     for transaction in by_start {
         while let Some(other) = ended.next_if(|other| other.ended < transaction.began) {
-            if latest.is_none_or(|latest| latest.commit_ts < other.commit_ts) {
+            if latest.is_none_or(|latest| latest.effective_ts() < other.effective_ts()) {
                 latest = Some(other);
             }
         }
         if let Some(latest) = latest
-            && latest.commit_ts > Some(transaction.start_ts)
+            && latest.effective_ts() > transaction.start_ts
         {
             return Err(Violation::StaleSnapshot(latest.into(), transaction.into()));
         }
@@ -220,6 +257,9 @@ impl fmt::Display for Violation {
                     formatter,
                     "commit timestamp is not above the start timestamp: {transaction}"
                 )
+            }
+            Violation::WrongReturnedTs(transaction, ts) => {
+                write!(formatter, "commit returned the wrong timestamp {ts}: {transaction}")
             }
             Violation::DuplicateCommitTs(key, ts) => {
                 write!(formatter, "two transactions committed {} at {ts}", format_value(Some(key)))
@@ -273,7 +313,10 @@ impl fmt::Display for Transaction {
 impl fmt::Display for Read {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = format_value(Some(&self.key));
-        let found = format_value(self.found.as_ref());
+        let found = match &self.found {
+            Some(_) if self.is_key_only => "some value".to_string(),
+            found => format_value(found.as_ref()),
+        };
         write!(formatter, "{key} at {} -> {found}", self.read_ts)
     }
 }
@@ -291,42 +334,7 @@ mod tests {
     //! Handwritten histories: those that snapshot isolation allows must pass, and each anomaly must be found.
 
     use super::*;
-
-    fn bytes(text: &str) -> Bytes {
-        Bytes::copy_from_slice(text.as_bytes())
-    }
-
-    /// A transaction whose real times equal its timestamps. A `commit` of 0 means that it rolled back.
-    fn transaction(start: u64, commit: u64) -> Transaction {
-        Transaction {
-            client: 0,
-            began: start,
-            ended: commit.max(start),
-            start_ts: Ts::from(start),
-            reads: Vec::new(),
-            writes: Vec::new(),
-            commit_ts: (commit != 0).then_some(Ts::from(commit)),
-        }
-    }
-
-    impl Transaction {
-        fn reads(mut self, key: &str, found: &str) -> Transaction {
-            let found = (!found.is_empty()).then(|| bytes(found));
-            self.reads.push(Read { key: bytes(key), read_ts: self.start_ts, found });
-            self
-        }
-
-        fn writes(mut self, key: &str, value: &str) -> Transaction {
-            let value = (!value.is_empty()).then(|| bytes(value));
-            self.writes.push(Write { key: bytes(key), value, held_since: self.start_ts });
-            self
-        }
-    }
-
-    /// A transaction that commits the key's initial value at timestamp 2.
-    fn beginning(key: &str, value: &str) -> Transaction {
-        transaction(1, 2).writes(key, value)
-    }
+    use crate::checker::handwritten::{beginning, transaction};
 
     #[test]
     fn one_after_the_other_is_fine() {
@@ -363,9 +371,9 @@ mod tests {
 
     #[test]
     fn a_transaction_that_locks_before_it_reads_may_write_a_key_changed_since_its_start() {
-        let mut late = transaction(3, 9).writes("a", "3");
+        let mut late = transaction(3, 9).reads("a", "2").writes("a", "3");
         late.writes[0].held_since = Ts::from(7);
-        late.reads.push(Read { key: bytes("a"), read_ts: Ts::from(7), found: Some(bytes("2")) });
+        late.reads[0].read_ts = Ts::from(7);
         let history = [beginning("a", "1"), transaction(4, 5).writes("a", "2"), late.clone()];
         check(&history).expect("it held the key since 7");
         late.writes[0].held_since = Ts::from(4);
@@ -458,6 +466,38 @@ mod tests {
         commit_above.ended = 4;
         let history = [commit_above, transaction(5, 6)];
         assert!(matches!(check(&history), Err(Violation::StaleSnapshot(..))));
+    }
+
+    #[test]
+    fn a_snapshot_older_than_that_of_an_ended_reader_is_found() {
+        let reader = Transaction { began: 3, ended: 4, ..transaction(9, 0) };
+        assert!(matches!(check(&[reader, transaction(5, 6)]), Err(Violation::StaleSnapshot(..))));
+    }
+
+    #[test]
+    fn a_keys_only_read_must_be_right_about_existence() {
+        let history = |exists| [beginning("a", "1"), transaction(3, 4).lists("a", exists)];
+        check(&history(true)).expect("the key exists");
+        assert!(matches!(check(&history(false)), Err(Violation::WrongVersion(..))));
+    }
+
+    #[test]
+    fn a_commit_must_return_its_true_timestamp() {
+        let returning = |ts: u64, transaction| {
+            check(&[Transaction { returned_ts: Some(Ts::from(ts)), ..transaction }])
+        };
+        returning(5, transaction(3, 5).writes("a", "1")).expect("it committed at 5");
+        returning(3, transaction(3, 0).reads("a", "")).expect("it only read, at 3");
+
+        let wrong = [
+            returning(6, transaction(3, 5).writes("a", "1")),
+            returning(3, transaction(3, 5).writes("a", "1")),
+            returning(3, transaction(3, 0).writes("a", "1")),
+            returning(4, transaction(3, 0).reads("a", "")),
+        ];
+        for result in wrong {
+            assert!(matches!(result, Err(Violation::WrongReturnedTs(..))), "{result:?}");
+        }
     }
 
     #[test]

@@ -14,7 +14,8 @@
 //! * *Refused*: it had no effect.
 //! * *Unknown*: it may take effect at any moment after its start, however late, or never.
 //!
-//! A compare-and-set that swapped nothing counts as a read. For operations on several keys, see [`isolation`].
+//! A compare-and-set that swapped nothing counts as a read. For operations on several keys, see [`isolation`] and
+//! [`serializability`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,8 +24,11 @@ use bytes::Bytes;
 
 use crate::timeline::hooks;
 
+#[cfg(test)]
+mod handwritten;
 pub mod isolation;
 mod search;
+pub mod serializability;
 #[cfg(test)]
 mod tests;
 

@@ -163,6 +163,9 @@ invariants! {
     CYCLES_BREAK = "a cycle of waits is broken within a second";
     NO_FALSE_DEADLOCK = "a reported deadlock is a cycle of real waits";
     SNAPSHOT_ISOLATION = "every transaction sees a snapshot, and no update is lost";
+    SERIALIZABLE = "the reads of a serializable transaction are true when it commits";
+    COMMIT_WAITS_FOR_OLDER = "a commit waits for or pushes only older transactions";
+    COMMIT_IS_VISIBLE = "the next snapshot includes an acknowledged commit";
     CLIENT_RESULTS_VALID = "transactional clients get valid results";
     FAILED_STORE_AVOIDED = "a client that has lost a request to a store sends it no other until a probe succeeds";
     RESTORE_IS_CORRECT = "a backup has deleted keys as they were, or names a gap";

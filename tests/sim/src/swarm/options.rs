@@ -60,6 +60,9 @@ pub(super) const FEATURES: &[Feature] = &[
     Feature::new("hostile client", 50, |settings| &mut settings.hostile)
         .requires("transactions")
         .excludes(&["backups", "watches"]),
+    Feature::new("serializable", 50, |settings| &mut settings.serializable)
+        .requires("transactions")
+        .excludes(&["backups", "watches"]),
     Feature::new("etcd", 20, |settings| &mut settings.etcd).excludes(SCENARIOS),
     Feature::new("full disks", 30, |settings| &mut settings.full_disks),
     // These bring faults of their own, and a long fault must be the only one.
@@ -166,6 +169,8 @@ const TARGETED_FAULTS: &[&str] = &[
     "etcd: split tried",
     "snapshot torn by a loss of power",
     "txn: client died",
+    "txn: client stalled",
+    "txn: one-phase response lost",
     "txn: prewrite straggles",
     "txn: request late",
     "txn: request outlives its connection",

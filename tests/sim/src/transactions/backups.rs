@@ -230,15 +230,8 @@ async fn create_and_check(app: &mut App, profile: &WorkloadProfile) -> Result<Ma
 /// no writing transaction has the same one.
 pub(super) async fn add_to_history(app: &App, reads: Vec<Read>) -> Ts {
     let start_ts = app.link.outbox.timestamp().await;
-    let restore = Transaction {
-        client: app.number,
-        began: 0,
-        ended: u64::MAX,
-        start_ts,
-        reads,
-        writes: Vec::new(),
-        commit_ts: None,
-    };
+    let restore =
+        Transaction { client: app.number, ended: u64::MAX, start_ts, reads, ..Default::default() };
     app.link.shared.history.borrow_mut().push(restore);
     start_ts
 }
@@ -381,7 +374,8 @@ pub(super) fn check_restored_pairs(
         app.link.report_violation(format!("a backup has the balances {balances:?} at {read_ts}"));
     }
 
-    let read = |key: Bytes| Read { found: pairs.get(&key).cloned(), key, read_ts };
+    let read =
+        |key: Bytes| Read { found: pairs.get(&key).cloned(), key, read_ts, is_key_only: false };
     let deletion_keys = deletions::KEYS.into_iter().map(Bytes::from).filter(is_known);
     app.link.shared.deletions.borrow_mut().restored_reads.extend(deletion_keys.map(read));
     profile.keys().into_iter().filter(is_known).map(read).collect()

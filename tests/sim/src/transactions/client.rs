@@ -1,6 +1,6 @@
 //! A simulated application: the shipped client (`kv/client`), and a history of what its transactions read and wrote.
 //!
-//! Besides snapshot isolation, the run checks what each commit returned: after `Ok` the transaction must be committed,
+//! Besides isolation, the run checks what each commit returned: after `Ok` the transaction must be committed,
 //! and after any error but `Unknown` it must not be.
 //!
 //! The client may die at any `await`: its future is dropped, and requests in flight still arrive.
@@ -12,13 +12,14 @@ use std::rc::Rc;
 use bytes::Bytes;
 use skerry_backup::Repository;
 use skerry_base::random::Rng;
-use skerry_client::{Error, Options, Result, Scan, Transaction};
+use skerry_client::{Error, ErrorKind, Isolation, Options, Result, Scan, Transaction};
 use skerry_client_core::ClientExt as _;
 use skerry_proto::kvrpcpb::BatchRollbackRequest;
 use skerry_proto::types::Ts;
 use skerry_scheduler::state::backup::BackupStatus;
 use tokio_stream::StreamExt;
 
+use super::commit_steps::CommitProgress;
 use super::deletions::DeletionModel;
 use super::dialect::Dialect;
 use super::mailbox::{Effect, Rpc, Slot};
@@ -26,7 +27,7 @@ use super::raw_pairs::RawWrite;
 use super::server::{Message, request_context};
 use super::transport::ClientLink;
 use crate::checker::isolation::{self, Read, Write};
-use crate::invariants::{CLIENT_RESULTS_VALID, InvariantViolation};
+use crate::invariants::{CLIENT_RESULTS_VALID, COMMIT_IS_VISIBLE, InvariantViolation};
 use crate::timeline::hooks;
 use crate::trace::Moment;
 
@@ -45,6 +46,10 @@ pub(super) struct SharedState {
     pub(super) reported_outcomes: RefCell<BTreeMap<Ts, bool>>,
     /// Transactions that have asked for a one-phase commit.
     pub(super) one_phase_txns: RefCell<BTreeSet<Ts>>,
+    /// For each start timestamp, the keys that the transaction has written only by deleting a range around them.
+    pub(super) keys_in_deleted_ranges: RefCell<BTreeMap<Ts, BTreeSet<Bytes>>>,
+    /// Whether faults are aimed at the [steps of commits](super::commit_steps).
+    pub(super) interrupts_commits: bool,
     /// Whether faults are injected. Range deletions count as faults, because they make a backup start over.
     pub(super) is_fault_phase: Cell<bool>,
     /// Whether clients begin new transactions.
@@ -91,12 +96,14 @@ pub(super) struct App {
 
 /// A transaction that records itself in the history.
 pub(super) struct Txn {
-    inner: Transaction,
-    link: Rc<ClientLink>,
+    pub(super) inner: Transaction,
+    pub(super) link: Rc<ClientLink>,
     /// The index of this transaction in [`SharedState::history`].
     history_index: usize,
     /// The buffered writes. `None` deletes the key.
-    writes: BTreeMap<Bytes, Option<Bytes>>,
+    pub(super) writes: BTreeMap<Bytes, Option<Bytes>>,
+    /// Those of `writes` that only a range deletion implies. The client deletes such a key only if it exists.
+    pub(super) keys_in_deleted_ranges: BTreeSet<Bytes>,
     /// Whether it locks the keys that it reads in order to write them.
     pub(super) is_pessimistic: bool,
 }
@@ -110,6 +117,7 @@ impl App {
         let start_ts = inner.start_ts();
         self.progress.current_start_ts.set(start_ts);
         self.link.dialect.replace(Dialect { start_ts, ..dialect });
+        self.link.commit.replace(CommitProgress::default());
 
         let mut history = shared.history.borrow_mut();
         history.push(isolation::Transaction {
@@ -117,9 +125,8 @@ impl App {
             began,
             ended: u64::MAX,
             start_ts,
-            reads: Vec::new(),
-            writes: Vec::new(),
-            commit_ts: None,
+            is_serializable: options.isolation == Isolation::Serializable,
+            ..Default::default()
         });
         hooks::transaction(&history[history.len() - 1], None);
         Ok(Txn {
@@ -127,41 +134,50 @@ impl App {
             link: self.link.clone(),
             history_index: history.len() - 1,
             writes: BTreeMap::new(),
+            keys_in_deleted_ranges: BTreeSet::new(),
             is_pessimistic: false,
         })
     }
 
-    /// Commits `txn` if `work_result` is a success and there are writes, and otherwise rolls it back. Records the
-    /// outcome for the final checks.
+    /// Commits `txn` if `work_result` is a success and there are writes, and otherwise rolls it back.
     pub(super) async fn finish(&mut self, txn: Txn, work_result: Result<()>) -> Result<()> {
+        let should_commit = work_result.is_ok() && !txn.writes.is_empty();
+        self.end(txn, should_commit, work_result).await
+    }
+
+    /// Like [`App::finish`], but also commits a transaction that has only read or locked.
+    pub(super) async fn commit(&mut self, txn: Txn, work_result: Result<()>) -> Result<()> {
+        self.end(txn, work_result.is_ok(), work_result).await
+    }
+
+    /// Commits or rolls back `txn`, and records the outcome for the final checks.
+    async fn end(&mut self, txn: Txn, should_commit: bool, work_result: Result<()>) -> Result<()> {
         let link = &self.link;
         let start_ts = txn.start_ts();
         let history_index = txn.history_index;
-        let should_commit = work_result.is_ok() && !txn.writes.is_empty();
         let written_keys: Vec<Bytes> = txn.writes.keys().cloned().collect();
 
         let result = if should_commit {
-            txn.commit().await.map(drop)
+            txn.commit().await.map(Some)
         } else {
             txn.inner.rollback().await;
-            work_result
+            work_result.map(|()| None)
         };
 
         if hooks::is_recording() {
             let outcome = match &result {
-                Ok(()) => "succeeds".to_string(),
+                Ok(_) => "succeeds".to_string(),
                 Err(error) => format!("fails: {error}"),
             };
             hooks::transaction(&link.shared.history.borrow()[history_index], Some(&outcome));
         }
         match &result {
-            Ok(()) if should_commit => {
-                link.shared.history.borrow_mut()[history_index].ended =
-                    link.shared.logical_time.get();
-                link.count("txn: committed");
-            }
-            Ok(()) => {}
+            Ok(Some(returned_ts)) => link.record_commit(history_index, *returned_ts),
+            Ok(None) => {}
             Err(Error::Unknown(_)) => link.count("txn: of unknown outcome"),
+            Err(error) if error.kind() == ErrorKind::ReadConflict => {
+                link.count("txn: read conflict")
+            }
             Err(Error::Conflict(_)) => link.count("txn: conflict"),
             Err(Error::Busy(_)) => link.count("txn: busy"),
             Err(Error::TooOld(_)) if should_commit => link.count("txn: too old to lock"),
@@ -175,14 +191,13 @@ impl App {
             }
         }
         if !matches!(result, Err(Error::Unknown(_))) {
-            link.shared
-                .reported_outcomes
-                .borrow_mut()
-                .insert(start_ts, should_commit && result.is_ok());
+            // A commit that had nothing to write returns its snapshot, and leaves no record.
+            let has_record = matches!(result, Ok(Some(returned_ts)) if returned_ts != start_ts);
+            link.shared.reported_outcomes.borrow_mut().insert(start_ts, has_record);
             self.progress.finished_txns.update(|count| count + 1);
         }
         self.progress.current_start_ts.set(Ts::ZERO);
-        result
+        result.map(drop)
     }
 
     /// Sends a rollback of one key along the cached route, and does not wait for the response.
@@ -218,10 +233,39 @@ impl ClientLink {
         }
     }
 
-    /// Fails the run. Only the first violation is kept.
+    /// Fails the run because the client got an invalid result.
     pub(super) fn report_violation(&self, details: String) {
-        let violation = InvariantViolation { invariant: CLIENT_RESULTS_VALID, details };
+        self.report_broken(CLIENT_RESULTS_VALID, details);
+    }
+
+    /// Fails the run. Only the first violation is kept.
+    pub(super) fn report_broken(&self, invariant: &'static str, details: String) {
+        let violation = InvariantViolation { invariant, details };
         self.shared.violation.borrow_mut().get_or_insert(violation);
+    }
+
+    /// Records that a commit has succeeded, and checks that a transaction which began now would see it.
+    fn record_commit(&self, history_index: usize, returned_ts: Ts) {
+        let mut history = self.shared.history.borrow_mut();
+        self.count("txn: committed");
+        let transaction = &mut history[history_index];
+        transaction.ended = self.shared.logical_time.get();
+        transaction.returned_ts = Some(returned_ts);
+        let start_ts = transaction.start_ts;
+
+        let writers_at_same_ts = history
+            .iter()
+            .filter(|other| other.returned_ts == Some(returned_ts) && other.start_ts < returned_ts);
+        if start_ts < returned_ts && writers_at_same_ts.count() > 1 {
+            self.count("txn: commit timestamp shared");
+        }
+
+        let newest_ts = self.shared.newest_ts.get();
+        if self.dialect.borrow().keeps_timestamps && returned_ts > newest_ts.next() {
+            let details =
+                format!("{start_ts} commits at {returned_ts}, but the scheduler is at {newest_ts}");
+            self.report_broken(COMMIT_IS_VISIBLE, details);
+        }
     }
 }
 
@@ -230,10 +274,19 @@ impl Txn {
         self.inner.start_ts()
     }
 
-    /// Reads a key at the transaction's start timestamp.
+    /// Reads a key.
     pub(super) async fn get(&self, key: &Bytes) -> Result<Option<Bytes>> {
         let value = self.inner.get(key).await?;
-        Ok(self.record_read(key, self.start_ts(), value))
+        Ok(self.record_value(key, value))
+    }
+
+    /// Reads several keys at once.
+    pub(super) async fn get_many(&self, keys: &[Bytes]) -> Result<()> {
+        let values = self.inner.get_many(keys).await?;
+        for key in keys {
+            self.record_value(key, values.get(&key[..]).cloned());
+        }
+        Ok(())
     }
 
     /// Reads a key, and keeps the result out of the history.
@@ -245,8 +298,7 @@ impl Txn {
     /// Locks a key, and returns its newest value.
     pub(super) async fn lock(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
         let value = self.inner.get_for_update(key).await?;
-        let locked_at = self.link.dialect.borrow().locked_at[key];
-        Ok(self.record_read(key, locked_at, value))
+        Ok(self.record_value(key, value))
     }
 
     /// Scans the whole key space, and records a read of each of `keys`, including those that are absent.
@@ -262,7 +314,9 @@ impl Txn {
 
         let mut pairs: BTreeMap<_, _> = pairs.into_iter().collect();
         for key in keys {
-            self.record_read(key, self.start_ts(), pairs.remove(&key[..]));
+            let found = pairs.remove(&key[..]).map(Bytes::from);
+            let read_ts = self.start_ts();
+            self.record(Read { key: key.clone(), read_ts, found, is_key_only: false });
         }
         Ok(())
     }
@@ -270,11 +324,13 @@ impl Txn {
     pub(super) fn put(&mut self, key: &Bytes, value: Bytes) {
         self.inner.put(key, value.clone()).expect("the key is not empty");
         self.writes.insert(key.clone(), Some(value));
+        self.keys_in_deleted_ranges.remove(key);
     }
 
     pub(super) fn delete(&mut self, key: &Bytes) {
         self.inner.delete(key).expect("the key is not empty");
         self.writes.insert(key.clone(), None);
+        self.keys_in_deleted_ranges.remove(key);
     }
 
     /// Makes the commit fail if another transaction has written `key`, without changing it.
@@ -284,16 +340,52 @@ impl Txn {
         self.link.dialect.borrow_mut().lock_only_key = Some(key.clone());
     }
 
-    /// Adds a read to the history, and returns its value.
-    fn record_read(&self, key: &Bytes, read_ts: Ts, value: Option<Vec<u8>>) -> Option<Bytes> {
-        let value = value.map(Bytes::from);
-        let read = Read { key: key.clone(), read_ts, found: value.clone() };
-        self.link.shared.history.borrow_mut()[self.history_index].reads.push(read);
-        value
+    /// Returns the reads that are in the history so far.
+    pub(super) fn reads(&self) -> Vec<Read> {
+        self.link.shared.history.borrow()[self.history_index].reads.clone()
+    }
+
+    /// Records the value that a read of one key has returned, and passes it on.
+    fn record_value(&self, key: &Bytes, value: Option<Vec<u8>>) -> Option<Bytes> {
+        let found = value.map(Bytes::from);
+        let locked_at = self.link.dialect.borrow().locked_at.get(key).copied();
+        let read_ts = locked_at.unwrap_or(self.start_ts());
+        self.record(Read { key: key.clone(), read_ts, found: found.clone(), is_key_only: false });
+        found
+    }
+
+    /// Adds a read to the history.
+    pub(super) fn record(&self, read: Read) {
+        self.record_over(&self.writes, read);
+    }
+
+    /// Adds a read to the history, unless its key is among the own `writes` that it must show instead.
+    pub(super) fn record_over(&self, writes: &BTreeMap<Bytes, Option<Bytes>>, read: Read) {
+        if let Some(written) = writes.get(&read.key) {
+            if !read.matches(written.as_ref()) {
+                self.link.report_violation(format!("{read}, after it wrote {written:?}"));
+            }
+            return;
+        }
+
+        // A lock may show a newer version than the snapshot, but no transaction may see both.
+        let mut history = self.link.shared.history.borrow_mut();
+        let reads = &mut history[self.history_index].reads;
+        let contradicts = |other: &&Read| {
+            other.key == read.key
+                && !other.matches(read.found.as_ref())
+                && !read.matches(other.found.as_ref())
+        };
+        if self.link.dialect.borrow().keeps_timestamps
+            && let Some(other) = reads.iter().find(contradicts)
+        {
+            self.link.report_violation(format!("one transaction read {other}, and {read}"));
+        }
+        reads.push(read);
     }
 
     /// Commits the transaction. Its writes go into the history first, because the client may crash while committing.
-    async fn commit(self) -> Result<()> {
+    async fn commit(self) -> Result<Ts> {
         let write = |(key, value)| Write {
             held_since: self.link.dialect.borrow().unchanged_since(&key),
             key,
@@ -301,6 +393,10 @@ impl Txn {
         };
         let writes = self.writes.into_iter().map(write).collect();
         self.link.shared.history.borrow_mut()[self.history_index].writes = writes;
-        self.inner.commit().await.map(drop)
+
+        let start_ts = self.inner.start_ts();
+        let shared = &self.link.shared;
+        shared.keys_in_deleted_ranges.borrow_mut().insert(start_ts, self.keys_in_deleted_ranges);
+        self.inner.commit().await
     }
 }

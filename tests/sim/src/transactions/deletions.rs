@@ -88,7 +88,7 @@ impl DeletionModel {
         records: &TxnInvariants,
         invariant: &'static str,
     ) -> Result<(), InvariantViolation> {
-        let Read { key, read_ts, found } = read;
+        let Read { key, read_ts, found, .. } = read;
         let writes = self.writes.iter().filter(|write| *key == write.key);
         let commits = writes.filter_map(|write| Some((records.commit_ts(write.start_ts)?, write)));
         let newest = commits.filter(|(ts, _)| ts <= read_ts).max_by_key(|(ts, _)| *ts);

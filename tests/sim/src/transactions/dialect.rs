@@ -17,6 +17,9 @@ use skerry_proto::types::Ts;
 #[derive(Default)]
 pub(super) struct Dialect {
     pub(super) start_ts: Ts,
+    /// Leaves locks and prewrites as the shipped client has built them, except for their TTL. Serializable transactions
+    /// need this, because their guarantee rests on the timestamps in those requests.
+    pub(super) keeps_timestamps: bool,
     /// Overrides the lock TTL of three seconds, so that rollbacks race with a live transaction.
     pub(super) ttl_ms: Option<u64>,
     /// Limits how far the timestamp of an async or one-phase commit may be from the start. Beyond the limit, the store
@@ -102,6 +105,12 @@ impl Dialect {
                 request.context().committed_locks = self.committed_txns.clone();
             }
             Request::Scan(_) => request.context().committed_locks = self.committed_txns.clone(),
+            Request::Lock(lock) if self.keeps_timestamps => {
+                lock.lock_ttl = self.ttl_ms.unwrap_or(lock.lock_ttl);
+            }
+            Request::Prewrite(prewrite) if self.keeps_timestamps => {
+                prewrite.lock_ttl = self.ttl_ms.unwrap_or(prewrite.lock_ttl);
+            }
             Request::Lock(lock) => self.rewrite_lock(lock),
             Request::Prewrite(prewrite) => self.rewrite_prewrite(prewrite),
             Request::Status(status) => {

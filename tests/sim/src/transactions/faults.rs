@@ -208,7 +208,7 @@ impl World {
 
         let final_client = self.txns().clients.len() - 1;
         self.schedule_txn_event(self.now, TxnEvent::StartClient { client: final_client });
-        let description = "the final client resolves all locks and reads all keys";
+        let description = "the final client commits, resolves all locks and reads all keys";
         self.run_until_txns(description, |txns| {
             txns.clients[final_client].progress.final_reads.get() > 0
         })?;

@@ -65,7 +65,7 @@ pub(crate) fn owns_key(key: &Key) -> bool {
 /// Whether an honest request concerns the hostile client's keys, so that its response guarantees nothing.
 pub(super) fn touches_hostile_keys(request: &Request) -> bool {
     match request {
-        Request::BatchGet(request) => owns(&request.keys[0]),
+        Request::BatchGet(request) => request.keys.iter().any(|key| owns(key)),
         Request::Secondaries(request) => request.keys.iter().any(|key| owns(key)),
         Request::Status(request) => owns(&request.primary_key),
         _ => false,

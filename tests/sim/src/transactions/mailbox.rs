@@ -16,6 +16,7 @@ use skerry_proto::types::{StoreId, Ts};
 use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
 use tokio::sync::oneshot;
 
+use super::commit_steps::CommitStep;
 use super::server::Message;
 use crate::trace::Moment;
 
@@ -78,6 +79,8 @@ pub(super) enum Effect {
     Send(Rpc),
     /// Ping a store. Yields whether it has responded.
     Ping(StoreId, Slot<bool>),
+    /// Go on with a commit, unless the world crashes or stalls the client at this step.
+    ReachStep(CommitStep, Slot<()>),
     /// Add a line to the trace.
     Trace(String),
     /// Count an event.

@@ -28,8 +28,9 @@
 //!
 //! In a run with `backups`, the first client also backs up the cluster, and the second deletes ranges (`deletions`).
 //! In a `hostile` run, the first client attacks the others. In a run with `watches`, some clients watch key ranges.
+//! In a `serializable` run, most transactions are random programs that read keys and `ranges`, and faults are aimed at
+//! their `commit_steps`. [`crate::checker::serializability`] checks them too.
 
-use std::cell::RefCell;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -47,17 +48,21 @@ use skerry_scheduler::state::backup::BackupStatus;
 
 use super::invariants::cycles::DeadlockInvariants;
 use super::invariants::records::TxnInvariants;
-use super::invariants::{InvariantViolation, OUTCOME_IS_FINAL, SNAPSHOT_ISOLATION, ensure};
+use super::invariants::{
+    InvariantViolation, OUTCOME_IS_FINAL, SERIALIZABLE, SNAPSHOT_ISOLATION, ensure,
+};
 use super::queue::Event;
 use super::trace::{MILLISECOND, Moment, SECOND};
 use super::world::World;
 use crate::Settings;
-use crate::checker::isolation::{CheckStats, check};
+use crate::checker::isolation::{self, CheckStats};
+use crate::checker::serializability;
 use crate::timeline::{Category, hooks};
 
 mod backup_log;
 mod backups;
 mod client;
+mod commit_steps;
 mod deadlocks;
 pub(crate) mod deletions;
 mod dialect;
@@ -66,8 +71,10 @@ mod gc;
 pub(crate) mod hostile;
 mod mailbox;
 mod observe;
+mod ranges;
 mod raw_pairs;
 mod resolved_ts;
+mod serializable;
 pub mod server;
 mod service;
 mod stale_reads;
@@ -173,6 +180,8 @@ struct ClientHandle {
     incarnation: u64,
     /// The client's main future, while the client is running.
     future: Option<Pin<Box<dyn Future<Output = ()>>>>,
+    /// Until when the client is frozen. Its requests in flight still arrive, but it sends no heartbeats.
+    stalled_until: Moment,
     outbox: Outbox,
     progress: Rc<ClientProgress>,
 }
@@ -183,13 +192,17 @@ impl Transactions {
         let new_client = |_| ClientHandle {
             incarnation: 0,
             future: None,
+            stalled_until: 0,
             outbox: Outbox::default(),
             progress: Rc::default(),
         };
         Transactions {
             // One extra client does the final cleanup and reads.
             clients: (0..=clients).map(new_client).collect(),
-            shared: Rc::default(),
+            shared: Rc::new(SharedState {
+                interrupts_commits: settings.serializable,
+                ..SharedState::default()
+            }),
             profile: WorkloadProfile::new(settings),
             records: TxnInvariants::new(stores),
             cycles: DeadlockInvariants::default(),
@@ -213,7 +226,7 @@ impl Transactions {
         self.shared.last_backup.borrow().clone()
     }
 
-    /// Runs the checks that need all outcomes: of range deletions, watches, reported commits and snapshot isolation.
+    /// Runs the checks that need all outcomes: of range deletions, watches, reported commits and isolation.
     pub(super) fn check(&self) -> Result<CheckStats, InvariantViolation> {
         self.shared.deletions.borrow().check(&self.records)?;
         watches::commits::check(&self.shared, &self.records)?;
@@ -240,12 +253,18 @@ impl Transactions {
 
             // The isolation checker also needs the outcomes that no client has learned.
             transaction.commit_ts = recorded_ts;
+            ranges::settle_deleted_ranges(transaction, &self.shared, &self.records);
         }
 
-        check(&history).map_err(|anomaly| InvariantViolation {
+        let stats = isolation::check(&history).map_err(|anomaly| InvariantViolation {
             invariant: SNAPSHOT_ISOLATION,
             details: anomaly.to_string(),
-        })
+        })?;
+        serializability::check(&history).map_err(|anomaly| InvariantViolation {
+            invariant: SERIALIZABLE,
+            details: anomaly.to_string(),
+        })?;
+        Ok(stats)
     }
 }
 
@@ -404,11 +423,7 @@ impl World {
         handle.outbox = Outbox::default();
         handle.progress.current_start_ts.set(Ts::ZERO);
 
-        let link = Rc::new(ClientLink {
-            outbox: handle.outbox.clone(),
-            shared,
-            dialect: RefCell::default(),
-        });
+        let link = ClientLink::new(handle.outbox.clone(), shared);
         let transport = Arc::new(SimTransport::default());
         let app = App {
             number,
@@ -438,8 +453,7 @@ impl World {
         let txns = self.txns();
         let outbox = txns.clients[0].outbox.clone();
         let shared = txns.shared.clone();
-        let link =
-            Rc::new(ClientLink { outbox: outbox.clone(), shared, dialect: RefCell::default() });
+        let link = ClientLink::new(outbox.clone(), shared);
         let transport = Arc::new(SimTransport::default());
         let client = skerry_client::Client::new(transport.clone(), None);
 
@@ -472,21 +486,37 @@ impl World {
             return Ok(());
         }
 
+        let resumes_at = client.stalled_until;
+        if now < resumes_at {
+            let postponed = TxnEvent::Deliver { client: number, incarnation, delivery };
+            self.schedule_txn_event(resumes_at, postponed);
+            return Ok(());
+        }
+
         if may_crash && txns.rng.below(draw_range) < CLIENT_CRASH_PER_MILLE {
-            client.future = None;
-            let start_ts = client.progress.current_start_ts.get();
-            txns.shared.abandoned_txns.borrow_mut().insert(start_ts);
-            let restart_at = now + txns.rng.between(20 * MILLISECOND, 800 * MILLISECOND);
-            self.trace.count("txn: client died");
-            self.trace.log(now, format_args!("t{number}"), || {
-                format!("crashes in transaction {start_ts}")
-            });
-            self.schedule_txn_event(restart_at, TxnEvent::StartClient { client: number });
+            self.crash_txn_client(number);
             return Ok(());
         }
 
         delivery();
         self.poll_txn_client(number)
+    }
+
+    /// Kills a client, which abandons its transaction, and schedules its restart.
+    fn crash_txn_client(&mut self, number: usize) {
+        let now = self.now;
+        let txns = self.txns();
+        let client = &mut txns.clients[number];
+        client.future = None;
+        client.stalled_until = 0;
+        let start_ts = client.progress.current_start_ts.get();
+        txns.shared.abandoned_txns.borrow_mut().insert(start_ts);
+
+        let restart_at = now + txns.rng.between(20 * MILLISECOND, 800 * MILLISECOND);
+        self.trace.count("txn: client died");
+        self.trace
+            .log(now, format_args!("t{number}"), || format!("crashes in transaction {start_ts}"));
+        self.schedule_txn_event(restart_at, TxnEvent::StartClient { client: number });
     }
 
     /// Polls a client until it blocks, and carries out its effects.
@@ -572,6 +602,7 @@ impl World {
             }
             Effect::Send(rpc) => self.send_rpc(client, incarnation, rpc),
             Effect::Ping(store, slot) => self.send_ping(client, incarnation, store, slot),
+            Effect::ReachStep(step, slot) => self.reach_step(client, incarnation, step, slot),
             Effect::Trace(line) => {
                 hooks::instant(self.now, Category::Client, format_args!("t{client}"), || line);
             }
@@ -622,6 +653,10 @@ impl World {
 
         // The connection error is always scheduled. It has no effect if the response fills the slot first.
         let response = rpc.response.clone();
+        if self.loses_one_phase_response(&rpc.message) {
+            rpc.response = Slot::new();
+            breaks_after = breaks_after.min(delay + self.rng.below(200 * MILLISECOND));
+        }
         let reason = "the connection broke".to_string();
         let delivery =
             Box::new(move || response.fill(Err(skerry_client::Error::Unknown(reason.into()))));

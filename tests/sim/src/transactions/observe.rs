@@ -44,7 +44,12 @@ pub(super) fn observations(request: &Request, response: &mut Response) -> Vec<Ob
 /// Returns the version that a BatchGet saw of each key, if it succeeded and has commit timestamps.
 fn read_observations(request: &BatchGetRequest, response: &BatchGetResponse) -> Vec<Observation> {
     let is_blocked = response.pairs.iter().any(|pair| pair.error.is_some());
-    if !request.need_commit_ts || response.error.is_some() || is_blocked {
+    // A validation reads past its own locks in this way, so its own commit may follow at the same timestamp.
+    let ignores_locks = request
+        .context
+        .as_ref()
+        .is_some_and(|context| context.isolation_level() == IsolationLevel::Rc);
+    if !request.need_commit_ts || response.error.is_some() || is_blocked || ignores_locks {
         return Vec::new();
     }
 

@@ -31,10 +31,11 @@ use skerry_proto::types::{StoreId, Ts};
 use tokio::sync::oneshot;
 
 use super::client::SharedState;
+use super::commit_steps::CommitProgress;
 use super::dialect::{self, Dialect};
 use super::mailbox::Outbox;
 use super::server::{Message, WakeFlag};
-use crate::invariants::{FAILED_STORE_AVOIDED, InvariantViolation};
+use crate::invariants::FAILED_STORE_AVOIDED;
 use crate::trace::Moment;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
@@ -45,6 +46,8 @@ pub(super) struct ClientLink {
     pub(super) shared: Rc<SharedState>,
     /// The dialect of the running transaction.
     pub(super) dialect: RefCell<Dialect>,
+    /// How far the commit of the running transaction has come.
+    pub(super) commit: RefCell<CommitProgress>,
 }
 
 /// The transport and runtime that the shipped client uses in the simulator.
@@ -145,8 +148,7 @@ impl SimTransport {
             now - lost_at
         );
         state.jobs.push(Box::new(|link| {
-            let violation = InvariantViolation { invariant: FAILED_STORE_AVOIDED, details };
-            link.shared.violation.borrow_mut().get_or_insert(violation);
+            link.report_broken(FAILED_STORE_AVOIDED, details);
             Box::pin(async {})
         }));
     }
@@ -228,6 +230,11 @@ impl Runtime for SimTransport {
 }
 
 impl ClientLink {
+    pub(super) fn new(outbox: Outbox, shared: Rc<SharedState>) -> Rc<ClientLink> {
+        let dialect = RefCell::default();
+        Rc::new(ClientLink { outbox, shared, dialect, commit: RefCell::default() })
+    }
+
     /// Sends a request in the dialect of the running transaction.
     async fn exchange(&self, mut request: Request) -> Result<Response> {
         if !self.dialect.borrow_mut().rewrite_request(&mut request) {
@@ -245,6 +252,8 @@ impl ClientLink {
             self.shared.one_phase_txns.borrow_mut().insert(prewrite.start_version.into());
         }
 
+        self.before_request(&request).await;
+
         let Dialect { is_pipelined, uses_point_get, .. } = *self.dialect.borrow();
         let mut response = match &request {
             Request::Prewrite(prewrite) if is_pipelined => self.flush(prewrite).await?,
@@ -259,6 +268,7 @@ impl ClientLink {
             self.probe_rollback(request, status).await;
         }
         self.dialect.borrow_mut().rewrite_response(&request, &mut response);
+        self.after_response(&request, &response).await;
         Ok(response)
     }
 

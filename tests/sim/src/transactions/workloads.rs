@@ -17,6 +17,9 @@
 //!
 //! Every value has a unique part, so a read identifies the write it saw. Keys start with different letters, so that
 //! regions are split between them.
+//!
+//! These workloads run with snapshot isolation, like the clients whose dialects they use. In a run with
+//! [`serializable`] transactions, they compete with those for the lists.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,12 +27,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_base::random::Rng;
 use skerry_base::time::splitmix64;
-use skerry_client::{CommitMode, Error, ErrorKind, Options, Result};
+use skerry_client::{CommitMode, Error, ErrorKind, Isolation, Options, Result};
 
 use super::client::{App, Txn};
 use super::dialect::Dialect;
 use super::transport::ClientLink;
-use super::{backup_log, backups, deletions, hostile, raw_pairs};
+use super::{backup_log, backups, deletions, hostile, raw_pairs, serializable};
 use crate::Settings;
 use crate::clients::KEYS;
 use crate::trace::{MILLISECOND, Moment, SECOND};
@@ -80,6 +83,8 @@ pub(super) struct WorkloadProfile {
     pessimistic_percent: u64,
     /// Whether the run uses pipelining, shared locks and stale reads.
     pub(super) has_extended_features: bool,
+    /// The mix of serializable transactions, in a run that has them.
+    serializable: Option<serializable::Mix>,
     /// The counters of the workloads and modes that the run does without.
     disabled: BTreeSet<&'static str>,
 }
@@ -91,8 +96,12 @@ impl WorkloadProfile {
         let list_count = rng.between(2, 8);
         let key_count = account_count + list_count + INDEX_ENTRIES + LOCK_KEYS;
         let step = KEYS / key_count;
-        let mut keys: Vec<Bytes> =
-            (0..key_count).map(|number| crate::clients::key(number * step)).collect();
+        let mut keys: Vec<Bytes> = if settings.serializable {
+            // The lists are replaced below. No other key may lie between them, because their ranges get deleted.
+            (KEYS - key_count..KEYS).map(crate::clients::key).collect()
+        } else {
+            (0..key_count).map(|number| crate::clients::key(number * step)).collect()
+        };
         if settings.empty_key {
             keys[0] = Bytes::new();
         }
@@ -101,11 +110,17 @@ impl WorkloadProfile {
         let mut lists = keys.split_off(account_count as usize);
         let lock_keys = lists.split_off(lists.len() - LOCK_KEYS as usize);
         let index_entries = lists.split_off(lists.len() - INDEX_ENTRIES as usize);
+        let serializable = settings.serializable.then(|| serializable::Mix::draw(settings.seed));
+        if let Some(mix) = &serializable {
+            lists = mix.keys.clone();
+        }
+
         WorkloadProfile {
             accounts: keys,
             lists,
             index_entries,
             lock_keys,
+            serializable,
             has_extended_features: settings.extended_transactions,
             disabled: settings.disabled.clone(),
             deadlock_percent: rng.choose(&[3, 10, 30]).expect("the list is not empty"),
@@ -116,7 +131,7 @@ impl WorkloadProfile {
     }
 
     /// Returns whether a workload or mode is enabled in this run, and if so counts one occurrence.
-    fn count_if_enabled(&self, link: &ClientLink, name: &'static str) -> bool {
+    pub(super) fn count_if_enabled(&self, link: &ClientLink, name: &'static str) -> bool {
         let is_enabled = !self.disabled.contains(name);
         if is_enabled {
             link.count(name);
@@ -193,6 +208,13 @@ pub(super) async fn run_client(
             return std::future::pending().await;
         }
 
+        if let Some(mix) = &profile.serializable
+            && app.rng.percent(mix.program_percent)
+        {
+            serializable::run_program(&mut app, &profile, mix).await;
+            continue;
+        }
+
         let workload = if retries_deadlock {
             Workload::Deadlock
         } else {
@@ -231,7 +253,12 @@ async fn run_backup_role(app: &mut App, profile: &WorkloadProfile) {
 }
 
 /// Runs the final client, which resolves all leftover locks by locking each key itself, and then reads all keys.
+/// In a run with serializable transactions, it first commits one that writes inside a range which it has scanned.
 pub(super) async fn run_final_client(mut app: App, profile: WorkloadProfile) {
+    if profile.serializable.is_some() && app.progress.final_reads.get() == 0 {
+        while serializable::write_inside_scan(&mut app, &profile).await.is_err() {}
+    }
+
     for key in profile.keys() {
         while !try_transaction(&mut app, async |txn| txn.lock(&key).await.map(drop)).await {}
     }
@@ -276,6 +303,21 @@ fn choose_workload(rng: &mut Rng, profile: &WorkloadProfile) -> Workload {
     }
 }
 
+/// Picks a random commit mode that is enabled. Two-phase commit always is.
+pub(super) fn choose_commit_mode(
+    rng: &mut Rng,
+    profile: &WorkloadProfile,
+    link: &ClientLink,
+) -> CommitMode {
+    let is_enabled = |name| profile.count_if_enabled(link, name);
+    let modes = [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async];
+    match rng.choose(&modes).expect("the list is not empty") {
+        CommitMode::OnePhase if is_enabled("workload: one-phase commit") => CommitMode::OnePhase,
+        CommitMode::Async if is_enabled("workload: async commit") => CommitMode::Async,
+        _ => CommitMode::TwoPhase,
+    }
+}
+
 /// Begins a transaction with random options and a random dialect.
 async fn begin(app: &mut App, profile: &WorkloadProfile, workload: Workload) -> Result<Txn> {
     let is_enabled = |name| profile.count_if_enabled(&app.link, name);
@@ -283,13 +325,10 @@ async fn begin(app: &mut App, profile: &WorkloadProfile, workload: Workload) -> 
     let is_pessimistic = matches!(workload, Workload::Deadlock | Workload::SharedLock)
         || (rng.percent(profile.pessimistic_percent)
             && is_enabled("workload: pessimistic locking"));
-    let modes = [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async];
-    let mode = match rng.choose(&modes).expect("the list is not empty") {
-        CommitMode::OnePhase if is_enabled("workload: one-phase commit") => CommitMode::OnePhase,
-        CommitMode::Async if is_enabled("workload: async commit") => CommitMode::Async,
-        _ => CommitMode::TwoPhase,
-    };
-    let mut options = Options::default().with_commit(mode).with_timeout(Duration::from_secs(5));
+    let mut options = Options::default()
+        .with_isolation(Isolation::Snapshot)
+        .with_commit(choose_commit_mode(rng, profile, &app.link))
+        .with_timeout(Duration::from_secs(5));
 
     let mut dialect = Dialect::default();
     if !rng.percent(NO_DIALECT_PERCENT) {
@@ -540,7 +579,7 @@ async fn write_with_shared_lock(
 
 impl App {
     /// Returns between one and `count_max` of the keys, in random order.
-    fn pick_keys(&mut self, keys: &[Bytes], count_max: u64) -> Vec<Bytes> {
+    pub(super) fn pick_keys(&mut self, keys: &[Bytes], count_max: u64) -> Vec<Bytes> {
         let count = self.rng.between(1, count_max) as usize;
         self.shuffled(keys, count)
     }
@@ -586,7 +625,7 @@ impl App {
     }
 
     /// Returns `prefix` followed by a unique tag.
-    fn unique_value(&mut self, prefix: &str) -> Bytes {
+    pub(super) fn unique_value(&mut self, prefix: &str) -> Bytes {
         format!("{prefix}{}", self.unique_tag()).into()
     }
 

@@ -186,7 +186,7 @@ pub(in crate::transactions) fn check(
 
             let Some(found) = interval.mirror.get(key).cloned() else { continue };
             if deletions::KEYS.iter().any(|deletion_key| key == deletion_key) {
-                let read = Read { key: key.clone(), read_ts: until, found };
+                let read = Read { key: key.clone(), read_ts: until, found, is_key_only: false };
                 shared.deletions.borrow().check_read(&read, records, MIRROR_IS_TRUE)?;
                 continue;
             }
