@@ -38,6 +38,8 @@ pub enum Planted {
     CheckedReadsIgnoreVersions,
     /// A one-phase commit accepts a read although another transaction has prewritten its key.
     CheckedReadsIgnoreLocks,
+    /// A one-phase commit checks its reads without their latches, and so misses the writes that are in flight.
+    CheckedReadsNotLatched,
     /// A one-phase commit does not raise `max_ts` for its reads, so their keys can be written below it.
     CheckedReadsNotProtected,
     /// A one-phase commit with reads raises `max_ts` to a timestamp that the scheduler may not have issued.

@@ -349,6 +349,7 @@ impl Committer {
     /// Returns the timestamp at which a one-phase prewrite has committed whose response was lost. If the region has
     /// split since, the retries were ordinary prewrites, whose responses do not say.
     async fn lost_commit_ts(&self) -> Result<Option<Ts>> {
+        planted_bug!(LostCommitOverlooked, return Ok(None));
         let LockOwner { client, primary, start_ts, .. } = &self.owner;
         let request = CheckTxnStatusRequest {
             primary_key: primary.clone(),
@@ -519,6 +520,7 @@ impl Committer {
         loop {
             let commit_ts = client.timestamp().await?;
             self.validate_reads(commit_ts, was_pushed).await?;
+            planted_bug!(CommitTsAfterValidation, let commit_ts = client.timestamp().await?);
 
             let build = |batch: &[BufferedChange]| self.commit_request(batch, commit_ts);
             let result = client
@@ -549,6 +551,7 @@ impl Committer {
 
     /// Fails with a conflict unless the reads are still true at `commit_ts`. All keys must be prewritten.
     async fn validate_reads(&self, commit_ts: Ts, was_pushed: bool) -> Result<()> {
+        planted_bug!(FallbackSkipsValidation if self.is_one_phase, return Ok(()));
         planted_bug!(PushedCommitNotRevalidated if was_pushed, return Ok(()));
         if self.reads.is_empty() {
             return Ok(());

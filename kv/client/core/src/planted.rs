@@ -52,6 +52,10 @@ pub enum Planted {
     ValidationWaitsForYounger,
     /// A validation reads at a timestamp from before the prewrite, and not at the commit timestamp.
     ValidationBeforeCommitTs,
+    /// A validation ignores the locks of transactions that commit above its start, as the earlier reads do.
+    ValidationPushesTooLittle,
+    /// A transaction commits at a timestamp that it fetches after its validation.
+    CommitTsAfterValidation,
     /// A commit that a reader has pushed is not validated again at its new timestamp.
     PushedCommitNotRevalidated,
     /// A validation always tells the stores to ignore its own locks, so those with limited clients push it for ever.
@@ -60,6 +64,14 @@ pub enum Planted {
     AsyncCommitSkipsValidation,
     /// A transaction with reads to validate commits in one phase, although its prewrite does not check them.
     OnePhaseSkipsValidation,
+    /// A one-phase commit that falls back to two phases does not validate the reads that the store was to check.
+    FallbackSkipsValidation,
+    /// A one-phase commit whose response was lost goes on in two phases without asking whether it has committed.
+    LostCommitOverlooked,
+    /// A lock accepts a newer version of a key that an open stream will still return as of the snapshot.
+    LockIgnoresOpenStream,
+    /// A transaction that continues from an earlier snapshot does not compare it with its own.
+    EarlierReadsNotCompared,
     /// A transaction that continues from an earlier snapshot does not validate those reads at its commit.
     EarlierReadsNotKept,
     /// The client forgets that a store has failed, so each of its regions loses a request of its own.

@@ -188,6 +188,11 @@ impl Snapshot {
                 self.ignored_txns.lock().extend(locks.iter().map(|lock| lock.lock_version));
                 return Ok(());
             });
+            planted_bug!(ValidationPushesTooLittle, {
+                let pushed = self.client.resolve_or_back_off(locks, start_ts, backoff).await?;
+                self.ignored_txns.lock().extend(pushed);
+                return Ok(());
+            });
         }
 
         let pushed = self.client.resolve_or_back_off(locks, self.ts, backoff).await?;

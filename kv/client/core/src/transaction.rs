@@ -519,6 +519,7 @@ impl Transaction {
 
         // An open stream may still return the key as of the snapshot.
         let has_open_stream = Arc::strong_count(&self.snapshot) > 1;
+        planted_bug!(LockIgnoresOpenStream, let has_open_stream = false);
         let was_read = has_open_stream || self.reads.lock().contains(key, client.txn_codec());
         planted_bug!(LockIgnoresReads, let was_read = false);
         let mut backoff = Backoff::new(&client);
@@ -628,6 +629,7 @@ impl TransactionExt for Transaction {
         let client = &self.owner.client;
         let keys = sorted_keys(client.txn_codec(), keys);
 
+        planted_bug!(EarlierReadsNotCompared, let snapshot = self.start_ts());
         let earlier = Snapshot::new(client.clone(), snapshot, Purpose::Transaction);
         let earlier_reads = validation::record(&keys, ranges, &earlier).await?;
         validation::validate(&earlier_reads, &self.snapshot).await?;

@@ -9,8 +9,8 @@ use skerry_tests::text_from_environment;
 use self::Bug::{Backup, Client, Etcd, Executor, Scheduler, Store};
 use crate::kind::{SettingsForSeed, run, show_planted_bug};
 use crate::{
-    BACKUP, DISASTER, ETCD, GOVERNED, LASTING, LEASE, MEMBER, RAFT, RECOVERY, TRANSACTIONAL, WATCH,
-    presets,
+    BACKUP, DISASTER, ETCD, GOVERNED, LASTING, LEASE, MEMBER, RAFT, RECOVERY, SERIALIZABLE,
+    TRANSACTIONAL, WATCH, presets,
 };
 
 /// Each bug must be found within this many seeds.
@@ -311,6 +311,41 @@ fn bugs_planted_in_executors_are_found() {
         (Executor(FaultyLockStays), presets::hostile, 1),
         (Executor(OutcomeBelieved), presets::hostile, 2),
         (Executor(ReadAheadAllowed), presets::hostile, 1),
+    ]);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn bugs_planted_in_serializable_commits_are_found() {
+    use skerry_client_core::planted::Planted::*;
+    use skerry_storage::planted::Planted::*;
+
+    find_all(&[
+        (Client(MissingKeysNotRecorded), SERIALIZABLE.settings, 1),
+        (Client(EmptyRangesNotRecorded), SERIALIZABLE.settings, 2),
+        (Client(ValidationStopsAtLastPair), SERIALIZABLE.settings, 2),
+        (Client(ValidationIgnoresLocks), SERIALIZABLE.settings, 3),
+        (Client(ValidationWaitsForYounger), SERIALIZABLE.settings, 2),
+        (Client(ValidationBeforeCommitTs), SERIALIZABLE.settings, 1),
+        (Client(ValidationPushesTooLittle), SERIALIZABLE.settings, 6),
+        (Client(CommitTsAfterValidation), SERIALIZABLE.settings, 1),
+        (Client(PushedCommitNotRevalidated), SERIALIZABLE.settings, 1),
+        (Client(ValidationPushesItself), SERIALIZABLE.settings, 1),
+        (Client(AsyncCommitSkipsValidation), SERIALIZABLE.settings, 1),
+        (Client(OnePhaseSkipsValidation), SERIALIZABLE.settings, 1),
+        (Client(FallbackSkipsValidation), SERIALIZABLE.settings, 5),
+        (Client(LostCommitOverlooked), SERIALIZABLE.settings, 7),
+        (Client(LockIgnoresReads), SERIALIZABLE.settings, 2),
+        (Client(LockIgnoresOpenStream), SERIALIZABLE.settings, 3),
+        (Client(EarlierReadsNotCompared), SERIALIZABLE.settings, 1),
+        (Client(EarlierReadsNotKept), SERIALIZABLE.settings, 1),
+        (Executor(CheckedReadsIgnoreVersions), SERIALIZABLE.settings, 1),
+        (Executor(CheckedReadsIgnoreLocks), SERIALIZABLE.settings, 8),
+        (Executor(CheckedReadsNotLatched), SERIALIZABLE.settings, 8),
+        (Executor(CheckedReadsNotProtected), SERIALIZABLE.settings, 31),
+        (Executor(CheckedReadsRaiseTooFar), SERIALIZABLE.settings, 1),
+        (Executor(CheckedReadsHideCommit), SERIALIZABLE.settings, 2),
+        (Executor(MaxTsNotRaised), SERIALIZABLE.settings, 1),
     ]);
 }
 

@@ -184,10 +184,15 @@ impl WriteCommand for Prewrite {
     type Output = PrewriteResult;
 
     fn keys(&self) -> Vec<Key> {
+        planted_bug!(CheckedReadsNotLatched, {
+            let writes = self.mutations.iter().filter(|mutation| !mutation.is_read());
+            return writes.map(|mutation| mutation.key.clone()).collect();
+        });
         self.mutations.iter().map(|mutation| mutation.key.clone()).collect()
     }
 
     fn read_only_keys(&self) -> BTreeSet<&Key> {
+        planted_bug!(CheckedReadsNotLatched, return BTreeSet::new());
         let reads = self.mutations.iter().filter(|mutation| mutation.is_read());
         let mut keys: BTreeSet<&Key> = reads.map(|mutation| &mutation.key).collect();
         // A request may name a key twice.
