@@ -257,8 +257,8 @@ pub trait ClientExt {
     /// Creates a client over any transport. A cluster of API V2 needs a keyspace; one of API V1 has none.
     fn new(transport: Arc<dyn Transport>, keyspace: Option<KeyspaceId>) -> Self;
 
-    /// Returns a clone for which a store refuses a get, a page of a scan or a swap that reads more than `bytes`. With
-    /// 0, the stores' own limit applies.
+    /// Returns a clone for which a store refuses a get, a page of a scan or a swap that reads more than `bytes`. The
+    /// regions of one transactional get share it equally. With 0, the stores' own limit applies.
     fn with_response_limit(&self, bytes: u32) -> Client;
 
     /// Returns a clone that only the standby cluster with this writer id serves. With 0, only a cluster that is not a

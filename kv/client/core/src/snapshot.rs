@@ -1,5 +1,6 @@
 //! Reads keys and pages as of one timestamp, and deals with the locks that block such a read.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -8,7 +9,7 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
-use crate::client::{Client, ClientExt as _};
+use crate::client::{Client, ClientExt as _, Isolation};
 use crate::error::{Error, Result};
 use crate::keys::KeyCodec;
 use crate::locks::{extract_locks, lock_details};
@@ -41,6 +42,11 @@ impl Snapshot {
         Snapshot { client, ts, purpose, ignored_txns: Mutex::default() }
     }
 
+    /// Whether a commit may repeat the reads of this snapshot. Otherwise they need no digests.
+    pub(crate) fn may_be_validated(&self) -> bool {
+        self.purpose != Purpose::Stale && self.client.options.isolation == Isolation::Serializable
+    }
+
     /// Tells the stores to ignore the locks of this transaction from now on.
     pub(crate) fn ignore_locks_of(&self, start_ts: Ts) {
         self.ignored_txns.lock().push(start_ts.get());
@@ -48,9 +54,16 @@ impl Snapshot {
 
     /// Returns the values of those sorted [wire keys](crate::keys) that exist. Retries the batches that locks block.
     pub(crate) async fn get_many(&self, mut keys: Vec<Bytes>) -> Result<BTreeMap<Bytes, Bytes>> {
-        let client = &self.client;
+        // The responses are in memory together, so they share the client's response limit.
+        let mut client = Cow::Borrowed(&self.client);
+        if client.response_bytes_max != 0 && keys.len() > 1 {
+            let batches = client.split_into_batches(client.txn_codec(), &keys).await?;
+            let share = client.response_bytes_max.div_ceil(batches.len() as u32);
+            client = Cow::Owned(client.with_response_limit(share));
+        }
+
         let mut values = BTreeMap::new();
-        let mut backoff = Backoff::new(client);
+        let mut backoff = Backoff::new(&client);
         loop {
             let build = |keys: &[Bytes]| self.get_request(keys, self.context());
 

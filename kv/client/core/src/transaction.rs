@@ -487,7 +487,8 @@ impl Transaction {
 
         let mut reads = self.reads.lock();
         for key in keys {
-            let digest = Digest::of_key(&key, values.get(&key));
+            let value = values.get(&key).filter(|_| self.snapshot.may_be_validated());
+            let digest = Digest::of_key(&key, value);
             reads.add_key(key, digest);
         }
 
@@ -698,8 +699,10 @@ impl PageSource for TransactionScan {
         let (covered, pairs) = self.snapshot.read_page(cursor).await?;
 
         let mut digest = Digest::default();
-        for (key, value) in &pairs {
-            digest.add(key, value);
+        if self.snapshot.may_be_validated() {
+            for (key, value) in &pairs {
+                digest.add(key, value);
+            }
         }
 
         let pairs = self.overlay(&covered, pairs);

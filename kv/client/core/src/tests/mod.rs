@@ -619,6 +619,18 @@ fn no_pairs() -> Result<Response> {
 }
 
 #[test]
+fn the_regions_of_one_get_share_the_response_limit() {
+    let (client, script) = scripted([no_pairs(), no_pairs(), no_pairs()]);
+    let txn = block_on(client.with_response_limit(1_000).begin()).unwrap();
+    block_on(txn.get_many(["a", "b"])).unwrap();
+    block_on(txn.get_many(["a", "z"])).unwrap();
+
+    let mut state = script.state();
+    let limits = state.sent.iter_mut().map(|(_, request)| request.context().response_bytes_max);
+    assert_eq!(limits.collect::<Vec<_>>(), [1_000, 500, 500]);
+}
+
+#[test]
 fn reads_go_to_the_leader_then_to_the_nearest_replica_that_works() {
     let (client, script) = scripted([no_pairs(), no_pairs(), lost(), no_pairs()]);
     let client = client.with_options(Options::default().with_nearest_reads(true));
