@@ -83,4 +83,5 @@ pub use skerry_net::Dialer;
 pub use skerry_proto::types::{KeyspaceId, Ts};
 pub use transaction::{Transaction, TransactionExt};
 pub use transport::Transport;
+pub use validation::CONCURRENT_READS_MAX;
 pub use watch::{Change, Event, Start, Watch, WatchExt, WatchOptions, WatchOptionsExt};

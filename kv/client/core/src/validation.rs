@@ -24,8 +24,8 @@ use crate::read_set::{Digest, RangeRead, ReadSet};
 use crate::scan::{self, PAGE_SHRINK_FACTOR, Scan};
 use crate::snapshot::Snapshot;
 
-/// How many requests are in flight at the same time. Each may hold a response of the largest size.
-const CONCURRENT_READS_MAX: usize = 8;
+/// How many requests of one validation are in flight at the same time. Each may hold a response of the largest size.
+pub const CONCURRENT_READS_MAX: usize = 8;
 
 /// Fails with a conflict unless all `reads` return the same data from `snapshot`.
 // Boxed, so that it is compiled once, and takes no space in the commits that need no validation.

@@ -20,7 +20,10 @@
 //!
 //! **Invariant.** Stores see the caller, not the node. Checked by `roles_ranges_and_quotas_hold_over_http`.
 //!
-//! Not supported: transactions or snapshots that span requests; CORS.
+//! The node keeps no state between requests. A transaction that spans several names its snapshot in each, and its reads
+//! in the last one (`txn_plan`), so any node can serve any of them.
+//!
+//! Not supported: locks that span requests; CORS.
 
 mod client_pool;
 mod inspect;
@@ -65,7 +68,7 @@ const BODY_BYTES_MAX: usize = 4 << 20;
 /// Larger requests and responses use unary calls, because a stream keeps the buffer of its largest message, outside any
 /// budget.
 const STREAMED_BYTES_MAX: usize = 128 << 10;
-/// How many bytes a request may read in each successive attempt. A scan starts at the size of a page.
+/// How many bytes a request may read in each successive attempt. It skips those that are clearly too low.
 const READ_LIMITS: [usize; 5] = [8 << 10, 128 << 10, operations::PAGE_BYTES, 4 << 20, 16 << 20];
 /// The memory reserved per byte read or written: once in a gRPC message, once as a value, and twice as JSON.
 const MEMORY_FACTOR: usize = 4;
@@ -231,9 +234,9 @@ async fn serve(
     let time_left = || deadline.saturating_sub(SystemClock.monotonic());
 
     // Reserve the memory for the parsed body before parsing it.
-    let tree_bytes =
-        if route == Route::Transaction { txn_plan::json_tree_bytes(&body)? } else { 0 };
-    let decoded_bytes = MEMORY_FACTOR * body.len() + tree_bytes;
+    let entries_bytes =
+        if route == Route::Transaction { txn_plan::entries_bytes(&body)? } else { 0 };
+    let decoded_bytes = MEMORY_FACTOR * body.len() + entries_bytes;
     let _decoded_memory =
         reserve_with_timeout(time_left(), call.reserve_decoded(decoded_bytes)).await?;
     let body_bytes = body.len();
@@ -262,26 +265,28 @@ async fn serve(
 
     let for_small_reads =
         if body_bytes > STREAMED_BYTES_MAX { &unary_client } else { &stream_client };
-    run_operation(call, route, &operation, for_small_reads, &unary_client, deadline).await
+    run_operation(call, &operation, for_small_reads, &unary_client, deadline).await
 }
 
 /// Runs an operation with increasing [`READ_LIMITS`] until its response fits. The reply keeps its memory reserved.
 async fn run_operation(
     call: &Arc<AdmittedCall>,
-    route: Route,
     operation: &Operation,
     for_small_reads: &Client,
     for_large_reads: &Client,
     deadline: MonotonicTime,
 ) -> Result<Reply> {
     let time_left = move || deadline.saturating_sub(SystemClock.monotonic());
-    let mut limit = if matches!(route, Route::Scan(_) | Route::Inspect(_)) {
-        operations::PAGE_BYTES
-    } else {
-        READ_LIMITS[0]
+    let read_bytes_min = operation.read_bytes_min();
+    let first_limit = READ_LIMITS.into_iter().find(|limit| *limit >= read_bytes_min);
+    let mut limit = first_limit.expect("the highest limit fits the most entries of a request");
+
+    let copies = match operation {
+        // The response to a get is the value itself, so it needs no memory for JSON.
+        Operation::Get(..) => 2,
+        Operation::Transaction(plan) => MEMORY_FACTOR + plan.concurrent_validations(),
+        _ => MEMORY_FACTOR,
     };
-    // The response to a get is the value itself, so it needs no memory for JSON.
-    let copies = if matches!(route, Route::Get(_)) { 2 } else { MEMORY_FACTOR };
 
     let mut memory = call.response_memory();
     let mut reply = loop {

@@ -1,6 +1,5 @@
 //! Executes the operations of the HTTP API through the client: gets, conditional writes, scans and transactions.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{HeaderName, StatusCode, header};
@@ -14,9 +13,9 @@ use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use skerry_base::hex::to_hex;
 use skerry_base::key_scope::KeyScope;
-use skerry_client::{Client, Pair, Scan, Swapped, Transaction};
-use skerry_client_core::ClientExt as _;
+use skerry_client::{Client, Isolation, Pair, Scan, Swapped, Transaction, Ts};
 use skerry_client_core::keys::KeyCodec;
+use skerry_client_core::{ClientExt as _, InspectExt as _, TransactionExt as _};
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_storage::account::PAIR_BYTES;
 
@@ -34,7 +33,7 @@ pub(super) enum Operation {
     Get(KeyMode, Get),
     Write(KeyMode, Write),
     Scan(KeyMode, Scan, ReadFrom),
-    Transaction(Arc<TxnPlan>),
+    Transaction(Box<TxnPlan>),
     Inspect(KeyMode, Inspect),
     /// Lists the ranges of a caller with this scope.
     Ranges(KeyMode, Option<KeyScope>),
@@ -45,7 +44,7 @@ impl Operation {
     pub(super) fn set_body(&mut self, body: Bytes) -> Result<()> {
         match self {
             Operation::Write(_, Write { value: Some(value), .. }) => *value = body,
-            Operation::Transaction(plan) => *plan = Arc::new(TxnPlan::parse(&body)?),
+            Operation::Transaction(plan) => plan.parse_body(&body)?,
             _ if body.is_empty() => {}
             _ => return Err(Refusal::malformed("only PUT and POST take a body")),
         }
@@ -54,21 +53,32 @@ impl Operation {
 
     /// Returns whether all keys that the operation may access are inside `scope`.
     pub(super) fn is_within(&self, scope: &KeyScope, client: &Client) -> bool {
-        let codec = |mode: &KeyMode| KeyCodec::new(*mode, client.keyspace());
+        let codec = |mode| KeyCodec::new(mode, client.keyspace());
+        let has_key = |mode, key: &[u8]| scope.contains_key(&codec(mode).to_wire(key));
+        let has_range = |mode, range: &Scan| {
+            let codec = codec(mode);
+            scope.contains_range(&codec.to_wire(&range.start), &codec.to_wire_end(&range.end))
+        };
+
         match self {
             Operation::Get(mode, Get { key, .. })
             | Operation::Write(mode, Write { key, .. })
-            | Operation::Inspect(mode, Inspect { key, .. }) => {
-                scope.contains_key(&codec(mode).to_wire(key))
-            }
+            | Operation::Inspect(mode, Inspect { key, .. }) => has_key(*mode, key),
             Operation::Ranges(..) => true,
-            Operation::Scan(mode, scan, _) => scope.contains_range(
-                &codec(mode).to_wire(&scan.start),
-                &codec(mode).to_wire_end(&scan.end),
-            ),
+            Operation::Scan(mode, scan, _) => has_range(*mode, scan),
             Operation::Transaction(plan) => {
-                plan.keys().all(|key| scope.contains_key(&client.txn_codec().to_wire(key)))
+                plan.keys().all(|key| has_key(Transactional, key))
+                    && plan.read_ranges.iter().all(|range| has_range(Transactional, range))
             }
+        }
+    }
+
+    /// Returns the lowest read limit that is worth an attempt.
+    pub(super) fn read_bytes_min(&self) -> usize {
+        match self {
+            Operation::Scan(..) | Operation::Inspect(..) => PAGE_BYTES,
+            Operation::Transaction(plan) => plan.read_bytes_min(),
+            Operation::Get(..) | Operation::Write(..) | Operation::Ranges(..) => 0,
         }
     }
 
@@ -82,18 +92,23 @@ impl Operation {
                 return Ok(list_ranges(client, *mode, scope.as_ref()));
             }
             Operation::Inspect(mode, inspect) => inspect.run(client, *mode).boxed(),
-            Operation::Get(mode, get) => get.run(client, *mode).boxed(),
+            Operation::Get(Raw, get) => get.run_raw(client).boxed(),
+            Operation::Get(Transactional, get) => get.run_in_snapshot(client).boxed(),
             Operation::Write(Raw, write) => write.run_raw(client).boxed(),
-            Operation::Write(Transactional, write) => {
-                client.transaction_with_error(async move |txn| write.run_in_txn(txn).await).boxed()
-            }
+            Operation::Write(Transactional, write) => write.commit(client).boxed(),
             Operation::Scan(mode, scan, from) => scan_page(client, *mode, scan, *from).boxed(),
-            Operation::Transaction(plan) => {
-                client.transaction_with_error(async move |txn| plan.run(txn, limit).await).boxed()
-            }
+            Operation::Transaction(plan) if plan.can_write() => plan.commit(client, limit).boxed(),
+            Operation::Transaction(plan) => run_read_only(client, plan, limit).boxed(),
         };
         attempt.await
     }
+}
+
+/// Runs a plan that cannot write, on the caller's snapshot or else on the latest one.
+async fn run_read_only(client: &Client, plan: &TxnPlan, limit: usize) -> Result<Reply> {
+    let snapshot = plan.snapshot.map_or(Snapshot::Latest, Snapshot::At);
+    let mut txn = ReadFrom { is_nearest: false, snapshot }.begin(client).await?;
+    Ok(plan.run(&mut txn, limit).await?.with_timestamp(txn.start_ts()))
 }
 
 /// The conditional headers of RFC 9110. Each is `*`, or entity tags separated by commas.
@@ -164,25 +179,37 @@ fn entity_tag(value: &[u8]) -> String {
     format!("\"{}\"", URL_SAFE_NO_PAD.encode(digest(&SHA256, value)))
 }
 
-/// The replica that serves a read.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReadFrom {
-    Leader,
-    /// The nearest replica, after a check with its leader.
-    Nearest,
-    /// The nearest replica, as of this long ago. Only for transactional keys.
+/// The replica and the snapshot that serve a read.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ReadFrom {
+    /// Whether to read from the nearest replica instead of the leader.
+    pub(super) is_nearest: bool,
+    pub(super) snapshot: Snapshot,
+}
+
+/// The point in time that a read of transactional keys sees.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Snapshot {
+    #[default]
+    Latest,
+    At(Ts),
+    /// This long ago. The nearest replica serves such a read.
     Stale(Duration),
 }
 
 impl ReadFrom {
     fn client(self, client: &Client) -> Client {
-        client.with_options(client.options().with_nearest_reads(self != ReadFrom::Leader))
+        client.with_options(client.options().with_nearest_reads(self.is_nearest))
     }
 
+    /// Begins a transaction that only reads. It is serializable without recording its reads.
     async fn begin(self, client: &Client) -> skerry_client::Result<Transaction> {
-        match self {
-            ReadFrom::Stale(staleness) => client.begin_stale(staleness).await,
-            ReadFrom::Leader | ReadFrom::Nearest => self.client(client).begin().await,
+        let options = client.options().with_nearest_reads(self.is_nearest);
+        let client = client.with_options(options.with_isolation(Isolation::Snapshot));
+        match self.snapshot {
+            Snapshot::Latest => client.begin().await,
+            Snapshot::At(timestamp) => client.snapshot_at(timestamp).await,
+            Snapshot::Stale(staleness) => client.begin_stale(staleness).await,
         }
     }
 }
@@ -197,28 +224,37 @@ pub(super) struct Get {
 }
 
 impl Get {
-    async fn run(&self, client: &Client, mode: KeyMode) -> Result<Reply> {
-        let (value, kind) = match mode {
-            Raw => (self.from.client(client).raw().get(&self.key).await?, "raw"),
-            Transactional => {
-                (self.from.begin(client).await?.get(&self.key).await?, "transactional")
-            }
-        };
-        let not_found = || Refusal::new(StatusCode::NOT_FOUND, format!("no such {kind} key"));
-        let value = value.ok_or_else(not_found)?;
-
-        let tag = entity_tag(&value);
-        self.conditions.check_match(Some(&tag))?;
-        let mut reply = if self.conditions.excludes(&tag) {
-            Reply::empty(StatusCode::NOT_MODIFIED)
-        } else {
-            Reply::value(value)
-        };
+    async fn run_raw(&self, client: &Client) -> Result<Reply> {
+        let not_found = || Refusal::new(StatusCode::NOT_FOUND, "no such raw key");
+        let value = self.from.client(client).raw().get(&self.key).await?;
+        let mut reply = self.reply(value.ok_or_else(not_found)?)?;
 
         if self.with_ttl {
             let ttl_s = client.raw().ttl(&self.key).await?.ok_or_else(not_found)?;
             reply = reply.with_header(HeaderName::from_static("skerry-ttl"), &ttl_s.to_string());
         }
+        Ok(reply)
+    }
+
+    async fn run_in_snapshot(&self, client: &Client) -> Result<Reply> {
+        let txn = self.from.begin(client).await?;
+        let reply = match txn.get(&self.key).await? {
+            Some(value) => self.reply(value)?,
+            // A transaction can begin by finding that a key is missing, so this response needs the timestamp too.
+            None => Refusal::new(StatusCode::NOT_FOUND, "no such transactional key").into(),
+        };
+        Ok(reply.with_timestamp(txn.start_ts()))
+    }
+
+    /// Checks the conditions against the key's value, and returns the response.
+    fn reply(&self, value: Vec<u8>) -> Result<Reply> {
+        let tag = entity_tag(&value);
+        self.conditions.check_match(Some(&tag))?;
+        let reply = if self.conditions.excludes(&tag) {
+            Reply::empty(StatusCode::NOT_MODIFIED)
+        } else {
+            Reply::value(value)
+        };
         Ok(reply.with_header(header::ETAG, &tag))
     }
 }
@@ -263,6 +299,12 @@ impl Write {
         Ok(())
     }
 
+    async fn commit(&self, client: &Client) -> Result<Reply> {
+        let attempt = async move |txn: &mut Transaction| self.run_in_txn(txn).await;
+        let (reply, commit_ts) = Transaction::run_with_timestamp(client, attempt).await?;
+        Ok(reply.with_timestamp(commit_ts))
+    }
+
     async fn run_in_txn(&self, txn: &mut Transaction) -> Result<Reply> {
         if !self.conditions.is_empty() {
             self.conditions.check(txn.get(&self.key).await?.as_deref())?;
@@ -303,7 +345,11 @@ async fn scan_page(client: &Client, mode: KeyMode, scan: &Scan, from: ReadFrom) 
     let extended_scan = scan.clone().with_limit(scan.limit.map(|limit| limit + 1));
     match mode {
         Raw => fill_page(from.client(client).raw().stream(&extended_scan), scan).await,
-        Transactional => fill_page(from.begin(client).await?.stream(&extended_scan), scan).await,
+        Transactional => {
+            let txn = from.begin(client).await?;
+            let page = fill_page(txn.stream(&extended_scan), scan).await?;
+            Ok(page.with_timestamp(txn.start_ts()))
+        }
     }
 }
 

@@ -8,7 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Serialize, Serializer};
 use serde_json::json;
-use skerry_client::{Error, ErrorKind};
+use skerry_client::{Error, ErrorKind, Ts};
+use skerry_client_core::ErrorExt as _;
 use tonic::{Code, Status};
 
 /// These headers stop browsers from executing or caching a value. One client may write a value that another opens in a
@@ -34,6 +35,8 @@ pub(super) enum Refusal {
     MethodNotAllowed(&'static str),
     /// The method needs a key, but the path has none. The field lists the methods that are allowed without a key.
     MissingKey(&'static str),
+    /// The transaction has lost against another one at `key`, which the caller has named or scanned.
+    Conflict { message: String, key: Vec<u8> },
     /// Any other failure, with its HTTP status and message.
     Other(StatusCode, String),
 }
@@ -45,6 +48,10 @@ impl Refusal {
 
     pub(super) fn malformed(message: impl Into<String>) -> Refusal {
         Refusal::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    pub(super) fn too_large(message: impl Into<String>) -> Refusal {
+        Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, message)
     }
 
     pub(super) fn unavailable(message: impl Into<String>) -> Refusal {
@@ -65,6 +72,7 @@ impl Refusal {
                 StatusCode::METHOD_NOT_ALLOWED,
                 format!("this path takes only {allowed}; {KEY_HINT}"),
             ),
+            Refusal::Conflict { message, .. } => (StatusCode::CONFLICT, message.clone()),
             Refusal::Other(status, message) => (*status, message.clone()),
         }
     }
@@ -84,6 +92,12 @@ impl From<Error> for Refusal {
             return Refusal::ReadLimitExceeded;
         }
 
+        // Only the caller sees this message, so the node's redaction of logs does not apply.
+        let message = error.unredacted_message();
+        if let (Error::Conflict(_), Some(key)) = (&error, error.key()) {
+            return Refusal::Conflict { message, key: key.to_vec() };
+        }
+
         let status = match (&error, error.kind()) {
             // This comes first, because every other status promises that nothing was written.
             (Error::Unknown(_), _) => StatusCode::GATEWAY_TIMEOUT,
@@ -91,14 +105,14 @@ impl From<Error> for Refusal {
                 StatusCode::INSUFFICIENT_STORAGE
             }
             (_, ErrorKind::ClusterReplaced) => StatusCode::FORBIDDEN,
+            (_, ErrorKind::TransactionTooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
             (Error::Invalid(_), _) => StatusCode::BAD_REQUEST,
             (Error::Conflict(_), _) => StatusCode::CONFLICT,
-            (Error::Busy(_) | Error::TooOld(_) | Error::Open(_), _) => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+            (Error::TooOld(_), _) => StatusCode::GONE,
+            (Error::Busy(_) | Error::Open(_), _) => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Refusal::new(status, error.to_string())
+        Refusal::new(status, message)
     }
 }
 
@@ -161,12 +175,23 @@ impl Reply {
         self.headers.insert(name, value.parse().expect("the server generates valid header values"));
         self
     }
+
+    /// Sets the header `Skerry-Timestamp` to the snapshot of a read, or to the commit timestamp of a write.
+    pub(super) fn with_timestamp(mut self, timestamp: Ts) -> Reply {
+        self.headers.insert(HeaderName::from_static("skerry-timestamp"), timestamp.get().into());
+        self
+    }
 }
 
 impl From<Refusal> for Reply {
     fn from(refusal: Refusal) -> Reply {
         let (status, message) = refusal.status_and_message();
-        let reply = Reply { status, ..Reply::serialize(&json!({ "error": message })) };
+        let mut body = json!({ "error": message });
+        if let Refusal::Conflict { key, .. } = &refusal {
+            body["key"] = json!(JsonBytes(key.clone()));
+        }
+
+        let reply = Reply { status, ..Reply::serialize(&body) };
         match refusal {
             Refusal::MethodNotAllowed(allowed) | Refusal::MissingKey(allowed) => {
                 reply.with_header(header::ALLOW, allowed)

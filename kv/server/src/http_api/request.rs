@@ -10,13 +10,14 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use skerry_base::hex::from_hex;
 use skerry_base::key_scope::KeyScope;
-use skerry_client::{Scan, Start, WatchOptions};
+use skerry_client::{Scan, Start, Ts, WatchOptions};
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_proto::region::compare_ends;
 
 use super::inspect::Inspect;
-use super::operations::{Get, Operation, Preconditions, ReadFrom, Write, is_entity_tag};
+use super::operations::{Get, Operation, Preconditions, ReadFrom, Snapshot, Write, is_entity_tag};
 use super::reply::{KEY_HINT, Refusal, Result, quote_truncated};
+use super::txn_plan::TxnPlan;
 
 const DEFAULT_TIMEOUT_S: u64 = 10;
 /// The longest timeout that a request may set. Stores end every call after a minute.
@@ -171,14 +172,16 @@ impl ParsedRequest {
             Route::Watch(mode) => {
                 let options = watch.insert(query.watch(mode, &head.headers));
                 let range = Scan::range(options.start.clone(), options.end.clone());
-                Operation::Scan(mode, range, ReadFrom::Leader)
+                Operation::Scan(mode, range, ReadFrom::default())
             }
             Route::Inspect(mode) => {
                 let key = query.bytes("key").unwrap_or_default();
                 Operation::Inspect(mode, Inspect { key, scope: scope.cloned() })
             }
             Route::Ranges(mode) => Operation::Ranges(mode, scope.cloned()),
-            Route::Transaction | Route::OpenApi => Operation::Transaction(Default::default()),
+            Route::Transaction | Route::OpenApi => {
+                Operation::Transaction(Box::new(TxnPlan::new(query.snapshot()?)))
+            }
         };
 
         let timeout_s = query.number("timeout", 1..=TIMEOUT_S_MAX)?.unwrap_or(DEFAULT_TIMEOUT_S);
@@ -282,15 +285,26 @@ impl Query {
         }
     }
 
-    /// Reads the parameters that select a replica. Raw keys have no old versions, and so no stale reads.
+    fn snapshot(&mut self) -> Result<Option<Ts>> {
+        Ok(self.number("at", 0..=u64::MAX)?.map(Ts::from))
+    }
+
+    /// Reads the parameters that select a replica and a snapshot. Raw keys have no old versions, and so no snapshots.
     fn read_from(&mut self, mode: KeyMode) -> Result<ReadFrom> {
         let is_nearest = self.flag("nearest")?;
-        if mode == Transactional
-            && let Some(seconds) = self.number("stale", 1..=STALE_S_MAX)?
-        {
-            return Ok(ReadFrom::Stale(Duration::from_secs(seconds)));
+        if mode == Raw {
+            return Ok(ReadFrom { is_nearest, snapshot: Snapshot::Latest });
         }
-        Ok(if is_nearest { ReadFrom::Nearest } else { ReadFrom::Leader })
+
+        let snapshot = match (self.snapshot()?, self.number("stale", 1..=STALE_S_MAX)?) {
+            (None, None) => Snapshot::Latest,
+            (Some(timestamp), None) => Snapshot::At(timestamp),
+            (None, Some(seconds)) => Snapshot::Stale(Duration::from_secs(seconds)),
+            (Some(_), Some(_)) => {
+                return Err(Refusal::malformed("use either at or stale, not both"));
+            }
+        };
+        Ok(ReadFrom { is_nearest, snapshot })
     }
 
     /// Returns the intersection of all ranges that the parameters name.

@@ -94,11 +94,7 @@ impl WatchService {
         options.buffer_bytes_max = WAITING_COMMITS_BYTES_MAX;
         options.rescans_max = RESCANS_MAX;
         options.stall_timeout = STALL_TIMEOUT;
-        let mut watch = client
-            .with_response_limit(RESPONSE_BYTES_MAX)
-            .watch(options)
-            .await
-            .map_err(to_refusal)?;
+        let mut watch = client.with_response_limit(RESPONSE_BYTES_MAX).watch(options).await?;
         watch.set_memory_callback(move |change_bytes, region_bytes| {
             memory.reserve(change_bytes, region_bytes)
         });
@@ -192,7 +188,7 @@ impl Subscriber {
         let Ok(message) = timeout(KEEPALIVE_INTERVAL, messages.next()).await else {
             return Ok(":\n\n".into());
         };
-        let mut message = message.map_err(to_refusal)?;
+        let mut message = message?;
 
         // At each checkpoint, verify that the keyspace has not been disabled.
         if matches!(message.body, WatchMessageBody::Checkpoint)
@@ -202,14 +198,6 @@ impl Subscriber {
             return Err(refusal);
         }
         Ok(event_frame(message.token.take(), &message))
-    }
-}
-
-/// Converts the error of a watch. A starting point that is too old gets status 410.
-fn to_refusal(error: Error) -> Refusal {
-    match error {
-        Error::TooOld(details) => Refusal::new(StatusCode::GONE, details.message()),
-        error => error.into(),
     }
 }
 
