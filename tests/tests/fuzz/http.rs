@@ -46,16 +46,37 @@ fn list(wave: &Wave, rng: &mut Rng, entries: &[Value]) -> Value {
         .collect()
 }
 
-fn transaction(wave: &Wave, rng: &mut Rng) -> String {
+/// Returns the parameter `at`, with a timestamp of the wave or of the foreign locks.
+fn snapshot(wave: &Wave, rng: &mut Rng) -> String {
+    let timestamp = rng.choose(&wave.timestamps).expect("there are some");
+    format!("&at={}", if rng.percent(20) { wave.foreign_ts } else { timestamp })
+}
+
+fn reads(wave: &Wave, rng: &mut Rng) -> Value {
+    let entries = (0..rng.below(3)).map(|_| {
+        let [one, other] = [(); 2].map(|()| String::from_utf8_lossy(&key(wave, rng)).into_owned());
+        match rng.below(4) {
+            0 => json!({"key": one}),
+            1 => json!({"prefix": one, "keys_only": true}),
+            2 => json!({"start": one}),
+            _ => json!({"start": one, "end": other}),
+        }
+    });
+    entries.collect()
+}
+
+fn transaction(wave: &Wave, rng: &mut Rng, has_snapshot: bool) -> String {
     let conditions = [json!({"exists": false}), json!({"value": "v"})];
     let steps = [
         json!({"op": "get"}),
         json!({"op": "delete"}),
         json!({"op": "put", "value": {"base64": "dg=="}}),
+        json!({"op": "add", "delta": i64::MAX}),
     ];
     let [conditions, then, otherwise] =
         [&conditions[..], &steps, &steps].map(|entries| list(wave, rng, entries));
-    json!({"if": conditions, "then": then, "else": otherwise}).to_string()
+    let reads = if has_snapshot { reads(wave, rng) } else { json!([]) };
+    json!({"read": reads, "if": conditions, "then": then, "else": otherwise}).to_string()
 }
 
 pub(crate) fn damage(text: &mut String, rng: &mut Rng) {
@@ -92,8 +113,11 @@ pub(crate) fn request(wave: &Wave, rng: &mut Rng) -> Request {
     let key = percent_encode(&one);
     let end = percent_encode(&other);
 
+    let reads_snapshot = ["GET /kv/txn/", "GET /kv/txn", "POST /kv/txn"].contains(&name.as_str());
+    let has_snapshot = reads_snapshot && rng.percent(50);
+
     let (mut target, mut body, options): (_, _, &[_]) = match kind {
-        "POST /kv/txn" => ("?".to_string(), transaction(wave, rng), &[]),
+        "POST /kv/txn" => ("?".to_string(), transaction(wave, rng, has_snapshot), &[]),
         "GET /kv/inspect/@" => (format!("?key={key}"), String::new(), &[]),
         "GET /kv/ranges/@" => ("?".to_string(), String::new(), &[]),
         "GET /kv/@" => {
@@ -118,6 +142,9 @@ pub(crate) fn request(wave: &Wave, rng: &mut Rng) -> Request {
     };
 
     target.extend(options.iter().copied().filter(|_| rng.percent(25)));
+    if has_snapshot {
+        target.push_str(&snapshot(wave, rng));
+    }
     if matches!(wave.keys, Keys::Keyspace) {
         let id = if rng.percent(80) { KEYSPACE } else { KEYSPACE - 1 + rng.below(4) as u8 };
         target.push_str(&format!("&keyspace=k{id}"));

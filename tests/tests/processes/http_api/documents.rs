@@ -36,6 +36,24 @@ fn the_curl_lines_print_what_the_page_says() {
     }
 }
 
+#[test]
+fn the_description_matches_real_calls() {
+    let interpreter = match python::install_schemathesis() {
+        Ok(interpreter) => interpreter,
+        Err(reason) => return report_skipped("the OpenAPI description", &reason),
+    };
+
+    let env = TestEnv::new();
+    let config = env.write_file("gc.toml", super::COLLECT_ON_REQUEST);
+    let cluster = env.playground().flag("--config", config).start();
+    let scheduler = cluster.addresses().scheduler;
+    super::collect_garbage(scheduler, 1);
+
+    let mut run = Command::new(interpreter);
+    run.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/python/openapi_calls.py"));
+    println!("{}", checked_output(run.arg(scheduler.to_string()).env("no_proxy", "*")));
+}
+
 mod slow {
     use super::*;
 
@@ -53,6 +71,8 @@ mod slow {
         let config = concat!(env!("CARGO_MANIFEST_DIR"), "/python/schemathesis.toml");
         run.args(["-m", "schemathesis.cli", "--config-file", config, "run", "--checks=all"]);
         run.arg(format!("http://{}/kv/openapi.json", cluster.addresses().scheduler));
+        let hooks = concat!(env!("CARGO_MANIFEST_DIR"), "/python/schemathesis_hooks.py");
+        run.env("SCHEMATHESIS_HOOKS", hooks).env("PYTHONDONTWRITEBYTECODE", "1");
         // It would wait for the end of a watch.
         run.arg("--exclude-path-regex=^/kv/watch/");
         if !is_full_size() {

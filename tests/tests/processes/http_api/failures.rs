@@ -1,7 +1,6 @@
 //! Tests the responses of the HTTP key-value API while nodes fail.
 
 use std::cell::Cell;
-use std::net::SocketAddr;
 
 use rustix::process::Signal;
 use skerry_base::random::Rng;

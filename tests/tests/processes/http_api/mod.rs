@@ -2,17 +2,32 @@
 
 mod documents;
 mod failures;
+mod transactions;
+
+use std::net::SocketAddr;
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use skerry_client::{Client, KeyspaceId};
 use skerry_client_core::ClientExt as _;
 use skerry_tests::client::{http_with_body, split_at_keys};
+use skerry_tests::cluster::get_pd_json;
 use skerry_tests::http::{HttpConnection, percent_encode};
-use skerry_tests::process::{Process, TestEnv};
-use skerry_tests::wait::{sleep_for_async, until_async};
+use skerry_tests::process::{Process, TestEnv, ctl};
+use skerry_tests::wait::{sleep_for_async, until, until_async};
 
 const MIB: usize = 1 << 20;
+/// The configuration for [`collect_garbage`].
+const COLLECT_ON_REQUEST: &str = "scheduler.gc-life-time = '0s'\ngc.poll-interval = '100ms'";
+
+/// Runs garbage collection until it has passed `timestamp`.
+fn collect_garbage(scheduler: SocketAddr, timestamp: u64) {
+    ctl(scheduler, "gc run").assert_success();
+    until("the round has ended", || {
+        let status = get_pd_json(scheduler, "/gc/status");
+        (status["last_round"]["safe_point"].as_u64() > Some(timestamp)).then_some(())
+    });
+}
 
 async fn connect(cluster: &Process) -> (HttpConnection, Client) {
     let scheduler = cluster.addresses().scheduler;
@@ -163,11 +178,22 @@ async fn bad_input_gets_a_4xx_with_one_sentence() {
         (400, post, "[]", "the body must be an object"),
         (400, post, r#"{"when": []}"#, "cannot have the field 'when'"),
         (400, post, r#"{"if": [{"key": "k"}]}"#, "if[0] needs either 'value', or 'exists'"),
-        (400, post, r#"{"else": [{"key": "k", "op": "set"}]}"#, "else[0] needs 'op' as get, put or delete"),
+        (400, post, r#"{"else": [{"key": "k", "op": "set"}]}"#, "else[0] needs 'op' as get, put, delete or add"),
         (400, post, r#"{"then": [{"key": "k", "op": "put", "value": 1}]}"#, "needs 'value' as a string"),
         (400, post, r#"{"then": [{"key": {"base64": "?"}}]}"#, "then[0].key needs 'base64'"),
-        (400, post, &gets(129), "at most 128 entries"),
-        (400, post, &gets(2_000), "too many entries"),
+        (400, post, r#"{"then": {}}"#, "the body needs 'then' as a list"),
+        (400, post, r#"{"then": [{"key": "k", "op": "add", "delta": "1"}]}"#, "needs 'delta' as a signed"),
+        (400, post, r#"{"then": [{"key": "k", "op": "add", "delta": 9223372036854775808}]}"#, "needs 'delta'"),
+        (400, post, r#"{"read": [{"key": "k"}]}"#, "'read' needs the parameter at"),
+        (400, post, r#"{"read": [{}]}"#, "'read' needs the parameter at"),
+        (400, post, r#"{"read": [{"key": "k", "end": "l"}]}"#, "read[0] cannot have the field 'end'"),
+        (400, post, r#"{"read": [{"keys_only": 1}]}"#, "'keys_only' as true or false"),
+        (400, "GET /kv/txn/k?at=now", "", "at must be a whole number"),
+        (400, "GET /kv/txn?at=1&stale=1", "", "either at or stale"),
+        (400, "GET /kv/raw/k?at=1", "", "no parameter 'at'"),
+        (400, "PUT /kv/txn/k?at=1", "", "no parameter 'at'"),
+        (413, post, &gets(10_001), "at most 10000 entries"),
+        (413, post, &format!(r#"{{"then": [{}0]}}"#, "0,".repeat(MIB)), "at most 10000 entries"),
     ];
 
     for (status, head, body, words) in cases {
@@ -185,11 +211,11 @@ async fn bad_input_gets_a_4xx_with_one_sentence() {
 
     let (mut http, _) = connect(&cluster).await;
     assert_eq!(pages(&mut http, "/kv/raw?").await, json!([[]]));
-    http.expect_status(200, post, gets(128)).await;
+    http.expect_status(200, post, gets(10_000)).await;
     http.expect_status(
         200,
         post,
-        json!({"if": [{"key": "", "value": "\",{".repeat(9_000)}]}).to_string(),
+        json!({"if": [{"key": "", "value": "\",{".repeat(90_000)}]}).to_string(),
     )
     .await;
 }

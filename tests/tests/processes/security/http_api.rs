@@ -21,6 +21,23 @@ fn start(env: &TestEnv, mode: &str) -> (Certs, Process) {
     (certs, process)
 }
 
+/// Checks `read` for the client `a`. A conflict would tell it when the keys of others change.
+async fn assert_reads_are_limited(http: &mut HttpConnection) {
+    let page = http.expect_status(200, "GET /kv/txn?prefix=a/", "").await;
+    let commit = format!("POST /kv/txn?at={}", page.header("skerry-timestamp"));
+    let body = |read| json!({"read": [read], "then": [{"op": "add", "key": "a/n", "delta": 1}]});
+
+    for read in [json!({"key": "b"}), json!({"prefix": "a"}), json!({"start": "a/"}), json!({})] {
+        let refused = http.expect_status(403, &commit, body(read).to_string()).await;
+        assert!(refused.text().contains("limited to other keys"));
+    }
+
+    // The write lies in the range that was read, so the validation meets the transaction's own lock.
+    let own_range = body(json!({"prefix": "a/"})).to_string();
+    http.expect_status(200, &commit, &own_range).await;
+    http.expect_status(409, &commit, &own_range).await;
+}
+
 mod slow {
     use super::*;
 
@@ -61,6 +78,8 @@ mod slow {
             ] {
                 a.expect_status(403, "POST /kv/txn", body.to_string()).await;
             }
+
+            assert_reads_are_limited(&mut a).await;
 
             // Only a store enforces a quota, and both callers write the same key: so it knows which one calls.
             let set = async || {
