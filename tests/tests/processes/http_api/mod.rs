@@ -325,7 +325,7 @@ mod slow {
     }
 
     #[tokio::test]
-    async fn a_transaction_conflicts_on_keys_that_it_only_reads() {
+    async fn a_transaction_validates_the_keys_that_it_only_reads() {
         let env = TestEnv::new();
         let cluster = env.playground().start();
         let (mut http, client) = connect(&cluster).await;
@@ -349,18 +349,22 @@ mod slow {
             assert_ne!(both.0.json(), both.1.json());
         }
 
-        // A reader passes a lock; a writer gives up. Repeated, because a slow machine may let the lock expire.
+        // Testing a locked key succeeds, and writing it times out. Repeated, because a slow machine may let the lock
+        // expire.
         until_async("a transaction loses", async || {
             let mut holder = client.begin().await.ok()?;
             holder.get_for_update("held").await.ok()?;
 
-            let mut body = json!({"if": [{"key": "held", "exists": false}]});
-            http.expect_status(200, "POST /kv/txn", body.to_string()).await;
-            body["then"] = json!([{"op": "delete", "key": "free"}]);
-            let body = body.to_string();
+            let delete = |key| {
+                let condition = json!({"key": "held", "exists": false});
+                json!({"if": [condition], "then": [{"op": "delete", "key": key}]}).to_string()
+            };
+            http.expect_status(200, "POST /kv/txn", delete("free")).await;
+
+            let body = delete("held");
             let response =
                 http.request_with_long_timeout("POST /kv/txn?timeout=1", body.as_bytes()).await;
-            (response.status == 409).then_some(())
+            (response.status == 409 && response.json()["key"] == "held").then_some(())
         })
         .await;
     }
