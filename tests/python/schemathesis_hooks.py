@@ -11,9 +11,14 @@ def before_call(context, case, kwargs):
     if not case.meta.generation.mode.is_positive:
         return
 
+    body = case.body if isinstance(case.body, dict) else {}
+    for operation in body.get("then", []) + body.get("else", []):
+        # JSON Schema counts 5.0 as an integer too.
+        if "delta" in operation:
+            operation["delta"] = int(operation["delta"])
+
     query = dict(case.query or {})
-    has_reads = isinstance(case.body, dict) and case.body.get("read")
-    if "at" in query or has_reads:
+    if "at" in query or body.get("read"):
         page = requests.get(f"{case.operation.base_url.rstrip('/')}/kv/txn?limit=1&timeout=60", timeout=90)
         query["at"] = page.headers["Skerry-Timestamp"]
         query.pop("stale", None)
