@@ -136,14 +136,28 @@ async fn one_swap_wins_and_none_overwrites_a_plain_put() {
     }
 }
 
+/// Sends each head and body, and expects the status and one short sentence with the words.
+async fn assert_refused(cluster: &Process, cases: &[(u16, &str, &str, &str)]) {
+    for &(status, head, body, words) in cases {
+        let error = HttpConnection::open_plaintext(cluster.addresses().scheduler)
+            .await
+            .expect_status(status, head, body)
+            .await
+            .json();
+        let sentence = error["error"].as_str().expect("a message");
+        assert!(
+            sentence.contains(words) && sentence.len() < 120 && !sentence.contains(". "),
+            "{sentence}"
+        );
+    }
+}
+
 #[tokio::test]
 async fn bad_input_gets_a_4xx_with_one_sentence() {
     let env = TestEnv::new();
     let cluster = env.playground().start();
 
-    let gets = |count| json!({"then": vec![json!({"op": "get", "key": ""}); count]}).to_string();
     let huge = "x".repeat(4 * MIB + 1);
-    let post = "POST /kv/txn";
     let chunked = "PUT /kv/raw/k\nTransfer-Encoding: chunked";
     #[rustfmt::skip]
     let cases = [
@@ -174,6 +188,22 @@ async fn bad_input_gets_a_4xx_with_one_sentence() {
         (413, "PUT /kv/raw/k\nContent-Length: 99999999999\nExpect: 100-continue", "", "over the limit"),
         (413, chunked, &format!("400001\r\n{huge}\r\n0\r\n\r\n"), "over the limit"),
         (400, chunked, "x\r\n", "chunks are malformed"),
+    ];
+    assert_refused(&cluster, &cases).await;
+
+    let (mut http, _) = connect(&cluster).await;
+    assert_eq!(pages(&mut http, "/kv/raw?").await, json!([[]]));
+}
+
+#[tokio::test]
+async fn a_bad_transaction_gets_a_4xx_with_one_sentence() {
+    let env = TestEnv::new();
+    let cluster = env.playground().start();
+
+    let gets = |count| json!({"then": vec![json!({"op": "get", "key": ""}); count]}).to_string();
+    let post = "POST /kv/txn";
+    #[rustfmt::skip]
+    let cases = [
         (400, post, "{", "the body is not JSON"),
         (400, post, "[]", "the body must be an object"),
         (400, post, r#"{"when": []}"#, "cannot have the field 'when'"),
@@ -195,22 +225,9 @@ async fn bad_input_gets_a_4xx_with_one_sentence() {
         (413, post, &gets(10_001), "at most 10000 entries"),
         (413, post, &format!(r#"{{"then": [{}0]}}"#, "0,".repeat(MIB)), "at most 10000 entries"),
     ];
-
-    for (status, head, body, words) in cases {
-        let error = HttpConnection::open_plaintext(cluster.addresses().scheduler)
-            .await
-            .expect_status(status, head, body)
-            .await
-            .json();
-        let sentence = error["error"].as_str().unwrap();
-        assert!(
-            sentence.contains(words) && sentence.len() < 120 && !sentence.contains(". "),
-            "{sentence}"
-        );
-    }
+    assert_refused(&cluster, &cases).await;
 
     let (mut http, _) = connect(&cluster).await;
-    assert_eq!(pages(&mut http, "/kv/raw?").await, json!([[]]));
     http.expect_status(200, post, gets(10_000)).await;
     http.expect_status(
         200,
