@@ -1,9 +1,11 @@
-//! Python with `tikv-client` and `tikv-python`, or schemathesis, in a virtual environment below the target directory.
+//! Virtual environments for Python. Those with `tikv-client` and `tikv-python`, or with schemathesis, are kept below
+//! the target directory. Skerry's own package is installed into a new one each time.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::process::{install_lock, target_directory};
+use crate::snippets::{checked_output, repository_path};
 
 /// The package and the only Python it has current wheels for (Linux x86-64 and macOS); older releases of
 /// it have none for any Python that is still maintained.
@@ -33,34 +35,72 @@ pub fn install_schemathesis() -> Result<PathBuf, String> {
     ensure_virtualenv("schemathesis", include_str!("../python/schemathesis.txt"))
 }
 
+/// Creates a virtual environment in `directory`, installs Skerry's package and `tools` with pip, and returns the
+/// interpreter. Fails if this machine lacks Python or the dependencies, and panics if the package cannot be installed.
+pub fn install_package(directory: &Path, tools: &[&str]) -> Result<PathBuf, String> {
+    let interpreter = create_virtualenv(directory)?;
+    let dependencies = include_str!("../python/package.txt");
+    let wheels = ensure_directory("python-wheels", dependencies, |wheels| {
+        run(pip(&interpreter, "download", dependencies).arg("--dest").arg(wheels))
+    })?;
+
+    checked_output(
+        Command::new(&interpreter)
+            .args(["-m", "pip", "install", "--no-index", "--find-links"])
+            .arg(wheels)
+            .arg(repository_path("kv/client/python"))
+            .args(tools),
+    );
+    Ok(interpreter)
+}
+
 /// Creates the named virtual environment if necessary, and returns its interpreter. `packages` has one per line.
 fn ensure_virtualenv(name: &str, packages: &str) -> Result<PathBuf, String> {
+    let directory = ensure_directory(name, packages, |directory| {
+        run(&mut pip(&create_virtualenv(directory)?, "install", packages))
+    })?;
+    Ok(directory.join("bin/python"))
+}
+
+/// Returns the named directory below the target directory. Calls `fill` unless it already has these packages.
+fn ensure_directory(
+    name: &str,
+    packages: &str,
+    fill: impl FnOnce(&Path) -> Result<(), String>,
+) -> Result<PathBuf, String> {
     let _alone = install_lock(name);
     let directory = target_directory().join(name);
-    let interpreter = directory.join("bin").join("python");
 
     // Written last, so that an interrupted setup is redone.
     let complete = directory.join("complete");
     if std::fs::read_to_string(&complete).is_ok_and(|installed| installed == packages) {
-        return Ok(interpreter);
+        return Ok(directory);
     }
 
-    let system = find_interpreter()
-        .ok_or_else(|| format!("{name} needs Python {VERSION}, which is not installed"))?;
-    let run = |command: &mut Command| {
-        let output = command.output().map_err(|error| error.to_string())?;
-        let stderr = || String::from_utf8_lossy(&output.stderr).into_owned();
-        output.status.success().then_some(()).ok_or_else(stderr)
-    };
-
-    run(Command::new(system).args(["-m", "venv", "--clear"]).arg(&directory))
-        .map_err(|error| format!("cannot create a virtual environment: {error}"))?;
-    run(Command::new(&interpreter)
-        .args(["-m", "pip", "install", "--quiet"])
-        .args(["--only-binary=:all:", "--no-deps"])
-        .args(packages.lines().filter(|line| !line.starts_with('#'))))
-    .map_err(|error| format!("{name} cannot be installed: {error}"))?;
-
+    fill(&directory).map_err(|error| format!("{name} cannot be installed: {error}"))?;
     std::fs::write(&complete, packages).map_err(|error| error.to_string())?;
-    Ok(interpreter)
+    Ok(directory)
+}
+
+/// Creates an empty virtual environment, and returns its interpreter.
+fn create_virtualenv(directory: &Path) -> Result<PathBuf, String> {
+    let system = find_interpreter().ok_or_else(|| format!("Python {VERSION} is not installed"))?;
+    run(Command::new(system).args(["-m", "venv", "--clear"]).arg(directory))
+        .map_err(|error| format!("cannot create a virtual environment: {error}"))?;
+    Ok(directory.join("bin/python"))
+}
+
+/// Returns a command that installs or downloads exactly these packages, which are given one per line.
+fn pip(interpreter: &Path, verb: &str, packages: &str) -> Command {
+    let mut command = Command::new(interpreter);
+    command.args(["-m", "pip", verb, "--quiet", "--only-binary=:all:", "--no-deps"]);
+    command.args(packages.lines().filter(|line| !line.starts_with('#')));
+    command
+}
+
+/// Runs a command, and returns its standard error if it fails.
+fn run(command: &mut Command) -> Result<(), String> {
+    let output = command.output().map_err(|error| error.to_string())?;
+    let stderr = || String::from_utf8_lossy(&output.stderr).into_owned();
+    output.status.success().then_some(()).ok_or_else(stderr)
 }

@@ -3,7 +3,7 @@
 //! Each fenced block of the language is a whole program, and the `text` block after it is what it prints. A program
 //! that names a file in `certs/` gets a cluster that requires TLS. Only the scheduler's address is replaced.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::process::TestEnv;
@@ -11,10 +11,14 @@ use crate::process::TestEnv;
 /// The scheduler address that the documentation uses.
 pub const DOCUMENTED_SCHEDULER_ADDRESS: &str = "127.0.0.1:2379";
 
+/// Returns the absolute path of a file or directory of the repository.
+pub fn repository_path(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path)
+}
+
 /// Returns the text of a file of the repository.
 pub fn read_repository_file(file: &str) -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file);
-    std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{file}: {error}"))
+    std::fs::read_to_string(repository_path(file)).unwrap_or_else(|error| panic!("{file}: {error}"))
 }
 
 /// A fenced block of a Markdown page.

@@ -95,6 +95,11 @@ fn all_packaging_files_name_the_current_version() {
     let chart = format!("\nversion: {0}\nappVersion: {0}\n", version());
     assert!(text("packaging/chart/Chart.yaml").contains(&chart), "the chart has another version");
 
+    let python = format!("\nversion = \"{}\"\n", version());
+    assert!(text("kv/client/python/pyproject.toml").contains(&python), "{python}");
+    let javascript = format!("\"version\": \"{}\",", version());
+    assert!(text("kv/client/javascript/package.json").contains(&javascript), "{javascript}");
+
     let page = text("docs/start/in_tests.md") + &text("packaging/compose/compose.yaml");
     let mut named = 0;
     for before in ["skerry-", "download/v", "skerry@v", "skerry:"] {

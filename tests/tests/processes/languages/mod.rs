@@ -1,23 +1,11 @@
 //! The example programs in each language's guide run with and without TLS, and print the documented output.
 
+mod packages;
 mod rust;
 
 use std::process::Command;
 
-use skerry_tests::{go, java, python, report_skipped, snippets};
-
-#[test]
-fn the_python_page_runs() {
-    let interpreter = match python::install_client() {
-        Ok(interpreter) => interpreter,
-        Err(reason) => return report_skipped("the Python page", &reason),
-    };
-    snippets::run("docs/use/python.md", "python", "main.py", |file| {
-        let mut python = Command::new(&interpreter);
-        python.arg(file);
-        python
-    });
-}
+use skerry_tests::{go, java, report_skipped, snippets};
 
 mod slow {
     use super::*;
@@ -55,17 +43,5 @@ mod slow {
             }
             Err(reason) => report_skipped("the Java page", &reason),
         }
-    }
-
-    #[test]
-    fn the_javascript_page_runs() {
-        if Command::new("node").arg("--version").output().is_err() {
-            return report_skipped("the JavaScript page", "Node.js is not installed");
-        }
-        snippets::run("docs/use/javascript.md", "js", "main.mjs", |file| {
-            let mut node = Command::new("node");
-            node.arg(file);
-            node
-        });
     }
 }

@@ -16,6 +16,7 @@ pub(super) enum Handling {
 use Handling::{After, ParseOnly, Skip};
 
 const RELEASE: &str = "downloads a release; tests/tests/processes/packaging.rs has what it runs";
+const PACKAGE: &str = "tests/tests/processes/languages/packages.rs installs the package";
 const CONTAINER: &str = "needs Docker";
 const GROUP: &str = "needs three schedulers; tests/tests/processes/members.rs runs it";
 const ELSEWHERE: &str =
@@ -98,6 +99,8 @@ pub(super) const LISTED: &[(&str, Handling)] = &[
     ("--max-request-bytes", Skip("a flag of etcd")),
     ("--force", Skip("a flag of benches/src/main.rs")),
     ("pip install tikv- ...", Skip("tests/src/python.rs installs these packages")),
+    ("pip install ./kv/client/python", Skip(PACKAGE)),
+    ("npm install ...", Skip(PACKAGE)),
     ("etcdctl --endpoints 127.0.0.1:20200 ...", Skip("tests/clients/etcd/lock_test.go types it")),
     ("etcdctl snapshot save ...", Skip("tests/clients/etcd/migration_test.go runs it")),
     ("skerry ctl etcd set prod ...", ParseOnly("tests/clients/etcd/migration_test.go runs it")),

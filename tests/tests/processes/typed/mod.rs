@@ -315,7 +315,12 @@ impl<'a> Runner<'a> {
     }
 
     fn python(&self, lines: &str) -> Result<(), String> {
-        match python::install_client() {
+        let installed = if lines.contains("from skerry import") {
+            python::install_package(&self.env.path("venv"), &[])
+        } else {
+            python::install_client()
+        };
+        match installed {
             Ok(interpreter) => {
                 let file = self.env.write_file("lines.py", &self.for_this_cluster(lines));
                 let run = format!("'{}' '{}'", interpreter.display(), file.display());
