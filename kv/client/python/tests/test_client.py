@@ -3,8 +3,9 @@
 import asyncio
 import os
 import ssl
+from contextlib import suppress
 
-from support import NODES, TIMEOUT, TestCase, next_commit
+from support import NODES, TIMEOUT, Exchange, TestCase, next_commit
 
 import skerry
 
@@ -113,6 +114,16 @@ class Asyncio(TestCase):
 
         values = self.run_with_client(lambda client: client.transaction(read), self.proxy(change_before_each_read).url)
         self.assertEqual(len(set(values)), 1, values)
+
+    def test_a_cancelled_read_prevents_the_commit(self):
+        async def work(txn):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.01):
+                    await txn.get(self.prefix)
+            txn.put(self.prefix, "default")
+
+        with self.assertRaisesRegex(skerry.InvalidRequestError, "cancelled"):
+            self.run_with_client(lambda client: client.transaction(work), self.proxy(Exchange.hang).url)
 
     def test_the_blocking_client_works_inside_an_event_loop(self):
         async def test(client):

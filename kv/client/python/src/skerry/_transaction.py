@@ -4,6 +4,7 @@ The first read fixes the snapshot. Writes are buffered, and laid over what later
 with the keys and ranges that the caller has seen, and the node applies them only if those are unchanged.
 """
 
+import asyncio
 import json
 import operator
 import re
@@ -147,6 +148,9 @@ class AsyncTransaction:
             yield
         except SkerryError as error:
             self._read_error = error
+            raise
+        except asyncio.CancelledError:
+            self._read_error = InvalidRequestError("the transaction cannot write, because a read was cancelled")
             raise
 
     async def _read(self, request: Request) -> Response:
