@@ -125,6 +125,16 @@ class Asyncio(TestCase):
         with self.assertRaisesRegex(skerry.InvalidRequestError, "cancelled"):
             self.run_with_client(lambda client: client.transaction(work), self.proxy(Exchange.hang).url)
 
+    def test_a_cancelled_watch_does_not_end_silently(self):
+        async def test(client):
+            async with client.watch(prefix=self.prefix) as events:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(0.01):
+                        [event async for event in events]
+                await anext(events)
+
+        self.assertRaises(skerry.ClosedError, self.run_with_client, test)
+
     def test_the_blocking_client_works_inside_an_event_loop(self):
         async def test(client):
             await client.put(self.prefix, "value")

@@ -12,7 +12,7 @@ from ._errors import ConflictError
 from ._keys import Data, Pair, Range, to_bytes
 from ._transaction import AsyncTransaction, Isolation, operation
 from ._transport import AsyncioTransport, Transport
-from ._watch import Event, watch
+from ._watch import Event, Events, watch
 
 T = TypeVar("T")
 
@@ -123,4 +123,4 @@ class AsyncClient:
         async with aclosing(watch(self._cluster, Range.of(start, end, prefix), str(since), name)) as events:
             # Wait until the watch is open, so that it sees every write in the caller's block.
             await anext(events)
-            yield (event async for event in events if event is not None)
+            yield Events(events)

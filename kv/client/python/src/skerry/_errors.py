@@ -41,4 +41,4 @@ class InvalidRequestError(SkerryError):
 
 
 class ClosedError(SkerryError):
-    """The client was closed, or the transaction has ended."""
+    """The client was closed, or the transaction or watch has ended."""

@@ -12,8 +12,8 @@ import httpx
 # A node closes a connection that is idle for 30 seconds. Closing it much earlier keeps a write from crossing that.
 # The pool is unlimited, because a watch keeps its connection.
 POOL_LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=None, keepalive_expiry=4)
-# Further tasks wait, so that a large `gather` does not open a connection for each.
-CONCURRENT_REQUESTS_MAX = 64
+# Further tasks wait. More connections would be slower, because httpx checks all of them for each request.
+CONCURRENT_REQUESTS_MAX = 16
 
 
 class Stream(NamedTuple):

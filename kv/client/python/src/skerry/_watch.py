@@ -12,7 +12,7 @@ from typing import Any
 import httpx
 
 from ._cluster import Cluster, NodeError, Request, response_error
-from ._errors import SkerryError
+from ._errors import ClosedError, SkerryError
 from ._keys import Pair, Range, from_json
 from ._transport import Stream
 
@@ -136,3 +136,16 @@ async def watch(cluster: Cluster, keys: Range, since: str, name: str | None) -> 
             if has_progressed:
                 backoff = cluster.backoff(RESUME_TIMEOUT_S)
             await cluster.fail_over(node, error, backoff)
+
+
+class Events(AsyncIterator[Event]):
+    """The events of `watch`. A generator ends once it is cancelled, which must not end a loop silently."""
+
+    def __init__(self, events: AsyncIterator[Event | None]) -> None:
+        self._events = events
+
+    async def __anext__(self) -> Event:
+        async for event in self._events:
+            if event is not None:
+                return event
+        raise ClosedError("the watch has failed, or was closed or cancelled; open another from the last token")
