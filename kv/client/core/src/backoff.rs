@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use skerry_base::backoff;
 use skerry_base::time::MonotonicTime;
 
@@ -13,17 +14,33 @@ use crate::error::{Error, Result};
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// Exponential backoff for one step, until the client's timeout or deadline.
+/// Exponential backoff for one step, until the client's deadline, or its timeout since the step's last progress.
 pub(crate) struct Backoff<'a> {
     client: &'a Client,
     started_at: MonotonicTime,
+    progressed_at: MonotonicTime,
+    /// The key of the last call to [`Backoff::record_resolved_lock`].
+    resolved_key: Option<Bytes>,
     delays: backoff::Backoff,
 }
 
 impl<'a> Backoff<'a> {
     pub(crate) fn new(client: &'a Client) -> Backoff<'a> {
         let delays = backoff::Backoff::exponential(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        Backoff { client, started_at: client.runtime().now(), delays }
+        let now = client.runtime().now();
+        Backoff { client, started_at: now, progressed_at: now, resolved_key: None, delays }
+    }
+
+    /// Restarts the timeout, because a part of the step is done for good.
+    pub(crate) fn record_progress(&mut self) {
+        self.progressed_at = self.client.runtime().now();
+    }
+
+    /// Counts a resolved lock as progress, unless the step is blocked at the same key again and again.
+    pub(crate) fn record_resolved_lock(&mut self, key: &Bytes) {
+        if self.resolved_key.replace(key.clone()).as_ref() != Some(key) {
+            self.record_progress();
+        }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
@@ -32,7 +49,7 @@ impl<'a> Backoff<'a> {
 
     /// Returns the time until this step times out or the client's deadline passes, whichever comes first.
     pub(crate) fn time_left(&self) -> Duration {
-        let timeout_at = self.started_at.saturating_add(self.client.options.timeout);
+        let timeout_at = self.progressed_at.saturating_add(self.client.options.timeout);
         timeout_at.min(self.client.deadline).saturating_sub(self.client.runtime().now())
     }
 

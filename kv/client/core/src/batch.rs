@@ -1,13 +1,23 @@
 //! Operations on many keys: cuts them into batches by region and size, and sends the batches in parallel.
+//!
+//! A batch's timeout counts from when it is sent, so it must not spend that time in a store's queue behind the other
+//! batches. Each store therefore has a sliding window, and gets another batch when it has served one. An operation may
+//! take any time, as long as it makes progress.
+//!
+//! **Invariant.** A store has at most three full batches of one operation in flight, however many regions it leads.
+//! Checked by `a_large_operation_keeps_a_few_batches_in_flight_at_each_store`.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::select_all;
 use skerry_proto::kvrpcpb::KvPair;
 use skerry_proto::metapb::Region;
+use skerry_proto::types::StoreId;
 
 use crate::backoff::Backoff;
 use crate::call::{RegionTarget, Reply};
-use crate::client::Client;
+use crate::client::{BatchProgress, Client};
 use crate::error::{Error, Result};
 use crate::keys::KeyCodec;
 use crate::message::StoreRequest;
@@ -17,6 +27,26 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCH_KEYS_MAX: usize = 4_096;
 /// How many requests of one operation may be in flight at the same time.
 const CONCURRENT_REQUESTS_MAX: usize = 64;
+/// The total [cost](Batch::cost) of the batches that one operation may have in flight at one store. Three full batches
+/// keep a store busy: one is evaluated, one replicated and one applied.
+const STORE_WINDOW_COST: usize = 3 * BATCH_BYTES_MAX;
+
+/// Items that fit into one request, according to the region cache.
+pub(crate) struct Batch<'a, T> {
+    items: &'a [T],
+    /// The store that probably leads their region.
+    store: StoreId,
+    /// The work for that store, in bytes. Small keys count for more, so that every full batch costs about the same.
+    cost: usize,
+}
+
+impl<'a, T: BatchItem> Batch<'a, T> {
+    fn new(items: &'a [T], store: StoreId) -> Batch<'a, T> {
+        let bytes: usize = items.iter().map(|item| item.key().len() + item.value_bytes()).sum();
+        let cost = bytes.max(items.len() * (BATCH_BYTES_MAX / BATCH_KEYS_MAX));
+        Batch { items, store, cost }
+    }
+}
 
 impl Client {
     /// Sends one request for as many of the sorted `items` as fit, starting with the first. Returns the items that were
@@ -37,7 +67,8 @@ impl Client {
         Ok((batch, reply))
     }
 
-    /// Sends requests for all the sorted `items`, to their regions in parallel. Returns each batch with its reply.
+    /// Sends requests for all the sorted `items`, to their regions in parallel. Returns each batch with its reply,
+    /// in any order. After a failure, no further batch is sent.
     pub(crate) async fn call_batches<'a, T: BatchItem, R: StoreRequest>(
         &self,
         codec: KeyCodec,
@@ -45,38 +76,64 @@ impl Client {
         build: impl Fn(&[T]) -> R + Sync,
     ) -> Result<Vec<(&'a [T], Reply<R::Response>)>> {
         let mut waiting = self.split_into_batches(codec, items).await?;
+        let mut in_flight = Vec::new();
+        let mut cost_in_flight: BTreeMap<StoreId, usize> = BTreeMap::new();
         let mut replies = Vec::new();
+        let mut progress = BatchProgress { method: R::METHOD, done: 0, total: items.len() };
+        let mut failure = None;
+        let build = &build;
 
-        while !waiting.is_empty() {
-            let wave: Vec<&[T]> =
-                waiting.drain(..waiting.len().min(CONCURRENT_REQUESTS_MAX)).collect();
-            let calls: Vec<_> =
-                wave.iter().map(|batch| self.call_first_batch(codec, batch, &build)).collect();
+        loop {
+            // Send the batches that fit into their windows. One that exceeds a whole window is sent alone.
+            waiting.retain(|&Batch { items, store, cost }| {
+                let store_cost = cost_in_flight.entry(store).or_default();
+                let is_window_full = *store_cost > 0 && *store_cost + cost > STORE_WINDOW_COST;
+                if is_window_full || in_flight.len() == CONCURRENT_REQUESTS_MAX {
+                    return true;
+                }
+
+                *store_cost += cost;
+                in_flight.push(Box::pin(async move {
+                    (Batch { items, store, cost }, self.call_first_batch(codec, items, build).await)
+                }));
+                false
+            });
 
             // Wait for all calls even if one fails: the outcome of an abandoned request would be unknown.
-            let results = join_all(calls).await;
-
-            let mut failure = None;
-            for (batch, result) in wave.into_iter().zip(results) {
-                match result {
-                    Ok((sent, reply)) => {
-                        // Items are left over if the region has split.
-                        if sent.len() < batch.len() {
-                            waiting.push(&batch[sent.len()..]);
-                        }
-                        replies.push((sent, reply));
-                    }
-                    // No other error may hide an unknown outcome from the caller.
-                    Err(_) if matches!(failure, Some(Error::Unknown(_))) => {}
-                    Err(error) => failure = Some(error),
-                }
+            if in_flight.is_empty() {
+                break;
             }
+            let ((batch, result), _, unfinished) = select_all(in_flight).await;
+            in_flight = unfinished;
+            *cost_in_flight.entry(batch.store).or_default() -= batch.cost;
 
-            if let Some(error) = failure {
-                let has_lost_attempt = replies.iter().any(|(_, reply)| reply.has_lost_attempt);
-                return Err(if has_lost_attempt { error.into_unknown() } else { error });
+            match result {
+                Ok((sent, reply)) => {
+                    // Items are left over if the region has split.
+                    if sent.len() < batch.items.len() {
+                        waiting.push(Batch::new(&batch.items[sent.len()..], batch.store));
+                    }
+                    replies.push((sent, reply));
+
+                    progress.done += sent.len();
+                    if let Some(report) = &self.report_progress {
+                        report(progress);
+                    }
+                }
+                // No other error may hide an unknown outcome from the caller.
+                Err(_) if matches!(failure, Some(Error::Unknown(_))) => {}
+                Err(error) => failure = Some(error),
+            }
+            if failure.is_some() {
+                waiting.clear();
             }
         }
+
+        if let Some(error) = failure {
+            let has_lost_attempt = replies.iter().any(|(_, reply)| reply.has_lost_attempt);
+            return Err(if has_lost_attempt { error.into_unknown() } else { error });
+        }
+        assert_eq!(progress.done, items.len(), "each item is served exactly once");
         Ok(replies)
     }
 
@@ -85,13 +142,13 @@ impl Client {
         &self,
         codec: KeyCodec,
         mut items: &'a [T],
-    ) -> Result<Vec<&'a [T]>> {
+    ) -> Result<Vec<Batch<'a, T>>> {
         let mut batches = Vec::new();
         while let Some(first) = items.first() {
             let route =
                 self.route_at(&codec.to_boundary(first.key()), &mut Backoff::new(self)).await?;
             let batch = first_batch(self, codec, &route.region, items);
-            batches.push(batch);
+            batches.push(Batch::new(batch, route.peer.store()));
             items = &items[batch.len()..];
         }
         Ok(batches)

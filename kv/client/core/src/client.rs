@@ -35,6 +35,7 @@ pub struct Client {
     pub(crate) forwards_overwrites: bool,
     /// Whether a store that is down is reached through another one.
     pub(crate) has_forwarding: bool,
+    pub(crate) report_progress: Option<ProgressCallback>,
     keyspace: Option<KeyspaceId>,
 }
 
@@ -47,6 +48,19 @@ impl fmt::Debug for Client {
             .finish_non_exhaustive()
     }
 }
+
+/// How far one step of an operation on many keys has come, such as the prewrite of a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BatchProgress {
+    /// The gRPC method of the step's requests.
+    pub method: &'static str,
+    /// The number of keys that stores have responded for.
+    pub done: usize,
+    /// The number of keys in the step.
+    pub total: usize,
+}
+
+type ProgressCallback = Arc<dyn Fn(BatchProgress) + Send + Sync>;
 
 /// The state that all clones of a client share.
 pub(crate) struct Shared {
@@ -74,7 +88,8 @@ pub(crate) struct Shared {
 #[non_exhaustive]
 pub struct Options {
     /// How long one step is retried: a request to a region, a wait for a lock, or a transaction that keeps losing
-    /// conflicts. Default: 20 seconds. To limit a whole operation, use [`Client::with_deadline`].
+    /// conflicts. An operation on many keys may take longer, as long as it makes progress. Default: 20 seconds. To
+    /// limit a whole operation, use [`Client::with_deadline`].
     pub timeout: Duration,
     /// How long to wait for a response before sending a repeatable request again. Default: 5 seconds.
     pub attempt_timeout: Duration,
@@ -268,6 +283,9 @@ pub trait ClientExt {
     /// Returns a clone that forwards requests through another store when it cannot reach their target.
     fn with_forwarding(&self) -> Client;
 
+    /// Returns a clone that calls `report` whenever a store has responded to a batch of keys.
+    fn with_progress(&self, report: impl Fn(BatchProgress) + Send + Sync + 'static) -> Client;
+
     /// Returns the codec for raw keys.
     fn raw_codec(&self) -> KeyCodec;
 
@@ -305,6 +323,7 @@ impl ClientExt for Client {
             standby_writer: 0,
             forwards_overwrites: false,
             has_forwarding: false,
+            report_progress: None,
             keyspace,
         }
     }
@@ -319,6 +338,10 @@ impl ClientExt for Client {
 
     fn with_forwarding(&self) -> Client {
         Client { has_forwarding: true, ..self.clone() }
+    }
+
+    fn with_progress(&self, report: impl Fn(BatchProgress) + Send + Sync + 'static) -> Client {
+        Client { report_progress: Some(Arc::new(report)), ..self.clone() }
     }
 
     fn raw_codec(&self) -> KeyCodec {

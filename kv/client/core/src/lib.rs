@@ -71,7 +71,7 @@ mod watch;
 mod wire;
 
 pub use backup::BackupExt;
-pub use client::{Client, ClientExt, CommitMode, Isolation, Options};
+pub use client::{BatchProgress, Client, ClientExt, CommitMode, Isolation, Options};
 pub use delete_range::DeleteRangeExt;
 pub use error::{Error, ErrorDetails, ErrorExt, ErrorKind, Quota, Result};
 pub use futures_util::stream::TryStreamExt;

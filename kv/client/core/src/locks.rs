@@ -29,6 +29,9 @@ use crate::wire::key_error;
 
 /// Most locks are about to be committed. Waiting this long is cheaper than a status check, which is a raft write.
 const RESOLVE_GRACE_PERIOD: Duration = Duration::from_millis(20);
+/// A reader does not remove all locks of a rolled-back transaction with more keys than this. Those locks yield no
+/// pairs, so a scan would meet more of them in the same page again and again, each time reading it from the start.
+const LARGE_TXN_KEYS: u64 = 256;
 
 /// A lock after an attempt to resolve it.
 pub(crate) struct Resolution<'a> {
@@ -39,6 +42,14 @@ pub(crate) struct Resolution<'a> {
 }
 
 impl Resolution<'_> {
+    /// Returns whether the blocked reader should ignore all further locks of this transaction.
+    fn is_ignored_by_reader(&self) -> bool {
+        // The status says nothing about the transaction's data if the lock is pessimistic.
+        let is_rolled_back =
+            self.status == TxnStatus::Ended(Ts::ZERO) && !is_pessimistic(self.lock);
+        self.status == TxnStatus::Pushed || (is_rolled_back && self.lock.txn_size > LARGE_TXN_KEYS)
+    }
+
     /// Describes the lock for an error.
     pub(crate) fn details(&self, codec: KeyCodec) -> ErrorDetails {
         let Some(refusal) = &self.refusal else { return lock_details(self.lock, codec) };
@@ -126,6 +137,13 @@ impl Client {
             Box::pin(self.resolve_locks(locks, read_ts)).await?
         };
 
+        let ended = resolutions
+            .iter()
+            .filter(|resolution| matches!(resolution.status, TxnStatus::Ended(_)));
+        if let Some(key) = ended.map(|resolution| &resolution.lock.key).min() {
+            backoff.record_resolved_lock(key);
+        }
+
         // Retry at once only if no lock blocks any longer. Once time is up, `delay` returns the error.
         let alive = resolutions.iter().find(|resolution| resolution.status == TxnStatus::Alive);
         if alive.is_some() || resolutions.is_empty() || backoff.time_left().is_zero() {
@@ -136,8 +154,8 @@ impl Client {
             backoff.delay(Error::Busy(reason)).await?;
         }
 
-        let pushed = resolutions.iter().filter(|resolution| resolution.status == TxnStatus::Pushed);
-        Ok(pushed.map(|resolution| resolution.lock.lock_version).collect())
+        let ignored = resolutions.iter().filter(|resolution| resolution.is_ignored_by_reader());
+        Ok(ignored.map(|resolution| resolution.lock.lock_version).collect())
     }
 
     /// Releases the pessimistic locks that a transaction took at or before `for_update_ts`.

@@ -44,6 +44,8 @@ pub(crate) trait StoreRequest: Into<Request> + Send {
     type Response: TryFrom<Response, Error = Error> + Send;
     /// What happens if the request is executed twice.
     const RETRY_SAFETY: RetrySafety;
+    /// The name of the gRPC method.
+    const METHOD: &'static str;
 }
 
 /// Wraps a message in a gRPC request with a copy of `headers`.
@@ -153,6 +155,7 @@ macro_rules! messages {
             impl StoreRequest for $request {
                 type Response = $response;
                 const RETRY_SAFETY: RetrySafety = RetrySafety::$safety;
+                const METHOD: &'static str = stringify!($method);
             }
 
             impl From<$request> for Request {

@@ -7,13 +7,14 @@ use std::path::PathBuf;
 
 use serde_json::json;
 use skerry_backup::json_lines::{self, LineError};
-use skerry_client::{Pair, Scan, Swapped, Transaction};
+use skerry_client::{Client, Options, Pair, Scan, Swapped, Transaction};
 
 use super::read::Reader;
 use super::verbs::{PairArguments, PutArguments, warn_about_wildcards};
 use super::{Context, KeyKind};
 use crate::ctl::notation::Notation;
 use crate::ctl::output::{CommandOutput, ok_output};
+use crate::ctl::progress_display::with_client_progress;
 use crate::error::{Error, Result};
 use crate::output::text::printable;
 
@@ -67,11 +68,23 @@ impl Context<'_> {
         };
         let pairs = parse_pairs(&self.read_file(file)?, notation, kind)?;
         let count = pairs.len();
-        match self.kind {
-            KeyKind::Raw => self.connection.client.raw().put_many(pairs).await?,
-            KeyKind::Txn => self.in_transaction(async |txn| txn.put_many(&pairs)).await?,
-            KeyKind::Etcd(tenant) => tenant.load(pairs).await?,
-        }
+
+        // A store needs much longer for a full batch than for the few keys that `ctl`'s short timeouts are meant for.
+        let client =
+            self.connection.client.with_options(Options::default().with_repeat_raw_writes(true));
+        let write = async |client: Client| -> Result<()> {
+            match (self.kind, self.txn.as_deref_mut()) {
+                (KeyKind::Raw, _) => client.raw().put_many(pairs).await?,
+                (KeyKind::Txn, Some(txn)) => txn.put_many(pairs)?,
+                (KeyKind::Txn, None) => {
+                    client.transaction(async |txn| txn.put_many(&pairs)).await?
+                }
+                (KeyKind::Etcd(tenant), _) => tenant.load(pairs).await?,
+            }
+            Ok(())
+        };
+        with_client_progress(self.is_json, &client, write).await?;
+
         Ok(CommandOutput {
             text: format!("{count} keys\n"),
             json: json!({ "ok": true, "pairs": count }),
