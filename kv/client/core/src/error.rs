@@ -58,6 +58,11 @@ pub enum ErrorKind {
     FutureTimestamp,
     /// A quota on stored bytes is used up. Reads and deletes still work.
     QuotaExceeded(Quota),
+    /// A key exceeds the size limit, which is 8 KiB by default. The message gives the size and the limit.
+    KeyTooLarge,
+    /// A value, with its key and some overhead, exceeds the size limit of a write, which is 8 MiB by default. The
+    /// message gives the size and the limit.
+    ValueTooLarge,
     /// The response would exceed the size limit. Read fewer keys at a time.
     ResponseTooLarge,
     /// A serializable transaction has read more than its commit can check.

@@ -1,7 +1,7 @@
 //! Classifies the errors that servers send: key errors, region errors, error strings and gRPC statuses.
 //!
-//! For some errors TiKV's protocol has only a string. This module recognizes them by the constants of [`error_text`],
-//! from which stores build their messages, so that all other code can decide by [`ErrorKind`].
+//! For some errors TiKV's protocol has only a string. This module recognizes them, mostly by the constants of
+//! [`error_text`], from which stores build their messages, so that all other code can decide by [`ErrorKind`].
 
 use skerry_net::{NOT_FORWARDED, TLS_REQUIRED};
 use skerry_proto::grpc::{FORWARDED_HOST_HEADER, RETRY_HEADER};
@@ -13,6 +13,11 @@ use tonic::{Code, Status};
 
 use crate::error::{Error, ErrorDetails, ErrorKind, Quota, RUN_AGAIN};
 use crate::keys::KeyCodec;
+
+/// End the messages for a write above the limit of a raft entry, and above that of a request.
+const VALUE_TOO_LARGE: [&str; 2] = ["(setting storage.entry-size-max)", "(request-size-max)"];
+/// Begins the message for a key above the size limit.
+const KEY_TOO_LARGE: &str = "a key of ";
 
 /// Converts the error of a request that can conflict. The store's message hides the key, so this writes a new one.
 pub(crate) fn key_error(error: KeyError, codec: KeyCodec) -> Error {
@@ -97,6 +102,10 @@ fn refusal_kind(message: &str) -> Option<ErrorKind> {
         Some(ErrorKind::QuotaExceeded(quota))
     } else if message.ends_with(error_text::RESPONSE_TOO_LARGE) {
         Some(ErrorKind::ResponseTooLarge)
+    } else if VALUE_TOO_LARGE.iter().any(|suffix| message.ends_with(suffix)) {
+        Some(ErrorKind::ValueTooLarge)
+    } else if message.starts_with(KEY_TOO_LARGE) {
+        Some(ErrorKind::KeyTooLarge)
     } else if message.ends_with(REPLACED_REFUSAL) {
         Some(ErrorKind::ClusterReplaced)
     } else if message.starts_with(error_text::TS_NOT_ISSUED) {
@@ -223,6 +232,15 @@ mod tests {
             (
                 "the scheduler has not issued timestamp 9; its newest is 5",
                 ErrorKind::FutureTimestamp,
+            ),
+            ("a key of 20000 bytes is over the limit of 8192 bytes", ErrorKind::KeyTooLarge),
+            (
+                "a write of 9000198 bytes is over the limit of 8388608 bytes (setting storage.entry-size-max)",
+                ErrorKind::ValueTooLarge,
+            ),
+            (
+                "a request of 90000059 bytes is over the limit of 67108864 bytes (request-size-max)",
+                ErrorKind::ValueTooLarge,
             ),
             ("PessimisticLockNotFound: it has expired", ErrorKind::Aborted),
             ("the transaction that began at 5 is over at key \"k\"", ErrorKind::Aborted),

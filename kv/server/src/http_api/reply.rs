@@ -104,6 +104,7 @@ impl From<Error> for Refusal {
             (_, ErrorKind::QuotaExceeded(_) | ErrorKind::DiskFull) => {
                 StatusCode::INSUFFICIENT_STORAGE
             }
+            (_, ErrorKind::ValueTooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
             (_, ErrorKind::ClusterReplaced) => StatusCode::FORBIDDEN,
             (_, ErrorKind::TransactionTooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
             (Error::Invalid(_), _) => StatusCode::BAD_REQUEST,

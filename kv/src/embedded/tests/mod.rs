@@ -153,14 +153,23 @@ fn invalid_calls_are_refused_with_a_message() {
     let directory = temp_directory();
     let db = open(&directory);
     let long = vec![7; 100_000];
-    assert!(
-        matches!(db.raw().get(&long), Err(Error::Invalid(details)) if details.message().contains("over the limit"))
-    );
-    assert!(matches!(db.raw().put("k", vec![0; 9 << 20]), Err(Error::Invalid(_))));
-    let mut txn = db.begin().unwrap();
-    assert!(matches!(txn.get(&long), Err(Error::Invalid(_))));
-    txn.put("k", vec![0; 9 << 20]).expect("it is only kept");
-    assert!(matches!(txn.commit(), Err(Error::Invalid(_))));
+    let assert_refused = |error: Error, kind: ErrorKind, limit: &str| {
+        assert!(matches!(error, Error::Invalid(_)), "{error:?}");
+        assert_eq!(error.kind(), kind, "{error}");
+        assert!(error.to_string().contains(&format!("over the limit of {limit} bytes")), "{error}");
+    };
+
+    assert_refused(db.raw().get(&long).unwrap_err(), ErrorKind::KeyTooLarge, "8192");
+    assert_refused(db.begin().unwrap().get(&long).unwrap_err(), ErrorKind::KeyTooLarge, "8192");
+    let error = db.transaction(|txn| txn.put(&long, "v")).unwrap_err();
+    assert_refused(error, ErrorKind::KeyTooLarge, "8192");
+
+    for size in [9 << 20, 90 << 20] {
+        let large = vec![0; size];
+        assert_refused(db.raw().put("k", &large).unwrap_err(), ErrorKind::ValueTooLarge, "8388608");
+        let error = db.transaction(|txn| txn.put("k", &large)).unwrap_err();
+        assert_refused(error, ErrorKind::ValueTooLarge, "8388608");
+    }
     assert_eq!(db.begin().unwrap().get("k"), Ok(None), "nothing of it is left");
 }
 
