@@ -24,7 +24,7 @@ use skerry_base::time::{self, Clock, ClusterClock, SystemClock};
 use skerry_client::Client;
 use skerry_net::Security;
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::engine::directory::MANIFEST;
+use skerry_raftstore::engine::directory::{MANIFEST, release_reserve_if_full};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::server::Scheduler;
@@ -48,7 +48,7 @@ use super::scheduler::{
     EmbeddedScheduler, LocalTimestamps, SchedulerListener, in_process_listener, keep_saving_time,
 };
 use super::settings::Settings;
-use super::{Error, Result, from_server_error, no_backups};
+use super::{Error, Result, from_server_error, full_disk, no_backups};
 
 /// The hint shown when a port is in use.
 const PORT_HINT: &str = "`port` in the configuration";
@@ -62,6 +62,9 @@ const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLICAS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Polling interval during that wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The disk space that a single server reserves, so that it can open and delete data after another program has filled
+/// the disk. The engines take about 40 MiB when they open, and deletes need 36 MiB to remain free.
+const RESERVE_SIZE: ByteSize = ByteSize::mib(128);
 /// The address of a store that has no port.
 const NO_ADDRESS: &str = "in-process:0";
 
@@ -170,7 +173,7 @@ impl ClusterSpec {
             config.server.addr = address_at(index);
             config.server.status_addr = address_at(servers + 1 + index);
             config.server.etcd_addr = skerry_server::config::sections::OFF.to_string();
-            // Reserve no space: the disk belongs to the application.
+            // Several servers reserve no space: the disk belongs to the application.
             config.storage.disk_reserve_size = ByteSize(0);
             config.storage.disk_free_min = ByteSize::mib(512);
             if *servers == 1 {
@@ -178,6 +181,9 @@ impl ClusterSpec {
                 // turns off the hang check and the periodic advance of resolved timestamps.
                 config.raftstore.hang_ticks_max = 0;
                 config.storage.resolved_ts_interval_ms = 0;
+
+                config.storage.disk_reserve_size = RESERVE_SIZE;
+                config.gc.poll_interval_ms = full_disk::POLL_INTERVAL_MS;
             }
             config.scheduler = SchedulerConfig { addr: address_at(*servers), ..scheduler.clone() };
             config
@@ -223,6 +229,12 @@ async fn serve(
     started: &Sender<LocalStores>,
     stopped: oneshot::Receiver<()>,
 ) -> skerry_server::Result<()> {
+    // The scheduler opens before the store that has the reserve, and needs space too.
+    let store_directory = spec.path.join(store_name(1));
+    if store_directory.exists() {
+        release_reserve_if_full(&store_directory)?;
+    }
+
     let mut config = spec.stores[0].scheduler.clone();
     let (listener, store_specs) = bind_ports(spec, &mut config).await?;
     let mut embedded_scheduler = EmbeddedScheduler::open(
@@ -262,12 +274,18 @@ async fn serve(
     let serve_result = match start_result {
         Ok(stores) => {
             let backups = run_backups(spec, &config.addr, &leader_state, &nodes);
+            let pins = stores.pins.clone();
+            let collect_while_full = async {
+                let Some(pins) = &pins else { return std::future::pending().await };
+                full_disk::collect_while_full(&nodes[0], &leader_state, pins, &spec.logger).await
+            };
 
             // An error on either channel means that the library dropped its end, so shut down.
             if started.send(stores).is_ok() {
                 tokio::select! {
                     _ = stopped => {}
                     never = keep_saving_time(&leader_state, &spec.logger) => match never {},
+                    never = collect_while_full => match never {},
                     // Only a cluster with ports can be given a backup schedule.
                     never = backups, if has_ports => match never {},
                 }
@@ -401,5 +419,7 @@ async fn start_stores(
         scheduler: client,
         timestamps: Arc::new(LocalTimestamps(scheduler)),
         dead_before,
+        // The snapshots of clients on a network cannot be tracked.
+        pins: (nodes.len() == 1).then(Arc::default),
     })
 }

@@ -37,6 +37,7 @@
 //! | [`settings`] | the YAML file |
 //! | `cluster` | the stores and their scheduler, on their own runtime |
 //! | `scheduler` | the embedded scheduler, and in-process connections to it |
+//! | `full_disk` | collects garbage early while the disk is full |
 //! | `log_bridge` | passes log records to the application's logger, or to stderr |
 //! | `no_backups` | refuses backup schedules, unless [`Db::with_backups`] has opened the database |
 //! | `barrier` | keeps old versions for longer |
@@ -62,6 +63,7 @@ use self::log_bridge::{LogBridge, StderrDrain};
 
 mod barrier;
 mod cluster;
+mod full_disk;
 mod log_bridge;
 mod no_backups;
 mod scheduler;

@@ -13,6 +13,7 @@ use skerry_proto::types::{KeyspaceId, Ts};
 
 use crate::cancellation::run_to_completion;
 use crate::keys::KeyCodec;
+use crate::pins::{SnapshotPin, SnapshotPins};
 use crate::regions::RegionCache;
 use crate::stores::StoreStates;
 use crate::transport::{BoxFuture, Transport};
@@ -36,6 +37,8 @@ pub struct Client {
     /// Whether a store that is down is reached through another one.
     pub(crate) has_forwarding: bool,
     pub(crate) report_progress: Option<ProgressCallback>,
+    /// Set in the clone that a transaction uses, so that its streams and its commit hold the pin too.
+    _pin: Option<SnapshotPin>,
     keyspace: Option<KeyspaceId>,
 }
 
@@ -256,6 +259,11 @@ impl Client {
         self.shared.retries.load(Ordering::Relaxed)
     }
 
+    /// Returns a clone that holds the result of `pin`, if the transport tracks snapshots.
+    pub(crate) fn with_pin(&self, pin: impl FnOnce(&SnapshotPins) -> SnapshotPin) -> Client {
+        Client { _pin: self.transport().snapshot_pins().map(pin), ..self.clone() }
+    }
+
     /// Runs a task that removes locks. It is awaited, so that a retry does not run into those locks, unless the client
     /// has a deadline: then it runs in the background.
     pub(crate) async fn run_cleanup(&self, task: BoxFuture<'static, ()>) {
@@ -324,6 +332,7 @@ impl ClientExt for Client {
             forwards_overwrites: false,
             has_forwarding: false,
             report_progress: None,
+            _pin: None,
             keyspace,
         }
     }

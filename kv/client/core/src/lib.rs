@@ -14,6 +14,7 @@
 //! | `error`, `keys`, `regions` | the errors; the three forms of a key; the region cache |
 //! | `wire` | classifies the errors that servers send |
 //! | `message` | the requests to stores, and their responses |
+//! | `pins` | the oldest snapshot that is still read, for an embedded database |
 //! | `transport` | the interface to the outside |
 //! | `stores` | the state of each store: whether it is down, how far away it is, and its proxy |
 //! | `cancellation` | finishes commits and rollbacks whose futures are dropped |
@@ -53,6 +54,7 @@ mod inspect;
 pub mod keys;
 mod locks;
 pub mod message;
+mod pins;
 pub mod planted;
 mod range_locks;
 mod raw;
@@ -76,6 +78,7 @@ pub use delete_range::DeleteRangeExt;
 pub use error::{Error, ErrorDetails, ErrorExt, ErrorKind, Quota, Result};
 pub use futures_util::stream::TryStreamExt;
 pub use inspect::{InspectExt, KeyHistory, KeyLocation, KeyLock, KeyVersion};
+pub use pins::SnapshotPins;
 pub use range_locks::LocksExt;
 pub use raw::{ColumnFamilyExt, RawKeys, Swapped};
 pub use scan::{Pair, Scan};

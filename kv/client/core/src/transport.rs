@@ -11,6 +11,7 @@ use skerry_proto::types::{StoreId, Ts};
 
 use crate::error::{Error, Result};
 use crate::message::{Request, Response};
+use crate::pins::SnapshotPins;
 
 /// Carries a client's requests. A transport never retries, and needs no timeouts: the client does both.
 ///
@@ -78,5 +79,10 @@ pub trait Transport: Send + Sync {
     /// store knows this: its earlier transactions died with their process. The default, 0, covers no transaction.
     fn txns_expired_before(&self) -> Ts {
         Ts::ZERO
+    }
+
+    /// Returns where the client registers the snapshots that it reads. By default, they are not tracked.
+    fn snapshot_pins(&self) -> Option<&SnapshotPins> {
+        None
     }
 }

@@ -12,7 +12,7 @@ use skerry_client::{Client, Error, ErrorDetails, ErrorKind, Result};
 use skerry_client_core::blocking::{block_on, runtime};
 use skerry_client_core::message::{Request, Response};
 use skerry_client_core::transport::BoxFuture;
-use skerry_client_core::{ClientExt as _, Transport};
+use skerry_client_core::{ClientExt as _, SnapshotPins, Transport};
 use skerry_net::TokioRuntime;
 use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::metapb::{Peer, Region};
@@ -32,19 +32,23 @@ pub struct LocalStores {
     /// Transactions that started before this timestamp are known to be dead ([`Transport::txns_expired_before`]).
     /// [`Ts::ZERO`] if no transaction is known to be dead.
     pub dead_before: Ts,
+    /// Where the client registers the snapshots that it reads, if it is the only client of the stores.
+    pub pins: Option<Arc<SnapshotPins>>,
 }
 
 /// Routes a client's requests to the stores of this process.
 pub struct InProcessTransport {
     /// `None` once the database is closed.
     stores: watch::Sender<Option<Arc<LocalStores>>>,
+    pins: Option<Arc<SnapshotPins>>,
 }
 
 impl InProcessTransport {
     /// Returns the transport and a client over it.
     pub fn open(stores: LocalStores) -> (Arc<InProcessTransport>, Client) {
+        let pins = stores.pins.clone();
         let stores = watch::Sender::new(Some(Arc::new(stores)));
-        let transport = Arc::new(InProcessTransport { stores });
+        let transport = Arc::new(InProcessTransport { stores, pins });
         (Arc::clone(&transport), Client::new(transport, None))
     }
 
@@ -127,5 +131,9 @@ impl Transport for InProcessTransport {
 
     fn txns_expired_before(&self) -> Ts {
         self.stores().map_or(Ts::ZERO, |stores| stores.dead_before)
+    }
+
+    fn snapshot_pins(&self) -> Option<&SnapshotPins> {
+        self.pins.as_deref()
     }
 }

@@ -358,6 +358,7 @@ impl Node {
             scheduler: self.scheduler(),
             timestamps: self.timestamps.clone(),
             dead_before: Ts::ZERO,
+            pins: None,
         });
         client
     }
@@ -411,6 +412,11 @@ impl Node {
     /// Returns the replicated storage below the raw and transactional APIs.
     pub fn storage(&self) -> &dyn Storage {
         &*self.raftstore.storage
+    }
+
+    /// Returns the state of the store's disk, as of its last check.
+    pub fn disk_usage(&self) -> metapb::DiskUsage {
+        self.raftstore.disk_space.local_usage()
     }
 
     /// Lets the store run backup jobs. `new_worker` builds the worker from the store's scheduler client.

@@ -46,6 +46,7 @@ use self::subject::WatchSubject;
 use crate::backoff::Backoff;
 use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, Result};
+use crate::pins::SnapshotPin;
 use crate::planted::planted_bug;
 
 mod barrier;
@@ -104,6 +105,8 @@ pub struct Watch {
     /// The error that ended the watch. It is returned once all queued events are consumed.
     failure: Option<Error>,
     barrier: Option<WatchBarrier>,
+    /// Protects the changes that are not delivered yet from early garbage collection.
+    pin: Option<SnapshotPin>,
     reserve: ReserveMemory,
     stall: StallDetector,
 }
@@ -125,6 +128,9 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn watch(&self, options: WatchOptions) -> Result<Watch> {
+        // Raw keys have no old versions.
+        let pins = self.transport().snapshot_pins().filter(|_| !options.is_raw());
+        let pin = pins.map(|pins| pins.pin_at(Ts::ZERO));
         let subject = Arc::new(WatchSubject::new(options, self.keyspace()));
         let now = self.timestamp().await?;
         // A backup checks the history itself, by the `HistoryStamp`s in its files.
@@ -148,6 +154,7 @@ impl Client {
             scanned_pages: 0,
             failure: None,
             barrier: None,
+            pin,
             reserve: Box::new(|_, _| Ok(())),
             stall: StallDetector::default(),
         };
@@ -167,6 +174,9 @@ impl Watch {
         }
 
         loop {
+            if let Some(pin) = &self.pin {
+                pin.move_to(self.sorter.delivered_ts);
+            }
             if let Some((event, resume_ts)) = self.sorter.events.pop_front() {
                 self.resume_ts = resume_ts;
                 if let (Some(barrier), Event::Checkpoint(ts)) = (&mut self.barrier, &event) {
