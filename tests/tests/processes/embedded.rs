@@ -4,10 +4,14 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use skerry_admin::BACKUPS;
-use skerry_kv::embedded::{Db, Error, Settings};
+use skerry_base::random::Rng;
+use skerry_kv::embedded::{Db, Error, ErrorKind, Event, Scan, Settings, WatchOptions};
 use skerry_tests::process::{TestEnv, ctl, free_ports};
+use skerry_tests::small_disk::SmallDisk;
+use skerry_tests::wait;
 use tikv_client::{RawClient, TransactionClient};
 
 /// How often the writer is started and killed.
@@ -87,9 +91,8 @@ fn three_servers_in_a_process_replicate_and_keep_everything() {
         page.contains("library-")
     };
 
-    let barrier = db
-        .keep(&db.begin().expect("a timestamp"), std::time::Duration::from_secs(600))
-        .expect("it is young");
+    let barrier =
+        db.keep(&db.begin().expect("a timestamp"), Duration::from_secs(600)).expect("it is young");
     assert!(is_kept());
     drop(barrier);
     assert!(!is_kept());
@@ -167,6 +170,125 @@ fn a_playground_serves_what_the_library_has_written() {
 
 mod slow {
     use super::*;
+
+    /// Longer than a round of early garbage collection takes.
+    const GC_ROUND_TIME: Duration = Duration::from_secs(6);
+
+    /// Returns `None` if the test cannot mount a disk.
+    fn small_disk(env: &TestEnv) -> Option<SmallDisk> {
+        let disk = SmallDisk::mount(env.path("disk"), "320m");
+        if disk.is_none() {
+            skerry_tests::report_skipped("full disk", "mounting is not allowed");
+        }
+        disk
+    }
+
+    /// Writes a megabyte of incompressible pairs below `data/`, in one attempt.
+    fn write_megabyte(db: &Db, number: u64) -> Result<(), Error> {
+        let mut random = Rng::new(number);
+        let mut txn = db.begin()?;
+        for index in 0..100 {
+            let value: Vec<u8> = (0..1_250).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+            txn.put(format!("data/{number:04}/{index:02}"), value)?;
+        }
+        txn.commit()?;
+        Ok(())
+    }
+
+    /// Writes until the disk stays full, although the store reclaims its logs. Returns the number of keys.
+    fn fill_with_data(db: &Db) -> usize {
+        let mut megabytes = 0;
+        let mut write = || match write_megabyte(db, megabytes) {
+            Err(error) if error.kind() == ErrorKind::DiskFull => {
+                assert!(error.to_string().contains("such as deletes, are accepted"), "{error}");
+                wait::sleep_for(Duration::from_millis(500));
+                None
+            }
+            result => {
+                result.expect("there is no other failure");
+                megabytes += 1;
+                Some(())
+            }
+        };
+        while wait::poll(GC_ROUND_TIME, &mut write).is_some() {}
+        100 * megabytes as usize
+    }
+
+    fn delete_all_data(db: &Db) {
+        let deletion = db.transaction(|txn| {
+            for (key, _) in txn.scan(Scan::prefix("data/").with_keys_only(true), usize::MAX)? {
+                txn.delete(key)?;
+            }
+            Ok(())
+        });
+        deletion.expect("a full disk accepts deletes");
+    }
+
+    #[test]
+    fn a_full_database_takes_writes_again_once_its_deleted_data_is_no_longer_read() {
+        if !skerry_tests::root::enter_root_namespaces() {
+            return;
+        }
+        let env = TestEnv::new();
+        let Some(disk) = small_disk(&env) else { return };
+        let db = Db::open(disk.path().join("db")).expect("it opens");
+        let key_count = fill_with_data(&db);
+
+        let reader = db.begin().expect("a timestamp");
+        let watch = db.watch(WatchOptions::prefix("data/")).expect("a watch");
+        delete_all_data(&db);
+
+        wait::sleep_for(GC_ROUND_TIME);
+        let pairs = reader.iter(Scan::prefix("data/")).map(|pair| pair.expect("it is kept"));
+        assert_eq!(pairs.count(), key_count);
+        drop(reader);
+
+        wait::sleep_for(GC_ROUND_TIME);
+        let mut events = watch.map(|event| event.expect("its history is kept"));
+        match events.find(|event| !matches!(event, Event::Checkpoint(_))) {
+            Some(Event::Commit { changes, .. }) => assert_eq!(changes.len(), key_count),
+            other => panic!("expected the deletion, and got {other:?}"),
+        }
+        drop(events);
+
+        // Much of the space must come back. Regular garbage collection would take ten minutes at least.
+        for number in 0..key_count as u64 / 200 {
+            wait::until_ok("there is space again", || write_megabyte(&db, number));
+        }
+    }
+
+    #[test]
+    fn a_database_opens_and_deletes_on_a_disk_without_a_free_byte() {
+        if !skerry_tests::root::enter_root_namespaces() {
+            return;
+        }
+        let env = TestEnv::new();
+        let Some(disk) = small_disk(&env) else { return };
+        let directory = disk.path().join("db");
+
+        let db = Db::open(&directory).expect("it opens");
+        for number in 0..150 {
+            wait::until_ok("a write succeeds", || write_megabyte(&db, number));
+        }
+        wait::until("there is a reserve", || {
+            directory.join("store-1/reserve").exists().then_some(())
+        });
+        db.close().expect("it closes");
+        disk.fill();
+
+        let db = Db::open(&directory).expect("the reserve makes space");
+        let value = db.begin().and_then(|txn| txn.get("data/0149/99")).expect("a read");
+        assert_eq!(value.map(|value| value.len()), Some(10_000));
+
+        // The store may not have checked its disk yet.
+        wait::until("new data is refused", || {
+            let result = db.raw().put("apple", "red");
+            result.is_err_and(|error| error.kind() == ErrorKind::DiskFull).then_some(())
+        });
+
+        delete_all_data(&db);
+        wait::until_ok("there is space again", || write_megabyte(&db, 0));
+    }
 
     #[test]
     fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
@@ -246,7 +368,7 @@ mod slow {
 
         let db = Db::with_backups(&settings, BACKUPS).expect("it opens again");
         db.raw().put("apple", "red").expect("a put");
-        skerry_tests::wait::until("a backup has the key", || {
+        wait::until("a backup has the key", || {
             ctl(scheduler, &format!("backup describe {location}"))
                 .stdout
                 .contains("1 raw")
@@ -277,7 +399,7 @@ mod slow {
         db.close().expect("it closes");
 
         let db = Db::with(&settings).expect("a schedule does not keep it from opening");
-        skerry_tests::wait::until("the status says why no backups are made", || {
+        wait::until("the status says why no backups are made", || {
             ctl(scheduler, "backup status").stdout.contains("Db::with_backups").then_some(())
         });
         db.close().expect("it closes");

@@ -33,6 +33,7 @@ mod http_api;
 mod isolation;
 mod keyspaces;
 mod languages;
+mod large_writes;
 mod lifecycle;
 mod links;
 mod members;

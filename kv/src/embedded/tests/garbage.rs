@@ -235,3 +235,38 @@ fn interrupted_gc_continues_after_a_restart() {
     assert_eq!(db.begin().unwrap().get("k"), Ok(value("1999")));
     db.close().expect("it closes");
 }
+
+#[test]
+fn open_transactions_and_watches_hold_back_early_garbage_collection() {
+    let directory = temp_directory();
+    let db = open(&directory);
+    let pins = cluster_of(&db).transport.stores().unwrap().pins.clone().expect("one server");
+    let oldest_snapshot = || pins.advance(db.timestamp().unwrap());
+    let is_released = |ts: Ts| oldest_snapshot() > ts;
+
+    let older = db.begin().unwrap();
+    let older_ts = older.start_ts();
+    assert!(!is_released(older_ts));
+
+    let newer = db.begin().unwrap();
+    let newer_ts = newer.start_ts();
+    older.rollback();
+    assert!(is_released(older_ts), "transactions that overlap do not hold it back forever");
+    assert!(!is_released(newer_ts));
+    drop(newer);
+    assert!(is_released(newer_ts));
+
+    let stale = db.begin_stale(std::time::Duration::from_secs(60)).unwrap();
+    assert_eq!(oldest_snapshot(), stale.start_ts());
+    drop(stale);
+
+    let _raw_watch = db.watch(WatchOptions::prefix("k").raw()).unwrap();
+    let mut watch = db.watch(WatchOptions::prefix("k")).unwrap();
+    let before_put = db.timestamp().unwrap();
+    put(&db, "k", "v");
+    assert!(!is_released(before_put), "the watch has not delivered the put");
+    until("the watch has passed the put", || {
+        watch.next().unwrap().unwrap();
+        is_released(before_put)
+    });
+}

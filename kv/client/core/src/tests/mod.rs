@@ -3,6 +3,7 @@
 //! Against real stores it is tested in `kv/src/embedded/tests/mod.rs`, and under faults by the simulator's
 //! transactions.
 
+mod large;
 mod silent_stores;
 mod validation;
 
