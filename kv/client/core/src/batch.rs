@@ -33,7 +33,7 @@ const STORE_WINDOW_COST: usize = 3 * BATCH_BYTES_MAX;
 
 /// Items that fit into one request, according to the region cache.
 pub(crate) struct Batch<'a, T> {
-    items: &'a [T],
+    pub(crate) items: &'a [T],
     /// The store that probably leads their region.
     store: StoreId,
     /// The work for that store, in bytes. Small keys count for more, so that every full batch costs about the same.

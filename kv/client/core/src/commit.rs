@@ -123,18 +123,24 @@ impl LockOwner {
 
     /// Extends the life of the primary lock until this future is dropped.
     pub(crate) async fn keep_alive(self) -> Infallible {
+        let mut latency = Duration::ZERO;
         loop {
             self.client.runtime().sleep(HEARTBEAT_INTERVAL).await;
+
+            // The lock must outlive this heartbeat and the next, which may both wait behind a large prewrite.
+            let margin = 2 * latency.min(LOCK_TTL);
             let request = TxnHeartBeatRequest {
                 primary_lock: self.primary.clone(),
                 start_version: self.start_ts.get(),
-                advise_lock_ttl: self.ttl_ms(),
+                advise_lock_ttl: self.ttl_ms() + margin.as_millis() as u64,
                 ..Default::default()
             };
 
             // Failures are ignored: the lock may not be there yet, and if it is gone, the commit finds out.
             let codec = self.client.txn_codec();
+            let sent_at = self.client.runtime().now();
             let _ = Box::pin(self.client.call_for_key(codec, &self.primary, &request)).await;
+            latency = self.client.runtime().now().saturating_sub(sent_at);
         }
     }
 
@@ -418,6 +424,9 @@ impl Committer {
             // Stores hide the time to live from a pessimistic prewrite. Taken as 0, it would kill a live transaction.
             for lock in &mut locks {
                 lock.lock_ttl = lock.lock_ttl.max(LOCK_TTL.as_millis() as u64);
+            }
+            if blocked.len() < pending.len() {
+                backoff.record_progress();
             }
             self.wait_or_give_up(&locks, &mut backoff).await?;
 

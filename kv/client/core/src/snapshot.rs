@@ -84,6 +84,9 @@ impl Snapshot {
                 return Ok(values);
             }
 
+            if blocked.len() < keys.len() {
+                backoff.record_progress();
+            }
             self.resolve_locks(&locks, &mut backoff).await?;
             keys = blocked;
             keys.sort();

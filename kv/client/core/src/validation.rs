@@ -39,7 +39,7 @@ pub(crate) fn validate<'a>(
 
         let mut checks = Vec::new();
         for batch in client.split_into_batches(client.txn_codec(), &keys).await? {
-            checks.push(validate_keys(reads, batch, snapshot).boxed());
+            checks.push(validate_keys(reads, batch.items, snapshot).boxed());
         }
         for range in &reads.ranges {
             checks.push(validate_range(range, snapshot).boxed());
@@ -57,7 +57,7 @@ pub(crate) async fn record(
     let mut reads = ReadSet::default();
 
     let batches = snapshot.client.split_into_batches(snapshot.client.txn_codec(), keys).await?;
-    let requests: Vec<_> = batches.iter().map(|batch| digest_keys(batch, snapshot)).collect();
+    let requests: Vec<_> = batches.iter().map(|batch| digest_keys(batch.items, snapshot)).collect();
     let digests: Vec<Digest> =
         stream::iter(requests).buffered(CONCURRENT_READS_MAX).try_concat().await?;
     for (key, digest) in keys.iter().zip(digests) {
