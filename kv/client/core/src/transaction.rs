@@ -31,6 +31,7 @@ use crate::client::{Client, ClientExt as _, Isolation};
 use crate::commit::{BufferEntry, Committer, LockOwner};
 use crate::error::{Error, ErrorDetails, ErrorKind, Result};
 use crate::locks::extract_locks;
+use crate::pins::SnapshotPins;
 use crate::planted::planted_bug;
 use crate::read_set::{Digest, RangeRead, ReadSet};
 use crate::scan::{self, PageSource, Pair, Scan, ScanCursor};
@@ -94,12 +95,11 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn begin(&self) -> Result<Transaction> {
+        // Pinned first, so that the pin is not above the snapshot.
+        let client = self.with_pin(SnapshotPins::pin_latest);
         let started_at = self.runtime().now();
         let start_ts = self.timestamp().await?;
-        Ok(Transaction::new(
-            LockOwner::new(self.clone(), start_ts, started_at),
-            Purpose::Transaction,
-        ))
+        Ok(Transaction::new(LockOwner::new(client, start_ts, started_at), Purpose::Transaction))
     }
 
     /// Begins a read-only transaction on a consistent snapshot from `staleness` ago, which the nearest replicas serve.
@@ -199,6 +199,7 @@ impl Transaction {
 
     /// Creates a read-only transaction at a timestamp in the past.
     pub(crate) fn stale(client: Client, start_ts: Ts) -> Transaction {
+        let client = client.with_pin(|pins| pins.pin_at(start_ts));
         let now = client.runtime().now();
         Transaction::new(LockOwner::new(client, start_ts, now), Purpose::Stale)
     }
