@@ -59,6 +59,8 @@ pub(crate) struct BufferEntry {
     pub(crate) is_written: bool,
     /// Whether the transaction has requested a pessimistic lock on the key.
     pub(crate) is_locked: bool,
+    /// The committed value that the lock has returned.
+    pub(crate) locked_value: Option<Bytes>,
     /// The timestamp as of which the lock was granted, or 0 if the key is not locked.
     pub(crate) for_update_ts: Ts,
 }
@@ -289,11 +291,12 @@ impl Committer {
         if let Some(response) = responses.iter().find(|response| response.one_pc_commit_ts != 0) {
             return Ok(CommitProgress::Complete(response.one_pc_commit_ts.into()));
         }
-        if self.is_one_phase
-            && self.may_have_committed
-            && let Some(commit_ts) = Box::pin(self.lost_commit_ts()).await?
-        {
-            return Ok(CommitProgress::Complete(commit_ts));
+        if self.is_one_phase && self.may_have_committed {
+            if let Some(commit_ts) = Box::pin(self.lost_commit_ts()).await? {
+                return Ok(CommitProgress::Complete(commit_ts));
+            }
+            // The lost request can no longer commit, because all keys have locks. Those of an async commit still can.
+            self.may_have_committed = self.is_async;
         }
 
         // A store declines async commit by returning a `min_commit_ts` of 0.

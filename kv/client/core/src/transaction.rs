@@ -12,7 +12,6 @@
 //! `a_lock_on_a_newer_version_of_what_was_read_is_a_conflict`.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, mem};
@@ -540,7 +539,8 @@ impl Transaction {
                     let Some(result) = response.results.pop() else {
                         return Err(Error::Invalid("the store does not support fair locks".into()));
                     };
-                    entry.value = result.existence.then_some(result.value);
+                    entry.locked_value = result.existence.then_some(result.value);
+                    entry.value = entry.locked_value.clone();
                     entry.for_update_ts = for_update_ts.max(result.locked_with_conflict_ts.into());
                     self.owner.for_update_ts = self.owner.for_update_ts.max(entry.for_update_ts);
 
@@ -592,7 +592,7 @@ pub trait TransactionExt {
     ) -> Result<(T, Ts), E>;
 
     /// Takes over the reads that someone has made from an earlier snapshot, as if this transaction had made them. Fails
-    /// with a conflict unless they return the same data from this transaction's snapshot. Call it before any write.
+    /// with a conflict unless they return the same data from this transaction's snapshot. Call it first.
     ///
     /// The earlier timestamp is only read at. It could not be a start timestamp, which must be unique.
     async fn continue_from(
@@ -667,20 +667,27 @@ struct TransactionScan {
 }
 
 impl TransactionScan {
-    /// Applies the transaction's own writes to a page, in the whole range that it covers, since they may add keys.
-    fn overlay(&self, covered: &Scan, pairs: Vec<Pair>) -> Vec<Pair> {
+    /// Replaces the pairs of a page with values from the buffer, in the whole range that the page covers, since they
+    /// may add keys. `value_of` returns `None` to leave the key of an entry as it is.
+    fn overlay(
+        &self,
+        covered: &Scan,
+        pairs: Vec<Pair>,
+        value_of: fn(&BufferEntry) -> Option<&Option<Bytes>>,
+    ) -> Vec<Pair> {
         let codec = self.snapshot.client.txn_codec();
         let end = codec.to_wire_end(&covered.end);
-        let from_start =
-            self.buffer.range((Bound::Included(codec.to_wire(&covered.start)), Bound::Unbounded));
-        let mut changes = from_start.take_while(|(key, _)| is_before_end(key, &end)).peekable();
+        let from_start = self.buffer.range(codec.to_wire(&covered.start)..);
+        let entries = from_start.take_while(|(key, _)| is_before_end(key, &end));
+        let mut changes =
+            entries.filter_map(|(key, entry)| Some((key, value_of(entry)?))).peekable();
         if changes.peek().is_none() {
             return pairs;
         }
 
         let mut pairs: BTreeMap<_, _> = pairs.into_iter().collect();
-        for (key, entry) in changes {
-            match &entry.value {
+        for (key, value) in changes {
+            match value {
                 Some(_) if covered.keys_only => pairs.insert(codec.to_user(key), Vec::new()),
                 Some(value) => pairs.insert(codec.to_user(key), value.to_vec()),
                 None => pairs.remove(&codec.to_user(key)),
@@ -699,19 +706,20 @@ impl PageSource for TransactionScan {
     async fn next_page(&self, cursor: &mut ScanCursor) -> Result<Vec<Pair>> {
         let (covered, pairs) = self.snapshot.read_page(cursor).await?;
 
+        // A lock may have returned a newer version than the snapshot has. That is the one which a validation finds.
+        let committed =
+            self.overlay(&covered, pairs, |entry| entry.is_locked.then_some(&entry.locked_value));
         let mut digest = Digest::default();
         if self.snapshot.may_be_validated() {
-            for (key, value) in &pairs {
+            for (key, value) in &committed {
                 digest.add(key, value);
             }
         }
 
-        let pairs = self.overlay(&covered, pairs);
-        self.reads.lock().add_range(RangeRead {
-            covered,
-            requested: self.requested.clone(),
-            digest,
-        });
+        let pairs =
+            self.overlay(&covered, committed, |entry| entry.is_written.then_some(&entry.value));
+        let requested = self.requested.clone();
+        self.reads.lock().add_range(RangeRead { covered, requested, digest });
         Ok(pairs)
     }
 }

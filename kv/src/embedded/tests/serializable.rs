@@ -162,6 +162,26 @@ fn a_transaction_can_rewrite_a_long_range_while_it_streams_it() {
 }
 
 #[test]
+fn a_scan_over_a_key_that_was_locked_at_a_newer_version_is_no_conflict() {
+    let directory = temp_directory();
+    let db = open(&directory);
+
+    for is_written in [false, true] {
+        db.put("dir/count", "old").unwrap();
+        let mut txn = db.begin().unwrap();
+        db.put("dir/count", "newer").unwrap();
+
+        txn.get_for_update("dir/count").unwrap();
+        if is_written {
+            txn.put("dir/count", "mine").unwrap();
+        }
+        let expected = if is_written { "mine" } else { "newer" };
+        assert_eq!(txn.scan(Scan::prefix("dir/"), 9), Ok(pairs(&[("dir/count", expected)])));
+        txn.commit().expect("it has seen the newer version");
+    }
+}
+
+#[test]
 fn a_lock_is_refused_if_an_open_stream_could_return_an_older_version() {
     let directory = temp_directory();
     let db = open(&directory);

@@ -143,22 +143,19 @@ fn mutation(op: Op, key: &'static str) -> Mutation {
 }
 
 /// Stores with limited clients distrust the claim of a validation that its own locks can be ignored.
-async fn assert_validation_works(client: &Client) {
+async fn assert_validation_works(client: &Client) -> skerry_client::Result<()> {
     // Readers can push the commit of the small transaction, but not that of the large one.
     for key_count in [3, 300] {
         let keys: Vec<String> = (0..key_count).map(|number| format!("c/{number}")).collect();
-        client
-            .transaction(async |txn| txn.put_many(keys.iter().map(|key| (key, "old"))))
-            .await
-            .unwrap();
+        client.transaction(async |txn| txn.put_many(keys.iter().map(|key| (key, "old")))).await?;
 
         for is_changed in [true, false] {
-            let mut txn = client.begin().await.unwrap();
-            txn.scan(Scan::prefix("c/"), 1_000).await.unwrap();
-            txn.put_many([("c/0", "changed"), ("c/added", "new")]).unwrap();
-            txn.delete("c/1").unwrap();
+            let mut txn = client.begin().await?;
+            txn.scan(Scan::prefix("c/"), 1_000).await?;
+            txn.put_many([("c/0", "changed"), ("c/added", "new")])?;
+            txn.delete("c/1")?;
             if is_changed {
-                client.put("c/2", "other").await.unwrap();
+                client.put("c/2", "other").await?;
             }
 
             let conflict = txn.commit().await.err().map(|error| error.kind());
@@ -168,19 +165,20 @@ async fn assert_validation_works(client: &Client) {
 
     // A store of this release checks such a read itself.
     for is_changed in [true, false] {
-        let mut txn = client.begin().await.unwrap();
-        txn.get("c/0").await.unwrap();
-        txn.put("c/copy", "changed").unwrap();
+        let mut txn = client.begin().await?;
+        txn.get("c/0").await?;
+        txn.put("c/copy", "changed")?;
         if is_changed {
-            client.put("c/0", "other").await.unwrap();
+            client.put("c/0", "other").await?;
         }
         assert_eq!(txn.commit().await.is_err(), is_changed);
     }
+    Ok(())
 }
 
 #[tokio::test]
 async fn a_transaction_commits_writes_inside_a_range_that_it_has_scanned() {
-    assert_validation_works(&Cluster::start(LIMITS).await.client).await;
+    assert_validation_works(&Cluster::start(LIMITS).await.client).await.unwrap();
 }
 
 mod upgrades {
@@ -193,7 +191,7 @@ mod upgrades {
             return report_skipped("an upgrade", "SKERRY_BEFORE does not name an older binary");
         };
         let cluster = Cluster::start_program(Path::new(&before), LIMITS).await;
-        assert_validation_works(&cluster.client).await;
+        assert_validation_works(&cluster.client).await.unwrap();
     }
 }
 
