@@ -70,8 +70,7 @@ impl Context<'_> {
         let count = pairs.len();
 
         // A store needs much longer for a full batch than for the few keys that `ctl`'s short timeouts are meant for.
-        let client =
-            self.connection.client.with_options(Options::default().with_repeat_raw_writes(true));
+        let client = self.connection.client.with_options(Options::default());
         let write = async |client: Client| -> Result<()> {
             match (self.kind, self.txn.as_deref_mut()) {
                 (KeyKind::Raw, _) => client.raw().put_many(pairs).await?,
