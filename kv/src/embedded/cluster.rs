@@ -24,7 +24,7 @@ use skerry_base::time::{self, Clock, ClusterClock, SystemClock};
 use skerry_client::Client;
 use skerry_net::Security;
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::engine::directory::{MANIFEST, release_reserve_if_full};
+use skerry_raftstore::engine::directory::MANIFEST;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::server::Scheduler;
@@ -62,9 +62,6 @@ const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLICAS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Polling interval during that wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The disk space that a single server reserves, so that it can open and delete data after another program has filled
-/// the disk. The engines take about 40 MiB when they open, and deletes need 36 MiB to remain free.
-const RESERVE_SIZE: ByteSize = ByteSize::mib(128);
 /// The address of a store that has no port.
 const NO_ADDRESS: &str = "in-process:0";
 
@@ -173,7 +170,7 @@ impl ClusterSpec {
             config.server.addr = address_at(index);
             config.server.status_addr = address_at(servers + 1 + index);
             config.server.etcd_addr = skerry_server::config::sections::OFF.to_string();
-            // Several servers reserve no space: the disk belongs to the application.
+            // Reserve no space: the disk belongs to the application.
             config.storage.disk_reserve_size = ByteSize(0);
             config.storage.disk_free_min = ByteSize::mib(512);
             if *servers == 1 {
@@ -182,7 +179,6 @@ impl ClusterSpec {
                 config.raftstore.hang_ticks_max = 0;
                 config.storage.resolved_ts_interval_ms = 0;
 
-                config.storage.disk_reserve_size = RESERVE_SIZE;
                 config.gc.poll_interval_ms = full_disk::POLL_INTERVAL_MS;
             }
             config.scheduler = SchedulerConfig { addr: address_at(*servers), ..scheduler.clone() };
@@ -229,12 +225,6 @@ async fn serve(
     started: &Sender<LocalStores>,
     stopped: oneshot::Receiver<()>,
 ) -> skerry_server::Result<()> {
-    // The scheduler opens before the store that has the reserve, and needs space too.
-    let store_directory = spec.path.join(store_name(1));
-    if store_directory.exists() {
-        release_reserve_if_full(&store_directory)?;
-    }
-
     let mut config = spec.stores[0].scheduler.clone();
     let (listener, store_specs) = bind_ports(spec, &mut config).await?;
     let mut embedded_scheduler = EmbeddedScheduler::open(

@@ -258,39 +258,6 @@ mod slow {
     }
 
     #[test]
-    fn a_database_opens_and_deletes_on_a_disk_without_a_free_byte() {
-        if !skerry_tests::root::enter_root_namespaces() {
-            return;
-        }
-        let env = TestEnv::new();
-        let Some(disk) = small_disk(&env) else { return };
-        let directory = disk.path().join("db");
-
-        let db = Db::open(&directory).expect("it opens");
-        for number in 0..150 {
-            wait::until_ok("a write succeeds", || write_megabyte(&db, number));
-        }
-        wait::until("there is a reserve", || {
-            directory.join("store-1/reserve").exists().then_some(())
-        });
-        db.close().expect("it closes");
-        disk.fill();
-
-        let db = Db::open(&directory).expect("the reserve makes space");
-        let value = db.begin().and_then(|txn| txn.get("data/0149/99")).expect("a read");
-        assert_eq!(value.map(|value| value.len()), Some(10_000));
-
-        // The store may not have checked its disk yet.
-        wait::until("new data is refused", || {
-            let result = db.raw().put("apple", "red");
-            result.is_err_and(|error| error.kind() == ErrorKind::DiskFull).then_some(())
-        });
-
-        delete_all_data(&db);
-        wait::until_ok("there is space again", || write_megabyte(&db, 0));
-    }
-
-    #[test]
     fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
         let env = TestEnv::new();
         let directory = env.path("db");
