@@ -35,7 +35,10 @@ export interface ScanOptions extends RangeOptions {
 export interface TransactionOptions {
   /** The default is `"serializable"`. */
   isolation?: "serializable" | "snapshot";
-  /** For how many seconds the transaction runs again after conflicts. The default is the client's timeout. */
+  /**
+   * For how many seconds the transaction runs again after its first conflict. The default is the client's timeout. A
+   * longer one also gives a large commit more time.
+   */
   timeout?: number;
 }
 

@@ -2,7 +2,7 @@
 
 import { Backoff, Cluster, post } from "./cluster.js";
 import { ConflictError } from "./errors.js";
-import { toBuffer, toKey } from "./keys.js";
+import { checkOptions, toBuffer, toKey } from "./keys.js";
 import { Transaction, operation, toDelta } from "./transaction.js";
 import { Transport } from "./transport.js";
 import { watch } from "./watch.js";
@@ -12,9 +12,8 @@ import { watch } from "./watch.js";
 /** @param {string | readonly string[]} nodes @param {boolean} hasTls */
 function nodeUrls(nodes, hasTls) {
   const scheme = hasTls ? "https://" : "http://";
-  const urls = [nodes]
-    .flat()
-    .map((node) => new URL(node.includes("://") ? node : scheme + node).href.replace(/\/+$/, ""));
+  const addresses = typeof nodes === "string" ? nodes.split(",") : nodes;
+  const urls = addresses.map((node) => new URL(node.includes("://") ? node : scheme + node).href.replace(/\/+$/, ""));
   if (urls.length === 0) throw new TypeError("a client needs the address of at least one node");
   for (const url of urls) {
     if (!url.startsWith(scheme) && !url.startsWith("https://")) throw new TypeError(`${url} must begin with ${scheme}`);
@@ -77,13 +76,15 @@ export class Client {
       throw new TypeError('isolation must be "serializable" or "snapshot"');
     }
 
-    const backoff = new Backoff(timeout);
+    let backoff;
     while (true) {
       const { result, commit } = await Transaction.run(this.#cluster, isolation, work);
       try {
-        await commit();
+        await commit(timeout);
         return result;
       } catch (error) {
+        // The timeout counts from the first conflict, however long the work takes.
+        backoff ??= new Backoff(timeout);
         if (!(error instanceof ConflictError && (await backoff.pause()))) throw error;
       }
     }
@@ -91,6 +92,7 @@ export class Client {
 
   /** @type {api.Client["watch"]} */
   async watch(options = {}) {
+    checkOptions("watch", options, ["prefix", "start", "end", "since", "name", "signal"]);
     const events = watch(this.#cluster, options);
     // Wait until the watch is open, so that it sees every later write.
     await events.next();

@@ -136,14 +136,15 @@ export class Cluster {
 
   /**
    * Returns the successful response of some node. For a get, that includes the 404 of a missing key.
+   * `timeout` can give the request more time than the client does.
    * @param {Request} request
    */
-  async call(request) {
+  async call(request, timeout = 0) {
     if (this.#freeSlots > 0) this.#freeSlots--;
     else await new Promise((resolve) => this.#waitingForSlot.push(resolve));
 
     try {
-      const backoff = new Backoff(this.timeout);
+      const backoff = new Backoff(Math.max(timeout, this.timeout));
       while (true) {
         const node = this.node;
         try {
@@ -212,7 +213,8 @@ export class Cluster {
 
   /** Returns how long to wait for a node, so that there is time for two others. @param {Backoff} backoff */
   #attemptTimeout(backoff) {
-    return Math.min(this.timeout / Math.min(this.#nodes.length, 3), Math.max(backoff.timeLeft(), ATTEMPT_S_MIN));
+    const share = this.timeout / Math.min(this.#nodes.length, 3);
+    return Math.min(share, Math.max(backoff.timeLeft(), ATTEMPT_S_MIN), NODE_TIMEOUT_S_MAX);
   }
 
   /** @type {(node: string, request: Request, backoff: Backoff) => Promise<Response>} */
@@ -225,7 +227,7 @@ export class Cluster {
   async #write(node, request, backoff) {
     await this.probe(node, backoff);
 
-    const nodeTimeout = Math.max(Math.ceil(backoff.timeLeft()), 1);
+    const nodeTimeout = Math.max(Math.ceil(Math.min(backoff.timeLeft(), NODE_TIMEOUT_S_MAX)), 1);
     const timeouts = { connect: this.#attemptTimeout(backoff), silence: nodeTimeout + WRITE_GRACE_S };
     try {
       return await this.#exchange(node, request, nodeTimeout, timeouts);

@@ -38,6 +38,17 @@ export function percentEncode(key) {
   return key.replace(/[^\w.-]/g, (byte) => `%${byte.charCodeAt(0).toString(16).padStart(2, "0")}`);
 }
 
+/**
+ * Refuses a key in place of the options, and a misspelled option. Either would otherwise select all keys.
+ * @type {(method: string, options: object, names: string[]) => void}
+ */
+export function checkOptions(method, options, names) {
+  const isObject = typeof options === "object" && !(options instanceof Uint8Array);
+  if (!isObject || Object.keys(options).some((name) => !names.includes(name))) {
+    throw new TypeError(`${method} takes these options: { ${names.join(", ")} }`);
+  }
+}
+
 /** The keys from `start` up to, but without, `end`. An empty `end` is unbounded. */
 export class Range {
   /** @param {Key} start @param {Key} end */

@@ -5,7 +5,7 @@
 
 import { post } from "./cluster.js";
 import { ClosedError, InvalidRequestError, TooLargeError } from "./errors.js";
-import { Range, fromJson, keyBytes, keyToJson, toBuffer, toJson, toKey } from "./keys.js";
+import { Range, checkOptions, fromJson, keyBytes, keyToJson, toBuffer, toJson, toKey } from "./keys.js";
 
 /** @import * as api from "../skerry.js" */
 /** @import { Cluster, Request, Response } from "./cluster.js" */
@@ -80,7 +80,8 @@ export class Transaction {
   static async run(cluster, isolation, work) {
     const txn = new Transaction(cluster);
     try {
-      return { result: await work(txn), commit: () => txn.#commit(isolation) };
+      const result = await work(txn);
+      return { result, commit: (/** @type {number} */ timeout) => txn.#commit(isolation, timeout) };
     } finally {
       txn.#hasEnded = true;
     }
@@ -113,8 +114,7 @@ export class Transaction {
   /** @type {api.Transaction["scan"]} */
   scan(options = {}) {
     this.#checkOpen();
-    // A prefix in place of the options would otherwise scan all keys.
-    if (typeof options !== "object" || options instanceof Uint8Array) throw new TypeError("scan takes { prefix }");
+    checkOptions("scan", options, ["prefix", "start", "end", "limit", "reverse", "keysOnly"]);
     const { limit = Infinity, reverse, keysOnly } = options;
     if (limit < 0 || Math.floor(limit) !== limit)
       throw new RangeError("limit must be a whole number, and not negative");
@@ -252,8 +252,8 @@ export class Transaction {
     for (const key of written.slice(next)) yield [key, undefined];
   }
 
-  /** @param {"serializable" | "snapshot"} isolation */
-  async #commit(isolation) {
+  /** @param {"serializable" | "snapshot"} isolation @param {number} timeout */
+  async #commit(isolation, timeout) {
     // The writes that would follow such a read are missing, as after `forEach(async ...)`.
     if (this.#pendingReads > 0) throw new InvalidRequestError("the transaction did not await all of its reads");
     if (this.#writes.size === 0) return;
@@ -261,7 +261,8 @@ export class Transaction {
 
     const operations = [...this.#writes].map(([key, write]) => operation(key, write));
     const read = this.#snapshot === undefined ? "" : `"read":[${this.#mustBeUnchanged(isolation)}],`;
-    await this.#cluster.call(post(`{${read}"then":[${operations}]}`, { at: this.#snapshot, writes: true }));
+    const request = post(`{${read}"then":[${operations}]}`, { at: this.#snapshot, writes: true });
+    await this.#cluster.call(request, timeout);
   }
 
   /** Returns the entries of `read` as JSON. @param {"serializable" | "snapshot"} isolation */

@@ -31,6 +31,12 @@ test("add has 64 bits, and refuses other values", async () => {
   await assert.rejects(client.add(key, 1), skerry.InvalidRequestError);
 });
 
+test("nodes may be one string, and a timeout very long", async () => {
+  const patient = connect([NODES[0], NODES[0]].join(","), { timeout: 3e6 });
+  assert.equal(await patient.add(newPrefix(), 1), 1n);
+  patient.close();
+});
+
 test("all pages come from one snapshot", async () => {
   const prefix = newPrefix();
   const pairs = Array.from({ length: 1100 }, (_, number) => [prefix + (1000 + number), "old"]);
@@ -65,6 +71,8 @@ test("mistaken arguments are refused", async () => {
   await assert.rejects(client.add("key", 0.5), TypeError);
   await assert.rejects(client.transaction(assert.fail, { isolation: "none" }), TypeError);
   assert.throws(() => client.scan("prefix"), TypeError);
+  assert.throws(() => client.scan({ prefx: "a" }), TypeError);
+  await assert.rejects(client.watch("prefix"), TypeError);
   assert.throws(() => connect("http://node", { tls: {} }), TypeError);
 
   const closed = connect(NODES);

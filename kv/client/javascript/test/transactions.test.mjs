@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import * as skerry from "skerry";
 
@@ -59,6 +60,18 @@ test("conflicts end at the time limit", async () => {
     await client.add(key, 1);
   }
   await assert.rejects(client.transaction(work, { timeout: 0.1 }), { name: "ConflictError", key: Buffer.from(key) });
+});
+
+test("work that is slower than the time limit runs again", async () => {
+  const key = newPrefix();
+  async function work(txn) {
+    if ((await txn.get(key)) === undefined) {
+      await client.put(key, "other");
+      await sleep(200);
+    }
+    txn.put(key, "mine");
+  }
+  await client.transaction(work, { timeout: 0.1 });
 });
 
 test("reads of own writes match a model", async (t) => {

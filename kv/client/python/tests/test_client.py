@@ -1,6 +1,7 @@
 """Keys, scans, TLS and keyspaces, and what is particular to asyncio."""
 
 import asyncio
+import multiprocessing
 import os
 import ssl
 from contextlib import suppress
@@ -51,10 +52,30 @@ class Keys(TestCase):
         self.fill(zip(keys, keys))
         self.assertEqual(self.connect(self.proxy(refuse_more_than_two).url).get_many(keys), keys)
 
+    def test_a_forked_process_has_its_own_connections(self):
+        ports = []
+
+        def record_port(exchange):
+            ports.append(exchange.client_address[1])
+            exchange.forward()
+
+        client = self.connect(self.proxy(record_port).url)
+        client.get(self.prefix)
+        child = multiprocessing.get_context("fork").Process(target=client.get, args=[self.prefix])
+        child.start()
+        child.join()
+        self.assertEqual(child.exitcode, 0)
+        self.assertEqual(len(set(ports)), 2, ports)
+
+    def test_nodes_may_be_one_string_and_a_timeout_endless(self):
+        client = self.connect(f"{self.dead_node()},{NODES[0]}", timeout=float("inf"))
+        self.assertEqual(client.add(self.prefix, 1), 1)
+
     def test_mistaken_arguments_are_refused(self):
         self.assertRaises(TypeError, self.client.put, self.prefix, 5)
         self.assertRaises(TypeError, self.client.get_many, "ab")
         self.assertRaises(ValueError, self.client.transaction, print, isolation="none")
+        self.assertRaises(TypeError, self.client.transaction, lambda txn: asyncio.sleep(0))
         self.assertRaises(ValueError, skerry.Client, "http://node", tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         self.client.close()
         self.assertRaises(skerry.ClosedError, self.client.get, self.prefix)
@@ -114,6 +135,21 @@ class Asyncio(TestCase):
 
         values = self.run_with_client(lambda client: client.transaction(read), self.proxy(change_before_each_read).url)
         self.assertEqual(len(set(values)), 1, values)
+
+    def test_a_client_can_move_to_another_event_loop(self):
+        client = skerry.AsyncClient(NODES, timeout=TIMEOUT)
+        self.assertEqual([asyncio.run(client.add(self.prefix, 1)) for _ in range(2)], [1, 2])
+
+    def test_a_read_that_nobody_awaits_prevents_the_commit(self):
+        tasks = []
+
+        async def work(txn):
+            tasks.append(asyncio.create_task(txn.get(self.prefix)))
+            await asyncio.sleep(0)
+            txn.put(self.prefix, "half")
+
+        with self.assertRaisesRegex(skerry.InvalidRequestError, "did not await"):
+            self.run_with_client(lambda client: client.transaction(work))
 
     def test_a_cancelled_read_prevents_the_commit(self):
         async def work(txn):

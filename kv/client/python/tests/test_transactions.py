@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import time
 from contextlib import suppress
 from unittest.mock import patch
 
@@ -70,6 +71,15 @@ class Transactions(TestCase):
         with self.assertRaises(skerry.ConflictError) as caught:
             self.client.transaction(work, timeout=0.1)
         self.assertEqual(caught.exception.key, self.prefix)
+
+    def test_work_that_is_slower_than_the_time_limit_runs_again(self):
+        def work(txn):
+            if txn.get(self.prefix) is None:
+                self.client.put(self.prefix, "other")
+                time.sleep(0.2)
+            txn.put(self.prefix, "mine")
+
+        self.client.transaction(work, timeout=0.1)
 
     @patch("skerry._transaction.PAGE_KEYS_MAX", 3)
     def test_reads_of_own_writes_match_a_model(self):

@@ -1,5 +1,6 @@
 """The blocking client: `AsyncClient` over a transport that never suspends, with each call run to its end."""
 
+import inspect
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, contextmanager
@@ -150,11 +151,16 @@ class Client:
     ) -> T:
         """Runs `work`, commits its writes, and returns its result. If `work` raises, nothing is written.
 
-        After a conflict, `work` runs again until `timeout` seconds have passed, by default those of the client.
+        After a conflict, `work` runs again for up to `timeout` seconds, by default those of the client. A longer
+        timeout also gives a large commit more time.
         """
 
         async def blocking_work(txn: AsyncTransaction) -> T:
-            return work(Transaction(txn))
+            result = work(Transaction(txn))
+            if inspect.iscoroutine(result):
+                result.close()
+                raise TypeError("Client cannot run an async function; use AsyncClient")
+            return result
 
         return run(self._client.transaction(blocking_work, isolation=isolation, timeout=timeout))
 

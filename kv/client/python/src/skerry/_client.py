@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 def node_urls(nodes: str | Iterable[str], has_tls: bool) -> list[str]:
     scheme = "https://" if has_tls else "http://"
-    addresses = [nodes] if isinstance(nodes, str) else nodes
+    addresses = nodes.split(",") if isinstance(nodes, str) else nodes
     urls = [(address if "://" in address else scheme + address).rstrip("/") for address in addresses]
     if not urls:
         raise ValueError("a client needs the address of at least one node")
@@ -95,7 +95,7 @@ class AsyncClient:
         if isolation not in get_args(Isolation):
             raise ValueError("isolation must be 'serializable' or 'snapshot'")
 
-        backoff = self._cluster.backoff(timeout)
+        backoff = None
         while True:
             txn = AsyncTransaction(self._cluster, isolation)
             try:
@@ -104,9 +104,11 @@ class AsyncClient:
                 txn._has_ended = True
 
             try:
-                await txn._commit()
+                await txn._commit(timeout or 0)
                 return result
             except ConflictError:
+                # The timeout counts from the first conflict, however long the work takes.
+                backoff = backoff or self._cluster.backoff(timeout)
                 if not await backoff.pause():
                     raise
 

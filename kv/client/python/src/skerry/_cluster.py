@@ -152,10 +152,13 @@ class Cluster:
     def backoff(self, timeout: float | None = None) -> Backoff:
         return Backoff(self._transport, self._timeout if timeout is None else timeout)
 
-    async def call(self, request: Request) -> Response:
-        """Returns the successful response of some node. For a get, that includes the 404 of a missing key."""
-        async with self._transport.request_slot:
-            backoff = self.backoff()
+    async def call(self, request: Request, timeout: float = 0) -> Response:
+        """Returns the successful response of some node. For a get, that includes the 404 of a missing key.
+
+        `timeout` can give the request more time than the client does.
+        """
+        async with self._transport.request_slot():
+            backoff = self.backoff(max(timeout, self._timeout))
             while True:
                 node = self.node
                 try:
@@ -186,7 +189,8 @@ class Cluster:
 
     def _attempt_timeout(self, backoff: Backoff) -> float:
         """Returns how long to wait for a node, so that there is time for two others."""
-        return min(self._timeout / min(len(self._nodes), 3), max(backoff.time_left(), ATTEMPT_S_MIN))
+        share = self._timeout / min(len(self._nodes), 3)
+        return min(share, max(backoff.time_left(), ATTEMPT_S_MIN), NODE_TIMEOUT_S_MAX)
 
     async def _read(self, node: str, request: Request, backoff: Backoff) -> Response:
         timeout = self._attempt_timeout(backoff)
@@ -195,7 +199,7 @@ class Cluster:
     async def _write(self, node: str, request: Request, backoff: Backoff) -> Response:
         await self.probe(node, backoff)
 
-        node_timeout = max(math.ceil(backoff.time_left()), 1)
+        node_timeout = max(math.ceil(min(backoff.time_left(), NODE_TIMEOUT_S_MAX)), 1)
         timeout = httpx.Timeout(node_timeout + WRITE_GRACE_S, connect=self._attempt_timeout(backoff))
         try:
             return await self._exchange(node, request, node_timeout, timeout)

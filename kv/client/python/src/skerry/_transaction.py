@@ -76,6 +76,7 @@ class AsyncTransaction:
         self._read_keys: set[bytes] = set()
         self._scans: list[Scan] = []
         self._read_error: SkerryError | None = None
+        self._pending_reads: set[object] = set()
         self._has_ended = False
 
     async def get(self, key: Data) -> bytes | None:
@@ -157,7 +158,12 @@ class AsyncTransaction:
         """Sends a read at the snapshot. Of concurrent first reads, one fixes the snapshot and the others repeat."""
         while True:
             at = self._snapshot
-            response = await self._cluster.call(replace(request, query={**request.query, "at": at}))
+            read = object()
+            self._pending_reads.add(read)
+            try:
+                response = await self._cluster.call(replace(request, query={**request.query, "at": at}))
+            finally:
+                self._pending_reads.remove(read)
             self._check_open()
             with self._snapshot_lock:
                 self._snapshot = self._snapshot or response.timestamp
@@ -233,7 +239,10 @@ class AsyncTransaction:
         for key in written:
             yield key, None
 
-    async def _commit(self) -> None:
+    async def _commit(self, timeout: float) -> None:
+        # The writes that would follow such a read are missing, as after a task that nobody has awaited.
+        if self._pending_reads:
+            raise InvalidRequestError("the transaction did not await all of its reads")
         if not self._writes:
             return
         if self._read_error is not None:
@@ -242,7 +251,7 @@ class AsyncTransaction:
         plan = {"then": [operation(key, write) for key, write in self._writes.items()]}
         if self._snapshot is not None:
             plan["read"] = self._must_be_unchanged()
-        await self._cluster.call(post(plan, at=self._snapshot, writes=True))
+        await self._cluster.call(post(plan, at=self._snapshot, writes=True), timeout)
 
     def _must_be_unchanged(self) -> list[dict[str, object]]:
         if self._isolation == "snapshot":
