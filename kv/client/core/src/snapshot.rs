@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use skerry_base::time::MonotonicTime;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 
@@ -35,11 +36,13 @@ pub(crate) struct Snapshot {
     pub(crate) purpose: Purpose,
     /// Transactions that cannot commit at or below `ts`, so that reads ignore their locks.
     ignored_txns: Mutex<Vec<u64>>,
+    /// How many gets and pages were served, and when the last one was.
+    pub(crate) served: Mutex<(usize, MonotonicTime)>,
 }
 
 impl Snapshot {
     pub(crate) fn new(client: Client, ts: Ts, purpose: Purpose) -> Snapshot {
-        Snapshot { client, ts, purpose, ignored_txns: Mutex::default() }
+        Snapshot { client, ts, purpose, ignored_txns: Mutex::default(), served: Mutex::default() }
     }
 
     /// Whether a commit may repeat the reads of this snapshot. Otherwise they need no digests.
@@ -81,6 +84,7 @@ impl Snapshot {
             }
 
             if locks.is_empty() {
+                self.record_service();
                 return Ok(values);
             }
 
@@ -128,6 +132,7 @@ impl Snapshot {
 
         // The cursor moves only after the last step that can fail, so that a page can be tried again.
         let own_values = self.read_below(own_locks).await?;
+        self.record_service();
         let covered = cursor.advance(&region, &pairs);
         let covered = cursor.to_scan(covered);
 
@@ -140,6 +145,12 @@ impl Snapshot {
             Some((codec.to_user(&pair.key), value.into()))
         };
         Ok((covered, pairs.into_iter().filter_map(user_pair).collect()))
+    }
+
+    fn record_service(&self) {
+        let (count, served_at) = &mut *self.served.lock();
+        *count += 1;
+        *served_at = self.client.runtime().now();
     }
 
     fn is_own_lock(&self, lock: &LockInfo) -> bool {

@@ -12,13 +12,14 @@
 //! Checked by `every_change_to_what_was_read_is_a_conflict`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use crate::client::ClientExt as _;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorDetails, ErrorKind, Result};
 use crate::planted::planted_bug;
 use crate::read_set::{Digest, RangeRead, ReadSet};
 use crate::scan::{self, PAGE_SHRINK_FACTOR, Scan};
@@ -26,6 +27,8 @@ use crate::snapshot::Snapshot;
 
 /// How many requests of one validation are in flight at the same time. Each may hold a response of the largest size.
 pub const CONCURRENT_READS_MAX: usize = 8;
+/// If a read was served this shortly before the client's deadline, then the cluster is not why time has run out.
+const PROGRESS_WINDOW: Duration = Duration::from_secs(1);
 
 /// Fails with a conflict unless all `reads` return the same data from `snapshot`.
 // Boxed, so that it is compiled once, and takes no space in the commits that need no validation.
@@ -44,7 +47,9 @@ pub(crate) fn validate<'a>(
         for range in &reads.ranges {
             checks.push(validate_range(range, snapshot).boxed());
         }
-        stream::iter(checks).buffer_unordered(CONCURRENT_READS_MAX).try_collect().await
+        let result =
+            stream::iter(checks).buffer_unordered(CONCURRENT_READS_MAX).try_collect().await;
+        result.map_err(|error| explain_timeout(error, snapshot))
     })
 }
 
@@ -55,25 +60,46 @@ pub(crate) async fn record(
     snapshot: &Snapshot,
 ) -> Result<ReadSet> {
     let mut reads = ReadSet::default();
+    let explain = |error| explain_timeout(error, snapshot);
 
     let batches = snapshot.client.split_into_batches(snapshot.client.txn_codec(), keys).await?;
     let requests: Vec<_> = batches.iter().map(|batch| digest_keys(batch.items, snapshot)).collect();
-    let digests: Vec<Digest> =
-        stream::iter(requests).buffered(CONCURRENT_READS_MAX).try_concat().await?;
+    let digests: Vec<Digest> = stream::iter(requests)
+        .buffered(CONCURRENT_READS_MAX)
+        .try_concat()
+        .await
+        .map_err(explain)?;
     for (key, digest) in keys.iter().zip(digests) {
         reads.add_key(key.clone(), digest);
     }
 
     let ranges: Vec<Scan> = ranges.iter().map(|range| range.clone().with_limit(None)).collect();
     let requests: Vec<_> = ranges.iter().map(|range| digest_range(range, snapshot)).collect();
-    let digests: Vec<Digest> =
-        stream::iter(requests).buffered(CONCURRENT_READS_MAX).try_collect().await?;
+    let digests: Vec<Digest> = stream::iter(requests)
+        .buffered(CONCURRENT_READS_MAX)
+        .try_collect()
+        .await
+        .map_err(explain)?;
     for (covered, digest) in ranges.into_iter().zip(digests) {
         reads.add_range(RangeRead { requested: Arc::new(covered.clone()), covered, digest });
     }
 
     reads.check_complete()?;
     Ok(reads)
+}
+
+/// Blames the size of the transaction, and not the cluster, if many reads were served until the client's deadline.
+fn explain_timeout(error: Error, snapshot: &Snapshot) -> Error {
+    let (count, served_at) = *snapshot.served.lock();
+    let was_progressing =
+        count > CONCURRENT_READS_MAX && snapshot.client.deadline <= served_at + PROGRESS_WINDOW;
+    if !(matches!(error, Error::Busy(_)) && was_progressing) {
+        return error;
+    }
+
+    let message = "the transaction has read too much for its commit to check in time; allow it a longer timeout, read \
+                   less, or use snapshot isolation";
+    Error::Invalid(ErrorDetails::new(ErrorKind::TransactionTooLarge, message).with_source(error))
 }
 
 async fn validate_keys(reads: &ReadSet, keys: &[Bytes], snapshot: &Snapshot) -> Result<()> {

@@ -104,9 +104,11 @@ impl From<Error> for Refusal {
             (_, ErrorKind::QuotaExceeded(_) | ErrorKind::DiskFull) => {
                 StatusCode::INSUFFICIENT_STORAGE
             }
-            (_, ErrorKind::ValueTooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
             (_, ErrorKind::ClusterReplaced) => StatusCode::FORBIDDEN,
-            (_, ErrorKind::TransactionTooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
+            (
+                _,
+                ErrorKind::KeyTooLarge | ErrorKind::ValueTooLarge | ErrorKind::TransactionTooLarge,
+            ) => StatusCode::PAYLOAD_TOO_LARGE,
             (Error::Invalid(_), _) => StatusCode::BAD_REQUEST,
             (Error::Conflict(_), _) => StatusCode::CONFLICT,
             (Error::TooOld(_), _) => StatusCode::GONE,

@@ -160,3 +160,24 @@ fn readers_can_push_only_a_commit_whose_validation_is_quick() {
         assert_eq!(prewrite.min_commit_ts != 0, is_pushable);
     }
 }
+
+#[test]
+fn a_validation_that_is_served_until_its_deadline_is_too_large() {
+    // The cluster serves ten of eleven reads at once, and then no more.
+    let error_with_deadline = |time| {
+        let scans = |count| std::iter::repeat_with(|| scanned(Vec::new())).take(count);
+        let (client, _) = scripted(scans(11).chain([prewritten(|_| ())]).chain(scans(10)));
+        let mut txn = block_on(client.with_deadline(time).begin()).unwrap();
+        for _ in 0..11 {
+            block_on(txn.scan("a".."c", 10)).unwrap();
+        }
+        txn.put("d", "v").unwrap();
+        block_on(txn.commit()).unwrap_err()
+    };
+
+    assert_eq!(
+        error_with_deadline(Duration::from_millis(500)).kind(),
+        ErrorKind::TransactionTooLarge
+    );
+    assert!(matches!(error_with_deadline(Duration::from_secs(10)), Error::Busy(_)));
+}
