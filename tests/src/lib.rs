@@ -50,6 +50,7 @@ pub mod etcd;
 pub mod go;
 pub mod http;
 pub mod java;
+pub mod javascript;
 pub mod link_shape;
 pub mod local_cluster;
 pub mod machine;

@@ -16,7 +16,7 @@ use std::process::Command;
 use skerry_tests::process::{TestEnv, ctl};
 use skerry_tests::snippets::{self, checked_output, repository_path};
 use skerry_tests::wait::until;
-use skerry_tests::{client, python, report_skipped};
+use skerry_tests::{client, javascript, python, report_skipped};
 
 const PYTHON_GUIDE: &str = "docs/use/python.md";
 const JAVASCRIPT_GUIDE: &str = "docs/use/javascript.md";
@@ -61,15 +61,11 @@ struct JavaScriptProject {
 impl JavaScriptProject {
     /// Returns `None` if the test must be skipped.
     fn create() -> Option<JavaScriptProject> {
-        if Command::new("npm").arg("--version").output().is_err() {
-            report_skipped("the JavaScript package", "npm is not installed");
-            return None;
-        }
-
-        let project = JavaScriptProject { env: TestEnv::new() };
-        project.env.write_file("package.json", "{}");
-        checked_output(project.npm_install().arg(repository_path("kv/client/javascript")));
-        Some(project)
+        let env = TestEnv::new();
+        javascript::install_package(&env.path(""))
+            .inspect_err(|reason| report_skipped("the JavaScript package", reason))
+            .ok()?;
+        Some(JavaScriptProject { env })
     }
 
     fn command(&self, program: &str) -> Command {
