@@ -14,6 +14,7 @@ use tempfile::TempDir;
 
 use super::*;
 
+mod anomalies;
 mod api;
 mod clock;
 mod garbage;
