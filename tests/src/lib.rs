@@ -10,6 +10,7 @@
 //! | so is a store that is killed or has a full disk | a process test | `tests/processes/crashes.rs` |
 //! | a cluster keeps serving when disks are full | a drill | `tests/drills/full_disks.rs` |
 //! | a cluster keeps its guarantees when stores are killed | a process test | `tests/chaos.rs` |
+//! | transactions are serializable under faults | a step or a client | `tests/chaos/serializability/mod.rs` |
 //! | old versions are collected | a process test | `tests/processes/gc/mod.rs` |
 //! | deadlocks are detected | a process test | `tests/processes/deadlocks.rs` |
 //! | corrupted files are found and not served | a process test | `tests/processes/corruption.rs` |

@@ -17,7 +17,7 @@
 use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader, Read, Write as _};
 use std::net::{SocketAddr, TcpListener};
 use std::ops::Range;
 use std::os::unix::process::ExitStatusExt;
@@ -330,7 +330,7 @@ impl Launcher {
     #[track_caller]
     pub fn try_start(&self) -> Result<Process, ProcessOutput> {
         let watch = Stopwatch::start();
-        let mut process = Process::spawn(self);
+        let mut process = Process::spawn(self, Stdio::null());
         let Some(line) = process.try_next_line() else { return Err(process.wait_for_exit()) };
         process.ready_line = line;
         process.startup_time = watch.elapsed();
@@ -341,7 +341,7 @@ impl Launcher {
     /// Runs the binary and waits until its stderr contains `words`, ready or not.
     #[track_caller]
     pub fn start_until_logged(&self, words: &str) -> Process {
-        let mut process = Process::spawn(self);
+        let mut process = Process::spawn(self, Stdio::null());
         wait::until("the process logs the expected text", || {
             assert!(process.is_running(), "the process exited; stderr: {}", process.stderr());
             process.stderr().contains(words).then_some(())
@@ -351,13 +351,18 @@ impl Launcher {
 
     /// Runs the binary and waits for nothing.
     pub fn spawn(&self) -> Process {
-        Process::spawn(self)
+        Process::spawn(self, Stdio::null())
+    }
+
+    /// Like [`Launcher::spawn`], for a program that reads what [`Process::write_line`] sends.
+    pub fn spawn_with_stdin(&self) -> Process {
+        Process::spawn(self, Stdio::piped())
     }
 
     /// Runs the binary and waits until it exits by itself.
     #[track_caller]
     pub fn run_to_end(&self) -> ProcessOutput {
-        Process::spawn(self).wait_for_exit()
+        Process::spawn(self, Stdio::null()).wait_for_exit()
     }
 }
 
@@ -375,7 +380,7 @@ pub struct Process {
 }
 
 impl Process {
-    fn spawn(launch: &Launcher) -> Process {
+    fn spawn(launch: &Launcher, stdin: Stdio) -> Process {
         let program = launch.program.clone().unwrap_or_else(binary);
         let mut command = match &launch.namespace {
             None => Command::new(program),
@@ -393,7 +398,7 @@ impl Process {
             .env_remove("SKERRY_SCHEDULER_ADDR")
             .env_remove("SKERRY_CERTS")
             .envs(launch.environment.iter().map(|(name, value)| (name, value)))
-            .stdin(Stdio::null())
+            .stdin(stdin)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
@@ -456,6 +461,12 @@ impl Process {
     /// The process id.
     pub fn id(&self) -> u32 {
         self.child.id()
+    }
+
+    /// Writes a line to the stdin of a process from [`Launcher::spawn_with_stdin`].
+    pub fn write_line(&mut self, line: &str) {
+        let stdin = self.child.stdin.as_mut().expect("stdin was asked for as a pipe");
+        writeln!(stdin, "{line}").expect("the process is still running");
     }
 
     /// Returns the next line of stdout. Panics if the process exits, or on a timeout.

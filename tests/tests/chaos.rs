@@ -2,6 +2,7 @@
 //! is lost, every history is linearizable, a watch misses nothing, and writes resume.
 //!
 //! The same faults hit many mostly idle regions, whose leases rest on store liveness alone, also during an upgrade.
+//! `chaos/serializability/mod.rs` judges whole transactions under some of them.
 //!
 //! `make test-all` runs a test for half a minute, `make nightly` for ten minutes.
 
@@ -18,6 +19,10 @@ use skerry_tests::{
     is_full_size, number_from_environment, report_measurement, report_skipped,
     text_from_environment,
 };
+
+mod chaos {
+    mod serializability;
+}
 
 const CLIENTS: usize = 8;
 
