@@ -344,14 +344,16 @@ impl Committer {
         }
 
         // With one-phase or async commit, the stores choose the commit timestamp. It must be above the snapshots that
-        // exist by now. A store that checks reads relies on this being a timestamp from the scheduler.
-        let client = &self.owner.client;
-        let floor_ts =
-            if has_checks || (self.commits_on_prewrite() && !client.options.causal_consistency) {
-                client.timestamp().await?
-            } else {
-                self.owner.start_ts.max(self.owner.for_update_ts)
-            };
+        // exist by now. Causal consistency does without that, if the start timestamp is a sufficient bound: a store
+        // that checks reads needs a current one, and the version that a lock has seen may be ahead of the scheduler.
+        let LockOwner { client, start_ts, for_update_ts, .. } = &self.owner;
+        let saves_timestamp =
+            client.options.causal_consistency && !has_checks && for_update_ts <= start_ts;
+        let floor_ts = if self.commits_on_prewrite() && !saves_timestamp {
+            client.timestamp().await?
+        } else {
+            *start_ts.max(for_update_ts)
+        };
         Ok(floor_ts.next())
     }
 

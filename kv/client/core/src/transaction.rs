@@ -523,12 +523,13 @@ impl Transaction {
         planted_bug!(LockIgnoresOpenStream, let has_open_stream = false);
         let was_read = has_open_stream || self.reads.lock().contains(key, client.txn_codec());
         planted_bug!(LockIgnoresReads, let was_read = false);
+
+        // The store reports the versions above this timestamp, and raises its `max_ts` to it. So it is never the commit
+        // timestamp that an earlier lock has reported. The scheduler may not have issued that one yet, and the next
+        // one-phase commit would then be invisible to a transaction that begins after it.
+        let mut for_update_ts = self.owner.start_ts;
         let mut backoff = Backoff::new(&client);
         loop {
-            // The store reports only versions above the request's timestamp. Earlier locks may have raised the
-            // transaction's, so a key that was read is locked as of the snapshot.
-            let for_update_ts =
-                if was_read { self.owner.start_ts } else { self.owner.for_update_ts };
             // Wait for half of the timeout, so that the response, which names the lock's holder, arrives in time.
             let wait = backoff.attempt_timeout() / 2;
             let request = self.owner.lock_request(key, for_update_ts, wait);
@@ -554,7 +555,7 @@ impl Transaction {
                     if was_read || backoff.time_left().is_zero() {
                         return Err(key_error(error, client.txn_codec()));
                     }
-                    self.owner.for_update_ts = client.timestamp().await?;
+                    for_update_ts = client.timestamp().await?;
                 }
                 Some(error) => {
                     let locks = extract_locks([error], client.txn_codec())?;

@@ -181,3 +181,26 @@ fn a_validation_that_is_served_until_its_deadline_is_too_large() {
     );
     assert!(matches!(error_with_deadline(Duration::from_secs(10)), Error::Busy(_)));
 }
+
+/// A store chooses the timestamp of a one-phase commit, which can be one above all that the scheduler has issued.
+#[test]
+fn a_commit_timestamp_that_a_lock_reports_is_not_taken_as_issued() {
+    let locked = |locked_with_conflict_ts| {
+        let results =
+            vec![PessimisticLockKeyResult { locked_with_conflict_ts, ..Default::default() }];
+        Ok(Response::Lock(PessimisticLockResponse { results, ..Default::default() }.into()))
+    };
+    let (client, script) = scripted([locked(2), locked(0), committed_in_one_phase()]);
+    script.state().holds_tasks = true;
+    let client = client.with_options(Options::default().with_causal_consistency(true));
+
+    let mut txn = block_on(client.begin()).unwrap();
+    block_on(txn.get_for_update("a")).unwrap();
+    block_on(txn.get_for_update("b")).unwrap();
+    block_on(txn.commit()).unwrap();
+
+    let state = script.state();
+    let (_, Request::Lock(second_lock)) = &state.sent[1] else { panic!("the second lock is next") };
+    assert_eq!(second_lock.for_update_ts, 1);
+    assert_eq!(state.ts, 2, "the commit has fetched a timestamp");
+}
