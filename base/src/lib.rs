@@ -9,6 +9,7 @@
 //! | `rate` | a limit on bytes per second |
 //! | `backoff` | growing delays between attempts |
 //! | `runtime` | timers, timeouts and tasks for async code that the simulator runs too |
+//! | `holdings` | who holds the memory of a budget, and whose connections give it back |
 //! | `budget` | memory that is shared fairly between clients (`ResourceGroup`, unrelated to TiKV's) |
 //! | `key_scope` | the key ranges of clients whose certificates allow only some keys |
 //! | `hex` | keys as hexadecimal text |
@@ -21,6 +22,7 @@ pub mod backoff;
 pub mod budget;
 pub mod config;
 pub mod hex;
+mod holdings;
 pub mod key_scope;
 #[cfg(feature = "metrics")]
 pub mod metrics;

@@ -3,24 +3,26 @@
 //! 1. Each new socket gets a handshake task with a timeout, so that a silent peer delays no other. If there are too
 //!    many handshakes, the address with the most loses its oldest one, so a flood only evicts itself.
 //! 2. The first byte distinguishes TLS from plain HTTP. The TLS mode decides whether plain connections are allowed.
-//! 3. The connection must fit the `limits`. Nodes with a certificate are exempt, so that clients cannot lock
+//! 3. The peer must have a role that may use the port.
+//! 4. The connection must fit the `limits`. Nodes with a certificate are exempt, so that clients cannot lock
 //!    replication out.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::Stream;
 use rustls::pki_types::UnixTime;
+use skerry_base::budget::Eviction;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::admission::AdmissionClient;
+use crate::calls::Access;
 use crate::certificates::parse_certificate;
 use crate::client_connection::Io;
 use crate::config::TlsMode;
@@ -29,10 +31,10 @@ use crate::counters::RefusalReason;
 use crate::credentials::{Credentials, PeerTrust};
 use crate::diagnosis::explain_tls_error;
 use crate::isolation::with_switch;
-use crate::limits::ConnectionLimiter;
+use crate::limits::{ConnectionLimiter, ConnectionTable, Identity};
 use crate::peer::{Peer, PeerInfo};
 use crate::protocol::{Protocol, TLS_REQUIRED};
-use crate::roles::{CertNames, Roles};
+use crate::roles::{CertNames, Origin, Roles};
 use crate::security::{Security, SecurityInner};
 use crate::tenant_ca::{EtcdVerifier, TenantTrust};
 use crate::tls_context::PresentedChain;
@@ -52,7 +54,15 @@ impl Security {
         &self,
         listener: TcpListener,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
-        self.accept_with_limiter(listener, self.0.limiter.clone(), Arc::default())
+        self.accept_on(listener, PortKind::Main, Arc::default())
+    }
+
+    /// Like [`Security::accept`], for a port that only the metrics role may use.
+    pub fn accept_status(
+        &self,
+        listener: TcpListener,
+    ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
+        self.accept_on(listener, PortKind::Status, Arc::default())
     }
 
     /// Like [`Security::accept`], with limits of its own: etcd's clients cannot lock the other ports' clients out.
@@ -62,13 +72,13 @@ impl Security {
         listener: TcpListener,
         tenants: Arc<TenantTrust>,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
-        self.accept_with_limiter(listener, self.0.etcd_limiter.clone(), tenants)
+        self.accept_on(listener, PortKind::Etcd, tenants)
     }
 
-    fn accept_with_limiter(
+    fn accept_on(
         &self,
         listener: TcpListener,
-        limiter: Arc<ConnectionLimiter>,
+        kind: PortKind,
         tenants: Arc<TenantTrust>,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
         if let Some(credentials) = &self.0.credentials {
@@ -77,12 +87,12 @@ impl Security {
 
         let acceptor = Acceptor {
             security: self.clone(),
-            limiter,
+            kind,
             tenants,
             listener,
             tasks: JoinSet::new(),
-            handshakes: BTreeMap::new(),
-            handshake_count: 0,
+            handshakes: ConnectionTable::default(),
+            next_id: 0,
         };
         futures_util::stream::unfold(acceptor, |mut acceptor| async {
             Some((Ok(acceptor.next().await), acceptor))
@@ -90,19 +100,45 @@ impl Security {
     }
 }
 
+#[derive(Clone, Copy)]
+enum PortKind {
+    Main,
+    Status,
+    Etcd,
+}
+
+impl PortKind {
+    /// Returns the access that a peer with `roles` lacks to make any request on such a port.
+    fn missing_access(self, roles: &Roles) -> Option<Access> {
+        let access = match self {
+            PortKind::Main => Access::Any,
+            PortKind::Status => Access::Metrics,
+            // Tenants' clients have no role in the cluster.
+            PortKind::Etcd if !roles.allows(Access::Any) => return None,
+            PortKind::Etcd => Access::UnlimitedClient,
+        };
+        (!roles.allows(access)).then_some(access)
+    }
+
+    fn limiter(self, security: &Security) -> &Arc<ConnectionLimiter> {
+        match self {
+            PortKind::Main | PortKind::Status => &security.0.limiter,
+            PortKind::Etcd => &security.0.etcd_limiter,
+        }
+    }
+}
+
 /// A listening socket and its handshakes in progress.
 struct Acceptor {
     security: Security,
-    limiter: Arc<ConnectionLimiter>,
+    kind: PortKind,
     /// Empty on all ports but the etcd port.
     tenants: Arc<TenantTrust>,
     listener: TcpListener,
-    /// Each task returns the peer's address, and its connection unless that was refused.
-    tasks: JoinSet<(IpAddr, Option<Connection>)>,
-    /// The tasks of each address, the oldest first.
-    handshakes: BTreeMap<IpAddr, VecDeque<AbortHandle>>,
-    /// The number of tasks in `handshakes`.
-    handshake_count: usize,
+    /// Each task returns its id in `handshakes`, and its connection unless that was refused.
+    tasks: JoinSet<(u64, Option<Connection>)>,
+    handshakes: ConnectionTable,
+    next_id: u64,
 }
 
 impl Acceptor {
@@ -111,10 +147,8 @@ impl Acceptor {
         loop {
             tokio::select! {
                 biased;
-                Some(result) = self.tasks.join_next_with_id() => {
-                    // An error means that the handshake was evicted.
-                    let Ok((id, (address, connection))) = result else { continue };
-                    self.remove_handshake(address, id);
+                Some(Ok((id, connection))) = self.tasks.join_next() => {
+                    self.handshakes.remove(id);
                     if let Some(connection) = connection {
                         return connection;
                     }
@@ -128,56 +162,24 @@ impl Acceptor {
     }
 
     fn start_handshake(&mut self, socket: TcpStream, address: SocketAddr) {
-        if self.handshake_count >= HANDSHAKES_MAX {
-            self.evict_handshake();
-        }
+        let id = self.next_id;
+        self.next_id += 1;
+        let eviction = Arc::<Eviction>::default();
+        self.handshakes.insert_displacing(id, address.ip(), eviction.clone(), HANDSHAKES_MAX);
 
         let security = self.security.clone();
-        let limiter = self.limiter.clone();
+        let kind = self.kind;
         let tenants = self.tenants.clone();
-        let task = self.tasks.spawn(async move {
+        self.tasks.spawn(async move {
             let limit = Duration::from_millis(security.0.config.handshake_timeout_ms.into());
-            let handshake = timeout(limit, admit(&security, &limiter, &tenants, socket, address));
-            let Ok(connection) = handshake.await else {
-                security.0.counters.record_refusal(
-                    RefusalReason::Timeout,
-                    address,
-                    &"the handshake took too long",
-                );
-                return (address.ip(), None);
+            let (reason, message) = tokio::select! {
+                connection = admit(&security, kind, &tenants, socket, address) => return (id, connection),
+                () = sleep(limit) => (RefusalReason::Timeout, "the handshake took too long"),
+                _ = eviction.requested() => (RefusalReason::TooMany, "too many handshakes at once"),
             };
-            (address.ip(), connection)
+            security.0.counters.record_refusal(reason, address, &message);
+            (id, None)
         });
-
-        self.handshakes.entry(address.ip()).or_default().push_back(task);
-        self.handshake_count += 1;
-    }
-
-    /// Aborts the oldest handshake of the address that has the most.
-    fn evict_handshake(&mut self) {
-        let busiest = self.handshakes.iter().max_by_key(|(_, tasks)| tasks.len());
-        let Some((&address, tasks)) = busiest else { return };
-        tasks[0].abort();
-        self.remove_handshake(address, tasks[0].id());
-
-        // Handshakes are tracked by IP address only, so the log shows port 0.
-        let counters = &self.security.0.counters;
-        counters.record_refusal(
-            RefusalReason::TooMany,
-            (address, 0).into(),
-            &"too many handshakes at once",
-        );
-    }
-
-    fn remove_handshake(&mut self, address: IpAddr, id: tokio::task::Id) {
-        let Some(tasks) = self.handshakes.get_mut(&address) else { return };
-        if let Some(index) = tasks.iter().position(|task| task.id() == id) {
-            tasks.remove(index);
-            self.handshake_count -= 1;
-        }
-        if tasks.is_empty() {
-            self.handshakes.remove(&address);
-        }
     }
 }
 
@@ -193,7 +195,7 @@ struct HandshakeResult {
 /// Identifies the peer of a new socket, and applies the connection limits. Returns `None` if it is refused or has gone.
 async fn admit(
     security: &Security,
-    limiter: &Arc<ConnectionLimiter>,
+    kind: PortKind,
     tenants: &Arc<TenantTrust>,
     socket: TcpStream,
     address: SocketAddr,
@@ -215,7 +217,7 @@ async fn admit(
         }
         Some(_) if config.mode == TlsMode::Require => {
             counters.record_refusal(RefusalReason::Plain, address, &"the peer does not use TLS");
-            close_with_message(socket, &tls_required_response(protocol)).await;
+            close_with_message(socket, &forbidden_response(protocol, TLS_REQUIRED)).await;
             return None;
         }
         _ => HandshakeResult {
@@ -227,22 +229,41 @@ async fn admit(
         },
     };
 
-    let is_certified_node = name.is_some() && roles.is_node;
-    let slot = match limiter.try_acquire(address.ip(), name.as_deref(), is_certified_node) {
-        Ok(slot) => slot,
+    // The role is checked after the handshake and not inside it, because a TLS alert cannot say what is missing.
+    if let (Some(name), Some(access)) = (&name, kind.missing_access(&roles)) {
+        let message = format!("the certificate {name} lacks the role {}", access.role());
+        counters.record_refusal(RefusalReason::Role, address, &message);
+        close_with_message(io, &forbidden_response(protocol, &message)).await;
+        return None;
+    }
+
+    let identity = match name.as_deref() {
+        None => Identity::Plain,
+        Some(_) if roles.origin == Origin::Anonymous => Identity::Anonymous,
+        Some(_) if roles.is_node => Identity::Node,
+        Some(name) => Identity::Certificate(name),
+    };
+    // Nodes are not grouped by name: they all have the same one, and some forward the requests of clients.
+    let client = match identity {
+        Identity::Certificate(name) => AdmissionClient::new(Some(name)),
+        Identity::Node => AdmissionClient::new(None).for_caller(None, address),
+        Identity::Plain | Identity::Anonymous => AdmissionClient::new(None),
+    };
+
+    let slot = match kind.limiter(security).try_acquire(address.ip(), identity, client.eviction()) {
+        Ok(slot) => Arc::new(slot),
         Err(limit) => {
             counters.record_refusal(RefusalReason::TooMany, address, &limit);
             return None;
         }
     };
 
-    // Nodes are not grouped by name: they all have the same one, and some forward the requests of clients.
-    let client = AdmissionClient::new(name.as_deref().filter(|_| !roles.is_node));
     let peer = Peer(Arc::new(PeerInfo {
         address,
         name,
         roles,
         client,
+        slot: Arc::downgrade(&slot),
         counters: counters.clone(),
         impersonated_by: None,
         callers: Default::default(),
@@ -312,7 +333,7 @@ async fn tls_handshake(
 }
 
 /// Sends `message`, and waits briefly for the peer to close.
-async fn close_with_message(mut socket: TcpStream, message: &[u8]) {
+async fn close_with_message(mut socket: impl Io, message: &[u8]) {
     let closing = async {
         socket.write_all(message).await?;
         socket.shutdown().await?;
@@ -322,21 +343,22 @@ async fn close_with_message(mut socket: TcpStream, message: &[u8]) {
     let _ = timeout(LINGER, closing).await;
 }
 
-/// Returns [`TLS_REQUIRED`] in the peer's protocol.
-fn tls_required_response(protocol: Protocol) -> Vec<u8> {
+/// Returns the refusal of a whole connection, with `message`, in the peer's protocol.
+fn forbidden_response(protocol: Protocol, message: &str) -> Vec<u8> {
     match protocol {
         Protocol::Http1 => {
             let head = "HTTP/1.0 403 Forbidden\r\nContent-Type: application/json";
-            format!("{head}\r\n\r\n{{\"error\": \"{TLS_REQUIRED}\"}}\n").into_bytes()
+            format!("{head}\r\n\r\n{{\"error\": {message:?}}}\n").into_bytes()
         }
         Protocol::Http2 => {
             // A server must begin with a SETTINGS frame. A GOAWAY frame then carries the message.
             let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-            let go_away_header = [0, 0, 8 + TLS_REQUIRED.len() as u8, 7, 0, 0, 0, 0, 0];
+            let [_, length @ ..] = (8 + message.len() as u32).to_be_bytes();
+            let go_away_header = [7, 0, 0, 0, 0, 0];
             // No stream was served, and the code is INADEQUATE_SECURITY.
             let go_away_fields = [0, 0, 0, 0, 0, 0, 0, 12];
-            [&settings[..], &go_away_header, &go_away_fields, TLS_REQUIRED.as_bytes()].concat()
+            [&settings[..], &length, &go_away_header, &go_away_fields, message.as_bytes()].concat()
         }
-        Protocol::Raft => format!("refused: {TLS_REQUIRED}\n").into_bytes(),
+        Protocol::Raft => format!("refused: {message}\n").into_bytes(),
     }
 }

@@ -1,7 +1,7 @@
 //! The server's end of a connection, plain or with TLS.
 //!
-//! Reads and writes fail when the peer is no longer trusted, sends no first request, or stops reading. The HTTP server
-//! has timeouts for all other kinds of inactivity.
+//! Reads and writes fail when the peer is no longer trusted, sends no first request, does not authenticate, or stops
+//! reading. The HTTP server has timeouts for all other kinds of inactivity.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -25,6 +25,13 @@ use crate::peer::Peer;
 use crate::protocol::{PREFACE_BYTES, Protocol};
 use crate::write_coalescer::WriteCoalescer;
 
+/// How long a connection may stay without an identity.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How much is read from it meanwhile. This bounds the memory of its buffers and the work that it can cause.
+const UNAUTHENTICATED_BYTES_MAX: usize = 32 << 10;
+/// How long it has left once it has sent that much. The token of its first call is still being checked, or is invalid.
+const TOKEN_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A byte stream from a client, which checks the peer's trust and timeouts whenever it is polled.
 pub struct Connection {
     io: Box<dyn Io>,
@@ -47,12 +54,28 @@ pub(crate) struct ServerState {
     /// Accounts for unread request data. `None` unless the connection is served as HTTP/2.
     backlog: Option<Backlog>,
     write_timeout: Duration,
-    _slot: ConnectionSlot,
+    /// `None` once the peer has an identity.
+    probation: Option<Probation>,
+    slot: Arc<ConnectionSlot>,
+}
+
+/// What a peer may still use before it has an identity.
+struct Probation {
+    bytes_left: usize,
+    deadline: Pin<Box<Sleep>>,
 }
 
 impl ServerState {
-    pub(crate) fn new(peer: Peer, slot: ConnectionSlot, config: &SecurityConfig) -> ServerState {
+    pub(crate) fn new(
+        peer: Peer,
+        slot: Arc<ConnectionSlot>,
+        config: &SecurityConfig,
+    ) -> ServerState {
         let deadline = sleep(Duration::from_millis(config.handshake_timeout_ms.into()));
+        let probation = (!slot.is_authenticated()).then(|| Probation {
+            bytes_left: UNAUTHENTICATED_BYTES_MAX,
+            deadline: Box::pin(sleep(AUTHENTICATION_TIMEOUT)),
+        });
         ServerState {
             peer,
             pending_preface: Some((PREFACE_BYTES, Box::pin(deadline))),
@@ -60,18 +83,37 @@ impl ServerState {
             unsent: None,
             backlog: None,
             write_timeout: Duration::from_millis(config.write_timeout_ms.into()),
-            _slot: slot,
+            probation,
+            slot,
         }
     }
 
-    /// Fails if other watches need the memory of responses that this peer does not read.
-    fn check_slow_reader(&self, context: &Context<'_>) -> io::Result<()> {
-        if self.peer.admission_client().is_slow_reader(context.waker()) {
-            let message =
-                "the peer does not read its watch or keep-alives, and others need the memory";
-            return Err(self.abort(RefusalReason::SlowReader, message));
+    /// Waits until the connection may be read. Fails if its peer has not authenticated in time.
+    fn poll_probation(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Some(probation) = &mut self.probation else { return Poll::Ready(Ok(())) };
+
+        // Register before the check, so that an authentication in between still wakes this reader.
+        self.slot.read_waker.register(context.waker());
+        if self.slot.is_authenticated() {
+            self.probation = None;
+            return Poll::Ready(Ok(()));
         }
-        Ok(())
+
+        if probation.deadline.as_mut().poll(context).is_ready() {
+            // This is not logged: a client connects to all its endpoints, and may never use some of them.
+            self.peer.0.counters.count(RefusalReason::Timeout);
+            return Poll::Ready(Err(ErrorKind::TimedOut.into()));
+        }
+        if probation.bytes_left == 0 { Poll::Pending } else { Poll::Ready(Ok(())) }
+    }
+
+    /// Counts `bytes` against what a peer without an identity may send.
+    fn record_read(&mut self, bytes: usize) {
+        let Some(probation) = &mut self.probation else { return };
+        probation.bytes_left = probation.bytes_left.saturating_sub(bytes);
+        if probation.bytes_left == 0 {
+            probation.deadline = Box::pin(sleep(TOKEN_CHECK_TIMEOUT));
+        }
     }
 
     /// Fails if a response has waited for too long. A peer that reads its socket but keeps HTTP/2's window closed never
@@ -206,9 +248,8 @@ impl Connection {
             return written;
         }
 
-        // HTTP/2 does not read while it cannot write, so these checks cannot be left to `poll_read`.
+        // HTTP/2 does not read while it cannot write, so this check cannot be left to `poll_read`.
         accepted.check_backlog(&[], context)?;
-        accepted.check_slow_reader(context)?;
 
         let stall =
             accepted.stall_timer.get_or_insert_with(|| Box::pin(sleep(accepted.write_timeout)));
@@ -253,13 +294,14 @@ impl AsyncRead for Connection {
         }
         self.check_peer_trust()?;
         if let Some(accepted) = &mut self.accepted {
-            accepted.check_slow_reader(context)?;
             accepted.check_unsent(context)?;
+            ready!(accepted.poll_probation(context))?;
         }
 
         let filled_before = buffer.filled().len();
         let read = Pin::new(&mut self.io).poll_read(context, buffer);
         let Some(accepted) = &mut self.accepted else { return read };
+        accepted.record_read(buffer.filled().len() - filled_before);
         accepted.check_backlog(&buffer.filled()[filled_before..], context)?;
 
         // hyper would wait for the preface forever, so its deadline is enforced here.

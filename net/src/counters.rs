@@ -38,6 +38,7 @@ pub(crate) enum RefusalReason {
     Http2,
     Streams,
     TooMany,
+    Evicted,
     Role,
     Keys,
     Path,
@@ -47,7 +48,7 @@ pub(crate) enum RefusalReason {
 #[rustfmt::skip]
 const LABELS: [&str; RefusalReason::Path as usize + 1] = [
     "plain", "no-certificate", "authority", "expired", "not-yet-valid", "usage", "revoked", "name", "protocol",
-    "timeout", "slow-reader", "backlog", "http2", "streams", "too-many", "role", "keys", "path",
+    "timeout", "slow-reader", "backlog", "http2", "streams", "too-many", "evicted", "role", "keys", "path",
 ];
 
 /// An event for a server's log. Clients have no log, and link no logging library.

@@ -116,6 +116,7 @@ impl Security {
         let group_name = if roles.is_node { None } else { name.as_deref() };
         Ok(Peer(Arc::new(PeerInfo {
             client: sender.admission_client().for_caller(group_name, address),
+            slot: Default::default(),
             counters: sender.0.counters.clone(),
             impersonated_by: Some(format!("{} at {}", sender.name(), sender.0.address)),
             callers: Default::default(),

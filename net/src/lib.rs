@@ -29,7 +29,8 @@
 //! | `cert_directory` | the files in a directory of certificates |
 //! | `authority` | issues and revokes certificates; needs the feature `authority` |
 //! | `config` | the section `[security]` |
-//! | `admission`, `limits` | bound the memory of messages, and the number of connections |
+//! | `admission` | bounds the memory of messages |
+//! | `limits` | bounds the number of connections, and shares them out |
 //! | `roles` | what a peer may do |
 //! | `peer` | the other end of an accepted connection |
 //! | `tls_context` | the TLS settings of both ends |

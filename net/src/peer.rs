@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use skerry_base::key_scope::KeyScope;
@@ -13,6 +13,7 @@ use crate::admission::AdmissionClient;
 use crate::calls::{self, Access};
 use crate::config::SecurityConfig;
 use crate::counters::{RefusalReason, SecurityCounters};
+use crate::limits::ConnectionSlot;
 use crate::roles::{CertNames, Identities, Origin, Roles};
 
 /// The other end of an accepted connection. A request that passes [`crate::AuthLayer`] has it in its extensions.
@@ -26,6 +27,8 @@ pub(crate) struct PeerInfo {
     pub(crate) name: Option<String>,
     pub(crate) roles: Roles,
     pub(crate) client: Arc<AdmissionClient>,
+    /// Dangles once the connection has closed, and for a peer without one of its own.
+    pub(crate) slot: Weak<ConnectionSlot>,
     pub(crate) counters: Arc<SecurityCounters>,
     /// The node that calls on this peer's behalf.
     pub(crate) impersonated_by: Option<String>,
@@ -43,6 +46,7 @@ impl Peer {
             address: SocketAddr::from(([0, 0, 0, 0], 0)),
             name: Some(names.display_name()),
             client: AdmissionClient::new(Some(name)),
+            slot: Weak::new(),
             roles: Roles::from_names(&names, config)?,
             counters: Arc::new(SecurityCounters::without_log()),
             impersonated_by: None,
@@ -93,6 +97,16 @@ impl Peer {
     /// Returns the admission state of this peer on its connection.
     pub fn admission_client(&self) -> &Arc<AdmissionClient> {
         &self.0.client
+    }
+
+    /// Counts the connection towards the share of an etcd tenant's `user` from now on, which also ends the limits on an
+    /// unauthenticated connection. Fails, and counts the refusal, if that user has no connection left.
+    pub fn authenticate(&self, tenant: u32, user: u64) -> Result<(), Status> {
+        let Some(slot) = self.0.slot.upgrade() else { return Ok(()) };
+        slot.assign(tenant, user).map_err(|limit| {
+            self.0.counters.record_refusal(RefusalReason::TooMany, self.0.address, &limit);
+            Status::resource_exhausted(format!("skerry: {limit}"))
+        })
     }
 
     /// Fails, and counts the refusal, unless the peer may call `method`, alone or as a command inside a stream.

@@ -2,7 +2,8 @@
 //!
 //! 1. Each connection has a task. Its first bytes decide its protocol, and HTTP/2 gets the policy of `http2`.
 //! 2. Each HTTP/2 request has a task too, so the calls of a single connection can use all cores.
-//! 3. At shutdown the port closes, and each connection ends once its requests have completed.
+//! 3. A connection is dropped at once if another client needs what it holds.
+//! 4. At shutdown the port closes, and each connection ends once its requests have completed.
 //!
 //! tonic's own server is not used, because it has no hook for that policy, and because it clones and boxes all its
 //! layers for every call (`docs/decisions/performance.md`).
@@ -10,7 +11,7 @@
 //! Deadlines are left to the handlers. A client resets the stream of a call that it gives up.
 
 use std::convert::Infallible;
-use std::future::{poll_fn, ready};
+use std::future::{pending, poll_fn, ready};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,6 +26,8 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use skerry_base::budget::Shortage;
+use skerry_base::runtime::run_until;
 use skerry_proto::grpc::RETRY_HEADER;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
@@ -135,7 +138,9 @@ impl HttpServer {
                 accepted = incoming.next() => match accepted {
                     Some(Ok(connection)) => {
                         let handler = handler_for(&connection);
-                        connections.spawn(port.clone().serve(connection, handler));
+                        let evicted = until_evicted(connection.peer().cloned());
+                        let serving = Box::pin(port.clone().serve(connection, handler));
+                        connections.spawn(run_until(evicted, serving));
                     }
                     // One failed connection does not close the port.
                     Some(Err(_)) => {}
@@ -165,6 +170,17 @@ impl HttpServer {
         status.metadata_mut().insert(RETRY_HEADER, RETRY_PUSHBACK_MS.into());
         auth_layer::refusal_response(status, request)
     }
+}
+
+/// Completes when another client needs what the connection of `peer` holds, and counts that.
+async fn until_evicted(peer: Option<Peer>) {
+    let Some(peer) = peer else { return pending().await };
+    let shortage = peer.admission_client().eviction().requested().await;
+    let reason = match shortage {
+        Shortage::UnreadResponses => RefusalReason::SlowReader,
+        Shortage::Memory | Shortage::Connections => RefusalReason::Evicted,
+    };
+    peer.0.counters.record_refusal(reason, peer.0.address, &format!("{}: {shortage}", peer.name()));
 }
 
 /// The state that the connections of a port share.

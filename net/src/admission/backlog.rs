@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use tokio::time::{Sleep, sleep};
 
-use super::{AdmissionClient, Budget, Reservation, ResourceGroup};
+use super::{AdmissionClient, Budget, Holder, Reservation};
 use crate::frames::{FrameHeader, FrameScanner, HEADER_BYTES, kind};
 
 /// How long data may stay unread before it needs a reservation.
@@ -113,7 +113,7 @@ impl Backlog {
             // The interval has ended. A connection without a budget has had no call, and so has no reader.
             if has_busy_readers && let Some(budget) = self.client.connection.backlogs.get() {
                 let bytes = readers.backlog_bytes(interval.unread_min, interval.interleaved_bytes);
-                memory = Some(interval.reserve(bytes, budget, self.client.resource_group)?);
+                memory = Some(interval.reserve(bytes, budget, self.client.backlog_holder())?);
             } else {
                 // No reader is holding this data up, so it was discarded with calls that have ended.
                 received.unread = received.unread.saturating_sub(interval.unread_min);
@@ -154,11 +154,11 @@ impl Interval {
         &mut self,
         bytes: usize,
         budget: &Arc<Budget>,
-        group: ResourceGroup,
+        holder: Holder,
     ) -> Result<Reservation, BacklogError> {
-        let mut memory = self.memory.take().unwrap_or_else(|| budget.empty_reservation(group));
-        // `try_resize` would silently cap a larger size at `bytes_max`.
-        if bytes > budget.bytes_max() || !memory.try_resize(bytes) {
+        let mut memory = self.memory.take().unwrap_or_else(|| budget.empty_reservation(holder));
+        // A reservation would silently cap a larger size at `bytes_max`.
+        if bytes > budget.bytes_max() || !memory.resize_or_reclaim(bytes) {
             return Err(BacklogError::TooLarge);
         }
         Ok(memory)

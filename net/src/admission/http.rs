@@ -77,7 +77,7 @@ impl AdmittedCall {
 
     /// Returns an empty reservation in the budget for decoded requests.
     pub fn decoded_memory(&self) -> Reservation {
-        self.admission.decoded.empty_reservation(self.client.resource_group)
+        self.admission.decoded.empty_reservation(self.client.holder.clone())
     }
 
     /// Waits until memory is reserved for the decoded form of a body, which takes `bytes`.

@@ -19,6 +19,9 @@
 //!   and `slow_readers` keeps it from starving other watches.
 //! * An eighth, for the responses to lease keep-alives. A lease could expire while they waited behind watches.
 //!
+//! A client that goes short of any of this memory gets it from much larger holders, whose connections are closed.
+//! Calls that have no identity yet use none of it, but [budgets of their own](Admission::for_unauthenticated).
+//!
 //! CPU time is shared in [`TimeSlices`].
 //!
 //! A scheduler applies admission as one layer ([`crate::AdmissionLayer`]). A store and the HTTP API for keys call it
@@ -44,15 +47,19 @@ mod time_slices;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::task::Waker;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::task::AtomicWaker;
 use hyper::{HeaderMap, Uri};
 use parking_lot::Mutex;
-pub use skerry_base::budget::{Budget, Reservation, ResourceGroup, UNACCOUNTED_BYTES_MAX};
+use skerry_base::budget::Eviction;
+pub use skerry_base::budget::{
+    Budget, Holder, Reclaim, Reservation, ResourceGroup, UNACCOUNTED_BYTES_MAX,
+};
+use skerry_base::runtime::{BoxFuture, Runtime};
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_proto::method::Method;
 use tonic::Status;
 
@@ -72,10 +79,13 @@ const HEADER_OVERHEAD_BYTES: usize = 384;
 pub(crate) const RETRY_PUSHBACK_MS: u32 = 100;
 /// The smallest backlog budget. It fits several busy connections, whose windows do not shrink with the budgets.
 const BACKLOGS_BYTES_MIN: usize = 64 << 20;
+/// The size of each main budget for calls without an identity, and the longest request of such a call.
+const UNAUTHENTICATED_BYTES: usize = 4 << 20;
+const UNAUTHENTICATED_REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// The admission state of one resource group on one connection.
+/// The admission state of one holder on one connection.
 pub struct AdmissionClient {
-    resource_group: ResourceGroup,
+    holder: Holder,
     connection: Arc<ConnectionState>,
     /// The group's share of CPU time. Set when the client's first call is admitted.
     time_slices: OnceLock<Arc<TimeSlices>>,
@@ -88,72 +98,74 @@ struct ConnectionState {
     arriving: Arc<()>,
     /// Has a clone for each unsent response since [`AdmissionClient::take_unsent`].
     unsent: Mutex<Arc<()>>,
-    /// Set when other streams need the memory of this connection's unsent responses.
-    is_slow_reader: AtomicBool,
+    eviction: Arc<Eviction>,
     progress: Mutex<Progress>,
-    /// Wakes the connection's task when `is_slow_reader` is set.
-    waker: AtomicWaker,
     /// Has a clone for each guard of [`AdmissionClient::pending_call_guard`].
     pending_calls: Arc<()>,
     readers: Mutex<BodyReaders>,
     /// The port's budget for backlogs. Set when the connection's first call is admitted.
     backlogs: OnceLock<Arc<Budget>>,
+    /// The etcd user that has last used the connection, and pays for its backlog.
+    etcd_user: Mutex<Option<Holder>>,
 }
 
 impl AdmissionClient {
     /// Returns the client for a new connection. Connections with the same certificate `name` form one resource group,
     /// and a connection without a name is a group of its own.
     pub fn new(name: Option<&str>) -> Arc<AdmissionClient> {
-        static NEXT_CONNECTION_ID: AtomicU64 = AtomicU64::new(0);
-
-        let connection_id = NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed);
-        AdmissionClient::with_connection(Arc::default(), name, connection_id)
+        let connection = Arc::<ConnectionState>::default();
+        let group = name.map_or_else(new_connection_group, certificate_group);
+        let holder = Holder { group, user: 0, connection: Some(connection.eviction.clone()) };
+        Arc::new(AdmissionClient { holder, connection, time_slices: OnceLock::new() })
     }
 
-    /// Returns the client for a caller at `address`, whose calls arrive on this connection.
+    /// Returns the client for a caller at `address`, whose calls arrive on this connection. The connection also serves
+    /// other callers, so it is not closed for this one's memory.
     pub(crate) fn for_caller(
         &self,
         name: Option<&str>,
         address: SocketAddr,
     ) -> Arc<AdmissionClient> {
-        AdmissionClient::with_connection(self.connection.clone(), name, hash(address))
+        self.with_holder(
+            name.map_or(ResourceGroup::Connection(hash(address)), certificate_group).into(),
+        )
     }
 
-    /// Returns the client for the calls on this connection that belong to `resource_group`.
-    pub fn for_resource_group(&self, resource_group: ResourceGroup) -> Arc<AdmissionClient> {
-        Arc::new(AdmissionClient {
-            resource_group,
-            connection: self.connection.clone(),
-            time_slices: OnceLock::new(),
-        })
+    /// Returns a client for the calls on this connection that have no identity yet. It is a resource group of its own.
+    pub fn for_unauthenticated(&self) -> Arc<AdmissionClient> {
+        self.with_holder(new_connection_group().into())
     }
 
-    fn with_connection(
-        connection: Arc<ConnectionState>,
-        name: Option<&str>,
-        connection_id: u64,
-    ) -> Arc<AdmissionClient> {
-        let resource_group = match name {
-            Some(name) => ResourceGroup::Certificate(hash(name)),
-            None => ResourceGroup::Connection(connection_id),
-        };
-        Arc::new(AdmissionClient { resource_group, connection, time_slices: OnceLock::new() })
+    /// Returns the client for the calls of an etcd tenant's user on this connection.
+    pub fn for_etcd_user(&self, tenant: u32, user: u64) -> Arc<AdmissionClient> {
+        let connection = Some(self.connection.eviction.clone());
+        let holder = Holder { group: ResourceGroup::Etcd(tenant), user, connection };
+        *self.connection.etcd_user.lock() = Some(holder.clone());
+        self.with_holder(holder)
+    }
+
+    fn with_holder(&self, holder: Holder) -> Arc<AdmissionClient> {
+        let connection = self.connection.clone();
+        Arc::new(AdmissionClient { holder, connection, time_slices: OnceLock::new() })
+    }
+
+    pub fn holder(&self) -> &Holder {
+        &self.holder
+    }
+
+    /// Returns the holder of the connection's unread data.
+    fn backlog_holder(&self) -> Holder {
+        self.connection.etcd_user.lock().as_ref().unwrap_or(&self.holder).clone()
+    }
+
+    /// Returns the signal that closes the connection.
+    pub(crate) fn eviction(&self) -> &Arc<Eviction> {
+        &self.connection.eviction
     }
 
     /// Records that the connection has accepted `bytes` for sending.
     pub(crate) fn record_written(&self, bytes: usize) {
         self.connection.progress.lock().record(bytes);
-    }
-
-    fn mark_as_slow_reader(&self) {
-        self.connection.is_slow_reader.store(true, Ordering::SeqCst);
-        self.connection.waker.wake();
-    }
-
-    /// Returns whether the connection must close to free its watch responses. Wakes `waker` once it must.
-    pub(crate) fn is_slow_reader(&self, waker: &Waker) -> bool {
-        self.connection.waker.register(waker);
-        self.connection.is_slow_reader.load(Ordering::SeqCst)
     }
 
     /// Returns a guard for a call that must wait for something before it can be admitted. No budget covers such calls,
@@ -210,12 +222,32 @@ impl Admission {
         Arc::new(Admission {
             request_bytes_max,
             limit_name,
-            received: Budget::new(budget_bytes),
-            decoded: Budget::new(budget_bytes),
-            responses: Budget::new(budget_bytes),
+            received: new_budget(budget_bytes, Reclaim::StalledHolders),
+            decoded: new_budget(budget_bytes, Reclaim::StalledHolders),
+            responses: new_budget(budget_bytes, Reclaim::StalledHolders),
             watches: StreamBudget::new(budget_bytes / 4),
             keep_alives: StreamBudget::new(budget_bytes / 8),
-            backlogs: Budget::new((budget_bytes / 2).max(BACKLOGS_BYTES_MIN)),
+            backlogs: new_budget(
+                (budget_bytes / 2).max(BACKLOGS_BYTES_MIN),
+                Reclaim::StalledHolders,
+            ),
+            time_slices: Mutex::default(),
+        })
+    }
+
+    /// Creates small budgets for the calls that anybody may make, such as logins and health checks. They close no
+    /// connection, because each connection may always have a few calls, and their number is limited elsewhere.
+    pub fn for_unauthenticated(&self) -> Arc<Admission> {
+        Arc::new(Admission {
+            request_bytes_max: UNAUTHENTICATED_REQUEST_BYTES_MAX,
+            limit_name: "the memory for calls without a user",
+            received: Budget::new(UNAUTHENTICATED_BYTES),
+            decoded: Budget::new(UNAUTHENTICATED_BYTES),
+            responses: Budget::new(UNAUTHENTICATED_BYTES),
+            watches: StreamBudget::new(0),
+            keep_alives: StreamBudget::new(0),
+            // A connection keeps the budget of its first call after it has authenticated.
+            backlogs: self.backlogs.clone(),
             time_slices: Mutex::default(),
         })
     }
@@ -247,12 +279,12 @@ impl Admission {
 
     /// Returns a separate budget for `count` open calls, so that calls that idle for days leave memory for requests.
     pub fn budget_for_calls(count: usize) -> Arc<Budget> {
-        Budget::new(count * CALL_BYTES)
+        new_budget(count * CALL_BYTES, Reclaim::LargestHolders)
     }
 
-    /// Returns empty reservations for a request that a node has forwarded for `group`, and for its response.
-    pub fn empty_reservations(&self, group: ResourceGroup) -> [Reservation; 2] {
-        [self.received.empty_reservation(group), self.responses.empty_reservation(group)]
+    /// Returns empty reservations for a request of `holder`, and for its response.
+    pub fn empty_reservations(&self, holder: Holder) -> [Reservation; 2] {
+        [self.received.empty_reservation(holder.clone()), self.responses.empty_reservation(holder)]
     }
 
     /// Like [`Admission::admit`], but the call itself counts against `calls`.
@@ -271,14 +303,15 @@ impl Admission {
             .sum();
         let head_bytes = host_bytes + path_bytes + header_bytes;
 
-        let mut memory = calls.empty_reservation(client.resource_group);
-        if !memory.try_resize(CALL_BYTES + head_bytes.saturating_sub(UNACCOUNTED_BYTES_MAX)) {
+        let mut memory = calls.empty_reservation(client.holder.clone());
+        if !memory.resize_or_reclaim(CALL_BYTES + head_bytes.saturating_sub(UNACCOUNTED_BYTES_MAX))
+        {
             return Err(self.refusal("one more call"));
         }
 
         // A client is created without access to its port's `Admission`, so its first call links the two.
         client.connection.backlogs.get_or_init(|| self.backlogs.clone());
-        client.time_slices.get_or_init(|| self.time_slices_for(client.resource_group));
+        client.time_slices.get_or_init(|| self.time_slices_for(client.holder.group));
         Ok(Arc::new(AdmittedCall {
             admission: self.clone(),
             client: client.clone(),
@@ -325,13 +358,49 @@ pub struct AdmittedCall {
 }
 
 impl AdmittedCall {
+    pub fn holder(&self) -> &Holder {
+        &self.client.holder
+    }
+
     /// Returns the slices in which the call's tasks must run.
     pub fn time_slices(&self) -> &TimeSlices {
         self.client.time_slices.get().expect("admitting a call sets its client's time slices")
     }
 }
 
-fn hash(value: impl Hash) -> u64 {
+/// Returns a budget that takes memory back by the system's clock and tokio's timers.
+pub fn new_budget(capacity: usize, reclaim: Reclaim) -> Arc<Budget> {
+    Budget::reclaiming(capacity, reclaim, Arc::new(CallersRuntime))
+}
+
+/// The tokio runtime of whichever task uses it. Budgets are created before there is one.
+struct CallersRuntime;
+
+impl Runtime for CallersRuntime {
+    fn now(&self) -> MonotonicTime {
+        SystemClock.monotonic()
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(tokio::time::sleep(duration))
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        tokio::spawn(task);
+    }
+}
+
+fn certificate_group(name: &str) -> ResourceGroup {
+    ResourceGroup::Certificate(hash(name))
+}
+
+fn new_connection_group() -> ResourceGroup {
+    static NEXT_CONNECTION_ID: AtomicU64 = AtomicU64::new(0);
+    ResourceGroup::Connection(NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed))
+}
+
+/// Returns a hash that is the same in every process of one build.
+pub fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 

@@ -166,9 +166,9 @@ impl RequestReader {
         let AdmittedCall { admission, client, .. } = &*self.call;
         let buffer = self
             .buffer
-            .get_or_insert_with(|| admission.received.empty_reservation(client.resource_group));
+            .get_or_insert_with(|| admission.received.empty_reservation(client.holder.clone()));
 
-        if length > buffer.bytes() && !buffer.try_resize(length) {
+        if length > buffer.bytes() && !buffer.resize_or_reclaim(length) {
             return Err(admission.exhausted_error("the buffer of a stream"));
         }
         Ok(())
@@ -213,7 +213,7 @@ impl RequestReader {
             self.check_length(trailer.map_or(0, |length| u32::from_le_bytes(*length)))?;
 
         let AdmittedCall { admission, client, .. } = &*self.call.clone();
-        let mut memory = admission.decoded.empty_reservation(client.resource_group);
+        let mut memory = admission.decoded.empty_reservation(client.holder.clone());
         let mut required_bytes = decompressed_bytes;
         let decoder_bytes = if is_compressed { DECODER_BYTES } else { 0 };
         loop {
@@ -283,17 +283,16 @@ impl AdmittedCall {
         assert!(length <= admission.request_bytes_max, "an oversized request was not refused");
 
         let arriving = client.connection.arriving.clone();
-        let mut memory = admission.received.empty_reservation(client.resource_group);
+        let mut memory = admission.received.empty_reservation(client.holder.clone());
 
-        if !memory.try_resize(length) {
-            // A waiting message fills the window of its whole connection. A partly received message could then never
-            // complete, nor release the memory that this one waits for. Two references to the marker are expected: the
-            // connection's and ours.
-            let is_another_arriving = Arc::strong_count(&arriving) > 2;
-            if is_another_arriving {
-                return Err(admission.refusal(&format!("a request of {length} bytes")));
-            }
+        // A waiting message fills the window of its whole connection. A partly received message could then never
+        // complete, nor release the memory that this one waits for. Two references to the marker are expected: the
+        // connection's and ours.
+        let is_another_arriving = Arc::strong_count(&arriving) > 2;
+        if !is_another_arriving {
             memory = memory.resize(length).await;
+        } else if !memory.resize_or_reclaim(length) {
+            return Err(admission.refusal(&format!("a request of {length} bytes")));
         }
 
         assert_eq!(

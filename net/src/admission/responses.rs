@@ -28,7 +28,7 @@ impl AdmittedCall {
     pub fn disconnect_slowest_watch(&self) {
         // Asking for a single byte stops after the first connection.
         self.admission.watches.slow_readers.reclaim(1, &|group| {
-            group == self.client.resource_group || matches!(group, ResourceGroup::Connection(_))
+            group == self.client.holder.group || matches!(group, ResourceGroup::Connection(_))
         });
     }
 
@@ -38,13 +38,17 @@ impl AdmittedCall {
             Some(streams) => &streams.responses,
             None => &self.admission.responses,
         };
-        budget.empty_reservation(self.client.resource_group)
+        budget.empty_reservation(self.client.holder.clone())
     }
 
     /// Reserves a buffer for responses, or refuses a call that has not begun. `purpose` names the buffer in the error.
     pub fn reserve(&self, bytes: usize, purpose: &str) -> Result<Reservation, Status> {
         let mut memory = self.response_memory();
-        if memory.try_resize(bytes) { Ok(memory) } else { Err(self.admission.refusal(purpose)) }
+        if memory.resize_or_reclaim(bytes) {
+            Ok(memory)
+        } else {
+            Err(self.admission.refusal(purpose))
+        }
     }
 
     /// Wraps the bytes of a response so that they hold `memory`, and count as unsent, until the connection drops them.
@@ -108,7 +112,7 @@ impl AccountedBody {
             None => self.call.response_memory(),
         };
 
-        if !memory.try_resize(bytes.len()) {
+        if !memory.resize_or_reclaim(bytes.len()) {
             self.inner = Body::empty();
             let purpose = format!("a response of {} bytes", bytes.len());
             let status = self.call.admission.exhausted_error(&purpose);

@@ -11,12 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use skerry_base::budget::Reclaimer;
+use skerry_base::budget::{Reclaimer, Shortage};
 use tokio::time::Instant;
 
-use super::{AdmissionClient, Budget, ResourceGroup};
+use super::{AdmissionClient, Budget, Reclaim, ResourceGroup, new_budget};
 
 /// A response is overdue after this time, plus the time that it takes at [`BYTES_PER_MS_MIN`].
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,8 +25,6 @@ const PROGRESS_BYTES: usize = 8 << 10;
 /// How long a response may be overdue on a connection that makes progress. There must be a limit, because the progress
 /// may come from other streams.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// A watch that has waited for this long disconnects slow readers, and then again at the same interval.
-const STARVATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The memory for the responses of one kind of long-lived stream.
 #[derive(Clone)]
@@ -40,7 +37,7 @@ impl StreamBudget {
     pub(super) fn new(capacity: usize) -> StreamBudget {
         let slow_readers = Arc::<SlowReaders>::default();
         StreamBudget {
-            responses: Budget::with_reclaimer(capacity, slow_readers.clone()),
+            responses: new_budget(capacity, Reclaim::With(slow_readers.clone())),
             slow_readers,
         }
     }
@@ -107,10 +104,6 @@ impl SlowReaders {
 }
 
 impl Reclaimer for SlowReaders {
-    fn starvation_timer(&self) -> BoxFuture<'static, ()> {
-        Box::pin(tokio::time::sleep(STARVATION_TIMEOUT))
-    }
-
     /// Closes connections with overdue responses until that frees `bytes`: first the stalled ones, then the slow ones,
     /// and of each kind the most overdue first.
     fn reclaim(&self, bytes: usize, may_disconnect: &dyn Fn(ResourceGroup) -> bool) {
@@ -130,8 +123,8 @@ impl Reclaimer for SlowReaders {
             if freed_bytes >= bytes {
                 break;
             }
-            if may_disconnect(response.client.resource_group) {
-                response.client.mark_as_slow_reader();
+            if may_disconnect(response.client.holder.group) {
+                response.client.eviction().request(Shortage::UnreadResponses);
                 freed_bytes += response.bytes;
                 reclaimed_keys.push(*key);
             }
@@ -157,8 +150,6 @@ fn now() -> Instant {
 
 #[cfg(test)]
 mod tests {
-    use std::task::Waker;
-
     use bytes::Bytes;
     use futures_util::FutureExt as _;
     use tokio::time::{sleep, timeout};
@@ -183,7 +174,7 @@ mod tests {
     }
 
     fn is_closed(call: &AdmittedCall) -> bool {
-        call.client.is_slow_reader(Waker::noop())
+        call.client.eviction().is_requested()
     }
 
     #[tokio::test(start_paused = true)]

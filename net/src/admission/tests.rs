@@ -323,7 +323,7 @@ async fn even_an_empty_message_waits_for_the_memory_of_its_decoder() {
     let more = || {
         admission
             .decoded
-            .empty_reservation(call.client.resource_group)
+            .empty_reservation(call.client.holder.clone())
             .resize(8 << 10)
             .now_or_never()
     };

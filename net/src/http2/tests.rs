@@ -97,8 +97,11 @@ impl Client {
     async fn connect_with(streams_max: u32, pipe_bytes: usize) -> Client {
         let config = SecurityConfig::default();
         let peer = Peer::from_name("skerry-client", &config).unwrap();
-        let place = Security::default().0.limiter.try_acquire(peer.ip(), None, false).unwrap();
-        let accepted = ServerState::new(peer.clone(), place, &config);
+        let limiter = Security::default().0.limiter.clone();
+        let slot = limiter
+            .try_acquire(peer.ip(), crate::limits::Identity::Plain, &Default::default())
+            .unwrap();
+        let accepted = ServerState::new(peer.clone(), slot.into(), &config);
         let (pipe, far) = duplex(pipe_bytes);
         // As after a TLS handshake that names no protocol, which must not evade the policy.
         let connection = Connection::new(Box::new(far), Protocol::Http1, None, accepted);

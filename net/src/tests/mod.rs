@@ -323,6 +323,62 @@ async fn a_peer_is_cut_off_only_if_one_and_the_same_response_waits_for_long() {
 }
 
 #[tokio::test]
+async fn a_role_that_may_not_use_a_port_is_told_so_and_gets_no_connection() {
+    let setup = TlsSetup::new();
+    let security = setup.open().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let incoming = Box::pin(security.accept_status(listener));
+    let mut port = Port { incoming, security, address: address.clone() };
+
+    let response = port.refusing(async {
+        let mut client = setup.dialer("client").connect_http(&address).await.unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        response
+    });
+    let response = response.await;
+    assert!(response.contains("403") && response.contains("lacks the role metrics"), "{response}");
+    port.pair(&setup.dialer("metrics")).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_without_an_identity_is_read_only_a_little_and_not_for_long() {
+    let config = SecurityConfig { handshake_timeout_ms: u32::MAX, ..Default::default() };
+    let limiter = limits::ConnectionLimiter::for_etcd(&config);
+    let open = || {
+        let slot =
+            limiter.try_acquire([10, 0, 0, 1].into(), limits::Identity::Anonymous, &Arc::default());
+        let slot = Arc::new(slot.unwrap());
+        let peer = Peer::from_name("skerry-client", &config).unwrap();
+        let state = connection::ServerState::new(peer, slot.clone(), &config);
+        let (client, server) = tokio::io::duplex(1 << 20);
+        (client, Connection::new(Box::new(server), Protocol::Http1, None, state), slot)
+    };
+
+    let (_silent_client, mut server, _) = open();
+    let mut read = async |seconds| {
+        tokio::time::timeout(std::time::Duration::from_secs(seconds), server.read_u8()).await
+    };
+    assert!(read(29).await.is_err(), "the connection stays");
+    assert_eq!(read(2).await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+
+    for logs_in in [false, true] {
+        let (mut client, mut server, slot) = open();
+        client.write_all(&[0; 100 << 10]).await.unwrap();
+        server.read_exact(&mut [0; 32 << 10]).await.unwrap();
+
+        let (next_byte, ()) = tokio::join!(server.read_u8(), async {
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            if logs_in {
+                slot.assign(1, 0).unwrap();
+            }
+        });
+        assert_eq!(next_byte.is_ok(), logs_in);
+    }
+}
+
+#[tokio::test]
 async fn only_http2_connections_hold_their_writes_back() {
     for (protocol, is_held) in
         [(Protocol::Http2, true), (Protocol::Raft, false), (Protocol::Http1, false)]

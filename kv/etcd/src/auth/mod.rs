@@ -21,7 +21,7 @@ use skerry_proto::etcdpb::{AuthCommand, Credentials, User};
 pub(crate) use self::commands::{change, is_query, query};
 pub(crate) use self::permissions::authorize;
 pub(crate) use self::storage::load;
-pub use self::token::{TOKEN_BYTES_MAX, TokenExpiry};
+pub use self::token::{TOKEN_BYTES_MAX, TokenExpiry, claimed_user};
 
 /// The name of the role that may do everything, and of the user who must have it.
 const ROOT: &str = "root";

@@ -43,6 +43,12 @@ pub(super) fn verify<'a>(policy: &'a Policy, token: &[u8]) -> Option<&'a User> {
     Some(user)
 }
 
+/// Returns the name in a token, without checking that the token is valid.
+pub fn claimed_user(token: &[u8]) -> Option<Vec<u8>> {
+    let decoded = URL_SAFE_NO_PAD.decode(token).ok()?;
+    decoded.get(size_of::<u64>() + SIGNATURE_BYTES..).map(Vec::from)
+}
+
 fn signed_bytes(issued: &[u8], user: &User) -> Vec<u8> {
     // A client may store any bytes as a hash, which must not make tokens expensive to verify.
     let hash = &user.password[..user.password.len().min(BCRYPT_HASH_BYTES)];

@@ -51,7 +51,7 @@ use skerry_base::config::ByteSize;
 use skerry_base::metrics::render;
 use skerry_base::time::{Clock as _, MonotonicTime, SystemClock, cores};
 use skerry_client::Client;
-use skerry_net::admission::{Admission, AdmittedCall, Budget};
+use skerry_net::admission::{Admission, AdmittedCall, Reclaim, new_budget};
 use skerry_net::{Peer, Security};
 use skerry_scheduler::config::SchedulerConfig;
 use tokio::runtime::{Builder, Runtime};
@@ -103,7 +103,10 @@ impl HttpApi {
             admission: Admission::new(BODY_BYTES_MAX, budget.as_usize(), "the memory for HTTP"),
             client_pool: Arc::new(ClientPool::new(config, security)),
             // Watches may keep half of the budget for decoded bodies, so that the rest stays available to requests.
-            watches: WatchService { budget: Budget::new(budget.as_usize() / 2), stopping },
+            watches: WatchService {
+                budget: new_budget(budget.as_usize() / 2, Reclaim::LargestHolders),
+                stopping,
+            },
             runtime: OnceLock::new(),
             durations: durations.expect("the metric and label names are valid"),
         }

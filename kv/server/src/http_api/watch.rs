@@ -132,7 +132,7 @@ impl WatchMemory {
         let decoded = call.decoded_memory();
         WatchMemory {
             call,
-            reservations: [budget.empty_reservation(decoded.resource_group()), decoded],
+            reservations: [budget.empty_reservation(decoded.holder().clone()), decoded],
         }
     }
 
@@ -156,7 +156,7 @@ impl WatchMemory {
 
         let bytes =
             BASE_BYTES + (change_bytes + region_bytes).saturating_sub(UNACCOUNTED_BYTES_MAX);
-        if self.reservations.iter_mut().all(|reservation| reservation.try_resize(bytes)) {
+        if self.reservations.iter_mut().all(|reservation| reservation.resize_or_reclaim(bytes)) {
             return Ok(());
         }
 

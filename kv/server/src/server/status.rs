@@ -80,7 +80,7 @@ pub(crate) async fn serve(
 ) {
     let security = state.security.clone();
     let service = security.auth_layer().layer(Routes::from(router(state)));
-    HttpServer::default().serve(security.accept(listener), service, stop).await;
+    HttpServer::default().serve(security.accept_status(listener), service, stop).await;
 }
 
 fn router(state: StatusState) -> Router {

@@ -198,6 +198,42 @@ fn a_restore_in_place_does_not_turn_authentication_off() {
 }
 
 #[test]
+fn a_stranger_is_refused_before_it_holds_anything_of_a_tenant() {
+    let env = TestEnv::new();
+    let certs = CertDirectory::new(&env.path("certs"));
+    Authority::open_or_create(&certs).unwrap().issue_roles(&[], 1).unwrap();
+    let cluster = env.playground().flag("--certs", certs.path()).start();
+    let create =
+        format!("--certs {} etcd create shop --client-cert-auth false", certs.path().display());
+    ctl(cluster.addresses().scheduler, &create).assert_success();
+
+    let connect =
+        |dialer| EtcdTestClient::with_dialer(cluster.etcd_address(), dialer).tenant("shop");
+    let admin = Dialer::with_files(certs.ca(), certs.cert("admin"), certs.key("admin")).unwrap();
+    let token = enable(&connect(admin)).unwrap();
+
+    // The streams send no request, so only a check at their beginning can refuse them.
+    let stranger = connect(Dialer::with_authority(certs.ca()).unwrap());
+    let open_watch = |token| {
+        let requests = with_token(token, tokio_stream::pending::<WatchRequest>());
+        block_on(WatchClient::new(stranger.channel()).watch(requests))
+    };
+    let forged = format!("{}AAAA{}", &token[..20], &token[24..]);
+    assert_eq!(error_of(open_watch("")), "etcdserver: user name is empty");
+    assert_eq!(error_of(open_watch(&forged)), "etcdserver: invalid auth token");
+
+    let oversized_login = log_in(&stranger, &"x".repeat(20_000), PASSWORD);
+    assert_eq!(oversized_login.unwrap_err().code(), tonic::Code::OutOfRange);
+
+    // The first call of a new connection may be far larger than what a stranger may send.
+    let user = connect(Dialer::with_authority(certs.ca()).unwrap());
+    let put =
+        PutRequest { key: "key".into(), value: vec![0; 1 << 20].into(), ..Default::default() };
+    block_on(user.kv().put(with_token(&token, put))).unwrap();
+    open_watch(&token).unwrap();
+}
+
+#[test]
 fn a_certificate_has_the_permissions_of_the_user_that_it_names() {
     let env = TestEnv::new();
     let certs = CertDirectory::new(&env.path("certs"));
@@ -234,7 +270,6 @@ fn a_certificate_has_the_permissions_of_the_user_that_it_names() {
 
     let anonymous = connect(Dialer::with_authority(certs.ca()).unwrap());
     let token = log_in(&anonymous, "one", PASSWORD).unwrap();
-    check_all_paths(&anonymous, "", "/one/b", "etcdserver: user name is empty");
     check_all_paths(&anonymous, &token, "/one/b", "");
 
     // A token overrides the certificate, even if it is invalid.

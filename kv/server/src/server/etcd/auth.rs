@@ -11,7 +11,7 @@ use prost::Message as _;
 use skerry_etcd::auth::{self, Action, TOKEN_BYTES_MAX, TRUSTED};
 use skerry_etcd::host::Lane;
 use skerry_etcd::{Credentials, Error, Response, Result};
-use skerry_net::admission::Reservation;
+use skerry_net::admission::{Reservation, hash};
 use skerry_proto::etcdpb::AuthReply;
 use skerry_proto::etcdpb::auth_command::{CheckRoot, Login};
 use skerry_proto::etcdserverpb::{
@@ -30,6 +30,20 @@ pub(super) const TOKEN_HEADER: &str = "token";
 /// The header that carries the client's credentials in a relayed call. It is ignored on the etcd port.
 pub(super) const CREDENTIALS_HEADER: &str = "skerry-etcd-credentials";
 
+/// Returns the token of a client's request, which is empty if it has none.
+pub(super) fn token_of(headers: &HeaderMap) -> &[u8] {
+    let header = headers.get(TOKEN_HEADER).or_else(|| headers.get(AUTHORIZATION));
+    let token = header.map(|value| value.as_bytes()).unwrap_or_default();
+    let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
+    // An oversized token stays invalid when it is cut, and then takes little memory.
+    &token[..token.len().min(TOKEN_BYTES_MAX)]
+}
+
+/// Identifies the user whose share a call uses: the one that `token` claims, or else `common_name`.
+pub(super) fn user_id(token: &[u8], common_name: &[u8]) -> u64 {
+    hash(auth::claimed_user(token).as_deref().unwrap_or(common_name))
+}
+
 impl Session {
     /// Returns the credentials of a request with these headers.
     pub(super) fn credentials(&self, headers: &HeaderMap) -> Result<Credentials> {
@@ -41,12 +55,7 @@ impl Session {
             return decode(STANDARD.decode(encoded).or(Err(Error::INVALID_TOKEN))?.into());
         }
 
-        let header = headers.get(TOKEN_HEADER).or_else(|| headers.get(AUTHORIZATION));
-        let token = header.map(|value| value.as_bytes()).unwrap_or_default();
-        let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
-        // An oversized token stays invalid when it is cut, and then takes little memory.
-        let token = &token[..token.len().min(TOKEN_BYTES_MAX)];
-
+        let token = token_of(headers);
         Ok(Credentials {
             token: Bytes::copy_from_slice(token),
             is_token_expired: !self.logins.renew_token(token),
@@ -180,7 +189,7 @@ impl EtcdCall {
         credentials: &Credentials,
         action: Action,
     ) -> Result<(AuthReply, Reservation)> {
-        match self.service.execute(self.tenant, credentials, auth::request(action)).await? {
+        match self.execute_as(credentials, auth::request(action)).await? {
             (Response::Auth(reply), memory) => Ok((reply, memory)),
             _ => Err(UNEXPECTED_RESPONSE),
         }

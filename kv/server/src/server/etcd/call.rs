@@ -14,7 +14,7 @@ use skerry_etcd::host::MemoryAllowance;
 use skerry_etcd::{Credentials, Error, Request, Response, Result, TenantId};
 use skerry_net::Peer;
 use skerry_net::admission::{
-    AdmissionClient, AdmittedCall, GRPC_HEADER_BYTES, Reservation, ResourceGroup,
+    AdmissionClient, AdmittedCall, GRPC_HEADER_BYTES, Holder, Reservation, ResourceGroup,
     UNACCOUNTED_BYTES_MAX,
 };
 use skerry_net::calls::{self, Access, EtcdKind};
@@ -38,7 +38,7 @@ const INVALID_VERSION: Error =
 pub(super) const UNEXPECTED_RESPONSE: Error =
     Error::new(Code::Internal as i32, "skerry: unexpected response type from the leader");
 
-/// The state that the calls of one tenant on one connection share.
+/// The state that the calls of one user on one connection share.
 pub(super) struct Session {
     pub(super) tenant: TenantId,
     client: Arc<AdmissionClient>,
@@ -58,16 +58,17 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Creates the session of a client that is connected to this store's etcd port.
+    /// Creates the session of a client that is connected to this store's etcd port. `client` pays for its calls.
     pub(super) fn direct(
         service: &EtcdService,
         peer: &Peer,
+        client: Arc<AdmissionClient>,
         tenant: TenantId,
         authority: Option<&str>,
     ) -> Session {
         Session {
             tenant,
-            client: peer.admission_client().for_resource_group(ResourceGroup::Etcd(tenant.0)),
+            client,
             activity: service.activities.get_or_create(tenant),
             ip: peer.ip(),
             authority: authority.map(String::from),
@@ -80,8 +81,14 @@ impl Session {
     }
 
     /// Creates the session of a call that another store has relayed.
-    pub(super) fn relayed(service: &EtcdService, peer: &Peer, tenant: TenantId) -> Session {
-        Session { is_relayed: true, ..Session::direct(service, peer, tenant, None) }
+    pub(super) fn relayed(
+        service: &EtcdService,
+        peer: &Peer,
+        tenant: TenantId,
+        user: u64,
+    ) -> Session {
+        let client = peer.admission_client().for_etcd_user(tenant.0, user);
+        Session { is_relayed: true, ..Session::direct(service, peer, client, tenant, None) }
     }
 
     /// Admits a request. Streams and long-waiting calls count against a separate budget from unary calls. `method` is
@@ -101,7 +108,9 @@ impl Session {
         }
 
         let kind = method.map(|method| calls::etcd_call(method).kind);
+        let is_authenticated = self.client.holder().group == ResourceGroup::Etcd(self.tenant.0);
         let admitted = match kind {
+            _ if !is_authenticated => service.unauthenticated.admit(&self.client, uri, headers),
             Some(EtcdKind::Unary) => service.admission.admit(&self.client, uri, headers),
             _ => service.admission.admit_with_budget(
                 &service.stream_budget,
@@ -158,7 +167,7 @@ impl EtcdCall {
         // For these two requests, etcd reports a missing leader instead of a timeout.
         let reports_no_leader =
             matches!(request, Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_));
-        match self.service.execute(self.tenant, &self.credentials, request).await {
+        match self.execute_as(&self.credentials, request).await {
             Err(error) if reports_no_leader => Err(self.explain_timeout(error)),
             result => {
                 result.inspect(|_| self.session.logins.confirm_token(&self.credentials.token))
@@ -171,7 +180,16 @@ impl EtcdCall {
         &self,
         request: Request,
     ) -> Result<(Response, Reservation)> {
-        self.service.execute(self.tenant, &TRUSTED, request).await
+        self.execute_as(&TRUSTED, request).await
+    }
+
+    /// Executes a command with `credentials`, within this call's share of memory.
+    pub(super) fn execute_as(
+        &self,
+        credentials: &Credentials,
+        request: Request,
+    ) -> impl Future<Output = Result<(Response, Reservation)>> {
+        self.service.execute(self.admitted.holder(), self.tenant, credentials, request)
     }
 
     /// Replaces a timeout with [`Error::NO_LEADER`] if the tenant has no leader.
@@ -233,44 +251,45 @@ impl EtcdCall {
     pub(super) async fn reserve_buffer(&self, bytes: usize) -> Reservation {
         self.service
             .buffer_budget
-            .empty_reservation(ResourceGroup::Etcd(self.tenant.0))
+            .empty_reservation(self.admitted.holder().clone())
             .resize(bytes)
             .await
     }
 }
 
 impl EtcdService {
-    /// Returns an empty reservation for building a response, which can grow within the tenant's share.
-    fn response_memory(&self, tenant: TenantId) -> Reservation {
-        let [_, memory] = self.admission.empty_reservations(ResourceGroup::Etcd(tenant.0));
+    /// Returns an empty reservation for building a response, which can grow within the holder's share.
+    fn response_memory(&self, holder: &Holder) -> Reservation {
+        let [_, memory] = self.admission.empty_reservations(holder.clone());
         memory
     }
 
     /// Opens the account of a response whose command is not retried.
-    pub(super) fn response_account(&self, tenant: TenantId) -> RequestAccount {
-        memory::open_account(self.response_memory(tenant), self.response_bytes_max)
+    pub(super) fn response_account(&self, holder: &Holder) -> RequestAccount {
+        memory::open_account(self.response_memory(holder), self.response_bytes_max)
     }
 
-    /// Runs a command with [`memory::run`], within the tenant's share.
+    /// Runs a command with [`memory::run`], within the holder's share.
     pub(super) fn run_with_memory<T, F: Future<Output = Result<T>>>(
         &self,
-        tenant: TenantId,
+        holder: &Holder,
         attempt: impl Fn(MemoryAllowance) -> F,
     ) -> impl Future<Output = Result<(T, Reservation)>> {
         let timeout = self.host.config.request_timeout;
-        memory::run(self.response_memory(tenant), self.response_bytes_max, timeout, attempt)
+        memory::run(self.response_memory(holder), self.response_bytes_max, timeout, attempt)
     }
 
     /// Executes a command, retrying if it has to wait for memory. Returns the response with its reservation.
     pub(super) async fn execute(
         &self,
+        holder: &Holder,
         tenant: TenantId,
         credentials: &Credentials,
         request: Request,
     ) -> Result<(Response, Reservation)> {
         let attempt =
             |allowance| self.etcd.execute(tenant, credentials, request.clone(), allowance);
-        self.run_with_memory(tenant, attempt).await
+        self.run_with_memory(holder, attempt).await
     }
 }
 

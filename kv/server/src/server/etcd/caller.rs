@@ -7,18 +7,31 @@
 //! | an admin's certificate, or no TLS | `NAME` for the host `NAME.etcd.ANYTHING` or `NAME.localhost`, else `default` |
 //! | TLS without a certificate | as for an admin, if that tenant allows it |
 //! | any other certificate | none |
+//!
+//! A call is charged to its tenant, and within that to its user: the one in its token, or else the name in its
+//! certificate. A token can claim any name, so it is checked when the connection first presents it. Logins, and the few
+//! calls that a client without a certificate may make before one, use memory that belongs to no tenant.
+//!
+//! **Invariant.** Without a certificate or a valid token, a client holds no stream and no memory of a tenant. Checked
+//! by `a_stranger_is_refused_before_it_holds_anything_of_a_tenant`.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::header::HOST;
 use axum::http::request::Parts;
 use parking_lot::Mutex;
-use skerry_etcd::{Error, Result, TenantId};
+use skerry_etcd::auth::{self, Action};
+use skerry_etcd::{Error, Request, Result, TenantId};
 use skerry_net::Peer;
+use skerry_net::admission::AdmissionClient;
 use skerry_net::calls::Access;
 use skerry_proto::etcd::DEFAULT_NAME;
 use skerry_proto::method::EtcdMethod;
+use tokio::time::timeout;
 
+use super::auth::{token_of, user_id};
 use super::call::{EtcdCall, Session};
 use super::{EtcdService, from_status};
 use crate::config::address::host_of;
@@ -28,46 +41,143 @@ const CERTIFICATE_REQUIRED: Error = Error::new(
     tonic::Code::PermissionDenied as i32,
     "skerry: this etcd tenant requires a client certificate",
 );
+/// The most sessions that a connection keeps. Only a proxy uses several tenants or tokens at once.
+const SESSIONS_MAX: usize = 8;
+/// How long the call of a client with a certificate waits to learn its user. It is then charged to the certificate.
+const OPTIONAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The client of one connection to the etcd port.
 pub(super) struct Caller {
     service: Arc<EtcdService>,
     pub(super) peer: Peer,
-    /// The session of the previous request. One is enough, because only a proxy sends requests for several tenants on
-    /// one connection.
-    session: Mutex<Option<Arc<Session>>>,
+    /// Pays for the calls that have no user.
+    unauthenticated: Arc<AdmissionClient>,
+    /// The latest sessions, the newest first, each with the valid or empty token that its calls have.
+    sessions: Mutex<VecDeque<(Vec<u8>, Arc<Session>)>>,
+    /// Held while a token is checked. A burst of calls thus needs one check, and forged tokens cause little load.
+    token_check: tokio::sync::Mutex<()>,
 }
+
+/// A tenant, and the HTTP authority if that has selected it.
+type Target<'a> = (TenantId, Option<&'a str>);
 
 impl Caller {
     pub(super) fn new(service: Arc<EtcdService>, peer: Peer) -> Caller {
-        Caller { service, peer, session: Mutex::default() }
+        Caller {
+            service,
+            unauthenticated: peer.admission_client().for_unauthenticated(),
+            peer,
+            sessions: Mutex::default(),
+            token_check: tokio::sync::Mutex::default(),
+        }
     }
 
-    /// Determines the tenant of a request, and admits the request as a call of that tenant.
+    /// Determines the tenant and the user of a request, and admits the request as a call of theirs.
     pub(super) async fn open_call(
         &self,
         method: Option<EtcdMethod>,
         head: &Parts,
     ) -> Result<EtcdCall> {
-        // Finding the tenant may need a request to the scheduler, so the call counts as pending until it is admitted.
+        // Finding them may need a request to another node, so the call counts as pending until it is admitted.
         let _pending_call = self.peer.admission_client().pending_call_guard();
-        let (tenant, authority) = self.resolve_tenant(head).await?;
+        let target = self.resolve_tenant(head).await?;
 
-        let mut cached_session = self.session.lock();
-        let is_reusable = cached_session.as_ref().is_some_and(|session| {
-            session.tenant == tenant && session.authority.as_deref() == authority
-        });
-        if !is_reusable {
-            *cached_session = None;
+        let needs_no_user = match method {
+            Some(EtcdMethod::Authenticate) => true,
+            Some(EtcdMethod::AuthStatus) | None => self.peer.is_anonymous(),
+            Some(_) => false,
+        };
+        let session = if needs_no_user {
+            Arc::new(self.unauthenticated_session(target))
+        } else if let Some(session) = self.cached_session(target, token_of(&head.headers)) {
+            session
+        } else {
+            // Boxed, so that the futures of further calls need no space for it.
+            Box::pin(self.identify(target, head)).await?
+        };
+        session.open_call(&self.service, method, head)
+    }
+
+    /// Returns the session for a call whose token, if any, this connection has not used before.
+    async fn identify(&self, target: Target<'_>, head: &Parts) -> Result<Arc<Session>> {
+        let token = token_of(&head.headers);
+        let checking = async {
+            let _only_check = self.token_check.lock().await;
+            if let Some(session) = self.cached_session(target, token) {
+                return Ok(session);
+            }
+            self.check_token(target, head).await?;
+            self.new_session(target, token)
+        };
+
+        if self.peer.is_anonymous() {
+            let limit = self.service.host.config.request_timeout;
+            return timeout(limit, checking).await.unwrap_or(Err(Error::TIMEOUT));
         }
-        let session = cached_session.get_or_insert_with(|| {
-            Arc::new(Session::direct(&self.service, &self.peer, tenant, authority))
-        });
-        session.clone().open_call(&self.service, method, head)
+        if !token.is_empty()
+            && let Ok(Ok(session)) = timeout(OPTIONAL_CHECK_TIMEOUT, checking).await
+        {
+            return Ok(session);
+        }
+
+        // The certificate pays for the call, which reports an invalid token itself, in the form that etcd does.
+        self.cached_session(target, &[]).map_or_else(|| self.new_session(target, &[]), Ok)
+    }
+
+    /// Fails unless the tenant accepts the credentials of a request.
+    async fn check_token(&self, target: Target<'_>, head: &Parts) -> Result<()> {
+        let (tenant, _) = target;
+        let credentials = self.unauthenticated_session(target).credentials(&head.headers)?;
+        let execute = |request| {
+            self.service.execute(self.unauthenticated.holder(), tenant, &credentials, request)
+        };
+
+        // Any replica answers the first request, but one that lags may not know a new user yet.
+        match execute(Request::Status(Default::default())).await {
+            Err(error) if error == Error::INVALID_TOKEN || error == Error::CERTIFICATE_REQUIRED => {
+                if credentials.token.is_empty() {
+                    return Err(error);
+                }
+                execute(auth::request(Action::Status(Default::default()))).await.map(drop)
+            }
+            result => result.map(drop),
+        }
+    }
+
+    fn cached_session(
+        &self,
+        (tenant, authority): Target<'_>,
+        token: &[u8],
+    ) -> Option<Arc<Session>> {
+        let sessions = self.sessions.lock();
+        let (_, session) = sessions.iter().find(|(known_token, session)| {
+            session.tenant == tenant
+                && session.authority.as_deref() == authority
+                && known_token == token
+        })?;
+        Some(session.clone())
+    }
+
+    /// Creates the session for a valid or empty `token`, and moves the connection to the share of its user.
+    fn new_session(&self, (tenant, authority): Target<'_>, token: &[u8]) -> Result<Arc<Session>> {
+        let user = user_id(token, self.peer.etcd_user().unwrap_or_default().as_bytes());
+        self.peer.authenticate(tenant.0, user).map_err(from_status)?;
+
+        let client = self.peer.admission_client().for_etcd_user(tenant.0, user);
+        let session =
+            Arc::new(Session::direct(&self.service, &self.peer, client, tenant, authority));
+        let mut sessions = self.sessions.lock();
+        sessions.truncate(SESSIONS_MAX - 1);
+        sessions.push_front((token.to_vec(), session.clone()));
+        Ok(session)
+    }
+
+    fn unauthenticated_session(&self, (tenant, authority): Target<'_>) -> Session {
+        Session::direct(&self.service, &self.peer, self.unauthenticated.clone(), tenant, authority)
     }
 
     /// Returns the tenant of a request, and also the request's authority if the authority selected the tenant.
-    async fn resolve_tenant<'a>(&self, head: &'a Parts) -> Result<(TenantId, Option<&'a str>)> {
+    async fn resolve_tenant<'a>(&self, head: &'a Parts) -> Result<Target<'a>> {
         let tenants = &self.service.tenants;
         if let Some((name, id)) = self.peer.etcd_tenant() {
             let record = tenants.find_by_certificate(name, id).await?;

@@ -17,8 +17,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use prost::encoding::{WireType, encode_key, encode_varint};
 use skerry_etcd::host::READ_TIME_MAX;
 use skerry_etcd::large_response::{LargeResponse, Outcome};
-use skerry_etcd::{Error, Request, Result, TenantId, is_write};
-use skerry_net::admission::{Reservation, ResourceGroup};
+use skerry_etcd::{Error, Request, Result, is_write};
+use skerry_net::admission::{Holder, Reservation};
 use skerry_proto::method::EtcdMethod;
 use skerry_storage::account::RequestAccount;
 use tokio::sync::{mpsc, oneshot};
@@ -84,7 +84,7 @@ impl EtcdCall {
             _ => None,
         };
 
-        let evaluation = service.evaluation_account(self.tenant);
+        let evaluation = service.evaluation_account(self.admitted.holder());
         let attempt = |response_allowance| {
             service.etcd.execute_streaming(
                 self.tenant,
@@ -94,7 +94,7 @@ impl EtcdCall {
                 allowance(&evaluation),
             )
         };
-        let (outcome, memory) = service.run_with_memory(self.tenant, attempt).await?;
+        let (outcome, memory) = service.run_with_memory(self.admitted.holder(), attempt).await?;
         if failover_check.is_some_and(|has_failed_over| has_failed_over()) {
             return Err(Error::REFUSED);
         }
@@ -177,8 +177,8 @@ impl EtcdCall {
 
 impl EtcdService {
     /// Opens the account for the state that a large response retains from evaluating its command.
-    fn evaluation_account(&self, tenant: TenantId) -> RequestAccount {
-        let [received, _] = self.admission.empty_reservations(ResourceGroup::Etcd(tenant.0));
+    fn evaluation_account(&self, holder: &Holder) -> RequestAccount {
+        let [received, _] = self.admission.empty_reservations(holder.clone());
         open_account(received, self.evaluation_bytes_max)
     }
 }

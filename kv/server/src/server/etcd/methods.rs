@@ -276,7 +276,7 @@ impl EtcdCall {
 
     /// Reads a range chunk by chunk, and encodes each chunk as one message.
     fn range_chunks(self, request: RangeRequest) -> MessageStream {
-        let account = self.service.response_account(self.tenant);
+        let account = self.service.response_account(self.admitted.holder());
         let allowance = memory::allowance(&account);
         let chunks = self.service.etcd.clone().range_stream(
             self.tenant,

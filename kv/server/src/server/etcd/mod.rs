@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | `port` | accepts gRPC and HTTP/1.1 |
 //! | `gateway` | converts between JSON and protobuf |
-//! | `caller` | finds the tenant of a request |
+//! | `caller` | finds the tenant and the user of a request |
 //! | `call` | admits a request within its tenant's share of memory and threads |
 //! | `messages` | the encoded requests and responses of a call |
 //! | `methods` | dispatches a call, usually to [`Etcd::execute`] |
@@ -35,7 +35,7 @@ use std::time::Duration;
 use skerry_base::time::{ClusterClock, cores};
 use skerry_etcd::watch::Watches;
 use skerry_etcd::{Error, Etcd, Host, Result, TenantId, host};
-use skerry_net::admission::{Admission, Budget};
+use skerry_net::admission::{Admission, Budget, Reclaim, new_budget};
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::repairpb::Receiver as StoreIdentity;
 use skerry_proto::types::StoreId;
@@ -118,6 +118,8 @@ pub struct EtcdService {
     runtime: Arc<EtcdRuntime>,
     reporter: Arc<Reporter>,
     admission: Arc<Admission>,
+    /// Admits the calls that need no user, such as logins.
+    unauthenticated: Arc<Admission>,
     /// Limits the number of open streams and long-waiting calls.
     stream_budget: Arc<Budget>,
     /// The part of the memory for decoded requests that watchers, and calls that wait for a lock, may keep.
@@ -191,10 +193,11 @@ impl EtcdService {
             logins: Logins::new(cores(), deps.clock),
             runtime,
             reporter: deps.reporter,
+            unauthenticated: deps.admission.for_unauthenticated(),
             admission: deps.admission,
             stream_budget: Admission::budget_for_calls(streams_max.max(STREAMS_MIN)),
-            retained_budget: Budget::new(in_flight_bytes / 2),
-            buffer_budget: Budget::new(buffer_bytes(&config.server)),
+            retained_budget: new_budget(in_flight_bytes / 2, Reclaim::LargestHolders),
+            buffer_budget: new_budget(buffer_bytes(&config.server), Reclaim::StalledHolders),
             response_bytes_max,
             // This is the largest reservation in the budget for encoded requests.
             evaluation_bytes_max: in_flight_bytes / 2,

@@ -62,7 +62,7 @@ pub(crate) async fn serve(
     let address = service.address.as_deref();
     let hosts = &config.scheduler.allowed_hosts;
     let router = Arc::new(EtcdRouter {
-        standard_services: service.admission.clone().layer().layer(routes),
+        standard_services: service.unauthenticated.clone().layer().layer(routes),
         gateway: with_cross_site_guard(
             Router::new().fallback(gateway::serve),
             address.unwrap_or_default(),

@@ -10,7 +10,7 @@ use prost::Message as _;
 use skerry_etcd::auth::TRUSTED;
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_net::Peer;
-use skerry_net::admission::ResourceGroup;
+use skerry_net::admission::{Holder, ResourceGroup};
 use skerry_net::calls::Access;
 use skerry_proto::etcdpb::{
     Command, ExecuteRequest, ForwardRequest, ForwardResponse, LocateRequest, Location, Reply,
@@ -22,9 +22,10 @@ use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use super::auth::user_id;
 use super::call::Session;
 use super::messages::decode;
-use super::relay::TENANT_HEADER;
+use super::relay::{TENANT_HEADER, USER_HEADER};
 use super::{EtcdService, STOPPED, memory, to_status};
 
 /// The memory charged for each forwarded command on top of its size, so that a tenant's share also limits the number of
@@ -45,7 +46,7 @@ impl etcd_server::Etcd for ForwardService {
         let executing = async {
             let request = command.and_then(|command| command.request).ok_or(UNKNOWN_COMMAND)?;
             let tenant = TenantId(service.tenants.find(TenantId(tenant_id)).await?.id);
-            service.execute(tenant, &TRUSTED, request).await
+            service.execute(&ResourceGroup::Etcd(tenant.0).into(), tenant, &TRUSTED, request).await
         };
 
         let (response, _memory) = executing.await.map_err(to_status)?;
@@ -100,9 +101,11 @@ impl EtcdService {
     async fn execute_forwarded(&self, forwarded: ForwardRequest) -> Result<Bytes> {
         let ForwardRequest { tenant_id, command, reply_bytes_max, credentials, .. } = forwarded;
         let credentials = credentials.unwrap_or_default();
-        let [mut request_memory, reply_memory] =
-            self.admission.empty_reservations(ResourceGroup::Etcd(tenant_id));
-        if !request_memory.try_resize(COMMAND_OVERHEAD_BYTES + command.len()) {
+        // The token is not checked yet. A forged one holds another user's memory only until the command is refused.
+        let user = user_id(&credentials.token, &credentials.common_name);
+        let holder = Holder { user, ..ResourceGroup::Etcd(tenant_id).into() };
+        let [mut request_memory, reply_memory] = self.admission.empty_reservations(holder);
+        if !request_memory.resize_or_reclaim(COMMAND_OVERHEAD_BYTES + command.len()) {
             return Err(Error::REFUSED);
         }
 
@@ -140,10 +143,12 @@ impl EtcdService {
         self.leaders.stores.check_receiver(&MetadataMap::from_headers(head.headers.clone()))?;
 
         let method = EtcdMethod::from_path(head.uri.path());
+        // A store of version 0.2.0 names no user.
+        let user = head.headers.get(USER_HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
         let serving = async {
             self.tenants.find(tenant).await?;
-            let call =
-                Arc::new(Session::relayed(self, peer, tenant)).open_call(self, method, head)?;
+            let call = Arc::new(Session::relayed(self, peer, tenant, user.unwrap_or(0)))
+                .open_call(self, method, head)?;
             call.serve_grpc(method, head, body).await
         };
         serving.await.map_err(to_status)

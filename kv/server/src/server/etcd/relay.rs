@@ -1,6 +1,6 @@
 //! Relays a call to the tenant's leader, and passes its responses back undecoded, as fast as the client reads them.
 //!
-//! * A stream that needs a replica, such as a watch, is relayed by a store without one. The streams of one tenant from
+//! * A stream that needs a replica, such as a watch, is relayed by a store without one. The streams of one user from
 //!   one client host share connections, whose window is large enough that a stalled client delays no other.
 //! * A call with a [large response](super::large_response) is relayed by a store without a replica if it reads, and by
 //!   any store but the leader if it writes. It has its own connection, so it delays no watch or other response.
@@ -35,6 +35,8 @@ use super::{from_status, to_status};
 
 /// The header that carries the tenant id of a relayed call.
 pub(super) const TENANT_HEADER: &str = "skerry-etcd-tenant";
+/// The header that identifies the user whose share a relayed call uses.
+pub(super) const USER_HEADER: &str = "skerry-etcd-user";
 /// The limit on streams per connection. The streams of one Kubernetes control plane fit on one connection.
 pub(super) const STREAMS_MAX: u32 = 64;
 /// The HTTP/2 window of a stream: how far the leader may send ahead of what the client has read.
@@ -59,8 +61,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The relay connections, by tenant, client address, destination store and stream window.
-pub(super) type RelayPool = ConnectionPool<(TenantId, IpAddr, StoreId, u32)>;
+/// The relay connections, by tenant, user, client address, destination store and stream window.
+pub(super) type RelayPool = ConnectionPool<(TenantId, u64, IpAddr, StoreId, u32)>;
 
 /// A call that the leader has accepted. The client's requests are attached only afterwards, so that failed attempts to
 /// open the call consume none of them.
@@ -141,7 +143,7 @@ impl EtcdCall {
         // Stalled streams can fill the connection's window only halfway.
         let settings = |endpoint| configure(endpoint, window_bytes, 2 * STREAMS_MAX * window_bytes);
         let address = stores.address(leader).await.or(Err(Error::REFUSED))?;
-        let key = (self.tenant, self.session.ip, leader, window_bytes);
+        let key = (self.tenant, self.admitted.holder().user, self.session.ip, leader, window_bytes);
         let connect = |address: &str| stores.dial_address(address, settings);
         let channel =
             self.service.relays.get_or_connect(&key, &address, connect).or(Err(Error::REFUSED))?;
@@ -210,7 +212,8 @@ impl EtcdCall {
         let request = Request::post(method.descriptor().path)
             .header(CONTENT_TYPE, GRPC_CONTENT_TYPE)
             .header(CREDENTIALS_HEADER, self.encoded_credentials())
-            .header(TENANT_HEADER, self.tenant.0);
+            .header(TENANT_HEADER, self.tenant.0)
+            .header(USER_HEADER, self.admitted.holder().user);
         let mut request = request.body(body).expect("a method's path is a valid URI");
 
         let (receiver_metadata, _, ()) =

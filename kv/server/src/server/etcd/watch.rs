@@ -97,13 +97,13 @@ impl EtcdCall {
     /// Returns the Lock and Election service for this call's tenant.
     fn concurrency(&self, memory: Arc<WatchMemory>) -> ConcurrencyService {
         let service = self.service.clone();
-        let tenant = self.tenant;
+        let holder = self.admitted.holder().clone();
         ConcurrencyService {
             etcd: service.etcd.clone(),
             watches: service.watches.clone(),
-            tenant,
+            tenant: self.tenant,
             credentials: self.credentials.clone(),
-            new_allowance: Arc::new(move || allowance(&service.response_account(tenant))),
+            new_allowance: Arc::new(move || allowance(&service.response_account(&holder))),
             memory,
         }
     }

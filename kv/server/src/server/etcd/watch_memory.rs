@@ -24,7 +24,7 @@ impl RetainedMemory {
     pub(super) fn new(call: &AdmittedCall, budget: &Arc<Budget>) -> RetainedMemory {
         let decoded = call.decoded_memory();
         RetainedMemory {
-            retained: budget.empty_reservation(decoded.resource_group()),
+            retained: budget.empty_reservation(call.holder().clone()),
             decoded,
             bytes_max: budget.bytes_max(),
         }
@@ -43,11 +43,11 @@ impl RetainedMemory {
     /// Resizes both reservations without waiting. On failure, returns `false` and leaves both unchanged.
     pub(super) fn try_resize(&mut self, bytes: usize) -> bool {
         let bytes = if bytes > UNACCOUNTED_BYTES_MAX { bytes } else { 0 };
-        if bytes > self.bytes_max || !self.retained.try_resize(bytes) {
+        if bytes > self.bytes_max || !self.retained.resize_or_reclaim(bytes) {
             return false;
         }
 
-        let fits = self.decoded.try_resize(bytes);
+        let fits = self.decoded.resize_or_reclaim(bytes);
         if !fits {
             // Undo the first resize. Shrinking always succeeds.
             self.retained.resize_best_effort(self.decoded.bytes());

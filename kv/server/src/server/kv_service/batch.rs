@@ -193,7 +193,7 @@ async fn run_command(
     // An error can repeat keys that were never charged to the request. If there is no memory for them, the client gets
     // no response, as if it had been disconnected.
     let bytes = response.encoded_len();
-    if bytes > UNACCOUNTED_BYTES_MAX.max(memory.bytes()) && !memory.try_resize(bytes) {
+    if bytes > UNACCOUNTED_BYTES_MAX.max(memory.bytes()) && !memory.resize_or_reclaim(bytes) {
         return Err(UnknownOutcome);
     }
 

@@ -62,7 +62,8 @@ async fn thousands_of_streams_share_a_connection_and_can_be_cancelled_at_once() 
     let site = Site::start("").await;
     let store = site.store.addresses();
     let scheduler = site.scheduler.addresses().scheduler;
-    for port in [store.store, site.store.etcd_address(), scheduler] {
+    // The etcd port has the same server, but only a little memory for health checks.
+    for port in [store.store, scheduler] {
         let mut health = HealthClient::new(client::channel(port));
         let watches: JoinSet<_> = (0..3_000)
             .map(|_| {
