@@ -19,7 +19,7 @@ use skerry_proto::etcdserverpb::request_op::Request as Op;
 use skerry_proto::etcdserverpb::response_op::Response::ResponseRange;
 use skerry_proto::etcdserverpb::watch_request::RequestUnion;
 use skerry_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, Event, LeaseGrantRequest, PutRequest, PutResponse, RangeRequest,
+    Compare, DeleteRangeRequest, Event, KeyValue, LeaseGrantRequest, PutRequest, RangeRequest,
     RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
     WatchResponse,
 };
@@ -97,13 +97,14 @@ impl ConcurrencyService {
         Ok(UnlockResponse { header: response.header })
     }
 
-    /// Waits until the candidate is the leader. Fails as soon as its key is gone. Dropping the future removes the key.
+    /// Waits until the candidate is the leader. Fails as soon as its key is gone. A call that is dropped while it
+    /// waits removes the key.
     pub async fn campaign(self, request: CampaignRequest) -> Result<CampaignResponse> {
         let victory = self.acquire(request).await?;
         Ok(CampaignResponse { header: victory.queued_header, leader: Some(victory.leader) })
     }
 
-    /// Runs a campaign, and removes the candidate's key unless the caller learns that it has won.
+    /// Runs a campaign, and removes the key of a waiting candidate unless the caller learns that it has won.
     async fn acquire(self, request: CampaignRequest) -> Result<Victory> {
         let (mut caller, outcome) = oneshot::channel();
 
@@ -131,8 +132,8 @@ impl ConcurrencyService {
 
     /// Puts the candidate's key, and waits until it is the oldest.
     ///
-    /// Sets `to_remove` to the key and its revision, for cleanup after a failure, unless an earlier call may have won
-    /// with that key.
+    /// Sets `to_remove` to the key and its revision, for cleanup after a failure, once the key is known to have a
+    /// predecessor. Until then, another call with the same lease may have won with it.
     async fn run_campaign(
         &self,
         CampaignRequest { name, mut lease, value }: CampaignRequest,
@@ -146,15 +147,29 @@ impl ConcurrencyService {
         let suffix = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
         let key = Bytes::from([&name, suffix.as_bytes()].concat());
 
-        // A repeated call keeps its position in the queue. It still writes the key, so that the call which it replaces
-        // can no longer remove it.
-        let put =
-            PutRequest { key: key.clone(), value, lease, prev_kv: true, ..Default::default() };
-        let put = self.put_candidate_key(put, caller).await?;
-        let put_revision = revision_of(put.header);
-        let create_revision = put.prev_kv.map_or(put_revision, |kv| kv.create_revision);
-        if create_revision == put_revision {
-            *to_remove = Some((key.clone(), put_revision));
+        // As in etcd, one transaction creates the key unless it exists, and finds the owner.
+        let put = PutRequest { key: key.clone(), value, lease, ..Default::default() };
+        let mut queued = self.create_candidate_key(&name, &put, caller).await?;
+        let owner = last_pair_read(&mut queued).filter(|owner| owner.key == key);
+        if let Some(owner) = owner
+            && (queued.succeeded
+                || owner.value == put.value && self.has_never_waited(&name, &owner).await)
+        {
+            let leader = LeaderKey { name, key, rev: owner.create_revision, lease };
+            return Ok(Victory { leader, queued_header: queued.header, won_header: queued.header });
+        }
+
+        let mut queued_header = queued.header;
+        let mut create_revision = revision_of(queued_header);
+        if queued.succeeded {
+            *to_remove = Some((key.clone(), create_revision));
+        } else {
+            // A repeated call keeps its position in the queue. It writes the key, so that a call that has waited with
+            // it can no longer remove it, and so pass on a lock that this call has won.
+            let rewritten = execute!(self, Put(PutRequest { prev_kv: true, ..put }));
+            queued_header = rewritten.header;
+            create_revision =
+                rewritten.prev_kv.map_or(revision_of(queued_header), |kv| kv.create_revision);
         }
 
         loop {
@@ -171,22 +186,16 @@ impl ConcurrencyService {
                     Op::RequestRange(request),
                 )
                 .await?;
-            let Some(ResponseRange(mut older)) =
-                response.responses.pop().and_then(|op| op.response)
-            else {
+            if !response.succeeded {
                 return Err(NOT_LEADER);
-            };
-            let Some(predecessor) = older.kvs.pop() else {
+            }
+            let Some(predecessor) = last_pair_read(&mut response) else {
                 let leader = LeaderKey { name, key, rev: create_revision, lease };
-                return Ok(Victory {
-                    leader,
-                    queued_header: put.header,
-                    won_header: response.header,
-                });
+                return Ok(Victory { leader, queued_header, won_header: response.header });
             };
 
             // The key has a predecessor, so no earlier call has won with it. Check again when either key changes.
-            *to_remove = Some((key.clone(), put_revision));
+            *to_remove = Some((key.clone(), revision_of(queued_header)));
             let keys = [predecessor.key, key.clone()].map(|key| (key, Bytes::new()));
             let mut events = self.watch_events(keys.into(), revision_of(response.header));
             match select(events.try_next(), caller.cancellation()).await {
@@ -197,20 +206,37 @@ impl ConcurrencyService {
         }
     }
 
-    /// Repeats a put whose outcome is unknown, because its key would block all later candidates. Removing the key
-    /// instead is not safe: another call with the same lease may have won with it.
-    async fn put_candidate_key(
+    /// Executes `put` unless its key exists, and then reads the oldest candidate.
+    ///
+    /// An attempt with an unknown outcome is repeated, because its key would block all later candidates. Removing the
+    /// key instead is not safe: another call with the same lease may have won with it.
+    async fn create_candidate_key(
         &self,
-        put: PutRequest,
+        name: &[u8],
+        put: &PutRequest,
         caller: &CampaignSender,
-    ) -> Result<PutResponse> {
+    ) -> Result<TxnResponse> {
+        let oldest = Op::RequestRange(first_candidate_request(name, SortOrder::Ascend));
+        let oldest = RequestOp { request: Some(oldest) };
+        let txn = TxnRequest {
+            compare: vec![comparison(&put.key, create_revision_equals(0))],
+            success: vec![RequestOp { request: Some(Op::RequestPut(put.clone())) }, oldest.clone()],
+            failure: vec![oldest],
+        };
+
         for _ in 0..PUT_ATTEMPTS_MAX {
-            match async { Ok(execute!(self, Put(put.clone()))) }.await {
+            match async { Ok(execute!(self, Txn(txn.clone()))) }.await {
                 Err(error) if error == Error::TIMEOUT && !caller.is_canceled() => {}
                 result => return result,
             }
         }
         Err(Error::TIMEOUT)
+    }
+
+    /// Whether `owner` is known to have been the oldest candidate from its creation on. No call removes such a key.
+    async fn has_never_waited(&self, name: &Bytes, owner: &KeyValue) -> bool {
+        let first = self.leader_at(name, owner.create_revision).await;
+        first.is_ok_and(|first| first.kv.is_some_and(|kv| kv.key == owner.key))
     }
 
     /// Changes the leader's value, if the caller is still the leader.
@@ -273,19 +299,14 @@ impl ConcurrencyService {
         }
     }
 
-    /// Executes `request` in a transaction, provided that the field `target` of `key` equals `operand`.
+    /// Executes `request` in a transaction, provided that `key` meets `condition`.
     async fn execute_if(
         &self,
         key: &Bytes,
-        (target, operand): (CompareTarget, TargetUnion),
+        condition: (CompareTarget, TargetUnion),
         request: Op,
     ) -> Result<TxnResponse> {
-        let compare = vec![Compare {
-            key: key.clone(),
-            target: target.into(),
-            target_union: Some(operand),
-            ..Compare::default()
-        }];
+        let compare = vec![comparison(key, condition)];
         let success = vec![RequestOp { request: Some(request) }];
         Ok(execute!(self, Txn(TxnRequest { compare, success, failure: Vec::new() })))
     }
@@ -389,6 +410,22 @@ fn first_candidate_request(name: &[u8], order: SortOrder) -> RangeRequest {
     }
 }
 
+/// Returns the comparison that the field `target` of `key` equals `operand`.
+fn comparison(key: &Bytes, (target, operand): (CompareTarget, TargetUnion)) -> Compare {
+    Compare {
+        key: key.clone(),
+        target: target.into(),
+        target_union: Some(operand),
+        ..Compare::default()
+    }
+}
+
+/// Takes the pair that the last operation of a transaction has read.
+fn last_pair_read(response: &mut TxnResponse) -> Option<KeyValue> {
+    let ResponseRange(mut range) = response.responses.pop()?.response? else { return None };
+    range.kvs.pop()
+}
+
 fn create_revision_equals(revision: i64) -> (CompareTarget, TargetUnion) {
     (CompareTarget::Create, TargetUnion::CreateRevision(revision))
 }
@@ -455,11 +492,54 @@ mod tests {
         let held = fixture.at_once(repeated).unwrap().unwrap().key;
         assert!(held == "l/d" && fixture.at_once(&mut last).is_none());
         unlock(held);
-        unlock(fixture.at_once(last).unwrap().unwrap().key);
+        let held = fixture.at_once(last).unwrap().unwrap().key;
 
-        // This call wins after its caller has gone.
-        assert_eq!(lock(10).now_or_never(), None);
+        // This call gives up as its turn comes.
+        drop(waiting(10));
+        unlock(held);
         assert!(fixture.at_once(lock(11)).unwrap().is_ok());
+    }
+
+    #[test]
+    fn an_owner_that_asks_again_writes_only_a_new_value() {
+        let (fixture, call) = start();
+        let lock = || fixture.run(call.clone().lock(LockRequest { name: "l".into(), lease: 10 }));
+        let campaign = |value: &'static str| {
+            let request = CampaignRequest { name: "e".into(), lease: 10, value: value.into() };
+            fixture.run(call.clone().campaign(request)).unwrap()
+        };
+
+        let first = lock().unwrap();
+        assert_eq!(lock().unwrap(), first);
+        assert_eq!(fixture.reader().state.revision, revision_of(first.header));
+
+        let first = campaign("a");
+        assert_eq!(campaign("a"), first);
+        let changed = campaign("b");
+        assert_eq!(changed.leader, first.leader);
+        assert_eq!(revision_of(changed.header), revision_of(first.header) + 1);
+    }
+
+    #[test]
+    fn the_late_cleanup_of_a_waiting_call_cannot_release_the_lock_of_a_repeated_one() {
+        let (fixture, call) = start();
+        let request = |lease| CampaignRequest { name: "l".into(), lease, value: Bytes::new() };
+        fixture.run(call.clone().campaign(request(10))).unwrap();
+
+        // This call waits and wins, but its caller never learns that.
+        let (mut caller, _outcome) = oneshot::channel();
+        let mut to_remove = None;
+        let mut earlier = call.run_campaign(request(11), &mut caller, &mut to_remove).boxed();
+        assert!(fixture.at_once(&mut earlier).is_none());
+        fixture.execute(Request::LeaseRevoke(LeaseRevokeRequest { id: 10 })).unwrap();
+        assert!(fixture.run(earlier).is_ok());
+
+        fixture.run(call.clone().campaign(request(11))).unwrap();
+
+        let (key, removable_revision) = to_remove.unwrap();
+        let owner = fixture.run(call.leader_at(&"l".into(), 0)).unwrap().kv.unwrap();
+        assert_eq!(owner.key, key);
+        assert!(owner.mod_revision > removable_revision);
     }
 
     #[test]

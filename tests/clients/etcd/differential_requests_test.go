@@ -125,7 +125,7 @@ func (g *generator) dataRequest() proto.Message {
 		return oneOf[proto.Message](g, g.get(), g.put(), g.put(), g.delete(), g.txn(0), g.txn(0))
 	}
 
-	// With a new name nobody waits, and nobody acquires twice. Unlike etcd, Skerry would write the key again.
+	// With a new name nobody waits.
 	lease, name := g.lease(), fmt.Append(nil, "name", g.revision)
 	return oneOf[proto.Message](g,
 		&pb.LeaseGrantRequest{ID: lease, TTL: 90_000},
