@@ -143,6 +143,25 @@ fn line(stream: &mut HttpConnection) -> Value {
 }
 
 #[test]
+fn as_in_etcd_two_maintenance_responses_have_no_header() {
+    let env = TestEnv::new();
+    let process = env.playground().start();
+    let address = process.etcd_address();
+    let leader = until("the tenant serves", || EtcdTestClient::new(address).status().ok()).leader;
+
+    for (path, body) in [
+        ("defragment", "{}".to_string()),
+        ("transfer-leadership", format!(r#"{{"targetID": {leader}}}"#)),
+    ] {
+        let head = format!("POST /v3/maintenance/{path}");
+        let response = in_time(async {
+            HttpConnection::open_plaintext(address).await.request(&head, body.as_bytes()).await
+        });
+        assert_eq!(response.text().trim(), "{}", "{path}");
+    }
+}
+
+#[test]
 fn the_json_gateway_has_etcds_formats_statuses_and_limits() {
     let env = TestEnv::new();
     let process = env.playground().start();

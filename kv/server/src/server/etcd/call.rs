@@ -18,7 +18,7 @@ use skerry_net::admission::{
     UNACCOUNTED_BYTES_MAX,
 };
 use skerry_net::calls::{self, Access, EtcdKind};
-use skerry_proto::etcdserverpb::ResponseHeader;
+use skerry_proto::etcdserverpb::{DefragmentResponse, ResponseHeader};
 use skerry_proto::method::EtcdMethod;
 use skerry_storage::account::RequestAccount;
 use tonic::Code;
@@ -240,7 +240,8 @@ impl EtcdCall {
             Response::LeaseLeases(message) => self.encode(message, memory),
             Response::Alarm(message) => self.encode(message, memory),
             Response::Status(message) => self.encode(message, memory),
-            Response::Defragment(message) => self.encode(message, memory),
+            // etcd sends no header here.
+            Response::Defragment(_) => self.encode(&DefragmentResponse::default(), memory),
             Response::HashKv(message) => self.encode(message, memory),
             Response::Load(message) => self.encode(message, memory),
             Response::Auth(message) => self.encode(message, memory),

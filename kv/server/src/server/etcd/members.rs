@@ -105,6 +105,7 @@ impl EtcdCall {
         tokio::time::timeout(host.config.request_timeout, transfer)
             .await
             .or(Err(Error::TIMEOUT))?;
-        Ok(MoveLeaderResponse { header: self.header().await? })
+        // As in etcd, the response has no header.
+        Ok(MoveLeaderResponse::default())
     }
 }
