@@ -24,6 +24,21 @@ mod slow {
     use super::*;
 
     #[test]
+    fn a_refused_raw_split_throws_an_exception_that_names_the_setting() {
+        let Some(java) = installed() else { return };
+        let env = TestEnv::new();
+        let process = env.playground().start();
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/java/Split.java");
+
+        let scheduler = process.addresses().scheduler.to_string();
+        let output = java.command(&source).arg(scheduler).output().unwrap();
+
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(printed.contains("raftstore.raw-boundaries"), "{output:?}");
+        assert!(printed.ends_with("still works\n"), "{output:?}");
+    }
+
+    #[test]
     fn a_java_session_opens_without_a_retry() {
         let Some(java) = installed() else { return };
         for version in ["1", "2"] {

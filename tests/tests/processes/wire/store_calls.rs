@@ -137,9 +137,13 @@ async fn a_region_is_split_at_the_keys_that_a_client_requests() {
     .await;
 
     let refusal = until_async("the leader of the part refuses a long raw key", async || {
-        split_at("guests/1234").await?.errors.pop()
+        let mut response = split_at("guests/1234").await?;
+        Some((response.errors.pop()?, response.region_error))
     });
-    assert!(refusal.await.abort.contains("raw-boundaries"));
+    let (error, region_error) = refusal.await;
+    assert!(error.abort.contains("raw-boundaries"));
+    let region_error = region_error.expect("the Java client reads only this");
+    assert!(region_error.raft_entry_too_large.is_some() && region_error.message == error.abort);
     until_async("the leader of the part refuses a key of another region", async || {
         split_at("z").await?.region_error?.key_not_in_region
     })

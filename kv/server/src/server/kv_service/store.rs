@@ -119,7 +119,8 @@ impl Handlers {
 
         let version = self.txn.key_codec().version;
         // Region boundaries are encoded keys, except for the raw keys of API V1.
-        let is_unencoded = request.is_raw_kv && version == ApiVersion::V1;
+        let is_raw = request.is_raw_kv;
+        let is_unencoded = is_raw && version == ApiVersion::V1;
         let to_boundary =
             |key: Bytes| if is_unencoded { key } else { Bytes::from(encode_bytes(&key)) };
         let split = async {
@@ -145,10 +146,18 @@ impl Handlers {
                 SplitRegionResponse { left, right, regions, ..Default::default() }
             },
             |region_error, abort| {
-                let errors = match region_error {
-                    Some(_) => Vec::new(),
-                    None => vec![KeyError { abort, ..Default::default() }],
-                };
+                if region_error.is_some() {
+                    return SplitRegionResponse { region_error, ..Default::default() };
+                }
+
+                // The Java client, which splits raw keys, ignores `errors` and swallows most region errors. This kind
+                // it throws at once, with the message.
+                let region_error = is_raw.then(|| errorpb::Error {
+                    message: abort.clone(),
+                    raft_entry_too_large: Some(errorpb::RaftEntryTooLarge::default()),
+                    ..Default::default()
+                });
+                let errors = vec![KeyError { abort, ..Default::default() }];
                 SplitRegionResponse { region_error, errors, ..Default::default() }
             },
         )
