@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use axum::http::{Request, Response, StatusCode, header};
+use axum::http::{HeaderMap, Request, Response, StatusCode, header};
 use futures_util::future::{BoxFuture, Either, ready};
 use futures_util::{FutureExt, TryStreamExt};
 use parking_lot::Mutex;
@@ -237,10 +237,15 @@ fn tee_body(body: Body, body_prefix: Arc<Mutex<Vec<u8>>>) -> Body {
     Body::new(axum::body::Body::from_stream(chunks))
 }
 
+/// Whether the content type marks a request as gRPC. A web page cannot send that type to another site.
+pub fn is_grpc(headers: &HeaderMap) -> bool {
+    let content_type = headers.get(header::CONTENT_TYPE);
+    content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
 /// Turns `status` into a gRPC error or an HTTP error with a JSON body, whichever suits the request.
 pub(crate) fn refusal_response(status: Status, request: &Request<Body>) -> Response<Body> {
-    let content_type = request.headers().get(header::CONTENT_TYPE);
-    if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+    if is_grpc(request.headers()) {
         return status.into_http();
     }
 

@@ -141,7 +141,7 @@ pub use self::runtime::TokioRuntime;
 #[cfg(feature = "server")]
 pub use self::admission_layer::AdmissionLayer;
 #[cfg(feature = "server")]
-pub use self::auth_layer::{AuthLayer, Routine};
+pub use self::auth_layer::{AuthLayer, Routine, is_grpc};
 #[cfg(feature = "server")]
 pub use self::connection::Connection;
 #[cfg(feature = "server")]

@@ -56,7 +56,7 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
-use skerry_net::Dialer;
+use skerry_net::{Dialer, is_grpc};
 
 pub(crate) use self::events::record_events;
 use self::handler::{Api, Refusal};
@@ -125,11 +125,4 @@ async fn unknown_path(headers: HeaderMap, uri: Uri) -> Response {
 
     let message = format!("nothing is at {}; try /health, {PREFIX}/stores or /metrics", uri.path());
     Refusal(StatusCode::NOT_FOUND, message).into_response()
-}
-
-/// Whether the content type marks a request as gRPC.
-pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
-    headers
-        .get(header::CONTENT_TYPE)
-        .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
 }

@@ -22,6 +22,8 @@ use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
+use skerry_net::is_grpc;
+use skerry_proto::method::Method;
 
 use crate::api::responses::ErrorResponse;
 
@@ -53,6 +55,11 @@ async fn admit(
     mut request: Request,
     next: Next,
 ) -> Response {
+    // A web page can post a message of any content, but not with gRPC's content type.
+    if !is_grpc(request.headers()) && Method::from_path(request.uri().path()).is_some() {
+        return StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response();
+    }
+
     if is_from_browser(request.headers()) {
         if let Err(reason) = guard.check(request.uri(), request.headers()) {
             let body = ErrorResponse { error: reason.to_string() };

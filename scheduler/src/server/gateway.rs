@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use skerry_net::admission::Admission;
 use skerry_net::calls::{self, Retry, Serving};
 use skerry_net::proxy::{self, ProxyError};
-use skerry_net::{Connection, HttpServer, Security, with_reflection};
+use skerry_net::{CALLER_HEADER, Connection, HttpServer, Peer, Security, is_grpc, with_reflection};
 use skerry_proto::etcd::is_etcd_call;
 use skerry_proto::etcdpb::tenants_server::TenantsServer;
 use skerry_proto::etcdserverpb::cluster_server::ClusterServer;
@@ -61,7 +61,7 @@ use super::relay::Relay;
 use super::reply::Service;
 use super::{etcd_compat, scheduling_thread};
 use crate::api::responses::ErrorResponse;
-use crate::api::{self, is_grpc, paths};
+use crate::api::{self, paths};
 use crate::config::SchedulerConfig;
 use crate::config::names::file_name;
 use crate::leader_state::LeaderState;
@@ -456,6 +456,13 @@ async fn call(
 fn mark_forwarded(head: &mut Parts) -> bool {
     head.headers.remove(header::HOST);
     head.version = Version::HTTP_2;
+
+    // This member has checked the caller's role, but only the leader's handlers apply a client's limits.
+    if let Some(peer) = head.extensions.get::<Peer>().filter(|peer| peer.scope().is_some()) {
+        let identity = HeaderValue::from_bytes(peer.identity().as_bytes());
+        head.headers.insert(CALLER_HEADER, identity.expect("an identity is printable ASCII"));
+    }
+
     head.headers.insert(FORWARDED_HEADER, HeaderValue::from_static("1")).is_some()
 }
 

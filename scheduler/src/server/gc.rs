@@ -136,6 +136,12 @@ pub(super) fn gc_state(
     }
 }
 
+/// Whether the caller may see GC barriers. They show the progress of backups, and a limited client needs only the safe
+/// points.
+pub(super) fn may_see_barriers<T>(request: &Request<T>) -> bool {
+    request.extensions().get::<Peer>().and_then(Peer::scope).is_none()
+}
+
 pub(super) fn global_barriers(safe_points: &SafePoints, wall_ms: u64) -> Vec<GlobalGcBarrierInfo> {
     let globals = safe_points.barriers(wall_ms).filter(|(name, _)| name.is_global);
     globals.map(|(name, barrier)| global_barrier_info(name, barrier, wall_ms)).collect()

@@ -13,7 +13,8 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Streaming};
 
 use super::gc::{
-    barrier_info, gc_state, global_barrier_info, global_barriers, scope_from_id, scope_from_wire,
+    barrier_info, gc_state, global_barrier_info, global_barriers, may_see_barriers, scope_from_id,
+    scope_from_wire,
 };
 use super::reply::{Reply, Service, header};
 use super::streams::serve_heartbeats;
@@ -596,7 +597,10 @@ impl Pd for Service {
     }
 
     async fn get_gc_state(&self, request: Request<GetGcStateRequest>) -> Reply<GetGcStateResponse> {
-        let request = request.into_inner();
+        let shows_barriers = may_see_barriers(&request);
+        let mut request = request.into_inner();
+        request.exclude_gc_barriers |= !shows_barriers;
+        request.include_global_gc_barriers &= shows_barriers;
         self.check_cluster_id(request.header.as_ref())?;
 
         let scope = scope_from_wire(request.keyspace_scope);
@@ -618,7 +622,10 @@ impl Pd for Service {
         &self,
         request: Request<GetAllKeyspacesGcStatesRequest>,
     ) -> Reply<GetAllKeyspacesGcStatesResponse> {
-        let request = request.into_inner();
+        let shows_barriers = may_see_barriers(&request);
+        let mut request = request.into_inner();
+        request.exclude_gc_barriers |= !shows_barriers;
+        request.exclude_global_gc_barriers |= !shows_barriers;
         self.check_cluster_id(request.header.as_ref())?;
 
         let wall_ms = self.leader_state.now().wall_ms;

@@ -14,7 +14,8 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use axum::http::request::Parts;
-use axum::http::{Request, Response};
+use axum::http::{Request, Response, StatusCode};
+use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use hyper::header::{HeaderName, HeaderValue};
@@ -34,6 +35,7 @@ use tower::util::BoxCloneSyncService;
 
 use super::encoding::Encoding;
 use super::etcd::EtcdService;
+use super::etcd::port::is_grpc_call;
 use super::forwarding::{self, Forwarder, Upstreams};
 use super::kv_service::{KvService, batch};
 use super::memory_retry;
@@ -127,6 +129,11 @@ impl Dispatcher {
         upstreams: &Upstreams,
         request: Request<Body>,
     ) -> Response<Body> {
+        // A browser would send other requests for any web site, with its user's certificate.
+        if !is_grpc_call(&request) {
+            return StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response().map(Body::new);
+        }
+
         let started_at = SystemClock.monotonic();
         let (mut head, body) = request.into_parts();
 

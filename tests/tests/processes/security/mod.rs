@@ -14,6 +14,7 @@ mod leaks;
 mod overload;
 mod own_authority;
 mod quotas;
+mod records;
 mod refusals;
 mod roles;
 mod watch;

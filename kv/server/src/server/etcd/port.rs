@@ -7,7 +7,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::http::header::CONTENT_TYPE;
 use axum::http::{Request, Response, Version};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -92,7 +91,7 @@ impl EtcdRouter {
         caller: Arc<Caller>,
         mut request: Request<Body>,
     ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-        if !is_grpc(&request) {
+        if !is_grpc_call(&request) {
             request.extensions_mut().insert(caller);
             let serving = self.gateway.clone().oneshot(request);
             return serving.map(|response| Ok(response?.map(Body::new))).boxed();
@@ -114,8 +113,7 @@ impl EtcdRouter {
     }
 }
 
-fn is_grpc(request: &Request<Body>) -> bool {
-    let content_type = request.headers().get(CONTENT_TYPE);
-    request.version() == Version::HTTP_2
-        && content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+/// Whether a request has gRPC's protocol and content type.
+pub(crate) fn is_grpc_call(request: &Request<Body>) -> bool {
+    request.version() == Version::HTTP_2 && skerry_net::is_grpc(request.headers())
 }

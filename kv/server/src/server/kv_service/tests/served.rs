@@ -223,7 +223,9 @@ async fn a_bulk_loader_is_refused_with_advice() {
     let served = serve(World::new().service.clone(), ServerConfig::default()).await;
     let channel =
         skerry_client_core::grpc::endpoint(&served.address).expect("an address").connect_lazy();
-    let request = hyper::Request::post("/import_sstpb.ImportSST/RawWrite").body(Default::default());
+    let request = hyper::Request::post("/import_sstpb.ImportSST/RawWrite")
+        .header("content-type", "application/grpc")
+        .body(Default::default());
     let response = tower::ServiceExt::oneshot(channel, request.expect("a request")).await;
     let status =
         Status::from_header_map(response.expect("a response").headers()).expect("a status");
