@@ -1,5 +1,6 @@
 //! The `[security]` section of the configuration.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,15 @@ pub enum TlsMode {
     Require,
 }
 
+/// How an entry of `limited-clients` refers to a keyspace.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged, expecting = "expected the name of a keyspace, in quotes")]
+pub enum KeyspaceRef {
+    Name(String),
+    /// The only form in 0.2.0. In another cluster, the same id may belong to another keyspace.
+    Id(u32),
+}
+
 /// A client that may use only some keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -28,7 +38,7 @@ pub struct LimitedClient {
     pub name: String,
     /// With API version 2: the keyspace, inside which `start` and `end` then lie.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub keyspace: Option<u32>,
+    pub keyspace: Option<KeyspaceRef>,
     #[serde(default)]
     pub start: String,
     /// The exclusive end of the key range. Empty means no end.
@@ -65,7 +75,7 @@ skerry_base::section! {
         stable client_names: Vec<String> = vec![CLIENT.common_name.to_string()],
         /// Certificates that may read the HTTP pages.
         stable metrics_names: Vec<String> = vec![METRICS.common_name.to_string()],
-        /// Clients of some keys only. Each entry has a `name`, and one or more of `keyspace` (an id), `start` and
+        /// Clients of some keys only. Each entry has a `name`, and one or more of `keyspace` (a name), `start` and
         /// `end`. With `split = true` it may split regions there. A name may have several entries.
         stable limited_clients: Vec<LimitedClient> = Vec::new(),
         /// If this list or the next is not empty, a certificate needs a common name from this one or an alternative
@@ -92,6 +102,10 @@ skerry_base::section! {
         /// How often the four files, and the names in this section, are read. Short, so that a revocation takes effect
         /// at once. Only tests change it.
         reload_interval_ms: u32 = 1_000,
+        /// The ids of the keyspaces that `limited-clients` names. A name that is missing here grants nothing.
+        keyspace_ids: BTreeMap<String, u32> = BTreeMap::new(),
+        /// Whether the scheduler has been asked for those ids since this process started.
+        has_keyspace_ids: bool = false,
     }
 }
 
@@ -187,6 +201,25 @@ impl SecurityConfig {
         problems
     }
 
+    /// Returns advice on the first entry of `limited-clients` that may not grant what its author means.
+    pub fn limited_client_warning(&self) -> Option<String> {
+        self.limited_clients.iter().find_map(|LimitedClient { name, keyspace, .. }| {
+            let warning = match keyspace.as_ref()? {
+                KeyspaceRef::Id(id) => format!(
+                    "has the keyspace id {id}, which a restore may not keep. Once all nodes run 0.3.0 or later, \
+                     replace each id with the name that `skerry ctl keyspace list` shows, in quotes"
+                ),
+                KeyspaceRef::Name(keyspace)
+                    if self.has_keyspace_ids && !self.keyspace_ids.contains_key(keyspace) =>
+                {
+                    format!("has the keyspace {keyspace:?}, which does not exist. Create it, or correct the name")
+                }
+                KeyspaceRef::Name(_) => return None,
+            };
+            Some(format!("security.limited-clients: {name:?} {warning}"))
+        })
+    }
+
     /// Reports malformed patterns, and patterns that cover an entry with fewer rights. Letting the narrower entry win
     /// would not be safe: removing it would then give its holder more rights.
     fn pattern_problems(&self) -> Vec<String> {
@@ -242,7 +275,8 @@ impl SecurityConfig {
             "also has a role without limits"
         } else if keyspace.is_none() && start.is_empty() && end.is_empty() {
             "has no keyspace, start or end"
-        } else if keyspace.is_some_and(|id| KeyspaceId::try_from(id).is_err()) {
+        } else if matches!(keyspace, Some(KeyspaceRef::Id(id)) if KeyspaceId::try_from(*id).is_err())
+        {
             "has a keyspace id of more than 24 bits"
         } else if !end.is_empty() && end <= start {
             "has an end that is not above its start"

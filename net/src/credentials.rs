@@ -5,7 +5,9 @@
 //! 3. If the authorities or revocation lists have changed, open connections that fail a new check are closed.
 //! 4. The roles in the configuration file are reloaded in the same way. A connection whose roles have changed is
 //!    closed, so that its open streams end. The peer gets its new roles when it connects again.
+//! 5. The same happens when the keyspaces that the roles name get other ids.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -17,7 +19,7 @@ use skerry_base::key_scope::KeyScopes;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::certificates::parse_certificate;
-use crate::config::{LimitedClient, SecurityConfig};
+use crate::config::SecurityConfig;
 use crate::counters::{RefusalReason, SecurityCounters, SecurityEvent};
 use crate::diagnosis::{explain_tls_error, refusal_by_server};
 use crate::role_file::RoleFile;
@@ -33,11 +35,15 @@ const FAILURES_TO_REPORT: u32 = 2;
 pub(crate) struct Credentials {
     /// `None` if the roles are fixed.
     pub(crate) role_file: Mutex<Option<RoleFile>>,
-    /// The key ranges of all [limited clients](LimitedClient).
+    /// The key ranges of all [limited clients](crate::LimitedClient).
     pub(crate) scopes: KeyScopes,
     /// The hosts that a node advertises. `None` for a client.
     pub(crate) node_hosts: Option<Vec<String>>,
     current: Mutex<Arc<TlsContext>>,
+    /// Held while a new context is derived from the current one, so that no change undoes another.
+    update_lock: Mutex<()>,
+    /// Held from a lookup of keyspaces until its result is in use, so that no older result replaces a newer one.
+    pub(crate) lookup_lock: tokio::sync::Mutex<()>,
     reload_failure: Mutex<ReloadFailure>,
     connections: Mutex<Vec<Weak<PeerTrust>>>,
     reload_task: Mutex<Option<JoinHandle<()>>>,
@@ -135,9 +141,11 @@ impl Credentials {
         let tls = load(TlsFiles::read(config)?, config, node_hosts.as_deref())?;
         Ok(Arc::new(Credentials {
             role_file: Mutex::default(),
-            scopes: KeyScopes::new(config.limited_clients.iter().map(LimitedClient::named_scope)),
+            scopes: KeyScopes::new(config.named_scopes()),
             node_hosts,
             current: Mutex::new(tls),
+            update_lock: Mutex::default(),
+            lookup_lock: Default::default(),
             reload_failure: Mutex::default(),
             connections: Mutex::default(),
             reload_task: Mutex::default(),
@@ -188,8 +196,21 @@ impl Credentials {
         (count >= FAILURES_TO_REPORT && !reason.is_empty()).then_some(reason)
     }
 
+    /// Uses these ids for the keyspaces that limited clients are granted by name.
+    pub(crate) fn set_keyspace_ids(&self, keyspace_ids: BTreeMap<String, u32>) -> Result<()> {
+        let _updating = self.update_lock.lock();
+        let old = self.current();
+        let config = SecurityConfig {
+            keyspace_ids,
+            has_keyspace_ids: true,
+            ..SecurityConfig::clone(&old.config)
+        };
+        self.install(&old.files, &config)
+    }
+
     /// Installs as much of the changed files and roles as can be used, and fails if any part cannot.
     fn try_reload(&self) -> Result<()> {
+        let _updating = self.update_lock.lock();
         let old = self.current();
         let files = TlsFiles::read(&old.config);
         let config = match &mut *self.role_file.lock() {
@@ -222,7 +243,7 @@ impl Credentials {
         let new = load(files.clone(), config, self.node_hosts.as_deref())?;
 
         // The store must isolate a new limited client before its first request.
-        self.scopes.replace(config.limited_clients.iter().map(LimitedClient::named_scope));
+        self.scopes.replace(config.named_scopes());
         *self.current.lock() = new.clone();
         let connections: Vec<_> =
             self.connections.lock().iter().filter_map(Weak::upgrade).collect();

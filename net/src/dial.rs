@@ -135,6 +135,11 @@ impl Dialer {
         self.credentials.as_ref()?.reload_error()
     }
 
+    /// Returns advice on the `limited-clients` that are in use.
+    pub fn limited_client_warning(&self) -> Option<String> {
+        self.credentials.as_ref()?.current().config.limited_client_warning()
+    }
+
     async fn open(&self, address: &str, protocol: Protocol) -> io::Result<ClientConnection> {
         let isolation = self.isolation.as_ref();
         if let Some(switch) = isolation {

@@ -131,7 +131,7 @@ pub mod tenant_ca;
 mod tests;
 
 pub use self::client_connection::ClientConnection;
-pub use self::config::{LimitedClient, SecurityConfig, TlsMode};
+pub use self::config::{KeyspaceRef, LimitedClient, SecurityConfig, TlsMode};
 pub use self::dial::{Dialer, DialerExt};
 pub use self::error::{Error, Result, RoleFileError};
 pub use self::protocol::{CALLER_HEADER, NOT_FORWARDED, Protocol, TLS_REQUIRED};

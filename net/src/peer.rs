@@ -126,6 +126,11 @@ impl Peer {
 
     /// Counts a request for keys outside the scope, and returns its refusal.
     pub fn refuse_keys(&self) -> Status {
+        // Clients do not retry a missing permission, and a restart must not fail them.
+        if self.0.roles.awaits_keyspace_ids {
+            return Status::unavailable("this node has not looked up the keyspaces yet");
+        }
+
         let message = format!("the certificate {} is limited to other keys", self.name());
         self.0.counters.record_refusal(RefusalReason::Keys, self.0.address, &message);
         Status::permission_denied(message)

@@ -52,7 +52,8 @@ impl RoleFile {
                 Err(RoleFileError::Invalid { path: self.path.clone(), problems })
             }
         });
-        parsed.clone().map_err(Error::RoleFile)
+        // The ids of keyspaces may have changed since the text was parsed.
+        parsed.clone().map(|config| current.with_roles_from(config)).map_err(Error::RoleFile)
     }
 }
 

@@ -4,17 +4,17 @@
 //! **Invariant.** A pattern never adds to the rights of a certificate that is listed by an exact name, or that has
 //! another name with a weaker role. Checked by `a_second_name_that_matches_a_pattern_adds_no_rights`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skerry_base::key_scope::KeyScope;
-use skerry_proto::codec::{KeyMode, keyspace_prefix, next_prefix};
+use skerry_proto::codec::{KeyMode, keyspace_prefix};
 use skerry_proto::etcd::{common_name, parse_common_name};
 use skerry_proto::types::KeyspaceId;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
 use crate::calls::Access;
-use crate::config::{LimitedClient, SecurityConfig};
+use crate::config::{KeyspaceRef, LimitedClient, SecurityConfig};
 use crate::patterns::Pattern;
 
 /// The most callers that [`Identities`] records for one connection.
@@ -106,6 +106,8 @@ pub(crate) struct Roles {
     pub(crate) split_scope: KeyScope,
     /// The names of the entries of `limited-clients` that apply.
     pub(crate) limited_names: Vec<String>,
+    /// Whether one of those entries names a keyspace, and the process has yet to look up any.
+    pub(crate) awaits_keyspace_ids: bool,
     /// The name and id of an etcd tenant. Its certificates have no other role.
     pub(crate) etcd_tenant: Option<(String, u32)>,
     pub(crate) names: CertNames,
@@ -134,6 +136,7 @@ impl Roles {
         scope: None,
         split_scope: KeyScope::new(Vec::new()),
         limited_names: Vec::new(),
+        awaits_keyspace_ids: false,
         etcd_tenant: None,
         names: CertNames { common: Vec::new(), alternative: Vec::new() },
         origin: Origin::Cluster,
@@ -211,11 +214,16 @@ impl Roles {
         let can_read_metrics = is_admin || is_in(&config.metrics_names);
 
         let limits = config.limited_clients.iter().filter(|limit| applies(&limit.name));
+        let ranges = |limit| ranges(limit, &config.keyspace_ids);
         let split_scope =
             KeyScope::new(limits.clone().filter(|limit| limit.split).flat_map(ranges).collect());
         let limited_names = limits.clone().map(|limit| limit.name.clone()).collect();
+
+        // A client whose keyspace is unknown has no keys, but is still a limited client.
+        let names_keyspace = limits.clone().any(|limit| limit.keyspace_name().is_some());
         let ranges: Vec<_> = limits.flat_map(ranges).collect();
-        let scope = (!is_client && !ranges.is_empty()).then_some(KeyScope::new(ranges));
+        let is_limited = !is_client && (names_keyspace || !ranges.is_empty());
+        let scope = is_limited.then_some(KeyScope::new(ranges));
 
         if !is_client && !can_read_metrics && scope.is_none() {
             return None;
@@ -228,6 +236,7 @@ impl Roles {
             scope,
             split_scope,
             limited_names,
+            awaits_keyspace_ids: is_limited && names_keyspace && !config.has_keyspace_ids,
             etcd_tenant: None,
             names: names.clone(),
             origin: Origin::Cluster,
@@ -257,22 +266,43 @@ fn any_matches(entries: &[String], names: &[String]) -> bool {
 }
 
 impl LimitedClient {
-    /// Returns the client's name, and the keys that this entry grants it.
-    pub fn named_scope(&self) -> (String, KeyScope) {
-        (self.name.clone(), KeyScope::new(ranges(self)))
+    /// Returns the keys that this entry grants in a cluster whose keyspaces have these ids.
+    pub fn scope(&self, keyspace_ids: &BTreeMap<String, u32>) -> KeyScope {
+        KeyScope::new(ranges(self, keyspace_ids))
+    }
+
+    pub(crate) fn keyspace_name(&self) -> Option<&String> {
+        match self.keyspace.as_ref()? {
+            KeyspaceRef::Name(name) => Some(name),
+            KeyspaceRef::Id(_) => None,
+        }
+    }
+}
+
+impl SecurityConfig {
+    /// Returns the client's name and keys for each entry of `limited-clients`.
+    pub fn named_scopes(&self) -> impl Iterator<Item = (String, KeyScope)> {
+        let limits = self.limited_clients.iter();
+        limits.map(|limit| (limit.name.clone(), limit.scope(&self.keyspace_ids)))
     }
 }
 
 /// Returns the key ranges that an entry grants. In a keyspace there are two: one raw and one transactional.
-fn ranges(limit: &LimitedClient) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn ranges(limit: &LimitedClient, keyspace_ids: &BTreeMap<String, u32>) -> Vec<(Vec<u8>, Vec<u8>)> {
     let start = limit.start.as_bytes();
     let end = limit.end.as_bytes();
-    let Some(id) = limit.keyspace else { return vec![(start.to_vec(), end.to_vec())] };
+    let id = match &limit.keyspace {
+        None => return vec![(start.to_vec(), end.to_vec())],
+        Some(KeyspaceRef::Name(name)) => keyspace_ids.get(name),
+        Some(KeyspaceRef::Id(id)) => Some(id),
+    };
 
-    let Ok(id) = KeyspaceId::try_from(id) else { return Vec::new() };
+    let Some(Ok(id)) = id.map(|id| KeyspaceId::try_from(*id)) else { return Vec::new() };
     let range_for = |mode| {
         let prefix = keyspace_prefix(mode, id);
-        let end = if end.is_empty() { next_prefix(&prefix) } else { [&prefix[..], end].concat() };
+        // Clients end a scan of a keyspace at the whole prefix of the next one.
+        let next_prefix = (u32::from_be_bytes(prefix) + 1).to_be_bytes();
+        let end = if end.is_empty() { next_prefix.to_vec() } else { [&prefix[..], end].concat() };
         ([&prefix[..], start].concat(), end)
     };
     vec![range_for(KeyMode::Raw), range_for(KeyMode::Transactional)]

@@ -1,5 +1,6 @@
 //! What all ports of a server process share: certificates, roles, connection limits and counters.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use skerry_base::key_scope::KeyScopes;
 use slog::{Discard, Logger, error, info, o, warn};
 
 use crate::Result;
-use crate::config::{SecurityConfig, TlsMode};
+use crate::config::{LimitedClient, SecurityConfig, TlsMode};
 use crate::counters::{OpenConnections, SecurityCounters, SecurityEvent};
 use crate::credentials::Credentials;
 use crate::dial::Dialer;
@@ -74,6 +75,34 @@ impl Security {
         if let Some(credentials) = &self.0.credentials {
             *credentials.role_file.lock() = Some(RoleFile::new(path.to_path_buf(), parse));
         }
+    }
+
+    /// Looks up each keyspace that `limited-clients` names, and updates the rights of those clients. `look_up` returns
+    /// `None` for a name that no keyspace has. If it fails, nothing changes.
+    pub async fn update_keyspace_ids<E, F: Future<Output = Result<Option<u32>, E>>>(
+        &self,
+        look_up: impl Fn(String) -> F,
+    ) -> Result<(), E> {
+        let Some(credentials) = &self.0.credentials else { return Ok(()) };
+        let _looking_up = credentials.lookup_lock.lock().await;
+        let config = self.current_config();
+        let names: BTreeSet<&String> =
+            config.limited_clients.iter().filter_map(LimitedClient::keyspace_name).collect();
+        if names.is_empty() && config.keyspace_ids.is_empty() {
+            return Ok(());
+        }
+
+        let mut ids = BTreeMap::new();
+        for name in names {
+            if let Some(id) = look_up(name.clone()).await? {
+                ids.insert(name.clone(), id);
+            }
+        }
+
+        // This fails only if the node's own certificate has become invalid, which the reload task reports.
+        let credentials = credentials.clone();
+        let _ = tokio::task::spawn_blocking(move || credentials.set_keyspace_ids(ids)).await;
+        Ok(())
     }
 
     /// Returns the settings with the roles that are in use now.

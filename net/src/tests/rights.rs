@@ -18,6 +18,7 @@ use crate::calls::Access::*;
 pub(super) fn limit(name: &str, keyspace: Option<u32>, start: &str, end: &str) -> LimitedClient {
     let named = MapDeserializer::<_, value::Error>::new([("name", name)].into_iter());
     let named = LimitedClient::deserialize(named).unwrap();
+    let keyspace = keyspace.map(KeyspaceRef::Id);
     LimitedClient { keyspace, start: start.into(), end: end.into(), ..named }
 }
 

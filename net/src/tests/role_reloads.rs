@@ -16,6 +16,10 @@ fn parse(
         "" | "defaults" => {}
         "malformed" => return Err("it is malformed".into()),
         "no nodes" => config.node_names.clear(),
+        "by name" => config.limited_clients.push(LimitedClient {
+            keyspace: Some(KeyspaceRef::Name("sales".into())),
+            ..limit("shop", None, "", "")
+        }),
         end => config.limited_clients.push(limit("shop", None, "b", end)),
     }
     Ok(config)
@@ -65,6 +69,47 @@ async fn a_change_of_roles_cuts_the_connections_concerned_and_no_others() {
     assert!(scopes.current().is_empty());
     assert_eq!(scopes.count(), 1, "its locks may remain");
     assert!(is_open(&mut of_admin).await);
+}
+
+#[tokio::test]
+async fn rights_follow_the_name_of_a_keyspace() {
+    let (setup, mut port) = start().await;
+    let security = port.security.clone();
+    let look_up = async |result: Result<Option<u32>, ()>| {
+        let updated = security.update_keyspace_ids(|_| std::future::ready(result)).await;
+        assert_eq!(updated.is_ok(), result.is_ok());
+    };
+    let shop = setup.dialer("shop");
+    set_roles(&setup, &port, "by name");
+
+    // Before the first lookup the client has no keys, and is told to retry.
+    let (_early, mut of_early) = port.pair(&shop).await;
+    assert!(of_early.connect_info().scope().unwrap().ranges().is_empty());
+    assert_eq!(of_early.connect_info().refuse_keys().code(), tonic::Code::Unavailable);
+    assert_eq!(security.dialer().limited_client_warning(), None);
+
+    look_up(Ok(None)).await;
+    assert!(!is_open(&mut of_early).await);
+    let (_unknown, mut of_unknown) = port.pair(&shop).await;
+    assert!(of_unknown.connect_info().scope().unwrap().ranges().is_empty());
+    assert_eq!(of_unknown.connect_info().refuse_keys().code(), tonic::Code::PermissionDenied);
+    assert!(security.dialer().limited_client_warning().unwrap().contains("does not exist"));
+
+    // The prefix of this id ends with the highest byte.
+    look_up(Ok(Some(255))).await;
+    assert!(!is_open(&mut of_unknown).await);
+    let (_known, mut of_known) = port.pair(&shop).await;
+    assert!(of_known.connect_info().scope().unwrap().contains_range(b"x\0\0\xff", b"x\0\x01\0"));
+    assert_eq!(security.scopes().clients_for_key(b"x\0\0\xffkey"), [0]);
+
+    // Neither an unreachable scheduler nor a reload of the file changes the ids.
+    look_up(Err(())).await;
+    reload(&security);
+    assert!(is_open(&mut of_known).await);
+
+    look_up(Ok(None)).await;
+    assert!(!is_open(&mut of_known).await);
+    assert!(security.scopes().current().is_empty());
 }
 
 #[tokio::test]

@@ -320,7 +320,7 @@ fn certificate_refusal(inputs: &HealthInputs) -> Option<Finding> {
     })
 }
 
-/// Reports certificates that expire soon or are refused, and TLS files that a node could not reload.
+/// Reports certificates that expire soon or are refused, TLS files that a node could not reload, and doubtful roles.
 fn certificates(inputs: &HealthInputs) -> Vec<Finding> {
     let mut findings: Vec<_> = certificate_expiry(inputs).into_iter().collect();
     findings.extend(certificate_refusal(inputs));
@@ -332,6 +332,14 @@ fn certificates(inputs: &HealthInputs) -> Vec<Finding> {
             format!("The new TLS files or roles of {node} cannot be used"),
             advice,
         ));
+    }
+
+    // All nodes should have the same entries, so one report is enough.
+    let mut warnings =
+        inputs.nodes.iter().map(|(node, report)| (node, &report.limited_client_warning));
+    if let Some((node, warning)) = warnings.find(|(_, warning)| !warning.is_empty()) {
+        let title = "The keyspace of a limited client needs attention".to_string();
+        findings.push(Finding::warning(title, format!("On {node}, {warning}.")));
     }
     findings
 }

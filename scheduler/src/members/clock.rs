@@ -141,6 +141,7 @@ pub fn node_report(
         authority_lifetime_s: validity.authority.lifetime_s,
         refused_by: dialer.recent_refusals(),
         tls_error: dialer.reload_error().unwrap_or_default(),
+        limited_client_warning: dialer.limited_client_warning().unwrap_or_default(),
         stats,
     }
 }

@@ -22,7 +22,7 @@ pub(super) enum Command {
     },
     /// Show the id, name and state of each keyspace
     List,
-    /// Rename a keyspace; it keeps its keys and its quota
+    /// Rename a keyspace; it keeps its keys and its quota, but limited-clients goes by its name
     Rename {
         /// The current name
         #[arg(value_parser = parse_name)]

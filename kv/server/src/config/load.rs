@@ -110,6 +110,11 @@ pub fn parse(name: &str, text: &str) -> std::result::Result<LoadedConfig, ParseE
         return Err(ParseError { problems: parser.into_problems() });
     }
 
+    if let Some(warning) = parser.config.security.limited_client_warning() {
+        let position = parser.key_positions.get("security.limited-clients").copied();
+        parser.warnings.push(parser.locate(position, warning));
+    }
+
     let ConfigParser { config, key_positions, warnings, .. } = parser;
     Ok(LoadedConfig { config, explicit_keys: key_positions.into_keys().collect(), warnings })
 }

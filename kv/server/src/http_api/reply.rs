@@ -127,6 +127,7 @@ impl From<Status> for Refusal {
             Code::DeadlineExceeded => StatusCode::REQUEST_TIMEOUT,
             Code::OutOfRange => StatusCode::PAYLOAD_TOO_LARGE,
             Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            Code::Unavailable => return Refusal::unavailable(status.message()),
             _ => return Refusal::malformed("the body is incomplete, or its chunks are malformed"),
         };
         Refusal::new(code, status.message())

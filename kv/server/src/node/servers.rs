@@ -13,6 +13,7 @@ use super::stats::StoreStatsSource;
 use super::{Listeners, Node, leader_check};
 use crate::config::Config;
 use crate::metrics::Metrics;
+use crate::scheduler_client::keyspaces::poll_keyspace_ids;
 use crate::server::deadlocks::{DeadlockService, IsDetector};
 use crate::server::etcd::{self, EtcdService};
 use crate::server::repair::RepairService;
@@ -63,6 +64,11 @@ impl Node {
         let status_state =
             status_state(config, stats_source, memory, &self.metrics, &listeners.security);
         let security = listeners.security;
+        self.tasks.push(tokio::spawn({
+            let security = security.clone();
+            let scheduler = self.scheduler();
+            async move { poll_keyspace_ids(&security, &scheduler).await }
+        }));
         self.etcd_server = listeners.etcd.map(|listener| {
             tokio::spawn(etcd::port::serve(
                 listener,

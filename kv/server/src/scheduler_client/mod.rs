@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `etcd` | the records of etcd's tenants |
 //! | `heartbeats` | the task that sends store and region heartbeats |
+//! | `keyspaces` | looks up the keyspaces of limited clients |
 //! | `reporter` | raftstore's reports to the scheduler, and the scheduler's instructions to regions |
 //! | `timestamps` | fetches timestamps, retrying until it succeeds |
 
@@ -27,6 +28,7 @@ use crate::error::Error;
 
 pub mod etcd;
 pub(crate) mod heartbeats;
+pub(crate) mod keyspaces;
 pub(crate) mod reporter;
 pub(crate) mod timestamps;
 

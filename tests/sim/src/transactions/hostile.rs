@@ -49,7 +49,8 @@ fn limits() -> Vec<LimitedClient> {
 
 /// Returns the hostile client's key ranges in the form that stores use.
 pub(super) fn scopes() -> KeyScopes {
-    KeyScopes::new(limits().iter().map(LimitedClient::named_scope))
+    let config = SecurityConfig { limited_clients: limits(), ..SecurityConfig::default() };
+    KeyScopes::new(config.named_scopes())
 }
 
 /// Whether a user key belongs to the hostile client.

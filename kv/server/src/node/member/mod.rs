@@ -61,6 +61,8 @@ use super::report::{PROCESS_ID, process_stats};
 use crate::config::StorageConfig;
 use crate::error::Result;
 use crate::http_api::HttpApi;
+use crate::scheduler_client::SchedulerClient;
+use crate::scheduler_client::keyspaces::poll_keyspace_ids;
 use crate::tasks::shutdown_signal;
 use crate::transport::receiver::divert_raft_connections;
 
@@ -230,6 +232,9 @@ impl OpenedScheduler {
                 .add_service(MembersServer::from_arc(member.clone()));
             let routes = member.clone().with_diagnostics(routes);
 
+            let address = member.config.advertised_address().to_string();
+            let own_port = SchedulerClient::with_dialer(&[address], member.security.dialer())?;
+
             let shutdown = async {
                 if stop.await {
                     member.transfer_leader().await;
@@ -245,7 +250,10 @@ impl OpenedScheduler {
                     RAFT_BYTES_MAX,
                     receiver,
                 );
-                member.gateway.serve(incoming, routes, shutdown).await;
+                tokio::select! {
+                    () = member.gateway.serve(incoming, routes, shutdown) => {}
+                    () = poll_keyspace_ids(&member.security, &own_port) => {}
+                }
                 member.is_port_closed.send_replace(true);
                 Ok(())
             };
