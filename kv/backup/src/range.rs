@@ -76,6 +76,20 @@ impl KeySelection {
         };
         Scan::range(self.rewrite_key(&self.start), end)
     }
+
+    /// Returns the selected keys whose copies in `keyspace` lie in a `range` of wire keys, if there are any.
+    pub(crate) fn origin_of(
+        &self,
+        space: Space,
+        keyspace: Keyspace,
+        range: KeyBounds<'_>,
+    ) -> Option<Scan> {
+        let Scan { start, end, .. } = self.rewritten_range();
+        let old_prefix = self.new_prefix.clone();
+        let new_prefix = self.old_prefix.clone();
+        let inverse = KeySelection { start, end, old_prefix, new_prefix };
+        Some(inverse.intersect(space, keyspace, range)?.rewritten_range())
+    }
 }
 
 /// Splits a wire key into its keyspace and the user key.

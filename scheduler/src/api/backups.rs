@@ -4,7 +4,7 @@
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::{Extension, Router};
-use skerry_net::Routine;
+use skerry_net::{Routine, Security};
 
 use super::handler::{Api, ApiResult, Json, Refusal};
 use super::input::{bad_request, parse_body};
@@ -12,16 +12,16 @@ use super::paths;
 use super::routing::{get, post};
 use crate::cluster::backups::BackupChange;
 use crate::cluster::ownership::{OwnerCheck, OwnerVerdict};
-use crate::state::backup::{BackupState, OnlineSettings};
+use crate::state::backup::{BackupState, Grants, OnlineSettings};
 
 /// A handler's result that may be marked as [`Routine`] for the audit log.
 type MarkedResult<T> = Result<(Option<Extension<Routine>>, Json<T>), Refusal>;
 
-pub(super) fn router() -> Router<Api> {
+pub(super) fn router(security: Security) -> Router<Api> {
     Router::new()
         .route(paths::BACKUP, get(state).post(change))
         .route(paths::BACKUP_OWNER, post(check_owner))
-        .route(paths::BACKUP_SETTINGS, get(settings))
+        .route(paths::BACKUP_SETTINGS, get(settings).layer(Extension(security)))
 }
 
 /// Returns all records of backups, restores and standbys.
@@ -67,7 +67,17 @@ async fn check_owner(State(api): State<Api>, body: Bytes) -> MarkedResult<OwnerV
     Ok((is_routine.then_some(Extension(Routine)), Json(verdict)))
 }
 
-/// Returns the quotas and the settings that were changed at runtime.
-async fn settings(State(api): State<Api>) -> (Extension<Routine>, Json<OnlineSettings>) {
-    (Extension(Routine), Json(api.leader_state.cluster().online_settings()))
+/// Returns the quotas, the settings that were changed at runtime, and the rights of clients.
+async fn settings(
+    State(api): State<Api>,
+    Extension(security): Extension<Security>,
+) -> (Extension<Routine>, Json<OnlineSettings>) {
+    let config = security.current_config();
+    let grants = config.tls_mode().map(|_| Grants {
+        unlimited: [&config.node_names[..], &config.admin_names, &config.client_names].concat(),
+        limited: config.limited_clients.clone(),
+    });
+
+    let settings = api.leader_state.cluster().online_settings();
+    (Extension(Routine), Json(OnlineSettings { grants, ..settings }))
 }

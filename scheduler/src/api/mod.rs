@@ -56,7 +56,7 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
-use skerry_net::{Dialer, is_grpc};
+use skerry_net::{Security, is_grpc};
 
 pub(crate) use self::events::record_events;
 use self::handler::{Api, Refusal};
@@ -68,7 +68,7 @@ pub use self::text::format_rfc3339;
 use crate::leader_state::LeaderState;
 
 /// Builds the router of the whole HTTP API. The caller adds the gRPC services to it.
-pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dialer) -> Router {
+pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, security: &Security) -> Router {
     let v1_routes = Router::new()
         .route("/ping", get(async || ()))
         .route(paths::PROMETHEUS_TARGETS, get(targets::list))
@@ -76,7 +76,7 @@ pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dial
         .merge(members::router())
         .merge(etcd::router())
         .merge(gc::router())
-        .merge(backups::router())
+        .merge(backups::router(security.clone()))
         .merge(keyspaces::quota_router())
         .merge(regions::router())
         .merge(rules::router())
@@ -104,7 +104,7 @@ pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dial
         // etcd's health path, for probes that expect an etcd server.
         .route("/health", get(async || axum::Json(json!({ "health": "true" }))))
         .fallback(unknown_path)
-        .with_state(Api { leader_state, address: address.into(), dialer })
+        .with_state(Api { leader_state, address: address.into(), dialer: security.dialer() })
 }
 
 /// Rejects HEAD requests, which axum would otherwise serve on every GET route.

@@ -308,6 +308,7 @@ impl Cluster {
             quotas: self.quotas_by_name(),
             scheduler: self.placement.schedule_settings().overrides().clone(),
             stores: self.records.overrides.all.clone(),
+            grants: None,
         }
     }
 

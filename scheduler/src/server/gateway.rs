@@ -519,7 +519,7 @@ fn routes(leader_state: &Arc<LeaderState>, address: &str, security: &Security) -
     let keyspaces = KeyspaceServer::new(service.clone())
         .max_decoding_message_size(request_bytes_max)
         .accept_compressed(CompressionEncoding::Gzip);
-    let api = api::router(Arc::clone(leader_state), address, security.dialer());
+    let api = api::router(Arc::clone(leader_state), address, security);
     let gc = GcServer::new(service.clone()).max_decoding_message_size(request_bytes_max);
 
     Routes::from(api)

@@ -12,6 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value};
 use skerry_base::time::CLOCK_TOLERANCE_MS;
+use skerry_net::LimitedClient;
 
 /// The longest wait after a backup has failed.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -262,6 +263,17 @@ pub struct OnlineSettings {
     pub scheduler: Map<String, Value>,
     /// The settings that apply to all stores, by `section.key`.
     pub stores: BTreeMap<String, String>,
+    /// `None` for a cluster without TLS, and for one of 0.2.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub grants: Option<Grants>,
+}
+
+/// Who may use which keys, according to the section `[security]` of the leading scheduler. It is never restored.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Grants {
+    /// The names that may use all keys.
+    pub unlimited: Vec<String>,
+    pub limited: Vec<LimitedClient>,
 }
 
 impl BackupState {

@@ -2,7 +2,8 @@
 //! all of these steps:
 //!
 //! 1. Find the backup for the requested time, and the part of the [change log](crate::log) after it (`source`).
-//! 2. Read both without writing. Check that the data fits the cluster, and that its destination is empty.
+//! 2. Read both without writing. Check that the data fits the cluster, that its destination is empty, and that no
+//!    client gains access to it (`grants`).
 //! 3. Record the restore in the scheduler, so that an interruption raises an alarm and can be resumed (`tracker`).
 //! 4. Write etcd's tenants (`etcd`), the pairs of the backup (`pieces`), and the changes of the log (`log`).
 //!
@@ -13,6 +14,7 @@
 //! of a cluster that have diverged. Checked by `disaster_seeds_hold`.
 
 mod etcd;
+pub(crate) mod grants;
 mod log;
 pub(crate) mod pieces;
 mod plan;

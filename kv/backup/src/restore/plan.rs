@@ -10,11 +10,12 @@ use skerry_proto::backuppb::Space;
 use skerry_scheduler::state::backup::BackupPoint;
 
 use super::etcd::EtcdRestore;
+use super::grants::SourceRights;
 use super::log::LogRestore;
 use super::pieces::{CheckReport, KeyspaceSummary, PieceRestore, Targets};
 use super::prepare::{
-    become_successor, check_size_limits, is_cluster_empty, keyspace_client, refuse_if_standby,
-    restore_keyspace, restore_settings,
+    become_successor, check_size_limits, is_cluster_empty, keyspace_client, plan_keyspace_ids,
+    refuse_if_standby, restore_keyspace, restore_settings,
 };
 use super::request::{Destination, RestoreReport, RestoreRequest};
 use super::source::{RestoreSource, select_source, with_log_advice};
@@ -27,7 +28,7 @@ use crate::manifest::{ClusterMetadata, Gap, KeyspaceSettings, Manifest, is_raw};
 use crate::meter::ProgressMeter;
 use crate::moment::Moment;
 use crate::pin::Pin;
-use crate::range::{Keyspace, describe_range};
+use crate::range::{Keyspace, describe_range, keyspace_from_id};
 use crate::repository::Repository;
 use crate::target::Target;
 use crate::text::{format_ts, join_truncated};
@@ -197,10 +198,12 @@ impl<'a> RestorePlan<'a> {
             report.skipped.extend(self.skip_log_gaps(&gaps)?);
         }
 
-        let existing = cluster.keyspaces().await?;
+        let existing = cluster.metadata().await?;
         let mut targets = self.check_readable(&checked, &existing, report)?;
         let etcd = self.check_tenants(report).await?;
         self.check_destinations(&names, &targets, &checked.contents, &existing).await?;
+        let planned = with_new_keyspaces(&existing, &names);
+        self.check_grants(&names, &targets, &checked.contents, &planned)?;
         let is_successor = self.is_successor().await?;
 
         // All checks have passed. The cluster's data is changed only from here on.
@@ -209,7 +212,8 @@ impl<'a> RestorePlan<'a> {
             become_successor(cluster, newest_ts, manifest.cluster.clock_lead_ms).await?;
         }
         targets.extend(
-            self.create_keyspaces(&names, &existing, is_successor, &mut report.notes).await?,
+            self.create_keyspaces(&names, &existing, &planned, is_successor, &mut report.notes)
+                .await?,
         );
         self.begin(is_successor).await?;
 
@@ -361,15 +365,47 @@ impl<'a> RestorePlan<'a> {
         Ok(())
     }
 
+    /// Checks that no limited client gains access to keys, once the cluster has the `planned` keyspaces.
+    fn check_grants(
+        &self,
+        names: &BTreeMap<Keyspace, KeyspaceNames<'_>>,
+        unnamed: &Targets<'_>,
+        contents: &BTreeMap<Keyspace, KeyspaceSummary>,
+        planned: &ClusterMetadata,
+    ) -> Result<()> {
+        let mut keyspaces: Vec<_> = unnamed.keys().map(|id| (*id, *id)).collect();
+        for (keyspace, names) in names.iter().filter(|(id, _)| contents.contains_key(*id)) {
+            let target = match names.new {
+                Some(name) => keyspace_from_id(planned.keyspaces.get(name).copied()),
+                None => self.cluster.client().keyspace(),
+            };
+            keyspaces.push((*keyspace, target));
+        }
+
+        // In the backup's own cluster, a right that was granted since the backup counts too.
+        let Manifest { cluster: source, cluster_id, .. } = &self.source.manifest;
+        let mut grants: Vec<_> = source.online_settings.grants.iter().collect();
+        if *cluster_id == self.cluster.id() {
+            grants.extend(&planned.online_settings.grants);
+        }
+        let rights = SourceRights { grants, keyspace_ids: &source.keyspaces };
+        rights.check_copy(planned, &keyspaces, &self.request.destination.keys)
+    }
+
     /// Creates the missing keyspaces. Returns a target for each keyspace whose keys are to be written.
     async fn create_keyspaces(
         &self,
         names: &BTreeMap<Keyspace, KeyspaceNames<'_>>,
         existing: &ClusterMetadata,
+        planned: &ClusterMetadata,
         is_successor: bool,
         notes: &mut Vec<String>,
     ) -> Result<Targets<'a>> {
         let destination = &self.request.destination;
+        let planned_id = |names: &KeyspaceNames<'_>| planned.keyspaces.get(names.new?).copied();
+        let mut names: Vec<_> = names.iter().collect();
+        names.sort_by_key(|(_, names)| planned_id(names));
+
         let mut targets = Targets::new();
         for (keyspace, names) in names {
             let settings =
@@ -398,7 +434,11 @@ impl<'a> RestorePlan<'a> {
                 }
             }
 
+            // The rights of clients were checked for the planned id.
             let client = keyspace_client(self.cluster, names.new).await?;
+            if names.new.is_some() && client.keyspace() != keyspace_from_id(planned_id(names)) {
+                return Err(Error::refused("someone else has changed the keyspaces; try again"));
+            }
             let target = Target::new(&client, &destination.keys, wall_clock(self.cluster));
             targets.insert(*keyspace, target);
         }
@@ -447,6 +487,18 @@ impl<'a> RestorePlan<'a> {
         }
         Ok(corrupted)
     }
+}
+
+/// Returns the metadata that the cluster will have once the keyspaces of `names` are created.
+fn with_new_keyspaces(
+    existing: &ClusterMetadata,
+    names: &BTreeMap<Keyspace, KeyspaceNames<'_>>,
+) -> ClusterMetadata {
+    let wanted = names.iter().filter_map(|(keyspace, names)| {
+        Some((names.new?.to_string(), keyspace.map_or(0, |id| id.get())))
+    });
+    let keyspaces = plan_keyspace_ids(&existing.keyspaces, &wanted.collect());
+    ClusterMetadata { keyspaces, ..existing.clone() }
 }
 
 /// Returns the old and new names of the keyspaces to restore, by their ids in the backup.

@@ -3,7 +3,7 @@
 //!
 //! A *successor* is a cluster that replaces the one that was backed up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skerry_client::Client;
 use skerry_proto::backuppb::Space;
@@ -106,6 +106,28 @@ pub async fn keyspace_client(cluster: &dyn Admin, name: Option<&str>) -> Result<
     let id = keyspace_from_id(ids.remove(name))
         .ok_or_else(|| Error::Refused(format!("there is no keyspace {name}")))?;
     Ok(client.in_keyspace(Some(id)))
+}
+
+/// Returns the ids of all keyspaces, once the missing ones of `wanted` are created in the order of the returned ids.
+///
+/// A scheduler assigns consecutive ids. So a keyspace keeps its wanted id if that is among the next ones, and the other
+/// keyspaces fill the remaining places.
+pub(crate) fn plan_keyspace_ids(
+    existing: &BTreeMap<String, u32>,
+    wanted: &BTreeMap<String, u32>,
+) -> BTreeMap<String, u32> {
+    let mut missing: Vec<_> =
+        wanted.iter().filter(|(name, _)| !existing.contains_key(*name)).collect();
+    missing.sort_by_key(|(_, id)| **id);
+    let first_id = existing.values().max().map_or(0, |id| id + 1);
+    let mut free_ids: BTreeSet<u32> = (first_id..).take(missing.len()).collect();
+
+    let (kept, displaced): (Vec<_>, Vec<_>) =
+        missing.into_iter().partition(|(_, id)| free_ids.remove(*id));
+    let mut ids = existing.clone();
+    ids.extend(kept.into_iter().map(|(name, id)| (name.clone(), *id)));
+    ids.extend(displaced.into_iter().map(|(name, _)| name.clone()).zip(free_ids));
+    ids
 }
 
 /// Creates a keyspace with the `desired` settings, unless it exists and so has `current` ones.

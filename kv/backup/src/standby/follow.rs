@@ -123,6 +123,11 @@ async fn begin(
         ));
     }
 
+    // The promotion checks this again, but a refusal is of more use now than in an emergency.
+    let mut latest = AppliedState::default();
+    latest.update_metadata(start.header.origin(), &start.header.cluster);
+    latest.check_grants(cluster.metadata().await?)?;
+
     // The takeover takes a moment, and the next backup may complete meanwhile.
     standby_pin(cluster, repository).set(start.manifest.ts).await;
 

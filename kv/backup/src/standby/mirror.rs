@@ -28,7 +28,9 @@ use crate::range::{KeySelection, keyspace_from_id};
 use crate::repository::Repository;
 use crate::restore::RestoreTracker;
 use crate::restore::pieces::{PieceRestore, Targets, apply_write};
-use crate::restore::prepare::{change_keyspace_state, check_size_limits, restore_keyspace};
+use crate::restore::prepare::{
+    change_keyspace_state, check_size_limits, plan_keyspace_ids, restore_keyspace,
+};
 use crate::target::Target;
 
 static ALL_KEYS: KeySelection = KeySelection {
@@ -237,7 +239,7 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
-    /// Makes the keyspaces equal to those of the original. New ones are created in the order of their `ids`.
+    /// Makes the keyspaces equal to those of the original. New ones keep their `ids` where possible.
     async fn update_keyspaces(
         &mut self,
         desired: &BTreeMap<String, KeyspaceSettings>,
@@ -246,7 +248,8 @@ impl<'a> Mirror<'a> {
         let mut changed: Vec<_> = desired.iter().collect();
         changed
             .retain(|(name, desired)| self.metadata.keyspace_settings.get(*name) != Some(desired));
-        changed.sort_by_key(|(name, _)| ids.get(*name));
+        let planned_ids = plan_keyspace_ids(&self.metadata.keyspaces, ids);
+        changed.sort_by_key(|(name, _)| planned_ids.get(*name));
 
         for (name, desired) in &changed {
             self.update_keyspace(name, desired).await?;

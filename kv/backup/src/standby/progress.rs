@@ -14,7 +14,9 @@ use crate::error::{Error, Result};
 use crate::history::Origin;
 use crate::log::{LogPosition, SegmentHeader, TenantRevision};
 use crate::manifest::{ClusterMetadata, Manifest};
-use crate::range::Keyspace;
+use crate::range::{KeySelection, Keyspace, keyspace_from_id};
+use crate::restore::grants::SourceRights;
+use crate::restore::prepare::plan_keyspace_ids;
 use crate::text::join_truncated;
 
 /// The most keyspace ids without a keyspace that are tracked. A client that invents ids must not inflate the record.
@@ -188,6 +190,22 @@ impl AppliedState {
         local_ids
     }
 
+    /// Checks that no limited client of the standby, which `local` describes, gains access to keys by a promotion.
+    pub(super) fn check_grants(&self, mut local: ClusterMetadata) -> Result<()> {
+        local.keyspaces = plan_keyspace_ids(&local.keyspaces, &self.keyspaces);
+        let mut keyspaces = Vec::new();
+        for (id, local_id) in self.keyspace_id_map(&local) {
+            keyspaces.push((keyspace_from_id(Some(id)), keyspace_from_id(Some(local_id))));
+        }
+        if local.keyspaces.is_empty() {
+            keyspaces.push((None, None));
+        }
+
+        let grants = self.settings.grants.iter().collect();
+        let rights = SourceRights { grants, keyspace_ids: &self.keyspaces };
+        rights.check_copy(&local, &keyspaces, &KeySelection::default())
+    }
+
     /// Returns a note for the operator if the standby lacks keys that had no keyspace.
     pub(super) fn unnamed_ids_warning(&self, local: &ClusterMetadata) -> Option<String> {
         let local_ids = self.keyspace_id_map(local);
@@ -208,7 +226,7 @@ impl AppliedState {
     }
 
     /// Adopts the origin and the cluster metadata of a backup or a segment.
-    fn update_metadata(&mut self, origin: Origin, metadata: &ClusterMetadata) {
+    pub(super) fn update_metadata(&mut self, origin: Origin, metadata: &ClusterMetadata) {
         self.origin = Some(Origin { name: "the data of this standby".to_string(), ..origin });
         self.clock_lead_ms = metadata.clock_lead_ms;
         self.settings = metadata.online_settings.clone();

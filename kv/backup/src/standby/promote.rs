@@ -5,7 +5,8 @@
 //! until it is fully applied.
 //!
 //! 1. Watch the location for a few seconds. If the log grows, the other cluster is alive, and nothing is changed.
-//! 2. Take over from the command that follows, finish its step, and apply the rest of the log.
+//! 2. Take over from the command that follows, finish its step, and apply the rest of the log. Check that no limited
+//!    client would gain access to keys.
 //! 3. Close the location. The other cluster refuses writes as soon as it sees that, and no second standby is promoted.
 //! 4. Record the promotion in the stores.
 //! 5. Delete the journals, raise the timestamps, open the tenants, and delete the scheduler's record of the standby.
@@ -303,14 +304,14 @@ async fn catch_up(
         result => result?,
     }
 
-    if let Some(repository) = repository {
-        // The log is applied first, because the other cluster must not be stopped for a promotion that then fails.
-        if !options.as_is {
-            apply_remaining_log(writer, repository, meter).await.map_err(with_as_is_advice)?;
-        }
-        if !options.detach {
-            close_location(writer, repository, options).await?;
-        }
+    // These two steps come first, because the other cluster must not be stopped for a promotion that then fails.
+    if let Some(repository) = repository.filter(|_| !options.as_is) {
+        apply_remaining_log(writer, repository, meter).await.map_err(with_as_is_advice)?;
+    }
+    writer.progress.reached.check_grants(writer.cluster.metadata().await?)?;
+
+    if let Some(repository) = repository.filter(|_| !options.detach) {
+        close_location(writer, repository, options).await?;
     }
 
     if writer.progress.stage != Stage::AtCheckpoint {

@@ -9,6 +9,7 @@ mod floods;
 mod forwarding;
 mod http_api;
 mod isolation;
+mod keyspaces;
 mod leaks;
 #[cfg(target_os = "linux")]
 mod overload;

@@ -102,7 +102,9 @@ impl<'a> Call<'a> {
             let reason = format!("the request is for cluster {requested_id}, this is {cluster_id}");
             return Err(Status::invalid_argument(reason));
         }
-        check_standby(row.on_standby, wire_context.standby_writer, store.fence.standby_writer())?;
+        // Locks show keys, and only the promotion checks that a limited client may see those in its scope.
+        let on_standby = if limited_peer.is_some() { OnStandby::Writer } else { row.on_standby };
+        check_standby(on_standby, wire_context.standby_writer, store.fence.standby_writer())?;
         if store.fence.is_replaced() && row.once_replaced == OnceReplaced::Refuse {
             return Err(Status::permission_denied(REPLACED_REFUSAL));
         }
