@@ -57,7 +57,7 @@ pub fn install_hooks() {
     let hooks = Hooks {
         serve_profile: |uri| Box::pin(profiling::serve(uri)),
         hash_password: passwords::hash_password,
-        verify_password: passwords::verify_password,
+        begin_password_check: passwords::begin_password_check,
     };
     hooks.install();
 }

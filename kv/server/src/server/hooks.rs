@@ -4,6 +4,7 @@
 //! and compiles none of their dependencies.
 
 use std::sync::OnceLock;
+use std::task::Poll;
 
 use axum::Json;
 use axum::http::{StatusCode, Uri};
@@ -23,14 +24,17 @@ const NO_PASSWORDS: Error = Error::new(
 
 static INSTALLED: OnceLock<Hooks> = OnceLock::new();
 
+/// Runs the next step of comparing a password with a hash. The last step fails unless they match.
+pub type PasswordCheck = Box<dyn FnMut() -> Poll<Result<()>> + Send>;
+
 /// The functions that the program supplies.
 pub struct Hooks {
     /// Handles a request for [`PROFILE_PATH`].
     pub serve_profile: fn(Uri) -> BoxFuture<'static, Response>,
     /// Returns the bcrypt hash of an etcd user's password. This blocks for tens of milliseconds.
     pub hash_password: fn(&str) -> Result<String>,
-    /// Fails unless a password matches a hash. This blocks as long.
-    pub verify_password: fn(&str, &[u8]) -> Result<()>,
+    /// Begins to compare a password with a hash. Each step blocks at most as long, whatever the cost of the hash.
+    pub begin_password_check: fn(&str, &[u8]) -> Result<PasswordCheck>,
 }
 
 impl Hooks {
@@ -53,9 +57,9 @@ pub(super) fn hash_password(password: &str) -> Result<String> {
     (hooks.hash_password)(password)
 }
 
-pub(super) fn verify_password(password: &str, hash: &[u8]) -> Result<()> {
+pub(super) fn begin_password_check(password: &str, hash: &[u8]) -> Result<PasswordCheck> {
     let hooks = INSTALLED.get().ok_or(NO_PASSWORDS)?;
-    (hooks.verify_password)(password, hash)
+    (hooks.begin_password_check)(password, hash)
 }
 
 #[cfg(test)]
@@ -65,7 +69,7 @@ mod tests {
     #[tokio::test]
     async fn without_hooks_no_password_matches_and_no_profile_is_served() {
         assert_eq!(hash_password("secret"), Err(NO_PASSWORDS));
-        assert_eq!(verify_password("secret", b"any hash"), Err(NO_PASSWORDS));
+        assert_eq!(begin_password_check("secret", b"any hash").err(), Some(NO_PASSWORDS));
 
         let response = serve_profile(Uri::from_static(PROFILE_PATH)).await;
         assert_eq!(response.status(), StatusCode::NOT_IMPLEMENTED);

@@ -2,6 +2,8 @@
 //!
 //! A password never leaves the store that the client has called: it is hashed or compared here.
 
+use std::task::Poll;
+
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use base64::Engine as _;
@@ -23,7 +25,7 @@ use skerry_proto::method::EtcdMethod;
 
 use super::call::{EtcdCall, Session, UNEXPECTED_RESPONSE, unsupported_method};
 use super::messages::decode;
-use crate::server::hooks::{hash_password, verify_password};
+use crate::server::hooks::{begin_password_check, hash_password};
 
 /// The header in which gRPC clients send their token. JSON clients use `authorization`.
 pub(super) const TOKEN_HEADER: &str = "token";
@@ -129,13 +131,13 @@ impl EtcdCall {
     /// Exchanges a password for a token. If the password changes meanwhile, the token is invalid from the start.
     async fn authenticate(&self, request: AuthenticateRequest) -> Result<Bytes> {
         let AuthenticateRequest { name, password } = request;
-        let login = Action::Login(Login { name, now_ms: self.session.logins.now_ms() });
+        let login = Action::Login(Login { name: name.clone(), now_ms: self.session.logins.now_ms() });
         // The caller has no token yet, so the store fetches the hash and the token on its own behalf. The token is
         // released only after the password has matched.
         let (reply, _) = self.execute_auth(&TRUSTED, login).await?;
 
         let AuthReply { header, password_hash, token, .. } = reply;
-        self.run_bcrypt(move || verify_password(&password, &password_hash)).await?;
+        self.run_bcrypt(name, begin_password_check(&password, &password_hash)?).await?;
         Ok(self.reserve_and_encode(&AuthenticateResponse { header, token }).await)
     }
 
@@ -163,25 +165,35 @@ impl EtcdCall {
     /// Returns the hash in Base64. It spends no CPU time on a caller whose change would be refused.
     async fn hash_new_password(&self, password: String) -> Result<String> {
         self.require_root().await?;
-        Ok(STANDARD.encode(self.run_bcrypt(move || hash_password(&password)).await?))
+        let hash = move || Poll::Ready(hash_password(&password));
+        Ok(STANDARD.encode(self.run_bcrypt(String::new(), hash).await?))
     }
 
-    /// Runs `work` on a blocking thread when it is the tenant's turn.
+    /// Repeats `step` on a blocking thread until it is ready, each time in a new turn. `user` is the name with which
+    /// the caller logs in, or empty.
     async fn run_bcrypt<T: Send + 'static>(
         &self,
-        work: impl FnOnce() -> Result<T> + Send + 'static,
+        user: String,
+        mut step: impl FnMut() -> Poll<Result<T>> + Send + 'static,
     ) -> Result<T> {
         let host = &self.service.host;
-        let waiting =
-            tokio::time::timeout(host.config.request_timeout, self.session.logins.wait_for_turn());
-        let permits = waiting.await.or(Err(Error::TOO_MANY_REQUESTS))?;
+        let Session { logins, common_name, ip, .. } = &*self.session;
+        let mut login = logins.begin_login(common_name.clone(), *ip, user);
 
-        // The work holds the permits, because it continues even if the client cancels the call.
-        let run = move || {
-            let _permits = permits;
-            work()
-        };
-        host.read_blocking(self.tenant, Lane::Passwords, run).await
+        loop {
+            let waiting = tokio::time::timeout(host.config.request_timeout, login.wait_for_turn());
+            let permits = waiting.await.or(Err(Error::TOO_MANY_REQUESTS))?;
+
+            // The step holds the permits, because it continues even if the client cancels the call.
+            let run = move || {
+                let _permits = permits;
+                Ok((step(), step))
+            };
+            match host.read_blocking(self.tenant, Lane::Passwords, run).await? {
+                (Poll::Ready(result), _) => return result,
+                (Poll::Pending, unfinished) => step = unfinished,
+            }
+        }
     }
 
     async fn execute_auth(

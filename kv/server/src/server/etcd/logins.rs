@@ -1,11 +1,16 @@
 //! Limits the hashing of passwords, and tracks the use of tokens.
 //!
 //! One bcrypt hash costs far more CPU time than an ordinary request, and anybody can cause one. So only a few run
-//! at once on a store. A tenant may have only that many in the store's queue, which makes the tenants take turns.
+//! at once on a store. A *turn* computes as much as a hash of the default cost, so an expensive hash needs many.
+//!
+//! A login passes the queues of its user, its address, its certificate, its tenant and the store. Each queue lets
+//! only those few pass into the next. So tenants take turns, and so do the parties within each of them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use skerry_base::time::{Clock as _, ClusterClock};
 use skerry_etcd::TenantId;
@@ -27,7 +32,28 @@ pub(super) struct TenantLogins {
     clock: Arc<ClusterClock>,
     tenant_permits: Arc<Semaphore>,
     store_permits: Arc<Semaphore>,
+    concurrency: usize,
+    /// The queue of each party, for as long as it has a login in progress.
+    party_permits: Mutex<BTreeMap<Party, Weak<Semaphore>>>,
     expiry: Mutex<TokenExpiry>,
+}
+
+/// A source of logins within a tenant. Each kind is a part of the one before it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Party {
+    /// The common name of a certificate, which is empty for all clients without one.
+    Certificate(Bytes),
+    Address(Bytes, IpAddr),
+    User(Bytes, IpAddr, String),
+}
+
+/// One hash or check of a password.
+pub(super) struct Login {
+    user_permits: Arc<Semaphore>,
+    /// Kept between turns, so that one user's logins finish one after another instead of all at the end.
+    user_permit: Option<OwnedSemaphorePermit>,
+    /// The queues that each turn passes, in order.
+    queues: [Arc<Semaphore>; 4],
 }
 
 impl Logins {
@@ -48,6 +74,8 @@ impl Logins {
                 clock: self.clock.clone(),
                 tenant_permits: Arc::new(Semaphore::new(self.concurrency)),
                 store_permits: self.store_permits.clone(),
+                concurrency: self.concurrency,
+                party_permits: Mutex::default(),
                 expiry: Mutex::default(),
             })
         };
@@ -59,13 +87,56 @@ impl Logins {
     }
 }
 
+impl Login {
+    /// Waits for the next turn, which ends when the permits are dropped.
+    pub(super) async fn wait_for_turn(&mut self) -> Vec<OwnedSemaphorePermit> {
+        let acquire = async |queue: Arc<Semaphore>| {
+            queue.acquire_owned().await.expect("no semaphore is ever closed")
+        };
+        if self.user_permit.is_none() {
+            self.user_permit = Some(acquire(self.user_permits.clone()).await);
+        }
+
+        // The narrowest party's permit comes first, so that its backlog does not fill the queues that it shares.
+        let mut permits = Vec::new();
+        for queue in self.queues.clone() {
+            permits.push(acquire(queue).await);
+        }
+
+        // The widest is released first, so that this party's next login cannot overtake one that is waiting there.
+        permits.reverse();
+        permits
+    }
+}
+
 impl TenantLogins {
-    /// Waits for the tenant's turn to compute one hash. The turn ends when the permits are dropped.
-    pub(super) async fn wait_for_turn(&self) -> [OwnedSemaphorePermit; 2] {
-        // The tenant's permit comes first, so that one tenant's backlog does not fill the store's queue.
-        let tenant_permit = self.tenant_permits.clone().acquire_owned().await;
-        let store_permit = self.store_permits.clone().acquire_owned().await;
-        [store_permit, tenant_permit].map(|permit| permit.expect("no semaphore is ever closed"))
+    /// Finds the queues for a login as `user`, by a client with this certificate and address.
+    pub(super) fn begin_login(&self, common_name: Bytes, ip: IpAddr, user: String) -> Login {
+        // One machine may use any address of its /64 network.
+        let address = match ip.to_canonical() {
+            IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
+            ip => ip,
+        };
+
+        let mut party_permits = self.party_permits.lock();
+        party_permits.retain(|_, permits| permits.strong_count() > 0);
+        let mut queue_of = |party| {
+            let known = party_permits.entry(party).or_default();
+            let queue = known.upgrade().unwrap_or_else(|| Semaphore::new(self.concurrency).into());
+            *known = Arc::downgrade(&queue);
+            queue
+        };
+
+        Login {
+            user_permits: queue_of(Party::User(common_name.clone(), address, user)),
+            user_permit: None,
+            queues: [
+                queue_of(Party::Address(common_name.clone(), address)),
+                queue_of(Party::Certificate(common_name)),
+                self.tenant_permits.clone(),
+                self.store_permits.clone(),
+            ],
+        }
     }
 
     /// Returns the time by which tokens are issued and expire. It is the cluster's, because tokens pass between stores.
@@ -111,20 +182,48 @@ mod tests {
         assert_eq!(logins.now_ms(), 100_000);
     }
 
-    #[test]
-    fn a_flood_of_logins_delays_another_tenant_by_one_hash() {
+    /// A tenant, a common name, an address and a user.
+    type Source = (u32, &'static str, String, String);
+
+    /// Returns how many turns of 100 earlier logins from `flood` come before one login of `quiet`.
+    fn turns_before(quiet: Source, flood: impl Fn(usize) -> Source) -> usize {
         let logins = Logins::new(2, unset_clock());
-        let flooded = logins.for_tenant(TenantId(1));
-        let quiet = logins.for_tenant(TenantId(2));
+        let wait_for_turn = |(tenant, common_name, ip, user): Source| {
+            let tenant = logins.for_tenant(TenantId(tenant));
+            let mut login = tenant.begin_login(common_name.into(), ip.parse().unwrap(), user);
+            async move { (login.wait_for_turn().await, login) }.boxed().fuse()
+        };
+        let mut waiting: Vec<_> = (0..100).map(flood).map(wait_for_turn).collect();
+        let mut quiet = wait_for_turn(quiet);
 
-        let running = flooded.wait_for_turn().now_or_never().unwrap();
-        let mut flood: Vec<_> = (0..100).map(|_| flooded.wait_for_turn().boxed()).collect();
-        assert!(flood.iter_mut().all(|login| login.now_or_never().is_none()));
-        let mut login = quiet.wait_for_turn().boxed();
-        assert!(login.as_mut().now_or_never().is_none());
+        for turns in 0.. {
+            let running: Vec<_> = waiting.iter_mut().flat_map(|login| login.now_or_never()).collect();
+            if (&mut quiet).now_or_never().is_some() {
+                return turns;
+            }
+            assert!(running.len() <= 1, "the store has one slot");
+        }
+        unreachable!()
+    }
 
-        drop(running);
-        assert!(flood.iter_mut().all(|login| login.now_or_never().is_none()));
-        assert!(login.now_or_never().is_some());
+    #[test]
+    fn a_flood_of_logins_delays_any_other_party_by_one_turn() {
+        let quiet = |ip: &str| (1, "", ip.to_string(), "app".to_string());
+        let host = || "10.0.0.1".to_string();
+        let any_host = |number| format!("10.0.1.{number}");
+        let any_user = |number| format!("user{number}");
+
+        let other_tenant = |number| (2, "", any_host(number), any_user(number));
+        assert_eq!(turns_before(quiet("10.0.0.1"), other_tenant), 1);
+        let other_certificate = |number| (1, "other", any_host(number), any_user(number));
+        assert_eq!(turns_before(quiet("10.0.0.1"), other_certificate), 1);
+        let other_address = |number| (1, "", host(), any_user(number));
+        assert_eq!(turns_before(quiet("10.0.0.2"), other_address), 1);
+        let other_network = |number| (1, "", format!("fd00::{number}"), "app".to_string());
+        assert_eq!(turns_before(quiet("fd00:0:0:1::1"), other_network), 1);
+        let other_user = |_| (1, "", host(), "root".to_string());
+        assert_eq!(turns_before(quiet("10.0.0.1"), other_user), 1);
+
+        assert_eq!(turns_before(quiet("10.0.0.1"), |_| quiet("10.0.0.1")), 100);
     }
 }
