@@ -158,6 +158,10 @@ impl Error {
         RESOURCE_EXHAUSTED,
         "skerry: the users and roles are too large: delete some, or raise storage.entry-size-max",
     );
+    pub const TOO_MANY_USERS: Error = Error::new(
+        RESOURCE_EXHAUSTED,
+        "skerry: this etcd tenant has too many users, roles and permissions: delete some",
+    );
     pub const CERTIFICATE_REQUIRED: Error = Error::new(
         UNAUTHENTICATED,
         "skerry: this etcd tenant needs a client certificate while authentication is disabled",

@@ -367,7 +367,8 @@ impl Etcd {
         let read_host = host.clone();
         let credentials = credentials.clone();
         let authorize = move || {
-            let reader = TenantReader::new(view.data.clone(), tenant)?;
+            let mut reader = TenantReader::new(view.data.clone(), tenant)?;
+            reader.rows.deadline = Some(read_host.read_deadline());
             let request = Request::LeaseKeepAlive(LeaseKeepAliveRequest { id });
             auth::authorize(&read_host, &reader, &credentials, &request)?;
             Ok(reader.state.revision)

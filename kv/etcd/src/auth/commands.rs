@@ -84,6 +84,17 @@ pub(crate) fn change(host: &Host, reader: &mut TenantReader, command: &AuthComma
     require(!(row.store.is_enabled && locks_out_root(action)), Error::INVALID_AUTH_CHANGE)?;
 
     apply(&mut row.store, action)?;
+
+    // An earlier release may have stored more than fits. Passwords can then still be changed, and rights revoked.
+    let adds_entry = matches!(
+        action,
+        Action::UserAdd(_)
+            | Action::RoleAdd(_)
+            | Action::UserGrantRole(_)
+            | Action::RoleGrantPermission(_)
+    );
+    require(!adds_entry || storage::fits_in_memory(&row.store), Error::TOO_MANY_USERS)?;
+
     if !matches!(action, Action::Enable(_)) {
         row.store.revision = row.store.revision.saturating_add(1);
     }

@@ -20,8 +20,8 @@ use skerry_proto::etcdpb::{AuthCommand, Credentials, User};
 
 pub(crate) use self::commands::{change, is_query, query};
 pub(crate) use self::permissions::authorize;
-pub(crate) use self::storage::load;
 pub use self::token::{TOKEN_BYTES_MAX, TokenExpiry, claimed_user};
+pub(crate) use self::storage::{fits_in_memory, load};
 
 /// The name of the role that may do everything, and of the user who must have it.
 const ROOT: &str = "root";

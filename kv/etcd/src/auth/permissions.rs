@@ -177,7 +177,7 @@ impl Caller<'_> {
     fn permitted_end(&self, access: Access, key: &[u8]) -> Result<&Bytes> {
         for role in self.user.iter().flat_map(|user| &user.roles) {
             // Each lookup counts like a row, so that the limits on a request's work apply.
-            self.reader.rows.count_read(0)?;
+            self.reader.rows.count_read(role.len() + key.len())?;
 
             let Some(ranges) = self.policy.ranges.get(role) else { continue };
             let permitted = match access {

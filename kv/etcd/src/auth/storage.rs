@@ -19,6 +19,10 @@ use crate::rows::{AuthRow, RowKind};
 const ITEM_BYTES: usize = 512;
 /// The estimated memory of the indexes of a role.
 const ROLE_BYTES: usize = 2_560;
+/// The estimated memory of a role's name in the list of a user.
+const GRANTED_ROLE_BYTES: usize = 64;
+/// The most memory that a tenant's users and roles may take. Small entries take hundreds of times their encoded size.
+const MEMORY_BYTES_MAX: usize = 16 << 20;
 /// The number of random 64-bit words in the key that signs tokens.
 const TOKEN_KEY_WORDS: usize = 4;
 
@@ -119,8 +123,17 @@ fn cache_policy(host: &Host, reader: &TenantReader, row: AuthRow) -> Arc<Policy>
     policy
 }
 
+/// Whether clients and imports may make the users and roles this large. A restore is not limited.
+pub(crate) fn fits_in_memory(store: &AuthStore) -> bool {
+    memory_bytes(store) <= MEMORY_BYTES_MAX
+}
+
 fn memory_bytes(store: &AuthStore) -> usize {
     let permissions: usize = store.roles.iter().map(|role| role.key_permission.len()).sum();
     let items = 1 + store.users.len() + permissions;
-    2 * store.encoded_len() + items * ITEM_BYTES + store.roles.len() * ROLE_BYTES
+    let granted_roles: usize = store.users.iter().map(|user| user.roles.len()).sum();
+    2 * store.encoded_len()
+        + items * ITEM_BYTES
+        + store.roles.len() * ROLE_BYTES
+        + granted_roles * GRANTED_ROLE_BYTES
 }

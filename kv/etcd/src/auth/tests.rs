@@ -1,12 +1,13 @@
 //! Tests the rules for users, roles and tokens through whole requests.
 
 use skerry_proto::etcdpb::auth_command::Login;
-use skerry_proto::etcdpb::{ChangesRequest, Load};
+use skerry_proto::etcdpb::{AuthStore, ChangesRequest, Load, Role};
 use skerry_proto::etcdserverpb::permission::Type;
 use skerry_proto::etcdserverpb::request_op::Request as Op;
 use skerry_proto::etcdserverpb::*;
 
 use super::{Action, TRUSTED, TokenExpiry, request};
+use crate::host::Config;
 use crate::tests::fixture::{Fixture, TENANT, put, unlimited};
 use crate::{Credentials, Error, Request, Response};
 
@@ -234,4 +235,23 @@ fn a_copy_gets_the_newest_permissions_and_no_tokens() {
     assert_eq!(error_of(&copy, &by_certificate, range("x", "")), None);
     assert_eq!(error_of(&copy, &by_certificate, range("y", "")), DENIED);
     assert_eq!(error_of(&copy, &log_in(&source), range("x", "")), Some(Error::INVALID_TOKEN));
+}
+
+#[test]
+fn roles_that_exceed_their_memory_are_restored_but_cannot_grow() {
+    let fixture = Fixture::with(|config| Config { load_bytes_max: 60_000, ..config });
+    let name = |number: usize| format!("{number:04}");
+    let roles = (0..6_600).map(|number| Role { name: name(number), ..Role::default() }).collect();
+    let auth = Some(AuthStore { roles, ..AuthStore::default() });
+    fixture.world().record.needs_load = true;
+    fixture.execute(Request::Load(Load { auth, ..Load::default() })).unwrap();
+    fixture.execute(Request::Load(Load { revision: 9, ..Load::default() })).unwrap();
+
+    let add = || request(Action::RoleAdd(AuthRoleAddRequest { name: "new".into() }));
+    assert_eq!(fixture.execute(add()), Err(Error::TOO_MANY_USERS));
+    for number in 0..100 {
+        let delete = AuthRoleDeleteRequest { role: name(number) };
+        fixture.execute(request(Action::RoleDelete(delete))).unwrap();
+    }
+    fixture.execute(add()).unwrap();
 }

@@ -25,4 +25,8 @@ pub enum SnapshotError {
         "the file has the storage version {0}, and only those of etcd 3.4 to 3.7 are supported"
     )]
     UnsupportedVersion(String),
+    #[error(
+        "the file has more users, roles and permissions than a tenant may have; delete some in etcd"
+    )]
+    TooManyUsers,
 }

@@ -20,6 +20,7 @@ use super::{
     LEASE_BUCKET, META_BUCKET, ROLES_BUCKET, SCHEDULED_COMPACTION_KEY, TOMBSTONE, USERS_BUCKET,
     decode_position,
 };
+use crate::auth::fits_in_memory;
 use crate::rows::LogPosition;
 use crate::validate::{REVISION_MAX, TTL_S_MAX, check_load};
 
@@ -93,6 +94,9 @@ impl<F: Read + Seek> SnapshotReader<F> {
         let history = database.bucket(KEY_BUCKET)?;
         let compacted = read_meta(&mut database)?;
         let auth = read_auth(&mut database)?;
+        if !fits_in_memory(&auth) {
+            return Err(SnapshotError::TooManyUsers);
+        }
 
         let mut leases = BTreeMap::new();
         for mut lease in read_messages::<Lease>(&mut database, LEASE_BUCKET)? {

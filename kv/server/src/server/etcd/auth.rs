@@ -131,7 +131,8 @@ impl EtcdCall {
     /// Exchanges a password for a token. If the password changes meanwhile, the token is invalid from the start.
     async fn authenticate(&self, request: AuthenticateRequest) -> Result<Bytes> {
         let AuthenticateRequest { name, password } = request;
-        let login = Action::Login(Login { name: name.clone(), now_ms: self.session.logins.now_ms() });
+        let login =
+            Action::Login(Login { name: name.clone(), now_ms: self.session.logins.now_ms() });
         // The caller has no token yet, so the store fetches the hash and the token on its own behalf. The token is
         // released only after the password has matched.
         let (reply, _) = self.execute_auth(&TRUSTED, login).await?;

@@ -197,7 +197,8 @@ mod tests {
         let mut quiet = wait_for_turn(quiet);
 
         for turns in 0.. {
-            let running: Vec<_> = waiting.iter_mut().flat_map(|login| login.now_or_never()).collect();
+            let running: Vec<_> =
+                waiting.iter_mut().flat_map(|login| login.now_or_never()).collect();
             if (&mut quiet).now_or_never().is_some() {
                 return turns;
             }
