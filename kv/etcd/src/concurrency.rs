@@ -119,8 +119,10 @@ impl ConcurrencyService {
                 let unchanged = (CompareTarget::Mod, TargetUnion::ModRevision(revision));
                 let removal = Op::RequestDeleteRange(delete_request(key.clone()));
 
-                // If this fails, the key is deleted when its lease expires.
-                let _ = self.execute_if(&key, unchanged, removal).await;
+                // The caller may have lost its permission, and its key would block all later candidates. If this fails,
+                // the key is deleted when its lease expires.
+                let store = ConcurrencyService { credentials: TRUSTED.clone(), ..self };
+                let _ = store.execute_if(&key, unchanged, removal).await;
             }
         }));
 
@@ -291,12 +293,10 @@ impl ConcurrencyService {
 
     async fn execute(&self, request: Request) -> Result<Response> {
         let allowance = (self.new_allowance)();
-        match self.etcd.execute(self.tenant, &self.credentials, request, allowance).await {
-            Err(error) if error.is_access_denied() || error == Error::EMPTY_KEY => {
-                Err(Error { code: UNKNOWN, ..error })
-            }
-            result => result,
-        }
+        self.etcd
+            .execute(self.tenant, &self.credentials, request, allowance)
+            .await
+            .map_err(with_etcd_code)
     }
 
     /// Executes `request` in a transaction, provided that `key` meets `condition`.
@@ -324,10 +324,13 @@ impl ConcurrencyService {
             Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
         });
 
-        // Each watch follows a read of the same keys, which has checked the caller's permission.
-        let responses =
-            self.watches.open(self.tenant, &TRUSTED, self.memory.clone(), requests.boxed());
-        let events = responses.map(|response| match response? {
+        let responses = self.watches.open(
+            self.tenant,
+            &self.credentials,
+            self.memory.clone(),
+            requests.boxed(),
+        );
+        let events = responses.map(|response| match response.map_err(with_etcd_code)? {
             WatchResponse { compact_revision: 1.., .. } => Err(Error::COMPACTED),
             WatchResponse { canceled: true, cancel_reason, .. } => {
                 Err(Error { message: cancel_reason.into(), ..Error::TOO_MANY_REQUESTS })
@@ -389,6 +392,15 @@ impl LeaderObserver {
                 return self.service.leader_at(&self.name, kv.mod_revision).await;
             }
         }
+    }
+}
+
+/// Gives a refusal the code that it has in etcd's Lock and Election services.
+fn with_etcd_code(error: Error) -> Error {
+    if error.is_access_denied() || error == Error::EMPTY_KEY {
+        Error { code: UNKNOWN, ..error }
+    } else {
+        error
     }
 }
 

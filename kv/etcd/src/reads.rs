@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use skerry_proto::etcd::TenantId;
-use skerry_proto::etcdpb::Credentials;
 use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
+use skerry_proto::etcdpb::{AuthCommand, Credentials};
 use skerry_proto::etcdserverpb::request_op::Request as Op;
 use skerry_proto::etcdserverpb::{
     AlarmType, HashKvResponse, RangeRequest, StatusResponse, TxnRequest,
@@ -17,7 +17,7 @@ use skerry_proto::types::Term;
 use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::message::RegionView;
 
-use crate::auth;
+use crate::auth::{self, Action};
 use crate::compare::CompareEvaluator;
 use crate::error::{Error, Result, require};
 use crate::host::{Consistency, Host};
@@ -40,6 +40,9 @@ pub(crate) fn required_consistency(request: &Request) -> Consistency {
         Request::Txn(txn) => txn_consistency(txn),
         Request::Status(_) | Request::HashKv(_) => Consistency::Serializable,
         Request::Defragment(_) => Consistency::Linearizable,
+        Request::Auth(AuthCommand { action: Some(Action::CheckUser(_)) }) => {
+            Consistency::Serializable
+        }
         Request::Auth(command) if auth::is_query(command) => Consistency::Linearizable,
         _ => Consistency::Leader,
     }

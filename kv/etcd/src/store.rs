@@ -23,7 +23,7 @@ use skerry_proto::etcdserverpb::{
 };
 use skerry_raftstore::message::RegionView;
 
-use crate::auth;
+use crate::auth::{self, Action};
 use crate::batch::ClientRequest;
 use crate::error::{Error, Result, require};
 use crate::host::{AcknowledgedRevisions, Consistency, Host, Lane, MemoryAllowance, READ_TIME_MAX};
@@ -40,6 +40,8 @@ use crate::value_cache::ValueCache;
 /// The bounds of the backoff between two attempts of a request.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
+/// The number of election timeouts between two checks of the caller of an idle stream.
+const USER_CHECK_TIMEOUTS: u32 = 3;
 /// The number of pairs in the first chunk of a RangeStream. Later chunks adapt to the size of the pairs.
 const FIRST_CHUNK_PAIRS: i64 = 16;
 const CHUNK_PAIRS_MAX: i64 = 4_096;
@@ -168,6 +170,32 @@ impl Etcd {
         let (_, outcome) =
             self.host.timeout_at(deadline, reading).await.ok_or(Error::TOO_MANY_KEYS)??;
         Ok(outcome)
+    }
+
+    /// Returns the reason once `credentials` name no user any more. This ends a stream whose requests are each checked,
+    /// but which sends none. It polls, because this store need not have a replica.
+    pub async fn wait_for_revocation(
+        self: Arc<Self>,
+        tenant: TenantId,
+        credentials: Credentials,
+    ) -> Error {
+        // A store of 0.2.0 does not know the request, and refuses it with other errors.
+        let reasons = [
+            Error::USER_EMPTY,
+            Error::USER_NOT_FOUND,
+            Error::INVALID_TOKEN,
+            Error::CERTIFICATE_REQUIRED,
+        ];
+        loop {
+            self.host.runtime.sleep(USER_CHECK_TIMEOUTS * self.host.config.election_timeout).await;
+
+            let check = auth::request(Action::CheckUser(Default::default()));
+            // Boxed, so that an idle stream needs no space for it.
+            match Box::pin(self.execute(tenant, &credentials, check, Arc::new(|_| true))).await {
+                Err(error) if reasons.contains(&error) => return error,
+                _ => {}
+            }
+        }
     }
 
     /// Wakes the tenant's sequencer, which expires leases, compacts, or removes the data of a deleted tenant.

@@ -19,6 +19,7 @@ pub(crate) fn is_query(command: &AuthCommand) -> bool {
         Some(
             Action::Login(_)
                 | Action::CheckRoot(_)
+                | Action::CheckUser(_)
                 | Action::Status(_)
                 | Action::UserGet(_)
                 | Action::UserList(_)

@@ -97,6 +97,7 @@ impl Caller<'_> {
     /// Whether `command` reads the caller's own user, or one of its roles.
     fn is_about_caller(&self, command: &AuthCommand) -> bool {
         match (self.user, &command.action) {
+            (Some(_), Some(Action::CheckUser(_))) => true,
             (Some(user), Some(Action::UserGet(request))) => request.name == user.name,
             (Some(user), Some(Action::RoleGet(request))) => has_role(user, &request.role),
             _ => false,

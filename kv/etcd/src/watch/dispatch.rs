@@ -60,12 +60,9 @@ async fn dispatch_chunk(
     host.replicas.status(tenant).ok_or(NO_REPLICA)?;
 
     // The position is read before the view is taken, so the view has all rows up to that position.
-    let (mut next, with_prev_kv) = {
+    let (position, with_prev_kv) = {
         let group = group.lock();
-        if group.len() == 0 {
-            return Ok(ControlFlow::Break(()));
-        }
-        (group.next_position, group.needs_prev_kv())
+        ((group.len() > 0).then_some(group.next_position), group.needs_prev_kv())
     };
 
     let view = host.replicas.view(tenant, Consistency::Serializable).await?;
@@ -76,9 +73,16 @@ async fn dispatch_chunk(
     let reading = host.read(tenant, move || {
         let reader = TenantReader::new(view.data.clone(), tenant)?;
         reader.check_open(record.as_deref())?;
-        read_chunk(&reader, next, with_prev_kv, bytes_max)
+        let chunk = position.map(|next| read_chunk(&reader, next, with_prev_kv, bytes_max));
+        Ok((reader.state.auth_stamp, chunk.transpose()?))
     });
-    let mut chunk = reading.await?;
+    let (auth_stamp, chunk) = reading.await?;
+
+    // A change of users or roles has no event, and also concerns streams without watchers.
+    group.lock().set_auth_stamp(auth_stamp);
+    let Some((mut next, mut chunk)) = position.zip(chunk) else {
+        return Ok(ControlFlow::Break(()));
+    };
 
     while next < chunk.end {
         let wakers = {
@@ -88,6 +92,7 @@ async fn dispatch_chunk(
             if group.next_position != next {
                 return Ok(ControlFlow::Continue(()));
             }
+            group.set_auth_stamp(auth_stamp);
             if next < chunk.start {
                 group.skip_to(chunk.start);
             }

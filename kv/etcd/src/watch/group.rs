@@ -13,7 +13,7 @@ use super::interval_tree::IntervalTree;
 use super::log_index::LogIndex;
 use super::spec::{StreamId, WatchSpec, WatcherId};
 use crate::Error;
-use crate::rows::LogPosition;
+use crate::rows::{LogPosition, TenantState};
 
 pub(super) struct Watcher {
     pub(super) spec: Arc<WatchSpec>,
@@ -47,6 +47,8 @@ pub(super) struct StreamState {
     pub(super) error: Option<Error>,
     /// The number of the stream's watchers that are not synced.
     pub(super) unsynced_count: usize,
+    /// Whether the users or roles have changed since the stream's watchers were checked.
+    pub(super) needs_authorization: bool,
 }
 
 /// All streams and watchers of one tenant on this store.
@@ -61,6 +63,8 @@ pub(super) struct WatcherGroup {
     pub(super) log_index: LogIndex,
     /// The streams to wake when `next_position` has moved.
     pub(super) waiting_streams: BTreeSet<StreamId>,
+    /// Identifies the users and roles of the view in which `next_position` was found.
+    auth_stamp: Option<u64>,
     streams: BTreeMap<StreamId, StreamState>,
     watchers: BTreeMap<WatcherId, Watcher>,
     /// The watchers by their key ranges.
@@ -78,6 +82,7 @@ impl WatcherGroup {
             cache,
             log_index,
             waiting_streams: BTreeSet::new(),
+            auth_stamp: None,
             streams: BTreeMap::new(),
             watchers: BTreeMap::new(),
             index: IntervalTree::EMPTY,
@@ -134,6 +139,20 @@ impl WatcherGroup {
         }
     }
 
+    /// Has all streams check their watchers if the users or roles have changed. This must precede each move of
+    /// `next_position`, with the stamp of the same view.
+    pub(super) fn set_auth_stamp(&mut self, auth_stamp: u64) {
+        if self.auth_stamp.replace(auth_stamp).is_none_or(|former| former == auth_stamp) {
+            return;
+        }
+        for stream in self.streams.values_mut() {
+            stream.needs_authorization = true;
+            if let Some(waker) = stream.waker.take() {
+                waker.wake();
+            }
+        }
+    }
+
     pub(super) fn watcher(&self, id: WatcherId) -> Option<&Watcher> {
         self.watchers.get(&id)
     }
@@ -158,17 +177,29 @@ impl WatcherGroup {
         (first.stream == stream && revisions.contains(&first.revision)).then_some(first.watch_id)
     }
 
-    /// Adds a watcher. `revision` is the replica's current revision, and a random `priority` balances the
-    /// interval tree.
-    pub(super) fn add(&mut self, id: WatcherId, spec: WatchSpec, revision: i64, priority: u64) {
+    /// Adds a watcher that was authorized in `state`. A random `priority` balances the interval tree.
+    pub(super) fn add(
+        &mut self,
+        id: WatcherId,
+        spec: WatchSpec,
+        state: &TenantState,
+        priority: u64,
+    ) {
         assert!(!self.watchers.contains_key(&id), "watch ids must be unique within a stream");
 
         if self.watchers.is_empty() {
             // Without watchers, `dispatch` has not checked that the replica's log still has what was indexed.
-            if revision < self.revision() {
+            if state.revision < self.revision() {
                 self.log_index.clear();
             }
-            self.next_position = LogPosition::revision_start(revision + 1);
+            self.set_auth_stamp(state.auth_stamp);
+            self.next_position = LogPosition::revision_start(state.revision + 1);
+        }
+
+        // The group may have passed a change of users or roles since `state` was read.
+        let (stream, _) = id;
+        if self.auth_stamp != Some(state.auth_stamp) {
+            self.stream(stream).needs_authorization = true;
         }
 
         self.watchers_with_prev_kv += usize::from(spec.prev_kv);

@@ -16,8 +16,13 @@
 //! is complete. Only `created` and `canceled` are exempt. Checked by
 //! `slow_and_fast_streams_get_every_event_once_and_progress_never_lies`.
 //!
+//! **Invariant.** A watcher gets no event from after its permission was revoked. `dispatch` marks all streams before it
+//! passes on events from a view with other users or roles, and a marked stream checks its watchers (`access`) before it
+//! begins another response. Checked by `requests_match_the_golden_scripts`.
+//!
 //! Only tenants with a replica on this store are served. That replica need not be the leader.
 
+mod access;
 mod batch;
 mod cache;
 mod catch_up;
@@ -164,6 +169,9 @@ impl Watches {
             self.host.runtime.spawn(task);
         }
         let id = group.lock().add_stream();
+
+        // The dispatch task must know the present users and roles, to notice a change.
+        self.notify(tenant);
         (group, id)
     }
 

@@ -15,12 +15,13 @@ use skerry_proto::etcdserverpb::{
     RangeRequest, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 
+use super::access::denied_watchers;
 use super::batch::{BatchEnd, BatchStep, EventBatch, RESPONSE_BYTES_MAX, UNACCOUNTED_BYTES_MAX};
 use super::group::{Sent, WatcherGroup};
 use super::output::{ResponsePart, StreamMemory, field_len};
 use super::spec::{StreamId, WatchSpec, watch_spec};
 use super::{NO_REPLICA, PART_COMPACTED, Watches, sleep_before_retry, yield_now};
-use crate::host::{Consistency, Lane};
+use crate::host::{Consistency, Host, Lane};
 use crate::planted::planted_bug;
 use crate::reader::TenantReader;
 use crate::rows::{LogPosition, TenantState};
@@ -93,6 +94,8 @@ pub(super) struct WatchStream {
     /// The ids of watchers that the store has canceled. As in etcd, the client's own cancel request gets a response
     /// too.
     canceled_ids: VecDeque<i64>,
+    /// The ids of watchers that have lost their permission, and whose client has not been told yet.
+    denied_ids: Vec<i64>,
     /// Work that comes before all other: the cancellation of a watcher that was created at a compacted revision.
     pending_work: Option<Box<Work>>,
     unfinished: Option<PartialResponse>,
@@ -122,6 +125,8 @@ enum Work {
     Request(Option<RequestUnion>),
     /// Take the next step of a batch for the watcher with this id.
     Continue(i64, Box<EventBatch>, BatchStep),
+    /// Check the watchers against changed users and roles.
+    Authorize,
     /// Hand this part to the transport.
     Respond(ResponsePart),
     /// Look for new work, or wait for it.
@@ -148,6 +153,7 @@ impl WatchStream {
             created_revision: 0,
             watchers_bytes: 0,
             canceled_ids: VecDeque::new(),
+            denied_ids: Vec::new(),
             pending_work: None,
             memory,
             unfinished: None,
@@ -171,6 +177,7 @@ impl WatchStream {
                         poll_fn(|task| self.poll_work(task)).await?
                     }
                     Work::Respond(part) => return Ok(part),
+                    Work::Authorize => self.authorize_again().boxed().await?,
                     Work::Request(request) => self.handle(request).boxed().await?,
                     Work::Continue(id, batch, step) => {
                         self.advance(id, batch, step).boxed().await?
@@ -183,6 +190,10 @@ impl WatchStream {
 
     /// Polls the progress timer, the watchers and the client's requests for work.
     fn poll_work(&mut self, task: &mut Context<'_>) -> Poll<Result<Work>> {
+        if let Some(id) = self.denied_ids.pop() {
+            return Poll::Ready(Ok(Work::Respond(denied_response(&self.group.lock(), id).into())));
+        }
+
         self.poll_count = self.poll_count.wrapping_add(1);
         while self.progress_timer.as_mut().is_some_and(|timer| timer.poll_unpin(task).is_ready()) {
             self.next_notify_id.get_or_insert(i64::MIN);
@@ -226,6 +237,11 @@ impl WatchStream {
     fn next_work(&mut self, group: &mut WatcherGroup) -> Option<Result<Work>> {
         if let Some(PartialResponse { watch_id, revision, .. }) = self.unfinished {
             return self.collect(group, watch_id, revision);
+        }
+
+        // An unfinished response may go first, because its last revision was fixed before the stream was marked.
+        if std::mem::take(&mut group.stream(self.id).needs_authorization) {
+            return Some(Ok(Work::Authorize));
         }
 
         let revision = group.revision().min(self.progress_revision.unwrap_or(i64::MAX));
@@ -495,11 +511,11 @@ impl WatchStream {
         let group = self.group.clone();
         Ok(match request {
             Some(RequestUnion::CreateRequest(request)) => {
-                let (state, denial) = self.recent_state(Some(equivalent_read(&request))).await?;
+                let (state, denial) = self.authorize(equivalent_read(&request)).await?;
                 self.created_revision = state.revision;
                 let created = self.create(&mut group.lock(), &request, &state, denial);
 
-                // The dispatch task ignores wake-ups while there are no watchers, so it may have missed a write.
+                // The dispatch task reads no events while there are no watchers, so it may have missed a write.
                 self.watches.notify(self.tenant);
                 Work::Respond(ResponsePart::from(WatchResponse {
                     created: true,
@@ -521,20 +537,61 @@ impl WatchStream {
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) if self.watchers_bytes > 0 => {
-                let (state, _) = self.recent_state(None).await?;
-                self.progress_revision = Some(state.revision.max(group.lock().revision()));
+                let revision =
+                    self.read_recent(Lane::Urgent, |_, reader| Ok(reader.state.revision)).await?;
+                self.progress_revision = Some(revision.max(group.lock().revision()));
                 Work::Idle
             }
             Some(RequestUnion::ProgressRequest(_)) | None => Work::Idle,
         })
     }
 
-    /// Returns a state that includes every write which this store has acknowledged.
-    /// If the caller may not make `read` in that state, also returns the reason.
-    async fn recent_state(
+    /// Returns a recent state. If the caller may not make `read` in that state, also returns the reason.
+    async fn authorize(&mut self, read: Request) -> Result<(TenantState, Option<CreateError>)> {
+        let credentials = self.credentials.clone();
+        let reading = self.read_recent(Lane::Urgent, move |host, reader| {
+            let denial = match auth::authorize(host, &reader, &credentials, &read) {
+                Ok(()) => None,
+                Err(error) if error == Error::USER_EMPTY => Some(CreateError::UserEmpty),
+                Err(error) if error == Error::INVALID_TOKEN => Some(CreateError::InvalidToken),
+                Err(error) if error == Error::PERMISSION_DENIED => {
+                    Some(CreateError::PermissionDenied)
+                }
+                Err(error) => return Err(error),
+            };
+            Ok((reader.state, denial))
+        });
+        reading.await
+    }
+
+    /// Cancels the watchers that have lost their permission, or ends the stream.
+    async fn authorize_again(&mut self) -> Result<Work> {
+        let group = self.group.clone();
+        let credentials = self.credentials.clone();
+        let watchers: Vec<_> = group
+            .lock()
+            .watchers_from((self.id, i64::MIN))
+            .map(|(id, watcher)| (id, watcher.spec.clone()))
+            .collect();
+
+        // This view is at least as new as the one in which `dispatch` has found the change.
+        let reading = self.read_recent(Lane::CatchUp, move |host, reader| {
+            denied_watchers(host, &reader, &credentials, &watchers)
+        });
+        for id in reading.await? {
+            self.remove(&mut group.lock(), id);
+            self.record_canceled(id);
+            self.denied_ids.push(id);
+        }
+        Ok(Work::Idle)
+    }
+
+    /// Runs `read` on a view that includes every write which this store has acknowledged.
+    async fn read_recent<T: Send + 'static>(
         &mut self,
-        read: Option<Request>,
-    ) -> Result<(TenantState, Option<CreateError>)> {
+        lane: Lane,
+        read: impl Fn(&Host, TenantReader) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let host = &self.watches.host;
         let tenant = self.tenant;
         let view = loop {
@@ -551,22 +608,11 @@ impl WatchStream {
         self.group.lock().header = header;
 
         let read_host = host.clone();
-        let credentials = self.credentials.clone();
-        let reading = host.read(tenant, move || {
-            let reader = TenantReader::new(view.data.clone(), tenant)?;
+        let reading = host.read_in_lane(tenant, lane, move || {
+            let mut reader = TenantReader::new(view.data.clone(), tenant)?;
             reader.check_open(record.as_deref())?;
-            let Some(read) = &read else { return Ok((reader.state, None)) };
-
-            let denial = match auth::authorize(&read_host, &reader, &credentials, read) {
-                Ok(()) => None,
-                Err(error) if error == Error::USER_EMPTY => Some(CreateError::UserEmpty),
-                Err(error) if error == Error::INVALID_TOKEN => Some(CreateError::InvalidToken),
-                Err(error) if error == Error::PERMISSION_DENIED => {
-                    Some(CreateError::PermissionDenied)
-                }
-                Err(error) => return Err(error),
-            };
-            Ok((reader.state, denial))
+            reader.rows.deadline = Some(read_host.read_deadline());
+            read(&read_host, reader)
         });
         reading.await
     }
@@ -625,7 +671,7 @@ impl WatchStream {
         self.progress_revision =
             self.progress_revision.map(|revision| revision.max(state.revision));
         self.watchers_bytes = bytes;
-        group.add((self.id, id), spec, state.revision, self.watches.host.runtime.random());
+        group.add((self.id, id), spec, state, self.watches.host.runtime.random());
         Ok(id)
     }
 
@@ -654,7 +700,7 @@ impl Drop for WatchStream {
     }
 }
 
-/// Returns the read that needs the same permission as a watch. As in etcd, a watch is checked only when it is created.
+/// Returns the read that needs the same permission as a watch.
 fn equivalent_read(request: &WatchCreateRequest) -> Request {
     let key = if request.key.is_empty() { "\0".into() } else { request.key.clone() };
     Request::Range(RangeRequest { key, range_end: request.range_end.clone(), ..Default::default() })
@@ -672,6 +718,12 @@ fn new_response(group: &WatcherGroup, watch_id: i64, revision: i64) -> WatchResp
 /// Cancels a watcher whose events are compacted. As in etcd, the header has no revision.
 fn compacted_response(group: &WatcherGroup, id: i64, compact_revision: i64) -> WatchResponse {
     WatchResponse { canceled: true, compact_revision, ..new_response(group, id, 0) }
+}
+
+/// Cancels a watcher that has lost its permission. The header has no revision, because the watcher may lack events.
+fn denied_response(group: &WatcherGroup, id: i64) -> WatchResponse {
+    let cancel_reason = CreateError::PermissionDenied.to_string();
+    WatchResponse { canceled: true, cancel_reason, ..new_response(group, id, 0) }
 }
 
 /// Cancels a watcher whose response would be too large. The header has no revision, because the watcher may lack events

@@ -304,6 +304,10 @@ impl EtcdCall {
     /// Serves LeaseKeepAlive. Leases are renewed concurrently, and the responses keep the order of the requests.
     fn keep_alive(self, requests: MessageStream) -> MessageStream {
         self.admitted.mark_as_keep_alive();
+        let etcd = self.service.etcd.clone();
+        let mut revoked =
+            etcd.wait_for_revocation(self.tenant, self.credentials.clone()).boxed().fuse();
+
         let admitted = self.admitted.clone();
         let requests = requests.and_then(move |request| {
             let memory = admitted.response_memory();
@@ -320,6 +324,11 @@ impl EtcdCall {
                 Ok(call.admitted.track_outgoing(bytes, memory))
             })
         });
-        renewals.try_buffered(KEEP_ALIVES_MAX).boxed()
+
+        let mut responses = renewals.try_buffered(KEEP_ALIVES_MAX).boxed();
+        Box::pin(stream::poll_fn(move |context| match responses.poll_next_unpin(context) {
+            Poll::Pending => revoked.poll_unpin(context).map(|error| Some(Err(error))),
+            response => response,
+        }))
     }
 }
