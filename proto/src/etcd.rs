@@ -166,7 +166,7 @@ impl Response {
             Response::Status(response) => &mut response.header,
             Response::Defragment(response) => &mut response.header,
             Response::HashKv(response) => &mut response.header,
-            Response::Load(response) => &mut response.header,
+            Response::Load(response) | Response::LeaseHandover(response) => &mut response.header,
             Response::Auth(response) => &mut response.header,
         }
     }

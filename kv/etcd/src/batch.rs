@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
-use skerry_proto::etcdpb::{Credentials, Lease, Load, Tenant};
+use skerry_proto::etcdpb::{Credentials, Load, Tenant};
 use skerry_proto::etcdserverpb::alarm_request::AlarmAction;
 use skerry_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, LeaseGrantRequest, LeaseGrantResponse,
@@ -26,8 +26,9 @@ use crate::error::{Error, Result, require};
 use crate::host::Host;
 use crate::large_response::{Outcome, ResponseMemory};
 use crate::lease::LeaseDeadlines;
+use crate::lease_quota::LeaseCapacity;
 use crate::reader::TenantReader;
-use crate::rows::{HistoryBounds, OVERHEAD_BYTES, RowKind, TenantState, WriteStep};
+use crate::rows::{HistoryBounds, OVERHEAD_BYTES, RowKind, TenantState, UserId, WriteStep};
 use crate::txn::Evaluation;
 use crate::validate::TTL_S_MAX;
 use crate::writer::BatchWriter;
@@ -60,8 +61,7 @@ pub(crate) struct BatchInput {
     /// The key at which the first pending step continues.
     pub(crate) resume_key: Bytes,
     pub(crate) deadlines: Arc<Mutex<LeaseDeadlines>>,
-    /// The number of leases that the batch may grant.
-    pub(crate) lease_capacity: usize,
+    pub(crate) lease_capacity: LeaseCapacity,
     pub(crate) expired_leases: Vec<i64>,
     pub(crate) requests: Vec<ClientRequest>,
 }
@@ -85,6 +85,8 @@ pub(crate) struct BatchOutput {
     pub(crate) expired_count: usize,
     /// The number of lease grants that the batch has attempted.
     grant_count: usize,
+    /// The users of those that were from the reserve.
+    reserved_grants: Vec<UserId>,
     /// The responses to the requests that fitted, each with the revision for its header. If steps are pending, the last
     /// response must wait for them.
     pub(crate) responses: Vec<(Result<Outcome>, i64)>,
@@ -94,19 +96,19 @@ pub(crate) struct BatchOutput {
 
 /// A change to a lease's deadline. A renewal counts as a grant.
 pub(crate) enum LeaseUpdate {
-    Granted { id: i64, ttl_s: u64 },
+    Granted { id: i64, ttl_s: u64, reserved_for: Option<UserId> },
     Revoked { id: i64 },
 }
 
 impl LeaseUpdate {
     fn from_step(step: &WriteStep) -> Option<LeaseUpdate> {
-        match step {
-            WriteStep::Grant(lease) => {
-                Some(LeaseUpdate::Granted { id: lease.id, ttl_s: lease.ttl_s as u64 })
-            }
-            WriteStep::Revoke(id) => Some(LeaseUpdate::Revoked { id: *id }),
-            _ => None,
-        }
+        let (lease, reserved_for) = match *step {
+            WriteStep::Grant(lease) => (lease, None),
+            WriteStep::GrantReserved(grant) => (grant.lease, Some(grant.user)),
+            WriteStep::Revoke(id) => return Some(LeaseUpdate::Revoked { id }),
+            _ => return None,
+        };
+        Some(LeaseUpdate::Granted { id: lease.id, ttl_s: lease.ttl_s as u64, reserved_for })
     }
 }
 
@@ -175,7 +177,8 @@ impl BatchInput {
             output.expired_count += 1;
         }
 
-        for ClientRequest { request, credentials, memory } in &self.requests {
+        for input in &self.requests {
+            let ClientRequest { request, credentials, .. } = input;
             if writer.is_full() || writer.reader.rows.read_count.get() > READ_ROWS_MAX {
                 break;
             }
@@ -185,7 +188,7 @@ impl BatchInput {
             writer.reader.rows.deadline = Some(self.host.read_deadline());
             let evaluated = self
                 .check_access(&writer.reader, credentials, request)
-                .and_then(|()| self.evaluate(&mut writer.reader, request, memory, output));
+                .and_then(|()| self.evaluate(&mut writer.reader, input, output));
             writer.reader.rows.deadline = None;
 
             // An error in the evaluation fails one request. An error while writing fails the whole batch.
@@ -250,8 +253,7 @@ impl BatchInput {
     fn evaluate(
         &self,
         reader: &mut TenantReader,
-        request: &Request,
-        memory: &ResponseMemory,
+        ClientRequest { request, credentials, memory }: &ClientRequest,
         output: &mut BatchOutput,
     ) -> Result<(Outcome, Vec<WriteStep>)> {
         // These requests come before the check for corruption, so that a client can clear that alarm.
@@ -261,7 +263,7 @@ impl BatchInput {
         require(!reader.state.has_alarm(AlarmType::Corrupt), Error::CORRUPT)?;
 
         let mut evaluation = Evaluation::new(&self.host, reader, memory);
-        let response = match request {
+        let response = match &**request {
             Request::Put(request) => Response::Put(evaluation.put(request)?),
             Request::DeleteRange(request) => {
                 Response::DeleteRange(evaluation.delete_range(request)?)
@@ -274,10 +276,7 @@ impl BatchInput {
                 return Ok((Outcome::Buffered(Response::Compact(Default::default())), Vec::new()));
             }
             Request::LeaseGrant(request) => {
-                let granted = self.grant(&mut evaluation, request)?;
-                output.grant_count += 1;
-                require(output.grant_count <= self.lease_capacity, Error::TOO_MANY_LEASES)?;
-                Response::LeaseGrant(granted)
+                Response::LeaseGrant(self.grant(&mut evaluation, request, credentials, output)?)
             }
             Request::LeaseRevoke(request) => {
                 reader.lease(request.id)?.ok_or(Error::LEASE_NOT_FOUND)?;
@@ -287,10 +286,10 @@ impl BatchInput {
             Request::LeaseKeepAlive(request) => {
                 let id = request.id;
                 // The TTL 0 tells the client that the lease does not exist.
-                let ttl = reader.lease(request.id)?.map_or(0, |row| row.ttl_s as i64);
+                let row = reader.lease(request.id)?.unwrap_or_default();
+                let ttl = row.ttl_s as i64;
                 if ttl > 0 {
-                    let lease = Lease { id, ttl_s: ttl, remaining_s: ttl };
-                    evaluation.steps.push(WriteStep::Grant(lease));
+                    evaluation.steps.push(WriteStep::grant(id, ttl, row.reserved_for));
                 }
                 Response::LeaseKeepAlive(LeaseKeepAliveResponse { header: None, id, ttl })
             }
@@ -332,6 +331,8 @@ impl BatchInput {
         &self,
         evaluation: &mut Evaluation,
         request: &LeaseGrantRequest,
+        credentials: &Credentials,
+        output: &mut BatchOutput,
     ) -> Result<LeaseGrantResponse> {
         // As in etcd, this is checked only after the caller has been authenticated.
         require(request.ttl <= TTL_S_MAX, Error::LEASE_TTL_TOO_LARGE)?;
@@ -347,9 +348,34 @@ impl BatchInput {
         // As in etcd, a lease lasts at least one and a half election timeouts, so that it outlasts an election.
         let ttl_min = self.host.config.election_timeout * 3 / 2;
         let ttl = request.ttl.max(ttl_min.as_millis().div_ceil(1000) as i64);
+        let reserved_for = self.admit_lease(evaluation.reader, credentials, output)?;
         evaluation.quota_bytes += OVERHEAD_BYTES;
-        evaluation.steps.push(WriteStep::Grant(Lease { id, ttl_s: ttl, remaining_s: ttl }));
+        evaluation.steps.push(WriteStep::grant(id, ttl, reserved_for));
         Ok(LeaseGrantResponse { header: None, id, ttl })
+    }
+
+    /// Fails unless the caller may have one more lease. Returns its user if the lease must come from the reserve.
+    fn admit_lease(
+        &self,
+        reader: &TenantReader,
+        credentials: &Credentials,
+        output: &mut BatchOutput,
+    ) -> Result<Option<UserId>> {
+        output.grant_count += 1;
+        if output.grant_count <= self.lease_capacity.shared {
+            return Ok(None);
+        }
+
+        // The deadlines do not have the leases of this batch yet.
+        let (user, user_count) = auth::identify(&self.host, reader, credentials)?;
+        let (own, others) = self.deadlines.lock().reserved_counts(user);
+        let own_in_batch = output.reserved_grants.iter().filter(|other| **other == user).count();
+        let others_in_batch = output.reserved_grants.len() - own_in_batch;
+
+        let own_max = self.lease_capacity.reserve_per_user(others + others_in_batch, user_count);
+        require(own + own_in_batch < own_max, Error::TOO_MANY_LEASES)?;
+        output.reserved_grants.push(user);
+        Ok(Some(user))
     }
 
     /// Evaluates LeaseTimeToLive. As in etcd, an unknown lease has the TTL -1.

@@ -57,7 +57,7 @@ pub struct Config {
     pub election_timeout: Duration,
     /// How long a request is retried, or waited for.
     pub request_timeout: Duration,
-    /// A *long* lease, which has at least this TTL, keeps its deadline when the leader changes. Shorter leases get
+    /// A *long* lease, which has at least this TTL, keeps its deadline when the leader fails. Shorter leases get
     /// their whole TTL again.
     pub long_lease_ttl_min: Duration,
     /// The most time that a long lease gains when the leader changes. With `None`, long leases restart like short ones.
@@ -158,6 +158,8 @@ pub struct RaftStatus {
     pub leader: Option<StoreId>,
     pub term: Term,
     pub applied_index: u64,
+    /// The last term in which this replica has begun a planned transfer of its leadership, unless that failed.
+    pub transferred_term: Option<Term>,
 }
 
 /// This store's replicas of the regions that each hold exactly one tenant.

@@ -2,69 +2,39 @@
 //!
 //! * A keep-alive of a *short* lease changes only this memory. So a new leader gives it its whole TTL, as etcd does.
 //! * A *long* lease also has its deadline in its row, on the [tenant's clock](crate::rows::TenantState::clock_ms).
-//!   Otherwise a balancer that moves leaders would keep Kubernetes' one-hour leases alive forever.
-//! * A lease that has expired leaves this memory first, and is then revoked in the same term.
+//!   Otherwise leaders that fail every hour would keep Kubernetes' one-hour leases alive forever.
+//! * A leader that has transferred its leadership *hands over* the remaining times afterwards, and its successor
+//!   shortens the leases again. So a transfer waits for nothing, and one that fails changes nothing.
+//! * A lease that has expired is *suspended* first, so that it cannot be renewed, and is then revoked in the same term.
 //!
 //! **Invariant.** No lease ends early. A leader sees all keep-alives of its term. Keep-alives of earlier terms were
-//! acknowledged after leadership was confirmed, and so were sent before the new leader began to count. Checked by
-//! `requests_match_the_golden_scripts`, and by the simulator's model.
+//! acknowledged after leadership was confirmed, and so were sent before the new leader began to count. A handover has
+//! all keep-alives up to its term, because the sender renews nothing afterwards. It counts only in the very next term,
+//! and only for leases that were not renewed in that term. Checked by `requests_match_the_golden_scripts`, and by the
+//! simulator's model.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use skerry_base::time::MonotonicTime;
+use skerry_proto::etcdpb::LeaseHandover;
 use skerry_proto::types::Term;
 
+use crate::error::{Error, Result, require};
 use crate::host::Config;
 use crate::planted::planted_bug;
-use crate::rows::LeaseRow;
+use crate::rows::{LeaseRow, UserId};
 
-/// The memory of a lease in [`LeaseDeadlines`].
-const LEASE_BYTES: usize = 130;
-/// A tenant may always have this many leases, however many the other tenants on this store have.
-const LEASES_MIN: usize = 100;
-
-/// One tenant's share of the leases that a store has memory for. Dropping it releases the share.
-pub(crate) struct LeaseQuota {
-    store_count: Arc<AtomicUsize>,
-    tenant_count: usize,
-}
-
-impl LeaseQuota {
-    pub(crate) fn new(store_count: Arc<AtomicUsize>) -> LeaseQuota {
-        LeaseQuota { store_count, tenant_count: 0 }
-    }
-
-    /// Sets the number of the tenant's leases, and adjusts the store's total.
-    pub(crate) fn set_count(&mut self, count: usize) {
-        // With wrapping arithmetic, the addition also handles a decrease.
-        self.store_count.fetch_add(count.wrapping_sub(self.tenant_count), Relaxed);
-        self.tenant_count = count;
-    }
-
-    /// Returns how many more leases the tenant may grant. It may use half of the capacity that other tenants leave
-    /// free, so that some remains for the next tenant.
-    pub(crate) fn remaining(&self, config: &Config) -> usize {
-        let store_capacity = config.leases_bytes / LEASE_BYTES;
-        let available =
-            (store_capacity + self.tenant_count).saturating_sub(self.store_count.load(Relaxed));
-        let tenant_capacity = (available / 2).max(LEASES_MIN).min(config.leases_max);
-        tenant_capacity.saturating_sub(self.tenant_count)
-    }
-}
-
-impl Drop for LeaseQuota {
-    fn drop(&mut self) {
-        self.set_count(0);
-    }
-}
+/// The most that a lease adds to an encoded [`LeaseHandover`].
+const HANDOVER_LEASE_BYTES: usize = 32;
 
 #[derive(Clone, Copy)]
 struct LeaseTimer {
     ttl_s: u64,
     deadline: MonotonicTime,
+    /// Whether the deadline was computed from the lease's row, and so may be later than necessary.
+    is_estimate: bool,
+    reserved_for: Option<UserId>,
 }
 
 /// The deadlines of one tenant's leases, indexed by id and by time.
@@ -73,7 +43,12 @@ pub(crate) struct LeaseDeadlines {
     /// The term in which the deadlines were loaded. They are valid only in that term.
     term: Option<Term>,
     by_id: BTreeMap<i64, LeaseTimer>,
+    /// The leases that are not suspended.
     by_time: BTreeSet<(MonotonicTime, i64)>,
+    /// The number of leases from the tenant's [reserve](crate::lease_quota), by user.
+    reserved: BTreeMap<UserId, usize>,
+    /// The sum of `reserved`.
+    reserved_count: usize,
 }
 
 impl LeaseDeadlines {
@@ -95,13 +70,36 @@ impl LeaseDeadlines {
                 }
                 None => Duration::from_secs(row.ttl_s) + config.election_timeout,
             };
-            deadlines.set(row.id, row.ttl_s, now + remaining);
+            deadlines.set(
+                row.id,
+                LeaseTimer {
+                    ttl_s: row.ttl_s,
+                    deadline: now + remaining,
+                    is_estimate: true,
+                    reserved_for: row.reserved_for,
+                },
+            );
         }
         deadlines
     }
 
+    pub(crate) fn term(&self) -> Option<Term> {
+        self.term
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.by_id.len()
+    }
+
+    /// Returns the number of leases that are not from the reserve.
+    pub(crate) fn shared_count(&self) -> usize {
+        self.len() - self.reserved_count
+    }
+
+    /// Returns the number of leases from the reserve that `user` has, and that all others have.
+    pub(crate) fn reserved_counts(&self, user: UserId) -> (usize, usize) {
+        let own = self.reserved.get(&user).copied().unwrap_or(0);
+        (own, self.reserved_count - own)
     }
 
     pub(crate) fn get(&self, id: i64) -> Option<MonotonicTime> {
@@ -112,12 +110,19 @@ impl LeaseDeadlines {
         self.by_time.first().map(|(deadline, _)| *deadline)
     }
 
-    pub(crate) fn renew(&mut self, id: i64, ttl_s: u64, now: MonotonicTime) {
-        self.set(id, ttl_s, now + Duration::from_secs(ttl_s));
+    pub(crate) fn renew(
+        &mut self,
+        id: i64,
+        ttl_s: u64,
+        reserved_for: Option<UserId>,
+        now: MonotonicTime,
+    ) {
+        let deadline = now + Duration::from_secs(ttl_s);
+        self.set(id, LeaseTimer { ttl_s, deadline, is_estimate: false, reserved_for });
     }
 
     /// Renews a lease after leadership in `term` was confirmed, and returns its TTL. Returns `None` if the sequencer
-    /// must handle the keep-alive: the lease is long or unknown, or the deadlines are of another term.
+    /// must handle the keep-alive: the lease is long, suspended or unknown, or the deadlines are of another term.
     pub(crate) fn keep_alive(
         &mut self,
         id: i64,
@@ -128,59 +133,96 @@ impl LeaseDeadlines {
         if self.term != Some(term) {
             return None;
         }
-        let ttl_s = self.by_id.get(&id)?.ttl_s;
+        let LeaseTimer { ttl_s, reserved_for, .. } = self.running_timer(id)?;
 
         // A long lease is renewed here too, or it could expire while its keep-alive waits for the sequencer.
-        self.renew(id, ttl_s, now);
+        self.renew(id, ttl_s, reserved_for, now);
         planted_bug!(LongKeepAliveNotSaved, return Some(ttl_s));
         if config.is_long_lease(ttl_s) { None } else { Some(ttl_s) }
     }
 
     pub(crate) fn remove(&mut self, id: i64) {
-        if let Some(LeaseTimer { deadline, .. }) = self.by_id.remove(&id) {
-            self.by_time.remove(&(deadline, id));
+        self.suspend(id);
+        let Some(user) = self.by_id.remove(&id).and_then(|timer| timer.reserved_for) else {
+            return;
+        };
+
+        self.reserved_count -= 1;
+        let count = self.reserved.get_mut(&user).expect("the lease was counted");
+        *count -= 1;
+        if *count == 0 {
+            self.reserved.remove(&user);
         }
     }
 
-    /// Removes the lease with the earliest deadline and returns its id, if it has expired.
-    pub(crate) fn take_expired(&mut self, now: MonotonicTime) -> Option<i64> {
+    /// Keeps a lease that is about to be revoked from expiring or being renewed.
+    pub(crate) fn suspend(&mut self, id: i64) {
+        if let Some(timer) = self.by_id.get(&id) {
+            self.by_time.remove(&(timer.deadline, id));
+        }
+    }
+
+    /// Suspends the lease with the earliest deadline and returns its id, if it has expired.
+    pub(crate) fn suspend_expired(&mut self, now: MonotonicTime) -> Option<i64> {
         let (_, id) = *self.by_time.first().filter(|(deadline, _)| *deadline <= now)?;
-        self.remove(id);
+        self.suspend(id);
         Some(id)
     }
 
-    fn set(&mut self, id: i64, ttl_s: u64, deadline: MonotonicTime) {
-        self.remove(id);
-        self.by_id.insert(id, LeaseTimer { ttl_s, deadline });
-        self.by_time.insert((deadline, id));
+    /// Ends all suspensions, after the batch that would have revoked those leases was refused.
+    pub(crate) fn resume(&mut self) {
+        if self.by_time.len() < self.by_id.len() {
+            self.by_time = self.by_id.iter().map(|(id, timer)| (timer.deadline, *id)).collect();
+        }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use skerry_proto::etcdserverpb::LeaseGrantRequest;
-
-    use super::*;
-    use crate::Request;
-    use crate::tests::fixture::Fixture;
-
-    #[test]
-    fn tenants_share_the_memory_for_leases() {
-        let fixture = Fixture::with(|config| Config {
-            leases_max: 1_000,
-            leases_bytes: 600 * LEASE_BYTES,
-            ..config
-        });
-        let grants = vec![Request::LeaseGrant(LeaseGrantRequest { id: 0, ttl: 50 }); 400];
-        assert_eq!(fixture.execute_all(grants).iter().flatten().count(), 300);
-
-        let store_count = Arc::<AtomicUsize>::default();
-        let fill = |()| {
-            let mut share = LeaseQuota::new(store_count.clone());
-            share.set_count(share.remaining(&fixture.etcd.host.config));
-            share
+    /// Returns the remaining times for the next leader, in messages that each fit into a request.
+    pub(crate) fn into_handovers(self, now: MonotonicTime, config: &Config) -> Vec<LeaseHandover> {
+        let Some(term) = self.term else { return Vec::new() };
+        let remaining_ms = |(id, timer): (i64, LeaseTimer)| {
+            (id, timer.deadline.saturating_sub(now).as_nanos().div_ceil(1_000_000) as u64)
         };
-        assert_eq!([(); 5].map(fill).map(|share| share.tenant_count), [300, 150, 100, 100, 100]);
-        assert_eq!(store_count.load(Relaxed), 0);
+        let leases: Vec<_> = self.by_id.into_iter().map(remaining_ms).collect();
+
+        let parts = leases.chunks((config.request_bytes_max / HANDOVER_LEASE_BYTES).max(1));
+        parts
+            .map(|part| LeaseHandover {
+                term: term.get(),
+                remaining_ms: part.iter().copied().collect(),
+            })
+            .collect()
+    }
+
+    /// Shortens leases to the times that the previous leader has handed over. Fails if it is too early for that.
+    pub(crate) fn take_over(&mut self, handover: &LeaseHandover, now: MonotonicTime) -> Result<()> {
+        let next_term = Some(Term::new(handover.term.saturating_add(1)));
+        require(self.term >= next_term, Error::REFUSED)?;
+
+        // A leader in between may have renewed any lease.
+        if self.term != next_term {
+            return Ok(());
+        }
+        for (&id, &remaining_ms) in &handover.remaining_ms {
+            if let Some(timer) = self.running_timer(id).filter(|timer| timer.is_estimate) {
+                let deadline = timer.deadline.min(now + Duration::from_millis(remaining_ms));
+                self.set(id, LeaseTimer { deadline, is_estimate: false, ..timer });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the timer of a lease that is not suspended.
+    fn running_timer(&self, id: i64) -> Option<LeaseTimer> {
+        self.by_id.get(&id).copied().filter(|timer| self.by_time.contains(&(timer.deadline, id)))
+    }
+
+    fn set(&mut self, id: i64, timer: LeaseTimer) {
+        self.remove(id);
+        self.by_id.insert(id, timer);
+        self.by_time.insert((timer.deadline, id));
+        if let Some(user) = timer.reserved_for {
+            *self.reserved.entry(user).or_default() += 1;
+            self.reserved_count += 1;
+        }
     }
 }

@@ -18,7 +18,7 @@
 //! | `value_cache`, `read_index` | a cache of values; reads that share a view |
 //! | `reader` | keys at a revision, and events |
 //! | `changes` | the log, for a continuous backup |
-//! | `validate`, `lease` | checks that need no data; the deadlines of leases |
+//! | `validate`, `lease`, `lease_quota` | checks that need no data; the deadlines of leases; how many may be granted |
 //! | `auth` | users, roles, tokens and permission checks |
 //! | `snapshot` | writes and reads etcd's snapshot files |
 //! | `scan` | a scan of keys that can pause |
@@ -45,6 +45,7 @@ mod error;
 pub mod host;
 pub mod large_response;
 mod lease;
+mod lease_quota;
 mod listing;
 pub mod planted;
 pub mod policy;

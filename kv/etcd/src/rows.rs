@@ -332,6 +332,21 @@ pub(crate) struct LeaseRow {
     /// rewrites it.
     #[prost(uint64, optional, tag = 3)]
     pub(crate) deadline_ms: Option<u64>,
+    /// The user who has granted the lease, if it is from the tenant's [reserve](crate::lease_quota).
+    #[prost(fixed32, optional, tag = 4)]
+    pub(crate) reserved_for: Option<UserId>,
+}
+
+/// The checksum of a user's name. Callers that need no user have that of the empty name.
+pub(crate) type UserId = u32;
+
+/// A lease from the tenant's [reserve](crate::lease_quota).
+#[derive(Clone, Copy, Message)]
+pub(crate) struct ReservedLease {
+    #[prost(message, required, tag = 1)]
+    pub(crate) lease: Lease,
+    #[prost(fixed32, tag = 2)]
+    pub(crate) user: UserId,
 }
 
 impl LeaseRow {
@@ -377,6 +392,20 @@ pub(crate) enum WriteStep {
     /// Ends the import of a history.
     #[prost(message, tag = 10)]
     OpenWithHistory(HistoryBounds),
+    /// Creates or renews a lease from the reserve. It is the only step of its request, and so is never pending.
+    #[prost(message, tag = 11)]
+    GrantReserved(ReservedLease),
+}
+
+impl WriteStep {
+    /// Returns the step that creates or renews a lease for its whole TTL.
+    pub(crate) fn grant(id: i64, ttl_s: i64, reserved_for: Option<UserId>) -> WriteStep {
+        let lease = Lease { id, ttl_s, remaining_s: ttl_s };
+        match reserved_for {
+            Some(user) => WriteStep::GrantReserved(ReservedLease { lease, user }),
+            None => WriteStep::Grant(lease),
+        }
+    }
 }
 
 /// The revisions that can be read in an imported history.
@@ -399,7 +428,7 @@ pub(crate) struct PendingSteps {
 /// Wraps a [`WriteStep`], because protobuf cannot repeat a `oneof`.
 #[derive(Message)]
 pub(crate) struct StoredStep {
-    #[prost(oneof = "WriteStep", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "WriteStep", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub(crate) step: Option<WriteStep>,
 }
 

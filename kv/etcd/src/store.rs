@@ -23,7 +23,7 @@ use skerry_proto::etcdserverpb::{
 };
 use skerry_raftstore::message::RegionView;
 
-use crate::auth::{self, Action};
+use crate::auth;
 use crate::batch::ClientRequest;
 use crate::error::{Error, Result, require};
 use crate::host::{AcknowledgedRevisions, Consistency, Host, Lane, MemoryAllowance, READ_TIME_MAX};
@@ -189,7 +189,7 @@ impl Etcd {
         loop {
             self.host.runtime.sleep(USER_CHECK_TIMEOUTS * self.host.config.election_timeout).await;
 
-            let check = auth::request(Action::CheckUser(Default::default()));
+            let check = auth::check_user();
             // Boxed, so that an idle stream needs no space for it.
             match Box::pin(self.execute(tenant, &credentials, check, Arc::new(|_| true))).await {
                 Err(error) if reasons.contains(&error) => return error,
@@ -204,6 +204,15 @@ impl Etcd {
     /// term, and after the tenant's record has changed. It does not block, and may be called on any thread.
     pub fn wake(&self, tenant: TenantId) {
         self.sequencers.wake(&self.host, tenant);
+    }
+
+    /// Waits briefly until the tenants whose leadership this store has transferred have handed over their leases.
+    pub async fn finish_handovers(&self) {
+        let host = &self.host;
+        let deadline = host.runtime.now() + host.config.election_timeout;
+        while self.sequencers.is_handing_over(host) && host.runtime.now() < deadline {
+            host.runtime.sleep(RETRY_DELAY_MIN).await;
+        }
     }
 
     /// Refuses an invalid request, and any write to a cluster that a promoted standby has replaced.
@@ -340,6 +349,17 @@ impl Etcd {
             && let Some(response) = self.keep_alive(tenant, credentials, request.id).await?
         {
             return Ok(ServeProgress::Done(Outcome::Buffered(Response::LeaseKeepAlive(response))));
+        }
+
+        if let Request::LeaseHandover(handover) = &*request {
+            require(credentials.is_trusted, Error::PERMISSION_DENIED)?;
+            let deadlines = self.sequencers.deadlines(tenant).ok_or(Error::REFUSED)?;
+            deadlines.lock().take_over(handover, self.host.runtime.now())?;
+            // The next lease may expire sooner now.
+            self.wake(tenant);
+            return Ok(ServeProgress::Done(Outcome::Buffered(Response::LeaseHandover(
+                Default::default(),
+            ))));
         }
 
         let view = match reads::required_consistency(&request) {

@@ -23,7 +23,7 @@ use crate::planted::planted_bug;
 use crate::reader::{Entry, TenantReader, key_range};
 use crate::rows::{
     HistoryBounds, KeyVersion, LeaseRow, LogPosition, LogRow, OVERHEAD_BYTES, PendingSteps,
-    RowKind, STOP, StoredStep, WriteStep, attachment_key, stop_if,
+    RowKind, STOP, StoredStep, UserId, WriteStep, attachment_key, stop_if,
 };
 
 /// Builds one batch. Its reader sees what it has written.
@@ -97,7 +97,8 @@ impl BatchWriter {
             WriteStep::Delete(delete) => {
                 return self.delete_range(key_range(&delete.key, &delete.range_end));
             }
-            WriteStep::Grant(lease) => self.grant(lease)?,
+            WriteStep::Grant(lease) => self.grant(lease, None)?,
+            WriteStep::GrantReserved(grant) => self.grant(&grant.lease, Some(grant.user))?,
             WriteStep::Revoke(lease) => return self.revoke(*lease),
             WriteStep::Load(kv) => self.load(kv)?,
             WriteStep::Replace(kv) => self.replace(kv)?,
@@ -220,7 +221,7 @@ impl BatchWriter {
     }
 
     /// Creates or renews a lease.
-    fn grant(&mut self, lease: &Lease) -> Result<()> {
+    fn grant(&mut self, lease: &Lease, reserved_for: Option<UserId>) -> Result<()> {
         if self.reader.lease(lease.id)?.is_none() {
             self.reader.state.bytes += OVERHEAD_BYTES;
         }
@@ -236,7 +237,7 @@ impl BatchWriter {
         self.reader.rows.put(
             RowKind::Lease,
             &lease.id.to_be_bytes(),
-            &LeaseRow { id: lease.id, ttl_s, deadline_ms },
+            &LeaseRow { id: lease.id, ttl_s, deadline_ms, reserved_for },
         );
         Ok(())
     }

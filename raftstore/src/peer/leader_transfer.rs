@@ -90,7 +90,9 @@ impl Peer {
         leader.transfer_started_at = self.ticks;
         StoreCounters::add(&self.store_context.counters.transfers_failed, 1);
         let members = self.region().peers.clone();
-        self.try_transfer_leader(&members, "an earlier transfer failed");
+        if self.try_transfer_leader(&members, "an earlier transfer failed") {
+            self.mark_transfer_as_planned();
+        }
     }
 
     /// Starts a transfer to the best of `candidates`. Returns `false` if none is eligible.

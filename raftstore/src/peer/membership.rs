@@ -222,6 +222,7 @@ impl Peer {
         match self.best_transferee(candidates) {
             Some(transferee) => {
                 self.begin_transfer(transferee);
+                self.mark_transfer_as_planned();
                 reply.done(AdminResult { regions: vec![self.region().clone()] });
             }
             None => {

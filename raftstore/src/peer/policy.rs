@@ -20,6 +20,8 @@ pub(super) struct Published {
     replica: Option<(RangeId, PublishedReplica)>,
     /// Its role in the [replica table](crate::shared::replica_table).
     role: Option<ReplicaRole>,
+    /// See [`PublishedReplica::transferred_term`].
+    transferred_term: Option<Term>,
 }
 
 impl Peer {
@@ -73,17 +75,28 @@ impl Peer {
             former.leaders_lost + u64::from(is_lost)
         });
 
+        // Raft abandons a transfer after an election timeout.
+        if self.is_leader() && self.raft_group.raft.lead_transferee.is_none() {
+            self.published.transferred_term = None;
+        }
+
         let replica = PublishedReplica {
             region: self.region().clone(),
             leader,
             term,
             leaders_lost,
+            transferred_term: self.published.transferred_term,
             is_installing: self.installing.is_some(),
         };
         if self.published.replica.as_ref().is_none_or(|(_, former)| *former != replica) {
             self.store_context.published.set(range, &replica, self.apply.applied_index());
             self.published.replica = Some((range, replica));
         }
+    }
+
+    /// Records that the transfer which has just begun is not due to a fault of this store.
+    pub(super) fn mark_transfer_as_planned(&mut self) {
+        self.published.transferred_term = Some(Term::new(self.raft_group.raft.term));
     }
 
     /// Whether this replica is a voter that serves its range and receives new entries.

@@ -42,6 +42,8 @@ pub struct PublishedReplica {
     pub term: Term,
     /// How many times a leader has gone silent or lost its majority. Leader transfers do not count.
     pub leaders_lost: u64,
+    /// The last term in which this replica has begun a planned transfer of its leadership, unless that failed.
+    pub transferred_term: Option<Term>,
     /// Whether a snapshot is replacing the replica's data.
     pub is_installing: bool,
 }

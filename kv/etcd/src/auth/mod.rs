@@ -19,9 +19,10 @@ use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::{AuthCommand, Credentials, User};
 
 pub(crate) use self::commands::{change, is_query, query};
-pub(crate) use self::permissions::authorize;
+pub(crate) use self::permissions::{authorize, identify};
+pub use self::storage::fits_in_memory;
+pub(crate) use self::storage::load;
 pub use self::token::{TOKEN_BYTES_MAX, TokenExpiry, claimed_user};
-pub(crate) use self::storage::{fits_in_memory, load};
 
 /// The name of the role that may do everything, and of the user who must have it.
 const ROOT: &str = "root";
@@ -38,6 +39,11 @@ pub static TRUSTED: Credentials = Credentials {
 /// Returns the request that executes `action`.
 pub fn request(action: Action) -> Request {
     Request::Auth(AuthCommand { action: Some(action) })
+}
+
+/// Returns a request that any user may make, and nobody else.
+pub(crate) fn check_user() -> Request {
+    request(Action::CheckUser(Default::default()))
 }
 
 fn has_role(user: &User, role: &str) -> bool {

@@ -12,7 +12,7 @@ use crate::error::{Error, Result, require};
 use crate::host::Host;
 use crate::policy::Policy;
 use crate::reader::TenantReader;
-use crate::rows::STOP;
+use crate::rows::{STOP, UserId};
 
 #[derive(Clone, Copy)]
 enum Access {
@@ -35,13 +35,7 @@ pub(crate) fn authorize(
     }
 
     let policy = storage::policy(host, reader)?;
-    // A token takes precedence over a certificate, so an invalid token fails even if the certificate names a user.
-    let user = if credentials.token.is_empty() {
-        policy.user(&credentials.common_name)
-    } else {
-        require(!credentials.is_token_expired, Error::INVALID_TOKEN)?;
-        Some(token::verify(&policy, &credentials.token).ok_or(Error::INVALID_TOKEN)?)
-    };
+    let user = find_user(&policy, credentials)?;
 
     let is_anonymous = credentials.token.is_empty() && credentials.common_name.is_empty();
     let caller = Caller { policy: &policy, reader, user };
@@ -60,6 +54,31 @@ pub(crate) fn authorize(
     }
 }
 
+/// Returns the user of a caller that has been authorized, and the number of the tenant's users. While authentication is
+/// disabled, all callers are one user.
+pub(crate) fn identify(
+    host: &Host,
+    reader: &TenantReader,
+    credentials: &Credentials,
+) -> Result<(UserId, usize)> {
+    if !reader.state.is_auth_enabled {
+        return Ok((UserId::default(), 1));
+    }
+
+    let policy = storage::policy(host, reader)?;
+    let name = find_user(&policy, credentials)?.map_or("", |user| &user.name);
+    Ok((crc32c::crc32c(name.as_bytes()), policy.store.users.len().max(1)))
+}
+
+fn find_user<'a>(policy: &'a Policy, credentials: &Credentials) -> Result<Option<&'a User>> {
+    // A token takes precedence over a certificate, so an invalid token fails even if the certificate names a user.
+    if credentials.token.is_empty() {
+        return Ok(policy.user(&credentials.common_name));
+    }
+    require(!credentials.is_token_expired, Error::INVALID_TOKEN)?;
+    token::verify(policy, &credentials.token).map(Some).ok_or(Error::INVALID_TOKEN)
+}
+
 /// A caller without the root role.
 struct Caller<'a> {
     policy: &'a Policy,
@@ -75,6 +94,16 @@ impl Caller<'_> {
             Request::Put(put) => self.check_put(put),
             Request::DeleteRange(delete) => self.check_delete(delete),
             Request::Txn(txn) => self.check_txn(txn),
+            // Unlike in etcd, a certificate whose user was deleted cannot use leases, not even those without keys.
+            Request::LeaseGrant(_)
+            | Request::LeaseRevoke(_)
+            | Request::LeaseKeepAlive(_)
+            | Request::LeaseTimeToLive(_)
+            | Request::LeaseLeases(_)
+                if self.user.is_none() =>
+            {
+                Err(Error::PERMISSION_DENIED)
+            }
             Request::LeaseRevoke(lease) => self.check_lease(Access::Write, lease.id),
             Request::LeaseKeepAlive(lease) => self.check_lease(Access::Write, lease.id),
             Request::LeaseTimeToLive(lease) if lease.keys => {

@@ -124,7 +124,7 @@ fn cache_policy(host: &Host, reader: &TenantReader, row: AuthRow) -> Arc<Policy>
 }
 
 /// Whether clients and imports may make the users and roles this large. A restore is not limited.
-pub(crate) fn fits_in_memory(store: &AuthStore) -> bool {
+pub fn fits_in_memory(store: &AuthStore) -> bool {
     memory_bytes(store) <= MEMORY_BYTES_MAX
 }
 

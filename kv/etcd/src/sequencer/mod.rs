@@ -23,7 +23,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,18 +32,21 @@ use parking_lot::Mutex;
 use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::Tenant;
+use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdserverpb::ResponseHeader;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Term;
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::message::RegionView;
 
+use crate::auth::TRUSTED;
 use crate::batch::{BatchInput, BatchOutput, ClientRequest, LeaseUpdate};
 use crate::compaction::retention_due_ms;
 use crate::error::{Error, Result, require};
 use crate::host::{CLOCK_INTERVAL_MAX, Consistency, Host, Lane};
 use crate::large_response::Outcome;
-use crate::lease::{LeaseDeadlines, LeaseQuota};
+use crate::lease::LeaseDeadlines;
+use crate::lease_quota::{LeaseQuota, StoreLeases};
 use crate::planted::planted_bug;
 use crate::reader::TenantReader;
 use crate::reads::is_write;
@@ -68,6 +70,7 @@ const WRITE_ATTEMPTS_MAX: usize = 20;
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The delay before background work resumes after a failed batch.
 const FAILURE_RETRY_DELAY: Duration = Duration::from_millis(100);
+const HANDOVER_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Group commit applies after a batch whose replication took at least this long.
 const SLOW_WRITE: Duration = Duration::from_millis(20);
 /// Group commit waits for a quarter of the duration of the last write, but for no longer than this.
@@ -91,8 +94,7 @@ enum Message {
 #[derive(Clone, Default)]
 pub(crate) struct Sequencers {
     running: Arc<Mutex<BTreeMap<TenantId, SequencerHandle>>>,
-    /// The number of leases of all these sequencers.
-    lease_count: Arc<AtomicUsize>,
+    store_leases: Arc<StoreLeases>,
 }
 
 struct SequencerHandle {
@@ -126,6 +128,13 @@ impl Sequencers {
         Some(self.running.lock().get(&tenant)?.deadlines.clone())
     }
 
+    /// Whether a sequencer whose tenant has another leader has yet to end, and so to hand over its leases.
+    pub(crate) fn is_handing_over(&self, host: &Host) -> bool {
+        let running = self.running.lock();
+        let leading = running.keys().filter(|tenant| host.is_leader(**tenant)).count();
+        self.store_leases.tenant_count() > leading
+    }
+
     /// Queues `message`. Starts the tenant's sequencer if there is none and this store is the leader.
     fn send(&self, host: &Arc<Host>, tenant: TenantId, message: Message) -> Result<()> {
         let mut running = self.running.lock();
@@ -135,18 +144,22 @@ impl Sequencers {
             let (sender, queue) = mpsc::channel(QUEUE_MAX);
             let deadlines = Arc::default();
             let handle = SequencerHandle { queue: sender, deadlines: Arc::clone(&deadlines) };
-            let sequencer = Sequencer {
+            let mut sequencer = Sequencer {
                 host: host.clone(),
                 tenant,
                 queue,
                 deadlines,
-                lease_quota: LeaseQuota::new(self.lease_count.clone()),
+                lease_quota: LeaseQuota::new(self.store_leases.clone()),
                 jobs: VecDeque::new(),
                 leader_state: None,
                 unknown_outcome_term: None,
                 group_commit_resumes_at: MonotonicTime::ZERO,
             };
-            host.runtime.spawn(sequencer.run(self.clone()).boxed());
+            let sequencers = self.clone();
+            host.runtime.spawn(Box::pin(async move {
+                sequencer.run(&sequencers).await;
+                sequencer.hand_over_leases().await;
+            }));
             handle
         });
 
@@ -207,7 +220,7 @@ struct ScheduledRemoval {
 
 impl Sequencer {
     /// Runs batches until this store no longer leads the tenant.
-    async fn run(mut self, sequencers: Sequencers) {
+    async fn run(&mut self, sequencers: &Sequencers) {
         let mut due: Option<MonotonicTime> = None;
         loop {
             if self.jobs.is_empty() {
@@ -255,6 +268,41 @@ impl Sequencer {
             }
             due = Some(self.host.runtime.now() + FAILURE_RETRY_DELAY);
         }
+    }
+
+    /// Sends the remaining times of the leases to the next leader, if this store was asked to transfer its leadership.
+    ///
+    /// After any other change, the holders may have been unable to renew their leases, and need the time that they get.
+    async fn hand_over_leases(self) {
+        let host = &self.host;
+
+        // A keep-alive that is still in progress finds no lease from here on, and is retried at the next leader.
+        let deadlines = std::mem::take(&mut *self.deadlines.lock());
+        let was_transferred = host.replicas.status(self.tenant).is_some_and(|status| {
+            status.transferred_term == deadlines.term() && deadlines.term() < Some(status.term)
+        });
+        if !was_transferred {
+            return;
+        }
+
+        let now = host.runtime.now();
+        let handovers = deadlines.into_handovers(now, &host.config);
+        let sending = async {
+            for handover in handovers {
+                let request = Request::LeaseHandover(handover);
+                let send = || {
+                    host.cluster.forward(self.tenant, &TRUSTED, request.clone(), Arc::new(|_| true))
+                };
+
+                // The next leader may not be elected yet, or may not have loaded its leases.
+                while matches!(send().await, Err(error) if error == Error::REFUSED) {
+                    host.runtime.sleep(HANDOVER_RETRY_DELAY).await;
+                }
+            }
+        };
+
+        // If the handover is lost, the leases only last longer.
+        host.timeout_at(now + host.config.request_timeout, sending).await;
     }
 
     /// Fills `jobs` from the queue up to `count_max`, without waiting. Drops the jobs whose callers have gone.
@@ -317,7 +365,7 @@ impl Sequencer {
         // From here on, no keep-alive may succeed for a lease that the batch revokes.
         for update in &output.lease_updates {
             if let LeaseUpdate::Revoked { id } = *update {
-                self.deadlines.lock().remove(id);
+                self.deadlines.lock().suspend(id);
             }
         }
 
@@ -328,6 +376,13 @@ impl Sequencer {
             // The batch may still commit. Dropping its jobs reports a timeout, whereas `run` would let them be retried.
             self.unknown_outcome_term = Some(leader_state.term);
             self.jobs.drain(..output.responses.len());
+
+            // It may also renew leases, or grant their ids again. Their old deadlines must not be handed over.
+            for update in &output.lease_updates {
+                if let LeaseUpdate::Granted { id, .. } = *update {
+                    self.deadlines.lock().remove(id);
+                }
+            }
         }
         result?;
 
@@ -385,7 +440,7 @@ impl Sequencer {
         due
     }
 
-    /// Reads the tenant's state from `view`, and discards the lease deadlines of any earlier leadership.
+    /// Reads the tenant's state from `view`, and discards the lease deadlines of any earlier term.
     async fn load_leader_state(&mut self, view: &RegionView) -> Result<LeaderState> {
         let tenant = self.tenant;
         let RegionView { data: view, term, .. } = view.clone();
@@ -395,7 +450,9 @@ impl Sequencer {
             Ok(LeaderState { term, state: reader.state, record, ..LeaderState::default() })
         };
 
-        *self.deadlines.lock() = LeaseDeadlines::default();
+        if self.deadlines.lock().term() != Some(term) {
+            *self.deadlines.lock() = LeaseDeadlines::default();
+        }
         self.host.read(tenant, read).await
     }
 
@@ -410,6 +467,15 @@ impl Sequencer {
         let view = view.data.clone();
         let term = leader_state.term;
         let clock_ms = leader_state.state.clock_ms;
+
+        // A batch of this term was refused, as happens during a transfer. That has changed no lease.
+        if self.deadlines.lock().term() == Some(term) {
+            self.deadlines.lock().resume();
+            leader_state.clock_origin =
+                Some(ClockOrigin { store_time: host.runtime.now(), tenant_ms: clock_ms });
+            return Ok(());
+        }
+
         let load = move || {
             let rows = TenantReader::new(view.clone(), tenant)?.lease_rows()?;
             let now = host.runtime.now();
@@ -417,7 +483,7 @@ impl Sequencer {
         };
         let (deadlines, now) = self.host.read(tenant, load).await?;
 
-        self.lease_quota.set_count(deadlines.len());
+        self.lease_quota.set_shared_count(deadlines.shared_count());
         *self.deadlines.lock() = deadlines;
         leader_state.clock_origin = Some(ClockOrigin { store_time: now, tenant_ms: clock_ms });
         Ok(())
@@ -435,7 +501,7 @@ impl Sequencer {
         // No lease can be revoked while steps are pending, so every lease may still be kept alive.
         if leader_state.clock_origin.is_some() && !leader_state.state.has_pending {
             while leader_state.expired_leases.len() < BATCH_EXPIRED_MAX {
-                let Some(id) = self.deadlines.lock().take_expired(now) else { break };
+                let Some(id) = self.deadlines.lock().suspend_expired(now) else { break };
                 leader_state.expired_leases.push(id);
             }
         }
@@ -458,7 +524,7 @@ impl Sequencer {
             },
             resume_key: leader_state.resume_key.clone(),
             deadlines: self.deadlines.clone(),
-            lease_capacity: self.lease_quota.remaining(&self.host.config),
+            lease_capacity: self.lease_quota.capacity(&self.host.config),
             expired_leases: leader_state.expired_leases.clone(),
             requests: self.jobs.iter().map(|job| job.input.clone()).collect(),
         }
@@ -478,8 +544,7 @@ impl Sequencer {
         let term = Some(term);
         planted_bug!(BatchWithoutTerm, let term = None);
 
-        // A busy store refuses writes for a moment. Giving up at once would drop the leader state, and so restart the
-        // TTLs of all short leases each time.
+        // A busy store refuses writes for a moment. Giving up at once would fail the whole batch each time.
         for _ in 0..WRITE_ATTEMPTS_MAX {
             let writing = self.host.replicas.write(region, term, batch.clone());
             planted_bug!(
@@ -500,12 +565,14 @@ impl Sequencer {
         let BatchOutput { state, resume_key, expired_count, responses, lease_updates, .. } = output;
 
         // The deadlines come first, so that a client which gets its lease can keep it alive at once.
+        for id in leader_state.expired_leases.drain(..expired_count) {
+            self.deadlines.lock().remove(id);
+        }
         for update in lease_updates {
             match update {
-                LeaseUpdate::Granted { id, ttl_s } => {
-                    self.deadlines.lock().renew(id, ttl_s, self.host.runtime.now())
+                LeaseUpdate::Granted { id, ttl_s, reserved_for } => {
+                    self.deadlines.lock().renew(id, ttl_s, reserved_for, self.host.runtime.now())
                 }
-                // `run_batch` has removed the deadline, but an earlier grant in this batch may have set it again.
                 LeaseUpdate::Revoked { id } => self.deadlines.lock().remove(id),
             }
         }
@@ -540,8 +607,7 @@ impl Sequencer {
             respond(job.reply, response, revision);
         }
 
-        self.lease_quota.set_count(self.deadlines.lock().len());
-        leader_state.expired_leases.drain(..expired_count);
+        self.lease_quota.set_shared_count(self.deadlines.lock().shared_count());
         leader_state.state = state;
         leader_state.resume_key = resume_key;
     }

@@ -48,6 +48,7 @@ pub(crate) struct World {
     pub(crate) record: Tenant,
     pub(crate) term: u64,
     pub(crate) is_follower: bool,
+    pub(crate) transferred_term: Option<u64>,
     pub(crate) has_no_replica: bool,
     /// No view is given at all.
     pub(crate) has_no_views: bool,
@@ -62,6 +63,8 @@ pub(crate) struct World {
     pub(crate) write_count: usize,
     /// The outcomes of the next forwarded requests.
     pub(crate) forwards: VecDeque<Result<Response>>,
+    /// The last request that this store has tried to forward.
+    pub(crate) last_forwarded: Option<Request>,
     pub(crate) linearizable_views: usize,
     pub(crate) blocking_reads: usize,
     /// Those of them in [`Lane::Scans`].
@@ -220,6 +223,7 @@ impl Replicas for Store {
             leader,
             term: Term::new(world.term),
             applied_index: world.write_count as u64,
+            transferred_term: world.transferred_term.map(Term::new),
         })
     }
 
@@ -285,9 +289,10 @@ impl Cluster for Store {
         &self,
         _: TenantId,
         _: &Credentials,
-        _: Request,
+        request: Request,
         _: MemoryAllowance,
     ) -> BoxFuture<'_, Result<Response>> {
+        self.world.lock().last_forwarded = Some(request);
         ready(self.world.lock().forwards.pop_front().unwrap_or(Err(Error::REFUSED))).boxed()
     }
 }

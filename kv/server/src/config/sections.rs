@@ -54,9 +54,8 @@ skerry_base::section! {
         /// Maximum size of a write in etcd's API, like etcd's `--max-request-bytes`. At most 16 MiB, and at most three
         /// sixteenths of `storage.entry-size-max`. Use the same value on all stores.
         stable etcd_request_size_max: ByteSize = ByteSize::kib(1_536),
-        /// How often the remaining time of etcd leases is saved. A leader change extends a lease of a minute or more by
-        /// at most this much, plus the election. With 0, each new leader restarts all leases, as etcd does by default;
-        /// they may then never expire while leaders are being balanced.
+        /// How often the remaining time of etcd leases is saved. A leader's failure extends a lease of a minute or more
+        /// by at most this much, plus the election. With 0, it restarts all leases, as in etcd by default.
         advanced etcd_lease_checkpoint_seconds as "etcd-lease-checkpoint-interval": u32 = 300,
         /// The schedulers, `HOST:PORT`, several separated by commas. A playground starts its own and listens on it.
         /// Flag: `--scheduler-addr`.

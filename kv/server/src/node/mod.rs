@@ -482,6 +482,7 @@ impl Node {
 
             // The etcd port stops before the others, because its calls may need new raft connections.
             if let Some(etcd) = &self.etcd {
+                etcd.finish_handovers().await;
                 etcd.begin_shutdown();
             }
             if let Some(server) = self.etcd_server.take() {

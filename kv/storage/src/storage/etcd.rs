@@ -95,7 +95,12 @@ impl EtcdReplicas {
 impl Replicas for EtcdReplicas {
     fn status(&self, tenant: TenantId) -> Option<RaftStatus> {
         let (replica, applied_index) = self.storage.store.published().get(RangeId(tenant.0))?;
-        Some(RaftStatus { leader: replica.leader, term: replica.term, applied_index })
+        Some(RaftStatus {
+            leader: replica.leader,
+            term: replica.term,
+            applied_index,
+            transferred_term: replica.transferred_term,
+        })
     }
 
     fn view(

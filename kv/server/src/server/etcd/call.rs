@@ -243,7 +243,9 @@ impl EtcdCall {
             // etcd sends no header here.
             Response::Defragment(_) => self.encode(&DefragmentResponse::default(), memory),
             Response::HashKv(message) => self.encode(message, memory),
-            Response::Load(message) => self.encode(message, memory),
+            Response::Load(message) | Response::LeaseHandover(message) => {
+                self.encode(message, memory)
+            }
             Response::Auth(message) => self.encode(message, memory),
         }
     }

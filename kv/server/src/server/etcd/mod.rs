@@ -250,6 +250,11 @@ impl EtcdService {
         shutdown_signal(&self.stopping)
     }
 
+    /// Waits briefly until the new leaders of this store's tenants have the remaining times of their leases.
+    pub(crate) async fn finish_handovers(&self) {
+        self.etcd.finish_handovers().await;
+    }
+
     /// Ends all tasks, so that they hold no view of the engine.
     pub(crate) async fn stop(&self) {
         self.runtime.stop().await;
