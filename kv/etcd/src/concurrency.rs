@@ -29,7 +29,7 @@ use skerry_proto::v3electionpb::{
 };
 use skerry_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-use crate::auth::TRUSTED;
+use crate::auth::{self, TRUSTED};
 use crate::error::UNKNOWN;
 use crate::host::MemoryAllowance;
 use crate::watch::{StreamMemory, Watches};
@@ -199,7 +199,9 @@ impl ConcurrencyService {
             // The key has a predecessor, so no earlier call has won with it. Check again when either key changes.
             *to_remove = Some((key.clone(), revision_of(queued_header)));
             let keys = [predecessor.key, key.clone()].map(|key| (key, Bytes::new()));
-            let mut events = self.watch_events(keys.into(), revision_of(response.header));
+            let write_key = Request::Put(PutRequest { key: key.clone(), ..Default::default() });
+            let mut events =
+                self.watch_events(keys.into(), revision_of(response.header), write_key);
             match select(events.try_next(), caller.cancellation()).await {
                 Either::Left((Err(error), _)) if error != Error::COMPACTED => return Err(error),
                 Either::Left(_) => {}
@@ -311,8 +313,9 @@ impl ConcurrencyService {
         Ok(execute!(self, Txn(TxnRequest { compare, success, failure: Vec::new() })))
     }
 
-    /// Returns the events after the revision `after` in `ranges`, each of which is etcd's `key` and `range_end`.
-    fn watch_events(&self, ranges: Vec<(Bytes, Bytes)>, after: i64) -> Events {
+    /// Returns the events after the revision `after` in `ranges`, each of which is etcd's `key` and `range_end`. They
+    /// end with an error once the caller may not read them, or may not make the `required` request.
+    fn watch_events(&self, ranges: Vec<(Bytes, Bytes)>, after: i64, required: Request) -> Events {
         let requests = stream::iter(ranges).map(move |(key, range_end)| {
             let create = WatchCreateRequest {
                 key,
@@ -324,9 +327,10 @@ impl ConcurrencyService {
             Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
         });
 
-        let responses = self.watches.open(
+        let responses = self.watches.open_requiring(
             self.tenant,
             &self.credentials,
+            required,
             self.memory.clone(),
             requests.boxed(),
         );
@@ -362,6 +366,7 @@ impl LeaderObserver {
                     self.events = self.service.watch_events(
                         vec![candidate_range(&self.name)],
                         revision_of(leader.header),
+                        auth::check_user(),
                     );
                     leader
                 }

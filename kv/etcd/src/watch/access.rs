@@ -6,18 +6,18 @@ use skerry_proto::etcdserverpb::RangeRequest;
 use skerry_raftstore::engine::KeyRange;
 
 use super::spec::WatchSpec;
-use crate::auth::{self, Action};
 use crate::reader::TenantReader;
-use crate::{Credentials, Host, Request, Result};
+use crate::{Credentials, Host, Request, Result, auth};
 
 /// Returns the ids of the `watchers` whose keys the caller may no longer read.
 ///
-/// Fails instead if that is all of them, or if the caller is no user any more. etcd's Go client reports the error of a
-/// stream to the application, whereas it closes the channel of a canceled watcher without one.
+/// Fails instead if that is all of them, or if the caller may no longer make `required`. etcd's Go client reports the
+/// error of a stream to the application, whereas it closes the channel of a canceled watcher without one.
 pub(super) fn denied_watchers(
     host: &Host,
     reader: &TenantReader,
     credentials: &Credentials,
+    required: &Request,
     watchers: &[(i64, Arc<WatchSpec>)],
 ) -> Result<Vec<i64>> {
     let mut denied = Vec::new();
@@ -36,7 +36,6 @@ pub(super) fn denied_watchers(
         }
     }
 
-    let check_user = auth::request(Action::CheckUser(Default::default()));
-    auth::authorize(host, reader, credentials, &check_user)?;
+    auth::authorize(host, reader, credentials, required)?;
     Ok(denied)
 }

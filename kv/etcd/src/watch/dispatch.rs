@@ -92,7 +92,6 @@ async fn dispatch_chunk(
             if group.next_position != next {
                 return Ok(ControlFlow::Continue(()));
             }
-            group.set_auth_stamp(auth_stamp);
             if next < chunk.start {
                 group.skip_to(chunk.start);
             }

@@ -63,7 +63,7 @@ pub(super) struct WatcherGroup {
     pub(super) log_index: LogIndex,
     /// The streams to wake when `next_position` has moved.
     pub(super) waiting_streams: BTreeSet<StreamId>,
-    /// Identifies the users and roles of the view in which `next_position` was found.
+    /// Identifies the users and roles of the last view that the group was told of.
     auth_stamp: Option<u64>,
     streams: BTreeMap<StreamId, StreamState>,
     watchers: BTreeMap<WatcherId, Watcher>,
@@ -139,8 +139,8 @@ impl WatcherGroup {
         }
     }
 
-    /// Has all streams check their watchers if the users or roles have changed. This must precede each move of
-    /// `next_position`, with the stamp of the same view.
+    /// Has all streams check their watchers if the users or roles have changed. The stamp of a view must be set
+    /// before `next_position` moves to a position of that view.
     pub(super) fn set_auth_stamp(&mut self, auth_stamp: u64) {
         if self.auth_stamp.replace(auth_stamp).is_none_or(|former| former == auth_stamp) {
             return;

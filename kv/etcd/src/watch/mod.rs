@@ -60,7 +60,7 @@ use self::spec::StreamId;
 use self::stream::WatchStream;
 use crate::error::UNAVAILABLE;
 use crate::host::Host;
-use crate::{Credentials, Error, Result, TenantId};
+use crate::{Credentials, Error, Request, Result, TenantId};
 
 // These errors have the code UNAVAILABLE, so that clients resume their watches.
 const NO_REPLICA: Error =
@@ -114,11 +114,7 @@ impl Watches {
         memory: Arc<dyn StreamMemory>,
         requests: BoxStream<'static, Result<WatchRequest>>,
     ) -> BoxStream<'static, Result<ResponsePart>> {
-        let stream =
-            Box::new(WatchStream::new(self.clone(), tenant, credentials.clone(), memory, requests));
-        Box::pin(try_unfold(stream, |mut stream| async {
-            Ok(Some((stream.next().await?, stream)))
-        }))
+        into_parts(WatchStream::new(self.clone(), tenant, credentials.clone(), memory, requests))
     }
 
     /// Like [`Watches::open_in_parts`], but joins the parts into whole responses, which are not charged to `memory`. So
@@ -130,10 +126,22 @@ impl Watches {
         memory: Arc<dyn StreamMemory>,
         requests: BoxStream<'static, Result<WatchRequest>>,
     ) -> BoxStream<'static, Result<WatchResponse>> {
-        let parts = self.open_in_parts(tenant, credentials, memory, requests);
-        Box::pin(try_unfold(parts, |mut parts| async {
-            Ok(output::join_parts(&mut parts).await?.map(|response| (response, parts)))
-        }))
+        into_responses(self.open_in_parts(tenant, credentials, memory, requests))
+    }
+
+    /// Like [`Watches::open`], but the stream also ends once its caller may not make the `required` request.
+    pub(crate) fn open_requiring(
+        self: &Arc<Self>,
+        tenant: TenantId,
+        credentials: &Credentials,
+        required: Request,
+        memory: Arc<dyn StreamMemory>,
+        requests: BoxStream<'static, Result<WatchRequest>>,
+    ) -> BoxStream<'static, Result<WatchResponse>> {
+        let mut stream =
+            WatchStream::new(self.clone(), tenant, credentials.clone(), memory, requests);
+        stream.require(required);
+        into_responses(into_parts(stream))
     }
 
     /// Returns how many watchers the tenant has on this store.
@@ -187,6 +195,20 @@ impl Watches {
             group.lock().log_index.close();
         }
     }
+}
+
+fn into_parts(stream: WatchStream) -> BoxStream<'static, Result<ResponsePart>> {
+    Box::pin(try_unfold(Box::new(stream), |mut stream| async {
+        Ok(Some((stream.next().await?, stream)))
+    }))
+}
+
+fn into_responses(
+    parts: BoxStream<'static, Result<ResponsePart>>,
+) -> BoxStream<'static, Result<WatchResponse>> {
+    Box::pin(try_unfold(parts, |mut parts| async {
+        Ok(output::join_parts(&mut parts).await?.map(|response| (response, parts)))
+    }))
 }
 
 /// Waits for a tenth of an election timeout between attempts, while a replica installs a snapshot.

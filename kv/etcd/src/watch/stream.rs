@@ -80,6 +80,8 @@ pub(super) struct WatchStream {
     watches: Arc<Watches>,
     tenant: TenantId,
     credentials: Credentials,
+    /// The stream ends if its caller may no longer make this request. Without one, the caller must remain a user.
+    required: Option<Box<Request>>,
     group: Arc<Mutex<WatcherGroup>>,
     id: StreamId,
     memory: Arc<dyn StreamMemory>,
@@ -146,6 +148,7 @@ impl WatchStream {
             watches,
             tenant,
             credentials,
+            required: None,
             group,
             id,
             requests: requests.fuse(),
@@ -162,6 +165,12 @@ impl WatchStream {
             next_notify_id: None,
             poll_count: 0,
         }
+    }
+
+    /// Makes the stream end unless its caller may make `request`, now and after each change of users or roles.
+    pub(super) fn require(&mut self, request: Request) {
+        self.required = Some(Box::new(request));
+        self.group.lock().stream(self.id).needs_authorization = true;
     }
 
     /// Runs the stream until it has the next response, or the next part of one.
@@ -568,6 +577,7 @@ impl WatchStream {
     async fn authorize_again(&mut self) -> Result<Work> {
         let group = self.group.clone();
         let credentials = self.credentials.clone();
+        let required = self.required.clone().unwrap_or_else(|| auth::check_user().into());
         let watchers: Vec<_> = group
             .lock()
             .watchers_from((self.id, i64::MIN))
@@ -576,7 +586,7 @@ impl WatchStream {
 
         // This view is at least as new as the one in which `dispatch` has found the change.
         let reading = self.read_recent(Lane::CatchUp, move |host, reader| {
-            denied_watchers(host, &reader, &credentials, &watchers)
+            denied_watchers(host, &reader, &credentials, &required, &watchers)
         });
         for id in reading.await? {
             self.remove(&mut group.lock(), id);
