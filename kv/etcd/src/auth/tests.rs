@@ -8,6 +8,7 @@ use skerry_proto::etcdserverpb::*;
 
 use super::{Action, TRUSTED, TokenExpiry, request};
 use crate::host::Config;
+use crate::snapshot::{self, SnapshotError};
 use crate::tests::fixture::{Fixture, TENANT, put, unlimited};
 use crate::{Credentials, Error, Request, Response};
 
@@ -238,7 +239,7 @@ fn a_copy_gets_the_newest_permissions_and_no_tokens() {
 }
 
 #[test]
-fn roles_that_exceed_their_memory_are_restored_but_cannot_grow() {
+fn roles_that_exceed_their_memory_are_restored_but_cannot_grow_or_be_imported() {
     let fixture = Fixture::with(|config| Config { load_bytes_max: 60_000, ..config });
     let name = |number: usize| format!("{number:04}");
     let roles = (0..6_600).map(|number| Role { name: name(number), ..Role::default() }).collect();
@@ -246,6 +247,11 @@ fn roles_that_exceed_their_memory_are_restored_but_cannot_grow() {
     fixture.world().record.needs_load = true;
     fixture.execute(Request::Load(Load { auth, ..Load::default() })).unwrap();
     fixture.execute(Request::Load(Load { revision: 9, ..Load::default() })).unwrap();
+
+    assert!(matches!(
+        snapshot::tests::read(&snapshot::tests::save(&fixture)),
+        Err(SnapshotError::TooManyUsers)
+    ));
 
     let add = || request(Action::RoleAdd(AuthRoleAddRequest { name: "new".into() }));
     assert_eq!(fixture.execute(add()), Err(Error::TOO_MANY_USERS));

@@ -27,7 +27,7 @@ mod error;
 mod import;
 mod save;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use self::error::SnapshotError;
 pub use self::import::{SnapshotReader, SnapshotSummary, verify_checksum};

@@ -38,7 +38,7 @@ fn tenant_with_history() -> Fixture {
     tenant
 }
 
-fn save(tenant: &Fixture) -> Vec<u8> {
+pub(crate) fn save(tenant: &Fixture) -> Vec<u8> {
     let mut writer = SnapshotWriter::new(tenant.reader());
     let mut file = Vec::new();
     while let Some(chunk) = writer.next_chunk().unwrap() {
@@ -48,7 +48,7 @@ fn save(tenant: &Fixture) -> Vec<u8> {
 }
 
 /// Returns the requests that import a file, including the one that opens the tenant.
-fn read(file: &[u8]) -> Result<Vec<Load>, SnapshotError> {
+pub(crate) fn read(file: &[u8]) -> Result<Vec<Load>, SnapshotError> {
     let mut reader = SnapshotReader::open(Cursor::new(file))?;
     let mut loads = Vec::new();
     while let Some(load) = reader.next_load()? {

@@ -232,6 +232,9 @@ impl Source {
             }
             Err(status) => return Err(source_error(status)),
         };
+        if !skerry_etcd::auth::fits_in_memory(&store) {
+            return Err(Error(skerry_etcd::Error::TOO_MANY_USERS.to_string()));
+        }
 
         if let Some((name, password)) = login.and_then(|login| login.split_once(':'))
             && let Some(user) = store.users.iter_mut().find(|user| user.name == name)
