@@ -21,6 +21,7 @@ use crate::{Error, Request, Response};
 pub(crate) mod fixture;
 mod large;
 mod round_trips;
+mod script_users;
 mod scripts;
 
 fn everything() -> RangeRequest {

@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use skerry_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use skerry_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use skerry_proto::etcdserverpb::request_op::Request as Op;
@@ -11,28 +12,30 @@ use skerry_proto::etcdserverpb::response_op::Response as OpResponse;
 use skerry_proto::etcdserverpb::*;
 use skerry_raftstore::engine::{ColumnFamily, Engine as _, KeyRange};
 
-use super::fixture::{Fixture, TENANT};
+use super::fixture::{Fixture, TENANT, unlimited};
+use super::script_users::Users;
+use crate::host::Config;
 use crate::rows::LogPosition;
-use crate::{Request, Response};
+use crate::{Error, Request, Response};
 
 /// The arguments of a command. Flags are written `name=1`.
-struct Words<'a>(&'a goldenscript::Command);
+pub(super) struct Words<'a>(pub(super) &'a goldenscript::Command);
 
 impl Words<'_> {
-    fn at(&self, index: usize) -> &str {
+    pub(super) fn at(&self, index: usize) -> &str {
         let mut arguments = self.0.consume_args();
         std::iter::from_fn(|| arguments.next_pos()).nth(index).unwrap_or_default()
     }
 
-    fn bytes(&self, index: usize) -> Bytes {
+    pub(super) fn bytes(&self, index: usize) -> Bytes {
         self.at(index).to_string().into()
     }
 
-    fn text(&self, name: &str) -> String {
+    pub(super) fn text(&self, name: &str) -> String {
         self.0.consume_args().take_key(name).unwrap_or_default().to_string()
     }
 
-    fn number(&self, name: &str) -> i64 {
+    pub(super) fn number(&self, name: &str) -> i64 {
         self.text(name).parse().unwrap_or(0)
     }
 
@@ -119,6 +122,7 @@ impl Words<'_> {
 
 struct Runner {
     fixture: Fixture,
+    users: Users,
     /// The transactions between `txn` and `end`, each with whether its `else` has come.
     open: Vec<(TxnRequest, bool)>,
 }
@@ -148,10 +152,23 @@ impl goldenscript::Runner for Runner {
             (Some(Op::RequestTxn(request)), _) => Request::Txn(request),
             (None, _) => match words.request() {
                 Some(request) => request,
-                None => return Ok(self.other(&words)),
+                None => {
+                    let output = self.users.run(&self.fixture, &words);
+                    return Ok(output.unwrap_or_else(|| self.other(&words)));
+                }
             },
         };
-        Ok(self.fixture.execute(request).map_or_else(|error| error.to_string(), show))
+
+        // With `times`, the requests share a batch.
+        let credentials = self.users.credentials(&words);
+        let execute =
+            |request| self.fixture.etcd.execute(TENANT, &credentials, request, unlimited());
+        let requests = vec![request; words.number("times").max(1) as usize];
+        let mut results = self.fixture.run(join_all(requests.into_iter().map(execute)));
+        if words.has("times") {
+            return Ok(format!("{} succeed", results.iter().flatten().count()));
+        }
+        Ok(results.remove(0).map_or_else(|error| error.to_string(), show))
     }
 }
 
@@ -193,11 +210,51 @@ impl Runner {
                     state.compacted, state.bytes
                 );
             }
+            "depose" => return self.depose(words.has("planned")),
+            "hand_over" => return self.hand_over(),
+            "fail_writes" => {
+                let error = if words.at(1) == "unknown" { Error::TIMEOUT } else { Error::NO_SPACE };
+                fixture.world().writes = vec![Err(error); number as usize].into();
+            }
             "events" => return self.events(number as i64),
             "rows" => return self.rows(words.has("hex")),
             other => panic!("no command {other}"),
         }
         String::new()
+    }
+
+    /// Ends this store's leadership, and shows what it hands over. The store then also plays the next leader.
+    fn depose(&self, is_planned: bool) -> String {
+        let fixture = &self.fixture;
+        let mut world = fixture.world();
+        world.transferred_term = is_planned.then_some(world.term);
+        world.term += 1;
+        world.is_follower = true;
+        world.last_forwarded = None;
+        world.forwards =
+            [Err(Error::REFUSED), Ok(Response::LeaseHandover(Default::default()))].into();
+        drop(world);
+
+        fixture.etcd.wake(TENANT);
+        fixture.run(fixture.etcd.finish_handovers());
+        fixture.world().is_follower = false;
+        fixture.etcd.wake(TENANT);
+        fixture.wait(Duration::ZERO);
+
+        let world = fixture.world();
+        let Some(Request::LeaseHandover(handover)) = &world.last_forwarded else {
+            return "nothing is handed over".into();
+        };
+        assert!(world.forwards.is_empty(), "a refused handover is sent again");
+        let seconds =
+            handover.remaining_ms.iter().map(|(id, ms)| format!("{id}: {} s", ms.div_ceil(1000)));
+        seconds.collect::<Vec<_>>().join(", ")
+    }
+
+    /// Delivers the last handover.
+    fn hand_over(&self) -> String {
+        let handover = self.fixture.world().last_forwarded.clone().unwrap();
+        self.fixture.execute(handover).map_or_else(|error| error.to_string(), |_| String::new())
     }
 
     fn events(&self, revision: i64) -> String {
@@ -295,8 +352,14 @@ fn show(mut response: Response) -> String {
 
 #[test]
 fn requests_match_the_golden_scripts() {
-    for name in ["keys", "txn", "leases", "compaction", "quota", "rows"] {
-        let mut runner = Runner { fixture: Fixture::new(), open: Vec::new() };
+    let run = |name: &str, fixture: Fixture| {
+        let mut runner = Runner { users: Users::new(&fixture), fixture, open: Vec::new() };
         goldenscript::run(&mut runner, format!("src/scripts/{name}")).unwrap();
+    };
+    for name in
+        ["keys", "txn", "leases", "lease_handover", "revocation", "compaction", "quota", "rows"]
+    {
+        run(name, Fixture::new());
     }
+    run("lease_shares", Fixture::with(|config| Config { leases_max: 150, ..config }));
 }

@@ -153,12 +153,15 @@ impl World {
         shared.has_active_clients.set(false);
         self.has_active_clients = false;
         self.run_until_tenants("long leases expire while leaders move", |world, history| {
-            let leases = &history.last_applied().leases;
-            let has_long_lease = leases.iter().any(|id| lease_ttl_seconds(*id) == LONG_TTL_SECONDS);
-            if has_long_lease && world.move_leader(history.id()).is_some() {
+            // With handovers, short leases must expire too.
+            let must_expire = |id: &i64| {
+                !world.loses_handovers(history.id()) || lease_ttl_seconds(*id) == LONG_TTL_SECONDS
+            };
+            let has_lease = history.last_applied().leases.iter().any(must_expire);
+            if has_lease && world.move_leader(history.id()).is_some() {
                 world.trace.count("etcd: leader moves under a long lease");
             }
-            !has_long_lease
+            !has_lease
         })?;
         self.run_until_tenants("all leases expire", |_, history| {
             history.last_applied().leases.is_empty()

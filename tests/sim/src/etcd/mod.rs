@@ -309,8 +309,19 @@ impl World {
 
     // ---- Forwarding ---------------------------------------------------------------------------------
 
+    /// Whether the tenant's handovers of leases are lost. That shows at the end that long leases do not depend on them.
+    fn loses_handovers(&self, tenant: TenantId) -> bool {
+        tenant == TENANTS[0] && !self.has_active_clients
+    }
+
     /// Sends a request to the tenant's leader, as known to the store's own replica or else to the scheduler.
     fn forward_etcd_request(&mut self, from: usize, forwarded: Box<ForwardedRequest>) {
+        if matches!(forwarded.request, Request::LeaseHandover(_))
+            && self.loses_handovers(forwarded.tenant)
+        {
+            return self.break_connection(from, forwarded.reply);
+        }
+
         let status = self.etcd_server(from).service.host.status(forwarded.tenant);
         let leader_store = status.and_then(|status| status.leader).or_else(|| {
             let (_, leader) = self.scheduler.look_up(&forwarded.tenant.start_key())?;

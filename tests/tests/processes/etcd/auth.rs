@@ -4,6 +4,7 @@ use serde_json::json;
 use skerry_client::Dialer;
 use skerry_net::authority::{Authority, CertDirectory, CertSubject};
 use skerry_proto::etcdserverpb::auth_client::AuthClient;
+use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::watch_client::WatchClient;
 use skerry_proto::etcdserverpb::watch_request::RequestUnion;
 use skerry_proto::etcdserverpb::*;
@@ -140,6 +141,47 @@ fn control_planes_that_share_a_tenant_reach_only_their_own_keys_on_every_store()
         .unwrap();
     check_all_paths(&outsider, &one, "/one/a", "etcdserver: invalid auth token");
     check_all_paths(&outsider, &two, "/two/a", "");
+}
+
+#[test]
+fn deleting_a_user_ends_its_streams_on_every_store() {
+    let cluster = forwarding::start();
+    let etcd = forwarding::client(cluster.store(0));
+    let root = enable(&etcd).unwrap();
+    add_control_plane(&etcd, &root, "one").unwrap();
+    let one = log_in(&etcd, "one", PASSWORD).unwrap();
+    let lock = || LockRequest { name: "/one/lock".into(), lease: 0 };
+    block_on(LockClient::new(etcd.channel()).lock(with_token(&root, lock()))).unwrap();
+
+    let mut streams = Vec::new();
+    for store in cluster.stores() {
+        let channel = forwarding::client(store).channel();
+        let create = WatchCreateRequest { key: "/one/secret".into(), ..Default::default() };
+        let first = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let requests = with_token(&one, tokio_stream::once(first).chain(tokio_stream::pending()));
+        let mut watch = block_on(WatchClient::new(channel.clone()).watch(requests)).unwrap();
+        assert!(!next_response(watch.get_mut()).unwrap().canceled);
+
+        let observe = with_token(&one, LeaderRequest { name: lock().name });
+        let mut leaders = block_on(ElectionClient::new(channel.clone()).observe(observe)).unwrap();
+        next_response(leaders.get_mut()).unwrap();
+
+        let idle = with_token(&one, tokio_stream::pending::<LeaseKeepAliveRequest>());
+        let renewals = block_on(LeaseClient::new(channel).lease_keep_alive(idle)).unwrap();
+        streams.push((watch, leaders, renewals));
+    }
+
+    let delete = with_token(&root, AuthUserDeleteRequest { name: "one".into() });
+    block_on(AuthClient::new(etcd.channel()).user_delete(delete)).unwrap();
+    let secret = PutRequest { key: "/one/secret".into(), ..Default::default() };
+    block_on(etcd.kv().put(with_token(&root, secret))).unwrap();
+
+    let revoked = "etcdserver: invalid auth token";
+    for (mut watch, mut leaders, mut renewals) in streams {
+        assert_eq!(error_of(next_response(watch.get_mut())), revoked);
+        assert_eq!(error_of(next_response(leaders.get_mut())), revoked);
+        assert_eq!(error_of(next_response(renewals.get_mut())), revoked);
+    }
 }
 
 #[test]

@@ -74,6 +74,39 @@ pub(super) fn move_leader(cluster: &Cluster, from: usize) -> usize {
     to
 }
 
+#[test]
+fn a_planned_move_of_the_leader_does_not_extend_a_lease() {
+    let cluster = start();
+    let etcd = client(cluster.store(OUTSIDER));
+    let lease = LeaseGrantRequest { id: 1, ttl: 50 };
+    block_on(LeaseClient::new(etcd.channel()).lease_grant(lease)).unwrap();
+    let remaining = || {
+        let request = LeaseTimeToLiveRequest { id: 1, keys: false };
+        let response = block_on(LeaseClient::new(etcd.channel()).lease_time_to_live(request));
+        response.ok().map(|response| response.into_inner().ttl)
+    };
+
+    // A lease that has started again would have aged by less than the time since its grant.
+    let assert_not_extended = |before: i64, stopwatch: Stopwatch| {
+        let after =
+            until("the lease is as short as before", || remaining().filter(|ttl| *ttl <= before));
+        let elapsed = stopwatch.elapsed().as_secs() as i64;
+        assert!(50 - after > elapsed + 1, "{after} s are left, {elapsed} s after the move");
+        assert!(before - after <= elapsed + 2, "the lease was cut from {before} s to {after} s");
+    };
+
+    let old_leader = leader(&cluster, &etcd);
+    let before = until("the lease has aged", || remaining().filter(|ttl| *ttl <= 47));
+    let stopwatch = Stopwatch::start();
+    let new_leader = move_leader(&cluster, old_leader);
+    assert_not_extended(before, stopwatch);
+
+    let before = until("the leader responds", remaining);
+    let stopwatch = Stopwatch::start();
+    cluster.store(new_leader).stop();
+    assert_not_extended(before, stopwatch);
+}
+
 fn pause(store: &Instance) {
     store.freeze();
     waitpid(Pid::from_raw(store.pid().expect("it runs") as i32), WaitOptions::UNTRACED)
