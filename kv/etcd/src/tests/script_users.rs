@@ -1,7 +1,7 @@
 //! The commands of golden scripts for users, roles and their streams.
 //!
-//! A command with `cert=USER` or `token=USER` is made by that user, and one with `anonymous=1` by nobody. Each user has a
-//! role of its own name. Streams are read only by `poll`, so their clients are as slow as the script wants.
+//! A command with `cert=USER` or `token=USER` is made by that user, and one with `anonymous=1` by nobody. Each user has
+//! a role of its own name. Streams are read only by `poll`, so their clients are as slow as the script wants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ impl Users {
         Some(self.poll(fixture))
     }
 
-    /// Runs `COMMAND CALL [KEY [END]]`. `watch` opens its stream unless that is open, and adds a watcher if it has a key.
+    /// Runs `COMMAND CALL [KEY [END]]`. `watch` opens its stream if need be, and adds a watcher if it has a key.
     fn open(&mut self, fixture: &Fixture, words: &Words) -> Option<()> {
         let name = words.at(0).to_string();
         let credentials = self.credentials(words);
