@@ -147,6 +147,8 @@ pub use self::connection::Connection;
 #[cfg(feature = "server")]
 pub use self::isolation::IsolationSwitch;
 #[cfg(feature = "server")]
+pub use self::limits::network_of;
+#[cfg(feature = "server")]
 pub use self::peer::Peer;
 #[cfg(feature = "server")]
 pub use self::reflection::with_reflection;

@@ -158,7 +158,7 @@ impl ConnectionTable {
 }
 
 /// Returns the part of an address that its holder cannot vary. One machine usually has a whole IPv6 /64.
-fn network_of(address: IpAddr) -> IpAddr {
+pub fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address => address,

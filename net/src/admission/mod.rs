@@ -399,8 +399,7 @@ fn new_connection_group() -> ResourceGroup {
     ResourceGroup::Connection(NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Returns a hash that is the same in every process of one build.
-pub fn hash(value: impl Hash) -> u64 {
+pub(crate) fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 

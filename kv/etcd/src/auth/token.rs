@@ -43,10 +43,10 @@ pub(super) fn verify<'a>(policy: &'a Policy, token: &[u8]) -> Option<&'a User> {
     Some(user)
 }
 
-/// Returns the name in a token, without checking that the token is valid.
-pub fn claimed_user(token: &[u8]) -> Option<Vec<u8>> {
-    let decoded = URL_SAFE_NO_PAD.decode(token).ok()?;
-    decoded.get(size_of::<u64>() + SIGNATURE_BYTES..).map(Vec::from)
+/// Identifies the user whose share a call uses: the one in `token`, which is not checked, or else `common_name`.
+pub fn claimed_user(token: &[u8], common_name: &[u8]) -> u32 {
+    let decoded = URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
+    crc32c::crc32c(decoded.get(size_of::<u64>() + SIGNATURE_BYTES..).unwrap_or(common_name))
 }
 
 fn signed_bytes(issued: &[u8], user: &User) -> Vec<u8> {

@@ -163,9 +163,8 @@ impl Sequencers {
             handle
         });
 
-        handle.queue.try_send(message).map_err(|error| {
-            if error.is_full() { Error::TOO_MANY_REQUESTS } else { Error::REFUSED }
-        })
+        // A full queue is retried too, so that one user's flood delays the writes of others but does not fail them.
+        handle.queue.try_send(message).or(Err(Error::REFUSED))
     }
 }
 

@@ -276,10 +276,10 @@ fn the_quirks_of_etcds_reads_are_kept() {
 }
 
 #[test]
-fn a_full_request_queue_refuses_requests() {
+fn a_request_that_finds_the_queue_full_is_retried() {
     let request = Request::LeaseRevoke(Default::default());
     let results = Fixture::new().execute_all(vec![request; QUEUE_MAX + 2]);
-    assert_eq!(results[QUEUE_MAX..], [Err(Error::LEASE_NOT_FOUND), Err(Error::TOO_MANY_REQUESTS)]);
+    assert_eq!(results[QUEUE_MAX..], vec![Err(Error::LEASE_NOT_FOUND); 2]);
 }
 
 #[test]

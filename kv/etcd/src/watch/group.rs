@@ -13,7 +13,7 @@ use super::interval_tree::IntervalTree;
 use super::log_index::LogIndex;
 use super::spec::{StreamId, WatchSpec, WatcherId};
 use crate::Error;
-use crate::rows::{LogPosition, TenantState};
+use crate::rows::{LogPosition, TenantState, UserId};
 
 pub(super) struct Watcher {
     pub(super) spec: Arc<WatchSpec>,
@@ -49,6 +49,8 @@ pub(super) struct StreamState {
     pub(super) unsynced_count: usize,
     /// Whether the users or roles have changed since the stream's watchers were checked.
     pub(super) needs_authorization: bool,
+    /// The user that the stream's credentials name. A stream with forged ones gets no watcher.
+    user: UserId,
 }
 
 /// All streams and watchers of one tenant on this store.
@@ -71,6 +73,8 @@ pub(super) struct WatcherGroup {
     index: IntervalTree<WatcherId>,
     unsynced: BTreeSet<UnsyncedWatcher>,
     watchers_with_prev_kv: usize,
+    /// The number of watchers of each user that has any.
+    watchers_by_user: BTreeMap<UserId, usize>,
     last_stream: StreamId,
 }
 
@@ -88,6 +92,7 @@ impl WatcherGroup {
             index: IntervalTree::EMPTY,
             unsynced: BTreeSet::new(),
             watchers_with_prev_kv: 0,
+            watchers_by_user: BTreeMap::new(),
             last_stream: 0,
         }
     }
@@ -95,6 +100,12 @@ impl WatcherGroup {
     /// Returns the number of watchers.
     pub(super) fn len(&self) -> usize {
         self.watchers.len()
+    }
+
+    /// Returns the number of watchers that the user of `stream` has on all its streams.
+    pub(super) fn len_of_user(&mut self, stream: StreamId) -> usize {
+        let user = self.stream(stream).user;
+        self.watchers_by_user.get(&user).copied().unwrap_or(0)
     }
 
     /// Returns the newest revision that is wholly dispatched.
@@ -106,9 +117,9 @@ impl WatcherGroup {
         self.watchers_with_prev_kv > 0
     }
 
-    pub(super) fn add_stream(&mut self) -> StreamId {
+    pub(super) fn add_stream(&mut self, user: UserId) -> StreamId {
         self.last_stream += 1;
-        self.streams.insert(self.last_stream, StreamState::default());
+        self.streams.insert(self.last_stream, StreamState { user, ..StreamState::default() });
         self.last_stream
     }
 
@@ -202,6 +213,8 @@ impl WatcherGroup {
             self.stream(stream).needs_authorization = true;
         }
 
+        let user = self.stream(stream).user;
+        *self.watchers_by_user.entry(user).or_default() += 1;
         self.watchers_with_prev_kv += usize::from(spec.prev_kv);
         self.index.insert(spec.range.clone(), id, priority);
         self.watchers.insert(id, Watcher { spec: spec.into(), unsent: None, is_idle: true });
@@ -218,6 +231,12 @@ impl WatcherGroup {
         self.index.remove(&spec.range, id);
 
         let (stream, _) = id;
+        let user = self.stream(stream).user;
+        match self.len_of_user(stream) {
+            1 => self.watchers_by_user.remove(&user),
+            count => self.watchers_by_user.insert(user, count - 1),
+        };
+
         if self.stream(stream).unsynced_count == 0 {
             self.log_index.cancel_request(stream);
         }

@@ -60,6 +60,7 @@ use self::spec::StreamId;
 use self::stream::WatchStream;
 use crate::error::UNAVAILABLE;
 use crate::host::Host;
+use crate::rows::UserId;
 use crate::{Credentials, Error, Request, Result, TenantId};
 
 // These errors have the code UNAVAILABLE, so that clients resume their watches.
@@ -151,7 +152,11 @@ impl Watches {
     }
 
     /// Adds a stream to the tenant's group. The first stream creates the group and starts its two tasks.
-    fn register_stream(&self, tenant: TenantId) -> (Arc<Mutex<WatcherGroup>>, StreamId) {
+    fn register_stream(
+        &self,
+        tenant: TenantId,
+        user: UserId,
+    ) -> (Arc<Mutex<WatcherGroup>>, StreamId) {
         let mut groups = self.groups.lock();
         let mut tasks: Vec<BoxFuture<'static, ()>> = Vec::new();
         let watched = groups.entry(tenant).or_insert_with(|| {
@@ -176,7 +181,7 @@ impl Watches {
         for task in tasks {
             self.host.runtime.spawn(task);
         }
-        let id = group.lock().add_stream();
+        let id = group.lock().add_stream(user);
 
         // The dispatch task must know the present users and roles, to notice a change.
         self.notify(tenant);

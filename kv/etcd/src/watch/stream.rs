@@ -31,6 +31,8 @@ use crate::{Credentials, Error, Request, Result, TenantId, auth};
 const NO_ID: i64 = -1;
 /// The maximum number of a tenant's watchers on one store. It bounds the time for dispatching one event.
 pub(super) const WATCHERS_MAX: usize = if cfg!(test) { 300 } else { 1 << 18 };
+/// A user may have this many watchers even if other users have reached that number, unless they have twice as many.
+const USER_WATCHERS_MIN: usize = WATCHERS_MAX / 16;
 /// The memory of a watcher, besides its keys.
 const WATCHER_BYTES: usize = 640;
 /// The maximum memory of all watchers of one stream.
@@ -143,7 +145,8 @@ impl WatchStream {
         memory: Arc<dyn StreamMemory>,
         requests: BoxStream<'static, Result<WatchRequest>>,
     ) -> WatchStream {
-        let (group, id) = watches.register_stream(tenant);
+        let user = auth::claimed_user(&credentials.token, &credentials.common_name);
+        let (group, id) = watches.register_stream(tenant, user);
         WatchStream {
             watches,
             tenant,
@@ -646,7 +649,11 @@ impl WatchStream {
             return Err(CreateError::EmptyRange);
         } else if id != 0 && group.watcher((self.id, id)).is_some() {
             return Err(CreateError::DuplicateId);
-        } else if group.len() >= WATCHERS_MAX {
+        }
+
+        let is_small_user = group.len_of_user(self.id) < USER_WATCHERS_MIN;
+        let watchers_max = if is_small_user { 2 * WATCHERS_MAX } else { WATCHERS_MAX };
+        if group.len() >= watchers_max {
             return Err(CreateError::TooManyWatchers);
         }
 

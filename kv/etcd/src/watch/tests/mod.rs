@@ -24,7 +24,7 @@ use crate::auth::TRUSTED;
 use crate::reader::key_range;
 use crate::rows::{CONTINUE, LogPosition};
 use crate::tests::fixture::{Fixture, TENANT, UnlimitedMemory, put};
-use crate::{Error, Host, Request, Result};
+use crate::{Credentials, Error, Host, Request, Result};
 
 const NOTHING: [&str; 0] = [];
 const SECOND: Duration = Duration::from_secs(1);
@@ -83,10 +83,14 @@ impl Fixture {
     }
 
     fn client(&self, watches: &Arc<Watches>) -> Client<'_> {
+        self.client_as(watches, &TRUSTED)
+    }
+
+    fn client_as(&self, watches: &Arc<Watches>, credentials: &Credentials) -> Client<'_> {
         let (requests, received) = mpsc::channel(1_000);
         let allowed_bytes = Arc::new(AtomicUsize::new(usize::MAX));
         let memory = Limited { bytes_max: allowed_bytes.clone(), host: self.etcd.host.clone() };
-        let responses = watches.open(TENANT, &TRUSTED, Arc::new(memory), received.boxed());
+        let responses = watches.open(TENANT, credentials, Arc::new(memory), received.boxed());
         Client { fixture: self, requests, responses, allowed_bytes }
     }
 
@@ -398,6 +402,13 @@ fn responses_wait_for_memory_and_watchers_are_refused() {
     let refused =
         |_: &usize| other.create(all_from(i64::MAX)).read()[0].contains("too many watchers");
     assert_eq!((1..=WATCHERS_MAX).find(refused), Some(WATCHERS_MAX));
+
+    // The limit is not used up for other users.
+    let user = Credentials { common_name: "user".into(), ..Default::default() };
+    let mut of_user = fixture.client_as(&watches, &user);
+    let refused =
+        |_: &usize| of_user.create(all_from(i64::MAX)).read()[0].contains("too many watchers");
+    assert_eq!((0..WATCHERS_MAX).find(refused), Some(WATCHERS_MAX / 16));
 }
 
 #[test]

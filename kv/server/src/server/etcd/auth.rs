@@ -13,7 +13,7 @@ use prost::Message as _;
 use skerry_etcd::auth::{self, Action, TOKEN_BYTES_MAX, TRUSTED};
 use skerry_etcd::host::Lane;
 use skerry_etcd::{Credentials, Error, Response, Result};
-use skerry_net::admission::{Reservation, hash};
+use skerry_net::admission::Reservation;
 use skerry_proto::etcdpb::AuthReply;
 use skerry_proto::etcdpb::auth_command::{CheckRoot, Login};
 use skerry_proto::etcdserverpb::{
@@ -39,11 +39,6 @@ pub(super) fn token_of(headers: &HeaderMap) -> &[u8] {
     let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
     // An oversized token stays invalid when it is cut, and then takes little memory.
     &token[..token.len().min(TOKEN_BYTES_MAX)]
-}
-
-/// Identifies the user whose share a call uses: the one that `token` claims, or else `common_name`.
-pub(super) fn user_id(token: &[u8], common_name: &[u8]) -> u64 {
-    hash(auth::claimed_user(token).as_deref().unwrap_or(common_name))
 }
 
 impl Session {

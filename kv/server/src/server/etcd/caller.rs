@@ -31,7 +31,7 @@ use skerry_proto::etcd::DEFAULT_NAME;
 use skerry_proto::method::EtcdMethod;
 use tokio::time::timeout;
 
-use super::auth::{token_of, user_id};
+use super::auth::token_of;
 use super::call::{EtcdCall, Session};
 use super::{EtcdService, from_status};
 use crate::config::address::host_of;
@@ -160,7 +160,8 @@ impl Caller {
 
     /// Creates the session for a valid or empty `token`, and moves the connection to the share of its user.
     fn new_session(&self, (tenant, authority): Target<'_>, token: &[u8]) -> Result<Arc<Session>> {
-        let user = user_id(token, self.peer.etcd_user().unwrap_or_default().as_bytes());
+        let common_name = self.peer.etcd_user().unwrap_or_default();
+        let user = auth::claimed_user(token, common_name.as_bytes()).into();
         self.peer.authenticate(tenant.0, user).map_err(from_status)?;
 
         let client = self.peer.admission_client().for_etcd_user(tenant.0, user);

@@ -7,7 +7,7 @@
 //! only those few pass into the next. So tenants take turns, and so do the parties within each of them.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use skerry_base::time::{Clock as _, ClusterClock};
 use skerry_etcd::TenantId;
 use skerry_etcd::auth::TokenExpiry;
+use skerry_net::network_of;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const CONCURRENT_HASHES_MAX: usize = 4;
@@ -112,12 +113,7 @@ impl Login {
 impl TenantLogins {
     /// Finds the queues for a login as `user`, by a client with this certificate and address.
     pub(super) fn begin_login(&self, common_name: Bytes, ip: IpAddr, user: String) -> Login {
-        // One machine may use any address of its /64 network.
-        let address = match ip.to_canonical() {
-            IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
-            ip => ip,
-        };
-
+        let address = network_of(ip);
         let mut party_permits = self.party_permits.lock();
         party_permits.retain(|_, permits| permits.strong_count() > 0);
         let mut queue_of = |party| {

@@ -7,7 +7,7 @@ use axum::http::request::Parts;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
-use skerry_etcd::auth::TRUSTED;
+use skerry_etcd::auth::{TRUSTED, claimed_user};
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_net::Peer;
 use skerry_net::admission::{Holder, ResourceGroup};
@@ -22,7 +22,6 @@ use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::auth::user_id;
 use super::call::Session;
 use super::messages::decode;
 use super::relay::{TENANT_HEADER, USER_HEADER};
@@ -102,7 +101,7 @@ impl EtcdService {
         let ForwardRequest { tenant_id, command, reply_bytes_max, credentials, .. } = forwarded;
         let credentials = credentials.unwrap_or_default();
         // The token is not checked yet. A forged one holds another user's memory only until the command is refused.
-        let user = user_id(&credentials.token, &credentials.common_name);
+        let user = claimed_user(&credentials.token, &credentials.common_name).into();
         let holder = Holder { user, ..ResourceGroup::Etcd(tenant_id).into() };
         let [mut request_memory, reply_memory] = self.admission.empty_reservations(holder);
         if !request_memory.resize_or_reclaim(COMMAND_OVERHEAD_BYTES + command.len()) {
