@@ -9,7 +9,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -19,24 +19,23 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 
 use crate::admission::AdmissionClient;
 use crate::calls::Access;
-use crate::certificates::parse_certificate;
 use crate::client_connection::Io;
 use crate::config::TlsMode;
 use crate::connection::{Connection, ServerState};
 use crate::counters::RefusalReason;
 use crate::credentials::{Credentials, PeerTrust};
 use crate::diagnosis::explain_tls_error;
+use crate::etcd_clients::{EtcdPort, EtcdVerifier};
 use crate::isolation::with_switch;
 use crate::limits::{ConnectionLimiter, ConnectionTable, Identity};
 use crate::peer::{Peer, PeerInfo};
 use crate::protocol::{Protocol, TLS_REQUIRED};
-use crate::roles::{CertNames, Origin, Roles};
+use crate::roles::{Origin, Roles};
 use crate::security::{Security, SecurityInner};
-use crate::tenant_ca::{EtcdVerifier, TenantTrust};
 use crate::tls_context::PresentedChain;
 
 /// The most handshakes that one port has in progress.
@@ -54,7 +53,7 @@ impl Security {
         &self,
         listener: TcpListener,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
-        self.accept_on(listener, PortKind::Main, Arc::default())
+        self.accept_on(listener, PortKind::Main)
     }
 
     /// Like [`Security::accept`], for a port that only the metrics role may use.
@@ -62,24 +61,23 @@ impl Security {
         &self,
         listener: TcpListener,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
-        self.accept_on(listener, PortKind::Status, Arc::default())
+        self.accept_on(listener, PortKind::Status)
     }
 
     /// Like [`Security::accept`], with limits of its own: etcd's clients cannot lock the other ports' clients out.
-    /// It also accepts the clients that `tenants` admit.
+    /// It accepts the clients that the tenants admit.
     pub fn accept_etcd(
         &self,
         listener: TcpListener,
-        tenants: Arc<TenantTrust>,
+        port: Arc<EtcdPort>,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
-        self.accept_on(listener, PortKind::Etcd, tenants)
+        self.accept_on(listener, PortKind::Etcd(port))
     }
 
     fn accept_on(
         &self,
         listener: TcpListener,
         kind: PortKind,
-        tenants: Arc<TenantTrust>,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
         if let Some(credentials) = &self.0.credentials {
             credentials.ensure_reload_task();
@@ -88,7 +86,6 @@ impl Security {
         let acceptor = Acceptor {
             security: self.clone(),
             kind,
-            tenants,
             listener,
             tasks: JoinSet::new(),
             handshakes: ConnectionTable::default(),
@@ -100,30 +97,29 @@ impl Security {
     }
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 enum PortKind {
     Main,
     Status,
-    Etcd,
+    Etcd(Arc<EtcdPort>),
 }
 
 impl PortKind {
     /// Returns the access that a peer with `roles` lacks to make any request on such a port.
-    fn missing_access(self, roles: &Roles) -> Option<Access> {
+    fn missing_access(&self, roles: &Roles) -> Option<Access> {
         let access = match self {
             PortKind::Main => Access::Any,
             PortKind::Status => Access::Metrics,
-            // Tenants' clients have no role in the cluster.
-            PortKind::Etcd if !roles.allows(Access::Any) => return None,
-            PortKind::Etcd => Access::UnlimitedClient,
+            // The handshake has already decided whom the tenants admit.
+            PortKind::Etcd(_) => return None,
         };
         (!roles.allows(access)).then_some(access)
     }
 
-    fn limiter(self, security: &Security) -> &Arc<ConnectionLimiter> {
+    fn limiter<'a>(&self, security: &'a Security) -> &'a Arc<ConnectionLimiter> {
         match self {
             PortKind::Main | PortKind::Status => &security.0.limiter,
-            PortKind::Etcd => &security.0.etcd_limiter,
+            PortKind::Etcd(_) => &security.0.etcd_limiter,
         }
     }
 }
@@ -132,8 +128,6 @@ impl PortKind {
 struct Acceptor {
     security: Security,
     kind: PortKind,
-    /// Empty on all ports but the etcd port.
-    tenants: Arc<TenantTrust>,
     listener: TcpListener,
     /// Each task returns its id in `handshakes`, and its connection unless that was refused.
     tasks: JoinSet<(u64, Option<Connection>)>,
@@ -168,12 +162,11 @@ impl Acceptor {
         self.handshakes.insert_displacing(id, address.ip(), eviction.clone(), HANDSHAKES_MAX);
 
         let security = self.security.clone();
-        let kind = self.kind;
-        let tenants = self.tenants.clone();
+        let kind = self.kind.clone();
         self.tasks.spawn(async move {
             let limit = Duration::from_millis(security.0.config.handshake_timeout_ms.into());
             let (reason, message) = tokio::select! {
-                connection = admit(&security, kind, &tenants, socket, address) => return (id, connection),
+                connection = admit(&security, &kind, socket, address) => return (id, connection),
                 () = sleep(limit) => (RefusalReason::Timeout, "the handshake took too long"),
                 _ = eviction.requested() => (RefusalReason::TooMany, "too many handshakes at once"),
             };
@@ -195,8 +188,7 @@ struct HandshakeResult {
 /// Identifies the peer of a new socket, and applies the connection limits. Returns `None` if it is refused or has gone.
 async fn admit(
     security: &Security,
-    kind: PortKind,
-    tenants: &Arc<TenantTrust>,
+    kind: &PortKind,
     socket: TcpStream,
     address: SocketAddr,
 ) -> Option<Connection> {
@@ -210,6 +202,7 @@ async fn admit(
     }
     let protocol = Protocol::from_first_bytes(first_bytes);
 
+    let tenants = if let PortKind::Etcd(port) = kind { Some(port) } else { None };
     let HandshakeResult { io, protocol, name, roles, peer_trust } = match credentials {
         // Boxed, so that plain connections do not pay for the space of a handshake.
         Some(credentials) if first_bytes[0] == TLS_HANDSHAKE => {
@@ -224,7 +217,8 @@ async fn admit(
             io: Box::new(socket),
             protocol,
             name: None,
-            roles: Roles::ALL,
+            roles: Roles::ALL
+                .with_choice(tenants.map(|port| port.declared.clone()).unwrap_or_default()),
             peer_trust: None,
         },
     };
@@ -276,29 +270,33 @@ async fn admit(
 /// Performs the server's side of a TLS handshake. A failure is counted and logged.
 async fn tls_handshake(
     credentials: &Credentials,
-    tenants: &Arc<TenantTrust>,
+    tenants: Option<&Arc<EtcdPort>>,
     socket: TcpStream,
     address: SocketAddr,
 ) -> Option<HandshakeResult> {
-    let tls = credentials.current();
-    let verifier = Arc::new(EtcdVerifier {
-        cluster: tls.client_verifier(),
-        tenants: tenants.clone(),
-        issuer: OnceLock::new(),
-    });
-    let config = if tenants.is_empty() {
-        tls.server_config.clone()
-    } else {
-        tls.server_config_with(verifier.clone())
+    let record_failure = |error: io::Error| {
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+        let (reason, message) =
+            cause.map_or((RefusalReason::Protocol, error.to_string()), explain_tls_error);
+        credentials.counters.record_refusal(reason, address, &message);
     };
 
-    let stream = match TlsAcceptor::from(config).accept(socket).into_fallible().await {
+    // On an etcd port, the server name in the client's first message decides how the client is verified.
+    let start =
+        LazyConfigAcceptor::new(Default::default(), socket).await.map_err(record_failure).ok()?;
+    let tls = credentials.current();
+    let verifier = tenants.map(|port| {
+        Arc::new(EtcdVerifier::new(tls.clone(), port.clone(), start.client_hello().server_name()))
+    });
+    let config = match &verifier {
+        Some(verifier) => tls.server_config_with(verifier.clone()),
+        None => tls.server_config.clone(),
+    };
+
+    let stream = match start.into_stream(config).into_fallible().await {
         Ok(stream) => stream,
         Err((error, socket)) => {
-            let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-            let (reason, message) =
-                cause.map_or((RefusalReason::Protocol, error.to_string()), explain_tls_error);
-            credentials.counters.record_refusal(reason, address, &message);
+            record_failure(error);
             close_with_message(socket, &[]).await;
             return None;
         }
@@ -309,26 +307,26 @@ async fn tls_handshake(
     let chain = session.peer_certificates().unwrap_or_default();
     let presented =
         PresentedChain { chain: chain.to_vec(), server_name: None, verified_at: UnixTime::now() };
-
-    let (name, roles, peer_trust) = match (chain.first(), verifier.issuer.get()) {
-        (Some(leaf), Some(issuer)) => {
-            let claimed = CertNames::from_certificate(&parse_certificate(leaf)?);
-            let roles = Roles::from_tenant_ca(&issuer.tenant_name, issuer.certificate_id, claimed);
-            let peer_trust = tenants.register_connection(
-                issuer,
-                presented,
-                address,
-                credentials.counters.clone(),
-            );
-            (roles.names.display_name(), roles, Some(peer_trust))
-        }
-        (Some(leaf), None) => {
-            let (name, roles) = tls.roles(leaf).ok()?;
-            (name, roles, Some(credentials.register_connection(presented, address, &tls)))
-        }
-        // Limits apply by name, so each address gets its own.
-        (None, _) => (format!("none ({})", address.ip()), Roles::anonymous(), None),
+    let peer_trust = if verifier.as_ref().is_none_or(|verifier| verifier.is_from_cluster()) {
+        credentials.register_connection(presented, address, &tls)
+    } else {
+        PeerTrust::new(presented, address, credentials.counters.clone())
     };
+
+    let roles = match &verifier {
+        Some(verifier) => {
+            let admitted = verifier.register(&peer_trust).await;
+            admitted.map_err(|refusal| peer_trust.revoke(refusal.reason, &refusal.message)).ok()?
+        }
+        None => tls.roles(chain.first()?).ok()?.1,
+    };
+    // Limits apply by name, so each address without a certificate gets its own.
+    let name = if chain.is_empty() {
+        format!("none ({})", address.ip())
+    } else {
+        roles.names.display_name()
+    };
+    let peer_trust = Some(peer_trust);
     Some(HandshakeResult { io: Box::new(stream), protocol, name: Some(name), roles, peer_trust })
 }
 

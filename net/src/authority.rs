@@ -10,9 +10,9 @@
 //! **Invariant.** Revoking a certificate also revokes those that it has replaced, and no other holder's.
 //! Checked by `a_machine_is_revoked_alone_and_with_its_earlier_keys`.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::Write;
-use std::net::IpAddr;
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
@@ -21,14 +21,14 @@ use std::time::Duration;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
-    RevokedCertParams, SerialNumber, date_time_ymd,
+    RevokedCertParams, SanType, SerialNumber, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use skerry_base::hex::{from_hex, to_hex};
-use x509_parser::extensions::GeneralName;
+use skerry_proto::etcd::{certificate_uri, common_name, tenant_host};
 
 pub use crate::cert_directory::{ADMIN, BuiltinRole, CLIENT, CertDirectory, METRICS, NODE};
-use crate::certificates::{parse_certificate, parse_pem};
+use crate::certificates::{hosts_of, parse_certificate, parse_pem};
 pub use crate::validity::DAY_S;
 use crate::{Error, Result, now_s};
 
@@ -43,7 +43,8 @@ const NODES_DIR: &str = "nodes";
 const ISSUED_FILE: &str = "issued";
 
 impl CertDirectory {
-    /// Returns the hosts that the node's certificate names, or none if there is no such file.
+    /// Returns the hosts that the node's certificate names, or none if there is no such file. The names of etcd
+    /// tenants that were derived from them are left out.
     pub fn hosts(&self) -> Result<Vec<String>> {
         let path = self.cert(NODE.file_stem);
         if !path.exists() {
@@ -54,17 +55,10 @@ impl CertDirectory {
         let certificate = parse_certificate(&der)
             .ok_or_else(|| Error::MalformedCertificate { path: path.clone() })?;
 
-        let host = |name: &GeneralName<'_>| match *name {
-            GeneralName::DNSName(name) => Some(name.to_string()),
-            GeneralName::IPAddress(bytes) => {
-                let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-                Some(v4.or(<[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
-            }
-            _ => None,
-        };
-        let names = certificate.subject_alternative_name().ok().flatten();
-        let names = names.iter().flat_map(|extension| &extension.value.general_names);
-        Ok(names.filter_map(host).collect())
+        let mut hosts = hosts_of(&certificate);
+        let derived = tenant_wildcards(&hosts);
+        hosts.retain(|host| !derived.contains(host));
+        Ok(hosts)
     }
 
     /// The directory to copy to the machine `host`.
@@ -87,12 +81,19 @@ impl CertDirectory {
     }
 }
 
+/// Returns the names under which the clients of any etcd tenant can reach `hosts`.
+fn tenant_wildcards(hosts: &[String]) -> BTreeSet<String> {
+    hosts.iter().filter(|host| !host.starts_with('*')).map(|host| tenant_host("*", host)).collect()
+}
+
 /// The name, usages and validity period of a certificate to issue.
 #[derive(Clone, Debug)]
 pub struct CertSubject {
     pub name: String,
     /// The names and addresses of a server. Without any, the certificate is not for servers.
     pub hosts: Vec<String>,
+    /// An alternative name for a client.
+    pub uri: Option<String>,
     pub is_client: bool,
     /// The validity period, in seconds since 1970.
     pub valid_s: Range<u64>,
@@ -102,18 +103,34 @@ impl CertSubject {
     /// Describes a client certificate that is valid for `days` from now.
     pub fn client(name: &str, days: u64) -> CertSubject {
         let valid_s = now_s() - SKEW_S..now_s() + days * DAY_S;
-        CertSubject { name: name.to_string(), hosts: Vec::new(), is_client: true, valid_s }
+        CertSubject {
+            name: name.to_string(),
+            hosts: Vec::new(),
+            uri: None,
+            is_client: true,
+            valid_s,
+        }
     }
 
-    /// Describes a node's certificate, which names `hosts` and the loopback addresses.
+    /// Describes the certificate of an etcd tenant's client. The common name is its user in etcd's API.
+    pub fn etcd_client(tenant: &str, id: u32, days: u64) -> CertSubject {
+        let uri = Some(certificate_uri(tenant, id));
+        CertSubject { uri, ..CertSubject::client(&common_name(tenant, id), days) }
+    }
+
+    /// Describes a node's certificate, which names `hosts`, the loopback addresses, and all etcd tenants on them.
     fn node(hosts: &[String], days: u64) -> CertSubject {
         let loopback = LOOPBACK.map(String::from).into_iter().filter(|host| !hosts.contains(host));
-        let hosts = hosts.iter().cloned().chain(loopback).collect();
+        let mut hosts: Vec<String> = hosts.iter().cloned().chain(loopback).collect();
+        hosts.extend(tenant_wildcards(&hosts));
         CertSubject { hosts, ..CertSubject::client(NODE.common_name, days) }
     }
 
     fn params(&self) -> Result<CertificateParams> {
         let mut params = CertificateParams::new(self.hosts.clone())?;
+        if let Some(uri) = &self.uri {
+            params.subject_alt_names.push(SanType::URI(uri.as_str().try_into()?));
+        }
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, &self.name);
 

@@ -1,9 +1,12 @@
 //! Parses PEM files and certificates, and finds the chain of a certificate, for `authority`, `tls_context` and `dial`.
 
+use std::net::IpAddr;
+
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::error::X509Error;
+use x509_parser::extensions::GeneralName;
 
 use crate::validity::Validity;
 use crate::{Error, Result};
@@ -24,6 +27,21 @@ pub(crate) fn parse_certificate<'a>(
     certificate: &'a CertificateDer<'_>,
 ) -> Option<X509Certificate<'a>> {
     x509_parser::parse_x509_certificate(certificate).ok().map(|(_, parsed)| parsed)
+}
+
+/// Returns the host names and the IP addresses for which a server's certificate is valid.
+pub(crate) fn hosts_of(certificate: &X509Certificate<'_>) -> Vec<String> {
+    let host = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_string()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            Some(v4.or(<[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
+        }
+        _ => None,
+    };
+    let names = certificate.subject_alternative_name().ok().flatten();
+    let names = names.iter().flat_map(|extension| &extension.value.general_names);
+    names.filter_map(host).collect()
 }
 
 /// Returns the validity period of a certificate. A malformed certificate counts as expired.

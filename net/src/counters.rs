@@ -17,6 +17,8 @@ use crate::validity::ChainValidity;
 const LOG_INTERVAL_S: u64 = 10;
 /// How long a failed attempt to dial is reported. Nodes try again, and send heartbeats, more often than this.
 const DIAL_FAILURE_TTL_S: u64 = 20;
+/// How long a refusal counts as recent. gRPC's clients wait at most two minutes before they connect again.
+const RECENT_REFUSAL_S: u64 = 150;
 /// The most servers for which a dial failure is kept, so that heartbeats stay small.
 const DIAL_FAILURES_MAX: usize = 8;
 
@@ -26,6 +28,7 @@ pub(crate) enum RefusalReason {
     Plain,
     NoCertificate,
     Authority,
+    NoTenant,
     Expired,
     NotYetValid,
     Usage,
@@ -47,8 +50,8 @@ pub(crate) enum RefusalReason {
 /// The label of each [`RefusalReason`] in metrics and logs, in the order of the variants.
 #[rustfmt::skip]
 const LABELS: [&str; RefusalReason::Path as usize + 1] = [
-    "plain", "no-certificate", "authority", "expired", "not-yet-valid", "usage", "revoked", "name", "protocol",
-    "timeout", "slow-reader", "backlog", "http2", "streams", "too-many", "evicted", "role", "keys", "path",
+    "plain", "no-certificate", "authority", "no-tenant", "expired", "not-yet-valid", "usage", "revoked", "name",
+    "protocol", "timeout", "slow-reader", "backlog", "http2", "streams", "too-many", "evicted", "role", "keys", "path",
 ];
 
 /// An event for a server's log. Clients have no log, and link no logging library.
@@ -117,6 +120,11 @@ impl SecurityCounters {
             let reason = LABELS[reason as usize];
             self.log(SecurityEvent::PeerRefused { reason, peer, detail, count });
         }
+    }
+
+    /// Whether [`SecurityCounters::record_refusal`] was lately called with this reason.
+    pub(crate) fn has_recent_refusal(&self, reason: RefusalReason) -> bool {
+        now_s().abs_diff(self.logged_at_s[reason as usize].load(Relaxed)) < RECENT_REFUSAL_S
     }
 
     /// Records that either end of a connection to `server` has refused the certificate of the other.

@@ -3,7 +3,7 @@
 //! With TLS, the server's certificate must name the host that was dialled. A node also requires the server to have the
 //! role `node`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
 use std::io;
 use std::net::SocketAddr;
@@ -14,7 +14,9 @@ use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::{ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use skerry_proto::etcd::parse_tenant_host;
+use skerry_proto::nodepb::EtcdTlsReport;
 use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -24,10 +26,10 @@ use tower::Service;
 
 use crate::Result;
 use crate::cert_directory::CertDirectory;
-use crate::certificates::validity_of;
+use crate::certificates::{hosts_of, parse_certificate, validity_of};
 use crate::client_connection::ClientConnection;
 use crate::config::SecurityConfig;
-use crate::counters::SecurityCounters;
+use crate::counters::{RefusalReason, SecurityCounters};
 use crate::credentials::{Credentials, PeerTrust};
 use crate::diagnosis::explain_tls_error;
 use crate::isolation::{IsolationSwitch, with_switch};
@@ -140,6 +142,16 @@ impl Dialer {
         self.credentials.as_ref()?.current().config.limited_client_warning()
     }
 
+    async fn server_certificate(&self, address: &str) -> Option<CertificateDer<'static>> {
+        let credentials = self.credentials.as_ref()?;
+        let config = credentials.current().client_config(Protocol::Http1);
+        let (stream, _) =
+            tls_handshake(config, address, Protocol::Http1, &credentials.counters).await.ok()?;
+
+        let (_, session) = stream.get_ref();
+        session.peer_certificates()?.first().cloned()
+    }
+
     async fn open(&self, address: &str, protocol: Protocol) -> io::Result<ClientConnection> {
         let isolation = self.isolation.as_ref();
         if let Some(switch) = isolation {
@@ -211,6 +223,12 @@ pub trait DialerExt {
 
     /// Returns when the certificate of the server at `address` expires.
     async fn server_expiry_s(&self, address: &str) -> Option<u64>;
+
+    /// Returns the hosts that the certificate of the server at `address` names.
+    async fn server_hosts(&self, address: &str) -> Option<Vec<String>>;
+
+    /// Reports whether TLS clients can name their etcd tenant at this node. Returns `None` without TLS.
+    fn etcd_tls_report(&self) -> Option<EtcdTlsReport>;
 }
 
 impl DialerExt for Dialer {
@@ -247,14 +265,26 @@ impl DialerExt for Dialer {
     }
 
     async fn server_expiry_s(&self, address: &str) -> Option<u64> {
-        let credentials = self.credentials.as_ref()?;
-        let config = credentials.current().client_config(Protocol::Http1);
-        let (stream, _) =
-            tls_handshake(config, address, Protocol::Http1, &credentials.counters).await.ok()?;
+        Some(validity_of(&self.server_certificate(address).await?).expiry_s)
+    }
 
-        let (_, session) = stream.get_ref();
-        let leaf = session.peer_certificates()?.first()?;
-        Some(validity_of(leaf).expiry_s)
+    async fn server_hosts(&self, address: &str) -> Option<Vec<String>> {
+        let certificate =
+            timeout(CONNECT_TIMEOUT, self.server_certificate(address)).await.ok()??;
+        Some(hosts_of(&parse_certificate(&certificate)?))
+    }
+
+    fn etcd_tls_report(&self) -> Option<EtcdTlsReport> {
+        let credentials = self.credentials.as_ref()?;
+        let hosts = hosts_of(&parse_certificate(credentials.current().own_chain.first()?)?);
+        let tenants: BTreeSet<_> =
+            hosts.iter().filter_map(|host| parse_tenant_host(host)).collect();
+        Some(EtcdTlsReport {
+            named_tenants: tenants.into_iter().collect(),
+            has_refused_unnamed_client: credentials
+                .counters
+                .has_recent_refusal(RefusalReason::NoTenant),
+        })
     }
 }
 
@@ -311,7 +341,12 @@ async fn tls_handshake(
 ) -> io::Result<(TlsStream<TcpStream>, ServerName<'static>)> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
-    let socket = connect(address, protocol).await?;
+    // All names below `localhost` are the loopback (RFC 6761), but not every resolver knows that.
+    let target = match host.strip_suffix("localhost") {
+        Some(labels) if labels.ends_with('.') => address.strip_prefix(labels).unwrap_or(address),
+        _ => address,
+    };
+    let socket = connect(target, protocol).await?;
 
     let error = match TlsConnector::from(config).connect(name.clone(), socket).await {
         Ok(stream) => return Ok((stream, name)),

@@ -43,6 +43,7 @@
 //! | `connection` | the server's end of a connection |
 //! | `dial` | opens connections |
 //! | `tenant_ca` | the certificate authorities of etcd tenants |
+//! | `etcd_clients` | which clients an etcd port admits |
 //! | `security` | what all ports of a server share |
 //! | `acceptor` | accepts connections |
 //! | `pool` | the cache of connections to other servers |
@@ -109,6 +110,8 @@ pub mod authority;
 #[cfg(feature = "server")]
 mod connection;
 #[cfg(feature = "server")]
+pub mod etcd_clients;
+#[cfg(feature = "server")]
 mod http2;
 #[cfg(feature = "server")]
 mod impersonation;
@@ -152,6 +155,8 @@ pub use self::limits::network_of;
 pub use self::peer::Peer;
 #[cfg(feature = "server")]
 pub use self::reflection::with_reflection;
+#[cfg(feature = "server")]
+pub use self::roles::TenantChoice;
 #[cfg(feature = "server")]
 pub use self::security::Security;
 #[cfg(feature = "server")]

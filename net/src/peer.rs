@@ -14,7 +14,7 @@ use crate::calls::{self, Access};
 use crate::config::SecurityConfig;
 use crate::counters::{RefusalReason, SecurityCounters};
 use crate::limits::ConnectionSlot;
-use crate::roles::{CertNames, Identities, Origin, Roles};
+use crate::roles::{CertNames, Identities, Origin, Roles, TenantChoice};
 
 /// The other end of an accepted connection. A request that passes [`crate::AuthLayer`] has it in its extensions.
 /// Cheap to clone.
@@ -65,17 +65,35 @@ impl Peer {
         self.0.roles.scope.as_ref()
     }
 
-    /// Returns the name and the id of the etcd tenant that the peer's certificate belongs to.
+    /// Returns the name and the id of the etcd tenant that has admitted the peer's certificate.
     pub fn etcd_tenant(&self) -> Option<(&str, u32)> {
         self.0.roles.etcd_tenant.as_ref().map(|(name, id)| (&name[..], *id))
     }
 
-    /// Returns the common name in the peer's certificate, which etcd's API takes as the user of a call without a token.
+    /// Returns the tenant that the connection to an etcd port has chosen.
+    pub fn etcd_choice(&self) -> &TenantChoice {
+        &self.0.roles.etcd_choice
+    }
+
+    /// Whether the peer's certificate leads to its etcd tenant on every shared port, without a server name.
+    pub fn is_etcd_tenant_in_certificate(&self) -> bool {
+        self.0.roles.origin == Origin::Cluster && !self.has_access(Access::Admin)
+    }
+
+    /// Returns the name in the peer's certificate that etcd's API takes as the user of a call without a token.
     pub fn etcd_user(&self) -> Option<&str> {
-        match &self.0.roles.origin {
-            Origin::Cluster => self.0.roles.names.common.first().map(String::as_str),
-            Origin::TenantCa { common_name } => common_name.as_deref(),
+        let Roles { names, origin, .. } = &self.0.roles;
+        match origin {
+            Origin::Cluster => names.uri().or(names.common.first()).map(String::as_str),
+            Origin::Tenant { user } => user.as_deref(),
             Origin::Anonymous => None,
+        }
+    }
+
+    /// Has the connection closed as soon as this etcd tenant no longer admits clients without a certificate.
+    pub fn record_password_tenant(&self, name: &str) {
+        if let Some(identities) = &self.0.identities {
+            identities.lock().password_tenants.insert(name.to_string());
         }
     }
 

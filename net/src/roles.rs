@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skerry_base::key_scope::KeyScope;
 use skerry_proto::codec::{KeyMode, keyspace_prefix};
-use skerry_proto::etcd::{common_name, parse_common_name};
+use skerry_proto::etcd::{common_name, parse_certificate_uri, parse_common_name};
 use skerry_proto::types::KeyspaceId;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -46,14 +46,43 @@ impl CertNames {
         self.common.iter().chain(&self.alternative)
     }
 
-    /// Whether one of the names equals `entry`. An issuer of SPIFFE ids may copy any common name from the request, so a
-    /// certificate with such an id cannot claim another id in its common name.
-    fn matches_exactly(&self, entry: &str) -> bool {
-        let is_uri = |name: &str| name.contains("://");
-        if is_uri(entry) && self.alternative.iter().any(|name| is_uri(name)) {
+    /// Returns the URI among the alternative names, such as a SPIFFE id. Its issuer vouches for that name, and may
+    /// have copied any common name from the request.
+    pub(crate) fn uri(&self) -> Option<&String> {
+        self.alternative.iter().find(|name| is_uri(name))
+    }
+
+    /// Whether one of the names equals `entry`. A certificate with a URI cannot claim another in its common name.
+    pub(crate) fn matches_exactly(&self, entry: &str) -> bool {
+        if is_uri(entry) && self.uri().is_some() {
             return self.alternative.iter().any(|name| name == entry);
         }
         self.all().any(|name| name == entry)
+    }
+
+    /// Returns the name and the id of the etcd tenant that an alternative name says the certificate was issued for.
+    pub(crate) fn issued_tenant(&self) -> Option<(&str, u32)> {
+        self.alternative.iter().find_map(|name| parse_certificate_uri(name))
+    }
+
+    /// Like [`CertNames::issued_tenant`], but a common name counts too.
+    pub(crate) fn claimed_tenant(&self) -> Option<(&str, u32)> {
+        self.issued_tenant().or_else(|| self.common.iter().find_map(|name| parse_common_name(name)))
+    }
+
+    /// Whether the certificate passes `cert-allowed-cn` or `cert-allowed-san`, if either is set.
+    pub(crate) fn is_allowed(&self, config: &SecurityConfig) -> bool {
+        let SecurityConfig { cert_allowed_cn, cert_allowed_san, .. } = config;
+        (cert_allowed_cn.is_empty() && cert_allowed_san.is_empty())
+            || any_matches(cert_allowed_cn, &self.common)
+            || any_matches(cert_allowed_san, &self.alternative)
+    }
+
+    /// Whether the common name is all that the certificate says, as in those that 0.2.0 issued for etcd tenants.
+    fn relies_on_common_name(&self, config: &SecurityConfig) -> bool {
+        let without_alternatives =
+            CertNames { common: self.common.clone(), alternative: Vec::new() };
+        self.common.len() == 1 && self.uri().is_none() && without_alternatives.is_allowed(config)
     }
 
     /// The name for logs and errors. Escaped, because the peer chose it.
@@ -62,12 +91,18 @@ impl CertNames {
     }
 }
 
+fn is_uri(name: &str) -> bool {
+    name.contains("://")
+}
+
 /// The certificates whose rights a connection has used: its peer's certificate, and the certificates of the callers
 /// that the peer has impersonated. Open streams keep their rights, so the connection must be closed when one of these
 /// changes its roles.
 #[derive(Default)]
 pub(crate) struct Identities {
     names: BTreeSet<CertNames>,
+    /// The etcd tenants that the connection has used without a certificate.
+    pub(crate) password_tenants: BTreeSet<String>,
 }
 
 impl Identities {
@@ -83,9 +118,11 @@ impl Identities {
             // Some callers may not have been recorded.
             return true;
         }
-        self.names
-            .iter()
-            .any(|names| Roles::from_names(names, old) != Roles::from_names(names, new))
+        // A certificate without a role may still be the client of an etcd tenant, for as long as it is allowed.
+        self.names.iter().any(|names| {
+            Roles::from_names(names, old) != Roles::from_names(names, new)
+                || names.is_allowed(old) != names.is_allowed(new)
+        })
     }
 
     fn is_full(&self) -> bool {
@@ -94,7 +131,7 @@ impl Identities {
 }
 
 /// The roles of a certificate. A node may do all that an admin may, and an admin all that the others may.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Roles {
     pub(crate) is_node: bool,
     is_admin: bool,
@@ -110,18 +147,51 @@ pub(crate) struct Roles {
     pub(crate) awaits_keyspace_ids: bool,
     /// The name and id of an etcd tenant. Its certificates have no other role.
     pub(crate) etcd_tenant: Option<(String, u32)>,
+    /// The tenant that a connection to an etcd port has chosen.
+    pub(crate) etcd_choice: TenantChoice,
     pub(crate) names: CertNames,
     pub(crate) origin: Origin,
 }
 
+/// The etcd tenant that a connection has chosen before its client was verified, and by what means.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum TenantChoice {
+    /// It has chosen none. A certificate of the cluster, or the host of a request, may select one.
+    #[default]
+    None,
+    /// The store has declared a tenant for its shared port. It applies if nothing selects another.
+    Default(String),
+    /// The port belongs to one tenant.
+    Port(String),
+    /// The client has named the tenant in its TLS handshake.
+    ServerName(String),
+}
+
+impl TenantChoice {
+    pub fn tenant(&self) -> Option<&str> {
+        match self {
+            TenantChoice::Default(name) => Some(name),
+            _ => self.bound_tenant(),
+        }
+    }
+
+    /// Returns the tenant if the connection can reach no other.
+    pub fn bound_tenant(&self) -> Option<&str> {
+        match self {
+            TenantChoice::None | TenantChoice::Default(_) => None,
+            TenantChoice::Port(name) | TenantChoice::ServerName(name) => Some(name),
+        }
+    }
+}
+
 /// Who vouches for a peer.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// The cluster: by its authority, or by allowing plain connections.
     #[default]
     Cluster,
-    /// An etcd tenant's authority. The certificate's common name means something only inside that tenant.
-    TenantCa { common_name: Option<String> },
+    /// An etcd tenant: by its own authority, or by listing a name. `user` means something only inside that tenant.
+    Tenant { user: Option<String> },
     /// Nobody: this is a TLS client of the etcd port that has no certificate.
     Anonymous,
 }
@@ -138,19 +208,24 @@ impl Roles {
         limited_names: Vec::new(),
         awaits_keyspace_ids: false,
         etcd_tenant: None,
+        etcd_choice: TenantChoice::None,
         names: CertNames { common: Vec::new(), alternative: Vec::new() },
         origin: Origin::Cluster,
     };
 
-    /// Returns the roles of a certificate from a tenant's own authority. Its `claimed` names are replaced by the
+    /// Returns the roles of a client that an etcd tenant has admitted. The names in its certificate are replaced by the
     /// tenant's, so that they reach neither a role list, nor a limit, nor another node.
-    pub(crate) fn from_tenant_ca(tenant: &str, id: u32, claimed: CertNames) -> Roles {
+    pub(crate) fn for_tenant(tenant: &str, id: u32, origin: Origin) -> Roles {
         Roles {
             etcd_tenant: Some((tenant.to_string(), id)),
             names: CertNames { common: vec![common_name(tenant, id)], alternative: Vec::new() },
-            origin: Origin::TenantCa { common_name: claimed.common.into_iter().next() },
+            origin,
             ..Roles::default()
         }
+    }
+
+    pub(crate) fn with_choice(self, etcd_choice: TenantChoice) -> Roles {
+        Roles { etcd_choice, ..self }
     }
 
     /// Returns the empty roles of a TLS client without a certificate.
@@ -160,22 +235,19 @@ impl Roles {
 
     /// Returns the roles that `config` grants to a certificate, or `None` if it grants none.
     pub(crate) fn from_names(names: &CertNames, config: &SecurityConfig) -> Option<Roles> {
-        let SecurityConfig { cert_allowed_cn, cert_allowed_san, .. } = config;
-        let has_no_allow_list = cert_allowed_cn.is_empty() && cert_allowed_san.is_empty();
-        let is_allowed = has_no_allow_list
-            || any_matches(cert_allowed_cn, &names.common)
-            || any_matches(cert_allowed_san, &names.alternative);
-        if !is_allowed {
+        if !names.is_allowed(config) {
             return None;
         }
 
-        if let Some((name, id)) = names.common.iter().find_map(|name| parse_common_name(name)) {
-            let etcd_tenant = Some((name.to_string(), id));
-            return Some(Roles { etcd_tenant, names: names.clone(), ..Roles::default() });
-        }
-
         let exact = Roles::from_entries(names, config, |entry| names.matches_exactly(entry));
-        exact.or_else(|| Roles::from_patterns(names, config))
+        let listed = exact.or_else(|| Roles::from_patterns(names, config));
+        let Some((name, id)) = names.claimed_tenant() else { return listed };
+
+        // A certificate that claims an etcd tenant never has another role. Whether the tenant admits it is decided on
+        // the etcd port.
+        let is_credible = names.issued_tenant().is_some()
+            || (listed.is_none() && names.relies_on_common_name(config));
+        is_credible.then(|| Roles::for_tenant(name, id, Origin::Cluster))
     }
 
     /// Returns the roles of the weakest name that matches a pattern. An application's certificate often also names
@@ -237,9 +309,8 @@ impl Roles {
             split_scope,
             limited_names,
             awaits_keyspace_ids: is_limited && names_keyspace && !config.has_keyspace_ids,
-            etcd_tenant: None,
             names: names.clone(),
-            origin: Origin::Cluster,
+            ..Roles::default()
         })
     }
 
@@ -256,7 +327,7 @@ impl Roles {
 }
 
 /// Whether any of `names` matches any of `entries`, exactly or as a pattern.
-fn any_matches(entries: &[String], names: &[String]) -> bool {
+pub(crate) fn any_matches(entries: &[String], names: &[String]) -> bool {
     entries.iter().any(|entry| {
         let pattern = Pattern::parse(entry);
         names

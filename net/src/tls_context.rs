@@ -67,7 +67,7 @@ pub(crate) struct TlsContext {
     /// The settings, with the roles that this context grants.
     pub(crate) config: Arc<SecurityConfig>,
     /// The chain that the process presents. Empty for a client without a certificate.
-    own_chain: Vec<CertificateDer<'static>>,
+    pub(crate) own_chain: Vec<CertificateDer<'static>>,
     /// The authorities that have signed `own_chain`, up to the root.
     issuers: Vec<CertificateDer<'static>>,
     /// The expiry of each root in the file.
@@ -143,9 +143,9 @@ impl TlsContext {
         })
     }
 
-    /// Returns the verifier that accepts the cluster's own certificates.
-    pub(crate) fn client_verifier(&self) -> Arc<dyn ClientCertVerifier> {
-        self.client_verifier.clone()
+    /// Returns the verifier of the chains of the cluster's authorities, which ignores roles.
+    pub(crate) fn chain_verifier(&self) -> &dyn ClientCertVerifier {
+        &*self.client_verifier.chain_verifier
     }
 
     /// Returns the server's settings with another verifier of clients.

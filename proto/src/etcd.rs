@@ -2,6 +2,7 @@
 //! end of the key space.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use crate::etcdpb::reply::Response;
 use crate::etcdpb::{AuthStore, Tenant};
@@ -19,6 +20,13 @@ pub const TXN_OPS_DEFAULT: u32 = 128;
 
 /// The tenant of clients that name none. It is created at its first request.
 pub const DEFAULT_NAME: &str = "default";
+/// Among a tenant's [allowed names](Tenant::allowed_names): the certificates that have its [`certificate_uri`].
+pub const ALLOW_ISSUED: &str = "@issued";
+/// Among a tenant's allowed names: the certificates that have only its [`common_name`], as 0.2.0 issued them.
+pub const ALLOW_COMMON_NAME: &str = "@common-name";
+/// The allowed names of a tenant from 0.2.0, which had no such setting.
+pub const ALLOWED_NAMES_OF_0_2: [&str; 2] = [ALLOW_ISSUED, ALLOW_COMMON_NAME];
+const URI_PREFIX: &str = "skerry://etcd/";
 /// The longest tenant name. Together with the id, it must fit the 64 characters of a certificate's common name.
 const NAME_BYTES_MAX: usize = 48;
 
@@ -91,7 +99,7 @@ pub fn is_reserved(boundary: &[u8]) -> bool {
 )]
 pub struct InvalidTenantName;
 
-/// Checks that a tenant name is a valid DNS label, because clients without TLS select their tenant by host name.
+/// Checks that a tenant name is a valid DNS label, because clients select their tenant by host name.
 pub fn check_name(name: &str) -> Result<(), InvalidTenantName> {
     let is_label = (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
@@ -110,7 +118,62 @@ pub fn parse_common_name(common_name: &str) -> Option<(&str, u32)> {
     Some((name, id.parse().ok()?))
 }
 
+/// Returns the alternative name in the certificates that are issued for a tenant's clients.
+pub fn certificate_uri(name: &str, id: u32) -> String {
+    format!("{URI_PREFIX}{name}/{id}")
+}
+
+/// Extracts the tenant's name and id from a [`certificate_uri`].
+pub fn parse_certificate_uri(uri: &str) -> Option<(&str, u32)> {
+    let (name, id) = uri.strip_prefix(URI_PREFIX)?.split_once('/')?;
+    Some((name, id.parse().ok()?))
+}
+
+/// Returns a host name that selects `tenant` on the machine `host`, which may be an IP address.
+pub fn tenant_host(tenant: &str, host: &str) -> String {
+    match host.parse::<IpAddr>() {
+        Ok(address) if address.is_loopback() => format!("{tenant}.etcd.localhost"),
+        Ok(_) => {
+            format!("{tenant}.etcd.{}.internal", host.replace(['.', ':'], "-").trim_matches('-'))
+        }
+        Err(_) => format!("{tenant}.etcd.{host}"),
+    }
+}
+
+/// Extracts `NAME` from a host of the form `NAME.etcd.ANYTHING` or `NAME.localhost`.
+pub fn parse_tenant_host(host: &str) -> Option<String> {
+    let mut labels = host.trim_end_matches('.').split('.');
+    let name = labels.next()?;
+    let second_label = labels.next()?;
+    let expected_label = if labels.next().is_some() { "etcd" } else { "localhost" };
+    second_label.eq_ignore_ascii_case(expected_label).then(|| name.to_ascii_lowercase())
+}
+
+impl metapb::Store {
+    /// Returns the address at which a client reaches `tenant` on this store without naming it.
+    pub fn etcd_address_of(&self, tenant: &str) -> Option<&String> {
+        let declared = &self.etcd_tenant_addresses;
+        let serves_default = tenant == DEFAULT_NAME
+            && !self.etcd_address.is_empty()
+            && declared.values().all(|address| *address != self.etcd_address);
+        declared.get(tenant).or(serves_default.then_some(&self.etcd_address))
+    }
+}
+
 impl Tenant {
+    /// Returns the entries that say which certificates of the cluster's authorities the tenant admits.
+    pub fn allowed_names(&self) -> Vec<String> {
+        match &self.allowed_names {
+            Some(names) => names.entries.clone(),
+            None => ALLOWED_NAMES_OF_0_2.map(String::from).into(),
+        }
+    }
+
+    /// Whether a certificate with this id was issued for this tenant, or for one that it has replaced.
+    pub fn has_certificate_id(&self, id: u32) -> bool {
+        id == self.id || id == self.id_in_certificates()
+    }
+
     /// Returns the id in the [`common_name`] of the tenant's certificates.
     pub fn id_in_certificates(&self) -> u32 {
         if self.certificate_id == 0 { self.id } else { self.certificate_id }
@@ -183,4 +246,25 @@ pub fn is_etcd_call(path: &str) -> bool {
     ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."]
         .iter()
         .any(|package| path.starts_with(package))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_two_forms_of_a_host_name_a_tenant() {
+        for host in ["shop.localhost", "Shop.LOCALHOST.", "shop.etcd.a", "shop.etcd.a.b"] {
+            assert_eq!(parse_tenant_host(host).as_deref(), Some("shop"), "{host}");
+        }
+        for machine in ["db1", "127.0.0.1", "10.0.0.1", "fd00::"] {
+            assert_eq!(parse_tenant_host(&tenant_host("shop", machine)).as_deref(), Some("shop"));
+        }
+
+        for host in
+            ["", "localhost", "10.0.0.1", "[::1]", "db.example.org", "a.etcd", "a.b.localhost"]
+        {
+            assert_eq!(parse_tenant_host(host), None, "{host}");
+        }
+    }
 }

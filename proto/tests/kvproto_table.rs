@@ -149,6 +149,7 @@ field raft_serverpb.RaftMessage 111 is_fragment bool
 field metapb.Store 101 generation uint64
 field pdpb.RegionHeartbeatRequest 100 is_size_bound bool
 field metapb.Store 102 etcd_address string
+field metapb.Store 103 etcd_tenant_addresses map<string,string>
 field etcdserverpb.WatchResponse 11 events repeated bytes
 ";
 

@@ -46,6 +46,12 @@ impl EtcdTestClient {
         EtcdTestClient::from_endpoint(self.endpoint.clone().origin(origin), self.dialer.clone())
     }
 
+    /// Returns a new connection, which names a tenant in its TLS handshake and in its requests.
+    pub fn server_name(&self, tenant: &str) -> EtcdTestClient {
+        let port = self.endpoint.uri().port_u16().expect("the address has a port");
+        EtcdTestClient::with_dialer(format!("{tenant}.etcd.localhost:{port}"), self.dialer.clone())
+    }
+
     fn from_endpoint(endpoint: Endpoint, dialer: Dialer) -> EtcdTestClient {
         let _entered = runtime().enter();
         EtcdTestClient { channel: dialer.connect_lazy(&endpoint), endpoint, dialer }

@@ -14,7 +14,7 @@ use prost::Message as _;
 use skerry_base::backoff::Backoff;
 use skerry_client_core::ClientExt as _;
 use skerry_proto::backuppb::Record;
-use skerry_proto::etcd::DEFAULT_NAME;
+use skerry_proto::etcd::{ALLOWED_NAMES_OF_0_2, DEFAULT_NAME};
 use skerry_proto::etcdpb::{ChangesRequest, ExportRequest, ExportResponse, Load};
 use skerry_scheduler::api::etcd::{EtcdTenantInfo, EtcdTenantState};
 use skerry_scheduler::cluster::etcd_tenants::EtcdSettings;
@@ -130,7 +130,9 @@ pub(crate) fn to_manifest_tenant(
 pub(crate) fn parse_settings(json: &serde_json::Value) -> Result<EtcdSettings> {
     let settings: Option<EtcdSettings> = serde_json::from_value(json.clone())
         .map_err(|error| Error::corrupted("the record of an etcd tenant", error))?;
-    Ok(settings.unwrap_or_default())
+    let mut settings = settings.unwrap_or_default();
+    settings.allowed_names.get_or_insert_with(|| ALLOWED_NAMES_OF_0_2.map(String::from).into());
+    Ok(settings)
 }
 
 /// Returns the tenants that are not being deleted. A replacement is left out until it has its final name, because

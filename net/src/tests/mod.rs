@@ -2,6 +2,7 @@
 
 mod audit;
 mod channels;
+mod etcd_port;
 mod handshakes;
 mod impersonation;
 mod own_authority;

@@ -11,7 +11,7 @@ use axum::http::Uri;
 use serde::{Deserialize, Serialize};
 use skerry_base::time::entropy;
 use skerry_net::tenant_ca::TenantCa;
-use skerry_proto::etcd::{DEFAULT_NAME, TXN_OPS_DEFAULT, TenantId};
+use skerry_proto::etcd::{ALLOW_ISSUED, DEFAULT_NAME, TXN_OPS_DEFAULT, TenantId};
 use skerry_proto::etcdpb::Tenant;
 use slog::info;
 
@@ -87,9 +87,15 @@ pub struct EtcdReplacement {
 }
 
 impl EtcdTenantInfo {
-    /// Returns the id in the common name of the tenant's certificates.
+    /// Returns the id in the names of the tenant's certificates.
     pub fn certificate_id(&self) -> u32 {
         self.settings.certificate_id.unwrap_or(self.id)
+    }
+
+    /// Whether the tenant admits the certificates that are issued for it. A scheduler of 0.2.0 lists no names.
+    pub fn admits_issued_certificates(&self) -> bool {
+        let names = self.settings.allowed_names.as_ref();
+        names.is_none_or(|names| names.iter().any(|name| name == ALLOW_ISSUED))
     }
 
     fn new(cluster: &Cluster, tenant: &Tenant) -> EtcdTenantInfo {
@@ -133,6 +139,7 @@ impl EtcdTenantInfo {
                 progress_notify_interval_ms: Some(tenant.progress_notify_interval_ms),
                 certificate_id: (tenant.certificate_id != 0).then_some(tenant.certificate_id),
                 trusted_ca: (!tenant.trusted_ca.is_empty()).then(|| tenant.trusted_ca.clone()),
+                allowed_names: Some(tenant.allowed_names()),
                 client_cert_auth: tenant.is_client_cert_optional.then_some(false),
                 max_txn_ops: (tenant.txn_ops_limit() != TXN_OPS_DEFAULT)
                     .then_some(tenant.txn_ops_max),

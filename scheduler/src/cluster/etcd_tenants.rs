@@ -14,11 +14,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use skerry_net::etcd_clients::is_valid_allowed_name;
 use skerry_net::tenant_ca::TenantCa;
 use skerry_proto::etcd::{
-    QUOTA_BYTES_DEFAULT, QUOTA_BYTES_MAX, TXN_OPS_DEFAULT, TenantId, check_name,
+    ALLOW_ISSUED, QUOTA_BYTES_DEFAULT, QUOTA_BYTES_MAX, TXN_OPS_DEFAULT, TenantId, check_name,
 };
-use skerry_proto::etcdpb::{Cursor, Report, SyncResponse, Tenant, Usage};
+use skerry_proto::etcdpb::{AllowedNames, Cursor, Report, SyncResponse, Tenant, Usage};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
 
@@ -46,6 +47,8 @@ const PROGRESS_MS_MIN: u64 = 100;
 const TIME_MS_MAX: u64 = 3_650 * 24 * 3_600_000;
 /// The highest limit on the operations of a transaction. Hardly more fit into a request.
 const TXN_OPS_MAX: u32 = 100_000;
+/// The most bytes in a tenant's allowed names, which every store keeps.
+const ALLOWED_NAMES_BYTES_MAX: usize = 2 << 10;
 
 /// The tenant settings that an operator chooses. `None` leaves a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +65,10 @@ pub struct EtcdSettings {
     /// The authorities whose certificates give access to this tenant, in PEM format. An empty text removes them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trusted_ca: Option<String>,
+    /// The certificates of the cluster's authorities that the tenant admits. A new tenant admits those that are issued
+    /// for it, unless it has its own authority.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allowed_names: Option<Vec<String>>,
     /// Whether TLS clients need a certificate. If not, a password is enough.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_cert_auth: Option<bool>,
@@ -105,10 +112,16 @@ impl EtcdSettings {
     }
 
     /// Applies these settings to `tenant`, validates the result and saves it.
-    fn apply(self, tenants: &EtcdTenants, mut tenant: Tenant) -> Result<Decision<Tenant>> {
+    fn apply(self, mut tenant: Tenant) -> Result<Decision<Tenant>> {
         if let Some(pem) = self.trusted_ca {
-            tenants.check_ca(&tenant, &pem)?;
+            if !pem.is_empty() {
+                TenantCa::parse(&pem).map_err(invalid)?;
+            }
             tenant.trusted_ca = pem;
+        }
+        if let Some(entries) = self.allowed_names {
+            check_allowed_names(&entries)?;
+            tenant.allowed_names = Some(AllowedNames { entries });
         }
         if let Some(is_required) = self.client_cert_auth {
             tenant.is_client_cert_optional = !is_required;
@@ -146,6 +159,20 @@ impl EtcdSettings {
         }
         Ok(save_tenant(tenant))
     }
+}
+
+fn check_allowed_names(entries: &[String]) -> Result<()> {
+    if let Some(entry) = entries.iter().find(|entry| !is_valid_allowed_name(entry)) {
+        return Err(invalid(format!(
+            "{entry:?} is not a name, a pattern such as spiffe://example.com/shop/*, @issued or @common-name"
+        )));
+    }
+    if entries.concat().len() > ALLOWED_NAMES_BYTES_MAX {
+        return Err(invalid(format!(
+            "the allowed names exceed {ALLOWED_NAMES_BYTES_MAX} bytes; use a pattern"
+        )));
+    }
+    Ok(())
 }
 
 /// All etcd tenants, with the recent changes that stores need to keep their copies current.
@@ -229,25 +256,7 @@ impl EtcdTenants {
     }
 
     pub fn change(&self, name: &str, settings: EtcdSettings) -> Result<Decision<Tenant>> {
-        settings.apply(self, self.require(name)?.clone())
-    }
-
-    /// Checks that `pem` is a valid CA file for `tenant`. The authority selects the tenant, so it cannot be shared.
-    fn check_ca(&self, tenant: &Tenant, pem: &str) -> Result<()> {
-        if pem.is_empty() || pem == tenant.trusted_ca {
-            return Ok(());
-        }
-
-        let ca = TenantCa::parse(pem).map_err(invalid)?;
-        for other in self.iter().filter(|other| other.id != tenant.id && !other.is_deleted) {
-            if TenantCa::parse(&other.trusted_ca).is_ok_and(|theirs| theirs.overlaps(&ca)) {
-                return Err(invalid(format!(
-                    "the etcd tenant {} trusts this CA, its issuer or a CA below it, and a CA belongs to one tenant",
-                    other.name
-                )));
-            }
-        }
-        Ok(())
+        settings.apply(self.require(name)?.clone())
     }
 
     /// Whether the tenant's leader has reported that it serves clients.
@@ -276,20 +285,20 @@ impl EtcdTenants {
             return Err(invalid("all ids of etcd tenants are used"));
         }
 
-        let mut decision = settings.apply(
-            self,
-            Tenant {
-                id,
-                name,
-                // Never 0, and positive even for clients that read it as signed.
-                cluster_id: (random >> 1).max(1),
-                quota_bytes: QUOTA_BYTES_DEFAULT,
-                progress_notify_interval_ms: PROGRESS_MS_DEFAULT,
-                needs_load,
-                replaces: replaces.unwrap_or(0),
-                ..Tenant::default()
-            },
-        )?;
+        let has_own_ca = settings.trusted_ca.as_ref().is_some_and(|pem| !pem.is_empty());
+        let entries = if has_own_ca { Vec::new() } else { vec![ALLOW_ISSUED.to_string()] };
+        let mut decision = settings.apply(Tenant {
+            id,
+            name,
+            // Never 0, and positive even for clients that read it as signed.
+            cluster_id: (random >> 1).max(1),
+            quota_bytes: QUOTA_BYTES_DEFAULT,
+            progress_notify_interval_ms: PROGRESS_MS_DEFAULT,
+            needs_load,
+            replaces: replaces.unwrap_or(0),
+            allowed_names: Some(AllowedNames { entries }),
+            ..Tenant::default()
+        })?;
         decision.changes.push(Change::EtcdTenantIdMax(id));
         Ok(decision)
     }

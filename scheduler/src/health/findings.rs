@@ -25,7 +25,7 @@ use crate::state::stores::{Liveness, SLOW_SCORE_MIN};
 
 /// The maximum number of regions that a finding lists, and of [quota scopes](crate::cluster::quotas) that get a
 /// finding.
-const EXAMPLES_MAX: usize = 5;
+pub(super) const EXAMPLES_MAX: usize = 5;
 /// The time that leaders have to report after a split.
 const REPORT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// A clock that is further than this from the cluster's time is a fault.
@@ -324,6 +324,7 @@ fn certificate_refusal(inputs: &HealthInputs) -> Option<Finding> {
 fn certificates(inputs: &HealthInputs) -> Vec<Finding> {
     let mut findings: Vec<_> = certificate_expiry(inputs).into_iter().collect();
     findings.extend(certificate_refusal(inputs));
+    findings.extend(super::etcd_clients::findings(inputs));
 
     for (node, report) in inputs.nodes.iter().filter(|(_, report)| !report.tls_error.is_empty()) {
         let advice =

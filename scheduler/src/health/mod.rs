@@ -17,6 +17,7 @@
 pub mod backups;
 mod boundaries;
 mod catch_up;
+mod etcd_clients;
 mod findings;
 mod links;
 mod region_condition;
@@ -153,6 +154,7 @@ pub struct HealthInputs {
     corruptions: Vec<CorruptionReport>,
     alarms: Vec<Alarm>,
     oldest_lock: Option<OldLock>,
+    etcd_admission: etcd_clients::EtcdAdmission,
 }
 
 /// Returns the oldest lock that a responding store reports, with its quota scopes named for operators.
@@ -209,6 +211,7 @@ impl HealthInputs {
             corruptions: cluster.corruptions(now).collect(),
             alarms: cluster.alarms(now),
             oldest_lock: oldest_lock(cluster, now),
+            etcd_admission: etcd_clients::EtcdAdmission::new(cluster),
         }
     }
 

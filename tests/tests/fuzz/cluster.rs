@@ -68,10 +68,12 @@ impl Cluster {
         let certs = CertDirectory::new(&env.path("certs"));
         let authority = Authority::open_or_create(&certs).expect("the directory is writable");
         authority.issue_roles(&[], 100).expect("the directory is writable");
-        for name in [LIMITED, TENANT] {
-            authority
-                .issue(name, &CertSubject::client(name, 100))
-                .expect("the directory is writable");
+        let subjects = [
+            (LIMITED, CertSubject::client(LIMITED, 100)),
+            (TENANT, CertSubject::etcd_client("own", 1, 100)),
+        ];
+        for (name, subject) in subjects {
+            authority.issue(name, &subject).expect("the directory is writable");
         }
 
         let config = format!(

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
+use skerry_client::Dialer;
 use skerry_kv::embedded::Db;
+use skerry_net::authority::{Authority, CertDirectory, CertSubject};
 use skerry_raftstore::engine::format;
 use skerry_tests::cluster::{Cluster, Placement, split_evenly};
 use skerry_tests::corruption::copy_directory;
@@ -47,6 +49,7 @@ fn assert_has_the_users_and_the_ca(process: &Process, release: &TestEnv) {
     let tenant: Value = serde_json::from_str(&shown).expect("the tenant exists");
     let ca = fs::read_to_string(release.path("shop-ca.crt")).expect("it is in the archive");
     assert_eq!(tenant["trusted_ca"], ca);
+    assert_eq!(tenant["allowed_names"], json!(["@issued", "@common-name"]));
 
     let error = EtcdTestClient::new(process.etcd_address())
         .tenant("shop")
@@ -88,6 +91,38 @@ fn read_files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         }
     }
     files
+}
+
+#[test]
+fn a_certificate_of_0_2_0_works_until_the_advice_of_health_is_followed() {
+    let env = unpack("0.2.0");
+    let certs = CertDirectory::new(&env.path("certs"));
+    let authority = Authority::open_or_create(&certs).unwrap();
+    authority.issue_roles(&[], 1).unwrap();
+    authority.issue("old", &CertSubject::client("etcd:default:1", 1)).unwrap();
+    let process = env.playground().flag("--certs", certs.path()).start();
+    let admin = |words: &str| {
+        ctl(process.addresses().scheduler, &format!("--certs {} {words}", certs.path().display()))
+    };
+    let read = |holder: &str| {
+        let dialer = Dialer::with_files(certs.ca(), certs.cert(holder), certs.key(holder)).unwrap();
+        EtcdTestClient::with_dialer(process.etcd_address(), dialer).get("in-a-table")
+    };
+
+    wait::until("the old certificate works", || read("old").ok());
+    let advice = "etcd set default --allowed-names '@issued'";
+    wait::until("health warns", || admin("health").stdout.find(advice));
+
+    admin("etcd cert default").assert_success();
+    read("etcd/default/client").unwrap();
+    for tenant in ["default", "shop"] {
+        admin(&format!("etcd set {tenant} --allowed-names @issued")).assert_success();
+    }
+    wait::until("the old certificate is refused", || read("old").err());
+    read("etcd/default/client").unwrap();
+    wait::until("health is content", || {
+        (!admin("health").stdout.contains("common name")).then_some(())
+    });
 }
 
 /// The promise of `docs/reference/compatibility.md`.

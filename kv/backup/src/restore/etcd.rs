@@ -392,8 +392,9 @@ impl EtcdRestore {
 
         let mut settings = parse_settings(&tenant.settings)?;
         if self.is_renamed {
-            // A CA and certificates belong to one tenant, so a copy does not get them.
+            // A copy does not get the clients of the original.
             settings.trusted_ca = None;
+            settings.allowed_names = None;
             settings.certificate_id = None;
         } else if self.cluster_id == cluster.id() {
             // In another cluster, an unrelated tenant may once have had this name and id.

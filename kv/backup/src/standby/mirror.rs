@@ -147,18 +147,6 @@ impl<'a> Mirror<'a> {
             }
         }
 
-        // A CA may have moved between tenants, and the scheduler never lets two of them have it at once.
-        for (name, tenant) in &self.tenants {
-            let current = &tenant.settings.trusted_ca;
-            if current.is_some()
-                && header.tenants.get(name).is_some_and(|desired| desired.trusted_ca != *current)
-            {
-                let removal =
-                    EtcdSettings { trusted_ca: Some(String::new()), ..EtcdSettings::default() };
-                self.cluster.configure_tenant(name, removal).await?;
-            }
-        }
-
         // Tenants are configured last, because the entries may have created them.
         for (name, settings) in header.tenants {
             self.configure_tenant(&name, settings).await?;

@@ -16,12 +16,25 @@ pub(crate) struct EtcdFlags {
     /// The address in etcd's member list, if it differs from --etcd-addr
     #[arg(long, value_name = "HOST:PORT")]
     advertise_etcd_addr: Option<String>,
+    /// A port for the clients of one etcd tenant; with the address of --etcd-addr, that port's default; repeatable
+    #[arg(long, value_name = "NAME=HOST:PORT", value_parser = parse_tenant_address)]
+    etcd_tenant_addr: Vec<(String, String)>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("write NAME=HOST:PORT")]
+struct InvalidTenantAddress;
+
+fn parse_tenant_address(text: &str) -> Result<(String, String), InvalidTenantAddress> {
+    let (tenant, address) = text.split_once('=').ok_or(InvalidTenantAddress)?;
+    Ok((tenant.to_string(), address.to_string()))
 }
 
 impl EtcdFlags {
     pub(crate) fn apply(&self, server: &mut ServerConfig) {
         apply_flag(&mut server.etcd_addr, self.etcd_addr.clone());
         apply_flag(&mut server.advertise_etcd_addr, self.advertise_etcd_addr.clone());
+        server.etcd_tenant_addrs.extend(self.etcd_tenant_addr.clone());
     }
 }
 

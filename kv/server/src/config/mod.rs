@@ -124,7 +124,7 @@ impl Config {
             &mut scheduler.addr,
             &mut scheduler.advertise_addr,
         ];
-        for address in addresses {
+        for address in addresses.into_iter().chain(server.etcd_tenant_addrs.values_mut()) {
             *address = address::normalize_address(address);
         }
 

@@ -2,13 +2,15 @@
 //!
 //! The other sections are defined next to the code they configure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skerry_base::config::TimeUnit::{Milliseconds, Seconds};
 use skerry_base::config::{ByteSize, SectionValidator};
+use skerry_proto::etcd::check_name;
+use skerry_proto::metapb::Store;
 use skerry_scheduler::state::stores::{is_reserved_label, label_problem};
 use skerry_storage::raw::RawLimits;
 use skerry_storage::storage::Permits;
@@ -51,6 +53,9 @@ skerry_base::section! {
         /// The address shown in etcd's member list, if it differs from `etcd-addr`. If empty, it is derived in the same
         /// way as for `status-addr`. Flag: `--advertise-etcd-addr`.
         stable advertise_etcd_addr: String = String::new(),
+        /// Ports for etcd clients that do not name their tenant, such as `{ shop = "0.0.0.0:20300" }`. A tenant with
+        /// the address of `etcd-addr` becomes the default of that port. Flag: `--etcd-tenant-addr`.
+        stable etcd_tenant_addrs: BTreeMap<String, String> = BTreeMap::new(),
         /// Maximum size of a write in etcd's API, like etcd's `--max-request-bytes`. At most 16 MiB, and at most three
         /// sixteenths of `storage.entry-size-max`. Use the same value on all stores.
         stable etcd_request_size_max: ByteSize = ByteSize::kib(1_536),
@@ -112,6 +117,19 @@ impl ServerConfig {
         }
     }
 
+    /// Returns a store's record that has only the advertised addresses of etcd's API.
+    pub fn etcd_addresses(&self) -> Store {
+        let etcd_address = self.advertised_etcd().unwrap_or_default();
+        let advertise = |(tenant, address): (&String, &String)| {
+            let is_shared = *address == self.etcd_addr;
+            let address =
+                if is_shared { etcd_address.clone() } else { self.derive_advertised_addr(address) };
+            (tenant.clone(), address)
+        };
+        let etcd_tenant_addresses = self.etcd_tenant_addrs.iter().map(advertise).collect();
+        Store { etcd_address, etcd_tenant_addresses, ..Store::default() }
+    }
+
     /// Replaces an `etcd-addr` of `auto` with an address. A store outside the usual port range gets port 0, because a
     /// port at a fixed offset from its own might be meant for another process.
     pub fn resolve_etcd_addr(&mut self) {
@@ -165,6 +183,21 @@ impl ServerConfig {
         }
         if !self.advertise_etcd_addr.is_empty() {
             check_address(check, "advertise-etcd-addr", &self.advertise_etcd_addr);
+        }
+
+        let mut tenant_addresses = BTreeSet::new();
+        for (tenant, address) in &self.etcd_tenant_addrs {
+            check_address(check, "etcd-tenant-addrs", address);
+            if let Err(error) = check_name(tenant) {
+                check
+                    .problems
+                    .push(format!("server.etcd-tenant-addrs has {tenant:?}, but {error}"));
+            }
+            if port_of(address) != 0 && !tenant_addresses.insert(address) {
+                check
+                    .problems
+                    .push(format!("server.etcd-tenant-addrs gives {address} to two tenants"));
+            }
         }
 
         for address in self.schedulers() {

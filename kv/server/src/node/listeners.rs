@@ -1,6 +1,6 @@
 //! Binds the ports of a store or a scheduler, before the server starts.
 
-use skerry_net::Security;
+use skerry_net::{Security, TenantChoice};
 use skerry_scheduler::config::SchedulerConfig;
 use tokio::net::TcpListener;
 
@@ -16,8 +16,8 @@ pub struct Listeners {
     pub store: TcpListener,
     /// The port for the status pages.
     pub status: TcpListener,
-    /// The port for the etcd API, unless that is turned off.
-    pub etcd: Option<TcpListener>,
+    /// The ports for the etcd API, each with the tenant that is declared for it.
+    pub etcd: Vec<(TcpListener, TenantChoice)>,
     /// The security settings for all ports, and for connections to other nodes.
     pub security: Security,
 }
@@ -53,12 +53,25 @@ impl Listeners {
         } else if etcd_addr != OFF {
             etcd = Some(server::listen(etcd_addr, "--etcd-addr, or set that to off").await?);
         }
+
+        let mut etcd: Vec<_> =
+            etcd.into_iter().map(|shared| (shared, TenantChoice::None)).collect();
+        for (tenant, address) in &mut config.server.etcd_tenant_addrs {
+            if *address == config.server.etcd_addr {
+                etcd[0].1 = TenantChoice::Default(tenant.clone());
+            } else {
+                let listener = server::listen(address, "--etcd-tenant-addr").await?;
+                etcd.push((listener, TenantChoice::Port(tenant.clone())));
+            }
+        }
         Ok(Listeners { store, status, etcd, security: security.clone() })
     }
 
     /// Returns all bound ports.
     pub fn all(&self) -> impl Iterator<Item = &TcpListener> {
-        [&self.store, &self.status].into_iter().chain(&self.etcd)
+        [&self.store, &self.status]
+            .into_iter()
+            .chain(self.etcd.iter().map(|(listener, _)| listener))
     }
 }
 

@@ -149,7 +149,7 @@ pub struct Node {
     /// The etcd API. `None` in a store without ports.
     etcd: Option<Arc<EtcdService>>,
     /// The task that serves the etcd port, if the store has one.
-    etcd_server: Option<JoinHandle<()>>,
+    etcd_servers: Vec<JoinHandle<()>>,
     /// Set once the store is registered.
     heartbeat: Option<HeartbeatTask>,
     /// Background tasks. They run until aborted.
@@ -269,7 +269,7 @@ impl Node {
             stopping,
             servers: Vec::new(),
             etcd: None,
-            etcd_server: None,
+            etcd_servers: Vec::new(),
             heartbeat: None,
             tasks: Vec::new(),
             logger: logger.clone(),
@@ -485,7 +485,7 @@ impl Node {
                 etcd.finish_handovers().await;
                 etcd.begin_shutdown();
             }
-            if let Some(server) = self.etcd_server.take() {
+            for server in std::mem::take(&mut self.etcd_servers) {
                 let _ = server.await;
             }
 

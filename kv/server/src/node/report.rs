@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use skerry_base::metrics::process;
 use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock, cores, entropy};
-use skerry_net::Dialer;
+use skerry_net::{Dialer, DialerExt as _};
 use skerry_proto::nodepb::{ProcessStats, StoreReport};
 use skerry_proto::pdpb::StoreHeartbeatResponse;
 use skerry_proto::types::RegionId;
@@ -120,6 +120,7 @@ impl ReportSources {
             oldest_lock: self.oldest_lock.lock().clone(),
             links: store.link_stats().iter().map(summarise_link).collect(),
             was_standby: self.was_standby.load(Ordering::Relaxed),
+            etcd_tls: self.dialer.etcd_tls_report(),
         }
     }
 

@@ -69,14 +69,12 @@ impl Node {
             let scheduler = self.scheduler();
             async move { poll_keyspace_ids(&security, &scheduler).await }
         }));
-        self.etcd_server = listeners.etcd.map(|listener| {
-            tokio::spawn(etcd::port::serve(
-                listener,
-                security.clone(),
-                etcd_service,
-                config.clone(),
-            ))
-        });
+        for (listener, declared) in listeners.etcd {
+            let service = etcd_service.clone();
+            let server =
+                etcd::port::serve(listener, declared, security.clone(), service, config.clone());
+            self.etcd_servers.push(tokio::spawn(server));
+        }
 
         let store_listener = listeners.store;
         let server_config = config.server.clone();

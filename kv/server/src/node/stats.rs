@@ -103,7 +103,6 @@ pub(super) fn store_record(
         address: config.advertised().to_string(),
         version: PROTOCOL_VERSION.to_string(),
         status_address: config.advertised_status(),
-        etcd_address: config.advertised_etcd().unwrap_or_default(),
         git_hash: format!("skerry-{}", env!("CARGO_PKG_VERSION")),
         // This must be the same in every registration, because the scheduler takes a change for a restart.
         start_timestamp: i64::try_from(started_ms / 1_000).unwrap_or(i64::MAX),
@@ -111,7 +110,7 @@ pub(super) fn store_record(
         deploy_path: absolute(directory).as_deref().unwrap_or(directory).display().to_string(),
         labels: [version_label].into_iter().chain(labels).collect(),
         newest_format: format::NEWEST,
-        ..Default::default()
+        ..config.etcd_addresses()
     }
 }
 

@@ -19,7 +19,7 @@ use prost::Message as _;
 use skerry_etcd::host::Consistency;
 use skerry_etcd::reader::TenantReader;
 use skerry_etcd::{Error, Host, Result, TenantId};
-use skerry_net::tenant_ca::TenantTrust;
+use skerry_net::etcd_clients::TenantTrust;
 use skerry_proto::etcd::{DEFAULT_NAME, check_name};
 use skerry_proto::etcdpb::{Cursor, Report, SyncRequest, SyncResponse, Tenant, Usage};
 use skerry_proto::types::StoreId;
@@ -122,9 +122,7 @@ impl EtcdTenants {
     /// Returns the tenant to which a certificate with this name and id grants access: the tenant that it was issued
     /// for, or a restored tenant that has replaced it.
     pub async fn find_by_certificate(&self, name: &str, id: u32) -> Result<Arc<Tenant>> {
-        // A `certificate_id` of 0 means that the tenant has replaced no other.
-        let is_certified =
-            |tenant: &Arc<Tenant>| tenant.id == id || (id != 0 && tenant.certificate_id == id);
+        let is_certified = |tenant: &Arc<Tenant>| tenant.has_certificate_id(id);
         let record = self
             .look_up(|| self.get_by_name(name).filter(is_certified), IfMissing::ReturnNone)
             .await?;
@@ -169,6 +167,11 @@ impl EtcdTenants {
             }
         };
         Box::pin(timeout(LOOKUP_TIMEOUT, lookup)).await.unwrap_or(Err(NO_SCHEDULER))
+    }
+
+    /// Waits until the records are at least as new as this call, unless the scheduler does not respond.
+    pub async fn refresh(self: Arc<Self>) {
+        let _ = timeout(LOOKUP_TIMEOUT, self.next_round()).await;
     }
 
     /// Waits for a round that begins after the call: an earlier one may lack a tenant that was just created.
@@ -375,9 +378,9 @@ impl TenantCache {
         }
 
         // This comes last, so that connections stay open when a restored tenant takes over a name.
-        for name in changed_names {
-            self.trust.update(&name, self.by_name.get(&name).cloned());
-        }
+        self.trust.update(
+            changed_names.iter().map(|name| (name.clone(), self.by_name.get(name).cloned())),
+        );
         changed
     }
 

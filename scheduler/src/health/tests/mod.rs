@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use skerry_proto::etcdpb::Tenant;
 use skerry_proto::gcpb::{RangeDeletion, ReportRequest};
 use skerry_proto::metapb::{DiskUsage, Peer, Region, RegionEpoch, Store};
-use skerry_proto::nodepb::{NodeReport, OldLock, Share, StoreReport, Usage, Watermark};
+use skerry_proto::nodepb::{
+    EtcdTlsReport, NodeReport, OldLock, Share, StoreReport, Usage, Watermark,
+};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, StoreId, Ts};
@@ -229,6 +232,44 @@ fn a_certificate_is_judged_by_the_share_of_its_lifetime_that_is_left() {
         };
         let inputs = HealthInputs { nodes: vec![("a".into(), node)], ..inputs(&cluster(""), 0) };
         assert_eq!(titles(&inputs), expected);
+    }
+}
+
+#[test]
+fn a_tenant_with_its_own_ca_needs_a_server_name_or_a_port() {
+    const UNREACHABLE: &str =
+        "Warning: Clients with their own CA cannot reach the etcd tenant shop";
+    const REFUSED: &str = "Warning: Store 1 refuses etcd clients that name no tenant";
+
+    for (named, declared, has_refused, expected) in [
+        (None, "bank", false, ""),
+        (Some("bank"), "bank", false, UNREACHABLE),
+        (Some("bank"), "shop", false, ""),
+        (Some("shop"), "bank", false, ""),
+        (Some("*"), "bank", false, ""),
+        (Some("*"), "bank", true, REFUSED),
+    ] {
+        let mut cluster = cluster("");
+        let allowed_names = Some(Default::default());
+        let tenant = Tenant {
+            id: 1,
+            name: "shop".into(),
+            quota_bytes: 1 << 20,
+            trusted_ca: "ca".into(),
+            allowed_names,
+            ..Tenant::default()
+        };
+        cluster.install(vec![Change::EtcdTenant(tenant)], at(0));
+
+        let mut inputs = inputs(&cluster, 0);
+        let record = &mut inputs.stores[0].record;
+        record.store.etcd_address = "a:2".into();
+        record.store.etcd_tenant_addresses.insert(declared.into(), "a:3".into());
+        record.report.etcd_tls = named.map(|name| EtcdTlsReport {
+            named_tenants: vec![name.into()],
+            has_refused_unnamed_client: has_refused,
+        });
+        assert_eq!(titles(&inputs), expected, "{named:?}, {declared}");
     }
 }
 

@@ -295,7 +295,7 @@ fn a_certificate_has_the_permissions_of_the_user_that_it_names() {
     );
     ctl(cluster.addresses().scheduler, &create).assert_success();
     let connect =
-        |dialer| EtcdTestClient::with_dialer(cluster.etcd_address(), dialer).tenant("shop");
+        |dialer| EtcdTestClient::with_dialer(cluster.etcd_address(), dialer).server_name("shop");
     let holder = |issuer: &CertDirectory, name: &str| {
         connect(Dialer::with_files(certs.ca(), issuer.cert(name), issuer.key(name)).unwrap())
     };

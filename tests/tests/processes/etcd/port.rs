@@ -34,10 +34,12 @@ fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
     let certs = CertDirectory::new(&env.path("certs"));
     let authority = Authority::open_or_create(&certs).unwrap();
     authority.issue_roles(&[], 1).unwrap();
-    for (file, name) in
-        [("shop", "etcd:shop:1"), ("stranger", "etcd:bank:1"), ("limited", "limited")]
-    {
-        authority.issue(file, &CertSubject::client(name, 1)).unwrap();
+    for (file, subject) in [
+        ("shop", CertSubject::etcd_client("shop", 1, 1)),
+        ("stranger", CertSubject::etcd_client("bank", 1, 1)),
+        ("limited", CertSubject::client("limited", 1)),
+    ] {
+        authority.issue(file, &subject).unwrap();
     }
     let dialer = |name| Dialer::with_files(certs.ca(), certs.cert(name), certs.key(name)).unwrap();
 
@@ -61,23 +63,25 @@ fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
 
     for port in &ports {
         let at = |holder| EtcdTestClient::with_dialer(port, dialer(holder));
-        let mut watch = at("shop").tenant("default").watch("owner").unwrap();
+        let mut watch = at("shop").watch("owner").unwrap();
         at("client").put("owner", "default").unwrap();
         at("shop").put("owner", "shop").unwrap();
         assert!(next_response(&mut watch).unwrap().events[0].ends_with(b"shop"));
 
         for (holder, expected) in [
-            ("shop", [Ok("shop"); 2]),
-            ("client", [Ok("default"); 2]),
-            ("admin", [Ok("default"), Ok("shop")]),
-            ("stranger", [Err(Code::NotFound); 2]),
-            ("limited", [Err(Code::PermissionDenied); 2]),
-            ("metrics", [Err(Code::PermissionDenied); 2]),
+            ("shop", [None, Some("shop")]),
+            ("client", [Some("default"), None]),
+            ("admin", [Some("default"), Some("shop")]),
+            ("stranger", [None; 2]),
+            ("limited", [None; 2]),
+            ("metrics", [None; 2]),
         ] {
-            let owners = ["default", "shop"]
-                .map(|name| at(holder).tenant(name).get("owner").map_err(|status| status.code()));
-            let expected = expected.map(|result| result.map(|owner| Some(owner.to_string())));
-            assert_eq!(owners, expected, "{holder} at {port}");
+            let expected = expected.map(|owner| owner.map(|owner| Some(owner.to_string())));
+            for select in [EtcdTestClient::tenant, EtcdTestClient::server_name] {
+                let owners =
+                    ["default", "shop"].map(|name| select(&at(holder), name).get("owner").ok());
+                assert_eq!(owners, expected, "{holder} at {port}");
+            }
         }
 
         let posing = with_header(all_keys_request(), "skerry-etcd-tenant", b"2");

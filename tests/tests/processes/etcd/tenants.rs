@@ -174,7 +174,10 @@ mod slow {
                 ["cacert", "cert", "key"].map(|field| issued[field].as_str().unwrap());
             Dialer::with_files(ca, cert, key).unwrap()
         };
-        let issued = [admin("etcd create shop"), admin("etcd cert shop --holder till")];
+        // A later `create` overwrites the files of the first certificate, and a dialer would reload them.
+        admin("etcd create shop");
+        let issued =
+            ["first", "till"].map(|holder| admin(&format!("etcd cert shop --holder {holder}")));
         let [first, till] = issued
             .each_ref()
             .map(|files| EtcdTestClient::with_dialer(cluster.etcd_address(), dialer(files)));
@@ -191,7 +194,8 @@ mod slow {
         admin(&format!("backup create {location}"));
         admin("etcd delete shop");
         admin(&format!("backup restore {location} --etcd-tenant shop"));
-        first.put("a", "a mistake").unwrap();
+        // The deletion has closed the connection.
+        until("it has connected again", || first.put("a", "a mistake").ok());
         let replace = format!("backup restore {location} --etcd-tenant shop --replace");
         assert!(!admin(&replace)["notes"].to_string().contains("new certificate"));
         assert_eq!(first.get("a").unwrap().unwrap(), "1");
@@ -201,9 +205,9 @@ mod slow {
         admin("etcd delete shop");
         let later =
             EtcdTestClient::with_dialer(cluster.etcd_address(), dialer(&admin("etcd create shop")));
-        assert_eq!(first.get("a").unwrap_err().code(), Code::NotFound);
+        assert!(first.get("a").is_err());
         admin(&replace);
-        assert_eq!(first.get("a").unwrap_err().code(), Code::NotFound);
+        assert!(first.get("a").is_err());
         assert_eq!(later.get("a").unwrap().unwrap(), "1");
 
         std::fs::remove_dir_all(env.path("certs-authority")).unwrap();

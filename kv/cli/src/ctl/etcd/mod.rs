@@ -15,7 +15,7 @@ use skerry_base::config::ByteSize;
 use skerry_base::size::format_size;
 use skerry_net::authority::CertDirectory;
 use skerry_net::tenant_ca::TenantCa;
-use skerry_proto::etcd::TenantId;
+use skerry_proto::etcd::{ALLOW_ISSUED, TenantId};
 use skerry_proto::pdpb;
 use skerry_scheduler::api::etcd::{EtcdTenantInfo, EtcdTenantState};
 use skerry_scheduler::api::paths;
@@ -107,12 +107,16 @@ pub(super) struct TenantFlags {
     /// The most operations in a transaction: initially 128
     #[arg(long, value_name = "COUNT")]
     max_txn_ops: Option<u32>,
-    /// Give all client certificates from the authorities in this file access to this tenant, and to nothing else
+    /// Admit all client certificates from the authorities in this file; another tenant that trusts them admits them too
     #[arg(long, value_name = "FILE")]
     trusted_ca_file: Option<PathBuf>,
     /// Stop trusting the tenant's own authorities
     #[arg(long, conflicts_with = "trusted_ca_file")]
     no_trusted_ca: bool,
+    /// The certificates of the cluster's CA to admit, by alternative name or pattern; @issued stands for those of
+    /// `ctl etcd cert`: initially @issued, or none with --trusted-ca-file
+    #[arg(long, value_name = "NAME,...")]
+    allowed_names: Option<String>,
     /// Whether TLS clients need a certificate; if false, a user's password is enough: initially true
     #[arg(long, value_name = "BOOL")]
     client_cert_auth: Option<bool>,
@@ -140,8 +144,11 @@ impl TryFrom<TenantFlags> for NewEtcdTenant {
             Some(path) => Some(read_ca_file(path)?),
             None => flags.no_trusted_ca.then(String::new),
         };
+        let split_names =
+            |names: &str| names.split_terminator(',').map(|name| name.trim().to_string()).collect();
         let settings = EtcdSettings {
             trusted_ca,
+            allowed_names: flags.allowed_names.as_deref().map(split_names),
             client_cert_auth: flags.client_cert_auth,
             max_txn_ops: flags.max_txn_ops,
             quota_bytes: flags.quota.map(|size| size.bytes()),
@@ -189,18 +196,28 @@ pub(super) async fn run(command: Command, globals: &Globals) -> Result<CommandOu
         }
         Command::Quota { tenant, size } => {
             let settings = EtcdSettings { quota_bytes: Some(size.bytes()), ..Default::default() };
-            update_settings(admin, &tenant.name, settings).await
+            let tenant = update_settings(admin, &tenant.name, settings).await?;
+            Ok(CommandOutput { text: format_tenants([&tenant]), json: json!(tenant) })
         }
         Command::Set(settings) => {
             let NewEtcdTenant { name, settings, .. } = settings.try_into()?;
-            update_settings(admin, &name, settings).await
+            let tenant = update_settings(admin, &name, settings).await?;
+            let text = format_tenants([&tenant]);
+            clients::describe(admin, &tenant, certificate_for(&tenant, None), text).await
         }
         Command::Cert { tenant, holder, days } => {
-            let tenant = admin.get(&tenant.name).await?;
+            let mut tenant = admin.get(&tenant.name).await?;
             let Some(certificate) = certificate_for(&tenant, holder) else {
                 return Err(Error("specify the certificate directory with --certs".to_string()));
             };
             certificate.issue(days)?;
+
+            if !tenant.admits_issued_certificates() {
+                let mut names = tenant.settings.allowed_names.unwrap_or_default();
+                names.push(ALLOW_ISSUED.to_string());
+                let settings = EtcdSettings { allowed_names: Some(names), ..Default::default() };
+                tenant = update_settings(admin, &tenant.name, settings).await?;
+            }
 
             let text = format!("Issued a certificate for {days} days. Earlier ones stay valid.\n");
             clients::describe(admin, &tenant, Some(certificate), text).await
@@ -221,7 +238,7 @@ async fn delete(admin: &EtcdAdmin, name: &str, is_confirmed: bool) -> Result<Com
     Ok(CommandOutput { text, json: json!(tenant) })
 }
 
-/// Issues the first certificate of a new tenant if TLS is in use, and appends to `text` how to connect.
+/// Issues the first certificate of a new tenant if that admits it, and appends to `text` how to connect.
 async fn finish_creation(
     admin: &EtcdAdmin,
     tenant: &EtcdTenantInfo,
@@ -241,6 +258,7 @@ async fn finish_creation(
 
     // A failure is only a warning, because the certificate authority may be external or on another machine.
     if let Some(certificate) = &certificate
+        && tenant.admits_issued_certificates()
         && let Err(error) = certificate.issue(DEFAULT_VALIDITY_DAYS)
     {
         text += &format!("WARNING: {error}\n");
@@ -270,9 +288,9 @@ async fn update_settings(
     admin: &EtcdAdmin,
     name: &str,
     settings: EtcdSettings,
-) -> Result<CommandOutput> {
+) -> Result<EtcdTenantInfo> {
     let json = admin.http.post(&paths::with_parameter(paths::ETCD_TENANT, name), &settings).await?;
-    Ok(CommandOutput { text: format_tenants([&decode_json(json.clone())?]), json })
+    Ok(decode_json(json)?)
 }
 
 fn format_tenants<'a>(tenants: impl IntoIterator<Item = &'a EtcdTenantInfo>) -> String {

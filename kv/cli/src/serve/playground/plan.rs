@@ -184,7 +184,8 @@ pub(super) fn shift_ports(mut config: Config, offset: u16) -> Result<Config> {
         &mut server.etcd_addr,
         &mut server.advertise_etcd_addr,
     ];
-    for address in addresses.into_iter().filter(|address| is_address(address)) {
+    let addresses = addresses.into_iter().chain(server.etcd_tenant_addrs.values_mut());
+    for address in addresses.filter(|address| is_address(address)) {
         *address = shift_port(address, offset)?;
     }
     Ok(config)

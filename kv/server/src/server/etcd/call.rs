@@ -46,6 +46,8 @@ pub(super) struct Session {
     pub(super) ip: IpAddr,
     /// The HTTP authority (host and port) of the requests, if it was used to select the tenant.
     pub(super) authority: Option<String>,
+    /// Whether the client's certificate leads to this tenant at every store's etcd address.
+    pub(super) is_tenant_in_certificate: bool,
     /// Whether the calls come from another store. Such calls are never relayed a second time.
     pub(super) is_relayed: bool,
     /// The name in the client's certificate, or empty. It is the user of a call that has no token.
@@ -72,6 +74,7 @@ impl Session {
             activity: service.activities.get_or_create(tenant),
             ip: peer.ip(),
             authority: authority.map(String::from),
+            is_tenant_in_certificate: peer.is_etcd_tenant_in_certificate(),
             is_relayed: false,
             common_name: peer.etcd_user().unwrap_or_default().to_string().into(),
             is_admin: peer.has_certificate() && peer.has_access(Access::Admin),

@@ -2,11 +2,13 @@
 //!
 //! | the connection has | its tenant |
 //! | --- | --- |
-//! | a tenant's certificate, or one from a tenant's own CA | that tenant |
+//! | a certificate that a tenant has admitted in the handshake | that tenant |
 //! | the certificate of a client that may use all keys | `default` |
-//! | an admin's certificate, or no TLS | `NAME` for the host `NAME.etcd.ANYTHING` or `NAME.localhost`, else `default` |
+//! | an admin's certificate, or no TLS | the one named by its server name, its port or the request's host |
 //! | TLS without a certificate | as for an admin, if that tenant allows it |
-//! | any other certificate | none |
+//!
+//! If nothing names a tenant, it is the declared default of the port, or else `default`. A request whose host names
+//! another tenant than that of its connection is refused.
 //!
 //! A call is charged to its tenant, and within that to its user: the one in its token, or else the name in its
 //! certificate. A token can claim any name, so it is checked when the connection first presents it. Logins, and the few
@@ -24,9 +26,9 @@ use axum::http::request::Parts;
 use parking_lot::Mutex;
 use skerry_etcd::auth::{self, Action};
 use skerry_etcd::{Error, Request, Result, TenantId};
-use skerry_net::Peer;
 use skerry_net::admission::AdmissionClient;
-use skerry_net::calls::Access;
+use skerry_net::etcd_clients::EtcdPort;
+use skerry_net::{Peer, TenantChoice};
 use skerry_proto::etcd::DEFAULT_NAME;
 use skerry_proto::method::EtcdMethod;
 use tokio::time::timeout;
@@ -46,9 +48,15 @@ const SESSIONS_MAX: usize = 8;
 /// How long the call of a client with a certificate waits to learn its user. It is then charged to the certificate.
 const OPTIONAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
+const ANOTHER_TENANT: Error = Error::new(
+    tonic::Code::PermissionDenied as i32,
+    "skerry: the request's host names another etcd tenant than that of this certificate or connection",
+);
+
 /// The client of one connection to the etcd port.
 pub(super) struct Caller {
     service: Arc<EtcdService>,
+    port: Arc<EtcdPort>,
     pub(super) peer: Peer,
     /// Pays for the calls that have no user.
     unauthenticated: Arc<AdmissionClient>,
@@ -62,9 +70,10 @@ pub(super) struct Caller {
 type Target<'a> = (TenantId, Option<&'a str>);
 
 impl Caller {
-    pub(super) fn new(service: Arc<EtcdService>, peer: Peer) -> Caller {
+    pub(super) fn new(service: Arc<EtcdService>, port: Arc<EtcdPort>, peer: Peer) -> Caller {
         Caller {
             service,
+            port,
             unauthenticated: peer.admission_client().for_unauthenticated(),
             peer,
             sessions: Mutex::default(),
@@ -177,69 +186,39 @@ impl Caller {
         Session::direct(&self.service, &self.peer, self.unauthenticated.clone(), tenant, authority)
     }
 
-    /// Returns the tenant of a request, and also the request's authority if the authority selected the tenant.
+    /// Returns the tenant of a request, and also the request's authority if a host name selected the tenant.
     async fn resolve_tenant<'a>(&self, head: &'a Parts) -> Result<Target<'a>> {
-        let tenants = &self.service.tenants;
-        if let Some((name, id)) = self.peer.etcd_tenant() {
-            let record = tenants.find_by_certificate(name, id).await?;
-            return Ok((TenantId(record.id), None));
-        }
-
-        let is_anonymous = self.peer.is_anonymous();
-        if !is_anonymous {
-            self.peer.require(Access::UnlimitedClient).map_err(from_status)?;
-        }
-
+        let Caller { peer, port, .. } = self;
         let host_header = || head.headers.get(HOST)?.to_str().ok();
         let authority =
             head.uri.authority().map(|authority| authority.as_str()).or_else(host_header);
-        // The store's own address never selects a tenant, even if it happens to look like a tenant's host name.
-        let may_select = is_anonymous || self.peer.has_access(Access::Admin);
-        let authority =
-            authority.filter(|_| may_select && authority != self.service.address.as_deref());
+        let requested = authority.and_then(|authority| port.tenant_of_host(host_of(authority)));
 
-        let name = authority.and_then(parse_tenant_name);
-        let selected = name.as_deref().unwrap_or(DEFAULT_NAME);
-        let record = if is_anonymous {
-            let record =
-                tenants.get_by_name(selected).filter(|record| record.is_client_cert_optional);
-            record.ok_or(CERTIFICATE_REQUIRED)?
-        } else {
-            tenants.find_by_name(selected).await?
+        let choice = peer.etcd_choice();
+        let bound = match peer.etcd_tenant() {
+            Some((name, _)) => Some(name),
+            None if peer.is_etcd_tenant_in_certificate() => Some(DEFAULT_NAME),
+            None => choice.bound_tenant(),
         };
-        Ok((TenantId(record.id), name.and(authority)))
-    }
-}
-
-/// Extracts `NAME` from a host of the form `NAME.etcd.ANYTHING` or `NAME.localhost`.
-fn parse_tenant_name(authority: &str) -> Option<String> {
-    let mut labels = host_of(authority).trim_end_matches('.').split('.');
-    let name = labels.next()?;
-    let second_label = labels.next()?;
-    let expected_label = if labels.next().is_some() { "etcd" } else { "localhost" };
-    second_label.eq_ignore_ascii_case(expected_label).then(|| name.to_ascii_lowercase())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_two_forms_of_a_host_name_a_tenant() {
-        for host in ["shop.localhost", "Shop.LOCALHOST.:1", "shop.etcd.a", "shop.etcd.a.b:20200"] {
-            assert_eq!(parse_tenant_name(host).as_deref(), Some("shop"), "{host}");
+        let name = bound.or(requested.as_deref()).or(choice.tenant()).unwrap_or(DEFAULT_NAME);
+        if requested.as_ref().is_some_and(|requested| requested != name) {
+            return Err(ANOTHER_TENANT);
         }
 
-        for host in [
-            "",
-            "localhost:1",
-            "10.0.0.1:1",
-            "[::1]:1",
-            "db.example.org",
-            "a.etcd",
-            "a.b.localhost",
-        ] {
-            assert_eq!(parse_tenant_name(host), None, "{host}");
-        }
+        let tenants = &self.service.tenants;
+        let record = if let Some((_, id)) = peer.etcd_tenant() {
+            tenants.find_by_certificate(name, id).await?
+        } else if peer.is_anonymous() {
+            let find = || tenants.get_by_name(name).filter(|record| record.is_client_cert_optional);
+            // Only a real tenant is recorded. It is then read again, because a change may just have missed that entry.
+            find().ok_or(CERTIFICATE_REQUIRED)?;
+            peer.record_password_tenant(name);
+            find().ok_or(CERTIFICATE_REQUIRED)?
+        } else {
+            tenants.find_by_name(name).await?
+        };
+
+        let is_named = requested.is_some() || matches!(choice, TenantChoice::ServerName(_));
+        Ok((TenantId(record.id), authority.filter(|_| is_named)))
     }
 }

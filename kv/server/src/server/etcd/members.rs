@@ -8,6 +8,7 @@ use skerry_proto::etcdserverpb::{
     Member, MemberListRequest, MemberListResponse, MoveLeaderRequest, MoveLeaderResponse,
     RangeRequest,
 };
+use skerry_proto::metapb::Store;
 use skerry_proto::types::StoreId;
 use tonic::Code;
 
@@ -36,18 +37,15 @@ impl EtcdCall {
         let mut ids = service.leaders.locate(self.tenant).await.voters;
         let stores = service.leaders.stores.list().await;
         let local_id = service.host.store_id.get();
+        let record = service.tenant_record(self.tenant)?;
 
         let to_url = |address: &str| format!("{}://{address}", service.scheme);
         let to_member = |&id: &u64| {
             let store = stores.iter().find(|store| store.id == id);
-            let etcd_address = if id == local_id {
-                service.address.as_ref()
-            } else {
-                store.map(|store| &store.etcd_address)
-            };
-            let client_url = etcd_address
-                .filter(|address| !address.is_empty())
-                .map(|address| to_url(&self.address_for_caller(address)));
+            let addresses = if id == local_id { Some(&service.addresses) } else { store };
+            let client_url = addresses
+                .and_then(|store| self.address_for_caller(store, &record.name))
+                .map(|address| to_url(&address));
             let peer_url = store.map(|store| to_url(&store.address));
             Member {
                 id,
@@ -66,16 +64,19 @@ impl EtcdCall {
         Ok(MemberListResponse { header, members: ids.iter().map(to_member).collect() })
     }
 
-    /// Adapts a store's etcd address to this caller. A caller that selected its tenant by host name must keep using
-    /// that name, because the store's own address leads to the tenant `default`.
-    fn address_for_caller(&self, address: &str) -> String {
-        match &self.session.authority {
-            None => address.to_string(),
-            Some(authority) if is_loopback(host_of(address)) => {
-                format!("{}:{}", host_of(authority), port_of(address))
+    /// Returns the address at which this caller reaches `tenant` on `store`, if there is one. A caller that selected
+    /// its tenant by a host name or by a port must keep doing so, because other addresses lead to other tenants.
+    fn address_for_caller(&self, store: &Store, tenant: &str) -> Option<String> {
+        let shared = Some(&store.etcd_address).filter(|address| !address.is_empty());
+        let address = match (&self.session.authority, shared) {
+            (_, Some(shared)) if self.session.is_tenant_in_certificate => shared.clone(),
+            (Some(authority), Some(shared)) if is_loopback(host_of(shared)) => {
+                format!("{}:{}", host_of(authority), port_of(shared))
             }
-            Some(authority) => authority.clone(),
-        }
+            (Some(authority), Some(_)) => authority.clone(),
+            _ => store.etcd_address_of(tenant)?.clone(),
+        };
+        Some(address)
     }
 
     /// Transfers leadership to another voter, and waits until that voter leads. Only the leader accepts this call.

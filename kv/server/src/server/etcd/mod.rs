@@ -37,6 +37,7 @@ use skerry_etcd::watch::Watches;
 use skerry_etcd::{Error, Etcd, Host, Result, TenantId, host};
 use skerry_net::admission::{Admission, Budget, Reclaim, new_budget};
 use skerry_proto::etcdpb::Tenant;
+use skerry_proto::metapb::Store;
 use skerry_proto::repairpb::Receiver as StoreIdentity;
 use skerry_proto::types::StoreId;
 use skerry_storage::storage::ReadPool;
@@ -132,8 +133,8 @@ pub struct EtcdService {
     /// Evaluating a command leaves state behind that a streamed response needs until it is sent. This limits the size
     /// of that state.
     evaluation_bytes_max: usize,
-    /// The advertised address of the etcd port.
-    address: Option<String>,
+    /// This store's record, with only the advertised addresses of its etcd ports.
+    addresses: Store,
     /// The scheme of member URLs: `http` or `https`.
     scheme: &'static str,
     metrics: Arc<Metrics>,
@@ -201,7 +202,7 @@ impl EtcdService {
             response_bytes_max,
             // This is the largest reservation in the budget for encoded requests.
             evaluation_bytes_max: in_flight_bytes / 2,
-            address: config.server.advertised_etcd(),
+            addresses: config.server.etcd_addresses(),
             scheme: if config.security.tls_mode().is_some() { "https" } else { "http" },
             metrics: deps.metrics,
             stopping: Sender::new(false),

@@ -10,7 +10,8 @@ use axum::Router;
 use axum::http::{Request, Response, Version};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use skerry_net::{AdmissionLayer, Connection, HttpServer, Security, with_reflection};
+use skerry_net::etcd_clients::EtcdPort;
+use skerry_net::{AdmissionLayer, Connection, HttpServer, Security, TenantChoice, with_reflection};
 use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::method::EtcdMethod;
 use skerry_scheduler::server::health::HealthService;
@@ -24,6 +25,7 @@ use tower::{Layer as _, ServiceExt as _};
 use super::caller::Caller;
 use super::{EtcdService, gateway, to_status};
 use crate::config::Config;
+use crate::config::address::host_of;
 use crate::server::http_server;
 
 /// The services that gRPC reflection lists on this port.
@@ -50,27 +52,34 @@ struct EtcdRouter {
 }
 
 /// Serves `listener` until [`EtcdService::begin_shutdown`] is called, and then finishes the calls in progress.
+/// `declared` is the tenant of the connections that name none.
 pub(crate) async fn serve(
     listener: TcpListener,
+    declared: TenantChoice,
     security: Security,
     service: Arc<EtcdService>,
     config: Config,
 ) {
     let health = HealthServer::new(HealthService::new(&[], service.stopping.subscribe()));
     let routes = with_reflection(Routes::new(health), LISTED_SERVICES).prepare();
-    let address = service.address.as_deref();
+    let address = &service.addresses.etcd_address;
     let hosts = &config.scheduler.allowed_hosts;
     let router = Arc::new(EtcdRouter {
         standard_services: service.unauthenticated.clone().layer().layer(routes),
-        gateway: with_cross_site_guard(
-            Router::new().fallback(gateway::serve),
-            address.unwrap_or_default(),
-            hosts,
-        ),
+        gateway: with_cross_site_guard(Router::new().fallback(gateway::serve), address, hosts),
+    });
+
+    let tenants = service.tenants.clone();
+    let port = Arc::new(EtcdPort {
+        trust: tenants.trust(),
+        declared,
+        own_hosts: vec![host_of(address).into(), host_of(config.server.advertised()).into()],
+        refresh: Box::new(move || tenants.clone().refresh().boxed()),
     });
 
     let handler_for = |connection: &Connection| {
-        let caller = Arc::new(Caller::new(service.clone(), connection.connect_info()));
+        let caller =
+            Arc::new(Caller::new(service.clone(), port.clone(), connection.connect_info()));
         let router = router.clone();
         move |request| router.route(caller.clone(), request)
     };
@@ -79,7 +88,7 @@ pub(crate) async fn serve(
         large_windows_bytes_max: 0,
         ..http_server(&config.server)
     };
-    let incoming = security.accept_etcd(listener, service.tenants.trust());
+    let incoming = security.accept_etcd(listener, port.clone());
     server.serve_with(incoming, handler_for, service.shutdown_begun()).await;
 }
 

@@ -131,7 +131,10 @@ impl EtcdService {
     ) -> tonic::Result<axum::http::Response<Body>> {
         let id = head.headers.get(TENANT_HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
         let Some(tenant) = id.map(TenantId) else {
-            let address = self.address.as_deref().unwrap_or("--etcd-addr, which is off here");
+            let address = match self.addresses.etcd_address.as_str() {
+                "" => "--etcd-addr, which is off here",
+                address => address,
+            };
             return Err(Status::unimplemented(format!(
                 "skerry: this is the port for TiKV's clients; etcd's API is at {address}"
             )));
