@@ -24,15 +24,17 @@ func TestMigration(t *testing.T) {
 	t.Chdir(t.TempDir())
 	host := cluster.NewHost()
 	createKubeadmCertificates(t, host)
-	c := cluster.Start(t, cluster.Options{Size: 3, TLS: true})
+	// A port stands in for the guide's host names, which would need DNS.
+	ports := map[string]string{"prod": cluster.OwnPort}
+	c := cluster.Start(t, cluster.Options{Size: 3, TLS: true, TenantPorts: ports})
 
 	local := strings.NewReplacer(
-		"etcd1:2379", host+":10379", "etcd1:2380", host+":10380", "db1:20200", c.Nodes[0].EtcdAddress(),
+		"etcd1:2379", host+":10379", "etcd1:2380", host+":10380", "prod.etcd.db1:20200", c.Hosts[0]+cluster.OwnPort,
 		"certs/ca.crt", filepath.Join(c.Certs, "ca.crt"),
 		"skerry ctl", fmt.Sprintf(`"$SKERRY_PROGRAM" ctl --certs %q --scheduler-addr %s`, c.Certs, c.Schedulers))
 	follow := func(heading string) { shell(t, local.Replace(commandsUnder(t, string(guide), heading))) }
 
-	onSkerry := withCertificate(c.Tenant(t, "prod"), "pki/apiserver-etcd-client")
+	onSkerry := withCertificate(c.Tenant(t, "prod").AtPort(cluster.OwnPort), "pki/apiserver-etcd-client")
 	onEtcd := withCertificate(onSkerry, "pki/apiserver-etcd-client")
 	onEtcd.Endpoints, onEtcd.TLS.TrustedCAFile = []string{"https://" + host + ":10379"}, "pki/etcd/ca.crt"
 
@@ -84,7 +86,8 @@ func TestMigration(t *testing.T) {
 func TestSharing(t *testing.T) {
 	t.Chdir(t.TempDir())
 	createKubeadmCertificates(t, cluster.NewHost())
-	c := cluster.Start(t, cluster.Options{Size: 3, TLS: true})
+	ports := map[string]string{"shared": cluster.SharedPort}
+	c := cluster.Start(t, cluster.Options{Size: 3, TLS: true, TenantPorts: ports})
 	tenant := c.Create(t, "shared")
 	ctx, must := t.Context(), succeeds(t)
 	must(c.Ctl("etcd", "set", "shared", "--trusted-ca-file", "pki/etcd/ca.crt"))

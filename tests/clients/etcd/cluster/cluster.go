@@ -15,6 +15,9 @@ import (
 // Below the ports that the kernel chooses, and above those of the tests in Rust.
 const schedulerPort, storePort, proxyPort, statusPort, etcdPort = ":10379", ":10160", ":10161", ":10180", ":10200"
 
+// Values for Options.TenantPorts.
+const SharedPort, OwnPort = etcdPort, ":10201"
+
 type Options struct {
 	// The number of nodes. Each has a replica of every tenant.
 	Size int
@@ -25,6 +28,8 @@ type Options struct {
 	// The stores reach each other through proxies, which Cut needs.
 	Proxies bool
 	TLS     bool
+	// The ports that all nodes declare for tenants. The tenant with SharedPort is the default of the etcd port.
+	TenantPorts map[string]string
 }
 
 type Cluster struct {
@@ -78,6 +83,9 @@ func Start(t T, options Options) *Cluster {
 			words = []string{"server", "--scheduler-addr", c.Schedulers, "--addr"}
 		}
 		words = append(words, host+storePort, "--status-addr", node.StatusAddress(), "--etcd-addr", node.EtcdAddress())
+		for name, port := range options.TenantPorts {
+			words = append(words, "--etcd-tenant-addr", name+"="+host+port)
+		}
 		node.Process = spawn(host, setting, words...)
 		c.Nodes = append(c.Nodes, node)
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -73,12 +74,26 @@ func (c *Cluster) Create(t T, name string, flags ...string) *Tenant {
 	return tenant
 }
 
+// AtPort returns the same tenant at another port of each node.
+func (e *Tenant) AtPort(port string) *Tenant {
+	other := *e
+	other.Endpoints = nil
+	for _, endpoint := range e.Endpoints {
+		other.Endpoints = append(other.Endpoints, strings.TrimSuffix(endpoint, etcdPort)+port)
+	}
+	return &other
+}
+
 // Config returns the settings of a client of these endpoints.
 func (e *Tenant) Config(endpoints ...string) clientv3.Config {
 	config := clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()}
 	if e.TLS.Empty() {
 		config.DialOptions = []grpc.DialOption{grpc.WithAuthority(e.Name + ".localhost")}
 		return config
+	}
+	if e.TLS.ServerName != "" {
+		// etcd's client would send the host of each endpoint instead.
+		config.DialOptions = []grpc.DialOption{grpc.WithAuthority(e.TLS.ServerName)}
 	}
 	var err error
 	config.TLS, err = e.TLS.ClientConfig()
