@@ -60,6 +60,10 @@ pub(super) const LISTED: &[(&str, Handling)] = &[
         "skerry ctl etcd set shop --trusted-ca-file ...",
         ParseOnly("tests/tests/processes/etcd/tenant_ca.rs runs it"),
     ),
+    (
+        "skerry ctl etcd set shop --allowed-names ...",
+        ParseOnly("tests/tests/processes/etcd/tenant_ca.rs runs it"),
+    ),
     ("skerry ctl etcd cert ...", ParseOnly("tests/tests/processes/etcd/tenants.rs runs it")),
     ("skerry ctl etcd import ...", ParseOnly("tests/tests/processes/etcd/backups.rs runs it")),
     ("skerry ctl quota set ...", ParseOnly(TENANTS)),
