@@ -154,6 +154,10 @@ impl Error {
         FAILED_PRECONDITION,
         "skerry: only a new etcd tenant can be loaded, with valid revisions and leases",
     );
+    pub const IMPORT_OUT_OF_RANGE: Error = Error::new(
+        FAILED_PRECONDITION,
+        "an import needs revisions and versions below 2^53, and an auth revision below 2^30",
+    );
     pub const AUTH_STORE_FULL: Error = Error::new(
         RESOURCE_EXHAUSTED,
         "skerry: the users and roles are too large: delete some, or raise storage.entry-size-max",

@@ -75,3 +75,4 @@ pub use self::error::{Error, Result};
 pub use self::host::Host;
 pub use self::reads::{VERSION, is_write};
 pub use self::store::Etcd;
+pub use self::validate::{check_import, check_load};

@@ -16,10 +16,15 @@ use crate::reader::key_range;
 
 /// etcd's limit on the TTL of a lease.
 pub(crate) const TTL_S_MAX: i64 = 9_000_000_000;
-/// The bound on loaded revisions and versions. It is low enough that later writes cannot overflow them.
-pub(crate) const REVISION_MAX: i64 = 1 << 62;
-/// The extra size allowed for a request of a restore or an import, so that any key that a put could write fits with its
-/// revisions and its lease.
+/// The bound on loaded revisions and versions. It is low enough that later writes cannot overflow them. It leaves room
+/// for the writes and restores of tenants that version 0.2.0 has imported with numbers up to 2^62.
+const REVISION_MAX: i64 = 3 << 61;
+/// The bound on imported revisions and versions. No amount of writing takes them from here to [`REVISION_MAX`].
+pub(crate) const IMPORTED_REVISION_MAX: i64 = 1 << 53;
+/// The bound on the imported revision of users and roles. An auth stamp has 31 bits for it.
+const IMPORTED_AUTH_REVISION_MAX: u64 = 1 << 30;
+/// How far a loaded key with its value may exceed the limit of a load. A request may exceed it by twice as much, so
+/// that the pair still fits once later writes have given it a lease and longer revisions.
 const LOAD_EXTRA_BYTES: usize = 128;
 
 /// Checks that a request is well formed and within the size limits.
@@ -43,7 +48,10 @@ pub(crate) fn validate(
         }
         Request::Load(request) => {
             check_load(request)?;
-            bytes_max = config.load_bytes_max + LOAD_EXTRA_BYTES;
+            let pair_bytes_max = config.load_bytes_max + LOAD_EXTRA_BYTES;
+            let fits = |kv: &KeyValue| kv.key.len() + kv.value.len() <= pair_bytes_max;
+            require(loaded_pairs(request).all(fits), Error::REQUEST_TOO_LARGE)?;
+            bytes_max = pair_bytes_max + LOAD_EXTRA_BYTES;
         }
         _ => {}
     }
@@ -93,7 +101,7 @@ fn check_txn(TxnRequest { compare, success, failure }: &TxnRequest, ops_max: usi
 
 /// Checks a request of a restore or an import. It may have only one of keys, changes and history, and `clear` and
 /// `auth` must each stand alone.
-pub(crate) fn check_load(load: &Load) -> Result<()> {
+pub fn check_load(load: &Load) -> Result<()> {
     let Load { leases, kvs, revision, changes, clear, history, compacted, auth } = load;
     for kv in kvs.iter().chain(changes) {
         check_key(&kv.key)?;
@@ -123,6 +131,24 @@ pub(crate) fn check_load(load: &Load) -> Result<()> {
         && (!clear || *load == Load { clear: true, ..Load::default() })
         && leases.iter().all(|lease| lease.id != 0 && (1..=TTL_S_MAX).contains(&lease.ttl_s));
     require(is_valid, Error::INVALID_LOAD)
+}
+
+/// Checks data from outside the cluster. Its bounds are far below those of a restore, so that the tenant can still be
+/// restored after any number of writes.
+pub fn check_import(load: &Load) -> Result<()> {
+    check_load(load)?;
+
+    let numbers =
+        loaded_pairs(load).flat_map(|kv| [kv.create_revision, kv.mod_revision, kv.version]);
+    let auth_revision = load.auth.as_ref().map_or(0, |auth| auth.revision);
+    let has_room = numbers.fold(load.revision, i64::max) < IMPORTED_REVISION_MAX
+        && auth_revision < IMPORTED_AUTH_REVISION_MAX;
+    require(has_room, Error::IMPORT_OUT_OF_RANGE)
+}
+
+fn loaded_pairs(load: &Load) -> impl Iterator<Item = &KeyValue> {
+    let history = load.history.iter().flat_map(|entry| &entry.kv);
+    load.kvs.iter().chain(&load.changes).chain(history)
 }
 
 /// The keys and ranges that a branch of a transaction may write.

@@ -29,4 +29,6 @@ pub enum SnapshotError {
         "the file has more users, roles and permissions than a tenant may have; delete some in etcd"
     )]
     TooManyUsers,
+    #[error(transparent)]
+    Refused(crate::error::Error),
 }

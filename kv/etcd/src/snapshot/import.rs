@@ -21,8 +21,9 @@ use super::{
     decode_position,
 };
 use crate::auth::fits_in_memory;
+use crate::error::Error;
 use crate::rows::LogPosition;
-use crate::validate::{REVISION_MAX, TTL_S_MAX, check_load};
+use crate::validate::{IMPORTED_REVISION_MAX, TTL_S_MAX, check_import};
 
 /// A request takes no further change once it has this size, so that it usually fits into one raft entry.
 const LOAD_BYTES: usize = 768 << 10;
@@ -171,7 +172,7 @@ impl<F: Read + Seek> SnapshotReader<F> {
         let invalid = || SnapshotError::InvalidRecord(KEY_BUCKET);
         let (position, suffix) = decode_position(&record.key).ok_or_else(invalid)?;
         let revision = position.revision;
-        if !(1..REVISION_MAX).contains(&revision) {
+        if !(1..IMPORTED_REVISION_MAX).contains(&revision) {
             return Err(invalid());
         }
 
@@ -209,10 +210,13 @@ impl<F: Read + Seek> SnapshotReader<F> {
     }
 }
 
-/// Returns `load`, which was read from `bucket`, unless a store would refuse it.
+/// Returns `load`, which was read from `bucket`, unless it may not be imported.
 fn checked(load: Load, bucket: &'static str) -> Result<Option<Load>> {
-    check_load(&load).map_err(|_| SnapshotError::InvalidRecord(bucket))?;
-    Ok(Some(load))
+    match check_import(&load) {
+        Ok(()) => Ok(Some(load)),
+        Err(error) if error == Error::IMPORT_OUT_OF_RANGE => Err(SnapshotError::Refused(error)),
+        Err(_) => Err(SnapshotError::InvalidRecord(bucket)),
+    }
 }
 
 /// Checks the storage version, and returns the compacted revision, or 0 if there is none.
@@ -224,7 +228,7 @@ fn read_meta(database: &mut Database<impl Read + Seek>) -> Result<i64> {
             // A compaction that has only begun may already have removed records.
             FINISHED_COMPACTION_KEY | SCHEDULED_COMPACTION_KEY => {
                 let revision = decode_position(&value).map(|(position, _)| position.revision);
-                let revision = revision.filter(|revision| *revision < REVISION_MAX);
+                let revision = revision.filter(|revision| *revision < IMPORTED_REVISION_MAX);
                 compacted =
                     revision.ok_or(SnapshotError::InvalidRecord(META_BUCKET))?.max(compacted);
             }

@@ -120,6 +120,19 @@ fn first_put(lease: i64) -> (i64, Vec<u8>) {
 }
 
 #[test]
+fn an_import_leaves_room_for_later_writes() {
+    let file = |version| {
+        let kv = KeyValue::decode(&first_put(0).1[..]).unwrap();
+        database_with([(2, KeyValue { version, ..kv }.encode_to_vec())])
+    };
+    assert!(read(&file((1 << 53) - 1)).is_ok());
+    assert!(read(&file(1 << 53)).unwrap_err().to_string().contains("below 2^53"));
+
+    let auth = Some(AuthStore { revision: 1 << 30, ..AuthStore::default() });
+    assert!(crate::check_import(&Load { auth, ..Load::default() }).is_err());
+}
+
+#[test]
 fn a_tenant_loaded_from_a_snapshot_has_the_same_history_at_every_stage_of_a_compaction() {
     let removal_time = Duration::from_secs(5);
     for revision in 1..=tenant_with_history().reader().state.revision {

@@ -92,6 +92,7 @@ async fn copy_running_etcd(
     let login = arguments.user.clone();
     let source = Source::connect(arguments).await?;
     let (revision, key_count) = source.revision_and_key_count().await?;
+    check_import(&Load { revision, ..Load::default() })?;
     let is_auth_enabled = source.is_auth_enabled().await?;
     let auth = source.auth_store(is_auth_enabled, login.as_deref()).await?;
     let drops_permissions = is_auth_enabled && auth.is_none();
@@ -100,14 +101,14 @@ async fn copy_running_etcd(
 
     let mut missed_revisions = 0;
     let load_keys = async |tenant_id| {
-        admin.load(tenant_id, Load { auth: auth.clone(), ..Load::default() }).await?;
+        let import = async |load: Load| {
+            check_import(&load)?;
+            Ok(admin.load(tenant_id, load).await?)
+        };
+        import(Load { auth: auth.clone(), ..Load::default() }).await?;
         with_progress(is_json, async |meter| {
             meter.begin_stage("copying keys", key_count as usize);
-            source
-                .copy(revision, leases, &meter, async |load| {
-                    Ok(admin.load(tenant_id, load).await?)
-                })
-                .await
+            source.copy(revision, leases, &meter, import).await
         })
         .await?;
 
@@ -153,6 +154,10 @@ async fn copy_running_etcd(
         "users_without_password": without_password,
     });
     Ok((tenant, CommandOutput { text, json }))
+}
+
+fn check_import(load: &Load) -> Result<()> {
+    skerry_etcd::check_import(load).map_err(|error| Error(error.to_string()))
 }
 
 /// A connection to the etcd that is imported.
