@@ -12,6 +12,7 @@ use prost::Message as _;
 use skerry_backup::etcd::first_revision;
 use skerry_base::backoff::Backoff;
 use skerry_base::size::format_size;
+use skerry_client::{ErrorDetails, ErrorKind};
 use skerry_client_core::grpc::{SchedulerClient, describe_status, endpoint};
 use skerry_etcd::{Request, Response, TenantId};
 use skerry_net::DialerExt as _;
@@ -216,6 +217,12 @@ impl EtcdAdmin {
                             return Err(too_large_error(&load));
                         }
                         self.load_bytes.set(load.encoded_len() / 2);
+                    }
+                    // A load ignores the quota, so this is not about the tenant.
+                    Err(status) if is_etcd_error(&status, skerry_etcd::Error::NO_SPACE) => {
+                        let details =
+                            ErrorDetails::new(ErrorKind::DiskFull, "a store has a full disk");
+                        return Err(skerry_client::Error::Busy(details).into());
                     }
                     Err(status) => return Err(status_to_error(status)),
                 }

@@ -371,11 +371,10 @@ impl BackupRun<'_> {
         let mut results = exports.buffer_unordered(ETCD_CONCURRENCY);
         let mut saved_at = runtime.now();
         while let Some((tenant, result)) = results.next().await {
-            match result {
-                // One tenant must not keep all other data from being backed up.
-                Err(Error::Cluster(error)) => draft.record_unread_etcd(tenant, error.to_string()),
-                result => draft.record_etcd(tenant.id, result?),
-            }
+            // A tenant that cannot be read keeps its copy from an earlier backup, if there is one.
+            let exported = draft.manifest.unread_tenants.isolate(&tenant.name, result)?;
+            let earlier_copy = || (tenant.revision > 0).then(|| tenant.clone());
+            draft.record_etcd(tenant.id, exported.unwrap_or_else(earlier_copy));
             meter.step();
             if runtime.now() >= saved_at + ETCD_SAVE_INTERVAL {
                 self.save(draft).await?;

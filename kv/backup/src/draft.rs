@@ -73,7 +73,7 @@ impl Draft {
             ts: 0,
             saves: 0,
             stamp: None,
-            unread_tenants: BTreeMap::new(),
+            unread_tenants: Default::default(),
             ..unfinished
         };
 
@@ -194,7 +194,7 @@ impl Draft {
 
     /// Replaces the draft's etcd tenants with `current_tenants`, and returns them with the parts already backed up.
     pub(crate) fn etcd_tasks(&mut self, current_tenants: Vec<EtcdTenant>) -> Vec<EtcdTenant> {
-        self.manifest.unread_tenants.clear();
+        self.manifest.unread_tenants.0.clear();
         let mut old_tenants = std::mem::take(&mut self.etcd_tenants);
         for EtcdTenant { id, name, settings, .. } in current_tenants {
             let old_tenant = old_tenants.remove(&id).unwrap_or_default();
@@ -212,12 +212,6 @@ impl Draft {
 
         // Increments do not contain tenants, so the next save must be a full one.
         self.last_full_save = None;
-    }
-
-    /// Records that a tenant could not be read. Its data from an earlier backup, if there is any, is kept.
-    pub(crate) fn record_unread_etcd(&mut self, tenant: &EtcdTenant, reason: String) {
-        self.record_etcd(tenant.id, (tenant.revision > 0).then(|| tenant.clone()));
-        self.manifest.unread_tenants.insert(tenant.name.clone(), reason);
     }
 
     /// Saves the progress of the run that began at `ts`.

@@ -76,6 +76,10 @@ pub enum Error {
     #[error("{0}")]
     Refused(String),
 
+    /// The fault lies with one etcd tenant, so a job may go on with all other data.
+    #[error(transparent)]
+    Tenant(Box<Error>),
+
     /// Another error, with what the operator can do about it.
     #[error("{cause}. {advice}")]
     WithAdvice {

@@ -91,7 +91,8 @@ impl Inspector<'_> {
             }
 
             self.inspection.backup_ts = manifest.ts;
-            self.set_recovery_point(&manifest, manifest.ts, &manifest.cluster);
+            let unread_count = manifest.unread_tenants.0.len();
+            self.set_recovery_point(&manifest, manifest.ts, &manifest.cluster, unread_count);
             let result = self.check_log(&manifest, &files, ts_max).await;
             record_damage(result, &mut self.inspection.log_damage)?;
             break;
@@ -153,6 +154,7 @@ impl Inspector<'_> {
                 manifest,
                 header.checkpoint().max(manifest.ts),
                 &header.cluster,
+                header.lagging_tenants().len(),
             );
             let segments_with_files = &mut self.inspection.verified.segments_with_files;
             if !segment_files.is_empty() && !segments_with_files.contains(&header.number) {
@@ -217,10 +219,16 @@ impl Inspector<'_> {
         Ok(())
     }
 
-    fn set_recovery_point(&mut self, manifest: &Manifest, ts: u64, cluster: &ClusterMetadata) {
+    fn set_recovery_point(
+        &mut self,
+        manifest: &Manifest,
+        ts: u64,
+        cluster: &ClusterMetadata,
+        lagging_tenant_count: usize,
+    ) {
         let time_ms = Ts::from(ts).physical_ms().saturating_sub(cluster.clock_lead_ms);
         self.inspection.recovery_point =
-            Some(RecoveryPoint { ts, time_ms, backup: manifest.number });
+            Some(RecoveryPoint { ts, time_ms, backup: manifest.number, lagging_tenant_count });
     }
 }
 

@@ -42,6 +42,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `error`, `planted`, `meter`, `text` | the errors; the bugs that a test plants; progress and its rate; messages |
+//! | `isolation` | keeps the failure of one etcd tenant from ending a job |
 //! | `manifest`, `encryption` | the contents of a backup; its key |
 //! | `repository`, `range` | the directory or bucket; ranges of keys |
 //! | `history`, `cut`, `cursor` | whose history a location holds; a snapshot of raw pairs; read a range by pages |
@@ -93,6 +94,7 @@ mod export;
 pub mod history;
 pub mod import;
 pub mod inspect;
+pub mod isolation;
 pub mod jobs;
 pub mod json_lines;
 pub mod log;

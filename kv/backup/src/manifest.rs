@@ -14,7 +14,7 @@ use skerry_scheduler::state::backup::OnlineSettings;
 use skerry_scheduler::state::history::HistoryStamp;
 
 use crate::error::Error;
-use crate::text::join_truncated;
+use crate::isolation::TenantFailures;
 
 /// The format in which manifests are written.
 pub const MANIFEST_FORMAT: u32 = 5;
@@ -49,7 +49,7 @@ pub struct Manifest {
     pub etcd_tenants: Vec<EtcdTenant>,
     /// Maps the name of each tenant that could not be read to the reason. `etcd_tenants` has such a tenant as of an
     /// earlier backup, or not at all.
-    pub unread_tenants: BTreeMap<String, String>,
+    pub unread_tenants: TenantFailures,
     /// The number of the last backup that read all tenants. Set only if this backup has unread tenants.
     pub last_with_all_tenants: Option<u64>,
     /// The names of the missing or corrupted files that this backup could not reuse. It read their keys again.
@@ -200,11 +200,9 @@ impl Manifest {
             return Ok(());
         }
 
-        let tenants = self.unread_tenants.iter().map(|(name, reason)| format!("{name} ({reason})"));
         Err(Error::Refused(format!(
             "backup {} has all other keys, but not the present state of these etcd tenants: {}",
-            self.number,
-            join_truncated(tenants)
+            self.number, self.unread_tenants
         )))
     }
 

@@ -1,5 +1,5 @@
-//! Checks backups without a cluster: that none is missing, that all come from one [history](crate::history), and every
-//! file's checksum.
+//! Checks backups without a cluster: that none is missing, that all come from one [history](crate::history), every
+//! file's checksum, and that each etcd tenant passes the checks of a load.
 //!
 //! The [log](crate::log) holds the changes between backups, in numbered files called *segments*.
 
@@ -9,6 +9,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt as _};
 
 use crate::error::{Error, Result};
+use crate::etcd::LoadChecker;
 use crate::history::Origin;
 use crate::manifest::{DataFile, Manifest};
 use crate::meter::ProgressMeter;
@@ -27,7 +28,8 @@ pub struct VerifyReport {
     pub files: usize,
     pub segments: usize,
     pub stored_bytes: u64,
-    /// One error for each file that is missing, corrupted, or of another history.
+    /// One error for each file that is missing, corrupted, or of another history, and one for the etcd tenants that
+    /// cannot be loaded.
     pub corrupted: Vec<Error>,
 }
 
@@ -39,8 +41,8 @@ pub fn verify<'a>(
 ) -> LocalBoxFuture<'a, Result<VerifyReport>> {
     Box::pin(async move {
         let mut report = VerifyReport::default();
-        let ManifestSummary { files, origins, oldest_ts } =
-            read_manifests(repository, number, &mut report).await?;
+        let ManifestSummary { files, tenant_files, mut tenants, origins, oldest_ts } =
+            read_manifests(repository, number, &mut report, meter).await?;
         if report.backups == 0 && report.corrupted.is_empty() {
             // Finding no backup is a failure. `require_manifest` returns the error for it.
             repository.require_manifest(number).await?;
@@ -48,14 +50,21 @@ pub fn verify<'a>(
 
         report.files = files.len();
         report.stored_bytes = files.iter().map(|file| file.stored_bytes).sum();
-        let corrupted = find_corrupted(repository, files.iter().collect(), meter).await?;
+        let corrupted =
+            find_corrupted(repository, files.difference(&tenant_files).collect(), meter).await?;
         report.corrupted.extend(corrupted.into_iter().map(|(_, error)| error));
 
         if number.is_none()
             && let Some(ts) = oldest_ts
         {
-            report.segments =
-                repository.verify_log(ts, &origins, &mut report.corrupted, meter).await?;
+            report.segments = repository
+                .verify_log(ts, &origins, &mut tenants, &mut report.corrupted, meter)
+                .await?;
+        }
+
+        if !tenants.failures.is_empty() {
+            let message = format!("these etcd tenants cannot be restored: {}", tenants.failures);
+            report.corrupted.push(Error::Refused(message));
         }
         Ok(report)
     })
@@ -65,6 +74,9 @@ pub fn verify<'a>(
 #[derive(Default)]
 struct ManifestSummary {
     files: BTreeSet<DataFile>,
+    /// Those of `files` that `tenants` has checked.
+    tenant_files: BTreeSet<DataFile>,
+    tenants: LoadChecker,
     origins: Vec<Origin>,
     oldest_ts: Option<u64>,
 }
@@ -82,11 +94,12 @@ impl VerifyReport {
     }
 }
 
-/// Reads and checks all manifests, or only the given one. Damage is recorded in `report`.
+/// Reads and checks all manifests with their tenants, or only the given one. Damage is recorded in `report`.
 async fn read_manifests(
     repository: &Repository,
     only_number: Option<u64>,
     report: &mut VerifyReport,
+    meter: &ProgressMeter<'_>,
 ) -> Result<ManifestSummary> {
     let mut numbers: Vec<u64> = only_number.into_iter().collect();
     let mut owner = None;
@@ -129,6 +142,14 @@ async fn read_manifests(
             .and_then(|_| Moment::new(repository, &manifest, manifest.ts));
         if report.record_corruption(result)?.is_some() {
             report.backups += 1;
+        }
+
+        meter.begin_stage("checking etcd tenants", manifest.etcd_tenants.len());
+        for tenant in &manifest.etcd_tenants {
+            summary.tenants.check_record(&tenant.name, &tenant.settings, tenant.revision)?;
+            summary.tenants.check_parts(repository, &tenant.name, &tenant.parts).await?;
+            summary.tenant_files.extend(tenant.files().cloned());
+            meter.step();
         }
 
         summary.oldest_ts.get_or_insert(manifest.ts);

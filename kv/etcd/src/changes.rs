@@ -15,8 +15,9 @@ use crate::rows::{CONTINUE, LogPosition, LogRow, STOP};
 const REVOKED_TTL_S: i64 = 60;
 
 impl TenantReader {
-    /// Returns the changes after the request's revision, in as many whole revisions as fit into `bytes_max`. If the
-    /// backup cannot continue from the log, the response asks for a full export instead.
+    /// Returns the changes after the request's revision, in as many whole revisions as fit into `bytes_max`. A
+    /// larger revision comes in pages, if the request accepts them. If the backup cannot continue from the log, the
+    /// response asks for a full export instead.
     pub fn changes_after(
         &self,
         request: &ChangesRequest,
@@ -47,25 +48,34 @@ impl TenantReader {
             return needs_export;
         }
 
+        // A page that continues a revision ends with it, and leaves users and roles to the next response.
+        let start = LogPosition { revision: request.revision + 1, ordinal: request.ordinal() };
+        let is_continued = start.ordinal > 0;
+        let auth_stamp = if is_continued { request.auth_stamp } else { auth_stamp };
+        let auth = if auth_stamp == request.auth_stamp { None } else { self.auth_store()? };
+
         let mut changes = Vec::new();
         let mut bytes = 0;
-        let mut revision = self.state.revision;
-        self.scan_changes(LogPosition::revision_start(request.revision + 1), |change| {
+        let mut next = LogPosition::revision_start(self.state.revision + 1);
+        self.scan_changes(start, |change| {
             bytes += size_of::<KeyValue>() + change.kv.key.len() + change.kv.value.len();
-            if bytes > bytes_max {
-                revision = change.position.revision - 1;
+            let is_full = bytes > bytes_max && !changes.is_empty();
+            if is_full || (is_continued && change.position.revision > start.revision) {
+                next = change.position;
                 return STOP;
             }
             changes.push(change.kv);
             CONTINUE
         })?;
 
-        // The scan may have stopped within a revision. If not even one revision fits, only an export makes progress.
-        changes.retain(|kv| kv.mod_revision <= revision);
-        let has_more = revision < self.state.revision;
-        if has_more && changes.is_empty() {
+        // The scan may have stopped within its first revision. Pages have no users and roles, so those go first, alone.
+        let is_too_large = next.revision == start.revision && !changes.is_empty();
+        if is_too_large && request.ordinal.is_none() {
             return needs_export;
         }
+        let is_page = is_too_large && auth.is_none();
+        let revision = if is_page { next.revision } else { next.revision - 1 };
+        changes.retain(|kv| kv.mod_revision <= revision);
 
         let lease_ids: BTreeSet<_> =
             changes.iter().map(|kv| kv.lease).filter(|id| *id != 0).collect();
@@ -75,16 +85,16 @@ impl TenantReader {
             leases.push(Lease { id, ttl_s, remaining_s: ttl_s });
         }
 
-        let auth = if has_auth_changed { self.auth_store()? } else { None };
         let load = Some(Load { leases, changes, auth, ..Load::default() });
         let fingerprint = self.fingerprint(revision, hash)?;
         Ok(ChangesResponse {
             load,
             revision,
             fingerprint,
-            has_more,
+            has_more: next.revision <= self.state.revision,
             needs_export: false,
             auth_stamp,
+            next_ordinal: if is_page { next.ordinal } else { 0 },
         })
     }
 

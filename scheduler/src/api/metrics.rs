@@ -343,6 +343,12 @@ fn health_samples(inputs: &HealthInputs, survey: &RegionSurvey) -> Vec<MetricSam
         let lag = log.map_or(0, |log| log.lag(inputs.now.wall_ms).as_secs());
         let sample = MetricSample::new("skerry_scheduler_backup_lag_seconds", help, lag);
         samples.push(sample.with_label("copy", copy));
+
+        for tenant in log.iter().flat_map(|log| &log.lagging_tenants) {
+            let lag = inputs.now.wall_ms.abs_diff(tenant.reached_ms) / 1_000;
+            let sample = MetricSample::new("skerry_scheduler_backup_lag_seconds", help, lag);
+            samples.push(sample.with_label("copy", copy).with_label("tenant", &tenant.name));
+        }
     }
     samples
 }

@@ -95,6 +95,12 @@ pub struct NewEtcdTenant {
 }
 
 impl EtcdSettings {
+    /// Checks that a tenant can be created with these settings.
+    pub fn check(self) -> Result<()> {
+        let request = NewEtcdTenant { settings: self, ..NewEtcdTenant::default() };
+        EtcdTenants::default().create(request, 0).map(drop)
+    }
+
     /// Returns the change that turns `current` into these settings. A listing omits some settings while they have
     /// their defaults, so those must be reset explicitly.
     pub fn as_change_from(&self, current: &EtcdSettings) -> EtcdSettings {

@@ -32,6 +32,7 @@ pub fn findings(state: &BackupState, leading_since_ms: u64, now_ms: u64) -> Vec<
     if let Some(standby) = &state.standby {
         let finding = check_lag("This standby of the backups in", &standby.log, now_ms);
         findings.extend(finding.map(|finding| finding.with_subject("standby")));
+        findings.extend(check_failed_tenants(&standby.log));
     }
     for finding in &mut findings {
         finding.command = Some(suggest("Show the backups", "backup status"));
@@ -173,13 +174,32 @@ fn check_location(
 /// Reports a continuous backup or a standby that is too far behind. In the title, the URL follows `title_prefix`.
 fn check_lag(title_prefix: &str, log: &LogStatus, now_ms: u64) -> Option<Finding> {
     let lag = log.lag(now_ms);
+    let error = error_suffix(log.error.as_deref());
     if lag <= LAG_MAX {
-        return None;
+        if elapsed(log.lagging_tenants.first()?.reached_ms, now_ms) <= LAG_MAX {
+            return None;
+        }
+        let advice = format!(
+            "These are behind all other data: {}. A tenant falls behind if it has no leader, writes faster than it is \
+             copied, or keeps less than a minute of history.{error}",
+            log.describe_lagging_tenants()?
+        );
+        return Some(Finding::fault(
+            format!("{title_prefix} {} is behind for some etcd tenants", log.url),
+            advice,
+        ));
     }
 
-    let error = error_suffix(log.error.as_deref());
     let advice = format!("It lacks the changes of the last {}.{error}", format_short_duration(lag));
     Some(Finding::fault(format!("{title_prefix} {} is behind", log.url), advice))
+}
+
+fn check_failed_tenants(log: &LogStatus) -> Option<Finding> {
+    let advice = format!(
+        "A promotion would leave them closed: {}. The standby keeps trying to load them from the newest backup.",
+        log.failed_tenants.as_ref()?
+    );
+    Some(Finding::fault("This standby cannot load some etcd tenants", advice))
 }
 
 fn error_suffix(error: Option<&str>) -> String {
@@ -193,7 +213,17 @@ fn elapsed(earlier_ms: u64, now_ms: u64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::backup::RecoveryWindow;
+    use crate::state::backup::{RecoveryWindow, TenantLag};
+
+    #[test]
+    fn a_tenant_that_is_behind_is_a_fault_although_the_log_is_current() {
+        let lagging_tenants = vec![TenantLag { name: "shop".into(), reached_ms: 50_000 }];
+        let log = LogStatus { reached_ms: 100_000, lagging_tenants, ..LogStatus::default() };
+        assert!(check_lag("The log", &log, 110_000).is_none());
+
+        let finding = check_lag("The log", &log, 111_000).unwrap();
+        assert!(finding.level == FindingLevel::Fault && finding.advice.contains("shop by 50 s"));
+    }
 
     #[test]
     fn a_backup_that_fails_or_is_overdue_is_a_fault() {

@@ -20,6 +20,7 @@ use crate::cluster::saved_time::{ClockConflict, is_behind};
 use crate::cluster::watches::named_watches;
 use crate::gc::GcPhase;
 use crate::health::backups;
+use crate::state::backup::BackupState;
 use crate::state::backup::SCHEDULED_BARRIER_PREFIX;
 use crate::state::stores::{Liveness, SLOW_SCORE_MIN};
 
@@ -41,7 +42,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 type Check = (&'static str, fn(&HealthInputs) -> Vec<Finding>);
 
 /// All checks, the most urgent first.
-pub(super) const CHECKS: [Check; 17] = [
+pub(super) const CHECKS: [Check; 18] = [
     ("alarms", alarms),
     ("regions", regions),
     ("corruption", corruption),
@@ -59,6 +60,7 @@ pub(super) const CHECKS: [Check; 17] = [
     ("locks", |inputs| old_lock(inputs).into_iter().collect()),
     ("watches", watches),
     ("quotas", quotas),
+    ("tenants", closed_tenants),
     ("boundaries", super::boundaries::findings),
     ("scheduling", scheduling),
 ];
@@ -432,6 +434,23 @@ fn check_quota(usage: &QuotaUsage) -> Option<Finding> {
         ),
     };
     Some(finding.with_subject(scope).with_command(suggest("Show all quotas", "quota list")))
+}
+
+/// Warns about the etcd tenants that a restore, a promotion or an import has not opened. A standby opens none.
+fn closed_tenants(inputs: &HealthInputs) -> Vec<Finding> {
+    let BackupState { standby, restores, .. } = &inputs.backups;
+    if standby.is_some() || restores.values().any(|restore| restore.is_running(inputs.now.wall_ms))
+    {
+        return Vec::new();
+    }
+
+    let warn = |name| {
+        let advice = "Its restore or import has not ended. Unless that is still running, repeat it or delete the \
+                      tenant.";
+        Finding::warning(format!("The etcd tenant {name} is closed"), advice)
+            .with_command(suggest("Show the etcd tenants", "etcd list"))
+    };
+    inputs.loading_tenants.iter().take(EXAMPLES_MAX).map(warn).collect()
 }
 
 /// Warns while an operator has halted scheduling.

@@ -132,6 +132,8 @@ pub struct HealthInputs {
     pub(crate) stores: Vec<StoreSummary>,
     pub(crate) gc: Option<GcStatus>,
     pub(crate) quota_usages: Vec<QuotaUsage>,
+    /// The names of the etcd tenants that do not serve because their load has not ended.
+    loading_tenants: Vec<String>,
     pub(crate) location_labels: Vec<String>,
     /// The links between stores.
     pub(crate) links: LinkMonitor,
@@ -155,6 +157,14 @@ pub struct HealthInputs {
     alarms: Vec<Alarm>,
     oldest_lock: Option<OldLock>,
     etcd_admission: etcd_clients::EtcdAdmission,
+}
+
+fn loading_tenants(cluster: &Cluster) -> Vec<String> {
+    let tenants = cluster.etcd_tenants();
+    let loading = tenants.iter().filter(|tenant| {
+        !tenant.is_deleted && tenants.usage(tenant).is_some_and(|usage| usage.is_loading)
+    });
+    loading.map(|tenant| tenant.name.clone()).collect()
 }
 
 /// Returns the oldest lock that a responding store reports, with its quota scopes named for operators.
@@ -195,6 +205,7 @@ impl HealthInputs {
             stores,
             gc: cluster.gc_status(now).ok(),
             quota_usages: cluster.quota_usages(now),
+            loading_tenants: loading_tenants(cluster),
             links: placement.links().clone(),
             member_links: Diagnosis::default(),
             member_monitor: LinkMonitor::default(),

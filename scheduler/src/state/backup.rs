@@ -130,6 +130,20 @@ pub struct LogStatus {
     /// All changes up to this time are copied.
     pub reached_ms: u64,
     pub error: Option<String>,
+    /// How many etcd tenants are exceptions, and have not reached `ts`.
+    pub lagging_tenant_count: usize,
+    /// The few of them that are furthest behind, the worst first.
+    pub lagging_tenants: Vec<TenantLag>,
+    /// Describes the etcd tenants that a standby has failed to load, if there are any.
+    pub failed_tenants: Option<String>,
+}
+
+/// An etcd tenant that is behind the rest of a log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TenantLag {
+    pub name: String,
+    /// All its changes up to this time are copied.
+    pub reached_ms: u64,
 }
 
 /// The result of the last inspection of the schedule's location: which points in time can be restored from it.
@@ -158,6 +172,9 @@ pub struct RecoveryPoint {
     pub time_ms: u64,
     /// The number of the backup that its restore begins with.
     pub backup: u64,
+    /// How many etcd tenants can only be restored to an earlier time.
+    #[serde(default)]
+    pub lagging_tenant_count: usize,
 }
 
 /// A defect that an inspection has found in the backup location.
@@ -398,6 +415,21 @@ impl LogStatus {
     /// and must not hide that the copy has stopped.
     pub fn lag(&self, now_ms: u64) -> Duration {
         Duration::from_millis(now_ms.abs_diff(self.reached_ms))
+    }
+
+    /// Lists the lagging tenants, each with how much further behind it is than the rest of the log.
+    pub fn describe_lagging_tenants(&self) -> Option<String> {
+        let mut texts = Vec::new();
+        for TenantLag { name, reached_ms } in &self.lagging_tenants {
+            texts.push(format!(
+                "{name} by {} s",
+                self.reached_ms.saturating_sub(*reached_ms).div_ceil(1_000)
+            ));
+        }
+        if self.lagging_tenant_count > texts.len() {
+            texts.push(format!("and {} more", self.lagging_tenant_count - texts.len()));
+        }
+        (!texts.is_empty()).then(|| texts.join(", "))
     }
 }
 

@@ -17,9 +17,10 @@ use prost::Message as _;
 use skerry_proto::types::Ts;
 
 use super::segment::{
-    SEGMENT_FORMATS, SegmentEntry, SegmentHeader, StoredSegment, referenced_files,
+    FORMAT_WITHOUT_PAGES, SEGMENT_FORMATS, SegmentEntry, SegmentHeader, StoredSegment, TenantChange,
 };
 use crate::error::{Error, Result};
+use crate::etcd::{LoadChecker, parse_parts};
 use crate::history::Origin;
 use crate::meter::ProgressMeter;
 use crate::repository::{FileMeta, Repository, decompress};
@@ -58,7 +59,10 @@ impl Repository {
         header: &SegmentHeader,
         entries: Vec<SegmentEntry>,
     ) -> Result<()> {
-        let format = *SEGMENT_FORMATS.end();
+        // Version 0.2.0 can read every segment that has no pages, which matters during an upgrade.
+        let mut tenants = entries.iter().flat_map(|entry| &entry.tenant);
+        let has_pages = tenants.any(|tenant| matches!(tenant.change, Some(TenantChange::Pages(_))));
+        let format = if has_pages { *SEGMENT_FORMATS.end() } else { FORMAT_WITHOUT_PAGES };
         let stored = StoredSegment { format, head: serde_json::json!(header).to_string(), entries };
         let encode = move |repository: &Repository| {
             repository.seal(lz4_flex::block::compress_prepend_size(&stored.encode_to_vec()))
@@ -351,13 +355,14 @@ impl Repository {
         Ok(count)
     }
 
-    /// Verifies the segments after `ts`, the timestamp of the oldest backup, and the data files that they refer to.
+    /// Verifies the segments after `ts`, the timestamp of the oldest backup, and has `tenants` check their tenants.
     ///
     /// `backups` must be in order. Adds any damage to `corrupted`, and returns the number of segments after `ts`.
     pub(crate) async fn verify_log(
         &self,
         ts: u64,
         backups: &[Origin],
+        tenants: &mut LoadChecker,
         corrupted: &mut Vec<Error>,
         meter: &ProgressMeter<'_>,
     ) -> Result<usize> {
@@ -383,8 +388,21 @@ impl Repository {
             let check = async {
                 let (header, entries) = segment?;
                 closed_ts = Some(header.closed_ts);
-                for file in referenced_files(&entries)? {
-                    self.read_verified(&file).await?;
+                for entry in entries.into_iter().filter_map(|entry| entry.tenant) {
+                    match entry.change {
+                        Some(TenantChange::Revisions(load)) => {
+                            tenants.check_changes(&entry.name, load)?
+                        }
+                        Some(TenantChange::Export(json) | TenantChange::Pages(json)) => {
+                            tenants.check_parts(self, &entry.name, &parse_parts(&json)?).await?;
+                        }
+                        Some(TenantChange::Deleted(())) | None => {}
+                    }
+                }
+                if header.number == last {
+                    for tenant in header.tenants.values() {
+                        tenants.check_record(&tenant.name, &tenant.settings, tenant.revision)?;
+                    }
                 }
 
                 // A stamp records only the recent part of its cluster's history, so compare with the backups just

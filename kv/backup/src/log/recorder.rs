@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, select};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use skerry_base::time::MonotonicTime;
 use skerry_client::Error::{Invalid, TooOld};
@@ -21,12 +21,13 @@ use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::types::Ts;
 
 use super::segment::{DeletedRange, SegmentEntry, SegmentHeader, TenantEntry, TenantProgress};
-use super::tenants::{self, TenantBacklog, TenantRead};
+use super::tenants::{TenantBacklog, TenantOutcome};
 use super::tokens::{LARGE_TOKEN_CURSORS, TokenWriter, expand_deltas};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::etcd::{ReportedTenant, reported_revisions};
 use crate::manifest::{ClusterMetadata, is_raw, spaces};
+use crate::meter::ProgressMeter;
 use crate::owner::Ownership;
 use crate::planted::planted_bug;
 use crate::repository::{FileMeta, Repository};
@@ -80,8 +81,8 @@ enum Input {
     Event(Space, Box<Watch>, skerry_client::Result<Event>),
     /// The revisions of all tenants, with a timestamp from just before they were listed.
     TenantsListed(Result<(u64, Vec<ReportedTenant>)>),
-    /// A read of the changes of the tenant with this id has ended.
-    TenantRead(u32, Result<TenantRead>),
+    /// A task of the tenant with this id has ended, after copying this many bytes.
+    TenantDone { id: u32, bytes: u64, outcome: Result<TenantOutcome> },
     /// A flush interval has passed.
     Tick,
 }
@@ -90,8 +91,9 @@ struct Recorder<'a> {
     cluster: &'a dyn Cluster,
     repository: &'a Repository,
     owner: Ownership<'a>,
-    /// The operations in flight: one tick, one tenant listing, the next event of each watch, and any tenant reads.
+    /// The operations in flight: one tick, one tenant listing, and the next event of each watch.
     inputs: FuturesUnordered<LocalBoxFuture<'a, Input>>,
+    tenant_tasks: FuturesUnordered<LocalBoxFuture<'a, Input>>,
     /// The header for the next segment. Its transactional checkpoint and tenants already include the buffered
     /// `entries`. Its number and its opening and closing timestamps are those of the last segment until the flush.
     header: SegmentHeader,
@@ -101,6 +103,8 @@ struct Recorder<'a> {
     entries: Vec<SegmentEntry>,
     /// The estimated memory use of `entries`.
     buffered_bytes: usize,
+    /// The part of `buffered_bytes` that comes from tenants.
+    tenant_bytes: usize,
     /// The latest checkpoint of the watch of each raw space, or 0 before its first.
     raw_checkpoints: BTreeMap<Space, u64>,
     /// The tokens at `raw_checkpoints`.
@@ -130,7 +134,7 @@ pub async fn record(
     recorder.schedule_tenant_listing(Duration::ZERO);
 
     loop {
-        let input = recorder.inputs.next().await.expect("a tick is always pending");
+        let input = recorder.next_input().await;
         let should_flush = recorder.handle(input, policy)?;
         if should_flush {
             recorder.flush_segment().await?;
@@ -177,8 +181,8 @@ impl<'a> Recorder<'a> {
                 name: tenant.name,
                 settings: tenant.settings,
                 revision: revision.unwrap_or(0),
-                fingerprint: 0,
                 auth_stamp: tenant.auth_stamp,
+                ..TenantProgress::default()
             };
             tenants.insert(tenant.id, progress);
         }
@@ -212,6 +216,7 @@ impl<'a> Recorder<'a> {
             cluster,
             repository,
             inputs: FuturesUnordered::new(),
+            tenant_tasks: FuturesUnordered::new(),
             barrier_ts: header.ts.min(header.raw_ts),
             tokens: TokenWriter::new(&header),
             checkpoints_due_at: BTreeMap::new(),
@@ -220,6 +225,7 @@ impl<'a> Recorder<'a> {
             last_file: None,
             entries: Vec::new(),
             buffered_bytes: 0,
+            tenant_bytes: 0,
             raw_checkpoints: BTreeMap::new(),
             backlog: TenantBacklog::default(),
             idle_ticks_left: 0,
@@ -232,6 +238,18 @@ impl<'a> Recorder<'a> {
             recorder.schedule_next_event(space, Box::new(watch));
         }
         recorder
+    }
+
+    /// Waits for an input. If both tenants and watches have one, those with fewer bytes in the buffer go first.
+    async fn next_input(&mut self) -> Input {
+        let input = if self.tenant_tasks.is_empty() {
+            self.inputs.next().await
+        } else if 2 * self.tenant_bytes < self.buffered_bytes {
+            select(self.tenant_tasks.next(), self.inputs.next()).await.factor_first().0
+        } else {
+            select(self.inputs.next(), self.tenant_tasks.next()).await.factor_first().0
+        };
+        input.expect("a tick is always pending")
     }
 
     /// Processes one input, and schedules the next of its kind. Returns whether a segment should be flushed now.
@@ -253,9 +271,9 @@ impl<'a> Recorder<'a> {
                     self.on_tenants(entries);
                 }
             }
-            Input::TenantRead(id, read) => {
-                let read = self.ok_or_record_error(read);
-                let entry = self.backlog.on_read(&mut self.header, id, read);
+            Input::TenantDone { id, bytes, outcome } => {
+                let outcome = self.ok_or_record_error(outcome);
+                let entry = self.backlog.on_done(&mut self.header, id, bytes, outcome);
                 self.on_tenants(entry);
             }
         }
@@ -317,16 +335,23 @@ impl<'a> Recorder<'a> {
         self.tokens.set(space, token);
     }
 
-    /// Buffers changes of tenants, and starts as many further reads as the backlog allows.
+    /// Buffers changes of tenants, and starts as many further tasks as the backlog allows.
     fn on_tenants(&mut self, entries: impl IntoIterator<Item = TenantEntry>) {
         for entry in entries {
             self.push(SegmentEntry { tenant: Some(entry.into()), ..SegmentEntry::default() });
         }
 
-        while let Some(request) = self.backlog.next_request(&self.header) {
-            let read = tenants::read_changes(self.cluster, self.repository, request);
-            self.inputs
-                .push(Box::pin(async move { Input::TenantRead(request.tenant_id, read.await) }));
+        let Recorder { cluster, repository, .. } = *self;
+        while let Some((id, task)) = self.backlog.next_task(&self.header) {
+            let name =
+                self.header.tenants.get(&id).map(|tenant| tenant.name.clone()).unwrap_or_default();
+            self.tenant_tasks.push(Box::pin(async move {
+                let meter = ProgressMeter::silent();
+                let outcome = task.run(cluster, repository, id, &meter).await;
+                let outcome = outcome
+                    .map_err(|error| Error::Refused(format!("the etcd tenant {name}: {error}")));
+                Input::TenantDone { id, bytes: meter.consumed_bytes(), outcome }
+            }));
         }
     }
 
@@ -342,7 +367,11 @@ impl<'a> Recorder<'a> {
     }
 
     fn push(&mut self, entry: SegmentEntry) {
-        self.buffered_bytes += entry.memory_bytes();
+        let bytes = entry.memory_bytes();
+        self.buffered_bytes += bytes;
+        if entry.tenant.is_some() {
+            self.tenant_bytes += bytes;
+        }
         self.header.newest_ts = self.header.newest_ts.max(entry.newest_ts());
         self.entries.push(entry);
     }
@@ -366,6 +395,7 @@ impl<'a> Recorder<'a> {
         self.repository.append_segment(&self.header, std::mem::take(&mut self.entries)).await?;
         self.last_file = self.repository.check_appended(self.header.number).await?;
         self.buffered_bytes = 0;
+        self.tenant_bytes = 0;
 
         // The checkpoint that covers the last changes comes with the next segment, which therefore must not be delayed.
         self.idle_ticks_left = if is_idle { idle_intervals(&self.header) } else { 0 };
@@ -395,7 +425,7 @@ impl<'a> Recorder<'a> {
         // After a restart, both sources report 0 at first. The stored checkpoints remain valid meanwhile.
         let raw_checkpoint = self.raw_checkpoints.values().copied().fold(now, u64::min);
         header.raw_ts = header.raw_ts.max(raw_checkpoint);
-        header.etcd_ts = header.etcd_ts.max(self.backlog.checkpoint());
+        self.backlog.update_checkpoints(header);
         Ok(())
     }
 

@@ -118,6 +118,11 @@ impl LogPosition {
         Replay { from: self, ts, last, raw_last: last, etcd_last: last }
     }
 
+    /// Returns a replay up to the end of segment `last` that advances neither transactional nor raw keys.
+    pub(crate) fn replay_of_tenants_to(self, last: u64) -> Replay {
+        Replay { raw_last: 0, ..self.replay_to(last, self.ts) }
+    }
+
     /// Fails if the log only seems to end at this position because segments are lost. This costs two listings.
     pub async fn check_end(self, repository: &Repository) -> Result<()> {
         let last_stored = repository.last_segment().await?;

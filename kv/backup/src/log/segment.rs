@@ -13,7 +13,7 @@ use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::etcdpb::Load;
 use skerry_proto::types::Ts;
-use skerry_scheduler::state::backup::LogStatus;
+use skerry_scheduler::state::backup::{LogStatus, TenantLag};
 use skerry_scheduler::state::history::HistoryStamp;
 
 use crate::error::Result;
@@ -21,8 +21,11 @@ use crate::etcd::parse_parts;
 use crate::history::Origin;
 use crate::manifest::{ClusterMetadata, DataFile, Gap};
 
-/// The formats of segments that can be read. The last one is written, and the first lacks only users and roles.
-pub(super) const SEGMENT_FORMATS: RangeInclusive<u32> = 1..=2;
+/// The formats of segments that can be read. Format 2 adds users and roles, and 3 [`TenantChange::Pages`].
+pub(super) const SEGMENT_FORMATS: RangeInclusive<u32> = 1..=3;
+pub(super) const FORMAT_WITHOUT_PAGES: u32 = 2;
+/// The most lagging tenants that a [`LogStatus`] names.
+const TENANTS_NAMED_MAX: usize = 10;
 
 /// The state of the log at the end of a segment.
 ///
@@ -47,8 +50,11 @@ pub struct SegmentHeader {
     pub ts: u64,
     /// The checkpoint of raw keys.
     pub raw_ts: u64,
-    /// The checkpoint of etcd tenants.
+    /// The checkpoint of all etcd tenants.
     pub etcd_ts: u64,
+    /// The checkpoint of the etcd tenants that keep up with the log. 0 in the segments of version 0.2.0.
+    #[serde(default)]
+    pub current_tenants_ts: u64,
     /// The resume token for the watch of each raw space, by the number of its [`Space`].
     pub tokens: BTreeMap<i32, String>,
     /// Takes the place of `tokens` in most segments of a large cluster.
@@ -82,22 +88,49 @@ pub struct TenantProgress {
     /// Identifies the users and roles that were read, or is 0 if the tenant has never had any.
     #[serde(default)]
     pub auth_stamp: u64,
+    /// Set while the tenant may have unrecorded changes: the timestamp up to which the log is complete for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub complete_ts: Option<u64>,
+    /// Set after an export: the timestamp before which the tenant is not exported again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_export_ts: Option<u64>,
 }
 
 impl SegmentHeader {
-    /// Returns the timestamp up to which the log has all changes.
+    /// Returns the timestamp up to which the log has all changes, except those of its lagging tenants.
     pub fn checkpoint(&self) -> u64 {
-        self.ts.min(self.raw_ts).min(self.etcd_ts)
+        self.ts.min(self.raw_ts).min(self.tenants_ts())
+    }
+
+    /// Returns the checkpoint of the tenants that do not lag.
+    pub(super) fn tenants_ts(&self) -> u64 {
+        self.etcd_ts.max(self.current_tenants_ts)
+    }
+
+    /// Returns the tenants that the checkpoint does not cover, each with its own checkpoint, the oldest first.
+    pub(crate) fn lagging_tenants(&self) -> Vec<(u64, &str)> {
+        let mut lagging = Vec::new();
+        for tenant in self.tenants.values() {
+            if let Some(ts) = tenant.complete_ts.filter(|ts| *ts < self.tenants_ts()) {
+                lagging.push((ts, tenant.name.as_str()));
+            }
+        }
+        lagging.sort_unstable();
+        lagging
     }
 
     /// Returns the cluster's time at the checkpoint, in Unix milliseconds.
     pub fn checkpoint_ms(&self) -> u64 {
-        Ts::from(self.checkpoint()).physical_ms().saturating_sub(self.cluster.clock_lead_ms)
+        self.time_ms(self.checkpoint())
+    }
+
+    fn time_ms(&self, ts: u64) -> u64 {
+        Ts::from(ts).physical_ms().saturating_sub(self.cluster.clock_lead_ms)
     }
 
     /// Whether a tenant that was created before `ts` is known to be deleted.
     pub(crate) fn is_tenant_deleted(&self, id: u32, ts: u64) -> bool {
-        self.etcd_ts > ts && !self.tenants.contains_key(&id)
+        self.tenants_ts() > ts && !self.tenants.contains_key(&id)
     }
 
     /// Returns the identity by which the segment's history is compared with that of a backup or another segment.
@@ -120,6 +153,12 @@ impl SegmentHeader {
         status.since = self.since;
         status.segment = self.number;
         status.error = None;
+
+        let lagging = self.lagging_tenants();
+        status.lagging_tenant_count = lagging.len();
+        status.lagging_tenants = (lagging.into_iter().take(TENANTS_NAMED_MAX))
+            .map(|(ts, name)| TenantLag { name: name.to_string(), reached_ms: self.time_ms(ts) })
+            .collect();
     }
 }
 
@@ -163,11 +202,11 @@ impl SegmentEntry {
     }
 }
 
-/// Returns the data files of the tenant exports among `entries`.
+/// Returns the data files of the tenants' exports and pages among `entries`.
 pub(crate) fn referenced_files(entries: &[SegmentEntry]) -> Result<Vec<DataFile>> {
     let mut files = Vec::new();
     for tenant in entries.iter().filter_map(|entry| entry.tenant.as_ref()) {
-        if let Some(TenantChange::Export(json)) = &tenant.change {
+        if let Some(TenantChange::Export(json) | TenantChange::Pages(json)) = &tenant.change {
             files.extend(parse_parts(json)?.into_iter().map(|part| part.file));
         }
     }
@@ -217,7 +256,7 @@ pub struct TenantEntry {
     #[prost(int64, tag = 4)]
     pub revision: i64,
     /// `None` announces a new tenant.
-    #[prost(oneof = "TenantChange", tags = "5, 6, 7")]
+    #[prost(oneof = "TenantChange", tags = "5, 6, 7, 8")]
     pub change: Option<TenantChange>,
 }
 
@@ -231,4 +270,7 @@ pub enum TenantChange {
     Export(Bytes),
     #[prost(message, tag = 7)]
     Deleted(()),
+    /// The puts and deletes of one large revision, in files that are listed like those of an export.
+    #[prost(bytes = "bytes", tag = 8)]
+    Pages(Bytes),
 }

@@ -4,17 +4,20 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use pollster::block_on;
+use prost::Message as _;
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::etcdpb::{AuthStore, Load};
 use skerry_proto::etcdserverpb::KeyValue;
 use skerry_proto::region::KeyBounds;
+use skerry_proto::types::Ts;
+use skerry_scheduler::state::backup::LogStatus;
 
 use super::files::{retention_margin, segment_path};
 use super::segment::SegmentEntry;
-use super::tenants::TenantBacklog;
+use super::tenants::{Pages, TenantBacklog, TenantOutcome, TenantTask};
 use super::*;
-use crate::etcd::ReportedTenant;
-use crate::manifest::EtcdTenant;
+use crate::etcd::{LoadChecker, ReportedTenant, write_part};
+use crate::manifest::{EtcdPart, EtcdTenant};
 use crate::{ProgressMeter, Repository, Result};
 
 /// Returns a header with regular timestamps. For example, segment 2 is open from 20 to 30 and has the checkpoint 28.
@@ -169,7 +172,14 @@ fn no_replay_passes_a_lost_or_foreign_segment() {
             assert!(is_expected, "{error}");
         }
         let mut errors = Vec::new();
-        block_on(repository.verify_log(12, &[], &mut errors, &ProgressMeter::silent())).unwrap();
+        block_on(repository.verify_log(
+            12,
+            &[],
+            &mut LoadChecker::default(),
+            &mut errors,
+            &ProgressMeter::silent(),
+        ))
+        .unwrap();
         assert_eq!(errors.len(), corrupted);
     }
 }
@@ -251,10 +261,122 @@ fn only_tenants_that_report_a_change_are_read() {
             revision: reported,
         });
         backlog.on_list(&mut header, ts, all.collect());
-        (std::iter::from_fn(|| backlog.next_request(&header)).count(), backlog.checkpoint())
+        backlog.update_checkpoints(&mut header);
+        (std::iter::from_fn(|| backlog.next_task(&header)).count(), header.etcd_ts)
     };
     let rounds = [list(1, Some(5)), list(2, None), list(3, Some(5)), list(4, Some(6))];
     assert_eq!(rounds, [(0, 1), (0, 1), (0, 3), (16, 3)]);
+}
+
+fn ts_at(second: u64) -> u64 {
+    Ts::compose(1_000 * second, 0).get()
+}
+
+/// Lists the tenants `ids`, which all have unrecorded changes.
+fn list_changed(
+    backlog: &mut TenantBacklog,
+    header: &mut SegmentHeader,
+    second: u64,
+    ids: std::ops::Range<u32>,
+) {
+    let listing = ids.map(|id| ReportedTenant {
+        tenant: EtcdTenant { id, name: format!("t{id}"), ..EtcdTenant::default() },
+        revision: Some(9),
+    });
+    backlog.on_list(header, ts_at(second), listing.collect());
+    backlog.update_checkpoints(header);
+}
+
+#[test]
+fn lagging_tenants_are_named_and_do_not_hold_back_the_checkpoint() {
+    let mut backlog = TenantBacklog::default();
+    let mut header =
+        SegmentHeader { ts: u64::MAX, raw_ts: u64::MAX, etcd_ts: ts_at(100), ..Default::default() };
+    list_changed(&mut backlog, &mut header, 103, 0..10_000);
+    assert_eq!((header.checkpoint(), header.lagging_tenants().len()), (ts_at(100), 0));
+
+    // The lag outlasts a restart of the recorder.
+    list_changed(&mut TenantBacklog::default(), &mut header, 170, 0..10_000);
+    assert_eq!((header.checkpoint(), header.etcd_ts), (ts_at(170), ts_at(100)));
+
+    let mut status = LogStatus::default();
+    header.update_status(&mut status);
+    let description = status.describe_lagging_tenants().unwrap();
+    assert!(description.starts_with("t0 by 70 s, ") && description.ends_with("and 9990 more"));
+}
+
+#[test]
+fn a_tenant_that_has_read_little_overtakes_those_that_have_read_much() {
+    let mut backlog = TenantBacklog::default();
+    let mut header = SegmentHeader::default();
+    list_changed(&mut backlog, &mut header, 1, 0..16);
+    while backlog.next_task(&header).is_some() {}
+    for id in 0..16 {
+        backlog.on_done(&mut header, id, 4 << 20, Some(TenantOutcome::Paged(Pages::default())));
+    }
+
+    list_changed(&mut backlog, &mut header, 2, 0..17);
+    assert_eq!(backlog.next_task(&header).unwrap().0, 16);
+}
+
+#[test]
+fn a_tenant_waits_for_its_next_export_in_proportion_to_the_last() {
+    let mut header = SegmentHeader::default();
+    let mut is_exported = |second| {
+        let mut backlog = TenantBacklog::default();
+        list_changed(&mut backlog, &mut header, second, 0..1);
+        backlog.next_task(&header).unwrap();
+        backlog.on_done(&mut header, 0, 0, Some(TenantOutcome::NeedsExport));
+
+        let is_exported = matches!(backlog.next_task(&header), Some((0, TenantTask::Export)));
+        if is_exported {
+            backlog.on_done(&mut header, 0, 300 << 20, None);
+        }
+        is_exported
+    };
+    assert_eq!([1, 2, 300, 301].map(&mut is_exported), [true, false, false, true]);
+}
+
+#[test]
+fn verification_names_the_tenants_whose_changes_a_store_would_refuse() {
+    let repository = Repository::in_memory();
+    let change = |version, lease| {
+        let key = "key".into();
+        let kv = KeyValue {
+            key,
+            create_revision: 2,
+            mod_revision: 2,
+            version,
+            lease,
+            value: Bytes::new(),
+        };
+        Load { changes: vec![kv], ..Load::default() }
+    };
+    let pages = |load: Load| {
+        let file = block_on(write_part(&repository, 1, load.encode_to_vec().into())).unwrap();
+        let parts = [EtcdPart { digest: Bytes::new(), file }];
+        TenantChange::Pages(serde_json::json!(parts).to_string().into())
+    };
+
+    let changes = [
+        ("good", TenantChange::Revisions(change(1, 0))),
+        ("good", pages(change(1, 0))),
+        ("lease", pages(change(1, 7))),
+        ("version", TenantChange::Revisions(change(i64::MAX, 0))),
+    ];
+    let entries = changes.map(|(name, change)| {
+        let tenant = TenantEntry { name: name.into(), change: Some(change), ..Default::default() };
+        SegmentEntry { tenant: Some(tenant.into()), ..SegmentEntry::default() }
+    });
+    let mut header = header(1);
+    let settings = serde_json::json!({ "trusted_ca": "no certificate" });
+    header.tenants.insert(1, TenantProgress { name: "ca".into(), settings, ..Default::default() });
+    block_on(repository.append_segment(&header, entries.into())).unwrap();
+
+    let mut checker = LoadChecker::default();
+    let meter = ProgressMeter::silent();
+    block_on(repository.verify_log(0, &[], &mut checker, &mut Vec::new(), &meter)).unwrap();
+    assert_eq!(checker.failures.0.into_keys().collect::<Vec<_>>(), ["ca", "lease", "version"]);
 }
 
 #[test]

@@ -3,11 +3,13 @@
 //! A *tenant* is one virtual etcd cluster. *Loading* a tenant means filling it in bulk before it is opened to clients.
 //! The [log](crate::log) holds the changes between backups, in numbered files called *segments*.
 //!
+//! A tenant that cannot be loaded stays closed, and does not stop the others. A restore of only one tenant checks its
+//! files first, so that it can fail without having written anything.
+//!
 //! An existing tenant that has ever been written to is deleted only if the operator requests its replacement, and only
 //! after the backup has been loaded under a temporary name. Until then it serves its clients.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use skerry_proto::etcd::AuthVersion;
 use skerry_proto::etcdpb::Load;
@@ -18,12 +20,13 @@ use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 
 use super::request::{Destination, RestoreReport, TenantSelection};
 use super::source::with_log_advice;
-use crate::cluster::{Admin, sleep};
+use crate::cluster::Admin;
 use crate::error::{Error, Result};
 use crate::etcd::{
-    finish_tenant_load, is_unused_default, live_tenants, load_parts, parse_parts, parse_settings,
-    read_part,
+    ATTEMPTS_MAX, attribute, create_tenant, finish_tenant_load, is_unused_default, live_tenants,
+    load_parts, load_tenant, parse_parts, parse_settings, read_part, wait_for_deletions,
 };
+use crate::isolation::TenantFailures;
 use crate::log::{
     REPLAY_MEMORY_BYTES, Replay, ReplayWrite, SegmentHeader, TenantChange, TenantFilter,
     TenantRevision,
@@ -32,6 +35,7 @@ use crate::manifest::{EtcdTenant, Manifest};
 use crate::meter::ProgressMeter;
 use crate::moment::Moment;
 use crate::repository::Repository;
+use crate::text::format_ts;
 
 /// How long a restore waits for a deleted tenant to release its name.
 const DELETION_WAIT_SECONDS: u32 = 300;
@@ -59,7 +63,7 @@ pub(super) struct EtcdRestore {
     auth_versions: BTreeMap<u32, AuthVersion>,
     /// The revision from which the log may lack changes of the selected tenant's users and roles.
     auth_incomplete_from: Option<i64>,
-    /// A message for each selected tenant that the backup could not read.
+    /// A message for each selected tenant whose last changes the backup or the log lacks.
     pub(super) unread: Vec<String>,
 }
 
@@ -82,7 +86,7 @@ impl EtcdRestore {
         manifest.origin().check_same_history(&moment.manifest.origin())?;
 
         let backup = manifest.number;
-        let unread = (manifest.unread_tenants.keys())
+        let unread = (manifest.unread_tenants.0.keys())
             .filter(|name| selection.is_none_or(|selection| selection.name == **name))
             .map(|name| format!("the last changes of the etcd tenant {name}, which backup {backup} could not read"))
             .collect();
@@ -136,9 +140,20 @@ impl EtcdRestore {
         replay: Replay,
         selection: Option<&TenantSelection>,
     ) -> Result<()> {
-        // Restrict the replay to tenants: it advances neither transactional nor raw keys.
-        let replay = Replay { ts: replay.from.ts, last: replay.etcd_last, raw_last: 0, ..replay };
+        let replay = replay.from.replay_of_tenants_to(replay.etcd_last);
         let header = repository.segment_header(replay.last).await?;
+        for (ts, name) in header.lagging_tenants() {
+            if selection
+                .is_none_or(|selection| selection.name == name && selection.revision.is_none())
+            {
+                let is_in_backup = !backup.unread_tenants.contains(name);
+                let time = format_ts(if is_in_backup { ts.max(backup.ts) } else { ts });
+                self.unread.push(format!(
+                    "any changes of the etcd tenant {name} after {time}, which the log had not copied"
+                ));
+            }
+        }
+
         let in_log = &header.tenants;
         if in_log.is_empty() && self.tenants.is_empty() {
             return Ok(());
@@ -153,6 +168,7 @@ impl EtcdRestore {
                 && selection.is_none_or(|selection| selection.name == entry.name)
                 && let Some(entry) = filter.admit(entry)
                 && let Some(change) = entry.change
+                && selection.is_some()
             {
                 check_change(repository, change, auth_versions.entry(entry.id).or_default())
                     .await?;
@@ -195,6 +211,7 @@ impl EtcdRestore {
         &mut self,
         cluster: &dyn Admin,
         destination: &Destination,
+        failures: &mut TenantFailures,
     ) -> Result<Vec<String>> {
         let mut skipped = Vec::new();
         if self.tenants.is_empty() {
@@ -210,11 +227,26 @@ impl EtcdRestore {
                 self.replaced = Some(existing);
                 continue;
             }
-            if !self.has_tenant(name) || is_unused_default(cluster, &existing).await? {
+            if !self.has_tenant(name) {
                 continue;
             }
 
-            if cluster.is_tenant_loading(existing.id).await? {
+            let query = async || {
+                Ok((
+                    is_unused_default(cluster, &existing).await?,
+                    cluster.is_tenant_loading(existing.id).await?,
+                ))
+            };
+            let state = attribute(cluster, ATTEMPTS_MAX, query).await;
+            let Some((is_unused, is_loading)) = failures.isolate(name, state)? else {
+                self.tenants.retain(|tenant| tenant.name != *name);
+                continue;
+            };
+
+            if is_unused {
+                continue;
+            }
+            if is_loading {
                 if !destination.resume && !destination.restart {
                     return Err(Error::Refused(format!(
                         "an earlier restore or import of the etcd tenant {name} has not ended; add --restart"
@@ -274,29 +306,28 @@ impl EtcdRestore {
         self.replaced.is_some()
     }
 
-    /// Verifies the data files. Skips each tenant that has a corrupted one, and returns a message for it.
+    /// Verifies the data files of the backup.
     pub(super) async fn check_files(
-        &mut self,
+        &self,
         repository: &Repository,
         meter: &ProgressMeter<'_>,
-    ) -> Result<Vec<String>> {
+    ) -> Result<()> {
         meter.begin_stage("checking etcd tenants", self.part_count());
-        let mut corrupted = Vec::new();
-        'tenants: for tenant in std::mem::take(&mut self.tenants) {
+        for tenant in &self.tenants {
             for part in &tenant.parts {
-                match read_part(repository, part).await {
-                    Ok(_) => meter.add_bytes(part.file.bytes),
-                    Err(error @ Error::Corrupted { .. }) => {
-                        corrupted.push(format!("the etcd tenant {}, because {error}", tenant.name));
-                        continue 'tenants;
-                    }
-                    Err(error) => return Err(error),
-                }
+                read_part(repository, part).await.map_err(|error| match error {
+                    Error::Corrupted { .. } => Error::Refused(format!(
+                        "cannot restore the etcd tenant {}, because {error}. Nothing was written; --backup chooses \
+                         another backup",
+                        tenant.name
+                    )),
+                    other => other,
+                })?;
+                meter.add_bytes(part.file.bytes);
                 meter.step();
             }
-            self.tenants.push(tenant);
         }
-        Ok(corrupted)
+        Ok(())
     }
 
     /// Creates the tenants, loads the backup and the log into them, and opens them to clients.
@@ -317,10 +348,11 @@ impl EtcdRestore {
 
         // An interrupted attempt may have loaded another backup, so its load is not continued.
         delete_replacement(cluster, replaced).await?;
-        wait_for_deletions(cluster, |name| name == staging_name(replaced)).await?;
+        wait_for_deletions(cluster, DELETION_WAIT_SECONDS, |name| name == staging_name(replaced))
+            .await?;
 
         let result = self.load(cluster, repository, report, meter).await;
-        if result.is_err() {
+        if result.is_err() || !report.failed_tenants.is_empty() {
             // This only frees disk space. If it fails too, the next attempt repeats it.
             let _ = delete_replacement(cluster, replaced).await;
         }
@@ -338,40 +370,57 @@ impl EtcdRestore {
         meter.begin_stage("writing etcd tenants", self.part_count());
         let mut new_ids = BTreeMap::new();
         for tenant in &self.tenants {
-            let request = self.new_tenant(cluster, tenant)?;
-            let preferred_id = request.preferred_id;
-            let inherits_certificates =
-                request.settings.certificate_id.is_some() || self.replaced.is_some();
-            let id = cluster.create_tenant(request).await?.id;
-            load_parts(cluster, repository, id, &tenant.parts, meter).await?;
-
+            let created = self.create(cluster, tenant, report).await;
+            let Some(id) = report.failed_tenants.isolate(&tenant.name, created)? else {
+                // The name is taken all the same. Otherwise a client of the tenant `default` would create an empty one.
+                let name = tenant.name.clone();
+                let empty = NewEtcdTenant { name, needs_load: true, ..NewEtcdTenant::default() };
+                if self.replaced.is_none() {
+                    let _ = cluster.create_tenant(empty).await;
+                }
+                continue;
+            };
             new_ids.insert(tenant.id, id);
-            if id != preferred_id && !inherits_certificates {
-                report.renumbered_tenants.push(tenant.name.clone());
-            }
+
+            let mut result = load_parts(cluster, repository, id, &tenant.parts, meter).await;
             // Without a log the tenant is complete. Open it now, so that a resumed restore need not write it again.
-            if self.log.is_none() {
-                self.finish_load(cluster, tenant, id, report).await?;
+            if result.is_ok() && self.log.is_none() {
+                result = self.finish_load(cluster, tenant, id, report).await;
             }
+            report.failed_tenants.isolate(&tenant.name, result)?;
         }
 
         let Some((replay, mut filter)) = self.log.clone() else { return Ok(()) };
-        let write = async |write| {
-            if let ReplayWrite::Tenant(entry) = write
-                && let Some(entry) = filter.admit(entry)
-                && let Some((id, change)) = new_ids.get(&entry.id).zip(entry.change)
-            {
-                load_change(cluster, repository, *id, change).await?;
-            }
-            Ok(())
-        };
         meter.begin_stage("replaying etcd tenants", replay.segment_count());
-        replay.run(repository, REPLAY_MEMORY_BYTES, meter, write).await?;
+        let failures = &mut report.failed_tenants;
+        replay_tenants(cluster, repository, replay, &mut filter, &new_ids, failures, meter).await?;
 
         for tenant in &self.tenants {
-            self.finish_load(cluster, tenant, new_ids[&tenant.id], report).await?;
+            if !report.failed_tenants.contains(&tenant.name) {
+                let result = self.finish_load(cluster, tenant, new_ids[&tenant.id], report).await;
+                report.failed_tenants.isolate(&tenant.name, result)?;
+            }
         }
         Ok(())
+    }
+
+    /// Creates the tenant into which `tenant` is loaded, and returns its id.
+    async fn create(
+        &self,
+        cluster: &dyn Admin,
+        tenant: &EtcdTenant,
+        report: &mut RestoreReport,
+    ) -> Result<u32> {
+        let request = self.new_tenant(cluster, tenant)?;
+        let preferred_id = request.preferred_id;
+        let inherits_certificates =
+            request.settings.certificate_id.is_some() || self.replaced.is_some();
+
+        let id = create_tenant(cluster, request).await?.id;
+        if id != preferred_id && !inherits_certificates {
+            report.renumbered_tenants.push(tenant.name.clone());
+        }
+        Ok(id)
     }
 
     /// Returns the request that creates a tenant of the backup, and decides which certificates will open it.
@@ -427,7 +476,7 @@ impl EtcdRestore {
             }
         }
 
-        wait_for_deletions(cluster, |name| self.has_tenant(name)).await
+        wait_for_deletions(cluster, DELETION_WAIT_SECONDS, |name| self.has_tenant(name)).await
     }
 
     /// Opens the new tenant `id`, into which `tenant` was loaded, and adds it to the report.
@@ -492,19 +541,28 @@ async fn delete_replacement(cluster: &dyn Admin, replaced: &EtcdTenantInfo) -> R
     Ok(())
 }
 
-/// Waits until deleted tenants have released the needed names. After a timeout, the scheduler refuses to reuse them.
-async fn wait_for_deletions(cluster: &dyn Admin, is_needed: impl Fn(&str) -> bool) -> Result<()> {
-    for _ in 0..DELETION_WAIT_SECONDS {
-        let tenants = cluster.etcd_tenants().await?;
-        if !tenants
-            .iter()
-            .any(|tenant| tenant.state == EtcdTenantState::Deleting && is_needed(&tenant.name))
+/// Applies a part of the log to the tenants that have not failed. `new_ids` maps their ids in the log to those of the
+/// closed tenants that receive the changes.
+pub(crate) async fn replay_tenants(
+    cluster: &dyn Admin,
+    repository: &Repository,
+    replay: Replay,
+    filter: &mut TenantFilter,
+    new_ids: &BTreeMap<u32, u32>,
+    failures: &mut TenantFailures,
+    meter: &ProgressMeter<'_>,
+) -> Result<()> {
+    let write = async |write| {
+        if let ReplayWrite::Tenant(entry) = write
+            && let Some(entry) = filter.admit(entry)
+            && let Some((id, change)) = new_ids.get(&entry.id).zip(entry.change)
+            && !failures.contains(&entry.name)
         {
-            break;
+            failures.isolate(&entry.name, load_change(cluster, repository, *id, change).await)?;
         }
-        sleep(cluster, Duration::from_secs(1)).await;
-    }
-    Ok(())
+        Ok(())
+    };
+    replay.run(repository, REPLAY_MEMORY_BYTES, meter, write).await.map(drop)
 }
 
 /// Verifies the files of a change, so that damage is found before anything is written. Updates `auth` to the version
@@ -526,6 +584,11 @@ async fn check_change(
                 }
             }
         }
+        TenantChange::Pages(json) => {
+            for part in parse_parts(&json)? {
+                read_part(repository, &part).await?;
+            }
+        }
         TenantChange::Revisions(_) | TenantChange::Deleted(()) => {}
     }
     Ok(())
@@ -540,11 +603,13 @@ async fn load_change(
 ) -> Result<()> {
     match change {
         TenantChange::Revisions(load) if !load.changes.is_empty() || load.auth.is_some() => {
-            cluster.load_tenant(tenant_id, load).await
+            load_tenant(cluster, tenant_id, load).await
         }
-        TenantChange::Export(json) => {
-            cluster.load_tenant(tenant_id, Load { clear: true, ..Load::default() }).await?;
-            let parts = parse_parts(&json)?;
+        TenantChange::Export(ref json) | TenantChange::Pages(ref json) => {
+            if matches!(change, TenantChange::Export(_)) {
+                load_tenant(cluster, tenant_id, Load { clear: true, ..Load::default() }).await?;
+            }
+            let parts = parse_parts(json)?;
             load_parts(cluster, repository, tenant_id, &parts, &ProgressMeter::silent()).await
         }
         TenantChange::Revisions(_) | TenantChange::Deleted(()) => Ok(()),

@@ -13,7 +13,7 @@
 //! **Invariant.** A restore that reports success has not mixed the backups or logs of different clusters, or of copies
 //! of a cluster that have diverged. Checked by `disaster_seeds_hold`.
 
-mod etcd;
+pub(crate) mod etcd;
 pub(crate) mod grants;
 mod log;
 pub(crate) mod pieces;

@@ -156,11 +156,16 @@ impl<'a> RestorePlan<'a> {
     /// Restores the one etcd tenant that the request names.
     async fn restore_tenant(&self, report: &mut RestoreReport) -> Result<()> {
         let etcd = self.check_tenants(report).await?;
+        etcd.check_files(self.moment.repository, self.meter).await?;
         let is_successor = false;
         self.begin(is_successor).await?;
 
         let write = etcd.run(self.cluster, self.moment.repository, report, self.meter);
-        let result = self.tracker.track(write).await;
+        let mut result = self.tracker.track(write).await;
+        if result.is_ok() && !report.failed_tenants.is_empty() {
+            let message = format!("cannot restore the etcd tenant {}", report.failed_tenants);
+            result = Err(Error::Refused(message));
+        }
         if etcd.is_replacement() {
             // A replacement keeps nothing to resume, and --resume would tie the next attempt to this backup.
             return result.map_err(|error| error.with_advice("Add --restart to the next attempt"));
@@ -280,9 +285,9 @@ impl<'a> RestorePlan<'a> {
         let mut etcd =
             EtcdRestore::select(self.moment, self.source.replay, tenant.as_ref()).await?;
         report.skipped.append(&mut etcd.unread);
-        report.skipped.extend(etcd.check_names(self.cluster, destination).await?);
-        let corrupted = etcd.check_files(self.moment.repository, self.meter).await?;
-        report.skipped.extend(self.skip_corrupted(corrupted)?);
+        report
+            .skipped
+            .extend(etcd.check_names(self.cluster, destination, &mut report.failed_tenants).await?);
         Ok(etcd)
     }
 
@@ -476,12 +481,8 @@ impl<'a> RestorePlan<'a> {
     /// Passes on the descriptions of corrupted data if the request allows skipping it. Otherwise fails if there is any.
     fn skip_corrupted(&self, corrupted: Vec<String>) -> Result<Vec<String>> {
         if !corrupted.is_empty() && !self.request.skip_corrupted {
-            let advice = match self.request.tenant {
-                Some(_) => "--backup chooses another backup",
-                None => "--skip-corrupted restores the rest",
-            };
             return Err(Error::Refused(format!(
-                "cannot restore {}. Nothing was written; {advice}",
+                "cannot restore {}. Nothing was written; --skip-corrupted restores the rest",
                 join_truncated(corrupted)
             )));
         }

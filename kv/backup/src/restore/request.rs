@@ -2,6 +2,7 @@
 //!
 //! The [log](crate::log) holds the changes between backups, in numbered files called *segments*.
 
+use crate::isolation::TenantFailures;
 use crate::range::KeySelection;
 
 /// The options of a restore. The default restores the newest state of all data.
@@ -61,7 +62,7 @@ pub struct TenantSelection {
     pub replace: bool,
 }
 
-/// The result of a successful restore.
+/// The result of a restore that has run to its end.
 #[derive(Debug, Default)]
 pub struct RestoreReport {
     /// The number of the backup.
@@ -80,6 +81,8 @@ pub struct RestoreReport {
     pub changes: Option<u64>,
     /// Descriptions of the data that was not restored.
     pub skipped: Vec<String>,
+    /// The etcd tenants that could not be loaded, and stay closed.
+    pub failed_tenants: TenantFailures,
     /// Other messages for the operator.
     pub notes: Vec<String>,
     /// The etcd tenants that were given another id, for which their certificates are not valid.

@@ -269,7 +269,7 @@ async fn find_revision(
     while let Some(backup) = repository.newest_intact_manifest(number).await? {
         let tenant = backup.etcd_tenants.iter().find(|tenant| tenant.id == *id);
         if tenant.map_or(backup.ts < header.closed_ts, |tenant| tenant.revision <= revision)
-            && !backup.unread_tenants.contains_key(name)
+            && !backup.unread_tenants.contains(name)
             && let Some(replay) = Replay::from_backup(repository, &backup, None).await?
         {
             return Ok((backup, Replay { etcd_last: replay.last.min(header.number), ..replay }));

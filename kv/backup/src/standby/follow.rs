@@ -243,6 +243,7 @@ async fn poll(
     idle_polls: u32,
     meter: &ProgressMeter<'_>,
 ) -> Result<bool> {
+    writer.reload_failed_tenants(repository, meter).await?;
     if writer.advance(repository, meter).await? {
         return Ok(true);
     }

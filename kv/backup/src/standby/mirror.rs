@@ -19,14 +19,16 @@ use super::journal::{JournalReader, JournalStore, corruption_error};
 use super::progress::{AppliedState, PendingStep};
 use crate::cluster::{Admin, KeyspaceChange, wall_clock};
 use crate::error::Result;
-use crate::etcd::{live_tenants, load_parts, parse_settings};
-use crate::log::{ReplayWrite, SegmentEntry, TenantChange, TenantEntry};
-use crate::manifest::{ClusterMetadata, KeyspaceSettings, Manifest, spaces};
+use crate::etcd::{create_tenant, live_tenants, load_parts, load_tenant, parse_settings};
+use crate::isolation::{TenantFailures, attribute_refusal};
+use crate::log::{Replay, ReplayWrite, SegmentEntry, TenantChange, TenantEntry, TenantFilter};
+use crate::manifest::{ClusterMetadata, EtcdTenant, KeyspaceSettings, Manifest, spaces};
 use crate::meter::ProgressMeter;
 use crate::moment::Moment;
 use crate::range::{KeySelection, keyspace_from_id};
 use crate::repository::Repository;
 use crate::restore::RestoreTracker;
+use crate::restore::etcd::replay_tenants;
 use crate::restore::pieces::{PieceRestore, Targets, apply_write};
 use crate::restore::prepare::{
     change_keyspace_state, check_size_limits, plan_keyspace_ids, restore_keyspace,
@@ -65,13 +67,16 @@ pub(super) struct Mirror<'a> {
     metadata: ClusterMetadata,
     /// The standby's tenants, by name.
     tenants: BTreeMap<String, EtcdTenantInfo>,
+    /// The tenants that this mirror has failed to write.
+    pub(super) failures: TenantFailures,
 }
 
 impl<'a> Mirror<'a> {
     pub(super) async fn open(cluster: &'a dyn Admin) -> Result<Mirror<'a>> {
         let tenants = live_tenants(cluster).await?;
         let tenants = tenants.into_iter().map(|tenant| (tenant.name.clone(), tenant)).collect();
-        Ok(Mirror { cluster, metadata: cluster.metadata().await?, tenants })
+        let metadata = cluster.metadata().await?;
+        Ok(Mirror { cluster, metadata, tenants, failures: TenantFailures::default() })
     }
 
     /// Writes the first backup. The standby has nothing to lose yet, so this needs no journal.
@@ -105,11 +110,101 @@ impl<'a> Mirror<'a> {
 
         meter.begin_stage("writing etcd tenants", 0);
         for tenant in &manifest.etcd_tenants {
-            let id = self.ensure_tenant(&tenant.name, tenant.id).await?;
-            self.configure_tenant(&tenant.name, parse_settings(&tenant.settings)?).await?;
-            load_parts(cluster, repository, id, &tenant.parts, meter).await?;
+            let result = self.replace_tenant(repository, tenant, meter).await;
+            reached.failed_tenants.isolate(&tenant.name, result)?;
         }
         tracker.finish().await
+    }
+
+    /// Gives a tenant the settings and the contents of `tenant`. Returns the standby's id for it.
+    async fn replace_tenant(
+        &mut self,
+        repository: &Repository,
+        tenant: &EtcdTenant,
+        meter: &ProgressMeter<'_>,
+    ) -> Result<u32> {
+        let id = self.ensure_tenant(&tenant.name, tenant.id).await?;
+        self.configure_tenant(&tenant.name, parse_settings(&tenant.settings)?).await?;
+        load_tenant(self.cluster, id, Load { clear: true, ..Load::default() }).await?;
+        load_parts(self.cluster, repository, id, &tenant.parts, meter).await?;
+        Ok(id)
+    }
+
+    /// Loads the failed tenants again, from the newest backup and the log up to the standby's position, and updates
+    /// `reached`. This needs no journal, because they count as failed until that state is saved.
+    pub(super) async fn reload_failed_tenants(
+        &mut self,
+        repository: &Repository,
+        reached: &mut AppliedState,
+        meter: &ProgressMeter<'_>,
+    ) -> Result<()> {
+        let header = repository.segment_header(reached.position.last).await?;
+        let Some(manifest) = repository.newest_intact_manifest(u64::MAX).await? else {
+            return Ok(());
+        };
+        manifest.origin().check_same_history(&header.origin())?;
+        if header.closed_ts != reached.position.closed_ts {
+            return Err(repository.missing_segment_error(header.number));
+        }
+
+        let mut copies = Vec::new();
+        let mut local_ids = BTreeMap::new();
+        for (id, tenant) in &header.tenants {
+            if !reached.failed_tenants.contains(&tenant.name)
+                || manifest.unread_tenants.contains(&tenant.name)
+            {
+                continue;
+            }
+
+            // A tenant that is newer than the backup has all its changes in the log.
+            let in_backup = manifest.etcd_tenants.iter().find(|copy| copy.id == *id);
+            let copy = EtcdTenant {
+                id: *id,
+                name: tenant.name.clone(),
+                settings: tenant.settings.clone(),
+                ..in_backup.cloned().unwrap_or_default()
+            };
+            let result = self.replace_tenant(repository, &copy, meter).await;
+            if let Some(local_id) = self.failures.isolate(&tenant.name, result)? {
+                local_ids.insert(*id, local_id);
+                copies.push(copy);
+            }
+        }
+
+        let mut filter = TenantFilter::new(&copies, None);
+        if !copies.is_empty()
+            && let Some(replay) = Replay::from_backup(repository, &manifest, None).await?
+        {
+            let replay = replay.from.replay_of_tenants_to(header.number);
+            let failures = &mut self.failures;
+            replay_tenants(
+                self.cluster,
+                repository,
+                replay,
+                &mut filter,
+                &local_ids,
+                failures,
+                meter,
+            )
+            .await?;
+        }
+
+        // The next step continues from the revision in the header. A copy is ahead of it if the backup is newer, and
+        // falls short of it if the log does not continue the backup.
+        for EtcdTenant { id, name, .. } in copies {
+            let logged_revision = header.tenants[&id].revision;
+            let Some(copied) = filter.tenants.remove(&name) else { continue };
+            if copied.id != id || copied.revision < logged_revision || self.failures.contains(&name)
+            {
+                continue;
+            }
+
+            reached.failed_tenants.0.remove(&name);
+            reached.record_revision(&name, copied.revision);
+            reached.tenants_ahead.insert(name, copied);
+        }
+        reached.failed_tenants.0.append(&mut self.failures.0);
+        Ok(())
     }
 
     /// Applies the journal of `step` to the state `before`. This does not access the location.
@@ -138,7 +233,14 @@ impl<'a> Mirror<'a> {
             let entry = SegmentEntry::decode(frame).map_err(corruption_error)?;
             let space = entry.space();
             if let Some(tenant) = entry.tenant {
-                self.change_tenant(*tenant).await?;
+                // A failed tenant is still created and deleted, but takes no further load.
+                let name = tenant.name.clone();
+                let has_failed =
+                    self.failures.contains(&name) || step.reached.failed_tenants.contains(&name);
+                if !has_failed || !matches!(tenant.change, Some(TenantChange::Revisions(_))) {
+                    let result = self.change_tenant(*tenant).await;
+                    self.failures.isolate(&name, result)?;
+                }
             } else if let Some(range) = entry.erased {
                 self.delete_range(&targets, space, KeyBounds::new(&range.start, &range.end))
                     .await?;
@@ -149,7 +251,10 @@ impl<'a> Mirror<'a> {
 
         // Tenants are configured last, because the entries may have created them.
         for (name, settings) in header.tenants {
-            self.configure_tenant(&name, settings).await?;
+            if !step.reached.failed_tenants.contains(&name) {
+                let result = self.configure_tenant(&name, settings).await;
+                self.failures.isolate(&name, result)?;
+            }
         }
         Ok(())
     }
@@ -162,9 +267,8 @@ impl<'a> Mirror<'a> {
     ) -> Result<()> {
         for (name, tenant) in std::mem::take(&mut self.tenants) {
             if kept_tenants.contains(&name) {
-                self.cluster
-                    .load_tenant(tenant.id, Load { clear: true, ..Load::default() })
-                    .await?;
+                let clear = Load { clear: true, ..Load::default() };
+                self.failures.isolate(&name, load_tenant(self.cluster, tenant.id, clear).await)?;
                 self.tenants.insert(name, tenant);
             } else {
                 self.cluster.delete_tenant(&name).await?;
@@ -297,7 +401,7 @@ impl<'a> Mirror<'a> {
                 needs_load: true,
                 ..NewEtcdTenant::default()
             };
-            self.tenants.insert(name.to_string(), self.cluster.create_tenant(request).await?);
+            self.tenants.insert(name.to_string(), create_tenant(self.cluster, request).await?);
         }
         Ok(self.tenants[name].id)
     }
@@ -306,6 +410,7 @@ impl<'a> Mirror<'a> {
     async fn change_tenant(&mut self, entry: TenantEntry) -> Result<()> {
         let TenantEntry { id, name, previous, change, .. } = entry;
         if let Some(TenantChange::Deleted(())) = change {
+            self.failures.0.remove(&name);
             if self.tenants.remove(&name).is_some() {
                 self.cluster.delete_tenant(&name).await?;
             }
@@ -319,7 +424,7 @@ impl<'a> Mirror<'a> {
 
         let id = self.ensure_tenant(&name, id).await?;
         if let Some(TenantChange::Revisions(load)) = change {
-            self.cluster.load_tenant(id, load).await?;
+            load_tenant(self.cluster, id, load).await?;
         }
         Ok(())
     }
@@ -328,7 +433,8 @@ impl<'a> Mirror<'a> {
         if let Some(tenant) = self.tenants.get(name)
             && tenant.settings != desired
         {
-            self.cluster.configure_tenant(name, desired.as_change_from(&tenant.settings)).await?;
+            let change = desired.as_change_from(&tenant.settings);
+            self.cluster.configure_tenant(name, change).await.map_err(attribute_refusal)?;
         }
         Ok(())
     }

@@ -7,11 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use skerry_proto::types::Ts;
 use skerry_scheduler::state::backup::{BackupPoint, LogStatus, OnlineSettings, StandbyRecord};
 
 use super::journal::Journal;
 use crate::error::{Error, Result};
+use crate::etcd::{first_revision, parse_settings};
 use crate::history::Origin;
+use crate::isolation::TenantFailures;
 use crate::log::{LogPosition, SegmentHeader, TenantRevision};
 use crate::manifest::{ClusterMetadata, Manifest};
 use crate::range::{KeySelection, Keyspace, keyspace_from_id};
@@ -88,8 +91,14 @@ pub(super) struct AppliedState {
     pub(super) origin: Option<Origin>,
     /// How far the other cluster's timestamps were ahead of its clock.
     pub(super) clock_lead_ms: u64,
-    /// The highest revision of any tenant.
+    /// The highest revision of any tenant, if version 0.2.0 has begun this standby.
     pub(super) revision: i64,
+    /// The revisions of the few tenants that are ahead of the clock, from which a promotion derives all others.
+    #[serde(default)]
+    pub(super) high_revisions: BTreeMap<String, i64>,
+    /// The tenants that lack changes because of a failure. They receive no more, and are not opened, until reloaded.
+    #[serde(default)]
+    pub(super) failed_tenants: TenantFailures,
     /// The tenants of which the log has only the names. They must not be opened empty.
     pub(super) unread: Vec<String>,
     /// The tenants that are newer in the backup than in the log so far, by name.
@@ -138,16 +147,19 @@ impl AppliedState {
             backup: BackupPoint { number: manifest.number, ts: manifest.ts },
             backup_end_ts: manifest.origin().ts,
             position,
-            revision: tenants.iter().map(|tenant| tenant.revision).fold(1, i64::max),
+            failed_tenants: manifest.unread_tenants.clone(),
             tenants_ahead: TenantRevision::by_name(tenants),
             ..AppliedState::default()
         };
         state.update_metadata(manifest.origin(), &manifest.cluster);
+        for tenant in tenants {
+            state.record_revision(&tenant.name, tenant.revision);
+        }
         state
     }
 
     /// Advances to the end of the segment `header`.
-    pub(super) fn advance(&mut self, position: LogPosition, header: &SegmentHeader) {
+    pub(super) fn advance(&mut self, position: LogPosition, header: &SegmentHeader) -> Result<()> {
         assert!(position.ts >= self.position.ts, "a step would move the standby back in time");
         self.position = position;
         self.update_metadata(header.origin(), &header.cluster);
@@ -156,13 +168,31 @@ impl AppliedState {
         self.tenants_ahead.retain(|_, ahead| {
             header.tenants.get(&ahead.id).is_none_or(|tenant| tenant.revision < ahead.revision)
         });
-        self.revision =
-            header.tenants.values().map(|tenant| tenant.revision).fold(self.revision, i64::max);
+        for tenant in header.tenants.values() {
+            self.record_revision(&tenant.name, tenant.revision);
+            self.failed_tenants.isolate(&tenant.name, parse_settings(&tenant.settings))?;
+        }
 
         let unread = header.tenants.values().filter(|tenant| {
             tenant.revision == 0 && !self.tenants_ahead.contains_key(&tenant.name)
         });
         self.unread = unread.map(|tenant| tenant.name.clone()).collect();
+        Ok(())
+    }
+
+    /// Returns the tenants that a promotion must not open.
+    pub(super) fn closed_tenants(&self) -> TenantFailures {
+        let unread =
+            self.unread.iter().map(|name| (name.clone(), "it was not yet copied".to_string()));
+        TenantFailures(unread.chain(self.failed_tenants.0.clone()).collect())
+    }
+
+    /// Records that a tenant has reached `revision`, if the clock alone would not open it at a higher one.
+    pub(super) fn record_revision(&mut self, name: &str, revision: i64) {
+        if revision >= first_revision(0, Ts::from(self.position.ts).physical_ms()) {
+            let highest = self.high_revisions.entry(name.to_string()).or_default();
+            *highest = revision.max(*highest);
+        }
     }
 
     /// Takes the keyspace ids that are about to be written to, and records those that belong to no keyspace.
@@ -243,6 +273,23 @@ mod tests {
 
     use super::*;
     use crate::manifest::EtcdTenant;
+
+    #[test]
+    fn a_high_revision_of_one_tenant_does_not_raise_the_others() {
+        let tenant = |name: &str, revision| EtcdTenant {
+            name: name.into(),
+            revision,
+            ..EtcdTenant::default()
+        };
+        let etcd_tenants = vec![tenant("guest", 1 << 62), tenant("shop", 9)];
+        let manifest = Manifest { etcd_tenants, ..Manifest::default() };
+
+        let state = AppliedState::from_backup(&manifest, LogPosition::default());
+        assert_eq!(
+            (state.revision, json!(state.high_revisions)),
+            (0, json!({ "guest": 1_i64 << 62 }))
+        );
+    }
 
     #[test]
     fn the_backup_and_the_revisions_of_tenants_are_stored_as_arrays() {

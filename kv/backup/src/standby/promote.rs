@@ -30,6 +30,7 @@ use crate::cluster::{Admin, CallFuture, sleep};
 use crate::error::{Error, Result};
 use crate::etcd::{finish_tenant_load, live_tenants};
 use crate::history::Promotion;
+use crate::isolation::TenantFailures;
 use crate::log::FlushPolicy;
 use crate::meter::ProgressMeter;
 use crate::planted::planted_bug;
@@ -68,8 +69,12 @@ pub struct PromoteReport {
     pub checkpoint: Option<u64>,
     /// The number of the last applied segment.
     pub segment: u64,
-    /// The etcd tenants that stay closed, because they had not been copied yet.
-    pub closed_tenants: Vec<String>,
+    /// The location that the standby has followed.
+    pub url: String,
+    /// The etcd tenants that stay closed.
+    pub closed_tenants: TenantFailures,
+    /// Describes the etcd tenants that have not reached `checkpoint`, if there are any.
+    pub lagging_tenants: Option<String>,
     /// Whether the other cluster can learn that it is replaced.
     pub has_closed_location: bool,
     /// Messages for the operator.
@@ -184,7 +189,8 @@ async fn record_and_open(
     options: &PromoteOptions,
 ) -> Result<PromoteReport> {
     let mut tenants = live_tenants(&*writer.cluster).await?;
-    tenants.retain(|tenant| !writer.progress.reached.unread.contains(&tenant.name));
+    let closed = writer.progress.reached.closed_tenants();
+    tenants.retain(|tenant| !closed.contains(&tenant.name));
     let tenant_ids = tenants.iter().map(|tenant| tenant.id).collect();
 
     let record = PromotionRecord::new(&writer.log, &writer.progress, tenant_ids);
@@ -337,6 +343,7 @@ async fn apply_remaining_log(
     }
 
     while writer.advance(repository, meter).await? {}
+    writer.reload_failed_tenants(repository, meter).await?;
 
     let position = writer.progress.reached.position;
     position.check_end(repository).await?;
@@ -414,9 +421,13 @@ async fn open_to_clients(
 
     JournalStore::new(cluster).delete_before(u64::MAX).await?;
     become_successor(cluster, position.closed_ts.max(position.ts), reached.clock_lead_ms).await?;
+    let mut closed_tenants = reached.closed_tenants();
     for tenant in live_tenants(cluster).await? {
         if tenant_ids.contains(&tenant.id) {
-            finish_tenant_load(cluster, tenant.id, reached.revision).await?;
+            let revision = reached.high_revisions.get(&tenant.name).copied().unwrap_or(0);
+            let result =
+                finish_tenant_load(cluster, tenant.id, revision.max(reached.revision)).await;
+            closed_tenants.isolate(&tenant.name, result)?;
         }
     }
 
@@ -434,7 +445,9 @@ async fn open_to_clients(
         ts: position.ts,
         checkpoint: (writer.log.ts > 0).then_some(writer.log.ts),
         segment: position.last,
-        closed_tenants: reached.unread.clone(),
+        url: writer.log.url.clone(),
+        closed_tenants,
+        lagging_tenants: writer.log.describe_lagging_tenants(),
         has_closed_location: writer.progress.has_closed_location,
         notes: settings_note.into_iter().chain(keyspaces_note).collect(),
     })

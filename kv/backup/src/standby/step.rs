@@ -17,7 +17,7 @@ use super::mirror::{StepHeader, unused_name};
 use super::progress::{AppliedState, PendingStep};
 use crate::cluster::{Admin, sleep};
 use crate::error::{Error, Result};
-use crate::etcd::{parse_parts, parse_settings, read_part};
+use crate::etcd::{parse_parts, parse_settings, read_tenant_part};
 use crate::log::{
     REPLAY_MEMORY_BYTES, Replay, ReplayWrite, SegmentEntry, SegmentHeader, TenantChange,
     TenantEntry,
@@ -49,7 +49,7 @@ pub(super) struct StartPoint {
 impl StartPoint {
     /// Finds the newest usable backup, and waits until the log has passed it. It may have ended only a moment ago.
     pub(super) async fn find(cluster: &dyn Admin, repository: &Repository) -> Result<StartPoint> {
-        let mut manifest = newest_with_all_tenants(repository).await?;
+        let mut manifest = best_backup(repository, 0).await?;
         if cluster.id() == manifest.cluster_id {
             return Err(Error::refused("a cluster cannot become a standby of itself"));
         }
@@ -65,7 +65,7 @@ impl StartPoint {
                 None => {}
                 // The log has begun a new run since this backup, so a new backup will follow.
                 Some(last) if manifest.ts < last.since => {
-                    manifest = newest_with_all_tenants(repository).await?
+                    manifest = best_backup(repository, last.since).await?
                 }
                 Some(_) => {
                     let replay = Replay::from_backup(repository, &manifest, None).await?;
@@ -86,13 +86,16 @@ impl StartPoint {
     }
 }
 
-/// Returns the newest backup that could read all etcd tenants. Fails if it is not of the location owner's history.
-async fn newest_with_all_tenants(repository: &Repository) -> Result<Manifest> {
+/// Returns the newest backup that could read all etcd tenants, if there is one from the timestamp `since` on, and
+/// otherwise the newest. Fails if it is not of the location owner's history.
+async fn best_backup(repository: &Repository, since: u64) -> Result<Manifest> {
     let mut manifest = repository.require_manifest(None).await?;
-    if let Some(number) = manifest.last_with_all_tenants {
-        manifest = repository.require_manifest(Some(number)).await?;
+    if let Some(number) = manifest.last_with_all_tenants
+        && let Some(earlier) = repository.intact_manifest(number).await?
+        && earlier.ts >= since
+    {
+        manifest = earlier;
     }
-    manifest.check_has_all_tenants()?;
     repository.check_matches_owner(&manifest.origin()).await?;
     Ok(manifest)
 }
@@ -198,7 +201,10 @@ impl<'a> StepReader<'a> {
         let renamed = self.renamed_keyspaces(&header.cluster, erases_all_but.is_some()).await?;
         let mut tenants = BTreeMap::new();
         for tenant in header.tenants.values() {
-            tenants.insert(tenant.name.clone(), parse_settings(&tenant.settings)?);
+            // `AppliedState::advance` records unreadable settings as a failure of their tenant.
+            if let Ok(settings) = parse_settings(&tenant.settings) {
+                tenants.insert(tenant.name.clone(), settings);
+            }
         }
 
         let step_header = StepHeader {
@@ -285,7 +291,7 @@ impl<'a> StepReader<'a> {
             check_size_limits(self.cluster, &self.contents).await?;
         }
 
-        self.applied.advance(position, header);
+        self.applied.advance(position, header)?;
         self.applied.record_written_keyspaces(self.contents.into_keys());
         header.update_status(&mut log);
         Ok(PendingStep { journal: self.journal.finish().await?, reached: self.applied, log })
@@ -329,15 +335,17 @@ impl<'a> StepReader<'a> {
             self.applied.tenants_ahead.remove(&entry.name);
         }
 
+        // An older change would mix two revisions, until the log has caught up with the backup.
+        let ahead = self.applied.tenants_ahead.get(&entry.name);
+        let backup_revision = ahead.map_or(0, |ahead| ahead.revision);
         match change {
             Some(TenantChange::Export(json)) => {
                 self.add_tenant_export(&TenantEntry { previous: 0, ..entry }, &parse_parts(&json)?)
                     .await
             }
+            Some(TenantChange::Pages(_)) if entry.revision <= backup_revision => Ok(()),
+            Some(TenantChange::Pages(json)) => self.add_parts(&entry, &parse_parts(&json)?).await,
             Some(TenantChange::Revisions(mut load)) => {
-                // An older change would mix two revisions, until the log has caught up with the backup.
-                let ahead = self.applied.tenants_ahead.get(&entry.name);
-                let backup_revision = ahead.map_or(0, |ahead| ahead.revision);
                 load.changes.retain(|change| change.mod_revision > backup_revision);
                 let has_changes = !load.changes.is_empty() || load.auth.is_some();
                 let change = has_changes.then_some(TenantChange::Revisions(load));
@@ -365,13 +373,23 @@ impl<'a> StepReader<'a> {
         self.add_tenant(&tenant, Some(TenantChange::Deleted(()))).await
     }
 
-    /// Adds the loads that replace a tenant's contents. The parts are copied, so that the step needs no data file.
+    /// Adds the loads that replace a tenant's contents.
     async fn add_tenant_export(&mut self, tenant: &TenantEntry, parts: &[EtcdPart]) -> Result<()> {
         let clear = Load { clear: true, ..Load::default() };
         self.add_tenant(tenant, Some(TenantChange::Revisions(clear))).await?;
+        self.add_parts(tenant, parts).await
+    }
+
+    /// Copies the loads in `parts`, so that the step needs no data file.
+    async fn add_parts(&mut self, tenant: &TenantEntry, parts: &[EtcdPart]) -> Result<()> {
         for part in parts {
-            let load = read_part(self.repository, part).await?;
-            self.add_tenant(tenant, Some(TenantChange::Revisions(load))).await?;
+            if self.applied.failed_tenants.contains(&tenant.name) {
+                break;
+            }
+            let load = read_tenant_part(self.cluster, self.repository, part).await;
+            if let Some(load) = self.applied.failed_tenants.isolate(&tenant.name, load)? {
+                self.add_tenant(tenant, Some(TenantChange::Revisions(load))).await?;
+            }
         }
         Ok(())
     }
@@ -382,6 +400,12 @@ impl<'a> StepReader<'a> {
         tenant: &TenantEntry,
         change: Option<TenantChange>,
     ) -> Result<()> {
+        // A later tenant of the same name makes a new start.
+        if let Some(TenantChange::Deleted(())) = change {
+            self.applied.failed_tenants.0.remove(&tenant.name);
+            self.applied.high_revisions.remove(&tenant.name);
+        }
+
         let tenant = TenantEntry { change, ..tenant.clone() };
         self.add(SegmentEntry { tenant: Some(tenant.into()), ..SegmentEntry::default() }).await
     }

@@ -36,6 +36,10 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(15);
 const STORE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of replicas that is assumed when the disk space for a restart is estimated.
 const DEFAULT_REPLICAS: usize = 3;
+/// The least time between two attempts to reload the tenants that have failed.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+/// After such an attempt, the standby only follows the log for this many times as long as the attempt took.
+const RELOAD_PAUSE_FACTOR: u32 = 10;
 
 pub(super) const NOT_EMPTY_MESSAGE: &str =
     "a cluster cannot become a standby while it has keys or etcd tenants";
@@ -60,6 +64,8 @@ pub(super) struct StandbyWriter {
     has_stale_journals: bool,
     /// When the writer last pinned its position in the log, on the clock of its runtime.
     pinned_at: Option<Duration>,
+    /// When failed tenants may be reloaded next, on the same clock.
+    reload_at: Duration,
 }
 
 impl StandbyWriter {
@@ -83,6 +89,7 @@ impl StandbyWriter {
                 is_saved: true,
                 has_stale_journals: true,
                 pinned_at: None,
+                reload_at: Duration::ZERO,
             };
 
             // This is a compare-and-swap. If the old writer has saved meanwhile, start again from its new record.
@@ -182,9 +189,11 @@ impl StandbyWriter {
             result => result?,
         }
 
+        let mut failures = mirror.failures;
         let old_marker = self.renew_marker().await?;
         self.progress.pending = None;
         self.progress.reached = step.reached;
+        self.progress.reached.failed_tenants.0.append(&mut failures.0);
         self.log = step.log;
         self.save(Stage::AtCheckpoint).await?;
 
@@ -194,6 +203,43 @@ impl StandbyWriter {
             journals.delete_marker(marker.id).await?;
         }
         journals.delete(step.journal).await
+    }
+
+    /// Tries to load the failed tenants again, if there are any and an attempt is due.
+    pub(super) async fn reload_failed_tenants(
+        &mut self,
+        repository: &Repository,
+        meter: &ProgressMeter<'_>,
+    ) -> Result<()> {
+        let runtime = self.cluster.client().runtime();
+        let started_at = runtime.now();
+        let has_applied_segment =
+            self.progress.stage == Stage::AtCheckpoint && self.log.segment > 0;
+        if self.progress.reached.failed_tenants.is_empty()
+            || !has_applied_segment
+            || started_at < self.reload_at
+        {
+            return Ok(());
+        }
+
+        let mut mirror = Mirror::open(&*self.cluster).await?;
+        let mut reached = self.progress.reached.clone();
+        let meter = meter.without_reports();
+        let result = Box::pin(mirror.reload_failed_tenants(repository, &mut reached, &meter)).await;
+        let pause = (runtime.now() - started_at) * RELOAD_PAUSE_FACTOR;
+        self.reload_at = runtime.now() + pause.max(RELOAD_INTERVAL);
+        match result {
+            // Only the failed tenants need the backup and the older segments. The next backup will replace them.
+            Err(error) if error.is_damage() => return Ok(()),
+            result => result?,
+        }
+
+        // As after a step, a rollback of the cluster to before this load must not go unnoticed.
+        let old_marker = self.renew_marker().await?;
+        self.progress.reached = reached;
+        self.save(Stage::AtCheckpoint).await?;
+        let Some(old_marker) = old_marker else { return Ok(()) };
+        JournalStore::new(&*self.cluster).delete_marker(old_marker.id).await
     }
 
     async fn is_promoted(&self) -> Result<bool> {
@@ -443,10 +489,12 @@ impl StandbyWriter {
     }
 
     fn to_record(&self) -> StandbyRecord {
+        let failed = &self.progress.reached.failed_tenants;
+        let failed_tenants = (!failed.is_empty()).then(|| failed.to_string());
         StandbyRecord {
             writer: self.id,
             version: self.version,
-            log: self.log.clone(),
+            log: LogStatus { failed_tenants, ..self.log.clone() },
             progress: json!(self.progress),
             checks_promotion: true,
         }

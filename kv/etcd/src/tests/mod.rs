@@ -386,7 +386,7 @@ fn a_backup_gets_whole_revisions_of_its_own_history_or_needs_an_export() {
     let fixture = Fixture::filled(10);
     fixture.execute(Request::DeleteRange(delete_everything())).unwrap();
     let after = |revision, fingerprint, bytes_max| {
-        let request = ChangesRequest { tenant_id: TENANT.0, revision, fingerprint, auth_stamp: 0 };
+        let request = ChangesRequest { revision, fingerprint, ..ChangesRequest::default() };
         let response = fixture.reader().changes_after(&request, bytes_max, |_| 7).unwrap();
         response.load.map(|load| (load.changes.len(), response.revision))
     };
@@ -394,6 +394,63 @@ fn a_backup_gets_whole_revisions_of_its_own_history_or_needs_an_export() {
     assert_eq!([after(11, 7, 800), after(10, 8, 9_000), after(13, 0, 9_000)], [None; 3]);
     fixture.execute(Request::Compact(CompactionRequest { revision: 11, physical: true })).unwrap();
     assert_eq!([after(9, 0, 9_000), after(10, 7, 9_000)], [None, Some((11, 12))]);
+}
+
+#[test]
+fn a_large_revision_comes_in_pages_that_end_with_it() {
+    let fixture = Fixture::filled(10);
+    fixture.execute(Request::DeleteRange(delete_everything())).unwrap();
+    fixture.execute(Request::Put(put("later", ""))).unwrap();
+
+    let mut request = ChangesRequest { revision: 11, ordinal: Some(0), ..Default::default() };
+    let mut keys = Vec::new();
+    let mut page_count = 0;
+    while page_count == 0 || request.ordinal != Some(0) {
+        let page = fixture.reader().changes_after(&request, 400, |_| 7).unwrap();
+        assert!(page.revision == 12 && page.has_more, "{page:?}");
+        keys.extend(page.load.unwrap().changes.into_iter().map(|kv| kv.key));
+        request.ordinal = Some(page.next_ordinal);
+        page_count += 1;
+    }
+
+    let before = fixture.range(RangeRequest { revision: 11, ..everything() });
+    assert_eq!(keys, before.kvs.into_iter().map(|kv| kv.key).collect::<Vec<_>>());
+    assert!(page_count > 2);
+}
+
+#[test]
+fn the_most_that_was_ever_imported_can_be_restored_after_further_writes() {
+    let load = |kv: &KeyValue, revision| {
+        let fixture = Fixture::new();
+        fixture.world().record.needs_load = true;
+        let leases = vec![Lease { id: -1, ttl_s: 9_000_000_000, remaining_s: 9_000_000_000 }];
+        let changes = vec![kv.clone()];
+        fixture.execute(Request::Load(Load { leases, changes, ..Load::default() }))?;
+        fixture.execute(Request::Load(Load { revision, ..Load::default() }))?;
+        Ok::<_, Error>(fixture)
+    };
+
+    // Version 0.2.0 accepted numbers up to this one, and requests of 128 bytes more than the limit.
+    let highest = (1 << 62) - 1;
+    let pair_bytes = Fixture::new().etcd.host.config.load_bytes_max + 128;
+    let imported = KeyValue {
+        key: "k".into(),
+        value: vec![0; pair_bytes - 1].into(),
+        create_revision: 2,
+        mod_revision: 2,
+        version: highest,
+        lease: 0,
+    };
+    let tenant = load(&imported, highest).unwrap();
+    tenant.execute(Request::LeaseGrant(LeaseGrantRequest { id: -1, ttl: 60 })).unwrap();
+    let touch = PutRequest { ignore_value: true, lease: -1, ..put("k", "") };
+    tenant.execute(Request::Put(touch)).unwrap();
+
+    let written = tenant.range(everything()).kvs.remove(0);
+    load(&written, written.mod_revision + 1).unwrap();
+
+    let larger = KeyValue { key: "kk".into(), ..imported };
+    assert_eq!(load(&larger, highest).err(), Some(Error::REQUEST_TOO_LARGE));
 }
 
 #[test]

@@ -75,7 +75,12 @@ fn old_rows_load_as_records_and_keep_every_field() {
 
         let old_value: Value = serde_json::from_str(json).unwrap();
         for (field, value) in old_value.as_object().unwrap() {
-            assert_eq!(new_value.get(field), Some(value), "{field} of {name}");
+            let mut new_field = new_value.get(field).cloned();
+            // A nested object may have gained fields too.
+            if let (Some(Value::Object(new)), Value::Object(old)) = (&mut new_field, value) {
+                new.retain(|key, _| old.contains_key(key));
+            }
+            assert_eq!(new_field.as_ref(), Some(value), "{field} of {name}");
         }
     }
     assert_eq!(load_old("backup/schedule", "null").unwrap(), Record::BackupSchedule(None));

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use futures_util::future::join4;
 use parking_lot::{Mutex, MutexGuard};
+use skerry_backup::isolation::TenantFailures;
 use skerry_backup::service;
 use skerry_raftstore::engine::Engine as _;
 use skerry_scheduler::health::backups::DETECTION_TIME;
@@ -220,6 +221,14 @@ impl World {
 
         check(is_healthy(), BACKUPS_HEAL, || format!("{:?}", primary.backup_state()));
         restores::audit(self, &primary).await;
+    }
+
+    /// Checks that tenants were left out only because of damaged files. No other fault lasts, or concerns one tenant.
+    fn check_tenants_may_fail(&self, failed: &TenantFailures) {
+        count_event("operator", "tenant: left closed");
+        let buckets = self.buckets.borrow();
+        let is_damaged = buckets.values().any(|bucket| lock(&bucket.state).damaged_at.is_some());
+        check(is_damaged, COPY_HAS_ONE_HISTORY, || format!("tenants were left closed: {failed}"));
     }
 
     /// Checks that a restored or promoted cluster holds a state of one source.

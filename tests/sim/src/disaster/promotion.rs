@@ -160,6 +160,15 @@ pub(super) async fn check_promoted(world: &World, site: &Arc<Site>, report: &Pro
     check(report.checkpoint.is_some(), STANDBY_STAYS_WHOLE, || format!("{report:?}"));
 
     let checkpoint = report.checkpoint.unwrap_or(0);
-    let guarantee = RestoreGuarantee { ts: report.ts, raw_ts: checkpoint, etcd_ts: checkpoint };
+    let mut failed = report.closed_tenants.clone();
+    failed.0.retain(|_, reason| !reason.contains("not yet copied"));
+    if !failed.is_empty() {
+        world.check_tenants_may_fail(&failed);
+    }
+
+    // The checkpoint holds for all tenants unless the report names some.
+    let has_exceptions = !failed.is_empty() || report.lagging_tenants.is_some();
+    let etcd_ts = if has_exceptions { 0 } else { checkpoint };
+    let guarantee = RestoreGuarantee { ts: report.ts, raw_ts: checkpoint, etcd_ts };
     world.check_copy(site, guarantee).await;
 }

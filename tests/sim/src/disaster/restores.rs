@@ -134,6 +134,10 @@ async fn check_restored(
         format!("requested timestamp {at_ts:?}, but restored {report:?}")
     });
 
+    if !report.failed_tenants.is_empty() {
+        return world.check_tenants_may_fail(&report.failed_tenants);
+    }
+
     // At a point between two backups, raw keys and tenants come from the earlier backup.
     let backup_ts = if report.raw_backup == report.backup { report.backup_ts } else { 0 };
     let mut guarantee = RestoreGuarantee {

@@ -104,6 +104,7 @@ impl Tenant {
         self.revision += 1;
         let change = KeyValue {
             key: key.into(),
+            create_revision: self.revision,
             mod_revision: self.revision,
             version: value.is_some().into(),
             value: value.unwrap_or_default().into(),

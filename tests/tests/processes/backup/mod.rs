@@ -7,6 +7,7 @@
 mod bulk;
 mod disasters;
 mod empty_key;
+mod etcd_isolation;
 mod etcd_users;
 mod faults;
 mod forgotten_promotion;

@@ -12,7 +12,7 @@ use skerry_tests::wait::until;
 use super::{connect, contents, ctl_json, ctl_ok, path_text, start_cluster, start_with_address};
 
 /// Returns the files in a directory that have this text.
-fn files_with(location: &str, text: &str) -> Vec<PathBuf> {
+pub(super) fn files_with(location: &str, text: &str) -> Vec<PathBuf> {
     let all = fs::read_dir(location)
         .expect("it is there")
         .map(|entry| entry.expect("it is listed").path());

@@ -48,6 +48,10 @@ pub(super) const LISTED: &[(&str, Handling)] = &[
     ("let cluster = ...", Skip("tests/tests/processes/harness.rs runs it")),
     ("# On ...", Skip("needs several machines; tests/tests/drills/deploy.rs types it")),
     ("skerry ctl backup restore s3:// ...", ParseOnly(ELSEWHERE)),
+    (
+        "skerry ctl backup restore URL --etcd-tenant NAME --restart",
+        Skip("needs a failed restore; tests/tests/processes/backup/etcd_isolation.rs runs it"),
+    ),
     ("skerry ctl backup every 1h s3:// ...", ParseOnly(ELSEWHERE)),
     ("skerry ctl backup promote", ParseOnly(ELSEWHERE)),
     ("skerry ctl backup promote -- ...", ParseOnly(ELSEWHERE)),

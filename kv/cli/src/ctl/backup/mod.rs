@@ -352,7 +352,7 @@ fn describe_backup(manifest: &Manifest) -> CommandOutput {
     let tenant_sizes =
         tenants.iter().map(|tenant| format!("{} with {} keys", tenant.name, tenant.keys));
     let unread_tenants =
-        manifest.unread_tenants.keys().map(|name| format!("the etcd tenant {name}"));
+        manifest.unread_tenants.0.keys().map(|name| format!("the etcd tenant {name}"));
 
     let fields = [
         ("backup", format!("{} of cluster {}", manifest.number, manifest.cluster_id)),

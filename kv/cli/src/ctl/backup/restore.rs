@@ -160,9 +160,11 @@ pub(super) async fn run(arguments: Arguments, globals: &Globals) -> Result<Comma
         "seconds": seconds,
         "changes": report.changes.unwrap_or(0),
         "left_out": report.skipped,
+        "closed_etcd_tenants": report.failed_tenants.0.keys().collect::<Vec<_>>(),
         "notes": report.notes,
     });
-    Ok(with_job_stats(CommandOutput { text, json }, &workers))
+    let output = with_job_stats(CommandOutput { text, json }, &workers);
+    standby::fail_if_closed(output, &report.failed_tenants, repository.location(), globals.is_json)
 }
 
 /// Describes the points in time to which transactional and raw keys were restored, which may differ.

@@ -8,13 +8,14 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 use skerry_admin::{AdminClient, open_location};
+use skerry_backup::isolation::TenantFailures;
 use skerry_backup::standby::{self, FollowEvent, FollowOptions, PromoteOptions};
 use skerry_backup::text::format_ts;
 use skerry_client_core::ClientExt as _;
 
 use crate::ctl::output::{CommandOutput, output_from_json};
 use crate::ctl::progress_display::with_progress;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 #[derive(Debug, Args)]
 pub(crate) struct PromoteArguments {
@@ -76,8 +77,10 @@ pub(super) async fn promote(
         Some(ts) => format!("promoted, with all changes up to {}\n", format_ts(ts)),
         None => "promoted, but it may have only a part of the other cluster's data\n".to_string(),
     };
-    for name in &report.closed_tenants {
-        text += &format!("The etcd tenant {name} was not yet copied, and stays closed.\n");
+    if let Some(tenants) = &report.lagging_tenants {
+        text += &format!(
+            "These etcd tenants were behind that time, and lack their last changes: {tenants}.\n"
+        );
     }
     for note in &report.notes {
         text += &format!("{note}\n");
@@ -91,9 +94,29 @@ pub(super) async fn promote(
     let json = json!({
         "ts": report.ts,
         "segment": report.segment,
-        "closed_etcd_tenants": report.closed_tenants,
+        "closed_etcd_tenants": report.closed_tenants.0.keys().collect::<Vec<_>>(),
+        "lagging_etcd_tenants": report.lagging_tenants,
         "closed_location": report.has_closed_location,
         "notes": report.notes,
     });
-    Ok(CommandOutput { text, json })
+    fail_if_closed(CommandOutput { text, json }, &report.closed_tenants, &report.url, is_json)
+}
+
+/// Returns the output of a restore or a promotion from `url`. If it has left tenants closed, prints it and fails.
+pub(super) fn fail_if_closed(
+    output: CommandOutput,
+    closed: &TenantFailures,
+    url: &str,
+    is_json: bool,
+) -> Result<CommandOutput> {
+    if closed.is_empty() {
+        return Ok(output);
+    }
+
+    output.print(is_json);
+    Err(Error(format!(
+        "all other data is ready, but these etcd tenants stay closed: {closed}. Delete them, or restore each with \
+         `skerry ctl backup restore {url} --etcd-tenant NAME --restart`. There, --backup chooses another backup, and \
+         --into-etcd-tenant another name without the tenant's CA"
+    )))
 }

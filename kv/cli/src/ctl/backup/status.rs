@@ -87,7 +87,12 @@ fn format_schedule(state: &BackupState, schedule: &BackupSchedule, now_ms: u64) 
 /// Formats the newest point in time that can be restored. Returns `None` if there is none.
 fn format_recovery_point(window: &RecoveryWindow, now_ms: u64) -> Option<String> {
     let seconds = now_ms.saturating_sub(window.checked_ms) / 1_000;
-    Some(format!("{}, checked {seconds} s ago", format_rfc3339(window.recovery_point?.time_ms)))
+    let point = window.recovery_point?;
+    let exception = match point.lagging_tenant_count {
+        0 => String::new(),
+        count => format!(", but earlier for {count} of the etcd tenants"),
+    };
+    Some(format!("{}{exception}, checked {seconds} s ago", format_rfc3339(point.time_ms)))
 }
 
 /// Formats the position and the lag of a backup log, or of the standby that applies it.
@@ -98,8 +103,15 @@ fn format_progress(log: &LogStatus, now_ms: u64) -> String {
     }
 
     let lag_seconds = log.lag(now_ms).as_secs();
+    let mut tenants = String::new();
+    if let Some(lagging) = log.describe_lagging_tenants() {
+        tenants += &format!("; etcd tenants that are further behind: {lagging}");
+    }
+    if let Some(failed) = &log.failed_tenants {
+        tenants += &format!("; etcd tenants that FAILED to load: {failed}");
+    }
     format!(
-        "up to {}, {lag_seconds} s behind, segment {}{error}",
+        "up to {}, {lag_seconds} s behind, segment {}{tenants}{error}",
         format_rfc3339(log.reached_ms),
         log.segment
     )
