@@ -158,9 +158,12 @@ func (e *Tenant) Leader() (leader int) {
 }
 
 func (e *Tenant) MoveLeader(node int) {
-	target, err := e.Status(node)
-	Check(e.t, err)
 	Until(e.t, "the leader has moved", func() error {
+		// A follower that lags may not know yet that authentication was disabled.
+		target, err := e.Status(node)
+		if err != nil {
+			return err
+		}
 		return e.ask(e.Leader(), func(ctx context.Context, client *clientv3.Client) error {
 			_, err := client.MoveLeader(ctx, target.Header.MemberId)
 			return err
