@@ -210,9 +210,7 @@ impl EtcdAdmin {
             if !can_split || load.encoded_len() <= self.load_bytes.get() {
                 match self.execute(tenant_id, Request::Load(load.clone())).await {
                     Ok(_) => continue,
-                    Err(status)
-                        if is_etcd_error(&status, skerry_etcd::Error::REQUEST_TOO_LARGE) =>
-                    {
+                    Err(status) if is_too_large(&status) => {
                         if !can_split {
                             return Err(too_large_error(&load));
                         }
@@ -438,6 +436,13 @@ fn is_temporary(status: &Status) -> bool {
 /// Whether `status` is the given error. etcd's protocol has many errors per gRPC code, and only their text differs.
 pub fn is_etcd_error(status: &Status, error: skerry_etcd::Error) -> bool {
     status.message() == error.message
+}
+
+/// Whether a request was refused for its length, or by the store's port for the memory of its many entries.
+fn is_too_large(status: &Status) -> bool {
+    let is_from_port =
+        status.code() == Code::OutOfRange && !status.message().starts_with("etcdserver");
+    is_from_port || is_etcd_error(status, skerry_etcd::Error::REQUEST_TOO_LARGE)
 }
 
 /// Returns a cheap read, which shows whether a tenant serves requests.

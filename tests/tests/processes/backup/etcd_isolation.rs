@@ -1,6 +1,9 @@
 //! One etcd tenant that is damaged, cannot be loaded or writes much does not stop the jobs that serve all.
 
-use skerry_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
+use skerry_proto::etcdserverpb::lease_client::LeaseClient;
+use skerry_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseLeasesRequest,
+};
 use skerry_tests::etcd::{EtcdTestClient, all_keys_request, block_on};
 
 use super::log::{follow, now, reach};
@@ -120,6 +123,37 @@ mod slow {
         ctl_ok(late.1, "backup promote --detach");
         let kvs = |etcd: &EtcdTestClient| etcd.range(all_keys_request()).unwrap().kvs;
         assert_eq!(kvs(&tenant(&late.0, "guest")), kvs(&guest));
+    }
+
+    #[test]
+    fn more_leases_than_one_request_may_have_are_restored() {
+        let env = TestEnv::new();
+        let small =
+            "server = { request-size-max = '16MiB', requests-in-flight-size-max = '16MiB' }";
+        let (cluster, at) = start_with_address(
+            env.playground().flag("--config", env.write_file("small.toml", small)),
+        );
+        ctl_ok(at, "etcd create guest");
+
+        let leases = LeaseClient::new(tenant(&cluster, "guest").channel());
+        let grant = async |_| {
+            let request = LeaseGrantRequest { ttl: 3_600, ..Default::default() };
+            leases.clone().lease_grant(request).await.expect("a lease")
+        };
+        for _ in 0..100 {
+            block_on(futures_util::future::join_all((0..200).map(&grant)));
+        }
+
+        let location = path_text(&env, "backups");
+        ctl_ok(at, &format!("backup create {location}"));
+        ctl_ok(
+            at,
+            &format!("backup restore {location} --etcd-tenant guest --into-etcd-tenant copy"),
+        );
+
+        let mut copy = LeaseClient::new(tenant(&cluster, "copy").channel());
+        let restored = block_on(copy.lease_leases(LeaseLeasesRequest {})).unwrap();
+        assert_eq!(restored.get_ref().leases.len(), 20_000);
     }
 
     #[test]
