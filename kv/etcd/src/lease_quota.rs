@@ -45,6 +45,8 @@ pub(crate) struct LeaseCapacity {
     pub(crate) shared: usize,
     /// The size of the reserve, including the part that is in use.
     reserve: usize,
+    /// The size that the reserve would have if the store led few tenants.
+    reserve_max: usize,
 }
 
 impl LeaseQuota {
@@ -69,6 +71,7 @@ impl LeaseQuota {
         LeaseCapacity {
             shared: left_in_store.min(left_in_tenant),
             reserve: (half / self.store.tenant_count()).max(RESERVE_MIN).min(reserve_max),
+            reserve_max,
         }
     }
 }
@@ -84,7 +87,9 @@ impl LeaseCapacity {
     /// Returns how many leases one of `user_count` users may have from the reserve. It is a part of what the others
     /// have left, so that leases of deleted users cannot exceed the reserve, and some remains for a new user.
     pub(crate) fn reserve_per_user(self, held_by_others: usize, user_count: usize) -> usize {
-        self.reserve.saturating_sub(held_by_others).div_ceil(user_count)
+        // The reserve shrinks when the store leads more tenants, so the others may hold more than all of it.
+        let left = self.reserve.saturating_sub(held_by_others).max(self.reserve / 4);
+        left.min(self.reserve_max.saturating_sub(held_by_others)).div_ceil(user_count)
     }
 }
 
@@ -116,6 +121,9 @@ mod tests {
             total += capacity.shared + reserved;
         }
         assert!(total <= 40_000, "{total}");
+
+        // One of three users took its part while the store led only its tenant.
+        assert_eq!(tenants[0].capacity(&config).reserve_per_user(20_000 / 3, 3), 167);
 
         drop(tenants);
         assert_eq!(LeaseQuota::new(store).capacity(&config).shared, 20_000);
