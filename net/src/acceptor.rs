@@ -1,7 +1,7 @@
 //! The accepting end of every port.
 //!
 //! 1. Each new socket gets a handshake task with a timeout, so that a silent peer delays no other. If there are too
-//!    many handshakes, the address with the most loses its oldest one, so a flood only evicts itself.
+//!    many handshakes, the address with the most loses one, so a flood only evicts itself.
 //! 2. The first byte distinguishes TLS from plain HTTP. The TLS mode decides whether plain connections are allowed.
 //! 3. The peer must have a role that may use the port.
 //! 4. The connection must fit the `limits`. Nodes with a certificate are exempt, so that clients cannot lock
@@ -114,6 +114,20 @@ impl PortKind {
             PortKind::Etcd(_) => return None,
         };
         (!roles.allows(access)).then_some(access)
+    }
+
+    /// Returns whose share of the connections a peer uses. `name` is `None` without TLS.
+    fn identify<'a>(&self, name: Option<&'a str>, roles: &'a Roles) -> Identity<'a> {
+        match name {
+            None => Identity::Plain,
+            Some(_) if roles.origin == Origin::Anonymous => Identity::Anonymous,
+            Some(_) if roles.is_node => Identity::Node,
+            Some(name) => {
+                let is_etcd = matches!(self, PortKind::Etcd(_));
+                let etcd_user = is_etcd.then(|| roles.etcd_user().unwrap_or_default());
+                Identity::Certificate { name, etcd_user }
+            }
+        }
     }
 
     fn limiter<'a>(&self, security: &'a Security) -> &'a Arc<ConnectionLimiter> {
@@ -231,15 +245,10 @@ async fn admit(
         return None;
     }
 
-    let identity = match name.as_deref() {
-        None => Identity::Plain,
-        Some(_) if roles.origin == Origin::Anonymous => Identity::Anonymous,
-        Some(_) if roles.is_node => Identity::Node,
-        Some(name) => Identity::Certificate(name),
-    };
+    let identity = kind.identify(name.as_deref(), &roles);
     // Nodes are not grouped by name: they all have the same one, and some forward the requests of clients.
     let client = match identity {
-        Identity::Certificate(name) => AdmissionClient::new(Some(name)),
+        Identity::Certificate { name, .. } => AdmissionClient::new(Some(name)),
         Identity::Node => AdmissionClient::new(None).for_caller(None, address),
         Identity::Plain | Identity::Anonymous => AdmissionClient::new(None),
     };

@@ -27,10 +27,10 @@ use crate::write_coalescer::WriteCoalescer;
 
 /// How long a connection may stay without an identity.
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// How much is read from it meanwhile. This bounds the memory of its buffers and the work that it can cause.
+/// How much is read from it at a time meanwhile. This bounds the memory of its buffers.
 const UNAUTHENTICATED_BYTES_MAX: usize = 32 << 10;
-/// How long it has left once it has sent that much. The token of its first call is still being checked, or is invalid.
-const TOKEN_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often it is checked whether those bytes are gone. This also bounds the rate at which it is read.
+const UNAUTHENTICATED_PAUSE: Duration = Duration::from_millis(10);
 
 /// A byte stream from a client, which checks the peer's trust and timeouts whenever it is polled.
 pub struct Connection {
@@ -62,6 +62,8 @@ pub(crate) struct ServerState {
 /// What a peer may still use before it has an identity.
 struct Probation {
     bytes_left: usize,
+    /// Runs while no bytes are left.
+    pause: Option<Pin<Box<Sleep>>>,
     deadline: Pin<Box<Sleep>>,
 }
 
@@ -74,6 +76,7 @@ impl ServerState {
         let deadline = sleep(Duration::from_millis(config.handshake_timeout_ms.into()));
         let probation = (!slot.is_authenticated()).then(|| Probation {
             bytes_left: UNAUTHENTICATED_BYTES_MAX,
+            pause: None,
             deadline: Box::pin(sleep(AUTHENTICATION_TIMEOUT)),
         });
         ServerState {
@@ -92,8 +95,6 @@ impl ServerState {
     fn poll_probation(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(probation) = &mut self.probation else { return Poll::Ready(Ok(())) };
 
-        // Register before the check, so that an authentication in between still wakes this reader.
-        self.slot.read_waker.register(context.waker());
         if self.slot.is_authenticated() {
             self.probation = None;
             return Poll::Ready(Ok(()));
@@ -104,16 +105,18 @@ impl ServerState {
             self.peer.0.counters.count(RefusalReason::Timeout);
             return Poll::Ready(Err(ErrorKind::TimedOut.into()));
         }
-        if probation.bytes_left == 0 { Poll::Pending } else { Poll::Ready(Ok(())) }
-    }
 
-    /// Counts `bytes` against what a peer without an identity may send.
-    fn record_read(&mut self, bytes: usize) {
-        let Some(probation) = &mut self.probation else { return };
-        probation.bytes_left = probation.bytes_left.saturating_sub(bytes);
-        if probation.bytes_left == 0 {
-            probation.deadline = Box::pin(sleep(TOKEN_CHECK_TIMEOUT));
+        // A client whose token has expired must get rid of its refused request, to log in on the same connection.
+        while probation.bytes_left == 0 {
+            let pause =
+                probation.pause.get_or_insert_with(|| Box::pin(sleep(UNAUTHENTICATED_PAUSE)));
+            ready!(pause.as_mut().poll(context));
+            probation.pause = None;
+            if !self.peer.admission_client().may_hold_input() {
+                probation.bytes_left = UNAUTHENTICATED_BYTES_MAX;
+            }
         }
+        Poll::Ready(Ok(()))
     }
 
     /// Fails if a response has waited for too long. A peer that reads its socket but keeps HTTP/2's window closed never
@@ -301,7 +304,9 @@ impl AsyncRead for Connection {
         let filled_before = buffer.filled().len();
         let read = Pin::new(&mut self.io).poll_read(context, buffer);
         let Some(accepted) = &mut self.accepted else { return read };
-        accepted.record_read(buffer.filled().len() - filled_before);
+        if let Some(Probation { bytes_left, .. }) = &mut accepted.probation {
+            *bytes_left = bytes_left.saturating_sub(buffer.filled().len() - filled_before);
+        }
         accepted.check_backlog(&buffer.filled()[filled_before..], context)?;
 
         // hyper would wait for the preface forever, so its deadline is enforced here.

@@ -14,7 +14,6 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use skerry_base::budget::{Eviction, Shortage};
 
@@ -31,7 +30,11 @@ pub(crate) enum Identity<'a> {
     Plain,
     /// TLS without a certificate.
     Anonymous,
-    Certificate(&'a str),
+    /// A certificate's name, and the etcd user that it stands for on an etcd port.
+    Certificate {
+        name: &'a str,
+        etcd_user: Option<&'a str>,
+    },
     /// A node's certificate. Its connections are counted, but never refused or closed.
     Node,
 }
@@ -107,7 +110,9 @@ impl ConnectionTable {
         eviction.request(Shortage::Connections);
     }
 
-    /// Adds a connection that has no identity. Beyond `capacity`, the address with the most loses its oldest one.
+    /// Adds a connection that has no identity. Beyond `capacity`, the address with the most loses the oldest of its
+    /// newer half. The older half stays, so that in a burst those that have waited longest can finish. The newer half
+    /// turns over, so that a flood does not shut out the others at its address.
     pub(crate) fn insert_displacing(
         &mut self,
         id: u64,
@@ -117,9 +122,8 @@ impl ConnectionTable {
     ) {
         if self.owners.len() >= capacity {
             let addresses = self.groups.values().filter_map(GroupConnections::largest_member);
-            let oldest =
-                addresses.filter_map(|ids| Some((Reverse(ids.len()), *ids.keys().next()?)));
-            if let Some((_, victim)) = oldest.min() {
+            let busiest = addresses.min_by_key(|ids| (Reverse(ids.len()), ids.keys().next()));
+            if let Some(&victim) = busiest.and_then(|ids| ids.keys().nth(ids.len() / 2)) {
                 self.evict(victim);
             }
         }
@@ -215,8 +219,6 @@ pub(crate) struct ConnectionSlot {
     address: IpAddr,
     is_tls: bool,
     is_authenticated: AtomicBool,
-    /// Wakes the connection's reader when `is_authenticated` is set.
-    pub(crate) read_waker: AtomicWaker,
 }
 
 impl ConnectionLimiter {
@@ -247,11 +249,16 @@ impl ConnectionLimiter {
         identity: Identity<'_>,
         eviction: &Arc<Eviction>,
     ) -> Result<ConnectionSlot, LimitReached> {
-        let group = match identity {
-            Identity::Certificate(name) => Group::Certificate(hash(name)),
-            _ => Group::Address(network_of(address)),
+        let owner = match identity {
+            // Addresses do not count here, because one user could spread its connections over many.
+            Identity::Certificate { name, etcd_user: Some(user) } => {
+                Owner { group: Group::Certificate(hash(name)), member: hash(user) }
+            }
+            Identity::Certificate { name, etcd_user: None } => {
+                Owner { group: Group::Certificate(hash(name)), member: hash(address) }
+            }
+            _ => Owner { group: Group::Address(network_of(address)), member: hash(address) },
         };
-        let owner = Owner { group, member: hash(address) };
 
         let mut state = self.state.lock();
         let id = state.next_id;
@@ -263,7 +270,7 @@ impl ConnectionLimiter {
             (Limits::Main { total, per_address }, _) => {
                 state.make_space_on_main_port(address, owner, total, per_address)?;
                 // A plain connection may be a node's, so it is never closed for another.
-                if matches!(identity, Identity::Certificate(_)) {
+                if matches!(identity, Identity::Certificate { .. }) {
                     state.shared.insert(id, owner, eviction.clone());
                 }
             }
@@ -292,7 +299,6 @@ impl ConnectionLimiter {
             address,
             is_tls,
             is_authenticated: is_authenticated.into(),
-            read_waker: AtomicWaker::new(),
         })
     }
 }
@@ -352,7 +358,6 @@ impl ConnectionSlot {
         if let Some(eviction) = state.remove(self.id) {
             state.shared.insert(self.id, owner, eviction);
             self.is_authenticated.store(true, Ordering::SeqCst);
-            self.read_waker.wake();
         }
         Ok(())
     }
@@ -396,6 +401,10 @@ mod tests {
         (0..count).map_while(open_one).collect()
     }
 
+    fn certificate(name: &str) -> Identity<'_> {
+        Identity::Certificate { name, etcd_user: None }
+    }
+
     fn kept(connections: &[Open]) -> usize {
         connections.iter().filter(|open| !open.eviction.is_requested()).count()
     }
@@ -427,13 +436,14 @@ mod tests {
     #[test]
     fn strangers_displace_only_each_other() {
         let limiter = etcd_limiter();
-        let tenant = open(&limiter, 1, Identity::Certificate("bank"), 56);
+        let tenant = open(&limiter, 1, certificate("bank"), 56);
         let logging_in = open(&limiter, 2, Identity::Anonymous, 1);
         let strangers = [3, 4].map(|host| open(&limiter, host, Identity::Anonymous, 100));
 
         assert_eq!([kept(&tenant), kept(&logging_in)], [56, 1]);
         assert_eq!(kept(&strangers[0]) + kept(&strangers[1]), 7);
-        assert!(strangers[1][0].eviction.is_requested(), "the oldest goes first");
+        assert!(!strangers[0][0].eviction.is_requested(), "the oldest may finish its login");
+        assert!(!strangers[1][99].eviction.is_requested(), "the newest may begin it");
         assert!(!logging_in[0].slot.is_authenticated());
 
         logging_in[0].slot.assign(2, 0).unwrap();
@@ -444,7 +454,7 @@ mod tests {
     #[test]
     fn tenants_and_then_their_users_get_equal_shares() {
         let limiter = etcd_limiter();
-        let shared_certificate = Identity::Certificate("shop");
+        let shared_certificate = certificate("shop");
         let hostile_user = log_in(&limiter, shared_certificate, 1, 1, 100);
         assert_eq!(kept(&hostile_user), 56);
 
@@ -464,6 +474,16 @@ mod tests {
     }
 
     #[test]
+    fn a_user_with_many_addresses_does_not_displace_the_unused_connections_of_another() {
+        let limiter = etcd_limiter();
+        let user = |user| Identity::Certificate { name: "shop", etcd_user: Some(user) };
+        let unused = open(&limiter, 1, user("app"), 20);
+        let _hostile: Vec<_> =
+            (1..200).map(|host| open(&limiter, host, user("hostile"), 1)).collect();
+        assert_eq!(kept(&unused), 20);
+    }
+
+    #[test]
     fn a_certificate_cannot_lock_another_out_of_a_main_port_even_from_the_same_address() {
         for (total, per_address, admins_host) in [(20, 100, 2), (100, 20, 1)] {
             let limiter = ConnectionLimiter::new(&SecurityConfig {
@@ -471,11 +491,11 @@ mod tests {
                 connections_per_address_max: per_address,
                 ..Default::default()
             });
-            let hostile = open(&limiter, 1, Identity::Certificate("shop"), 100);
+            let hostile = open(&limiter, 1, certificate("shop"), 100);
             assert_eq!(kept(&hostile), 20);
             assert_eq!(open(&limiter, admins_host, Identity::Plain, 1).len(), 0);
 
-            let admin = open(&limiter, admins_host, Identity::Certificate("admin"), 100);
+            let admin = open(&limiter, admins_host, certificate("admin"), 100);
             assert_eq!([kept(&hostile), kept(&admin)], [10, 10]);
         }
     }

@@ -82,12 +82,7 @@ impl Peer {
 
     /// Returns the name in the peer's certificate that etcd's API takes as the user of a call without a token.
     pub fn etcd_user(&self) -> Option<&str> {
-        let Roles { names, origin, .. } = &self.0.roles;
-        match origin {
-            Origin::Cluster => names.uri().or(names.common.first()).map(String::as_str),
-            Origin::Tenant { user } => user.as_deref(),
-            Origin::Anonymous => None,
-        }
+        self.0.roles.etcd_user()
     }
 
     /// Has the connection closed as soon as this etcd tenant no longer admits clients without a certificate.

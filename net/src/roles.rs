@@ -224,6 +224,15 @@ impl Roles {
         }
     }
 
+    /// Returns the name that etcd's API takes as the user of a call without a token.
+    pub(crate) fn etcd_user(&self) -> Option<&str> {
+        match &self.origin {
+            Origin::Cluster => self.names.uri().or(self.names.common.first()).map(String::as_str),
+            Origin::Tenant { user } => user.as_deref(),
+            Origin::Anonymous => None,
+        }
+    }
+
     pub(crate) fn with_choice(self, etcd_choice: TenantChoice) -> Roles {
         Roles { etcd_choice, ..self }
     }

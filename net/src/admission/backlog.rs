@@ -98,7 +98,7 @@ impl Backlog {
     pub(crate) fn check(&mut self, context: &mut Context<'_>) -> Result<(), BacklogError> {
         let received = &mut self.received;
         let mut readers = self.client.connection.readers.lock();
-        let has_busy_readers = !readers.busy.is_empty();
+        let has_busy_readers = readers.has_busy_readers();
         received.unread = received.unread.saturating_sub(std::mem::take(&mut readers.consumed));
         readers.is_congested =
             has_busy_readers && received.unread.small_frames >= CONGESTION_FRAMES;
@@ -260,6 +260,10 @@ pub(super) struct BusySince(u64);
 impl BodyReaders {
     pub(super) fn record_consumed(&mut self, payload_bytes: usize) {
         self.consumed.add(payload_bytes);
+    }
+
+    pub(super) fn has_busy_readers(&self) -> bool {
+        !self.busy.is_empty()
     }
 
     /// Counts a reader as busy, until the result is passed to [`BodyReaders::remove_busy`].

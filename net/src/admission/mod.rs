@@ -179,6 +179,11 @@ impl AdmissionClient {
         Arc::strong_count(&self.connection.pending_calls) - 1
     }
 
+    /// Whether request data may be buffered for a call that is not admitted yet, or is not reading.
+    pub(crate) fn may_hold_input(&self) -> bool {
+        self.pending_calls() > 0 || self.connection.readers.lock().has_busy_readers()
+    }
+
     /// Returns true while very many small frames of this connection wait for handlers that are busy.
     pub(crate) fn is_congested(&self) -> bool {
         self.connection.readers.lock().is_congested

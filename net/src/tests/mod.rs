@@ -364,18 +364,21 @@ async fn a_connection_without_an_identity_is_read_only_a_little_and_not_for_long
     assert!(read(29).await.is_err(), "the connection stays");
     assert_eq!(read(2).await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
 
+    // Reading goes on once the call that waits for its token check is refused, or the peer has logged in.
     for logs_in in [false, true] {
         let (mut client, mut server, slot) = open();
+        let pending_call = server.peer().unwrap().admission_client().pending_call_guard();
         client.write_all(&[0; 100 << 10]).await.unwrap();
         server.read_exact(&mut [0; 32 << 10]).await.unwrap();
+        let waiting = tokio::time::timeout(std::time::Duration::from_secs(5), server.read_u8());
+        assert!(waiting.await.is_err());
 
-        let (next_byte, ()) = tokio::join!(server.read_u8(), async {
-            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-            if logs_in {
-                slot.assign(1, 0).unwrap();
-            }
-        });
-        assert_eq!(next_byte.is_ok(), logs_in);
+        if logs_in {
+            slot.assign(1, 0).unwrap();
+        } else {
+            drop(pending_call);
+        }
+        server.read_exact(&mut [0; 68 << 10]).await.unwrap();
     }
 }
 

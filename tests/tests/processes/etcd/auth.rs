@@ -271,7 +271,12 @@ fn a_stranger_is_refused_before_it_holds_anything_of_a_tenant() {
     let user = connect(Dialer::with_authority(certs.ca()).unwrap());
     let put =
         PutRequest { key: "key".into(), value: vec![0; 1 << 20].into(), ..Default::default() };
-    block_on(user.kv().put(with_token(&token, put))).unwrap();
+    block_on(user.kv().put(with_token(&token, put.clone()))).unwrap();
+
+    // If it is refused, the client can log in again on the same connection.
+    let refused = block_on(stranger.kv().put(with_token(&forged, put)));
+    assert_eq!(error_of(refused), "etcdserver: invalid auth token");
+    log_in(&stranger, "root", PASSWORD).unwrap();
     open_watch(&token).unwrap();
 }
 

@@ -69,7 +69,7 @@ mod slow {
                 .await
                 .expect("it reads");
         }
-        assert!(halves[0].read_u8().await.is_err(), "the oldest is displaced");
+        assert!(halves[600].read_u8().await.is_err(), "the oldest of the newer half are displaced");
         honest.write_all(b"GET / HTTP/1.0\r\n\r\n").await.expect("it is still open");
         assert_eq!(honest.read_u8().await.expect("the server responds that TLS is required"), b'H');
         let displaced = refusals(&node, status, "too-many").await;

@@ -11,10 +11,11 @@
 //! another tenant than that of its connection is refused.
 //!
 //! A call is charged to its tenant, and within that to its user: the one in its token, or else the name in its
-//! certificate. A token can claim any name, so it is checked when the connection first presents it. Logins, and the few
-//! calls that a client without a certificate may make before one, use memory that belongs to no tenant.
+//! certificate. A token can claim any name, so it is checked when the connection first presents it, and again after
+//! a while. Logins, and the few calls that a client without a certificate may make before one, use memory that belongs
+//! to no tenant.
 //!
-//! **Invariant.** Without a certificate or a valid token, a client holds no stream and no memory of a tenant. Checked
+//! **Invariant.** Without a certificate or a valid token, a client gets no stream and no memory of a tenant. Checked
 //! by `a_stranger_is_refused_before_it_holds_anything_of_a_tenant`.
 
 use std::collections::VecDeque;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use axum::http::header::HOST;
 use axum::http::request::Parts;
 use parking_lot::Mutex;
+use skerry_base::time::MonotonicTime;
 use skerry_etcd::auth::{self, Action};
 use skerry_etcd::{Error, Request, Result, TenantId};
 use skerry_net::admission::AdmissionClient;
@@ -45,6 +47,8 @@ const CERTIFICATE_REQUIRED: Error = Error::new(
 );
 /// The most sessions that a connection keeps. Only a proxy uses several tenants or tokens at once.
 const SESSIONS_MAX: usize = 8;
+/// How long a check of a token is relied on. Each command checks the token itself, so this only affects who pays.
+const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the call of a client with a certificate waits to learn its user. It is then charged to the certificate.
 const OPTIONAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -60,10 +64,25 @@ pub(super) struct Caller {
     pub(super) peer: Peer,
     /// Pays for the calls that have no user.
     unauthenticated: Arc<AdmissionClient>,
-    /// The latest sessions, the newest first, each with the valid or empty token that its calls have.
-    sessions: Mutex<VecDeque<(Vec<u8>, Arc<Session>)>>,
+    /// The latest sessions, the newest first.
+    sessions: Mutex<VecDeque<CachedSession>>,
     /// Held while a token is checked. A burst of calls thus needs one check, and forged tokens cause little load.
     token_check: tokio::sync::Mutex<()>,
+}
+
+struct CachedSession {
+    session: Arc<Session>,
+    /// The token of the session's calls, which may be empty, and when it was last found valid.
+    token: Vec<u8>,
+    checked_at: MonotonicTime,
+}
+
+impl CachedSession {
+    fn matches(&self, (tenant, authority): Target<'_>, token: &[u8]) -> bool {
+        self.session.tenant == tenant
+            && self.session.authority.as_deref() == authority
+            && self.token == token
+    }
 }
 
 /// A tenant, and the HTTP authority if that has selected it.
@@ -107,7 +126,7 @@ impl Caller {
         session.open_call(&self.service, method, head)
     }
 
-    /// Returns the session for a call whose token, if any, this connection has not used before.
+    /// Returns the session for a call whose token, if any, has not been checked lately on this connection.
     async fn identify(&self, target: Target<'_>, head: &Parts) -> Result<Arc<Session>> {
         let token = token_of(&head.headers);
         let checking = async {
@@ -116,7 +135,7 @@ impl Caller {
                 return Ok(session);
             }
             self.check_token(target, head).await?;
-            self.new_session(target, token)
+            self.accept_token(target, token)
         };
 
         if self.peer.is_anonymous() {
@@ -130,7 +149,7 @@ impl Caller {
         }
 
         // The certificate pays for the call, which reports an invalid token itself, in the form that etcd does.
-        self.cached_session(target, &[]).map_or_else(|| self.new_session(target, &[]), Ok)
+        self.accept_token(target, &[])
     }
 
     /// Fails unless the tenant accepts the credentials of a request.
@@ -153,22 +172,24 @@ impl Caller {
         }
     }
 
-    fn cached_session(
-        &self,
-        (tenant, authority): Target<'_>,
-        token: &[u8],
-    ) -> Option<Arc<Session>> {
+    fn cached_session(&self, target: Target<'_>, token: &[u8]) -> Option<Arc<Session>> {
         let sessions = self.sessions.lock();
-        let (_, session) = sessions.iter().find(|(known_token, session)| {
-            session.tenant == tenant
-                && session.authority.as_deref() == authority
-                && known_token == token
-        })?;
-        Some(session.clone())
+        let cached = sessions.iter().find(|cached| cached.matches(target, token))?;
+        let is_current = token.is_empty()
+            || self.service.host.runtime.now() < cached.checked_at + TOKEN_CHECK_INTERVAL;
+        is_current.then(|| cached.session.clone())
     }
 
-    /// Creates the session for a valid or empty `token`, and moves the connection to the share of its user.
-    fn new_session(&self, (tenant, authority): Target<'_>, token: &[u8]) -> Result<Arc<Session>> {
+    /// Returns the session for a valid or empty `token`. A new one moves the connection to the share of its user.
+    fn accept_token(&self, target: Target<'_>, token: &[u8]) -> Result<Arc<Session>> {
+        let checked_at = self.service.host.runtime.now();
+        let mut sessions = self.sessions.lock();
+        if let Some(cached) = sessions.iter_mut().find(|cached| cached.matches(target, token)) {
+            cached.checked_at = checked_at;
+            return Ok(cached.session.clone());
+        }
+
+        let (tenant, authority) = target;
         let common_name = self.peer.etcd_user().unwrap_or_default();
         let user = auth::claimed_user(token, common_name.as_bytes()).into();
         self.peer.authenticate(tenant.0, user).map_err(from_status)?;
@@ -176,9 +197,12 @@ impl Caller {
         let client = self.peer.admission_client().for_etcd_user(tenant.0, user);
         let session =
             Arc::new(Session::direct(&self.service, &self.peer, client, tenant, authority));
-        let mut sessions = self.sessions.lock();
         sessions.truncate(SESSIONS_MAX - 1);
-        sessions.push_front((token.to_vec(), session.clone()));
+        sessions.push_front(CachedSession {
+            session: session.clone(),
+            token: token.to_vec(),
+            checked_at,
+        });
         Ok(session)
     }
 
