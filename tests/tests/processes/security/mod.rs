@@ -12,6 +12,8 @@ mod isolation;
 mod keyspaces;
 mod leaks;
 #[cfg(target_os = "linux")]
+mod neighbours;
+#[cfg(target_os = "linux")]
 mod overload;
 mod own_authority;
 mod quotas;
