@@ -18,7 +18,7 @@ use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::grpc::FORWARDED_HOST_HEADER;
 use skerry_proto::health::HealthCheckRequest;
 use skerry_proto::health::health_client::HealthClient;
-use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::metapb::{Peer, Region, Store};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
 use tokio::runtime::Handle;
@@ -124,16 +124,13 @@ impl GrpcExt for Client {
         scheduler: Arc<SchedulerClient>,
         options: GrpcOptions,
     ) -> Result<Client> {
-        // Detect the API version. With V2, a region starts exactly where the default keyspace does. With V1, a split
-        // may happen to be there too, so the version label of the stores takes precedence. TiKV's stores have no such
-        // label.
         let (start, _) = keyspace_bounds(KeyMode::Raw, KeyspaceId::DEFAULT);
         let (lookup, stores) = tokio::try_join!(scheduler.region(&start), scheduler.stores())?;
-        let region =
-            lookup.region.ok_or_else(|| Error::Busy("the cluster is not ready yet".into()))?;
-        let mut labels = stores.iter().flat_map(|store| &store.labels);
-        let is_version_1 = labels.any(|label| label.key == VERSION_LABEL && label.value == "1");
-        let keyspace = (region.start_key == start && !is_version_1).then_some(KeyspaceId::DEFAULT);
+        let Some(region) = lookup.region.filter(|_| !stores.is_empty()) else {
+            return Err(Error::Busy("the cluster is not ready yet".into()));
+        };
+        let is_split_at_keyspace = region.start_key == start;
+        let keyspace = has_keyspaces(&stores, is_split_at_keyspace).then_some(KeyspaceId::DEFAULT);
 
         let transport = GrpcTransport::new(scheduler, options);
         for store in stores {
@@ -143,6 +140,16 @@ impl GrpcExt for Client {
             let _ = transport.stores.get_or_connect(&id, &store.address, connect);
         }
         Ok(Client::new(Arc::new(transport), keyspace))
+    }
+}
+
+/// Whether a cluster has API V2. Skerry's stores say so in a label. TiKV's do not, but with V2 a region starts where
+/// the default keyspace does. That is only a hint: a new cluster has not split yet, and one with V1 may split anywhere.
+fn has_keyspaces(stores: &[Store], is_split_at_keyspace: bool) -> bool {
+    let mut labels = stores.iter().flat_map(|store| &store.labels);
+    match labels.find(|label| label.key == VERSION_LABEL) {
+        Some(label) => label.value == "2",
+        None => is_split_at_keyspace,
     }
 }
 
@@ -374,3 +381,6 @@ impl Transport for GrpcTransport {
         Arc::new(TokioRuntime::new(self.runtime.clone()))
     }
 }
+
+#[cfg(test)]
+mod tests;
