@@ -6,14 +6,14 @@
 //!
 //! 1. A Ready with no entries to write or apply is taken as usual. Most regions need nothing more.
 //! 2. Otherwise messages and ReadIndex results are taken directly from raft. A leader sends all its messages at once,
-//!    since its followers may be faster than its own disk. A follower sends only heartbeat and vote responses; if its
+//!    since its followers may be faster than its own disk. The others send only heartbeat and vote responses; if a
 //!    vote is new, the vote is written on its own and the responses wait for it.
 //! 3. Incoming entries are dropped once enough are waiting. The leader resends them.
 //!
 //! The same applies while a snapshot waits for the replica's writes and apply tasks to finish.
 //!
 //! **Invariant.** On this path a follower acknowledges no entries, and promises no term or vote that is not durable. A
-//! candidate with entries that are not durable sends nothing. Checked by
+//! candidate with entries that are not durable asks for no votes. Checked by
 //! `a_vote_that_overtakes_entries_is_on_the_disk_before_it_leaves` and `raft_seeds_hold`.
 
 use raft::StateRole;
@@ -52,10 +52,10 @@ impl Peer {
         let raft = &mut self.raft_group.raft;
         let urgent: Vec<Message> = match raft.state {
             StateRole::Leader => std::mem::take(&mut raft.msgs),
-            StateRole::Follower => {
+            // A candidate cannot win here, so it must at least let another one win.
+            StateRole::Follower | StateRole::PreCandidate | StateRole::Candidate => {
                 raft.msgs.extract_if(.., |message| is_urgent_response(message)).collect()
             }
-            StateRole::PreCandidate | StateRole::Candidate => return,
         };
 
         let read_states = std::mem::take(&mut raft.read_states);

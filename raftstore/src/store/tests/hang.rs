@@ -82,15 +82,19 @@ fn a_leader_keeps_leading_while_its_data_engine_stalls_and_writes_resume_afterwa
 
 #[test]
 fn a_store_with_a_slow_log_still_votes() {
-    let mut cluster = Cluster::with_little_credit();
-    let (store, before) = cluster.leader(1);
-    let slow = store % 3 + 1;
-    cluster.hang(slow, is_applier);
-    let _answers = cluster.overload();
-    cluster.machine(store).is_cut_off = true;
-    cluster.run(60);
-    let (leader, status) = cluster.leader(1);
-    assert!(status.term > before.term && ![store, slow].contains(&leader), "{status:?}");
+    // One of the followers campaigns first, and cannot win if it is the slow one.
+    for offset in [0, 1] {
+        let mut cluster = Cluster::with_little_credit();
+        let (store, before) = cluster.leader(1);
+        let slow = (store + offset) % 3 + 1;
+        cluster.hang(slow, is_applier);
+        let _answers = cluster.overload();
+
+        cluster.machine(store).is_cut_off = true;
+        cluster.run(60);
+        let (leader, status) = cluster.leader(1);
+        assert!(status.term > before.term && ![store, slow].contains(&leader), "{status:?}");
+    }
 }
 
 /// Regression: its heartbeats kept it the leader, while every write waited for the disk forever.
