@@ -10,7 +10,8 @@
 //!
 //! The span from the shortest election timeout to twice that is divided into one slot per member. Slots are reassigned
 //! every term, and a member picks a random point in the first half of its slot. So split votes are rare, and no member
-//! is always first. The assignment derives from the region id and the term, so it needs no messages.
+//! is always first. The assignment derives from the region id and the term, so it needs no messages. The leader and the
+//! learners will not campaign, so the other voters get the first slots.
 //!
 //! The first slot starts one tick late. A voter ignores candidates for the shortest timeout after it last heard from
 //! the leader, and its ticks may trail the candidate's by almost a whole one.
@@ -62,7 +63,8 @@ impl ElectionTimer<'_> {
             .iter()
             .fold(splitmix64(seed), |mixed, part| splitmix64(mixed ^ part));
         let region = raft.store().region();
-        let timeout = election_timeout(region, raft.id, raft.term, random, self.shortest_timeout);
+        let slot = election_slot(region, raft.id, raft.leader_id, raft.term);
+        let timeout = election_timeout(region, slot, random, self.shortest_timeout);
         raft.set_randomized_election_timeout(timeout);
     }
 }
@@ -85,21 +87,21 @@ impl Peer {
     }
 }
 
-/// Returns the election timeout of peer `member` in ticks, from `ticks_min` to less than twice that. `random` chooses
-/// the point within the member's slot.
-fn election_timeout(
-    region: &Region,
-    member: u64,
-    term: u64,
-    random: u64,
-    ticks_min: usize,
-) -> usize {
-    // All members compute the same rotation, so each gets a different slot.
-    let rank = region.peers.iter().filter(|peer| peer.id < member).count() as u64;
-    let members = region.peers.len().max(1) as u64;
-    let rotation = splitmix64(splitmix64(region.id) ^ term) % members;
-    let slot = (rank + rotation) % members;
+/// Returns the position of peer `member` in the order in which the followers of `leader` campaign.
+fn election_slot(region: &Region, member: u64, leader: u64, term: u64) -> u64 {
+    let candidates = region.peers.iter().filter(|peer| peer.id != leader && !peer.is_learner());
+    let rank = candidates.clone().filter(|peer| peer.id < member).count() as u64;
+    let count = candidates.count().max(1) as u64;
 
+    // All members compute the same rotation, so each gets a different slot.
+    let rotation = splitmix64(splitmix64(region.id) ^ term) % count;
+    (rank + rotation) % count
+}
+
+/// Returns an election timeout in ticks, from `ticks_min` to less than twice that. `random` chooses the point within
+/// the slot.
+fn election_timeout(region: &Region, slot: u64, random: u64, ticks_min: usize) -> usize {
+    let members = region.peers.len().max(1) as u64;
     let span = u64::try_from(ticks_min).expect("a tick count fits in u64");
     let slot_start = 1 + slot * span / members;
     let half_slot = (span / members / 2).max(1);
@@ -124,7 +126,8 @@ mod tests {
         let region = Region { id: 7, peers, ..Region::default() };
         let timeout = |id: u64| {
             let random = splitmix64(id ^ term << 8);
-            election_timeout(&region, id, term, random, SHORTEST)
+            let slot = election_slot(&region, id, raft::INVALID_ID, term);
+            election_timeout(&region, slot, random, SHORTEST)
         };
         (1..=members).map(timeout).collect()
     }
