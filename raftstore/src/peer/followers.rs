@@ -4,8 +4,9 @@
 //! the whole log, keeps acknowledging entries, or is not being sent any. Such a follower counts as active, and gets no
 //! periodic heartbeats. Any other is left to plain raft, whose heartbeats request its promise and repair lost appends.
 //!
-//! Followers learn the commit index from the next append. If none has followed by the next tick, the leader sends
-//! `MsgCommit`, which has no response. A follower that misses it asks ([`super::promise`]).
+//! Followers learn the commit index from the next append. If none has followed by the leader's next tick, which may be
+//! [late](super::steady), it sends `MsgCommit`. That has no response: a follower that misses it asks
+//! ([`super::promise`]).
 //!
 //! Lag is measured in *rounds*, as in section 4.2.1 of the raft dissertation. A round ends when the follower has what
 //! was committed at its start. A busy follower always lacks some entries, but its rounds are short.

@@ -425,7 +425,7 @@ impl Peer {
 
     /// Checks whether paused followers may catch up: periodically, and before the leader hibernates.
     pub(super) fn tick_paused_followers(&mut self, effects: &mut Effects) {
-        let is_periodic = self.ticks.is_multiple_of(self.store_context.config.log_gc_ticks);
+        let is_periodic = self.is_periodic_tick(self.store_context.config.log_gc_ticks);
         if !self.is_leader() || !(is_periodic || self.hibernation.is_due()) {
             return;
         }

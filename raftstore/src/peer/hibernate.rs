@@ -316,7 +316,7 @@ impl Peer {
         if std::mem::replace(&mut idleness.last_index, last_index) != last_index {
             idleness.ticks = 0;
         }
-        idleness.ticks = if is_idle { idleness.ticks + 1 } else { 0 };
+        idleness.ticks = if is_idle { idleness.ticks + self.elapsed_ticks } else { 0 };
         idleness.is_due = is_idle && idleness.ticks >= idle_ticks_min;
         idleness.is_due
     }
@@ -462,15 +462,17 @@ impl Peer {
         })
     }
 
-    /// Whether each other member is left out, or has the whole log and expects no heartbeats.
     fn are_members_idle(&self) -> bool {
-        let is_idle = |member: &metapb::Peer| {
-            let store = self.store_context.liveness.status(member.store());
-            self.has_whole_log(member)
-                && !self.is_follower_paused(member.id)
-                && self.has_promised(member.peer_id(), &store)
-        };
-        self.other_members().all(|member| self.may_hibernate_without(member) || is_idle(member))
+        let mut members = self.other_members();
+        members.all(|member| self.may_hibernate_without(member) || self.is_member_idle(member))
+    }
+
+    /// Whether a member has the whole log, and expects no heartbeats.
+    pub(super) fn is_member_idle(&self, member: &metapb::Peer) -> bool {
+        let status = || self.store_context.liveness.status(member.store());
+        self.has_whole_log(member)
+            && !self.is_follower_paused(member.id)
+            && self.has_promised(member.peer_id(), &status())
     }
 
     fn has_whole_log(&self, member: &metapb::Peer) -> bool {

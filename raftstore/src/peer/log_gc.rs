@@ -137,7 +137,7 @@ impl Peer {
     /// Periodically frees an idle cache and, on a leader, proposes compaction if it is due.
     pub(super) fn tick_log_gc(&mut self) {
         let has_become_idle = self.tick_idle_log();
-        if !self.ticks.is_multiple_of(self.store_context.config.log_gc_ticks) {
+        if !self.is_periodic_tick(self.store_context.config.log_gc_ticks) {
             // A due compaction would otherwise keep the region awake until the next periodic check.
             if has_become_idle && let Some(index) = self.due_compaction() {
                 self.propose_compaction(index, None);
@@ -179,8 +179,10 @@ impl Peer {
             return false;
         }
 
-        retention.idle_ticks += 1;
-        retention.idle_ticks == self.store_context.config.hibernate_after_ticks
+        let was_idle = retention.idle_ticks >= self.store_context.config.hibernate_after_ticks;
+        retention.idle_ticks += self.elapsed_ticks;
+        !was_idle
+            && retention.idle_ticks >= self.store_context.config.hibernate_after_ticks
             && self.is_leader()
             && self.replicated_index() == last_index
     }

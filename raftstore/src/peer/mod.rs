@@ -18,7 +18,7 @@
 //! Followers promise not to vote (`promise`), which gives the leader its lease (`lease`) and saves most heartbeats
 //! (`followers`). Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate
 //! (`hibernate`), also without members that are down (`absent`) or take no entries (`stalled`). Both hold back
-//! elections (`election_timer`).
+//! elections (`election_timer`). Between two writes, ticks are rare (`steady`).
 //!
 //! Regions are divided (`split`), joined (`merge`) and moved (`membership`). Some have special rules (`policy`).
 //!
@@ -41,7 +41,7 @@ use skerry_base::time::MonotonicTime;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId, Term};
 use skerry_proto::{mergepb, metapb};
-use slog::{Drain as _, Level, LevelFilter, Logger, debug};
+use slog::debug;
 
 use self::apply_progress::ApplyProgress;
 use self::cache::EntryCache;
@@ -103,6 +103,7 @@ mod snapshot;
 mod snapshot_space;
 mod split;
 mod stalled;
+mod steady;
 mod step;
 mod urgent;
 
@@ -123,6 +124,8 @@ pub struct Peer {
     raft_group: RawNode<PeerStorage>,
     /// The ticks since the replica started. They pause while it hibernates.
     ticks: u64,
+    /// How many of them the latest call of [`Peer::tick`] has added.
+    elapsed_ticks: u64,
     lifecycle: Lifecycle,
 
     // Leadership.
@@ -200,7 +203,8 @@ impl Peer {
         let log = ReplicaLog::open(region_id, engine, &applied.state, split_hard_state, cache)?;
         let storage = PeerStorage::new(new.region.clone(), log, store_context.credits.clone());
         let config = raft_config(store_context, new.peer.id, applied.state.applied_index);
-        let raft_group = RawNode::new(&config, storage, &raft_logger(store_context, new))
+        let fields = slog::o!("region" => new.region.id, "peer" => new.peer.id);
+        let raft_group = RawNode::new(&config, storage, &store_context.raft_logger.new(fields))
             .map_err(|error| Error::Config(format!("raft: {error}")))?;
 
         let mut peer = Peer {
@@ -208,6 +212,7 @@ impl Peer {
             serial,
             peer: new.peer,
             ticks: 0,
+            elapsed_ticks: 0,
             lifecycle: Lifecycle::default(),
             role: Role::new(raft_group.raft.term),
             following: Following::default(),
@@ -279,13 +284,15 @@ impl Peer {
         }
     }
 
-    /// Advances raft and the replica's own timers by one tick.
-    pub fn tick(&mut self, effects: &mut Effects) {
+    /// Advances raft by one tick, and the replica's periodic work by `elapsed_ticks`. That is more than one only for a
+    /// [steady](Peer::is_steady) replica.
+    pub fn tick(&mut self, elapsed_ticks: u64, effects: &mut Effects) {
         if !self.is_active() {
             return;
         }
 
-        self.ticks += 1;
+        self.ticks += elapsed_ticks;
+        self.elapsed_ticks = elapsed_ticks;
         self.tick_raft(effects);
         self.tick_release();
         self.tick_transfer_retry();
@@ -303,6 +310,9 @@ impl Peer {
         if self.is_leader() {
             self.tick_followers(effects);
         } else {
+            // A steady follower was bound during the ticks that it has skipped. They count even if it hibernates now.
+            let skipped_ticks = self.elapsed_ticks - 1;
+            self.election_timer().advance_short_of_timeout(skipped_ticks);
             self.tick_following(effects);
         }
 
@@ -466,13 +476,6 @@ impl Peer {
         }
         Ok(())
     }
-}
-
-/// The raft crate's logger, limited to warnings and errors. This crate logs leader and membership changes itself.
-fn raft_logger(store_context: &StoreContext, new: &NewPeer) -> Logger {
-    let warnings = LevelFilter::new(store_context.logger.clone(), Level::Warning);
-    let fields = slog::o!("region" => new.region.id, "peer" => new.peer.id);
-    Logger::root(warnings.ignore_res(), fields)
 }
 
 fn raft_config(store_context: &StoreContext, id: u64, applied: u64) -> raft::Config {

@@ -166,21 +166,26 @@ impl Peer {
 
     /// Whether a bound follower has a reason to ask its leader.
     pub(super) fn needs_leader_check(&self) -> bool {
-        let Some(follower) = self.role.follower() else { return false };
         let raft = &self.raft_group.raft;
-        let leader = self.region().peer_by_id(self.following.leader.peer_id());
         // A leader that has committed beyond this log sends the commit index together with the missing entries.
         let announced = self.following.announced_commit;
         let is_behind = announced.term == raft.term && announced.index > raft.raft_log.last_index();
         let awaits_commit = raft.raft_log.committed < raft.raft_log.last_index() && !is_behind;
+
+        (awaits_commit && self.role.follower().is_some()) || self.has_urgent_leader_check()
+    }
+
+    /// Whether a bound follower has a reason to ask its leader, apart from entries that may be committed.
+    pub(super) fn has_urgent_leader_check(&self) -> bool {
+        let Some(follower) = self.role.follower() else { return false };
+        let leader = self.region().peer_by_id(self.following.leader.peer_id());
         // It may have missed its removal, and the sweep checks that only for replicas that hibernate.
         let may_be_stale = follower.leader_check.ticks_without_contact
             >= self.store_context.config.stale_peer_ticks;
 
-        awaits_commit
-            || follower.leader_check.is_requested
+        follower.leader_check.is_requested
             || may_be_stale
-            || raft.leader_id != self.following.leader.id
+            || self.raft_group.raft.leader_id != self.following.leader.id
             // A leader that is demoted or removed does not campaign, so it does not repeat its release.
             || leader.is_none_or(metapb::Peer::is_learner)
             || self.has_pending_reads()
@@ -209,7 +214,7 @@ impl Peer {
         if is_bound {
             // Store liveness stands in for the leader's heartbeats.
             self.contacts.record_alive(leader.peer_id(), self.ticks);
-            follower.leader_check.ticks_without_contact += 1;
+            follower.leader_check.ticks_without_contact += self.elapsed_ticks;
         }
         if (is_bound && !self.needs_leader_check()) || !self.tick_leader_silence(leader) {
             return;
@@ -233,8 +238,10 @@ impl Peer {
         let round_trip = self.store_context.liveness.round_trip_ticks(leader.store());
 
         let check = &mut follower.leader_check;
-        check.silent_ticks += 1;
-        let is_overdue = check.silent_ticks >= two_heartbeats + round_trip;
+        check.silent_ticks += self.elapsed_ticks;
+        // The leader of a steady follower skips as many ticks before it announces a commit.
+        let skipped_ticks = self.elapsed_ticks - 1;
+        let is_overdue = check.silent_ticks >= two_heartbeats + round_trip + skipped_ticks;
         if is_overdue {
             check.silent_ticks = 0;
         }

@@ -275,7 +275,7 @@ impl Peer {
     }
 
     /// Whether anything waits for the results of this replica's log and apply tasks. If not, they may be delivered as
-    /// late as the next tick. That is the usual case, between the writes of a region whose members are settled.
+    /// late as its next tick. That is the usual case, between the writes of a region whose members are settled.
     pub fn awaits_results(&self) -> bool {
         if !self.is_active() {
             return !self.is_destroyed();

@@ -103,11 +103,11 @@ impl Peer {
         let report_ticks = self.store_context.config.report_ticks;
         let interval =
             if is_settled { report_ticks } else { report_ticks.min(CONF_CHANGE_REPORT_TICKS) };
-        if self.ticks.is_multiple_of(interval) || self.has_unreported_pending_peer() {
+        if self.is_periodic_tick(interval) || self.has_unreported_pending_peer() {
             self.report(effects);
         }
 
-        if self.ticks.is_multiple_of(report_ticks) {
+        if self.is_periodic_tick(report_ticks) {
             // The scheduler may have missed an earlier split request.
             self.check_split_if_large(effects);
             self.measure_if_due(effects);
@@ -178,7 +178,7 @@ impl Peer {
 
     /// Periodically adds a follower's reads to the store's load. A region's report covers only reads at its leader.
     fn tick_follower_reads(&self) {
-        if self.ticks.is_multiple_of(FOLLOWER_READS_TICKS) {
+        if self.is_periodic_tick(FOLLOWER_READS_TICKS) {
             self.flush_follower_reads();
         }
     }

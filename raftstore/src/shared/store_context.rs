@@ -63,6 +63,8 @@ pub struct StoreContext {
     /// Replicas elsewhere that are far behind leaders here.
     pub lag_tracker: Arc<LagTracker>,
     pub logger: Logger,
+    /// For the raft crate: only warnings and errors. This crate logs leader and membership changes itself.
+    pub raft_logger: Logger,
     pub counters: Arc<StoreCounters>,
     /// The credits of the raft worker that owns this clone. Other actors do not use them.
     pub credits: Arc<Credits>,

@@ -7,7 +7,7 @@
 //! So a result is *deferred*. The raft worker delivers it at once only if the replica [awaits
 //! results](crate::peer::Peer::awaits_results), or if it changes the region.
 //!
-//! **Invariant.** A replica gets its deferred results in order, before any other message, and at the next tick at the
+//! **Invariant.** A replica gets its deferred results in order, before any other message, and at its next tick at the
 //! latest. To the replica, a deferred result is therefore only the result of a slower disk. Checked by
 //! `a_follower_acknowledges_only_after_its_sync_and_then_applies_what_was_committed_meanwhile` and `raft_seeds_hold`.
 
@@ -19,11 +19,11 @@ impl PeerEntry<'_> {
     pub(super) fn defer(&mut self, result: DeferredResult) -> bool {
         let is_significant =
             matches!(&result, DeferredResult::Applied(applied) if applied.is_significant());
-        let is_due = is_significant || self.flags.contains(Flag::AwaitsResults);
+        let gets_ticks = self.flags.contains(Flag::Awake);
+        let is_due = is_significant || !gets_ticks || self.flags.contains(Flag::AwaitsResults);
         planted_bug!(DeferredResultLost if !is_due, return false);
 
         self.deferred_results.push(result);
-        self.flags.set(Flag::HasDeferredResults, true);
         is_due
     }
 }

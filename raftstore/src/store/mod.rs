@@ -20,7 +20,7 @@ use crossbeam_channel::{Sender, bounded};
 use skerry_base::time::Clock;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::StoreId;
-use slog::Logger;
+use slog::{Drain as _, Level, LevelFilter, Logger};
 
 use self::handle::StoreHandle;
 use self::inbox::Wakeable;
@@ -124,6 +124,7 @@ impl Store {
         let snapshots = snapshot::SnapManager::open(&options.snapshots, snapshot_limits(&config))?;
         let rate = config.snapshot_bytes_per_second.bytes();
         let snapshot_rates = snapshot::RateLimits::new(&options.clock, rate);
+        let warnings = LevelFilter::new(options.logger.clone(), Level::Warning);
 
         let store_context = StoreContext {
             store_id: options.store_id,
@@ -147,6 +148,7 @@ impl Store {
             snapshot_rates: Arc::new(snapshot_rates),
             clock: options.clock,
             logger: options.logger,
+            raft_logger: Logger::root(warnings.ignore_res(), slog::o!()),
             counters: Arc::default(),
             follower_reads: Arc::default(),
             read_guard: Arc::default(),

@@ -17,12 +17,12 @@ use crate::region_map::RegionMap;
 pub(super) enum Flag {
     /// The replica receives ticks.
     Awake,
+    /// The replica was [steady](Peer::is_steady) after its last round.
+    Steady,
     /// The replica may have a `Ready`: it was touched in this round, or an earlier round ran out of credit.
     Dirty,
     /// The replica needs the next results of the log writer and its apply worker at once.
     AwaitsResults,
-    /// Results are waiting for the replica's next visit.
-    HasDeferredResults,
     /// The replica's status may have changed since it was last taken. The table sets this whenever it lends the replica
     /// mutably, so no change can go unnoticed.
     Changed,

@@ -21,6 +21,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft::eraftpb::HardState;
+use skerry_base::time::splitmix64;
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
 use skerry_proto::repairpb::Replacement;
@@ -60,6 +61,8 @@ pub(super) struct RaftWorker {
     peers: PeerTable,
     /// Ticks since the worker started.
     ticks: u64,
+    /// The version of store liveness at the last tick.
+    liveness_version: u64,
     wake_queue: WakeQueue,
     reports: ReportQueue,
     /// The record of this start, as it is stored. Only the first worker updates it.
@@ -93,6 +96,7 @@ impl RaftWorker {
             index,
             peers: PeerTable::default(),
             ticks: 0,
+            liveness_version: 0,
             wake_queue: WakeQueue::default(),
             reports: ReportQueue::default(),
             start,
@@ -132,7 +136,7 @@ impl RaftWorker {
 
         let mut first_denied = None;
         for region_id in dirty {
-            let PeerEntry { peer, mut flags, .. } =
+            let PeerEntry { peer, mut flags, deferred_results } =
                 self.peers.entry(region_id).expect("a dirty replica is on this worker");
             flags.set(Flag::Dirty, false);
 
@@ -142,7 +146,9 @@ impl RaftWorker {
             peer.ready(effects);
             peer.publish_role();
             peer.publish_replica();
-            flags.set(Flag::AwaitsResults, peer.awaits_results());
+            let awaits_results = peer.awaits_results();
+            flags.set(Flag::AwaitsResults, awaits_results);
+            flags.set(Flag::Steady, !awaits_results && !peer.is_hibernating() && peer.is_steady());
 
             let awaits_catch_up_credit = peer.awaits_catch_up_credit();
             if awaits_catch_up_credit || !self.store_context.credits.has_capacity() {
@@ -156,6 +162,7 @@ impl RaftWorker {
             }
 
             if peer.is_hibernating() && flags.set(Flag::Awake, false) {
+                deferred_results.shrink_to_fit();
                 self.store_context.counters.replicas_hibernating.fetch_add(1, Ordering::Relaxed);
             }
 
@@ -306,8 +313,7 @@ impl RaftWorker {
             self.store_context.counters.replicas_hibernating.fetch_sub(1, Ordering::Relaxed);
         }
 
-        flags.set(Flag::HasDeferredResults, false);
-        for result in std::mem::take(deferred_results) {
+        for result in deferred_results.drain(..) {
             match result {
                 DeferredResult::Persisted(persisted) if persisted.serial == peer.serial() => {
                     peer.on_persisted(persisted.number, effects);
@@ -335,11 +341,6 @@ impl RaftWorker {
     fn tick(&mut self, effects: &mut Effects) {
         self.ticks += 1;
 
-        // No result may be deferred beyond the next tick.
-        for region_id in self.peers.regions_with(Flag::HasDeferredResults) {
-            self.wake(region_id, effects);
-        }
-
         // Hibernating replicas run no election timer, so they must be notified when a store goes silent.
         for region_id in self.wake_queue.tick(&mut self.peers, &self.store_context) {
             self.wake(region_id, effects);
@@ -350,17 +351,35 @@ impl RaftWorker {
         self.check_log_budget(effects);
         self.check_eviction(effects);
 
-        for region_id in self.peers.regions_with(Flag::Awake) {
-            let PeerEntry { peer, mut flags, .. } =
-                self.peers.entry(region_id).expect("an awake replica is on this worker");
-            peer.tick(effects);
-            flags.set(Flag::Dirty, true);
-        }
+        self.tick_replicas(effects);
         if self.ticks.is_multiple_of(self.store_context.config.election_ticks as u64) {
             postpone_elections_without_quorum(&mut self.peers);
         }
         self.sweep(effects);
         self.send_due_reports(effects);
+    }
+
+    /// Ticks the replicas that are awake. Steady ones take turns, unless they may have lost a store.
+    fn tick_replicas(&mut self, effects: &mut Effects) {
+        let period = self.store_context.config.election_ticks as u64;
+        let version = self.store_context.liveness.version();
+        let has_liveness_changed =
+            std::mem::replace(&mut self.liveness_version, version) != version;
+
+        for region_id in self.peers.regions_with(Flag::Awake) {
+            let PeerEntry { peer, flags, .. } =
+                self.peers.entry(region_id).expect("an awake replica is on this worker");
+            // The flag is out of date for a replica that has had a message in this round.
+            let is_steady =
+                flags.contains(Flag::Steady) && (!flags.contains(Flag::Dirty) || peer.is_steady());
+            let has_turn = splitmix64(region_id.get()) % period == self.ticks % period;
+            if is_steady && !has_turn && !has_liveness_changed {
+                continue;
+            }
+
+            let peer = self.visit_peer(region_id, effects).expect("the replica was just found");
+            peer.tick(if is_steady { period } else { 1 }, effects);
+        }
     }
 
     /// Sends one tick's share of the queued reports. This wakes no replica.

@@ -34,7 +34,7 @@ fn a_put_takes_two_turns_of_the_leaders_worker_and_one_of_each_followers() {
     }
     let before = cluster.leader(1).1;
     assert_eq!(before.applied + 1, before.commit, "the last result is a deferred result");
-    cluster.run(1);
+    cluster.run(ELECTION_TICKS);
     assert_eq!(cluster.leader(1).1.applied, before.commit);
 }
 

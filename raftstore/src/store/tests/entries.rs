@@ -35,7 +35,7 @@ fn apply(make: impl FnOnce(RaftCmdRequest) -> Entry) -> Result<u64> {
 
     // A tick delivers the deferred results.
     cluster.cut_off_only(&[follower]);
-    cluster.run(2);
+    cluster.run(ELECTION_TICKS);
     let after = cluster.machine(follower).store.peer_statuses().remove(0);
     assert_eq!(after.applied, own.last_index + 1);
     Ok(after.truncated)

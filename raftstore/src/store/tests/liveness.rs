@@ -90,7 +90,7 @@ fn a_follower_asks_for_a_lost_commit_index() {
     cluster.run(20);
     assert_eq!(cluster.value_on(follower, "k"), None);
     cluster.muted_to = None;
-    cluster.run(5);
+    cluster.run(2 * ELECTION_TICKS);
     assert_eq!(cluster.value_on(follower, "k").as_deref(), Some("v"));
 }
 

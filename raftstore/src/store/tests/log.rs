@@ -166,7 +166,7 @@ fn a_watched_store_keeps_recent_entries_within_the_limits() {
             cluster.put_twenty("k");
         }
         done(cluster.put(1, "k", "v"));
-        cluster.run(6);
+        cluster.run(3 * ELECTION_TICKS);
         let (_, leader) = cluster.leader(1);
         leader.applied - leader.truncated
     };

@@ -56,12 +56,15 @@ mod sleep;
 mod snapshots;
 mod split_check;
 mod stalled;
+mod steady;
 mod stepped;
 mod stored;
 mod strangers;
 mod threads;
 mod voters;
 
+/// The election timeout, which is also the longest time between two ticks of a steady replica.
+const ELECTION_TICKS: usize = 10;
 const RAW: ColumnFamily = ColumnFamily::Raw;
 
 /// A store and the state that survives its restarts.

@@ -66,7 +66,7 @@ impl Cluster {
         (self.sent_messages.len() - of_stores, of_stores)
     }
 
-    fn cut_off(&mut self, store: u64, is_cut_off: bool) {
+    pub(super) fn cut_off(&mut self, store: u64, is_cut_off: bool) {
         self.machine(store).is_cut_off = is_cut_off;
     }
 
@@ -92,9 +92,10 @@ fn an_idle_region_hibernates_and_only_stores_exchange_heartbeats() {
 fn a_write_wakes_all_replicas_and_they_hibernate_again_later() {
     let mut cluster = Cluster::asleep();
     let term = cluster.leader(1).1.term;
-    done(cluster.put(1, "k", "new"));
-    cluster.run(3);
+    let _write = cluster.begin_put(1, "k", "new");
+    cluster.settle();
     assert_eq!((cluster.sleepers(), cluster.counted_asleep()), (NO_STORES.to_vec(), vec![0, 0, 0]));
+    cluster.run(ELECTION_TICKS);
     for store in 1..=3 {
         assert_eq!(cluster.value_on(store, "k").as_deref(), Some("new"));
     }
@@ -256,10 +257,10 @@ fn regions_wake_a_few_per_tick_when_a_store_returns() {
     for _ in 0..8 {
         let before = hibernating(&cluster);
         cluster.run(1);
-        let woken = before - hibernating(&cluster);
+        let woken = before.saturating_sub(hibernating(&cluster));
         assert!(woken <= WAKES_PER_TICK, "{woken}");
     }
-    assert_eq!(hibernating(&cluster), 0);
+    assert!(hibernating(&cluster) < WAKES_PER_TICK, "only the first are hibernating again");
     cluster.run(60);
     assert_eq!(cluster.counted_asleep(), [REGIONS; 3]);
 }

@@ -56,6 +56,7 @@ fn a_region_hibernates_beside_a_full_store_and_wakes_when_it_has_space() {
         cluster.run(30);
         assert!(cluster.value_on(3, "newer").is_some());
         assert_eq!(cluster.last_reported_pending(), []);
+        cluster.run(2 * ELECTION_TICKS);
         assert_eq!(cluster.sleepers(), [1, 2, 3]);
     }
 }

@@ -251,7 +251,7 @@ fn run(seed: u64) -> (u64, u64) {
     }
     cluster.run(40);
     done(cluster.put(SERVING, "a", "1"));
-    cluster.run(5);
+    cluster.run(ELECTION_TICKS);
     assert_eq!(cluster.value_on(target, "a").as_deref(), Some("1"), "seed {seed}");
     let counters = cluster.machines[&target].store.handle().counters();
     (counters.messages_refused.load(Ordering::Relaxed), stops_seen)

@@ -108,7 +108,7 @@ fn a_transferee_with_unapplied_entries_leads_as_soon_as_it_has_applied_them() {
     let transferee = peer(10 + leader % 3 + 1, leader % 3 + 1);
     cluster.stop_applying(transferee.store_id, 1);
     done(cluster.put(1, "a", "1"));
-    cluster.run(3);
+    cluster.run(ELECTION_TICKS);
     done(cluster.transfer_to(vec![transferee]));
     assert_eq!(cluster.leader(1).0, leader, "the transferee is busy");
     cluster.hanging = None;

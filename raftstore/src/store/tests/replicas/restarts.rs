@@ -176,7 +176,7 @@ fn a_snapshot_that_was_accepted_before_a_power_loss_is_installed_by_the_start() 
         cluster.cut_off_only(&[]);
         cluster.run(5);
         done(cluster.put(1, "new", "v"));
-        cluster.run(5);
+        cluster.run(ELECTION_TICKS);
         assert_eq!(cluster.value_on(away, "new").as_deref(), Some("v"));
     }
 }
