@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # Prints the curves of "Growth" in docs/benchmarks.md.
 #
-#   benches/growth.sh PROGRAM [regions] [data[=MIB]] [lists] [histories] [requests]
+#   benches/growth.sh PROGRAM [regions] [data[=MIB]] [gc[=MIB]] [lists] [histories] [requests]
 #
 # PROGRAM is the skerry to measure. The scenarios are run by $SKERRY_BENCHES, which `make bench WHAT=growth` builds.
-# `data` loads 10 GiB unless it is given a size, in a control group with 2 GiB of memory.
+# `data` loads 10 GiB unless it is given a size, in a control group with 2 GiB of memory. `gc` loads 1 GiB.
 set -euo pipefail
 
 skerry=${1:?usage: benches/growth.sh PROGRAM [CURVE...]}
 shift
-[ "$#" -gt 0 ] || set -- regions data lists histories requests
+[ "$#" -gt 0 ] || set -- regions data gc lists histories requests
 
 driver=${SKERRY_BENCHES:-target/debug/skerry-benches}
 scenario() { "$driver" scenario "$@" --program "$skerry"; }
@@ -41,6 +41,8 @@ for curve in "$@"; do
     requests) requests ;;
     data) data 10240 ;;
     data=*) data "${curve#data=}" ;;
+    gc) scenario gc --data 1024 ;;
+    gc=*) scenario gc --data "${curve#gc=}" ;;
     lists) scenario lists --length 1000000 --trials 5 ;;
     histories) scenario histories --length 100000 --trials 101 ;;
     *) echo "there is no curve $curve" >&2; exit 1 ;;

@@ -4,7 +4,8 @@
 //! 2. Each round runs every job of the [`plan`] once on fresh servers, alternating between the systems. The bare disk
 //!    and plain RocksDB are measured before and after ([`references`]). If those differ too much, the round is not
 //!    counted.
-//! 3. Then come the sweeps for the charts, and the scenarios, which run their own trials.
+//! 3. Then come the sweeps for the charts, and the scenarios, which run their own trials. The transfers are last. They
+//!    audit their balances, so a failure of theirs fails the run.
 //! 4. The [`results`] are saved after each step. The file name ends in `.partial` until the run completes, so it never
 //!    replaces a complete run. Only complete runs feed the page ([`crate::page`]).
 //!
@@ -120,15 +121,18 @@ pub fn run(options: &Options) -> Result<Results> {
 fn steps(options: &Options, results: &mut Results) -> Result<()> {
     let mut absent: Vec<_> =
         options.before.is_none().then(|| plan::BEFORE.to_string()).into_iter().collect();
-    for number in 1..=options.rounds {
-        print_progress(&format!("round {number} of {}", options.rounds));
-        round(options, results, &mut absent)?;
-        results.save(&options.partial())?;
+    if plan::jobs().iter().any(|job| options.wants(job.name)) {
+        for number in 1..=options.rounds {
+            print_progress(&format!("round {number} of {}", options.rounds));
+            round(options, results, &mut absent)?;
+            results.save(&options.partial())?;
+        }
+        check_steady(results, options)?;
     }
-    check_steady(results, options)?;
     sweeps(options, results, &absent)?;
     results.save(&options.partial())?;
-    scenarios(options, results, &absent)
+    scenarios(options, results, &absent)?;
+    transfers(options, results)
 }
 
 /// Runs every job once, measuring the references before and after.
@@ -241,12 +245,7 @@ fn scenarios(options: &Options, results: &mut Results, absent: &[String]) -> Res
         }
         options.check_interrupt()?;
 
-        let words = [&["scenario"], job.words].concat();
-        let found = run_bench(options, &job, &words).and_then(|found| {
-            serde_json::from_value::<Scenario>(found).map_err(|error| error.to_string())
-        });
-
-        match found {
+        match scenario(options, &job, &[]) {
             Ok(scenario) => results.scenarios.push(scenario),
             Err(_) if options.is_interrupted() => {}
             Err(reason) => {
@@ -258,6 +257,27 @@ fn scenarios(options: &Options, results: &mut Results, absent: &[String]) -> Res
     }
 
     options.check_interrupt()
+}
+
+/// Runs the transfers, with one window of each load for each round of the run. Stops at the first failure.
+fn transfers(options: &Options, results: &mut Results) -> Result<()> {
+    let trials = format!("--trials={}", options.rounds);
+    let seconds = format!("--seconds={}", options.seconds);
+    let words = ["transfers", "--compare-etcd", "--clients=256", &trials, &seconds];
+
+    for job in plan::transfers().iter().filter(|job| options.wants(job.name)) {
+        let found = scenario(options, job, &words);
+        options.check_interrupt()?;
+        results.scenarios.push(found.map_err(|reason| format!("{}: {reason}", job.name))?);
+        results.save(&options.partial())?;
+    }
+    Ok(())
+}
+
+/// Runs a scenario. The arguments `first` come before those of the job.
+fn scenario(options: &Options, job: &Job, first: &[&str]) -> Result<Scenario> {
+    let found = run_bench(options, job, &[&["scenario"], first, job.words].concat())?;
+    serde_json::from_value(found).map_err(|error| error.to_string())
 }
 
 /// Runs the workloads of a job.

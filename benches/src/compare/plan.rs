@@ -117,13 +117,14 @@ pub fn sweeps() -> [SweepPlan; 4] {
 }
 
 /// Each scenario runs once, because it has its own trials.
-pub fn scenarios() -> [Job; 15] {
+pub fn scenarios() -> [Job; 16] {
     [
         job("failover", "skerry", &["failover", "--trials", "5", "--seconds", "2"]),
         job("failover", "etcd", &["failover", "--trials", "5", "--seconds", "2"]),
         job("failover, one region", "skerry", &["failover", "--seconds", "2"]).with_regions(1),
         job("failover, 10000 regions", "skerry", &["failover", "--trials", "2", "--seconds", "2"])
             .with_regions(10_000),
+        job("elections", "skerry", &["elections", "--trials", "3"]),
         job("leader-eviction", "skerry", &["leader-eviction"]).with_regions(16),
         job("split", "skerry", &["split"]).with_regions(1),
         job("cut", "skerry", &["cut"]).with_regions(200),
@@ -135,5 +136,18 @@ pub fn scenarios() -> [Job; 15] {
         job("idle, one region", "skerry", &["idle", "--seconds", "5"]).with_regions(1),
         job("idle", "skerry", &["idle", "--seconds", "5"]),
         job("idle, 10000 regions", "skerry", &["idle", "--seconds", "5"]).with_regions(10_000),
+    ]
+}
+
+/// The runs of the scenario `transfers`. Each alternates between Skerry and etcd by itself.
+pub fn transfers() -> [Job; 4] {
+    const USUAL: &[&str] = &["--only=Go, put", "--only=Go, uniform", "--only=Go, hot, optimistic"];
+    const OTHERS: &[&str] = &["--only=Go, skewed", "--only=Go, hot, pessimistic", "--only=Rust"];
+    [
+        job("Go client, transfers and puts", "skerry", USUAL),
+        job("Go client, one region", "skerry", &["--only=Go, put", "--only=Go, uniform"])
+            .with_regions(1),
+        job("Go client, 10000 regions", "skerry", &["--only=Go, put"]).with_regions(10_000),
+        job("more transfers: skewed, and with our client", "skerry", OTHERS),
     ]
 }

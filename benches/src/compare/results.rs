@@ -112,6 +112,34 @@ pub struct Scenario {
     pub figures: Vec<Figure>,
     /// Throughput over time: (seconds since the event, operations per second).
     pub rates: Vec<(f64, f64)>,
+    /// Only the scenario `transfers` has any.
+    #[serde(default)]
+    pub loads: Vec<LoadCosts>,
+}
+
+/// What one load of the scenario `transfers` has cost, over all its windows. A put counts as a commit.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct LoadCosts {
+    pub name: String,
+    /// `None` for etcd.
+    pub regions: Option<u64>,
+    pub clients: usize,
+    /// The CPU time of all servers for each commit.
+    pub servers_cpu_us: f64,
+    /// That time over etcd's, for each pair of windows in which both have committed.
+    pub cpu_over_etcd: Vec<f64>,
+    pub per_second: f64,
+    pub rate_over_etcd: Option<f64>,
+    pub p50_ms: f64,
+    pub p99_ms: f64,
+    /// For each commit, like the two counts of raft.
+    pub retries: f64,
+    pub raft_entries: Option<f64>,
+    pub raft_messages: Option<f64>,
+    /// The commits of the least served client, over those of the average client.
+    pub least_share: f64,
+    /// Attempts that ended with another error than a conflict.
+    pub failed: u64,
 }
 
 /// A labelled number with its unit.

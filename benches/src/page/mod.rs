@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use self::pictures::Picture;
-use crate::compare::results::{Measurement, Results, Sample, Spread};
+use crate::compare::results::{LoadCosts, Measurement, Results, Sample, Spread};
 use crate::compare::{Result, newest};
 
 pub mod pictures;
@@ -48,7 +48,7 @@ pub fn write(root: &Path) -> Result<()> {
 
 /// Summarises a run for the terminal.
 pub fn summary(results: &Results) -> String {
-    [run(results), figures(results), events(results)].join("\n")
+    [run(results), figures(results), transfers(results), events(results)].join("\n")
 }
 
 type Sections = Vec<(&'static str, String)>;
@@ -61,6 +61,7 @@ fn sections(results: Option<&Results>, pictures: &[Picture]) -> Sections {
     vec![
         ("run", section(run)),
         ("figures", section(figures)),
+        ("transfers", section(transfers)),
         ("events", section(events)),
         ("references", section(references)),
         ("pictures", if shown.is_empty() { NOTHING.to_string() } else { shown }),
@@ -212,6 +213,56 @@ fn limit(found: &Measurement, cores: usize) -> Option<&'static str> {
         () if client >= CLIENT_FROM * all => "**client**",
         () => "servers",
     })
+}
+
+fn transfers(results: &Results) -> String {
+    let mut loads = results.scenarios.iter().flat_map(|scenario| &scenario.loads).peekable();
+    if loads.peek().is_none() {
+        return "This run has no transfers.\n".to_string();
+    }
+    loads_table(loads)
+}
+
+/// Renders the loads of the scenario `transfers`.
+pub(crate) fn loads_table<'a>(loads: impl Iterator<Item = &'a LoadCosts>) -> String {
+    let heading = [
+        "load",
+        "regions",
+        "clients",
+        "servers us",
+        "over etcd's",
+        "a second",
+        "over etcd's",
+        "p50 ms",
+        "p99 ms",
+        "retries",
+        "entries",
+        "messages",
+        "least share",
+        "failed",
+    ];
+
+    let optional = |value: Option<f64>| value.map_or("-".to_string(), rounded);
+    let row = |load: &LoadCosts| {
+        vec![
+            load.name.clone(),
+            load.regions.map_or("-".to_string(), |count| count.to_string()),
+            load.clients.to_string(),
+            rounded(load.servers_cpu_us),
+            spread(Spread::of(load.cpu_over_etcd.clone())),
+            rounded(load.per_second),
+            optional(load.rate_over_etcd),
+            rounded(load.p50_ms),
+            rounded(load.p99_ms),
+            rounded(load.retries),
+            optional(load.raft_entries),
+            optional(load.raft_messages),
+            rounded(load.least_share),
+            load.failed.to_string(),
+        ]
+    };
+
+    table(&heading, loads.map(row).collect())
 }
 
 fn events(results: &Results) -> String {

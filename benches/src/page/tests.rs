@@ -63,6 +63,21 @@ fn measurements_are_shown_in_a_table() {
 }
 
 #[test]
+fn transfers_are_shown_with_the_range_of_their_ratios() {
+    let load = LoadCosts {
+        name: "Go, put".into(),
+        regions: Some(8),
+        cpu_over_etcd: vec![3.0, 1.0, 2.0],
+        raft_entries: Some(4.0),
+        ..LoadCosts::default()
+    };
+    let text = loads_table([load].iter());
+    let row =
+        "| Go, put | 8 | 0 | 0 | 2.00 (1.00 to 3.00) | 0 | - | 0 | 0 | 0 | 4.00 | - | 0 | 0 |\n";
+    assert!(text.ends_with(row), "{text}");
+}
+
+#[test]
 fn all_three_charts_are_drawn_and_linked_from_the_page() {
     let mut results = invented();
     let sample = Sample { regions: Some(1_000), ..Sample::default() };
@@ -81,6 +96,7 @@ fn all_three_charts_are_drawn_and_linked_from_the_page() {
         stores: 3,
         figures: Vec::new(),
         rates: vec![(-1.0, 100.0), (0.0, 0.0), (1.0, 100.0)],
+        loads: Vec::new(),
     });
 
     let pictures = pictures::all(&results).expect("they can be drawn");

@@ -17,9 +17,12 @@
 //! | `timestamps` | many clients request timestamps | `quiet` |
 //! | `requests` | gets and puts run with all stores up, with one dead, and while it returns | `requests` |
 //! | `pools` | puts run with the default thread pools, and with those of 64 cores | `requests` |
+//! | `elections` | the store with the most leaders is killed, while most regions are idle | `requests` |
+//! | `transfers` | TiKV's Go client and ours move money between accounts | `transfers` |
 //! | `tenants` | many etcd tenants write | `tenants` |
 //! | `overwrite` | one key is overwritten with large values | `growth` |
 //! | `data` | the amount of data grows, and then the store is killed | `growth`, `recovery` |
+//! | `gc` | a few keys change between rounds of garbage collection | `gc` |
 //! | `lists` | lists of keys grow, and are emptied | `growth` |
 //! | `histories` | one key gets more and more versions | `growth` |
 //!
@@ -34,10 +37,12 @@ use skerry_cli::process::{StopSignals, print_stdout};
 
 pub use self::scene::Arguments;
 use self::scene::{Name, Report, Scene};
+use crate::page;
 
 mod clients;
 mod dead_store;
 mod fill;
+mod gc;
 mod growth;
 mod moves;
 mod paced;
@@ -46,20 +51,29 @@ mod recovery;
 mod requests;
 mod scene;
 mod tenants;
+mod transfers;
 
 /// Refuses flags that the scenario cannot honour.
 fn check_arguments(arguments: &Arguments) -> Result<()> {
-    if arguments.compare_etcd && arguments.name != Name::Requests {
-        return Err(Error("--compare-etcd is only for the scenario requests".to_string()));
+    if arguments.compare_etcd && !matches!(arguments.name, Name::Requests | Name::Transfers) {
+        let reason = "--compare-etcd is only for the scenarios requests and transfers";
+        return Err(Error(reason.to_string()));
     }
 
-    let compares_settings = matches!(arguments.name, Name::Pools | Name::Overwrite);
+    if !arguments.only.is_empty() && arguments.name != Name::Transfers {
+        return Err(Error("--only is only for the scenario transfers".to_string()));
+    }
 
-    if compares_settings && arguments.config.is_some() {
+    let has_own_settings = matches!(arguments.name, Name::Pools | Name::Overwrite | Name::Gc);
+
+    if has_own_settings && arguments.config.is_some() {
         return Err(Error(format!("{} does not support --config", arguments.name.name())));
     }
 
-    if (compares_settings || arguments.name == Name::Tenants) && arguments.tls {
+    let lacks_tls = has_own_settings
+        || matches!(arguments.name, Name::Tenants | Name::Elections | Name::Transfers);
+
+    if lacks_tls && arguments.tls {
         return Err(Error(format!("{} does not support --tls", arguments.name.name())));
     }
 
@@ -125,6 +139,9 @@ async fn play(
         Name::Timestamps => quiet::timestamps(&mut scene, report).await,
         Name::Requests => requests::play(&mut scene, report).await,
         Name::Pools => requests::pools(&mut scene, report).await,
+        Name::Elections => requests::elections(&mut scene, report).await,
+        Name::Transfers => transfers::play(&mut scene, report).await,
+        Name::Gc => gc::play(&mut scene, report).await,
         Name::Tenants => tenants::play(&scene, report).await,
         Name::Overwrite => growth::overwrite(&scene, report).await,
         Name::Data => growth::data(&mut scene, report).await,
@@ -144,8 +161,13 @@ fn print_results(arguments: &Arguments, stores: u16, report: &Report, is_complet
             "complete": is_complete, "scenario": name,
             "target": arguments.system().name(), "regions": arguments.regions, "stores": stores,
             "figures": figures.collect::<Vec<Value>>(), "rates": report.rates,
+            "loads": report.loads,
         });
         return print_stdout(&format!("{all}\n"));
+    }
+
+    if !report.loads.is_empty() {
+        print_stdout(&format!("{}\n", page::loads_table(report.loads.iter())));
     }
 
     let heading = ["scenario", "regions", "what", "figure"].map(String::from).to_vec();

@@ -1,6 +1,6 @@
 //! Measures the raft messages and the servers' CPU time per get, per put and per idle second: first with all stores up,
 //! and then with one dead. Requests go to random keys, both at a fixed rate and as fast as possible. Also measures
-//! how the store's death and its return affect puts.
+//! how the store's death and its return affect puts. [`elections`] measures only the kill, several times.
 //!
 //! Message counts include the stores' liveness heartbeats. They are omitted for a build that does not export them.
 
@@ -34,7 +34,7 @@ const WARM_UP: Duration = Duration::from_secs(2);
 const FAULT_RATE: u64 = 300;
 /// A returned store catches up a few regions at a time, so it is observed this much longer for each region.
 const RETURN_TIME_PER_REGION: Duration = Duration::from_millis(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The thread counts that a store chooses on a machine with 64 cores.
 const POOLS_OF_64_CORES: &str = "[raftstore]\nworkers = 16\n[server]\nworker-threads = 32\n";
@@ -49,11 +49,7 @@ struct CpuTimes {
 }
 
 pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
-    if scene.servers.stores().len() < 3 {
-        return Err(Error(
-            "requests: one store is killed, so --stores must be 3 or more".to_string(),
-        ));
-    }
+    check_store_count(scene)?;
 
     let params = load_keys(scene).await?;
     let all_up = measure_all(scene, report, "all stores up", &params).await?;
@@ -62,7 +58,8 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
     }
 
     let store = leading(scene).await?;
-    measure_kill(scene, report, &store).await?;
+    let leaderless = measure_kill(scene, report, &store).await?;
+    report.add("store killed: until all regions have leaders", leaderless.as_secs_f64(), "s");
     // Once every region has taken a write, the client knows the new leaders.
     put_everywhere(&scene.target, scene.arguments.regions).await?;
     let one_down = measure_all(scene, report, "one store down", &params).await?;
@@ -73,6 +70,33 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
     );
 
     measure_return(scene, report, &store).await
+}
+
+/// Measures only the kill. Each trial has a new cluster, because leaders return slowly to a restarted store.
+pub(super) async fn elections(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
+    check_store_count(scene)?;
+
+    let mut seconds = Vec::new();
+    for trial in 0..scene.arguments.trials {
+        if trial > 0 {
+            *scene = scene.start_another(System::Skerry, &scene.spec.settings).await?;
+        }
+
+        // The scenario `failover` reports what clients see meanwhile.
+        let store = leading(scene).await?;
+        seconds.push(measure_kill(scene, &mut Report::default(), &store).await?.as_secs_f64());
+    }
+
+    report.add_trials("from the kill until all regions are led", seconds, "s");
+    Ok(())
+}
+
+fn check_store_count(scene: &Scene<'_>) -> Result<()> {
+    if scene.servers.stores().len() < 3 {
+        let name = scene.arguments.name.name();
+        return Err(Error(format!("{name}: one store is killed, so --stores must be 3 or more")));
+    }
+    Ok(())
 }
 
 /// Compares the cost of a put under this machine's thread pools with that under the pools of 64 cores.
@@ -124,8 +148,8 @@ async fn compare_with_etcd(
     Ok(())
 }
 
-/// Kills a store under paced puts, and measures how long the others take to lead all regions.
-async fn measure_kill(scene: &mut Scene<'_>, report: &mut Report, store: &str) -> Result<()> {
+/// Kills a store under paced puts, and returns how long the others take to lead all regions.
+async fn measure_kill(scene: &mut Scene<'_>, report: &mut Report, store: &str) -> Result<Duration> {
     let target = scene.target.clone();
     let failover = async {
         tokio::time::sleep(WARM_UP).await;
@@ -137,10 +161,7 @@ async fn measure_kill(scene: &mut Scene<'_>, report: &mut Report, store: &str) -
     };
 
     let request = |number| put(target.clone(), number);
-    let elapsed: Duration =
-        measure_during(report, "store killed: put", FAULT_RATE, request, failover).await?;
-    report.add("store killed: until all regions have leaders", elapsed.as_secs_f64(), "s");
-    Ok(())
+    measure_during(report, "store killed: put", FAULT_RATE, request, failover).await
 }
 
 /// Restarts the killed store under paced puts. Every one of its replicas has missed a write.

@@ -6,18 +6,25 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use skerry_cli::bench::regions;
+use skerry_cli::bench::resource_usage::counter_total;
 use skerry_cli::bench::servers::Servers;
 use skerry_cli::bench::servers::commands::ServerSpec;
 use skerry_cli::bench::target::{ClientOptions, System, Target};
 use skerry_cli::bench::workload::RunParams;
-use skerry_cli::error::Result;
+use skerry_cli::error::{Error, Result};
 use skerry_cli::load_client::RpcMode;
 
+use crate::compare::results::LoadCosts;
 use crate::etcd;
 
 /// How long an operation is retried: longer than any event may take.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 const KEY_BYTES: usize = 21;
+/// Rounds are due every second and run at full speed. Caches are small, so that what a round scans comes from files.
+const GC_SETTINGS: &str = "\
+    [scheduler]\ngc-life-time = '1s'\ngc-interval = '1s'\n\
+    [gc]\npoll-interval = '200ms'\nio-bytes-per-second = '0B'\n\
+    [rocksdb]\nwrite-buffer-size = '4MiB'\nblock-cache-size = '8MiB'\n";
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -27,7 +34,7 @@ pub struct Arguments {
     /// Measure etcd instead of Skerry; only for `failover`
     #[arg(long, conflicts_with_all = ["tls", "regions", "config", "program"])]
     pub(super) etcd: bool,
-    /// Also measure etcd, and report Skerry's CPU time relative to it; only for `requests`
+    /// Also measure etcd, and report Skerry's CPU time relative to it; only for `requests` and `transfers`
     #[arg(long, conflicts_with = "tls")]
     pub(super) compare_etcd: bool,
     /// Split the keys into this many regions
@@ -42,7 +49,7 @@ pub struct Arguments {
     /// Clients, each with one operation at a time
     #[arg(long, default_value_t = 16, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=10_000))]
     pub(super) clients: u16,
-    /// How long to observe before and after the event
+    /// How long to observe before and after the event, or in each window of `transfers`
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) seconds: u32,
     /// Requests per second in the paced workloads of `requests` and `tenants`
@@ -51,7 +58,13 @@ pub struct Arguments {
     /// Number of etcd tenants, for `tenants`
     #[arg(long, default_value_t = 1_000, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=10_000))]
     pub(super) tenants: u16,
-    /// Amount of data for `fill`, `data` and `overwrite`, in MiB
+    /// Number of accounts, for `transfers`; at least two in each region
+    #[arg(long, default_value_t = 50_000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(2..=1_000_000))]
+    pub(super) accounts: u64,
+    /// Only the loads of `transfers` whose name contains one of these words
+    #[arg(long, value_name = "WORD")]
+    pub(super) only: Vec<String>,
+    /// Amount of data for `fill`, `data`, `gc` and `overwrite`, in MiB
     #[arg(long, default_value_t = 256, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     pub(super) data: u64,
     /// The longest list or history, for `lists` and `histories`
@@ -104,12 +117,18 @@ pub(super) enum Name {
     Requests,
     /// CPU time per put with the thread pools of 64 cores, relative to the default pools
     Pools,
+    /// A store is killed under a few puts: how long until all regions have leaders
+    Elections,
+    /// Transfers between accounts, and puts: CPU time, raft entries and messages for each commit
+    Transfers,
     /// Many etcd tenants write at a fixed total rate: their latency
     Tenants,
     /// One key is overwritten with values of 4 MiB: bytes read per byte written, with and without split checks
     Overwrite,
     /// The data grows up to --data: what gets, scans and puts cost at each step; then a restart after a kill
     Data,
+    /// A few keys of --data change: what a round of garbage collection then reads
+    Gc,
     /// Lists grow up to --length keys: what it costs to read them
     Lists,
     /// A key gets up to --length versions: what it costs to read and write it
@@ -125,8 +144,9 @@ impl Name {
         match self {
             Name::Restart | Name::Timestamps => 1,
             Name::Fill | Name::FillUnlimited => 1,
-            Name::Data | Name::Lists | Name::Histories | Name::Overwrite => 1,
-            Name::Failover | Name::LeaderEviction | Name::Idle => 3,
+            Name::Data | Name::Gc | Name::Lists | Name::Histories | Name::Overwrite => 1,
+            Name::Failover | Name::Elections | Name::LeaderEviction | Name::Idle => 3,
+            Name::Transfers => 3,
             Name::Split | Name::Cut | Name::Requests | Name::Pools | Name::Tenants => 3,
         }
     }
@@ -134,7 +154,9 @@ impl Name {
     /// How clients send their requests. With one call each, gRPC would dominate the cost of a request.
     fn rpc_mode(self, system: System) -> RpcMode {
         match (self, system) {
-            (Name::Requests | Name::Pools, System::Skerry) => RpcMode::Batch,
+            (Name::Requests | Name::Pools | Name::Elections | Name::Transfers, System::Skerry) => {
+                RpcMode::Batch
+            }
             _ => RpcMode::Unary,
         }
     }
@@ -143,6 +165,7 @@ impl Name {
     pub(super) fn settings(self) -> &'static str {
         match self {
             Name::FillUnlimited => "[raftstore]\nsnapshot-bytes-per-second = \"0B\"\n",
+            Name::Gc => GC_SETTINGS,
             _ => "",
         }
     }
@@ -162,6 +185,7 @@ pub(super) struct Report {
     pub(super) figures: Vec<Figure>,
     /// Throughput over time: (seconds since the event, operations per second).
     pub(super) rates: Vec<(f64, f64)>,
+    pub(super) loads: Vec<LoadCosts>,
 }
 
 impl Report {
@@ -223,6 +247,12 @@ impl<'a> Scene<'a> {
         let mut servers = Servers::start(&spec)?;
         servers.wait_until_ready().await?;
         Scene::new(self.arguments, spec, servers).await
+    }
+
+    /// Sums a metric over the running stores. Fails unless each of them reports it.
+    pub(super) async fn metric(&self, name: &str) -> Result<u64> {
+        let total = counter_total(&self.servers.status_addresses(), name).await;
+        total.ok_or_else(|| Error(format!("a store does not report {name}")))
     }
 
     pub(super) fn watched(&self) -> Duration {

@@ -8,6 +8,7 @@ use skerry_tests::process::{Launcher, TestEnv};
 use skerry_tests::report_skipped;
 
 mod compare;
+mod transfers;
 
 const DRIVER: &str = env!("CARGO_BIN_EXE_skerry-benches");
 
@@ -48,6 +49,24 @@ fn the_failover_scenario_sees_every_region_recover() {
     // An election takes at least an election timeout, unless the killed store led nothing.
     assert!(figure(&report, "until every region takes writes") > 0.5, "{report}");
     assert!(report["rates"].as_array().expect("a list").len() > 10, "{report}");
+}
+
+#[test]
+fn the_elections_scenario_kills_a_store_in_each_trial() {
+    let report = run("scenario", "elections --regions 4 --trials 2");
+    assert!(
+        figure(&report, "from the kill until all regions are led, median of 2") > 0.0,
+        "{report}"
+    );
+}
+
+#[test]
+fn the_gc_scenario_reports_what_its_rounds_read() {
+    let report = short_scenario("gc --data 16");
+
+    assert!(figure(&report, "tables") > 8.0, "{report}");
+    assert!(figure(&report, "a round without changes: share") < 0.1, "{report}");
+    assert!(figure(&report, "a round after 0.02 % changed: share").is_finite(), "{report}");
 }
 
 #[test]

@@ -106,6 +106,7 @@ pub(super) const LISTED: &[(&str, Handling)] = &[
     ("--release", Skip("a flag of cargo")),
     ("--max-request-bytes", Skip("a flag of etcd")),
     ("--force", Skip("a flag of benches/src/main.rs")),
+    ("--only", Skip("a flag of benches/src/main.rs")),
     ("pip install tikv- ...", Skip("tests/src/python.rs installs these packages")),
     ("pip install ./kv/client/python", Skip(PACKAGE)),
     ("npm install ...", Skip(PACKAGE)),
