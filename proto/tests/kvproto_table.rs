@@ -105,6 +105,20 @@ field kvrpcpb.LeaderUpdate 5 removed repeated uint64
 field kvrpcpb.LeaderUpdate 6 ts uint64
 field raft_serverpb.RaftApplyState 100 newest_commit optional uint64
 field raft_serverpb.RaftSnapshotData 101 newest_commit optional uint64
+field raft_serverpb.RaftApplyState 101 gc raft_serverpb.GcState
+field raft_serverpb.RaftSnapshotData 102 gc raft_serverpb.GcState
+message raft_serverpb.GcState - - -
+field raft_serverpb.GcState 1 keys uint64
+field raft_serverpb.GcState 2 changes uint64
+field raft_serverpb.GcState 3 garbage_ts fixed64
+field raft_serverpb.GcState 4 first_due_ts fixed64
+field raft_serverpb.GcState 5 last_due_ts fixed64
+field raft_serverpb.GcState 6 write_index uint64
+message raft_serverpb.GcScan - - -
+field raft_serverpb.GcScan 1 safe_point uint64
+field raft_serverpb.GcScan 2 applied_index uint64
+field raft_serverpb.GcScan 3 keys uint64
+field raft_serverpb.GcScan 4 garbage_ts uint64
 field raft_cmdpb.AdminRequest 100 merge mergepb.Step (oneof command)
 enum raft_serverpb.ExtraMessageType 101 MsgMerge -
 field raft_serverpb.ExtraMessage 104 merge mergepb.Step

@@ -11,7 +11,7 @@
 //! | `config` | the settings of the engines and of replication |
 //! | `region_map` | a hash map by region id |
 //! | `engine` | the ordered local store and the raft log, each behind a small trait; their keys and formats |
-//! | `region` | a replica's stored state, size and policy; splits, merges and membership changes as pure functions |
+//! | `region` | a replica's state, size, garbage and policy; splits, merges and membership changes as pure functions |
 //! | `lease` | the leader lease protocol as pure state machines |
 //! | `snapshot` | the files of raft snapshots, and the `SnapManager` |
 //! | `message` | what actors receive and return: messages, effects and replies |

@@ -71,10 +71,13 @@ impl Applier {
         let parent_id = self.region.region_id();
         context.read_delegates.invalidate(parent_id);
 
+        let parts = region::split(&self.region, request);
+        self.state.gc = self.state.gc.map(|gc| region::garbage::split(gc, parts.len() as u64));
+
         let mut derived = None;
         let mut children = Vec::new();
         let mut skipped_children = Vec::new();
-        for part in region::split(&self.region, request) {
+        for part in parts {
             if part.region_id() == parent_id {
                 derived = Some(part);
                 continue;
@@ -82,7 +85,7 @@ impl Applier {
 
             let child = Arc::new(part);
             if try_reserve_child(&child, context) {
-                put_new_region(batch, &child, self.state.newest_commit);
+                put_new_region(batch, &child, &self.state);
             } else {
                 skipped_children.push(child.region_id());
             }

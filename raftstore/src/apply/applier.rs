@@ -13,6 +13,7 @@ use crate::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
 use crate::message::reply::Refusal;
 use crate::message::{Applier, ApplyResult, ApplyTask, RegionChange};
 use crate::planted::planted_bug;
+use crate::region::garbage;
 use crate::region::size::DataAmount;
 use crate::region::state::to_conf_change;
 use crate::shared::store_context::StoreContext;
@@ -146,12 +147,17 @@ impl Applier {
             let size_before = batch.byte_size();
             let is_put = matches!(request.command, Some(request::Command::Put(_)));
             let family = add_request_to_batch(batch, request);
+            let operation = batch.operations().last().expect("the request was just added");
 
-            if let Some(Operation::Put(ColumnFamily::Write, key, _)) = batch.operations().last() {
-                // The key of a commit record ends with its inverted timestamp.
-                let ts = key.last_chunk().map_or(0, |suffix| !u64::from_be_bytes(*suffix));
+            if let Some(scan) = garbage::decode_scan(&self.region, operation) {
+                garbage::apply_scan(self.state.gc.get_or_insert_default(), &scan);
+                continue;
+            }
+            if let Operation::Put(ColumnFamily::Write, key, _) = operation {
+                let ts = garbage::record_ts(key);
                 self.state.newest_commit = self.state.newest_commit.map(|newest| newest.max(ts));
             }
+            garbage::count_operation(&mut self.state, operation);
 
             report.has_deletes |= !is_put && family != ColumnFamily::Lock;
             report.written +=

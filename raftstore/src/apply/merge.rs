@@ -20,7 +20,7 @@ use crate::message::reply::Refusal;
 use crate::message::{Applier, RegionChange};
 use crate::planted::planted_bug;
 use crate::region::state::{
-    newest_commit, normal_state, put_region_state, region_gone_state, region_state,
+    apply_state, normal_state, put_region_state, region_gone_state, region_state,
 };
 use crate::shared::store_context::StoreContext;
 use crate::{Result, region};
@@ -68,8 +68,13 @@ impl Applier {
     ) -> Result<metapb::Region> {
         self.check_local_source_frozen(source, context)?;
 
+        let source_state = apply_state(&*context.engine, source.region_id())?;
+        let [source_gc, target_gc] =
+            [source_state.gc, self.state.gc].map(Option::unwrap_or_default);
+        self.state.gc = Some(region::garbage::merge(source_gc, target_gc));
+
         // The merged region's newest commit timestamp is known only if both regions know theirs.
-        let source_commit = newest_commit(&*context.engine, source.region_id())?;
+        let source_commit = source_state.newest_commit;
         planted_bug!(NewestCommitLostInMerge, let source_commit = Some(0));
         self.state.newest_commit = match (self.state.newest_commit, source_commit) {
             (Some(target_ts), Some(source_ts)) => Some(target_ts.max(source_ts)),

@@ -351,7 +351,7 @@ impl ApplyWorker {
             },
             region: applier.region.clone(),
             merge: applier.merge.clone(),
-            newest_commit: state.newest_commit,
+            state,
             view: self.context.engine.view(),
             progress: None,
         });

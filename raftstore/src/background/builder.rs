@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use raft::eraftpb::Snapshot;
-use skerry_proto::raft_serverpb::RaftSnapshotData;
+use skerry_proto::raft_serverpb::{RaftApplyState, RaftSnapshotData};
 
 use super::snapshot_gc::discard_snapshot;
 use crate::engine::ColumnFamily;
@@ -116,8 +116,8 @@ fn check_large_snapshot(
 
 /// Combines a finished build's file list with the replica's state into the snapshot that raft sends.
 fn to_raft_snapshot(task: &SnapshotBuildTask, data: RaftSnapshotData) -> Snapshot {
-    let data =
-        RaftSnapshotData { merge: task.merge.clone(), newest_commit: task.newest_commit, ..data };
+    let RaftApplyState { newest_commit, gc, .. } = task.state;
+    let data = RaftSnapshotData { merge: task.merge.clone(), newest_commit, gc, ..data };
     let mut snapshot = Snapshot { data: data.encode_to_vec().into(), ..Snapshot::default() };
 
     let metadata = snapshot.mut_metadata();

@@ -492,8 +492,8 @@ pub struct SnapshotBuildTask {
     pub region: Arc<metapb::Region>,
     /// The merge step that is stored with the region.
     pub merge: Option<mergepb::Step>,
-    /// An upper bound of the commit timestamps in the region, if one is known.
-    pub newest_commit: Option<u64>,
+    /// The apply state when the view was taken.
+    pub state: RaftApplyState,
     pub view: Arc<dyn View>,
     /// Set once the build has begun.
     pub progress: Option<(snapshot::SnapshotBuild, snapshot::ActivityGuard)>,

@@ -162,7 +162,7 @@ impl Peer {
         if let DestroyPlan::Successors { regions, writes } = &mut self.lifecycle.plan {
             batch = std::mem::take(writes);
             for region in regions {
-                put_new_region(&mut batch, region, None);
+                put_new_region(&mut batch, region, &Default::default());
             }
         }
         put_region_state(&mut batch, &state);

@@ -249,6 +249,7 @@ impl Peer {
             commit_index: index,
             commit_term: term,
             newest_commit: data.newest_commit,
+            gc: data.gc,
         };
 
         let storage = self.raft_group.mut_store();

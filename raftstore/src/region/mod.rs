@@ -18,6 +18,7 @@ pub use self::error::InvalidChange;
 use crate::planted::planted_bug;
 
 mod error;
+pub mod garbage;
 pub mod policy;
 pub mod size;
 pub(crate) mod state;

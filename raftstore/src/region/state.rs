@@ -43,6 +43,7 @@ pub(crate) fn initial_apply_state() -> RaftApplyState {
         commit_index: INITIAL_INDEX,
         commit_term: INITIAL_TERM,
         newest_commit: None,
+        gc: None,
     }
 }
 
@@ -76,24 +77,27 @@ pub(crate) fn put_region_state(batch: &mut WriteBatch, state: &RegionLocalState)
     batch.put(ColumnFamily::Raft, keys::region_state(region.id), state.encode_to_vec());
 }
 
-/// Adds the initial region state and apply state of a new region to `batch`.
+/// Adds the initial region state and apply state of a new region to `batch`. What is known about its data comes from
+/// the apply state of its `parent`.
 pub(crate) fn put_new_region(
     batch: &mut WriteBatch,
     region: &metapb::Region,
-    newest_commit: Option<u64>,
+    parent: &RaftApplyState,
 ) {
     put_region_state(batch, &normal_state(region, None));
-    batch.put(
-        ColumnFamily::Raft,
-        keys::apply_state(region.id),
-        RaftApplyState { newest_commit, ..initial_apply_state() }.encode_to_vec(),
-    );
+    let state = child_apply_state(parent);
+    batch.put(ColumnFamily::Raft, keys::apply_state(region.id), state.encode_to_vec());
 }
 
-/// Returns the stored [`RaftApplyState::newest_commit`].
-pub(crate) fn newest_commit(engine: &dyn Engine, region_id: RegionId) -> Result<Option<u64>> {
+/// Returns the [`initial_apply_state`], with what `parent` knows about its data.
+pub(crate) fn child_apply_state(parent: &RaftApplyState) -> RaftApplyState {
+    RaftApplyState { newest_commit: parent.newest_commit, gc: parent.gc, ..initial_apply_state() }
+}
+
+/// Reads a region's apply state. Returns the default, which knows nothing about the data, if there is no valid one.
+pub(crate) fn apply_state(engine: &dyn Engine, region_id: RegionId) -> Result<RaftApplyState> {
     let stored = engine.get(ColumnFamily::Raft, &keys::apply_state(region_id.get()))?;
-    Ok(stored.and_then(|state| RaftApplyState::decode(state).ok()?.newest_commit))
+    Ok(stored.and_then(|state| RaftApplyState::decode(state).ok()).unwrap_or_default())
 }
 
 /// Reads a region's stored state. Returns `None` if this store has never had the region's data or tombstone.

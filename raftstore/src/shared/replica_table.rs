@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use skerry_base::time::MonotonicTime;
 use skerry_proto::backuppb::Space;
 use skerry_proto::metapb::{Region, RegionEpoch};
-use skerry_proto::raft_serverpb::RaftApplyState;
+use skerry_proto::raft_serverpb::{GcState, RaftApplyState};
 use skerry_proto::types::RegionId;
 use skerry_proto::watchpb::{Cursor, Position};
 
@@ -68,6 +68,7 @@ pub struct AppliedState {
     pub written: LastWriteIndexes,
     /// An upper bound of the commit timestamps in the region, if one is known.
     pub newest_commit: Option<u64>,
+    pub gc: Option<GcState>,
 }
 
 /// A consistent copy of a leader's published state.
@@ -176,12 +177,11 @@ impl ReplicaTable {
 
     /// Publishes the applied state of a replica that has started, or has installed a snapshot.
     pub fn register(&self, region: Arc<Region>, apply_state: &RaftApplyState) {
-        let RaftApplyState { applied_index: index, newest_commit, .. } = *apply_state;
+        let RaftApplyState { applied_index: index, newest_commit, gc, .. } = *apply_state;
         let mut state = self.state.lock();
         let region_id = region.region_id();
-        state
-            .applied
-            .insert(region_id, AppliedState { region, index, written: [index; 4], newest_commit });
+        let applied = AppliedState { region, index, written: [index; 4], newest_commit, gc };
+        state.applied.insert(region_id, applied);
         state.reset(region_id);
     }
 
@@ -356,7 +356,7 @@ impl State {
         let ApplyUpdate { region, state, written, operations, cached_bytes, mut children, source } =
             update;
         let id = region.region_id();
-        let index = state.applied_index;
+        let RaftApplyState { applied_index: index, newest_commit, gc, .. } = state;
         let Some(applied) = self.applied.get_mut(&id) else { return };
 
         // After a split or a merge, watches need to know in which logs the history of the keys continues.
@@ -377,7 +377,7 @@ impl State {
         }
 
         let written = std::array::from_fn(|space| written[space].max(applied.written[space]));
-        *applied = AppliedState { region, index, written, newest_commit: state.newest_commit };
+        *applied = AppliedState { region, index, written, newest_commit, gc };
         if former_epoch != epoch {
             self.reset(id);
         }

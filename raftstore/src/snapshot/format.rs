@@ -206,6 +206,7 @@ pub(super) fn build_meta(region: &metapb::Region, tables: &[TableMeta]) -> RaftS
         meta: Some(SnapshotMeta { cf_files, ..SnapshotMeta::default() }),
         merge: None,
         newest_commit: None,
+        gc: None,
     }
 }
 

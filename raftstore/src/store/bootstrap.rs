@@ -14,6 +14,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 use skerry_proto::metapb;
+use skerry_proto::raft_serverpb::RaftApplyState;
 
 use crate::engine::log::{LogEngine, LogOperation};
 use crate::engine::{ColumnFamily, Durability, Engine, WriteBatch, keys};
@@ -43,8 +44,8 @@ pub(super) fn write(
     mut batch: WriteBatch,
 ) -> Result<()> {
     // The region is empty, so 0 is an upper bound of its commit timestamps.
-    let newest_commit = Some(0);
-    put_new_region(&mut batch, region, newest_commit);
+    let empty = RaftApplyState { newest_commit: Some(0), ..RaftApplyState::default() };
+    put_new_region(&mut batch, region, &empty);
 
     // Write the data engine first, since a restart looks there. A log on its own would never be found or removed.
     engine.write(batch, Durability::Synced)?;

@@ -23,7 +23,7 @@ use std::time::Duration;
 use raft::eraftpb::HardState;
 use skerry_base::time::splitmix64;
 use skerry_proto::metapb::DiskUsage;
-use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
+use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::repairpb::Replacement;
 use skerry_proto::types::RegionId;
 use slog::{info, warn};
@@ -45,8 +45,8 @@ use crate::message::{
 use crate::peer::{Peer, PeerStatus, release_for};
 use crate::planted::planted_bug;
 use crate::region::state::{
-    INITIAL_INDEX, INITIAL_TERM, StoredApplyState, hard_state, initial_apply_state,
-    initial_hard_state, local_state, newest_commit,
+    INITIAL_INDEX, INITIAL_TERM, StoredApplyState, apply_state, child_apply_state, hard_state,
+    initial_hard_state, local_state,
 };
 use crate::shared::disk_health::{ProgressMonitor, is_slow};
 use crate::shared::store_context::{StoreContext, StoreCounters};
@@ -674,10 +674,8 @@ impl RaftWorker {
         }
 
         if matches!(new_peer.origin, PeerOrigin::Split { .. }) {
-            let newest_commit =
-                newest_commit(&*self.store_context.engine, new_peer.region.region_id())?;
-            let state = RaftApplyState { newest_commit, ..initial_apply_state() };
-            return Ok(StoredApplyState { state, term: INITIAL_TERM });
+            let stored = apply_state(&*self.store_context.engine, new_peer.region.region_id())?;
+            return Ok(StoredApplyState { state: child_apply_state(&stored), term: INITIAL_TERM });
         }
 
         super::recover::stored_apply_state(&self.store_context, new_peer.region.region_id())

@@ -195,6 +195,7 @@ fn a_crash_inside_the_acceptance_of_a_snapshot_leaves_a_raft_state_to_begin_with
     fixture.engine.write(batch, Durability::Synced).expect("memory is written");
     let applied = RaftApplyState {
         newest_commit: None,
+        gc: None,
         applied_index: 100,
         truncated_state: Some(RaftTruncatedState { index: 100, term: 6 }),
         commit_index: 100,
@@ -212,6 +213,7 @@ fn open_corrupted(
 ) -> Result<ReplicaLog> {
     let mut applied = RaftApplyState {
         newest_commit: None,
+        gc: None,
         applied_index: 8,
         truncated_state: Some(RaftTruncatedState { index: 5, term: 5 }),
         commit_index: 9,

@@ -76,7 +76,7 @@ fn order(cluster: &mut Cluster) -> SnapshotBuildTask {
     let (_, leader) = cluster.leader(1);
     SnapshotBuildTask {
         merge: None,
-        newest_commit: None,
+        state: Default::default(),
         progress: None,
         serial: PeerSerial(0),
         id: SnapshotId { region_id: 1, term: leader.term, index: leader.applied },
