@@ -85,9 +85,9 @@ pub enum Planted {
     OutcomeBelieved,
     /// A limited client may read a little ahead of the scheduler, as other clients may.
     ReadAheadAllowed,
-    /// An unchanged region is never scanned for garbage again, although its newer versions become garbage.
+    /// A scan counts as having removed the garbage above its safe point too.
     LaterGarbageOverlooked,
-    /// A region that had no garbage is not scanned again after a write.
+    /// A region whose keys a scan has counted is not scanned again after a write.
     WriteAfterSearchOverlooked,
     /// A follower keeps confirming a leader after it has voted in a later term.
     NewTermOverlooked,

@@ -345,7 +345,7 @@ impl Cluster {
         )))
     }
 
-    /// Lets the next round begin at once.
+    /// Lets the next round begin at once, and has it scan every region that may have garbage.
     pub fn request_gc(&mut self) -> Result<()> {
         self.check_bootstrapped()?;
         self.gc_round.is_requested = true;
@@ -395,9 +395,15 @@ impl Cluster {
         let mut changes: Vec<Change> =
             safe_points.expired_barriers(now.wall_ms).map(Change::BarrierRemoved).collect();
 
+        let barrier_ts =
+            safe_points.lowest_barrier(now.wall_ms).map_or(u64::MAX, |(_, barrier)| barrier.ts);
+
         // A manual request stays pending until a tick has a timestamp to serve it with.
-        if target.is_some() {
-            round.is_requested = false;
+        if let Some(target) = target
+            && std::mem::take(&mut round.is_requested)
+        {
+            let (new_txn, _) = safe_points.clamp_to_barriers(target, now.wall_ms);
+            round.requested_to = new_txn.min(barrier_ts);
         }
         if let Some(target) = target.max(keyspace_target) {
             let (new_txn, _) = safe_points.clamp_to_barriers(target, now.wall_ms);
@@ -407,8 +413,6 @@ impl Cluster {
         }
 
         // A round needs a durable target, so a safe point that was raised above begins its round at a later tick.
-        let barrier_ts =
-            safe_points.lowest_barrier(now.wall_ms).map_or(u64::MAX, |(_, barrier)| barrier.ts);
         round.begin(safe_points.txn().min(barrier_ts), now);
         round.tick(&store_ids, now);
         Ok(Decision { response: (), changes })

@@ -82,6 +82,8 @@ pub struct Round {
     last_finished: Option<FinishedRound>,
     /// Whether the next round was requested ahead of schedule.
     pub is_requested: bool,
+    /// The safe point of the latest such request. Stores remove all garbage up to it, however little a region has.
+    pub requested_to: u64,
 }
 
 impl Round {
@@ -96,6 +98,7 @@ impl Round {
             stores: BTreeMap::new(),
             last_finished: None,
             is_requested: false,
+            requested_to: 0,
         }
     }
 
@@ -219,6 +222,7 @@ impl Round {
             resolve_to: if self.phase == GcPhase::Resolve { self.target } else { 0 },
             // Nothing is dropped before the gc safe point that announces it is durable.
             collect_to: if gc_safe_point >= self.collectable_ts { self.collectable_ts } else { 0 },
+            requested_to: self.requested_to,
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::output::text::table;
 pub(super) enum Command {
     /// Show the progress of garbage collection, overall and per store, and what blocks it
     Status,
-    /// Start a round now, ahead of schedule
+    /// Start a round now, and scan every region that may have garbage
     Run,
     /// Protect old versions from collection
     #[command(subcommand)]

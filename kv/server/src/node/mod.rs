@@ -329,6 +329,7 @@ impl Node {
             store_id,
             txn: Arc::clone(txn),
             storage: self.raftstore.storage.clone(),
+            disk_space: self.raftstore.disk_space.clone(),
             is_leader: leader_check(&self.raftstore),
             client,
             config: self.raftstore.settings.subscribe(),

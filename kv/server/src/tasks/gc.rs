@@ -21,7 +21,7 @@ use skerry_proto::gcpb::{ReportRequest, ReportResponse};
 use skerry_proto::txn_status::TxnStatusClient;
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_storage::gc::worker::{GcDeps, GcWorker};
-use skerry_storage::storage::Storage;
+use skerry_storage::storage::{DiskSpace, Storage};
 use skerry_storage::txn::TxnStore;
 use slog::{Logger, debug, info};
 use tokio::sync::{Notify, watch};
@@ -58,6 +58,7 @@ pub(crate) struct GcTaskDeps {
     pub store_id: StoreId,
     pub txn: Arc<TxnStore>,
     pub storage: Arc<dyn Storage>,
+    pub disk_space: Arc<DiskSpace>,
     pub is_leader: LeaderCheck,
     /// Looks up the status of transactions at their primary keys.
     pub client: Arc<dyn TxnStatusClient>,
@@ -69,7 +70,7 @@ pub(crate) struct GcTaskDeps {
 
 impl GcTask {
     pub(crate) fn new(deps: GcTaskDeps) -> GcTask {
-        let GcTaskDeps { store_id, txn, storage, is_leader, client, .. } = deps;
+        let GcTaskDeps { store_id, txn, storage, disk_space, is_leader, client, .. } = deps;
 
         let led_regions = move || {
             let mut regions = storage.regions();
@@ -81,6 +82,7 @@ impl GcTask {
         let worker_deps = GcDeps {
             store_id,
             txn,
+            disk_space,
             led_regions: Box::new(led_regions),
             client,
             on_progress: Box::new(move || notifier.notify_one()),
@@ -235,6 +237,7 @@ mod tests {
             store_id,
             txn: Arc::new(txn.with_safe_points(safe_points.clone())),
             storage,
+            disk_space: DiskSpace::new(store_id),
             is_leader: Box::new(|_| true),
             client: Arc::new(Client::new(
                 Arc::new(GrpcTransport::new(unreachable_scheduler(), GrpcOptions::UNARY)),

@@ -18,14 +18,14 @@ use crate::txn::error::Result;
 /// The size of the write permit that each command acquires.
 const STEP_BYTES: usize = 64 << 10;
 
-/// Removes the versions that no read at or above `safe_point` can see. Returns the lowest safe point at which the
-/// remaining ones will have garbage. Awaits `pace` with the bytes and the removed records of each step.
+/// Removes the versions that no read at or above `safe_point` can see, and returns the finished scan. Awaits `pace`
+/// with the bytes and the removed records of each step.
 pub(crate) async fn collect_region<F: Future<Output = ()>>(
     store: &TxnStore,
     context: &RequestContext,
     safe_point: Ts,
     pace: impl Fn(u64, u64) -> F,
-) -> Result<Ts> {
+) -> Result<GcRegion> {
     let enforced = store.safe_points().enforced();
     assert!(
         safe_point <= enforced,
@@ -39,7 +39,7 @@ pub(crate) async fn collect_region<F: Future<Output = ()>>(
         scan = advanced_scan;
         pace(scan.take_bytes(), 0).await;
 
-        let Some(mut command) = command else { return Ok(scan.next_garbage_ts) };
+        let Some(mut command) = command else { return Ok(scan) };
         if command.keys.is_empty() {
             continue;
         }

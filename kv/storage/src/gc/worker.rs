@@ -5,10 +5,11 @@
 //! 2. [`GcWorker::run_pass`] visits the regions that the store leads, at the caller's pace: first for locks
 //!    ([`super::resolve`]), then for old versions ([`super::collect`]). A region that fails (a split, an election, an
 //!    unreachable store) is retried in the next pass, and the error is reported.
-//! 3. Regions take turns across rounds, so each is collected however slow a round is. A region without a transactional
-//!    write since its last scan is neither read nor woken, until the safe point reaches a version that the scan has
-//!    seen. The regions of etcd tenants are always skipped, because no transaction can lock their keys.
-//! 4. Between rounds, a pass does nothing unless a replica has changed its role or epoch.
+//! 3. A region is scanned when its replicas have counted enough changes, or a delete ([`garbage`]). Less garbage waits
+//!    for a request, a disk that is short of space, or the region's daily scan. Other regions are neither read nor
+//!    woken. The regions of etcd tenants are always skipped, because no transaction can lock their keys.
+//! 4. Regions take turns across rounds, so each is collected however slow a round is.
+//! 5. Between rounds, a pass does nothing unless a replica has changed its role or epoch.
 //!
 //! The worker has no clock and no connection. It is driven by a task (`skerry_server::tasks::gc`), or by
 //! the simulator.
@@ -23,30 +24,35 @@ use skerry_base::time::{MonotonicTime, splitmix64};
 use skerry_proto::backuppb::Space;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::gcpb::{KeyRange, ReportRequest, ReportResponse};
-use skerry_proto::metapb;
+use skerry_proto::metapb::{self, DiskUsage};
+use skerry_proto::raft_serverpb::{GcScan, GcState};
 use skerry_proto::txn_status::TxnStatusClient;
 use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::region::garbage;
 use skerry_raftstore::shared::replica_table::{AppliedState, ReplicaTable};
 
 use super::collect::collect_region;
 use super::resolve::{has_no_locks, resolve_region};
 use crate::planted::planted_bug;
-use crate::storage::RequestContext;
+use crate::storage::{DiskSpace, RequestContext};
 use crate::txn::TxnStore;
 
 /// After this long, regions are checked and reported as free of locks again: a new scheduler leader may have missed the
 /// first reports.
 const REPORT_RESEND_INTERVAL: Duration = Duration::from_secs(60);
 
+const DAY_MS: u64 = 24 * 3_600_000;
+
 /// The most regions that are collected concurrently. Concurrent writes share disk syncs.
 const CONCURRENT_REGIONS_MAX: usize = 4;
-/// The most regions whose state is kept although this store no longer leads them. They keep their turn if they return.
+/// The most regions whose turn is kept although this store no longer leads them. They may return.
 const FORMER_REGIONS_MAX: usize = 65_536;
 
 /// The parts of the store that a [`GcWorker`] uses.
 pub struct GcDeps {
     pub store_id: StoreId,
     pub txn: Arc<TxnStore>,
+    pub disk_space: Arc<DiskSpace>,
     /// Returns the regions that the store currently leads.
     pub led_regions: Box<dyn Fn() -> Vec<Arc<metapb::Region>> + Send + Sync>,
     /// Looks up the status of transactions at their primary keys.
@@ -88,28 +94,11 @@ impl DataVersion {
     }
 }
 
-/// What a store remembers about a region from round to round.
-#[derive(Clone, Copy, Default)]
-struct RegionGcState {
-    /// The value of `visit_count` at the region's last visit. The region with the lowest value is collected first.
-    visit_order: u64,
-    last_clean_scan: Option<CleanScan>,
-}
-
-/// The result of a complete scan of a region, which shows when another scan is needed.
-#[derive(Clone, Copy)]
-struct CleanScan {
-    /// The region's data before the scan.
-    data_version: DataVersion,
-    /// The lowest safe point at which some of the remaining versions become garbage.
-    next_garbage_ts: Ts,
-}
-
 /// The current task and how far it has come. Most of this is reported to the scheduler.
 #[derive(Default)]
 struct Progress {
-    /// The state of each region, by id.
-    region_states: BTreeMap<u64, RegionGcState>,
+    /// The value of `visit_count` at each region's last visit, by id. The lowest is collected first.
+    visit_order: BTreeMap<u64, u64>,
     /// The number of attempts to collect a region so far.
     visit_count: u64,
     /// The scheduler's latest response.
@@ -132,6 +121,8 @@ struct Progress {
     collected: SafePointByRegion,
     /// The safe point up to which versions are being collected.
     collecting_to: u64,
+    /// The safe point of the latest request that collection has reached.
+    requested_to: u64,
     /// The number of regions that the store led when the current collection pass began.
     regions: u64,
     /// The number of regions that this pass has yet to collect.
@@ -194,7 +185,8 @@ impl GcWorker {
         }
 
         let has_changed = progress.task.resolve_to != task.resolve_to
-            || progress.task.collect_to != task.collect_to;
+            || progress.task.collect_to != task.collect_to
+            || progress.task.requested_to != task.requested_to;
         progress.task = task;
         has_changed
     }
@@ -215,6 +207,10 @@ impl GcWorker {
         let mut last_error = String::new();
         let mut records_dropped = 0;
 
+        if task.requested_to <= task.collect_to {
+            self.accept_request(task.requested_to);
+        }
+
         // Neither phase may go beyond the safe point that this store already enforces. A target of 0 means that the
         // phase has no work.
         if task.resolve_to > 0 && task.resolve_to <= enforced {
@@ -230,6 +226,16 @@ impl GcWorker {
 
         self.progress.lock().last_error = last_error;
         records_dropped
+    }
+
+    /// Visits all regions again after a new request, even if a barrier has kept it from raising the safe point.
+    fn accept_request(&self, requested_to: u64) {
+        let mut progress = self.progress.lock();
+        if requested_to > progress.requested_to {
+            progress.requested_to = requested_to;
+            progress.collected.clear();
+            progress.role_changes = None;
+        }
     }
 
     /// Whether an earlier pass has collected all regions up to `up_to`, and the store still leads the same ones.
@@ -316,14 +322,11 @@ impl GcWorker {
                 let mut progress = self.progress.lock();
                 progress.visit_count += 1;
                 // Even a failed region goes to the back, so that it cannot starve the others.
-                let visit = RegionGcState {
-                    visit_order: progress.visit_count,
-                    last_clean_scan: result.as_ref().ok().copied().flatten(),
-                };
-                progress.region_states.insert(region.id, visit);
+                let visit = progress.visit_count;
+                progress.visit_order.insert(region.id, visit);
 
                 match result {
-                    Ok(_) => {
+                    Ok(()) => {
                         progress.collected.insert(id_and_version(&region), up_to);
                         progress.regions_left -= 1;
                         if progress.regions_left == 0 {
@@ -349,35 +352,59 @@ impl GcWorker {
         self.progress.lock().records_dropped - dropped_before
     }
 
-    /// Collects a region, unless it is known to have no garbage. Returns its new [`RegionGcState::last_clean_scan`].
+    /// Collects a region if that is worth a scan, and reports the scan to its replicas.
     async fn collect_if_needed<F: Future<Output = ()>>(
         &self,
         region: &metapb::Region,
         up_to: Ts,
         pace: impl Fn(u64) -> F,
-    ) -> crate::txn::Result<Option<CleanScan>> {
+    ) -> crate::txn::Result<()> {
         let txn = &self.deps.txn;
-        let region_id = region.region_id();
+        let context = self.context(region);
 
-        // Read the version before the scan, so that a write during the scan causes another one.
-        let replica = self.replica_table().and_then(|table| table.get(region_id));
-        let current_version = replica.map(|(applied, _)| DataVersion::of(&applied));
-
-        let last_scan = self.progress.lock().region_states[&region.id].last_clean_scan;
-        if let Some(CleanScan { data_version, next_garbage_ts }) = last_scan {
-            planted_bug!(LaterGarbageOverlooked, let next_garbage_ts = Ts::MAX);
-            planted_bug!(WriteAfterSearchOverlooked, let current_version = Some(data_version));
-            if current_version == Some(data_version) && up_to < next_garbage_ts {
-                return Ok(last_scan);
-            }
+        // Read the index before the scan, so that a write during the scan does not count as seen.
+        let replica = self.replica_table().and_then(|table| table.get(region.region_id()));
+        let applied_index = replica.as_ref().map_or(0, |(applied, _)| applied.index);
+        let state = replica.and_then(|(applied, _)| applied.gc);
+        if state.is_some_and(|state| !self.needs_scan(region, &state, up_to)) {
+            return Ok(());
         }
 
         let pace = |bytes, records: u64| {
             self.progress.lock().records_dropped += records;
             pace(bytes)
         };
-        let next_garbage_ts = collect_region(txn, &self.context(region), up_to, pace).await?;
-        Ok(current_version.map(|data_version| CleanScan { data_version, next_garbage_ts }))
+        let finished = collect_region(txn, &context, up_to, pace).await?;
+        let scan = GcScan {
+            safe_point: up_to.get(),
+            applied_index,
+            keys: finished.live_keys,
+            garbage_ts: finished.next_garbage_ts.get(),
+        };
+        planted_bug!(LaterGarbageOverlooked, let scan = GcScan { safe_point: u64::MAX - 1, ..scan });
+        planted_bug!(LaterGarbageOverlooked, let scan = GcScan { garbage_ts: u64::MAX, ..scan });
+
+        // The garbage is gone even if this write fails. The next round then scans the region again.
+        let batch = garbage::encode_scan(region, &scan);
+        let permit = txn.permits().acquire(batch.byte_size()).await;
+        let _ = txn.storage().async_write(&context, batch, permit).await;
+        Ok(())
+    }
+
+    /// Whether a region is worth a scan at the safe point `up_to`.
+    fn needs_scan(&self, region: &metapb::Region, state: &GcState, up_to: Ts) -> bool {
+        planted_bug!(WriteAfterSearchOverlooked if state.keys > 0, return false);
+
+        // Each region's day begins at another time, so that the daily scans are spread out.
+        let day = |ts: Ts| (ts.physical_ms() + splitmix64(region.id) % DAY_MS) / DAY_MS;
+        let is_short_of_space =
+            |peer: &metapb::Peer| self.deps.disk_space.usage_of(peer.store()) >= DiskUsage::Short;
+
+        let garbage_ts = Ts::from(state.garbage_ts);
+        Ts::from(state.first_due_ts) <= up_to
+            || garbage_ts <= Ts::from(self.progress.lock().requested_to)
+            || (garbage_ts <= up_to && region.peers.iter().any(is_short_of_space))
+            || day(garbage_ts) < day(up_to)
     }
 
     /// Returns the regions still to be collected in the order of their turns, and updates the progress counters.
@@ -395,19 +422,19 @@ impl GcWorker {
         regions.retain(|region| progress.collected.get(&id_and_version(region)) != Some(&up_to));
         regions.retain(|region| TenantId::from_region(region).is_none());
 
-        if progress.region_states.len() > led_versions.len() + FORMER_REGIONS_MAX {
+        if progress.visit_order.len() > led_versions.len() + FORMER_REGIONS_MAX {
             let led_ids: BTreeSet<u64> = led_versions.iter().map(|region| region.id).collect();
-            progress.region_states.retain(|id, _| led_ids.contains(id));
+            progress.visit_order.retain(|id, _| led_ids.contains(id));
         }
 
         // A new region goes last. After a restart all regions are new, so ties are broken by a hash: the order must not
         // be the same each time.
-        let new_state = RegionGcState { visit_order: progress.visit_count, last_clean_scan: None };
+        let last_visit = progress.visit_count;
         for region in &regions {
-            progress.region_states.entry(region.id).or_insert(new_state);
+            progress.visit_order.entry(region.id).or_insert(last_visit);
         }
         regions.sort_by_key(|region| {
-            (progress.region_states[&region.id].visit_order, splitmix64(region.id ^ up_to))
+            (progress.visit_order[&region.id], splitmix64(region.id ^ up_to))
         });
 
         let was_finished = progress.collecting_to == up_to && progress.regions_left == 0;

@@ -367,6 +367,7 @@ fn a_cluster_without_a_life_time_collects_on_request() {
     world.collect();
     let asked_at = Ts::compose(world.0.now().wall_ms, 0).get();
     assert_eq!(world.marks().1, asked_at);
+    assert_eq!(world.order().requested_to, asked_at);
     world.pass(1_000);
     assert_eq!(world.marks().0, asked_at, "it was asked for once, and transactions go on");
 }

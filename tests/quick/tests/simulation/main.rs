@@ -18,6 +18,7 @@ use self::kind::SeedKind;
 
 mod bad_links;
 mod classic_bugs;
+mod garbage;
 mod kind;
 mod lease_model;
 mod message_counts;

@@ -295,7 +295,7 @@ fn bugs_planted_in_executors_are_found() {
         (Executor(DetectorEdgeForgotten), TRANSACTIONAL.settings, 8),
         (Executor(ResolveUnasked), TRANSACTIONAL.settings, 1),
         (Executor(CollectAboveSafePoint), TRANSACTIONAL.settings, 1),
-        (Executor(LaterGarbageOverlooked), TRANSACTIONAL.settings, 94),
+        (Executor(LaterGarbageOverlooked), TRANSACTIONAL.settings, 1),
         (Executor(WriteAfterSearchOverlooked), TRANSACTIONAL.settings, 1),
         (Executor(GenerationIgnored), TRANSACTIONAL.settings, 3),
         (Executor(SharersForgotten), TRANSACTIONAL.settings, 3),

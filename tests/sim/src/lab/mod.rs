@@ -35,6 +35,7 @@ use crate::trace::Moment;
 use crate::world::World;
 use crate::{Failure, Settings, Summary};
 
+pub mod gc;
 pub mod inspect;
 pub mod members;
 pub mod requests;

@@ -14,6 +14,16 @@ impl Scheduler {
         self.decide(|cluster| cluster.tick_gc(timestamp, reading));
     }
 
+    /// Requests a round, as `ctl gc run` does.
+    pub(crate) fn request_gc(&mut self) {
+        self.cluster.request_gc().expect("the cluster is bootstrapped");
+    }
+
+    /// Moves the wall clock forward. Timestamps are no longer compared with the simulated time after that.
+    pub(crate) fn skip_hours(&mut self, hours: u64) {
+        self.skew_ms += hours * 3_600_000;
+    }
+
     /// Raises the transaction safe point to `target`. Does nothing if it is already higher.
     pub(crate) fn raise_txn_safe_point(&mut self, target: Ts, now: Moment) {
         let decision =

@@ -189,8 +189,11 @@ impl Scheduler {
         match self.oracle.allocate(count, self.skewed_time(now)) {
             Allocation::Granted(last) => {
                 self.invariants.check_timestamps(last, count);
-                let wall_ms = self.startup.time(now).wall_ms;
-                self.invariants.record_result(check_time(last, wall_ms, now));
+                // Only a script that skips hours causes a larger skew.
+                if self.skew_ms < CLOCK_JUMP_MAX_MS {
+                    let wall_ms = self.startup.time(now).wall_ms;
+                    self.invariants.record_result(check_time(last, wall_ms, now));
+                }
                 Some(last)
             }
             Allocation::NeedsWindow | Allocation::NeedsTime => None,

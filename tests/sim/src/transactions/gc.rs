@@ -6,7 +6,8 @@
 //!    ([`World::send_gc_report`]). Some of these messages are lost.
 //! 3. The work is done by the production `GcWorker`, as an ordinary executor task. It asks other leaders for the
 //!    status of transactions through [`StatusQueryQueue`], which the world delivers.
-//! 4. At the end the safe point rises above everything that clients have done, and no garbage may be left below it.
+//! 4. At the end the safe point rises above everything that clients have done. Scheduled rounds must remove all deleted
+//!    keys below it, and a requested round all other garbage.
 //!
 //! [`TxnInvariants`](crate::invariants::records::TxnInvariants) checks that no version is dropped that a read at or
 //! above the safe point needs, and that no committed transaction is rolled back.
@@ -302,20 +303,25 @@ impl World {
         self.wake_executor(node);
     }
 
-    /// Whether a region that a store leads has a record at or below `safe_point` other than the newest put of its key.
-    fn has_garbage_in_led_regions(&self, node: usize, safe_point: Ts) -> bool {
-        self.invariants
-            .statuses(node)
-            .any(|status| status.is_leader && self.has_garbage(node, &status.region, safe_point))
+    /// Returns the kinds of the leaders' records at or below `safe_point`, except for the newest put of each key.
+    pub(crate) fn garbage_in_led_regions(&self, safe_point: Ts) -> Vec<RecordKind> {
+        let mut garbage = Vec::new();
+        for node in 0..self.nodes.len() {
+            for status in self.invariants.statuses(node).filter(|status| status.is_leader) {
+                garbage.extend(self.garbage_in_replica(node, &status.region, safe_point));
+            }
+        }
+        garbage
     }
 
-    /// Scans one replica for the records that [`World::has_garbage_in_led_regions`] looks for.
-    fn has_garbage(&self, node: usize, region: &Region, safe_point: Ts) -> bool {
+    /// Scans one replica for the records that [`World::garbage_in_led_regions`] looks for.
+    fn garbage_in_replica(&self, node: usize, region: &Region, safe_point: Ts) -> Vec<RecordKind> {
         let range = data_range(&region.start_key, &region.end_key);
         let view = self.nodes[node].disk().engine().view();
         let mut cursor =
             view.cursor(ColumnFamily::Write, &range).expect("in-memory reads do not fail");
 
+        let mut garbage = Vec::new();
         let mut previous_key = Vec::new();
         let mut is_valid = cursor.seek_to_first();
         while is_valid.expect("in-memory reads do not fail") {
@@ -323,13 +329,13 @@ impl World {
             if ts <= safe_point {
                 let record = RecordRef::decode(cursor.value()).expect("stores write valid values");
                 if key == previous_key || record.kind != RecordKind::Put {
-                    return true;
+                    garbage.push(record.kind);
                 }
                 previous_key = key.to_vec();
             }
             is_valid = cursor.next();
         }
-        false
+        garbage
     }
 
     /// Raises the safe point to now and checks that rounds finish and leave no garbage below it.
@@ -353,10 +359,14 @@ impl World {
                 target.take_if(|target| self.scheduler.last_finished_safe_point() >= *target)
             {
                 first_finished = first_finished.min(finished);
-                if !(0..self.nodes.len())
-                    .any(|node| self.has_garbage_in_led_regions(node, first_finished))
-                {
+                let garbage = self.garbage_in_led_regions(first_finished);
+                if garbage.is_empty() {
                     return Ok(());
+                }
+
+                // Deletes must be collected without a request.
+                if !garbage.contains(&RecordKind::Delete) {
+                    self.scheduler.request_gc();
                 }
             }
         }

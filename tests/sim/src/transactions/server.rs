@@ -228,6 +228,8 @@ pub(super) enum Observation {
     ReadAtFollower,
     /// A transaction's start and commit timestamps. The latter is 0 for a rollback.
     TxnFinished(Ts, Ts),
+    /// Garbage collection has scanned or removed some records.
+    GcStep,
     /// A request began to wait for a lock.
     LockWait(LockWait),
 }
@@ -251,6 +253,7 @@ impl Server {
         clock: Arc<dyn Clock>,
         settings: &Settings,
     ) -> Server {
+        let disk_space = store.handle().disk_space().clone();
         let permits = Permits::new(WRITES_MAX, 1 << 20);
         let storage =
             ReplicatedStorage::new(id, store.handle().clone(), permits, DiskSpace::new(id));
@@ -285,8 +288,7 @@ impl Server {
         store.set_limited_clients(scopes);
 
         let led_regions: Arc<Mutex<Vec<Arc<Region>>>> = Arc::default();
-        let gc_worker =
-            build_gc_worker(id, store.clone(), led_regions.clone(), status_queries.clone());
+        let gc_worker = build_gc_worker(id, &store, disk_space, &led_regions, &status_queries);
 
         let service =
             service::build(id, raw, store.clone(), engine, delayed_storage.clone(), runtime);
@@ -383,7 +385,11 @@ impl Server {
         let side_channel = self.side_channel.clone();
         let is_gc_running = self.is_gc_running.clone();
         let task = async move {
-            gc_worker.run_pass(|_| sleep(&side_channel, GC_STEP_DELAY)).await;
+            let pace = |_| {
+                side_channel.borrow_mut().observations.push(Observation::GcStep);
+                sleep(&side_channel, GC_STEP_DELAY)
+            };
+            gc_worker.run_pass(pace).await;
             is_gc_running.set(false);
             Box::new(|| {}) as Delivery
         };
@@ -570,15 +576,18 @@ fn build_raw_store(storage: Arc<DelayedStorage>, clock: Arc<dyn Clock>) -> RawSt
 /// Creates the worker that collects garbage in `led_regions`.
 fn build_gc_worker(
     store_id: StoreId,
-    txn: Arc<TxnStore>,
-    led_regions: Arc<Mutex<Vec<Arc<Region>>>>,
-    client: Arc<StatusQueryQueue>,
+    txn: &Arc<TxnStore>,
+    disk_space: Arc<DiskSpace>,
+    led_regions: &Arc<Mutex<Vec<Arc<Region>>>>,
+    client: &Arc<StatusQueryQueue>,
 ) -> GcWorker {
+    let led_regions = led_regions.clone();
     GcWorker::new(GcDeps {
         store_id,
-        txn,
+        txn: txn.clone(),
+        disk_space,
         led_regions: Box::new(move || led_regions.lock().clone()),
-        client,
+        client: client.clone(),
         // No notification is needed: the store reports often.
         on_progress: Box::new(|| {}),
     })

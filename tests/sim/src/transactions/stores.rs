@@ -167,6 +167,10 @@ impl World {
                 self.trace.count("txn: stale read at a follower");
                 Ok(())
             }
+            Observation::GcStep => {
+                self.trace.count("txn: step of garbage collection");
+                Ok(())
+            }
             Observation::TxnFinished(start_ts, commit_ts) => {
                 self.txns().records.check_reported_outcome(start_ts, commit_ts)
             }

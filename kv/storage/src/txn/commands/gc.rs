@@ -192,6 +192,8 @@ pub(crate) struct GcRegion {
     bytes: u64,
     /// The lowest safe point at which the records seen so far will have more garbage.
     pub next_garbage_ts: Ts,
+    /// The keys seen so far that exist at the safe point.
+    pub live_keys: u64,
 }
 
 impl GcRegion {
@@ -202,6 +204,7 @@ impl GcRegion {
             is_done: false,
             bytes: 0,
             next_garbage_ts: Ts::MAX,
+            live_keys: 0,
         }
     }
 
@@ -247,7 +250,10 @@ impl GcRegion {
             self.next_garbage_ts = self.next_garbage_ts.min(garbage_ts);
             newer_ts = unreached_ts;
 
-            if ts <= self.safe_point && filter.decide(kind) != GcDecision::Keep {
+            let decision = (ts <= self.safe_point).then(|| filter.decide(kind));
+            if decision == Some(GcDecision::Keep) {
+                self.live_keys += 1;
+            } else if decision.is_some() {
                 garbage_records += 1;
                 let key =
                     current_key.as_ref().expect("the first record of a key sets the current key");

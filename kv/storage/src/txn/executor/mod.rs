@@ -218,6 +218,10 @@ impl TxnStore {
         self.horizon.upper_bound()
     }
 
+    pub(crate) fn storage(&self) -> &dyn Storage {
+        &*self.storage
+    }
+
     pub fn read_pool(&self) -> &ReadPool {
         &self.read_pool
     }

@@ -220,6 +220,7 @@ impl Round {
         let part = GcWorker::new(GcDeps {
             store_id: StoreId::new(1),
             txn: world.store.clone(),
+            disk_space: world.storage.disk_space.clone(),
             led_regions: Box::new(move || {
                 listing_counter.fetch_add(1, Ordering::Relaxed);
                 led.clone()
@@ -312,6 +313,7 @@ fn every_region_gets_its_turn_although_each_round_is_cut_short() {
     let worker = Arc::new(GcWorker::new(GcDeps {
         store_id: StoreId::new(1),
         txn: world.store.clone(),
+        disk_space: world.storage.disk_space.clone(),
         led_regions: Box::new(move || led.clone()),
         client: Arc::new(AllButOne(0)),
         on_progress: Box::new(|| {}),
@@ -376,25 +378,24 @@ fn run_round(world: &mut World, round: &Round, ts: u64) {
 }
 
 #[test]
-fn a_round_reads_only_regions_with_transactional_writes() {
+fn a_round_searches_only_regions_with_transactional_writes_for_locks() {
     let (mut world, replicas, round) = with_replica_table();
 
-    // Returns the number of searches for locks, and whether versions were scanned.
-    let mut work_at = |ts| {
+    let mut searches_at = |ts| {
         advance_resolved_ts(&world, ts);
         replicas.views.store(0, Ordering::Relaxed);
         run_round(&mut world, &round, ts);
-        (replicas.views.load(Ordering::Relaxed), round.paced.swap(0, Ordering::Relaxed) > 0)
+        replicas.views.load(Ordering::Relaxed)
     };
 
-    assert_eq!(work_at(50), (1, true));
-    assert_eq!(work_at(60), (0, false));
+    assert_eq!(searches_at(50), 1);
+    assert_eq!(searches_at(60), 0);
 
     replicas.apply_raw_write(round.region.id);
-    assert_eq!(work_at(70), (0, false));
+    assert_eq!(searches_at(70), 0);
 
     replicas.apply(round.region.id, Changes::new().into_batch());
-    assert_eq!(work_at(80), (1, true));
+    assert_eq!(searches_at(80), 1);
 }
 
 #[test]
