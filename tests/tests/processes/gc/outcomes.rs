@@ -2,7 +2,8 @@
 
 use skerry_client_core::message::REQUEST_SOURCE;
 use skerry_proto::kvrpcpb::{
-    BatchRollbackRequest, CleanupRequest, CleanupResponse, ResolveLockRequest,
+    BatchRollbackRequest, CheckTxnStatusRequest, CheckTxnStatusResponse, CleanupRequest,
+    CleanupResponse, ResolveLockRequest,
 };
 use tikv_client::transaction::ResolveLocksOptions;
 
@@ -14,6 +15,18 @@ impl LeaderClient {
         let key = key.to_string().into();
         let request = CleanupRequest { context, key, start_version, current_ts };
         self.0.store.kv_cleanup(request).await.expect("a response").into_inner()
+    }
+
+    /// Checks a primary key as TiKV's Java client does.
+    async fn status(&mut self, key: &str, lock_ts: u64, current_ts: u64) -> CheckTxnStatusResponse {
+        let request = CheckTxnStatusRequest {
+            context: self.context(),
+            primary_key: key.to_string().into(),
+            lock_ts,
+            current_ts,
+            ..Default::default()
+        };
+        self.0.store.kv_check_txn_status(request).await.expect("a response").into_inner()
     }
 
     /// Returns whether the store has agreed.
@@ -153,6 +166,25 @@ mod slow {
             assert!(response.error.is_none() && response.region_error.is_none(), "{response:?}");
             assert_eq!(response.commit_version > start, is_committed, "{primary}");
             assert_eq!(right.cleanup(primary, start, 0).await, response);
+            left.resolve(start, response.commit_version).await;
+            right.resolve(start, response.commit_version).await;
+        }
+        cluster.ends_with(&["a1", "y1", "z1", "z4"]).await;
+    }
+
+    /// The Java client does not check secondary keys, and waits for as long as the primary key is locked.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_store_decides_an_expired_async_commit_for_the_java_client() {
+        let mut cluster = Cluster::start().await;
+        for (primary, start, is_committed) in cluster.dead_clients().await {
+            let Cluster { client, left, right, .. } = &mut cluster;
+            let alive = right.status(primary, start, now(client).await).await;
+            assert_ne!(alive.lock_ttl, 0, "{primary} has not expired");
+
+            let response = right.status(primary, start, i64::MAX as u64).await;
+            assert!(response.error.is_none() && response.region_error.is_none(), "{response:?}");
+            assert_eq!(response.lock_ttl, 0, "{primary} has ended");
+            assert_eq!(response.commit_version > start, is_committed, "{primary}");
             left.resolve(start, response.commit_version).await;
             right.resolve(start, response.commit_version).await;
         }

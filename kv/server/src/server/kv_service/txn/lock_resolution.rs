@@ -22,6 +22,7 @@ use skerry_net::Peer;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 use skerry_storage::mvcc::{Key, Lock};
+use skerry_storage::txn::commands::check_txn_status::{CheckTxnStatus, TxnStatus};
 use skerry_storage::txn::commands::resolve_lock::{ResolveLockLite, ResolveRegion, TxnOutcomes};
 use skerry_storage::txn::commands::rollback::{Cleanup, Rollback, RollbackWithPrimary};
 use skerry_storage::txn::error::{Error, Result};
@@ -69,6 +70,34 @@ impl Handlers {
             |commit_ts| CleanupResponse { commit_version: commit_ts.get(), ..Default::default() },
             |region_error, error| CleanupResponse { region_error, error, ..Default::default() },
         )
+    }
+
+    /// Looks up a transaction's status. TiKV's Java client would wait for an abandoned async commit for ever, so the
+    /// store decides that for clients which are too old to set `verify_is_primary`.
+    pub(super) async fn check_txn_status(
+        &self,
+        call: &Call<'_>,
+        request: &CheckTxnStatusRequest,
+    ) -> Result<TxnStatus> {
+        let key = self.txn.key_codec().encode_key(&request.primary_key);
+        let command = CheckTxnStatus::from_request(call.prefer_region_error(key).await?, request);
+        let check = || self.write(call, request.primary_key.len(), Ok(command.clone()));
+
+        // Only an async commit is alive after it has expired.
+        let status = check().await?;
+        if let TxnStatus::Alive { lock, .. } = &status
+            && lock.is_expired(command.current_ts)
+            && lock.primary == request.primary_key
+            && !request.verify_is_primary
+            && let Some(resolver) = self.txn.resolver()
+        {
+            let start_ts = command.start_ts;
+            let filter = move |lock: &Lock| lock.start_ts == start_ts;
+            Box::pin(call.end_transactions(resolver, vec![command.primary.clone()], filter))
+                .await?;
+            return check().await;
+        }
+        Ok(status)
     }
 
     /// Commits or rolls back the locks on the given keys, or in the whole region if the request has no keys.

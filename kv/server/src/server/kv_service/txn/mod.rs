@@ -20,7 +20,6 @@ use skerry_storage::raw::INLINE_KEYS_MAX;
 use skerry_storage::storage::stages::Stage;
 use skerry_storage::txn::WriteCommand;
 use skerry_storage::txn::commands::check_secondary_locks::CheckSecondaryLocks;
-use skerry_storage::txn::commands::check_txn_status::CheckTxnStatus;
 use skerry_storage::txn::commands::commit::Commit;
 use skerry_storage::txn::commands::delete_range::DeleteRange;
 use skerry_storage::txn::commands::get::{BatchGet, Get};
@@ -442,11 +441,9 @@ impl Handlers {
     ) -> Reply<CheckTxnStatusResponse> {
         let (call, request) = Call::open(&self.store, request)?;
         self.txn.contention().on_status_check(request.lock_ts.into());
-        let primary = self.txn.key_codec().encode_key(&request.primary_key);
-        let command = primary.map(|primary| CheckTxnStatus::from_request(primary, &request));
 
         finish_txn(
-            self.write(&call, request.primary_key.len(), command).await,
+            self.check_txn_status(&call, &request).await,
             |status| status.to_wire(&request.primary_key),
             |region_error, error| CheckTxnStatusResponse {
                 region_error,
