@@ -130,7 +130,9 @@ impl Client {
         read_ts: Ts,
         backoff: &mut Backoff<'_>,
     ) -> Result<Vec<u64>> {
-        let resolutions = if backoff.elapsed() < RESOLVE_GRACE_PERIOD {
+        // A large transaction is not about to finish, and a scan would wait for it again on each page.
+        let are_small = locks.iter().all(|lock| lock.txn_size <= LARGE_TXN_KEYS);
+        let resolutions = if are_small && backoff.elapsed() < RESOLVE_GRACE_PERIOD {
             Vec::new()
         } else {
             // Boxed, so that the futures of all reads need no space for this rare step.

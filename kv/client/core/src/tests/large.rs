@@ -319,3 +319,17 @@ fn a_reader_ignores_the_locks_of_a_large_transaction_only_if_it_was_rolled_back(
         assert_eq!(last_scan.context().resolved_locks.contains(&7), is_ignored);
     }
 }
+
+#[test]
+fn a_reader_waits_before_it_resolves_a_lock_only_if_the_transaction_is_small() {
+    for (txn_size, second_request) in [(2, "kv_scan"), (1_000_000, "kv_check_txn_status")] {
+        let mut lock = Some(locked("00/first", txn_size));
+        let (client, cluster) = QueueingCluster::start(TICK, move |request| match request {
+            Request::Scan(_) => lock.take().map_or_else(|| succeed(request), blocked_scan),
+            _ => succeed(request),
+        });
+
+        scan_one_region(&client, &cluster).unwrap();
+        assert_eq!(cluster.sent.lock()[1].request.name(), second_request);
+    }
+}
