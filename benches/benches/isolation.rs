@@ -47,7 +47,7 @@ struct Kind {
 }
 
 const EMPTY: Kind =
-    Kind { name: "", gets: &[], scans: false, puts: &[], commit: CommitMode::OnePhase, goal: None };
+    Kind { name: "", gets: &[], scans: false, puts: &[], commit: CommitMode::Async, goal: None };
 
 const KINDS: [Kind; 7] = [
     Kind { name: "only reads", gets: &[(0, 0), (1, 0)], goal: Some(1.05), ..EMPTY },

@@ -85,7 +85,8 @@ pub struct Target<'a> {
 impl<'a> Target<'a> {
     /// Returns a target that writes to the keyspace of `client`.
     pub fn new(client: &Client, keys: &'a KeySelection, now_seconds: WallClock) -> Target<'a> {
-        // A lock also names its primary key, so the largest values fit only into a one-phase commit.
+        // A lock also names its primary key, so the largest values fit only into a one-phase commit. Nothing is left to
+        // the background, so that a batch has no locks once it counts as written.
         let options =
             client.options().with_repeat_raw_writes(true).with_commit(CommitMode::OnePhase);
         Target {

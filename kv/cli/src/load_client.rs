@@ -81,7 +81,7 @@ impl LoadClient {
         self.txn_codec().to_boundary(&self.raw_codec().to_wire(key)).into_owned()
     }
 
-    /// Writes pairs in one transaction: in one phase if they share a region, else in two.
+    /// Writes pairs in one transaction.
     pub(crate) async fn write(&self, pairs: Vec<Pair>) -> Result<()> {
         Ok(self.transaction(async |txn| txn.put_many(pairs)).await?)
     }

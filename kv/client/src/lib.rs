@@ -10,6 +10,7 @@
 //! txn.delete("draft")?;
 //! txn.put("motto", motto)?;
 //! txn.commit().await?;
+//! client.close().await;
 //! # Ok(()) }
 //! ```
 //!

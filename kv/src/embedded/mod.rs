@@ -26,7 +26,7 @@
 //! # Guarantees
 //!
 //! 1. A write that has returned survives a crash of the process or the machine.
-//! 2. Raw operations on one key are linearizable. Transactions have snapshot isolation.
+//! 2. Raw operations on one key are linearizable. Transactions are serializable.
 //! 3. A transaction may last as long as old versions live: ten minutes, unless [`Settings`] or [`Db::keep`] say
 //!    otherwise. After that it fails with [`Error::TooOld`].
 //! 4. A directory can be open only once. Dropping a [`Db`] closes it like [`Db::close`], but ignores errors.
@@ -182,7 +182,7 @@ impl Db {
         Ok(Db { client: client.into(), scheduler, cluster: None })
     }
 
-    /// Finishes the requests in progress and releases the directory. Open watches end with [`Error::Open`].
+    /// Finishes the work in progress and releases the directory. Open watches end with [`Error::Open`].
     ///
     /// ```no_run
     /// # use skerry_kv::embedded::*;
@@ -194,8 +194,9 @@ impl Db {
         self.stop()
     }
 
-    /// Stops the servers, if they run in this process and have not stopped yet.
+    /// Closes the client, and stops the servers if they run in this process and have not stopped yet.
     fn stop(&mut self) -> Result<()> {
+        self.client.close();
         self.cluster.take().map_or(Ok(()), EmbeddedCluster::stop)
     }
 }

@@ -1,6 +1,6 @@
 //! Skerry's own client against real processes that die.
 
-use skerry_client::{Client, CommitMode, Error, Options};
+use skerry_client::{Client, Error, Options};
 use skerry_client_core::ClientExt as _;
 use skerry_client_core::grpc::SchedulerClient;
 use skerry_kv::embedded::Db;
@@ -16,8 +16,7 @@ async fn transactions_survive_a_lost_leader_and_raw_pairs_also_a_lost_scheduler(
     let watch = Stopwatch::start();
     let client = Client::connect(&address).await.expect("a cluster");
     println!("skerry-client opens in {:?}", watch.elapsed());
-    let client = client
-        .with_options(Options::default().with_commit(CommitMode::Async).with_timeout(WAIT_TIMEOUT));
+    let client = client.with_options(Options::default().with_timeout(WAIT_TIMEOUT));
     let mut txn = client.begin().await.expect("a timestamp");
     assert_eq!(txn.get_for_update("low").await, Ok(None));
     let leader = cluster.leader();

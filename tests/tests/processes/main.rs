@@ -11,6 +11,7 @@ mod boundaries;
 mod building;
 mod catching_up;
 mod clients;
+mod closing;
 mod connect;
 mod corruption;
 mod crashes;

@@ -2,7 +2,7 @@
 //!
 //! 1. Accounts are spread evenly over the key space, and so over the regions. Each starts with the same balance, or
 //!    keeps its balance with `--no-load`.
-//! 2. A transfer reads two accounts at one timestamp and writes both with two-phase commit. It restarts on a conflict.
+//! 2. A transfer reads two accounts at one timestamp and writes both. It restarts on a conflict.
 //! 3. An audit reads all accounts at one timestamp. Their sum must equal the initial total. Clients audit occasionally
 //!    while others transfer, and a final audit follows the run.
 //!
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use serde_json::{Value, json};
-use skerry_client::{CommitMode, Transaction};
+use skerry_client::Transaction;
 use skerry_proto::types::Ts;
 
 use super::keys::{Rng, key_at};
@@ -86,14 +86,13 @@ impl Bank {
         let to = self.key(to);
         let amount_max = rng.between(1, AMOUNT_MAX);
 
-        let client = cluster.with_options(cluster.options().with_commit(CommitMode::TwoPhase));
         let transfer = async move |txn: &mut Transaction| {
             let old_balances = balances(txn, vec![from.clone(), to.clone()]).await?;
             let amount = amount_max.min(old_balances[0]);
             txn.put(&from, (old_balances[0] - amount).to_string())?;
             Ok(txn.put(&to, (old_balances[1] + amount).to_string())?)
         };
-        client.transaction_with_error(transfer).await
+        cluster.transaction_with_error(transfer).await
     }
 
     /// Checks the sum of all accounts at one timestamp.

@@ -463,6 +463,9 @@ async fn measure(
     if arguments.scheduler_addr.is_some() && !arguments.keep && !arguments.no_load {
         dataset::remove(target.as_skerry()?, &interrupted).await;
     }
+    if let Target::Skerry(client) = &*target {
+        client.close().await;
+    }
     Ok(Measurement { outcomes, completion })
 }
 

@@ -33,7 +33,7 @@ pub enum Workload {
     YcsbF,
     /// Transactions that write two keys of one region, in one phase
     TxnOneRegion,
-    /// Transactions that write two keys of two regions, in two phases
+    /// Transactions that write two keys of two regions, with async commit
     TxnTwoRegions,
     /// Four raw puts that imitate a two-phase transaction, as a lower bound on its cost
     FourPuts,

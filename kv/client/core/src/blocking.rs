@@ -1,7 +1,7 @@
 //! The blocking client, which waits for the async one, and the background thread that runs its tasks.
 
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt};
@@ -44,13 +44,23 @@ macro_rules! blocking {
     )*};
 }
 
-/// A blocking client of one cluster. It can be shared between threads, and clones are cheap.
+/// A blocking client of one cluster. It can be shared between threads, and clones are cheap. Dropping the last one
+/// [closes](Client::close) it.
 #[derive(Clone, Debug)]
-pub struct Client(crate::Client);
+pub struct Client(crate::Client, Arc<CloseOnDrop>);
+
+#[derive(Debug)]
+struct CloseOnDrop(crate::Client);
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        block_on(self.0.close());
+    }
+}
 
 impl From<crate::Client> for Client {
     fn from(client: crate::Client) -> Client {
-        Client(client)
+        Client(client.clone(), Arc::new(CloseOnDrop(client)))
     }
 }
 
@@ -65,7 +75,7 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn connect(schedulers: &str) -> Result<Client> {
-        block_on(crate::Client::connect(schedulers)).map(Client)
+        block_on(crate::Client::connect(schedulers)).map(Client::from)
     }
 
     /// Like [`Client::connect`], with TLS if `dialer` has certificates.
@@ -78,7 +88,12 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn connect_with(schedulers: &str, dialer: crate::Dialer) -> Result<Client> {
-        block_on(crate::Client::connect_with(schedulers, dialer)).map(Client)
+        block_on(crate::Client::connect_with(schedulers, dialer)).map(Client::from)
+    }
+
+    /// See [`crate::Client::close`]. Call it if the client is never dropped, as in a `static`.
+    pub fn close(&self) {
+        block_on(self.0.close());
     }
 
     /// Returns the async client that this one wraps.
@@ -95,7 +110,7 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn with_options(&self, options: Options) -> Client {
-        Client(self.0.with_options(options))
+        Client(self.0.with_options(options), self.1.clone())
     }
 
     /// Returns a clone whose operations and transactions all fail once `time` has passed from now.
@@ -108,7 +123,7 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn with_deadline(&self, time: Duration) -> Client {
-        Client(self.0.with_deadline(time))
+        Client(self.0.with_deadline(time), self.1.clone())
     }
 
     blocking! {

@@ -5,18 +5,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_channel::oneshot;
 use parking_lot::{Mutex, RwLock};
 use skerry_base::runtime::Runtime;
 use skerry_base::time::MonotonicTime;
 use skerry_proto::codec::KeyMode;
 use skerry_proto::types::{KeyspaceId, Ts};
 
-use crate::cancellation::run_to_completion;
 use crate::keys::KeyCodec;
 use crate::pins::{SnapshotPin, SnapshotPins};
 use crate::regions::RegionCache;
 use crate::stores::StoreStates;
-use crate::transport::{BoxFuture, Transport};
+use crate::transport::Transport;
+
+/// Each [background](crate::background) task holds a clone. Nothing is sent: the receiver wakes when all are dropped.
+pub(crate) type BackgroundPermit = Arc<oneshot::Sender<()>>;
 
 /// An async client of one cluster. Clones are cheap, and share connections, routes and the stores' states.
 #[derive(Clone)]
@@ -78,14 +81,16 @@ pub(crate) struct Shared {
     pub(crate) stores: RwLock<StoreStates>,
     /// The timestamp from which stale reads derive theirs, and the time just before it was requested.
     pub(crate) recent_ts: Mutex<Option<(Ts, MonotonicTime)>>,
+    /// `None` once the client is closed.
+    pub(crate) background: Mutex<Option<(BackgroundPermit, oneshot::Receiver<()>)>>,
     regions: RegionCache,
 }
 
 /// How a client behaves. The defaults are the safe choices.
 ///
 /// ```
-/// # use skerry_client_core::{CommitMode, Options};
-/// let options = Options::default().with_commit(CommitMode::Async).with_replica_reads(true);
+/// # use skerry_client_core::{Isolation, Options};
+/// let options = Options::default().with_isolation(Isolation::Snapshot).with_replica_reads(true);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -109,7 +114,7 @@ pub struct Options {
     pub nearest_reads: bool,
     /// The isolation level of transactions. Default: [`Isolation::Serializable`].
     pub isolation: Isolation,
-    /// The shortcuts that commits may take. Default: [`CommitMode::OnePhase`].
+    /// The shortcuts that commits may take. Default: [`CommitMode::Async`].
     pub commit: CommitMode,
     /// Save one timestamp per one-phase or async commit. Snapshots stay consistent, but one may then include a
     /// transaction that committed after it began. Default: no.
@@ -136,8 +141,8 @@ pub enum CommitMode {
     TwoPhase,
     /// Commit with a single request if all keys fit into one. A serializable transaction must have scanned no range.
     OnePhase,
-    /// Commit with a single request if possible. Otherwise, if there are at most 256 keys, return after the first phase
-    /// and finish in the background. For that, a serializable transaction must write all that it has read.
+    /// Commit with a single request if possible. Otherwise, with at most 256 keys, remove the locks in the background
+    /// (see [`Client::close`]). The commit then waits for one replicated write, or for two if it has reads to validate.
     Async,
 }
 
@@ -207,7 +212,7 @@ impl Default for Options {
             replica_reads: false,
             nearest_reads: false,
             isolation: Isolation::Serializable,
-            commit: CommitMode::OnePhase,
+            commit: CommitMode::Async,
             causal_consistency: false,
         }
     }
@@ -263,16 +268,6 @@ impl Client {
     pub(crate) fn with_pin(&self, pin: impl FnOnce(&SnapshotPins) -> SnapshotPin) -> Client {
         Client { _pin: self.transport().snapshot_pins().map(pin), ..self.clone() }
     }
-
-    /// Runs a task that removes locks. It is awaited, so that a retry does not run into those locks, unless the client
-    /// has a deadline: then it runs in the background.
-    pub(crate) async fn run_cleanup(&self, task: BoxFuture<'static, ()>) {
-        if self.deadline == Duration::MAX {
-            run_to_completion(self.runtime(), task).await
-        } else {
-            self.runtime().spawn(task)
-        }
-    }
 }
 
 /// Constructs and inspects a [`Client`]. Only for Skerry's own crates.
@@ -312,6 +307,7 @@ pub trait ClientExt {
 
 impl ClientExt for Client {
     fn new(transport: Arc<dyn Transport>, keyspace: Option<KeyspaceId>) -> Self {
+        let (permit, all_finished) = oneshot::channel();
         let shared = Arc::new(Shared {
             runtime: Arc::clone(&transport).runtime(),
             transport,
@@ -321,6 +317,7 @@ impl ClientExt for Client {
             locks_resolved_ts: AtomicU64::new(0),
             stores: RwLock::default(),
             recent_ts: Mutex::default(),
+            background: Mutex::new(Some((Arc::new(permit), all_finished))),
         });
         Client {
             shared,

@@ -5,11 +5,13 @@
 //!    timestamp, if the transaction is serializable and has read anything that it does not write.
 //! 3. **Commit the other keys.** If this fails, the next reader of such a key finishes it ([`crate::locks`]).
 //!
-//! | mode | the transaction is committed when | the caller waits for |
-//! | --- | --- | --- |
-//! | two phases | step 2 is durable | steps 1 to 3 |
-//! | async commit | all locks of step 1 are durable | step 1 |
-//! | one phase | the only request of step 1 is durable | step 1, which leaves no locks |
+//! | protocol | the transaction is committed when |
+//! | --- | --- |
+//! | two phases | step 2 is durable |
+//! | async commit | all locks of step 1 are durable |
+//! | one phase | the only request of step 1 is durable, which leaves no locks |
+//!
+//! With [`CommitMode::Async`], a small transaction returns at that point, and finishes in the [`crate::background`].
 //!
 //! Async commit leaves no room for a validation: a resolver would commit the locks of a crashed client without it. A
 //! one-phase commit is possible if the store can check the reads instead, because they are single keys of its region.
@@ -46,7 +48,9 @@ use crate::validation::validate;
 /// How long locks outlive the last heartbeat of their client.
 const LOCK_TTL: Duration = Duration::from_secs(3);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits for async commit, whose primary lock lists all other keys.
+/// How long the background tries to commit the remaining keys. The caller's deadline does not apply there.
+const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(20);
+/// Limits for async commit, whose primary lock lists all other keys, and for the keys that a background task holds.
 const ASYNC_KEYS_MAX: usize = 256;
 const ASYNC_KEY_BYTES_MAX: usize = 16 << 10;
 
@@ -169,6 +173,22 @@ impl LockOwner {
             ..Default::default()
         }
     }
+
+    /// Commits the remaining keys of a committed transaction. Failures are ignored, because readers resolve leftover
+    /// locks.
+    async fn commit_remaining<T: BatchItem>(self, rest: Vec<T>, commit_ts: Ts) {
+        let build = |batch: &[T]| self.commit_request(batch, commit_ts);
+        let _ = self.client.call_batches(self.client.txn_codec(), &rest, build).await;
+    }
+
+    fn commit_request(&self, batch: &[impl BatchItem], commit_ts: Ts) -> CommitRequest {
+        CommitRequest {
+            keys: keys(batch),
+            start_version: self.start_ts.get(),
+            commit_version: commit_ts.get(),
+            ..Default::default()
+        }
+    }
 }
 
 /// One commit in progress.
@@ -180,6 +200,7 @@ pub(crate) struct Committer {
     reads: ReadSet,
     is_one_phase: bool,
     is_async: bool,
+    may_finish_in_background: bool,
     /// The response to a request that could have committed the transaction was lost.
     may_have_committed: bool,
     /// Keys at which every prewrite was refused.
@@ -211,8 +232,7 @@ impl Committer {
 
         let has_reads = !reads.is_empty();
         planted_bug!(AsyncCommitSkipsValidation, let has_reads = false);
-        let is_async = owner.client.options.commit == CommitMode::Async
-            && !has_reads
+        let may_finish_in_background = owner.client.options.commit == CommitMode::Async
             && buffer.len() <= ASYNC_KEYS_MAX
             && buffer.keys().map(Bytes::len).sum::<usize>() <= ASYNC_KEY_BYTES_MAX;
         Committer {
@@ -220,7 +240,8 @@ impl Committer {
             changes: buffer.into_iter().collect(),
             reads,
             is_one_phase: false,
-            is_async,
+            is_async: may_finish_in_background && !has_reads,
+            may_finish_in_background,
             may_have_committed: false,
             refused_keys: BTreeSet::new(),
         }
@@ -238,14 +259,17 @@ impl Committer {
 
         match outcome {
             Ok(CommitProgress::Complete(commit_ts)) => Ok(commit_ts),
-            Ok(CommitProgress::Remaining(rest, commit_ts)) if self.is_async => {
-                let client = self.owner.client.with_deadline(Duration::MAX);
-                self.owner.client = client.clone();
-                client.runtime().spawn(self.commit_remaining(rest, commit_ts).boxed());
-                Ok(commit_ts)
-            }
             Ok(CommitProgress::Remaining(rest, commit_ts)) => {
-                self.commit_remaining(rest, commit_ts).await;
+                if self.may_finish_in_background
+                    && let Some(permit) = self.owner.client.background_permit()
+                {
+                    let client = self.owner.client.with_deadline(BACKGROUND_TIMEOUT);
+                    let owner = LockOwner { client: client.clone(), ..self.owner };
+                    let task = owner.commit_remaining(keys(&rest), commit_ts);
+                    client.runtime().spawn(task.map(|()| drop(permit)).boxed());
+                } else {
+                    self.owner.commit_remaining(rest, commit_ts).await;
+                }
                 Ok(commit_ts)
             }
             Err(error) if self.may_have_committed => Err(error.into_unknown()),
@@ -536,7 +560,7 @@ impl Committer {
             self.validate_reads(commit_ts, was_pushed).await?;
             planted_bug!(CommitTsAfterValidation, let commit_ts = client.timestamp().await?);
 
-            let build = |batch: &[BufferedChange]| self.commit_request(batch, commit_ts);
+            let build = |batch: &[BufferedChange]| self.owner.commit_request(batch, commit_ts);
             let result = client
                 .call_first_batch(client.txn_codec(), &self.changes[primary_index..], &build)
                 .await;
@@ -586,23 +610,6 @@ impl Committer {
         validate(&self.reads, &snapshot).await
     }
 
-    /// Commits the remaining keys of a committed transaction. Failures are ignored, because readers resolve leftover
-    /// locks.
-    async fn commit_remaining(self, rest: Vec<BufferedChange>, commit_ts: Ts) {
-        let client = &self.owner.client;
-        let build = |batch: &[BufferedChange]| self.commit_request(batch, commit_ts);
-        let _ = client.call_batches(client.txn_codec(), &rest, build).await;
-    }
-
-    fn commit_request(&self, batch: &[BufferedChange], commit_ts: Ts) -> CommitRequest {
-        CommitRequest {
-            keys: keys(batch),
-            start_version: self.owner.start_ts.get(),
-            commit_version: commit_ts.get(),
-            ..Default::default()
-        }
-    }
-
     /// Removes the transaction's locks. Locks that cannot be reached expire later.
     async fn roll_back(mut self) {
         // A rollback leaves a record that older transactions conflict with, so keys without a lock are left alone.
@@ -622,8 +629,8 @@ impl Committer {
     }
 }
 
-fn keys(changes: &[BufferedChange]) -> Vec<Bytes> {
-    changes.iter().map(|(key, _)| key.clone()).collect()
+fn keys(items: &[impl BatchItem]) -> Vec<Bytes> {
+    items.iter().map(|item| item.key().clone()).collect()
 }
 
 fn mutation((key, entry): &BufferedChange) -> Mutation {

@@ -17,8 +17,8 @@
 //! | `pins` | the oldest snapshot that is still read, for an embedded database |
 //! | `transport` | the interface to the outside |
 //! | `stores` | the state of each store: whether it is down, how far away it is, and its proxy |
-//! | `cancellation` | finishes commits and rollbacks whose futures are dropped |
 //! | `client` | the client and its options |
+//! | `background` | finishes the commits and rollbacks that no caller waits for |
 //! | `backoff` | the pauses between retries |
 //! | `send` | sends one request to one store, and probes stores |
 //! | `call` | sends a request to the leader of a region, and retries |
@@ -39,12 +39,12 @@
 
 #![warn(missing_docs)]
 
+mod background;
 mod backoff;
 mod backup;
 mod batch;
 pub mod blocking;
 mod call;
-mod cancellation;
 mod client;
 mod commit;
 mod delete_range;

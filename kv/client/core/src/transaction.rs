@@ -25,7 +25,6 @@ use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
 use crate::batch::sorted_keys;
-use crate::cancellation::run_to_completion;
 use crate::client::{Client, ClientExt as _, Isolation};
 use crate::commit::{BufferEntry, Committer, LockOwner};
 use crate::error::{Error, ErrorDetails, ErrorKind, Result};
@@ -407,7 +406,7 @@ impl Transaction {
         }
 
         let committer = Committer::new(self.owner.clone(), self.take_buffer(), reads);
-        run_to_completion(self.owner.client.runtime(), committer.run().boxed()).await
+        self.owner.client.run_to_completion(committer.run().boxed()).await
     }
 
     /// Discards all writes and releases all locks. A lock that cannot be reached expires after a few seconds.
@@ -742,7 +741,7 @@ impl Drop for Transaction {
         heartbeat.abort();
         if !self.buffer.is_empty() {
             let release = self.release_locks();
-            self.owner.client.runtime().spawn(release.boxed());
+            self.owner.client.spawn_cleanup(release.boxed());
         }
     }
 }

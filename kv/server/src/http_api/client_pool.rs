@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_client::{Client, Error, KeyspaceId, Options};
@@ -32,7 +33,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const KEYSPACE_CACHE_TTL: Duration = Duration::from_secs(2);
 
 /// Creates and caches the clients of each caller.
-pub(super) struct ClientPool {
+pub(crate) struct ClientPool {
     /// The address of the scheduler in this process.
     address: String,
     dialer: Dialer,
@@ -87,6 +88,12 @@ impl ClientPool {
         let mut clients = self.clients.lock();
         let pair = clients.get(peer, peer.ip(), SystemClock.monotonic(), create_clients);
         Ok(pair.each_ref().map(|client| client.in_keyspace(keyspace)))
+    }
+
+    /// Closes the clients of all callers.
+    pub(crate) async fn close(&self) {
+        let pairs: Vec<_> = self.clients.lock().entries.values().cloned().collect();
+        join_all(pairs.iter().flat_map(|(pair, _)| pair).map(Client::close)).await;
     }
 
     /// Connects to the scheduler, and looks up the default keyspace, which exists only with API version 2.

@@ -78,7 +78,7 @@ const BUCKETS_S: [f64; 9] = [0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0]
 /// The HTTP API of one scheduler.
 pub(crate) struct HttpApi {
     admission: Arc<Admission>,
-    client_pool: Arc<ClientPool>,
+    pub(crate) client_pool: Arc<ClientPool>,
     watches: WatchService,
     /// The runtime on which requests are executed. The first request starts it.
     runtime: OnceLock<Runtime>,
@@ -123,10 +123,9 @@ impl HttpApi {
     }
 
     /// Returns the router for all paths under `/kv`.
-    pub(crate) fn router(self) -> Router {
-        let api = Arc::new(self);
+    pub(crate) fn router(self: Arc<Self>) -> Router {
         let service = tower::service_fn(move |request| {
-            let api = api.clone();
+            let api = self.clone();
             async move { Ok(api.handle(request).await) }
         });
 

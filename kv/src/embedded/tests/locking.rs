@@ -3,6 +3,8 @@
 use std::sync::Barrier;
 use std::time::Duration;
 
+use skerry_client_core::LocksExt as _;
+
 use super::*;
 
 /// A key in the second region.
@@ -184,4 +186,18 @@ async fn every_commit_mode_is_visible_at_once_to_the_async_and_the_blocking_clie
     db.close().unwrap();
     assert_eq!(client.raw().get("k").await.unwrap_err().kind(), ErrorKind::Closed);
     open(&directory).close().expect("a leftover client does not hold the directory");
+}
+
+#[test]
+fn a_closed_database_has_no_locks() {
+    let directory = temp_directory();
+    let db = open(&directory);
+    db.transaction(|txn| txn.put_many([(&b"low"[..], "1"), (&HIGH, "2")])).unwrap();
+    db.close().unwrap();
+
+    let db = open(&directory);
+    for start in [&b"low"[..], &HIGH] {
+        let (locks, _) = block_on(db.as_async().scan_locks(start.into(), Bytes::new())).unwrap();
+        assert_eq!(locks, []);
+    }
 }

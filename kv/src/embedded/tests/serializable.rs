@@ -56,12 +56,11 @@ fn every_change_to_what_was_read_is_a_conflict() {
     let db = open(&directory);
     let snapshot_isolation =
         db.with_options(Options::default().with_isolation(Isolation::Snapshot));
-    let asynchronous = db.with_options(Options::default().with_commit(CommitMode::Async));
 
     for (what, read, change) in cases {
         // In the region of the reads, the store checks single keys. In the other, the client validates them.
-        for (client, written_key) in [(&*db, &b"e"[..]), (&*db, &HIGH), (&asynchronous, &HIGH)] {
-            let error = commit_after(client, read, change, written_key).expect_err(what);
+        for written_key in [&b"e"[..], &HIGH] {
+            let error = commit_after(&db, read, change, written_key).expect_err(what);
             assert_eq!(error.kind(), ErrorKind::ReadConflict, "{what}: {error}");
             assert!(error.is_retryable());
             assert_eq!(db.get(written_key), Ok(None), "{what}");

@@ -19,6 +19,7 @@ use self::kind::SeedKind;
 mod bad_links;
 mod classic_bugs;
 mod garbage;
+mod commits;
 mod kind;
 mod lease_model;
 mod message_counts;

@@ -178,6 +178,11 @@ impl ClientLink {
     fn inspect_commit(&self, request: &CommitRequest, response: &CommitResponse) {
         let start_ts = Ts::from(request.start_version);
         let mut history = self.shared.history.borrow_mut();
+        // A script keeps no history.
+        if history.is_empty() {
+            return;
+        }
+
         let entry = history
             .iter_mut()
             .rfind(|txn| txn.start_ts == start_ts)

@@ -94,7 +94,9 @@ pub(super) async fn run(command: Command, globals: &Globals) -> Result<CommandOu
     };
 
     let connection = connection.in_keyspace(scope.keyspace.as_deref()).await?;
-    Context::new(&connection, &kind, globals.is_json).run(verb).await
+    let result = Context::new(&connection, &kind, globals.is_json).run(verb).await;
+    connection.client.close().await;
+    result
 }
 
 pub(super) async fn run_etcd(arguments: EtcdArguments, globals: &Globals) -> Result<CommandOutput> {

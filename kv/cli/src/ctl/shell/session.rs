@@ -204,11 +204,11 @@ impl Session {
         }
     }
 
-    /// Rolls back the open transaction. Returns whether there was one.
+    /// Rolls back the open transaction, and closes the client. Returns whether there was a transaction.
     pub(super) async fn close(&mut self) -> bool {
-        let Some(txn) = self.txn.take() else { return false };
-        txn.rollback().await;
-        true
+        let had_transaction = self.txn.take().is_some();
+        self.connection.client.close().await;
+        had_transaction
     }
 
     async fn begin(&mut self, isolation: Isolation) -> Result<CommandOutput> {

@@ -3,6 +3,7 @@
 //! Against real stores it is tested in `kv/src/embedded/tests/mod.rs`, and under faults by the simulator's
 //! transactions.
 
+mod background;
 mod large;
 mod silent_stores;
 mod validation;
@@ -671,7 +672,7 @@ fn a_stale_transaction_only_reads_and_never_passes_an_issued_timestamp() {
 
 #[test]
 fn a_commit_that_is_dropped_at_any_request_finishes_in_the_background() {
-    for requests_before_drop in 1..=4 {
+    for requests_before_drop in 1..=3 {
         let (client, script) =
             scripted([prewritten(|_| {}), prewritten(|_| {}), committed(None), committed(None)]);
         script.state().is_slow = true;
@@ -684,8 +685,10 @@ fn a_commit_that_is_dropped_at_any_request_finishes_in_the_background() {
         }
         drop(commit);
 
-        let rest = script.state().spawned.pop().expect("the commit continues");
-        block_on(rest);
+        // The commit leaves its secondary key to another task.
+        for task in std::iter::from_fn(|| script.state().spawned.pop()) {
+            block_on(task);
+        }
         assert!(script.state().responses.is_empty(), "both keys are committed");
         assert_eq!(script.state().sent.len(), 4);
     }

@@ -221,15 +221,16 @@ impl OpenedScheduler {
             let OpenedScheduler { member, stage, playground } = self;
             info!(member.logger, "scheduler serves"; "advertised" => member.config.advertised_address());
 
-            let http_api = HttpApi::new(
+            let http_api = Arc::new(HttpApi::new(
                 &member.config,
                 member.http_budget,
                 &member.security,
                 member.gateway.stopping(),
-            );
+            ));
             member.gateway.set_extra_metrics(http_api.metrics());
-            let routes = Routes::from(http_api.router().route(paths::PLAYGROUND, playground))
-                .add_service(MembersServer::from_arc(member.clone()));
+            let routes =
+                Routes::from(http_api.clone().router().route(paths::PLAYGROUND, playground))
+                    .add_service(MembersServer::from_arc(member.clone()));
             let routes = member.clone().with_diagnostics(routes);
 
             let address = member.config.advertised_address().to_string();
@@ -254,6 +255,7 @@ impl OpenedScheduler {
                     () = member.gateway.serve(incoming, routes, shutdown) => {}
                     () = poll_keyspace_ids(&member.security, &own_port) => {}
                 }
+                http_api.client_pool.close().await;
                 member.is_port_closed.send_replace(true);
                 Ok(())
             };
