@@ -82,6 +82,7 @@ field pdpb.StoreStats 100 disk_usage metapb.DiskUsage
 field pdpb.StoreStats 101 activity activitypb.Activity
 field tikvpb.BatchRaftMessage 100 disk_usage metapb.DiskUsage
 field kvrpcpb.Context 100 response_bytes_max uint32
+field kvrpcpb.CheckTxnStatusRequest 100 is_optimistic bool
 field kvrpcpb.CheckLeaderRequest 100 store_id uint64
 field kvrpcpb.CheckLeaderRequest 101 cluster_id uint64
 rpc tikvpb.Tikv - Export backuppb.ExportRequest -> backuppb.ExportResponse

@@ -97,6 +97,7 @@ fn status(lab: &TxnLab, start: u64, current: u64) -> TxnStatus {
         force_sync_commit: false,
         resolving_pessimistic_lock: false,
         verify_is_primary: false,
+        is_optimistic: false,
     };
     lab.write(&command).expect("the primary key tells")
 }

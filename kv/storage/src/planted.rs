@@ -24,6 +24,10 @@ pub enum Planted {
     RollbackForgotten,
     /// A rollback that another transaction relies on can be removed by a later one.
     RollbackUnprotected,
+    /// A rollback leaves no record although the key has only older ones.
+    OlderRecordTakenAsNewer,
+    /// A status check leaves no rollback below a newer record, although the transaction may be pessimistic.
+    LoserAssumedOptimistic,
     /// Reads do not raise `max_ts`.
     MaxTsNotRaised,
     /// Async and one-phase commits choose `max_ts` itself, instead of a timestamp above it.

@@ -135,6 +135,10 @@
 //!   client does not commit after it has asked for a rollback. And if another client has asked, it has first rolled
 //!   back the primary key, with a protected record, so the commit fails there. Either way, the lock expires.
 //!
+//! So if a transaction has no lock, and the key already has a newer record, a replaceable rollback writes nothing. The
+//! key is then as if that record had replaced it. Garbage collection and range deletions remove the newer record only
+//! below the safe point, where the transaction can no longer lock anything.
+//!
 //! # Async commit
 //!
 //! A transaction can skip the wait for phase 2. It is then committed as soon as all its keys are prewritten. That
@@ -356,9 +360,12 @@ impl<'view> Mvcc<'view> {
     /// Fails unless a transaction that has no lock on `key` yet may take `new_lock`. This is separate from
     /// [`Mvcc::lock`] because a request checks all its keys first, and reports all the locks in its way.
     pub fn check_lock(&mut self, key: &Key, new_lock: &Lock) -> Result<()> {
-        // Invariant 1: only shared locks can coexist.
+        // Invariant 1: only shared locks can coexist. But a prewrite that must conflict should not wait for a lock.
         let locks = self.reader.locks(key)?;
-        if !locks.iter().all(|lock| lock.is_compatible_with(new_lock)) {
+        if !locks.iter().all(|lock| lock.is_compatible_with(new_lock))
+            && (new_lock.is_pessimistic()
+                || !self.reader.has_newer_record(key, new_lock.start_ts)?)
+        {
             return Err(Error::locked_by(key, &locks));
         }
 
@@ -473,6 +480,11 @@ impl<'view> Mvcc<'view> {
             if key.user_key()? == lock.primary {
                 retention = RollbackRetention::Protected;
             }
+        } else if retention == RollbackRetention::Replaceable
+            && self.reader.has_newer_record(key, start_ts)?
+        {
+            // The newer record stops a delayed prewrite just as well.
+            return Ok(());
         }
 
         // The record is needed even if there was no lock: the prewrite may still be on its way.

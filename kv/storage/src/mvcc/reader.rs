@@ -16,6 +16,7 @@ use super::key::split_version;
 use super::{Key, Lock, LockKind, RecordKind, RecordRef, WriteRecord};
 use crate::account;
 use crate::error::Result;
+use crate::planted::planted_bug;
 
 /// Locks up to this size are not charged: they fit into the memory that the request has reserved for their keys.
 const UNCHARGED_BYTES_MAX: usize = 512;
@@ -101,6 +102,12 @@ impl<'view> MvccReader<'view> {
     /// Returns the newest record of `key` at or below `ts`, with its timestamp.
     pub fn newest_record(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, WriteRecord)>> {
         self.newest_record_where(key, ts, |_, _| true)
+    }
+
+    /// Whether `key` has a record above `ts`.
+    pub fn has_newer_record(&mut self, key: &Key, ts: Ts) -> Result<bool> {
+        planted_bug!(OlderRecordTakenAsNewer if self.locks(key)?.is_empty(), let ts = Ts::ZERO);
+        Ok(self.newest_record(key, Ts::MAX)?.is_some_and(|(newest_ts, _)| newest_ts > ts))
     }
 
     /// Returns the record of `key` at exactly `ts`.

@@ -171,6 +171,7 @@ impl<'a> LockResolver<'a> {
             current_ts: Ts::MAX.get(),
             rollback_if_not_exist: true,
             force_sync_commit: true,
+            is_optimistic: lock.for_update_ts == Ts::ZERO,
             ..Default::default()
         };
         let rollback = self.client.check_txn_status(request);

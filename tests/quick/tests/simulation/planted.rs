@@ -284,6 +284,8 @@ fn bugs_planted_in_executors_are_found() {
         (Client(StoreFailureForgotten), TRANSACTIONAL.settings, 1),
         (Executor(RollbackForgotten), TRANSACTIONAL.settings, 1),
         (Executor(RollbackUnprotected), TRANSACTIONAL.settings, 1),
+        (Executor(OlderRecordTakenAsNewer), TRANSACTIONAL.settings, 1),
+        (Executor(LoserAssumedOptimistic), TRANSACTIONAL.settings, 1),
         (Executor(MaxTsNotRaised), TRANSACTIONAL.settings, 1),
         (Executor(CommitAtRead), TRANSACTIONAL.settings, 3),
         (Executor(HorizonForgotten), TRANSACTIONAL.settings, 1),

@@ -42,7 +42,7 @@ pub(super) struct Dialect {
     /// Reads single keys by Get instead of BatchGet.
     pub(super) uses_point_get: bool,
     /// Resolves all locks of a transaction in the region instead of naming keys, and removes the shipped client's
-    /// request source from rollbacks. Stores must then verify both kinds of request at the primary key.
+    /// request source. Stores must then verify resolutions and rollbacks at the primary key, and delay conflicts.
     pub(super) resolves_regions: bool,
     /// Reads through the locks of committed transactions, instead of resolving them.
     pub(super) reads_through_locks: bool,
@@ -97,6 +97,10 @@ impl Dialect {
 
     /// Rewrites a request. Returns `false` if the caller must treat it as successful without sending it.
     pub(super) fn rewrite_request(&mut self, request: &mut Request) -> bool {
+        if self.resolves_regions && matches!(request, Request::Prewrite(_) | Request::Rollback(_)) {
+            request.context().request_source.clear();
+        }
+
         match request {
             Request::BatchGet(get) => {
                 get.version += Ts::compose(self.reads_ahead_ms, 0).get();
@@ -115,9 +119,6 @@ impl Dialect {
             Request::Prewrite(prewrite) => self.rewrite_prewrite(prewrite),
             Request::Status(status) => {
                 status.rollback_if_not_exist |= self.zero_ttl_txns.contains(&status.lock_ts);
-            }
-            Request::Rollback(_) if self.resolves_regions => {
-                request.context().request_source.clear()
             }
             Request::Resolve(resolve) => {
                 // A read can now pass through the lock. A write cannot, so only the first resolution is skipped.

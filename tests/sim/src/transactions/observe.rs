@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skerry_client_core::message::{Request, Response};
+use skerry_client_core::message::{REQUEST_SOURCE, Request, Response};
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
@@ -165,12 +165,50 @@ impl ClientLink {
         };
         let _ = self.outbox.send(Message::Plain(later_rollback.into())).await;
 
-        let recheck = CheckTxnStatusRequest { rollback_if_not_exist: false, ..request.clone() };
+        let recheck = CheckTxnStatusRequest {
+            rollback_if_not_exist: false,
+            current_ts: 0,
+            ..request.clone()
+        };
         if let Ok(Response::Status(status)) = self.outbox.send(Message::Plain(recheck.into())).await
             && status.error.is_some_and(|error| error.txn_not_found.is_some())
             && !self.may_be_garbage_collected(request.lock_ts.into())
         {
             self.report_violation(format!("the rollback of {} is gone", Ts::from(request.lock_ts)));
+        }
+    }
+
+    /// Checks that a prewrite fails after its rollback, whether or not that has left a record.
+    pub(super) async fn probe_late_prewrite(
+        &self,
+        request: &BatchRollbackRequest,
+        response: &BatchRollbackResponse,
+    ) {
+        let key = &request.keys[0];
+        if response.region_error.is_some() || response.error.is_some() || hostile::owns(key) {
+            return;
+        }
+
+        // With the shipped client's request source, the store reports the conflict at once.
+        let context = request.context.clone().unwrap_or_default();
+        let prewrite = PrewriteRequest {
+            context: Some(Context { request_source: REQUEST_SOURCE.into(), ..context }),
+            mutations: vec![Mutation {
+                op: Op::Lock.into(),
+                key: key.clone(),
+                ..Default::default()
+            }],
+            primary_lock: key.clone(),
+            start_version: request.start_version,
+            ..Default::default()
+        };
+        if let Ok(Response::Prewrite(response)) =
+            self.outbox.send(Message::Plain(prewrite.into())).await
+            && response.region_error.is_none()
+            && response.errors.is_empty()
+        {
+            let start_ts = Ts::from(request.start_version);
+            self.report_violation(format!("{start_ts} has locked {key:?} after its rollback"));
         }
     }
 

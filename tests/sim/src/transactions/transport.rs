@@ -241,6 +241,10 @@ impl ClientLink {
             // The only request that a dialect suppresses is a ResolveLock.
             return Ok(Response::Resolve(Box::default()));
         }
+        if matches!(&request, Request::Prewrite(prewrite) if prewrite.mutations.is_empty()) {
+            // The client only waits for its turn, which is no step of a commit.
+            return self.outbox.send(Message::Plain(request)).await;
+        }
 
         self.count(request.name());
         if let Some(event) = self.dialect.borrow().coverage_event(&request) {
@@ -264,8 +268,14 @@ impl ClientLink {
         };
 
         self.inspect(&request, &mut response);
-        if let (Request::Status(request), Response::Status(status)) = (&request, &response) {
-            self.probe_rollback(request, status).await;
+        match (&request, &response) {
+            (Request::Status(request), Response::Status(status)) => {
+                self.probe_rollback(request, status).await;
+            }
+            (Request::Rollback(request), Response::Rollback(response)) => {
+                self.probe_late_prewrite(request, response).await;
+            }
+            _ => {}
         }
         self.dialect.borrow_mut().rewrite_response(&request, &mut response);
         self.after_response(&request, &response).await;

@@ -8,6 +8,7 @@
 //! | nothing, and the caller may roll back | a protected rollback | rolled back, *lock did not exist* |
 //! | the same, but the blocking lock is pessimistic | none | *lock did not exist, nothing done* |
 //! | nothing, and the caller may not roll back | none | error: not found |
+//! | only a newer record of another transaction | a protected rollback, unless optimistic | rolled back |
 //! | its lock, naming another primary key | none (see below) | error: mismatch |
 //! | its lock, with async commit | none: the secondary locks decide | alive |
 //! | its lock, expired | a protected rollback | rolled back, *expired* |
@@ -23,6 +24,7 @@ use skerry_proto::kvrpcpb::{Action, CheckTxnStatusRequest, CheckTxnStatusRespons
 use skerry_proto::types::Ts;
 
 use crate::mvcc::{Key, Lock, Mvcc, RollbackRetention, TxnKeyState};
+use crate::planted::planted_bug;
 use crate::txn::error::{Error, Result, lock_info};
 use crate::txn::{WriteCommand, WriteContext};
 
@@ -50,6 +52,8 @@ pub struct CheckTxnStatus {
     pub resolving_pessimistic_lock: bool,
     /// Refuse if the lock names another primary key.
     pub verify_is_primary: bool,
+    /// The transaction is known to take no pessimistic locks.
+    pub is_optimistic: bool,
 }
 
 /// The status of a transaction after a [`CheckTxnStatus`].
@@ -124,6 +128,7 @@ impl CheckTxnStatus {
             force_sync_commit: request.force_sync_commit,
             resolving_pessimistic_lock: request.resolving_pessimistic_lock,
             verify_is_primary: request.verify_is_primary,
+            is_optimistic: request.is_optimistic,
         }
     }
 
@@ -188,7 +193,12 @@ impl CheckTxnStatus {
             TxnKeyState::Absent | TxnKeyState::Reserved(_) | TxnKeyState::Prewritten(_) => {}
         }
 
-        if !self.rollback_if_not_exist {
+        // A transaction that has lost a conflict here leaves no record of its rollback. A blocked client, which sends
+        // the current time, would otherwise wait for the primary lock until the blocking lock has expired.
+        let has_lost = mvcc.reader.has_newer_record(&self.primary, self.start_ts)?;
+        let is_blocked_by_loser =
+            has_lost && self.current_ts != Ts::ZERO && !self.resolving_pessimistic_lock;
+        if !self.rollback_if_not_exist && !is_blocked_by_loser {
             return Err(Error::TxnNotFound {
                 start_ts: self.start_ts,
                 primary: self.primary.user_key()?,
@@ -198,8 +208,13 @@ impl CheckTxnStatus {
             return Ok(TxnStatus::RolledBack(Action::LockNotExistDoNothing));
         }
 
-        // The rollback record makes a delayed prewrite fail, so the reported status stays true.
-        mvcc.roll_back(&self.primary, self.start_ts, RollbackRetention::Protected)?;
+        // A record makes a delayed prewrite fail, so the reported status stays true. The newer one is not enough for a
+        // pessimistic transaction, whose delayed lock request may have seen it.
+        let needs_record = !(has_lost && self.is_optimistic);
+        planted_bug!(LoserAssumedOptimistic if has_lost, let needs_record = false);
+        if needs_record {
+            mvcc.roll_back(&self.primary, self.start_ts, RollbackRetention::Protected)?;
+        }
         Ok(TxnStatus::RolledBack(Action::LockNotExistRollback))
     }
 }

@@ -1,7 +1,7 @@
 //! Rollback (BatchRollback on the wire) and Cleanup: abort a transaction.
 //!
-//! Both leave a rollback record even where the transaction has no lock, so that a delayed prewrite fails. Cleanup is
-//! the predecessor of [`super::check_txn_status`], and handles one key.
+//! Both make a delayed prewrite fail, even where the transaction has no lock. Cleanup is the predecessor of
+//! [`super::check_txn_status`], and handles one key.
 
 use std::collections::BTreeSet;
 

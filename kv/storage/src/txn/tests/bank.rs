@@ -399,6 +399,7 @@ impl Bank {
             force_sync_commit: false,
             resolving_pessimistic_lock: lock.is_pessimistic(),
             verify_is_primary: true,
+            is_optimistic: lock.for_update_ts == Ts::ZERO,
         };
 
         let Some(answer) = self.write(&check) else { return false };

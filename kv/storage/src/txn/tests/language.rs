@@ -71,6 +71,8 @@ pub(super) enum Command {
         pessimistic: bool,
         #[arg(key, optional)]
         verify: bool,
+        #[arg(key, optional)]
+        optimistic: bool,
     },
     Secondaries {
         start: String,

@@ -386,6 +386,7 @@ impl World {
             force,
             pessimistic,
             verify,
+            optimistic,
         } = command
         else {
             unreachable!("the caller has matched the command");
@@ -400,6 +401,7 @@ impl World {
             force_sync_commit: *force,
             resolving_pessimistic_lock: *pessimistic,
             verify_is_primary: *verify,
+            is_optimistic: *optimistic,
         };
 
         self.run_write(&command, |response| match response {

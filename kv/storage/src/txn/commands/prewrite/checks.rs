@@ -2,7 +2,7 @@
 //!
 //! | the key has | optimistic | pessimistic, locked in advance | pessimistic, not locked |
 //! | --- | --- | --- | --- |
-//! | another's lock | locked | rejected: our lock is lost | locked, to be resolved at once |
+//! | another's lock | locked, or as below | rejected: our lock is lost | locked, to be resolved at once |
 //! | our lock, prewritten | already done | already done | already done |
 //! | our lock, from an earlier flush | replaced | | |
 //! | our pessimistic lock | rejected | free | checked as if there were none |

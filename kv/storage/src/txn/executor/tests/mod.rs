@@ -252,6 +252,7 @@ fn status_of(user: &str, start_ts: u64) -> CheckTxnStatus {
         force_sync_commit: false,
         resolving_pessimistic_lock: false,
         verify_is_primary: false,
+        is_optimistic: false,
     }
 }
 
