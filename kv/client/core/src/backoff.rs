@@ -43,6 +43,10 @@ impl<'a> Backoff<'a> {
         }
     }
 
+    pub(crate) fn reset_delay(&mut self) {
+        self.delays.reset();
+    }
+
     pub(crate) fn elapsed(&self) -> Duration {
         self.client.runtime().now().saturating_sub(self.started_at)
     }

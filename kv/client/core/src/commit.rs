@@ -150,6 +150,27 @@ impl LockOwner {
         }
     }
 
+    /// Waits until the transaction that has failed with `conflict` may run again. The store of the key lets its clients
+    /// take turns. Failures are ignored, because the wait only saves work.
+    pub(crate) async fn wait_for_turn(&self, conflict: &Error) {
+        let Some(key) = conflict.key() else { return };
+
+        // The wait may be long, but the store ends it in time. Otherwise the store would seem to have failed.
+        let mut client = self.client.clone();
+        client.options.attempt_timeout = client.options.timeout;
+        let time_left_ms = Backoff::new(&client).time_left().as_millis();
+        let max_execution_duration_ms = time_left_ms.clamp(1, u32::MAX.into()) as u64;
+
+        let codec = client.txn_codec();
+        let request = PrewriteRequest {
+            context: Some(Context { max_execution_duration_ms, ..own_context() }),
+            primary_lock: codec.to_wire(key),
+            start_version: self.start_ts.get(),
+            ..Default::default()
+        };
+        let _ = Box::pin(client.call_for_key(codec, &request.primary_lock, &request)).await;
+    }
+
     /// Builds the request for a pessimistic lock on `key`. The store waits at most `wait` for the current holder, and
     /// reports any version above `for_update_ts`.
     pub(crate) fn lock_request(
@@ -275,7 +296,11 @@ impl Committer {
             Err(error) if self.may_have_committed => Err(error.into_unknown()),
             Err(error) => {
                 let error = self.with_read_conflict(error.unknown_to_busy());
-                self.owner.client.clone().run_cleanup(self.roll_back().boxed()).await;
+                let owner = self.owner.clone();
+                owner.client.run_cleanup(self.roll_back().boxed()).await;
+                if error.kind() == ErrorKind::WriteConflict {
+                    owner.wait_for_turn(&error).await;
+                }
                 Err(error)
             }
         }
@@ -431,7 +456,10 @@ impl Committer {
             self.refused_keys.clear();
             let mut blocked = Vec::new();
             let mut errors = Vec::new();
-            for (batch, reply) in replies? {
+            // Clients that conflict on the same keys should all report the first, and so join the same queue.
+            let mut replies = replies?;
+            replies.sort_by_key(|(batch, _)| batch[0].key());
+            for (batch, reply) in replies {
                 if reply.response.errors.is_empty() {
                     responses.push(reply.response);
                 } else {
@@ -505,6 +533,7 @@ impl Committer {
 
         let LockOwner { start_ts, for_update_ts, primary, .. } = &self.owner;
         let mut request = PrewriteRequest {
+            context: Some(own_context()),
             mutations: batch.iter().copied().map(mutation).collect(),
             primary_lock: primary.clone(),
             start_version: start_ts.get(),
@@ -617,16 +646,19 @@ impl Committer {
 
         let client = self.owner.cleanup_client();
         let start_version = self.owner.start_ts.get();
-        // Identify this client. A store verifies the rollbacks of other clients at the primary key, which may be
-        // unreachable.
-        let context = Context { request_source: REQUEST_SOURCE.into(), ..Default::default() };
         let build = |batch: &[BufferedChange]| BatchRollbackRequest {
-            context: Some(context.clone()),
+            context: Some(own_context()),
             keys: keys(batch),
             start_version,
         };
         let _ = client.call_batches(client.txn_codec(), &self.changes, build).await;
     }
+}
+
+/// Identifies this client. A store delays the conflicts of other clients, and verifies their rollbacks at the primary
+/// key, which may be unreachable.
+fn own_context() -> Context {
+    Context { request_source: REQUEST_SOURCE.into(), ..Default::default() }
 }
 
 fn keys(items: &[impl BatchItem]) -> Vec<Bytes> {

@@ -48,6 +48,8 @@ pub struct Transaction {
     snapshot: Arc<Snapshot>,
     /// What the transaction and its streams have read from the snapshot.
     reads: Arc<Mutex<ReadSet>>,
+    /// Whether an earlier attempt at the same work has failed.
+    is_retry: bool,
     /// Stops the task that keeps the transaction's locks alive. It is set when the first key is locked.
     heartbeat: Option<AbortHandle>,
     /// Why a lock request failed. That lock may or may not be held, so the transaction can only roll back.
@@ -192,6 +194,7 @@ impl Transaction {
             reads: Arc::default(),
             heartbeat: None,
             failure: None,
+            is_retry: false,
         }
     }
 
@@ -438,11 +441,23 @@ impl Transaction {
             return Ok(Some(start_ts));
         }
 
+        let owner = self.owner.clone();
         match self.commit().await {
             Ok(commit_ts) => Ok(Some(commit_ts)),
             Err(error) if error.is_retryable() => {
+                // Readers of a key do not defeat each other, so they queue only if its writers keep defeating them.
+                if error.kind() == ErrorKind::ReadConflict && backoff.is_some() {
+                    owner.wait_for_turn(&error).await;
+                }
+
                 // The timeout counts from the first failure, however long the work takes.
                 let backoff = backoff.get_or_insert_with(|| Backoff::new(client));
+                // After a long pause, the turn would be over.
+                let has_turn =
+                    matches!(error.kind(), ErrorKind::WriteConflict | ErrorKind::ReadConflict);
+                if has_turn && error.key().is_some() {
+                    backoff.reset_delay();
+                }
                 backoff.delay(error).await?;
                 Ok(None)
             }
@@ -611,6 +626,7 @@ impl TransactionExt for Transaction {
         let mut backoff = None;
         loop {
             let mut txn = client.begin().await?;
+            txn.is_retry = backoff.is_some();
             // An `AsyncFnMut` would need no clone. But its future borrows the closure, and the compiler cannot prove
             // that future `Send` if the closure captures a reference.
             let attempt = work.clone();
@@ -634,7 +650,13 @@ impl TransactionExt for Transaction {
         planted_bug!(EarlierReadsNotCompared, let snapshot = self.start_ts());
         let earlier = Snapshot::new(client.clone(), snapshot, Purpose::Transaction);
         let earlier_reads = validation::record(&keys, ranges, &earlier).await?;
-        validation::validate(&earlier_reads, &self.snapshot).await?;
+        if let Err(error) = validation::validate(&earlier_reads, &self.snapshot).await {
+            // The caller repeats its reads next, and needs a turn for that, unless a failed commit has waited for one.
+            if error.kind() == ErrorKind::ReadConflict && !self.is_retry {
+                self.owner.wait_for_turn(&error).await;
+            }
+            return Err(error);
+        }
 
         planted_bug!(EarlierReadsNotKept, return Ok(()));
         let mut reads = self.reads.lock();

@@ -85,7 +85,10 @@ export class Client {
       } catch (error) {
         // The timeout counts from the first conflict, however long the work takes.
         backoff ??= new Backoff(timeout);
-        if (!(error instanceof ConflictError && (await backoff.pause()))) throw error;
+        if (!(error instanceof ConflictError)) throw error;
+        // The cluster reports a conflict on a key when it is this client's turn, which a pause would waste.
+        const hasTurn = error.key !== undefined && backoff.timeLeft() > 0;
+        if (!(hasTurn || (await backoff.pause()))) throw error;
       }
     }
   }

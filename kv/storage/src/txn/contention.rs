@@ -1,22 +1,22 @@
-//! Reduces the work that optimistic transactions waste when they contend for a hot key.
+//! Lets transactions that contend for a hot key commit about as fast as a single client, and in turns.
 //!
 //! 1. A read or prewrite that is blocked by a small, recent transaction waits briefly for its lock to be released
 //!    ([`ContentionManager::retry_while_locked`]). Otherwise the client would check the lock's status, which is a
 //!    replicated write and forces the holder to retry its commit, and would then back off.
-//! 2. Write conflicts on a key are reported one at a time, about as fast as transactions can commit there
-//!    ([`ContentionManager::throttle_conflict`]). Only one of the clients that retry together can win, and the rollback
-//!    of each other one holds the key's latch for a replicated write.
+//! 2. Of the optimistic clients that retry together, only one can win. So the losers of write conflicts queue per key,
+//!    and are released one at a time ([`ContentionManager::wait_for_turn`]), each when the key has become idle.
+//! 3. A client that commits in a loop never lets the key become idle, and would beat every retry. So once its turn is
+//!    over, its next transaction is aborted and the first loser is released ([`ContentionManager::admit_prewrite`]).
+//! 4. Pessimistic transactions would beat every retry too, so they pause while losers queue
+//!    ([`ContentionManager::delay_lock`]).
 //!
-//! Both waits are multiples of the time that recent writes have taken, and hold no permit or latch.
+//! No wait holds a permit or a latch, and all have a time limit. The queues are only in memory: no outcome depends on
+//! them.
 //!
-//! **Invariant.** Waiting only delays a response: the request could have received the same response without waiting.
-//! Checked by `a_read_waits_for_a_small_young_transaction_and_sees_its_commit` and
-//! `conflicts_on_a_key_take_turns_unless_their_transaction_blocks_another`.
-//!
-//! Optimistic transactions are served in no particular order. Only pessimistic transactions are queued
-//! ([`super::lock_waits`]).
+//! **Invariant.** Many clients on a hot key commit about as fast as one, and each gets its share. Checked by
+//! `hot_keys_are_shared_in_every_commit_mode`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,32 +24,40 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 use parking_lot::Mutex;
-use skerry_base::time::MonotonicTime;
+use skerry_base::time::{MonotonicTime, splitmix64};
 use skerry_proto::backuppb::ExportResponse;
 use skerry_proto::types::Ts;
 
 use super::{Error, Result, TimestampSource};
 use crate::account;
 use crate::mvcc::{Key, Version};
+use crate::storage::Latches;
 use crate::storage::stages::{Stage, wait_in_stage};
 use crate::txn::commands::get::PairsResult;
-use crate::txn::commands::prewrite::PrewriteResult;
+use crate::txn::commands::prewrite::{Prewrite, PrewriteResult};
 
-/// Bounds on the estimated duration of a write, from which all waits are derived.
+/// Bounds on the estimated duration of a write, from which the short waits are derived.
 const WRITE_TIME_MIN: Duration = Duration::from_millis(1);
 const WRITE_TIME_MAX: Duration = Duration::from_millis(10);
-/// A conflict is reported after this long at the latest.
-const CONFLICT_DELAY_MAX: Duration = Duration::from_secs(1);
+/// A loser is released after this long at the latest.
+const QUEUE_TIME_MAX: Duration = Duration::from_secs(10);
+/// The losers in a queue divide this time into turns. Longer turns waste fewer transactions, but delay the others.
+const ROUND_TIME: Duration = Duration::from_millis(1_500);
+const TURN_TIME_MAX: Duration = Duration::from_millis(50);
+/// How long a key stays hot without prewrites. Also the limit of [`HotKey::extra_time`].
+const CLIENT_TIME_MAX: Duration = Duration::from_millis(50);
 /// Requests do not wait for a transaction with more keys than this, because it is unlikely to commit soon.
 const HOLDER_KEYS_MAX: u64 = 64;
 /// Requests do not wait for a transaction that began more than this long before their own timestamp.
 const HOLDER_AGE_MS_MAX: u64 = 1_000;
-/// The maximum number of keys whose conflicts are throttled at a time.
+/// The maximum number of keys that have a queue.
 const HOT_KEYS_MAX: usize = 256;
 
 /// Delays the optimistic requests that contend for a key. One per store.
 pub struct ContentionManager {
     clock: Arc<dyn TimestampSource>,
+    /// The first loser in each queue holds the key's latch here, and runs the only timer for the key.
+    queue_heads: Arc<Latches>,
     /// Never held across an await.
     state: Mutex<State>,
 }
@@ -58,20 +66,25 @@ pub struct ContentionManager {
 struct State {
     /// The moving average of the durations of recent writes.
     write_time: Duration,
-    /// The waiting requests, by event and unique ticket. A waiter is woken by dropping its sender.
-    waiters: BTreeMap<(Event, u64), oneshot::Sender<()>>,
+    /// The requests that wait for a write, by key and unique ticket. A waiter is woken by dropping its sender.
+    waiters: BTreeMap<(Key, u64), oneshot::Sender<()>>,
     last_ticket: u64,
-    /// When the next conflict on each key may be reported.
-    next_conflict_at: BTreeMap<Key, MonotonicTime>,
+    hot_keys: BTreeMap<Key, HotKey>,
 }
 
-/// An event that ends a wait.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Event {
-    /// A write to this key has ended.
-    Written(Key),
-    /// A client has checked the status of the transaction with this start timestamp.
-    StatusChecked(Ts),
+/// A key with a recent write conflict.
+#[derive(Default)]
+struct HotKey {
+    /// The queue, with the start timestamps. A loser is released by dropping its sender.
+    losers: VecDeque<(Ts, oneshot::Sender<()>)>,
+    /// When the last prewrite arrived, or the last loser was released.
+    active_at: MonotonicTime,
+    /// When the first prewrite after that release arrived.
+    turn_began_at: Option<MonotonicTime>,
+    /// Whether a loser has joined since the key was last idle.
+    has_new_loser: bool,
+    /// How much longer than usual it takes until the key counts as idle.
+    extra_time: Duration,
 }
 
 /// A command's output, which may report blocking locks although the command succeeded.
@@ -126,7 +139,7 @@ fn short_lived_lock_key(result: &Result<impl MaybeLocked>, ts: Ts) -> Option<Key
 
 impl ContentionManager {
     pub(super) fn new(clock: Arc<dyn TimestampSource>) -> Arc<ContentionManager> {
-        Arc::new(ContentionManager { clock, state: Mutex::default() })
+        Arc::new(ContentionManager { clock, queue_heads: Latches::new(), state: Mutex::default() })
     }
 
     /// Runs `attempt` for a request at `ts`, and retries it while short-lived locks block it. All retries share one
@@ -162,31 +175,93 @@ impl ContentionManager {
                 return result;
             }
 
-            subscription = Some((key.clone(), self.subscribe(Event::Written(key.clone()))));
+            subscription = Some((key.clone(), self.subscribe(key.clone())));
             account::reset_charges();
         }
     }
 
-    /// Waits until the write conflict of transaction `start_ts` on `key` may be reported.
-    ///
-    /// The transaction's primary key must be on this store. It may hold locks elsewhere, and the status check of the
-    /// first client that they block has to end the wait.
-    pub async fn throttle_conflict<S: Future<Output = ()>>(
+    /// Waits until a client that has lost a write conflict on `key` should retry. It should hold no locks meanwhile.
+    pub async fn wait_for_turn<S: Future<Output = ()>>(
         &self,
-        key: Key,
+        key: &Key,
         start_ts: Ts,
+        time_left: Duration,
         sleep: impl Fn(Duration) -> S,
     ) {
-        let delay = self.state.lock().next_conflict_delay(key, self.clock.monotonic());
-        if !delay.is_zero() {
-            let mut waiter = self.subscribe(Event::StatusChecked(start_ts));
-            select(pin!(sleep(delay)), &mut waiter.woken).await;
+        let Some(released) = self.state.lock().enqueue(key, start_ts, self.clock.monotonic())
+        else {
+            return;
+        };
+
+        let idle = pin!(async {
+            let _head = self.queue_heads.acquire([key.to_bytes()]).await;
+            let mut awaited = None;
+            loop {
+                let now = self.clock.monotonic();
+                awaited = self.state.lock().poll_idle(key, awaited, now);
+                let Some(idle_at) = awaited else { return };
+                sleep(idle_at.saturating_sub(now)).await;
+            }
+        });
+
+        // If the queue is too long, jitter makes sure that it is not always the same losers who give up.
+        let percent = 50 + (splitmix64(start_ts.get()) % 50) as u32;
+        let timeout = pin!(sleep((time_left / 2).min(QUEUE_TIME_MAX) * percent / 100));
+        select(released, select(timeout, idle)).await;
+    }
+
+    /// Notes the arrival of a prewrite. If the turn at one of its keys is over, releases the next loser there and
+    /// returns that key. The caller must then abort the transaction, or it would defeat the loser's retry.
+    pub fn admit_prewrite<'a>(&self, prewrite: &'a Prewrite) -> Option<&'a Key> {
+        let now = self.clock.monotonic();
+        let mut state = self.state.lock();
+        for key in prewrite.written_keys() {
+            let Some(hot_key) = state.hot_key(key, now) else { continue };
+            hot_key.active_at = now;
+
+            let turn_time = ROUND_TIME.checked_div(hot_key.losers.len() as u32);
+            let elapsed = now.saturating_sub(*hot_key.turn_began_at.get_or_insert(now));
+            let is_over = turn_time.is_some_and(|turn_time| elapsed > turn_time.min(TURN_TIME_MAX));
+            if is_over && prewrite.takes_turns() {
+                hot_key.begin_turn(0, now);
+                return Some(key);
+            }
+        }
+        None
+    }
+
+    /// Notes that a client rolls back `keys`. If it still queues there, the queue of another key has released it.
+    pub fn on_rollback(&self, keys: &[Key], start_ts: Ts) {
+        let now = self.clock.monotonic();
+        let mut state = self.state.lock();
+        for key in keys {
+            if let Some(hot_key) = state.hot_key(key, now)
+                && let Some(index) = hot_key.losers.iter().position(|(ts, _)| *ts == start_ts)
+            {
+                hot_key.begin_turn(index, now);
+            }
         }
     }
 
-    /// Stops throttling transaction `start_ts`, because a status check shows that it blocks another client.
-    pub fn on_status_check(&self, start_ts: Ts) {
-        self.state.lock().wake(Event::StatusChecked(start_ts));
+    /// Delays a pessimistic lock request while losers queue for one of its `keys`, or one of them is about to retry.
+    /// Returns the delay.
+    pub async fn delay_lock<S: Future<Output = ()>>(
+        &self,
+        keys: &[Key],
+        delay_max: Duration,
+        sleep: impl Fn(Duration) -> S,
+    ) -> Duration {
+        let has_losers = |key| {
+            let mut state = self.state.lock();
+            let hot_key = state.hot_key(key, self.clock.monotonic());
+            hot_key.is_some_and(|hot| !hot.losers.is_empty() || hot.turn_began_at.is_none())
+        };
+        let mut delayed = Duration::ZERO;
+        while delayed + WRITE_TIME_MAX <= delay_max && keys.iter().any(has_losers) {
+            wait_in_stage(Stage::Lock, sleep(WRITE_TIME_MAX)).await;
+            delayed += WRITE_TIME_MAX;
+        }
+        delayed
     }
 
     /// Starts timing a write to `keys`. Drop the guard when the write has ended.
@@ -194,11 +269,11 @@ impl ContentionManager {
         WriteGuard { contention: self.clone(), keys, started_at: self.clock.monotonic() }
     }
 
-    fn subscribe(&self, event: Event) -> Waiter<'_> {
+    fn subscribe(&self, key: Key) -> Waiter<'_> {
         let mut state = self.state.lock();
         let (sender, woken) = oneshot::channel();
         state.last_ticket += 1;
-        let id = (event, state.last_ticket);
+        let id = (key, state.last_ticket);
         state.waiters.insert(id.clone(), sender);
         Waiter { contention: self, id, woken }
     }
@@ -210,30 +285,86 @@ impl State {
         self.write_time.max(WRITE_TIME_MIN) * count
     }
 
-    /// Reserves the next time slot for reporting a conflict on `key`, and returns the delay until then.
-    fn next_conflict_delay(&mut self, key: Key, now: MonotonicTime) -> Duration {
-        self.next_conflict_at.retain(|_, report_at| *report_at > now);
-        let report_at =
-            self.next_conflict_at.remove(&key).unwrap_or(now).min(now + CONFLICT_DELAY_MAX);
-        if self.next_conflict_at.len() < HOT_KEYS_MAX {
-            // The interval allows for a prewrite, a commit, a rollback, and the client's own work.
-            self.next_conflict_at.insert(key, report_at + self.time_for_writes(4));
-        }
-        report_at - now
+    /// Returns the queue of `key`, if the key is still hot.
+    fn hot_key(&mut self, key: &Key, now: MonotonicTime) -> Option<&mut HotKey> {
+        let hot_key = self.hot_keys.get_mut(key)?;
+        hot_key.is_hot(now).then_some(hot_key)
     }
 
-    fn wake(&mut self, event: Event) {
-        let waiter_ids = (event.clone(), 0)..=(event, u64::MAX);
+    /// Adds a loser to the queue of `key`. Returns `None` if it may retry at once, as after an occasional conflict.
+    fn enqueue(
+        &mut self,
+        key: &Key,
+        start_ts: Ts,
+        now: MonotonicTime,
+    ) -> Option<oneshot::Receiver<()>> {
+        if let Some(hot_key) = self.hot_key(key, now) {
+            let (sender, released) = oneshot::channel();
+            hot_key.losers.push_back((start_ts, sender));
+            hot_key.has_new_loser = true;
+            return Some(released);
+        }
+
+        self.hot_keys.retain(|_, hot_key| hot_key.is_hot(now));
+        if self.hot_keys.len() < HOT_KEYS_MAX {
+            self.hot_keys.insert(key.clone(), HotKey { active_at: now, ..HotKey::default() });
+        }
+        None
+    }
+
+    /// Returns when `key` will count as idle. If that is still the time that the first loser has `awaited`, begins its
+    /// turn instead.
+    fn poll_idle(
+        &mut self,
+        key: &Key,
+        awaited: Option<MonotonicTime>,
+        now: MonotonicTime,
+    ) -> Option<MonotonicTime> {
+        // This allows for a prewrite, a commit, a rollback, and the client's own work.
+        let txn_time = self.time_for_writes(4);
+        let hot_key = self.hot_keys.get_mut(key)?;
+        let idle_at = hot_key.active_at + txn_time + hot_key.extra_time;
+        if awaited.is_none_or(|awaited| awaited < idle_at) {
+            return Some(idle_at);
+        }
+
+        // If every release is followed by a conflict, then the clients are slow, and the key only seems idle.
+        hot_key.extra_time = if std::mem::take(&mut hot_key.has_new_loser) {
+            (hot_key.extra_time + txn_time / 4).min(CLIENT_TIME_MAX)
+        } else {
+            Duration::ZERO
+        };
+        hot_key.begin_turn(0, now);
+        None
+    }
+
+    fn wake(&mut self, key: Key) {
+        let waiter_ids = (key.clone(), 0)..=(key, u64::MAX);
         while let Some((id, _)) = self.waiters.range(waiter_ids.clone()).next() {
             self.waiters.remove(&id.clone());
         }
     }
 }
 
-/// A subscription to an [`Event`], which is cancelled on drop.
+impl HotKey {
+    /// Releases the loser at `index`.
+    fn begin_turn(&mut self, index: usize, now: MonotonicTime) {
+        self.losers.remove(index);
+        self.active_at = now;
+        self.turn_began_at = None;
+    }
+
+    /// Forgets the losers that have stopped waiting, and returns whether the key is still contended or in use.
+    fn is_hot(&mut self, now: MonotonicTime) -> bool {
+        self.losers.retain(|(_, sender)| !sender.is_canceled());
+        !self.losers.is_empty() || now < self.active_at + CLIENT_TIME_MAX
+    }
+}
+
+/// A subscription to the end of a key's next write, which is cancelled on drop.
 struct Waiter<'a> {
     contention: &'a ContentionManager,
-    id: (Event, u64),
+    id: (Key, u64),
     woken: oneshot::Receiver<()>,
 }
 
@@ -259,7 +390,7 @@ impl Drop for WriteGuard {
 
         if !state.waiters.is_empty() {
             for key in self.keys.drain(..) {
-                state.wake(Event::Written(key));
+                state.wake(key);
             }
         }
     }

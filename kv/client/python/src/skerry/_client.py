@@ -106,10 +106,12 @@ class AsyncClient:
             try:
                 await txn._commit(timeout or 0)
                 return result
-            except ConflictError:
+            except ConflictError as conflict:
                 # The timeout counts from the first conflict, however long the work takes.
                 backoff = backoff or self._cluster.backoff(timeout)
-                if not await backoff.pause():
+                # The cluster reports a conflict on a key when it is this client's turn, which a pause would waste.
+                has_turn = conflict.key is not None and backoff.time_left() > 0
+                if not (has_turn or await backoff.pause()):
                     raise
 
     @asynccontextmanager

@@ -134,7 +134,7 @@ impl<'a> Call<'a> {
     }
 
     /// Returns the time until the deadline.
-    fn remaining_time(&self) -> Duration {
+    pub(super) fn remaining_time(&self) -> Duration {
         self.deadline.saturating_sub(SystemClock.monotonic())
     }
 

@@ -164,6 +164,7 @@ impl Handlers {
             if let Some(resolver) = self.txn.resolver()
                 && !is_skerry_client(&request.context)
             {
+                self.txn.contention().on_rollback(&rollback.keys, start_ts);
                 let write = |rolled_back| {
                     let command = RollbackWithPrimary { rollback: rollback.clone(), rolled_back };
                     self.write(&call, bytes, Ok(command))

@@ -15,11 +15,12 @@ use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 use skerry_storage::error::Refusal;
-use skerry_storage::mvcc::{Key, Lock, Version};
+use skerry_storage::mvcc::{Key, Lock, LockKind, Version};
 use skerry_storage::raw::INLINE_KEYS_MAX;
 use skerry_storage::storage::stages::Stage;
 use skerry_storage::txn::WriteCommand;
 use skerry_storage::txn::commands::check_secondary_locks::CheckSecondaryLocks;
+use skerry_storage::txn::commands::check_txn_status::CheckTxnStatus;
 use skerry_storage::txn::commands::commit::Commit;
 use skerry_storage::txn::commands::delete_range::DeleteRange;
 use skerry_storage::txn::commands::get::{BatchGet, Get};
@@ -165,7 +166,9 @@ impl Handlers {
     ) -> Reply<PrewriteResponse> {
         let (call, request) = Call::open(&self.store, request)?;
         let bytes = mutations_cost(&request.mutations);
-        self.run_prewrite(&call, bytes, wire::prewrite(self.txn.key_codec(), request)).await
+        let is_from_skerry = is_skerry_client(&request.context);
+        let command = wire::prewrite(self.txn.key_codec(), request);
+        self.run_prewrite(&call, bytes, command, is_from_skerry).await
     }
 
     /// Runs the command of a prewrite or flush request, whose permit costs `bytes`, and builds the response.
@@ -174,12 +177,23 @@ impl Handlers {
         call: &Call<'_>,
         bytes: usize,
         command: Result<Prewrite>,
+        is_from_skerry: bool,
     ) -> Reply<PrewriteResponse> {
         let prewrite = async {
             let mut command = call.prefer_region_error(command).await?;
             command.ttl_ms = call.clamp_ttl(&self.txn, command.start_ts, command.ttl_ms);
-            let result = self.prewrite_with_waits(call, bytes, &command).await?;
-            prewrite_response(self.txn.key_codec(), result)
+            let result = self.prewrite_in_turn(call, bytes, &command).await;
+            match &result {
+                // Skerry's client first removes its locks, and then queues with a prewrite of no keys.
+                Ok(_) if is_from_skerry && command.mutations.is_empty() => {
+                    Box::pin(self.wait_for_turn(call, &command, &command.primary)).await;
+                }
+                Err(Error::WriteConflict(conflict)) if !is_from_skerry && command.takes_turns() => {
+                    Box::pin(self.delay_conflict(call, &command, &conflict.key)).await;
+                }
+                _ => {}
+            }
+            prewrite_response(self.txn.key_codec(), result?)
         };
 
         let mut reply = finish_txn(
@@ -200,9 +214,9 @@ impl Handlers {
         call.mark_locks(&self.txn, errors.iter_mut().filter_map(|error| error.locked.as_mut()));
     }
 
-    /// Runs a prewrite. Under [contention](skerry_storage::txn::contention), waits briefly for conflicting locks, and
-    /// delays a write conflict to throttle the client's retries.
-    async fn prewrite_with_waits(
+    /// Runs a prewrite. Under [contention](skerry_storage::txn::contention), waits briefly for conflicting locks, or
+    /// makes it fail because it is another client's turn.
+    async fn prewrite_in_turn(
         &self,
         call: &Call<'_>,
         bytes: usize,
@@ -211,28 +225,71 @@ impl Handlers {
         call.check_command(&self.txn, command).await?;
 
         let contention = self.txn.contention();
+        let yielded_key = contention.admit_prewrite(command);
+        if let Some(key) = yielded_key {
+            // Clients take a conflict as final, so a record must make it true for every copy of this request. A status
+            // check writes that record, unless a copy has already succeeded.
+            let request = CheckTxnStatusRequest {
+                lock_ts: command.start_ts.get(),
+                rollback_if_not_exist: true,
+                is_optimistic: true,
+                ..Default::default()
+            };
+            let abort = CheckTxnStatus::from_request(key.clone(), &request);
+            Box::pin(self.write(call, key.as_bytes().len(), Ok(abort))).await?;
+        }
+
         let backoff = |duration| call.backoff(duration);
         let write = |permit| self.txn.write(&call.context, command, permit);
         let attempt = || call.write(self.txn.permits(), bytes, write);
-        let result = contention.retry_while_locked(command.start_ts, attempt, backoff).await;
-
-        if let Err(Error::WriteConflict(conflict)) = &result
-            && command.is_likely_whole_txn()
+        let mut result = contention.retry_while_locked(command.start_ts, attempt, backoff).await;
+        if let Err(Error::WriteConflict(conflict)) = &mut result
+            && yielded_key.is_some()
         {
-            let _waiting = call.stage_timer.span(Stage::Lock);
-            contention
-                .throttle_conflict(Key::from_user_key(&conflict.key), command.start_ts, backoff)
-                .await;
+            // To the client, a rollback would mean that its locks have expired.
+            conflict.reason = write_conflict::Reason::Optimistic;
         }
         result
+    }
+
+    /// Delays the write conflict on `user_key` until it is the client's turn. The client cannot remove its other locks
+    /// meanwhile, so its primary key must show those whom they block that the transaction has failed.
+    async fn delay_conflict(&self, call: &Call<'_>, command: &Prewrite, user_key: &bytes::Bytes) {
+        let writes =
+            |user_key| command.written_keys().any(|key| *key == Key::from_user_key(user_key));
+        // A key that is only checked proves no failure: this may be a late copy of a request that has succeeded.
+        if !writes(user_key) {
+            return;
+        }
+
+        if let Some(resolver) = self.txn.resolver()
+            && !writes(&command.primary)
+        {
+            let lock = command.base_lock(LockKind::Lock);
+            if call.read(resolver.roll_back_primary(&call.context, &lock)).await.is_err() {
+                return;
+            }
+        }
+        self.wait_for_turn(call, command, user_key).await;
+    }
+
+    async fn wait_for_turn(&self, call: &Call<'_>, command: &Prewrite, user_key: &bytes::Bytes) {
+        let _waiting = call.stage_timer.span(Stage::Lock);
+        let key = Key::from_user_key(user_key);
+        let sleep = |duration| call.sleep(duration);
+        self.txn
+            .contention()
+            .wait_for_turn(&key, command.start_ts, call.remaining_time(), sleep)
+            .await;
     }
 
     /// Prewrites one batch of a [pipelined transaction](skerry_storage::txn::commands::pipelined).
     pub(super) async fn kv_flush(&self, request: Request<FlushRequest>) -> Reply<FlushResponse> {
         let (call, request) = Call::open(&self.store, request)?;
         let bytes = mutations_cost(&request.mutations);
-        let reply =
-            self.run_prewrite(&call, bytes, wire::flush(self.txn.key_codec(), request)).await?;
+        let is_from_skerry = false;
+        let command = wire::flush(self.txn.key_codec(), request);
+        let reply = self.run_prewrite(&call, bytes, command, is_from_skerry).await?;
         Ok(reply.map(|response| FlushResponse {
             region_error: response.region_error,
             errors: response.errors,
@@ -319,12 +376,15 @@ impl Handlers {
     ) -> Result<Vec<KeyLockResult>> {
         call.check_command(&self.txn, command).await?;
 
+        let backoff = |duration| call.backoff(duration);
+        let delayed = self.txn.contention().delay_lock(&command.keys(), timeout / 2, backoff).await;
+
         let bytes = command.keys.iter().map(|(key, _)| key.as_bytes().len()).sum();
         let attempt = |turn: Option<LockTurn>| async move {
             let lock = |permit| self.txn.lock(&call.context, command, tag, turn, permit);
             call.write(self.txn.permits(), bytes, lock).await
         };
-        let timeout = call.sleep(timeout);
+        let timeout = call.sleep(timeout - delayed);
         let on_wait = |locked: &Error| {
             lock_age.observe(locked);
             // Both guards are held for the duration of the wait.
@@ -440,7 +500,6 @@ impl Handlers {
         request: Request<CheckTxnStatusRequest>,
     ) -> Reply<CheckTxnStatusResponse> {
         let (call, request) = Call::open(&self.store, request)?;
-        self.txn.contention().on_status_check(request.lock_ts.into());
 
         finish_txn(
             self.check_txn_status(&call, &request).await,

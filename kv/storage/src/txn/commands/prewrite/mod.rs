@@ -283,18 +283,15 @@ impl WriteCommand for Prewrite {
 }
 
 impl Prewrite {
-    /// Whether the request has the primary key, and nothing shows that its transaction has locks elsewhere.
-    pub fn is_likely_whole_txn(&self) -> bool {
-        let key_count = self.mutations.len();
-        let primary = Key::from_user_key(&self.primary);
-        let has_all_keys = match &self.commit_mode {
-            CommitMode::Async(secondaries) => secondaries.len() < key_count,
-            CommitMode::Pipelined { .. } => false,
-            _ => self.txn_size <= key_count as u64,
-        };
-        has_all_keys
-            && !self.is_pessimistic()
-            && self.mutations.iter().any(|mutation| mutation.key == primary)
+    /// The keys that the request would lock.
+    pub fn written_keys(&self) -> impl Iterator<Item = &Key> {
+        let writes = self.mutations.iter().filter(|mutation| mutation.op.lock_kind().is_some());
+        writes.map(|mutation| &mutation.key)
+    }
+
+    /// Whether the transaction is optimistic and not pipelined, so that its client can simply run it again.
+    pub fn takes_turns(&self) -> bool {
+        !self.is_pessimistic() && self.generation() == 0
     }
 
     /// Whether the transaction locks keys before it writes them.
@@ -411,7 +408,7 @@ impl Prewrite {
     }
 
     /// Returns a lock that only identifies the transaction.
-    fn base_lock(&self, kind: LockKind) -> Lock {
+    pub fn base_lock(&self, kind: LockKind) -> Lock {
         Lock::new(kind, self.primary.clone(), self.start_ts, self.ttl_ms)
     }
 

@@ -1,7 +1,6 @@
 //! The short waits of optimistic requests. The clock stands still.
 
-use std::cell::Cell;
-use std::future::{pending, ready};
+use std::future::pending;
 
 use super::*;
 
@@ -36,34 +35,21 @@ fn a_read_waits_for_a_small_young_transaction_and_sees_its_commit() {
     assert!(is_refused(waiting_get(&world, Ts::from(50), true)), "the transaction is large");
 }
 
-#[test]
-fn conflicts_on_a_key_take_turns_unless_their_transaction_blocks_another() {
-    let store = World::new().store;
-    let wait_ms = |user: &str| {
-        let slept = Cell::new(0);
-        let sleep = |time: Duration| {
-            slept.set(time.as_millis());
-            ready(())
-        };
-        futures_util::FutureExt::now_or_never(store.contention().throttle_conflict(
-            key(user),
-            Ts::from(1),
-            sleep,
-        ))
-        .unwrap();
-        slept.get()
-    };
-    assert_eq!(["k", "k", "other", "k"].map(wait_ms), [0, 4, 0, 8]);
-    assert_eq!((0..1_000).map(|_| wait_ms("k")).max(), Some(1_000));
-    assert!((0..1_000).all(|number| wait_ms(&number.to_string()) == 0));
-    assert_eq!(wait_ms("999"), 0, "only so many keys are remembered");
+/// Begins to wait for a turn at `user`. No timer ever fires.
+fn waiting_loser(world: &World, user: &str) -> InFlight<()> {
+    let store = world.store.clone();
+    let key = key(user);
+    begin(async move {
+        store.contention().wait_for_turn(&key, Ts::from(1), Duration::MAX, |_| pending()).await
+    })
+}
 
-    let same = store.clone();
-    let mut turn = begin(async move {
-        same.contention().throttle_conflict(key("k"), Ts::from(7), |_| pending()).await
-    });
-    store.contention().on_status_check(Ts::from(8));
-    assert!(poll(&mut turn).is_none());
-    store.contention().on_status_check(Ts::from(7));
-    assert!(poll(&mut turn).is_some());
+#[test]
+fn only_repeated_conflicts_queue_and_only_on_so_many_keys() {
+    let world = World::new();
+    let waits = |user: &str| poll(&mut waiting_loser(&world, user)).is_none();
+    assert_eq!(["k", "k", "other", "k"].map(waits), [false, true, false, true]);
+    assert!(!(0..1_000).any(|number| waits(&number.to_string())));
+    assert!(waits("0"));
+    assert!(!waits("999"));
 }
