@@ -20,6 +20,7 @@ mod bad_links;
 mod classic_bugs;
 mod garbage;
 mod commits;
+mod hot_keys;
 mod kind;
 mod lease_model;
 mod message_counts;
