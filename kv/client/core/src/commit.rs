@@ -477,7 +477,13 @@ impl Committer {
             // A write conflict is permanent: a lost attempt has failed on it too, or will.
             self.may_have_committed &= errors.iter().all(|error| error.conflict.is_none());
 
-            let mut locks = extract_locks(errors, client.txn_codec())?;
+            let mut locks = match extract_locks(errors, client.txn_codec()) {
+                Err(error) if self.may_have_committed && error.kind() == ErrorKind::Aborted => {
+                    self.may_have_committed = !Box::pin(self.rule_out_commit(&blocked)).await;
+                    return Err(error);
+                }
+                locks => locks?,
+            };
             // Stores hide the time to live from a pessimistic prewrite. Taken as 0, it would kill a live transaction.
             for lock in &mut locks {
                 lock.lock_ttl = lock.lock_ttl.max(LOCK_TTL.as_millis() as u64);
@@ -490,6 +496,28 @@ impl Committer {
             pending = blocked;
             pending.sort_by(|one, other| one.key().cmp(other.key()));
         }
+    }
+
+    /// Tries to make sure that a lost attempt never prewrites `refused`, and returns whether that is now certain.
+    ///
+    /// A failing leader often loses both a response and the pessimistic locks. That the retry has found a lock missing
+    /// proves nothing, because a delayed request may take it again. The rollback record of this check does.
+    async fn rule_out_commit(&self, refused: &[BufferedChange]) -> bool {
+        let LockOwner { client, start_ts, .. } = &self.owner;
+        let mut locked = refused.to_vec();
+        locked.retain(|(_, entry)| entry.is_locked);
+        locked.sort_by(|one, other| one.key().cmp(other.key()));
+
+        let build = |batch: &[BufferedChange]| CheckSecondaryLocksRequest {
+            keys: keys(batch),
+            start_version: start_ts.get(),
+            ..Default::default()
+        };
+        let replies = client.call_batches(client.txn_codec(), &locked, build).await;
+        let mut responses = replies.iter().flatten().map(|(_, reply)| &reply.response);
+        responses.any(|status| {
+            status.error.is_none() && status.locks.is_empty() && status.commit_ts == 0
+        })
     }
 
     /// Waits until a prewrite that `locks` have blocked can be retried, or fails with a conflict.

@@ -52,7 +52,7 @@ pub enum ErrorKind {
     Deadlock,
     /// Another transaction holds a lock on [`Error::key`].
     KeyLocked,
-    /// The transaction was rolled back or has lost a lock, usually because its locks expired.
+    /// The transaction was rolled back or has lost a lock, usually because its locks expired or their store failed.
     Aborted,
     /// The scheduler has not issued the timestamp of the request.
     FutureTimestamp,

@@ -51,7 +51,7 @@ pub(crate) fn key_error(error: KeyError, codec: KeyCodec) -> Error {
 /// Returns the error of a transaction that has lost its locks.
 fn aborted_error() -> Error {
     let message = format!(
-        "the transaction was rolled back, usually because its locks had expired; {RUN_AGAIN}"
+        "the transaction was rolled back, usually because its locks had expired or were lost; {RUN_AGAIN}"
     );
     Error::Conflict(ErrorDetails::new(ErrorKind::Aborted, message))
 }
