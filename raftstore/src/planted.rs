@@ -135,4 +135,12 @@ pub enum Planted {
     LockTableUnscanned,
     /// A merged region keeps the target's newest commit timestamp, and ignores the source's.
     NewestCommitLostInMerge,
+    /// A replica that leads again still has the in-memory pessimistic locks of its earlier term.
+    LocksSurviveTerm,
+    /// A pessimistic lock stays in memory after a replicated write has replaced it.
+    OverwrittenLockStays,
+    /// In-memory pessimistic locks are dropped at a transfer, split or merge.
+    LocksNotWrittenOut,
+    /// A leader keeps new pessimistic locks in memory although a split or merge is in its log.
+    LocksInMemoryDuringMove,
 }

@@ -39,6 +39,7 @@ impl TxnLab {
             region: Arc::new(Region::default()),
             term: Term::new(6),
             reads: Arc::default(),
+            pessimistic_locks: None,
         }
     }
 

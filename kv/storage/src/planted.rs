@@ -105,4 +105,8 @@ pub enum Planted {
     DeletionDropsOutcomes,
     /// A range deletion removes the locks of transactions that race with it.
     DeletionDropsLocks,
+    /// A pessimistic lock is changed or released only in memory, although it is stored.
+    StoredLockChangedInMemory,
+    /// A prewrite whose pessimistic lock is lost does not look for newer versions.
+    LostLockUnchecked,
 }

@@ -30,6 +30,7 @@ use self::reply::{Refusal, Reply};
 use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
 use crate::engine::{KeyRange, View, WriteBatch};
+use crate::region::pessimistic_locks::PessimisticLocks;
 use crate::region::size::{DataAmount, FlowCounter, SizeEstimate};
 use crate::snapshot::{self, BuildError, SnapshotId};
 
@@ -181,6 +182,8 @@ pub struct RegionView {
     pub term: Term,
     /// The reader adds its traffic here.
     pub reads: Arc<FlowCounter>,
+    /// The locks in the leader's memory. Unlike `data` they keep changing, except for keys that the reader has latched.
+    pub pessimistic_locks: Option<Arc<PessimisticLocks>>,
 }
 
 impl std::fmt::Debug for RegionView {

@@ -194,15 +194,19 @@ impl Peer {
         let Some(leader) = self.role.leader_mut() else { return };
 
         let region = self.raft_group.store().region();
+        let locks = self.locks.table();
         if let Some(delegate) = &leader.lease.delegate
             && delegate.region == *region
+            && delegate.pessimistic_locks.as_ref().map(Arc::as_ptr) == locks.map(Arc::as_ptr)
         {
             return delegate.set_applied(self.apply.applied_index());
         }
 
         // Complete the new delegate before it gets the lease, because readers use it at once.
         let flow = self.reads.flow().clone();
-        let delegate = Arc::new(ReadDelegate::new(region.clone(), self.peer, term, flow));
+        let mut delegate = ReadDelegate::new(region.clone(), self.peer, term, flow);
+        delegate.pessimistic_locks = locks.cloned();
+        let delegate = Arc::new(delegate);
         delegate.raise_read_floor(leader.follower_reads.floor());
         delegate.set_applied(self.apply.applied_index());
         self.store_context.read_delegates.set(delegate.clone());

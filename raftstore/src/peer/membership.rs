@@ -221,6 +221,7 @@ impl Peer {
             if request.peers.is_empty() { request.peer.as_slice() } else { &request.peers[..] };
         match self.best_transferee(candidates) {
             Some(transferee) => {
+                self.write_out_locks();
                 self.begin_transfer(transferee);
                 self.mark_transfer_as_planned();
                 reply.done(AdminResult { regions: vec![self.region().clone()] });

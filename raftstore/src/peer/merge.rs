@@ -322,6 +322,7 @@ impl Peer {
 
     fn propose_merge_step(&mut self, step: Step, reply: Option<Reply<AdminResult>>) {
         self.propose_writes();
+        self.write_out_locks();
         let data = self.encode_admin(admin_request::Command::Merge(step));
         if self.propose(data, Waiters::Admin(reply)) {
             self.proposals.on_change_proposed(self.raft_group.raft.raft_log.last_index());

@@ -21,6 +21,7 @@
 //! elections (`election_timer`). Between two writes, ticks are rare (`steady`).
 //!
 //! Regions are divided (`split`), joined (`merge`) and moved (`membership`). Some have special rules (`policy`).
+//! Before a planned move, a leader writes out the locks in its memory (`pessimistic_locks`).
 //!
 //! **Invariants.**
 //!
@@ -54,6 +55,7 @@ use self::log_gc::LogRetention;
 use self::measure::RegionSize;
 use self::merge::MergeState;
 use self::peer_storage::PeerStorage;
+use self::pessimistic_locks::LockState;
 use self::policy::Published;
 use self::promise::Following;
 use self::propose::Proposals;
@@ -90,6 +92,7 @@ mod measure;
 mod membership;
 mod merge;
 mod peer_storage;
+mod pessimistic_locks;
 mod planted;
 mod policy;
 mod promise;
@@ -139,6 +142,7 @@ pub struct Peer {
     // Requests, and entries on their way to the disk and to the data engine.
     proposals: Proposals,
     reads: Reads,
+    locks: LockState,
     unpersisted: Unpersisted,
     apply: ApplyProgress,
     log_retention: LogRetention,
@@ -221,6 +225,7 @@ impl Peer {
             contacts: Contacts::default(),
             proposals: Proposals::default(),
             reads: Reads::default(),
+            locks: LockState::default(),
             unpersisted: Unpersisted::default(),
             apply: ApplyProgress::new(applied.state, applied.term),
             log_retention: LogRetention::default(),
@@ -358,6 +363,7 @@ impl Peer {
         }
 
         self.raft_group.advance_apply_to(state.applied_index);
+        self.update_lock_state();
         self.update_delegate();
         self.retry_deferred_reads();
         self.serve_reads();

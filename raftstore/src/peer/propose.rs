@@ -56,6 +56,8 @@ fn bytes_against_limit(batch: &WriteBatch) -> usize {
 struct PendingWrites {
     requests: Vec<Request>,
     replies: Vec<Reply<WriteReceipt>>,
+    /// The keys whose locks they change.
+    lock_keys: Vec<Bytes>,
     bytes: usize,
     /// The epoch version that all of these writes were checked against.
     version: u64,
@@ -146,6 +148,7 @@ impl Peer {
         let writes = &mut self.proposals.unproposed;
         writes.version = version;
         writes.bytes += bytes;
+        writes.lock_keys.extend(batch.operations().iter().filter_map(lock_key));
         writes.requests.extend(batch.into_operations().into_iter().map(to_request));
         writes.replies.push(reply);
     }
@@ -200,7 +203,16 @@ impl Peer {
             self.prepare_for_put();
         }
 
-        self.propose(self.encode(writes.requests, None), waiters);
+        if self.propose(self.encode(writes.requests, None), waiters) {
+            self.locks.on_proposed(&writes.lock_keys);
+        }
+    }
+
+    /// Proposes an entry of the leader's own puts, for which no client waits.
+    pub(super) fn propose_puts(&mut self, puts: impl Iterator<Item = Operation>) {
+        self.prepare_for_put();
+        let data = self.encode(puts.map(to_request).collect(), None);
+        self.propose(data, Waiters::Write(Vec::new()));
     }
 
     /// Refuses the writes that were collected but not proposed, which certainly had no effect.
@@ -340,6 +352,16 @@ fn key_outside_region(region: &Arc<metapb::Region>, operation: &Operation) -> Op
                 range.start < allowed.start || range.end > allowed.end || range.end.is_empty();
             if is_outside { Some(range.start.slice(1..)) } else { None }
         }
+    }
+}
+
+/// Returns the key whose lock an operation changes, if any.
+fn lock_key(operation: &Operation) -> Option<Bytes> {
+    match operation {
+        Operation::Put(ColumnFamily::Lock, key, _) | Operation::Delete(ColumnFamily::Lock, key) => {
+            Some(key.clone())
+        }
+        _ => None,
     }
 }
 

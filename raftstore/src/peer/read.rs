@@ -154,8 +154,13 @@ impl Peer {
     }
 
     fn region_view(&self, data: Arc<dyn View>) -> RegionView {
-        let term = Term::new(self.raft_group.raft.term);
-        RegionView { data, region: self.region().clone(), term, reads: self.reads.flow.clone() }
+        RegionView {
+            data,
+            region: self.region().clone(),
+            term: Term::new(self.raft_group.raft.term),
+            reads: self.reads.flow.clone(),
+            pessimistic_locks: self.locks.table().cloned(),
+        }
     }
 
     /// Whether any read waits for a read index, or for that index to be applied.

@@ -166,6 +166,7 @@ impl Peer {
 
         // Lease reads on other threads must stop before any follower is released.
         self.drop_delegate();
+        self.locks.on_role_change();
         self.forget_snapshot_space();
 
         let role = Role { term: self.raft_group.raft.term, state: self.next_state() };

@@ -87,6 +87,7 @@ impl Peer {
 
         // Propose the collected writes first: after the split, their epoch would be stale.
         self.propose_writes();
+        self.write_out_locks();
         let data = self.encode_admin(admin_request::Command::Splits(request));
         if self.propose(data, Waiters::Admin(Some(reply))) {
             self.proposals.on_split_proposed(self.raft_group.raft.raft_log.last_index());

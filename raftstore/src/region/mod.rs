@@ -19,6 +19,7 @@ use crate::planted::planted_bug;
 
 mod error;
 pub mod garbage;
+pub mod pessimistic_locks;
 pub mod policy;
 pub mod size;
 pub(crate) mod state;

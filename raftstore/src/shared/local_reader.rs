@@ -1,7 +1,7 @@
 //! Reads on the caller's thread: a leader whose lease is valid serves them without a hop to its worker.
 //!
 //! The registry maps a region to its [`ReadDelegate`], which is immutable except for its lease and indexes. A new
-//! region, term or role replaces the delegate and invalidates the old one. A read:
+//! region, term, role or table of pessimistic locks replaces the delegate and invalidates the old one. A read:
 //!
 //! 1. gets the delegate,
 //! 2. loads the applied index,
@@ -33,6 +33,7 @@ use crate::lease::Lease;
 use crate::message::reply::Refusal;
 use crate::message::{RegionView, RequestContext};
 use crate::planted::planted_bug;
+use crate::region::pessimistic_locks::PessimisticLocks;
 use crate::region::size::FlowCounter;
 use crate::region_map::BuildIdHasher;
 use crate::shared::changes::ChangeLog;
@@ -44,6 +45,7 @@ pub struct ReadDelegate {
     pub region: Arc<metapb::Region>,
     pub peer: metapb::Peer,
     pub term: u64,
+    pub pessimistic_locks: Option<Arc<PessimisticLocks>>,
     /// Cleared permanently before the replica changes.
     valid: AtomicBool,
     /// The end of the lease when it was last computed, in nanoseconds on the store's clock; 0 for none.
@@ -71,6 +73,7 @@ impl ReadDelegate {
             region,
             peer,
             term,
+            pessimistic_locks: None,
             valid: AtomicBool::new(true),
             lease: AtomicU64::new(0),
             promises: Mutex::new(None),
@@ -149,6 +152,7 @@ impl ReadDelegate {
             region: self.region.clone(),
             term: Term::new(self.term),
             reads: self.reads.clone(),
+            pessimistic_locks: self.pessimistic_locks.clone(),
         }
     }
 }
@@ -253,6 +257,11 @@ impl LocalReader {
     /// Returns a region's metadata if this store leads it. The result may already be out of date.
     pub fn region(&self, region_id: RegionId) -> Option<Arc<metapb::Region>> {
         self.registry.get(region_id).map(|delegate| delegate.region.clone())
+    }
+
+    /// Returns the in-memory pessimistic locks of a region that this store leads. It needs no lease.
+    pub fn pessimistic_locks(&self, region_id: RegionId) -> Option<Arc<PessimisticLocks>> {
+        self.registry.get(region_id)?.pessimistic_locks.clone()
     }
 
     /// Whether this store leads the region in `term`, and no other can have been elected.

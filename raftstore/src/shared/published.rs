@@ -103,6 +103,7 @@ impl PublishedReplicas {
             region: replica.region.clone(),
             term: replica.term,
             reads: reads.clone(),
+            pessimistic_locks: None,
         })
     }
 

@@ -1,6 +1,6 @@
 //! The state and services that all actors of a store share.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -70,6 +70,8 @@ pub struct StoreContext {
     pub credits: Arc<Credits>,
     /// Follower read traffic since it was last reported.
     pub follower_reads: Arc<FlowCounter>,
+    /// The memory that the pessimistic locks of all leaders use.
+    pub pessimistic_lock_bytes: Arc<AtomicUsize>,
     /// Guards transactional follower reads. Those reads wait until it is set.
     pub read_guard: Arc<OnceLock<Arc<dyn ReadGuard>>>,
 }

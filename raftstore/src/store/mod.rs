@@ -151,6 +151,7 @@ impl Store {
             raft_logger: Logger::root(warnings.ignore_res(), slog::o!()),
             counters: Arc::default(),
             follower_reads: Arc::default(),
+            pessimistic_lock_bytes: Arc::default(),
             read_guard: Arc::default(),
         };
 

@@ -111,6 +111,7 @@ impl StoredReplicas for StoreContext {
                 region: Arc::new(region),
                 term: Term::new(term),
                 reads: self.follower_reads.clone(),
+                pessimistic_locks: None,
             },
             applied_index: applied.applied_index,
         }))

@@ -340,6 +340,7 @@ impl World {
         // This also refreshes the replica statuses, which the steps below read.
         self.invariants.check_store(&self.nodes, number, changed, self.now, &mut self.trace)?;
         self.invariants.check_former_leaders(&mut self.nodes, self.now)?;
+        self.check_in_memory_locks(number)?;
         self.check_records(number)?;
         self.check_tenants(number)?;
         self.wake_executor(number);

@@ -553,6 +553,11 @@ fn adapt_config(config: RaftConfig, settings: &Settings) -> RaftConfig {
         config.snapshot_table_size = ByteSize(1_000);
     }
 
+    if settings.transactions && settings.seed % 4 == 2 {
+        // A store then has memory for two pessimistic locks, and replicates the others.
+        config.entry_caches_size_max = ByteSize(2_000);
+    }
+
     for change in &settings.config_changes {
         change(&mut config);
     }

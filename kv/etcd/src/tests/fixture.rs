@@ -233,8 +233,13 @@ impl Replicas for Store {
         let is_refused =
             world.has_no_views || (world.is_follower && consistency == Consistency::Leader);
         let (region, reads) = Default::default();
-        let view =
-            RegionView { data: self.engine.view(), region, term: Term::new(world.term), reads };
+        let view = RegionView {
+            data: self.engine.view(),
+            region,
+            term: Term::new(world.term),
+            reads,
+            pessimistic_locks: None,
+        };
         let delay = world.view_delay;
         Box::pin(async move {
             if let Some(delay) = delay {

@@ -3,7 +3,7 @@
 
 use skerry_base::config::ByteSize;
 use skerry_base::time::{Clock as _, ManualClock, SystemClock};
-use skerry_proto::kvrpcpb::MvccInfo;
+use skerry_proto::kvrpcpb::{Mutation, MvccInfo, Op, PessimisticLockRequest};
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_server::server::kv_service::KvService;
 use skerry_storage::gc::GcConfig;
@@ -209,6 +209,29 @@ fn gc_resolves_abandoned_locks_before_it_removes_versions() {
     until("their owners are asked for", || !["a", "b", "c", "d"].into_iter().any(is_locked));
     let expected = pairs(&[("a", "old"), ("c", "lost"), ("d", "lost")]);
     assert_eq!(db.begin().unwrap().scan(.., 9), Ok(expected), "the second one is committed");
+}
+
+#[test]
+fn gc_removes_an_abandoned_pessimistic_lock_from_memory() {
+    let directory = temp_directory();
+    let clock = clock();
+    let db = open_with_clock(&directory, &clock, 0);
+    let start_version = db.timestamp().unwrap().get();
+    let op = Op::PessimisticLock.into();
+    let request = PessimisticLockRequest {
+        context: Some(context(&db, b"a")),
+        mutations: vec![Mutation { op, key: "a".into(), ..Default::default() }],
+        primary_lock: "a".into(),
+        start_version,
+        for_update_ts: start_version,
+        lock_ttl: u64::MAX >> 20,
+        ..Default::default()
+    };
+    block_on(service(&db).kv_pessimistic_lock(tonic::Request::new(request))).unwrap();
+    assert!(history(&db, "a").lock.is_some());
+
+    clock.advance_ms(LIFE_MS + MINUTE_MS);
+    until("the lock goes", || history(&db, "a").lock.is_none());
 }
 
 #[test]

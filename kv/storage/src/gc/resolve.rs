@@ -50,6 +50,9 @@ pub(super) async fn has_no_locks(
     start_ts_max: Ts,
 ) -> Result<bool> {
     let Some(resolved_ts) = store.resolved_ts().cloned() else { return Ok(false) };
+    if store.has_pessimistic_locks_in_memory(context.region_id) {
+        return Ok(false);
+    }
 
     let context = *context;
     let search = move || {

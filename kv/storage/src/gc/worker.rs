@@ -290,6 +290,8 @@ impl GcWorker {
 
         // A deposed leader sees no new writes, so unchanged data proves nothing unless the replica is resolved.
         let applied = txn.resolved_ts().and_then(|resolved| resolved.applied_at(&context, up_to));
+        // A lock in memory changes no data.
+        let applied = applied.filter(|_| !txn.has_pessimistic_locks_in_memory(context.region_id));
         if let Some(data_version) = applied.as_ref().map(DataVersion::of) {
             let is_unchanged =
                 self.progress.lock().lock_free.get(&region_key) == Some(&data_version);

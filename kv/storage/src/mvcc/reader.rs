@@ -10,6 +10,8 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::engine::empty_ranges::{ScanTarget, SkippingCursor};
 use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View};
+use skerry_raftstore::message::RegionView;
+use skerry_raftstore::region::pessimistic_locks::PessimisticLocks;
 
 use super::cursor::{STEPS_BEFORE_SEEK, Statistics, SteppingCursor};
 use super::key::split_version;
@@ -24,6 +26,7 @@ const UNCHARGED_BYTES_MAX: usize = 512;
 /// Point reads on one view.
 pub struct MvccReader<'view> {
     view: &'view dyn View,
+    pessimistic_locks: Option<&'view PessimisticLocks>,
     /// The cursor over the records of the key that was read last.
     write_cursor: Option<(Key, SteppingCursor<'view>)>,
     /// The cost so far, excluding that of the current `write_cursor`.
@@ -31,8 +34,20 @@ pub struct MvccReader<'view> {
 }
 
 impl<'view> MvccReader<'view> {
+    /// Creates a reader of the stored data. That is enough to read values, because pessimistic locks block no read.
     pub fn new(view: &'view dyn View) -> MvccReader<'view> {
-        MvccReader { view, write_cursor: None, processed: Statistics::default() }
+        MvccReader {
+            view,
+            pessimistic_locks: None,
+            write_cursor: None,
+            processed: Statistics::default(),
+        }
+    }
+
+    /// Creates a reader that also sees the pessimistic locks in the leader's memory.
+    pub fn for_leader(view: &'view RegionView) -> MvccReader<'view> {
+        let pessimistic_locks = view.pessimistic_locks.as_deref();
+        MvccReader { pessimistic_locks, ..MvccReader::new(&*view.data) }
     }
 
     /// Returns the cost so far.
@@ -55,9 +70,14 @@ impl<'view> MvccReader<'view> {
         self.read_locks(key, Lock::BYTES_MAX)
     }
 
+    /// Returns the encoded locks on `key`.
+    pub(crate) fn lock_entry(&self, key: &Key) -> Result<Option<Bytes>> {
+        let stored = self.view.get(ColumnFamily::Lock, key.as_bytes())?;
+        Ok(stored.or_else(|| self.pessimistic_locks?.get(key.as_bytes())))
+    }
+
     fn read_locks(&self, key: &Key, bytes_max: usize) -> Result<Vec<Lock>> {
-        let bytes = self.view.get(ColumnFamily::Lock, key.as_bytes())?;
-        let Some(bytes) = bytes else { return Ok(Vec::new()) };
+        let Some(bytes) = self.lock_entry(key)? else { return Ok(Vec::new()) };
         let locks = Lock::decode_entry(&bytes, bytes_max)?;
 
         // Charge even if the command does not keep the locks. This also bounds the running time of a request that names

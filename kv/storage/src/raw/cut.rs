@@ -475,6 +475,7 @@ mod tests {
             region: region.into(),
             term: Term::new(term),
             reads: Arc::default(),
+            pessimistic_locks: None,
         }
     }
 

@@ -166,6 +166,7 @@ impl Storage for LocalStorage {
             region,
             term: TERM,
             reads,
+            pessimistic_locks: None,
         }))
     }
 
@@ -206,6 +207,7 @@ impl Storage for LocalStorage {
             region,
             term: TERM,
             reads: self.reads.clone(),
+            pessimistic_locks: None,
         };
         self.regions()
             .into_iter()

@@ -37,9 +37,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skerry_proto::metapb;
 use skerry_proto::region::KeyBounds;
-use skerry_proto::types::{StoreId, Ts};
+use skerry_proto::types::{RegionId, StoreId, Ts};
 use skerry_raftstore::engine::keys::{self, DataSpace};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
+use skerry_raftstore::region::pessimistic_locks::PessimisticLocks;
 use skerry_raftstore::shared::changes::ChangeLog;
 use skerry_raftstore::shared::local_reader::UnconfirmedView;
 
@@ -118,6 +119,11 @@ pub trait Storage: Send + Sync {
 
     /// Returns the regions on this store, sorted by start key.
     fn regions(&self) -> Vec<Arc<metapb::Region>>;
+
+    /// Returns the in-memory pessimistic locks of a region that this store believes it leads, without waking it.
+    fn pessimistic_locks(&self, _region_id: RegionId) -> Option<Arc<PessimisticLocks>> {
+        None
+    }
 
     /// Returns views of the regions that this store believes it leads, for a backup.
     fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {

@@ -23,10 +23,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use skerry_proto::metapb::{self, DiskUsage};
-use skerry_proto::types::{StoreId, Ts};
+use skerry_proto::types::{RegionId, StoreId, Ts};
 use skerry_raftstore::engine::{ColumnFamily, Operation, WriteBatch};
 use skerry_raftstore::message::reply::{Outcome, ReplyTracker};
 use skerry_raftstore::message::{Command, CommandKind, Consistency};
+use skerry_raftstore::region::pessimistic_locks::PessimisticLocks;
 use skerry_raftstore::shared::changes::ChangeLog;
 use skerry_raftstore::shared::local_reader::{LocalReader, UnconfirmedView};
 use skerry_raftstore::store::threads::StoreHandle;
@@ -173,6 +174,10 @@ impl Storage for ReplicatedStorage {
         });
         self.store.send_command(Command { context, kind: CommandKind::Write { batch, reply } });
         future
+    }
+
+    fn pessimistic_locks(&self, region_id: RegionId) -> Option<Arc<PessimisticLocks>> {
+        self.reader.pessimistic_locks(region_id)
     }
 
     fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {

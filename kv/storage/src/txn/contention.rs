@@ -264,6 +264,11 @@ impl ContentionManager {
         delayed
     }
 
+    /// Wakes the requests that wait for `key`, whose lock was released without a write.
+    pub(super) fn on_released_in_memory(&self, key: &Key) {
+        self.state.lock().wake(key.clone());
+    }
+
     /// Starts timing a write to `keys`. Drop the guard when the write has ended.
     pub(super) fn begin_write(self: &Arc<Self>, keys: Vec<Key>) -> WriteGuard {
         WriteGuard { contention: self.clone(), keys, started_at: self.clock.monotonic() }

@@ -4,8 +4,10 @@
 //!    the lock needs the latch too, so the wake-up cannot be missed.
 //! 2. When the lock is released, the *oldest* transaction in the queue gets the [`LockTurn`] and retries its request,
 //!    with all checks. The others keep waiting.
-//! 3. If it gets the lock, or another transaction got there first, the queue waits for the new holder. Otherwise (a
-//!    conflict, an error, a disconnected client) the turn is dropped, which passes it to the next waiter.
+//! 3. Until that turn ends, new requests leave the key alone ([`LockWaits::end_of_turn`]), although it is free.
+//! 4. If the waiter gets the lock, or a prewrite got there first, the queue waits for the new holder. Otherwise (a
+//!    conflict, an error, a disconnected client) the turn is dropped, which passes it to the next waiter. After a
+//!    conflict the executor may first keep it for the transaction's retry ([`LockWaits::reclaim_turn`]).
 //!
 //! # Deadlocks
 //!
@@ -63,6 +65,20 @@ struct WaitQueues {
     /// The waits that request a shared lock.
     shared_waits: BTreeSet<WaitId>,
     scopes: KeyScopes,
+    /// The latest turn of each key, until it ends. An earlier turn that is still in use is not passed on.
+    turns: BTreeMap<Key, OpenTurn>,
+    /// Recent transactions whose turn has ended with a conflict.
+    conflicted: BTreeSet<Ts>,
+}
+
+/// The most transactions that are remembered for their conflicts.
+const CONFLICTED_MAX: usize = 4_096;
+
+/// A turn that has not ended.
+struct OpenTurn {
+    id: WaitId,
+    /// The new requests that wait for its end. Dropping a sender wakes its request.
+    newcomers: Vec<oneshot::Sender<()>>,
 }
 
 /// Identifies a wait by the start timestamp of its transaction and its ticket, so older transactions sort first.
@@ -137,32 +153,71 @@ impl LockWaits {
         Ok(LockWait { turn, deadlock: None, guard: QueueGuard { waits: self.clone(), id } })
     }
 
-    /// Gives the oldest waiter its turn. Called when the lock on `key` is released.
+    /// Gives the oldest waiter its turn. Called when the lock on `key` is released, before its latch is.
     pub fn wake(self: &Arc<Self>, key: &Key) {
         let holder = self.holder(key);
-        self.wake_next(key, holder.unwrap_or(Ts::ZERO));
+        self.wake_next(key, holder.unwrap_or(Ts::ZERO), None);
     }
 
-    /// Gives the oldest waiter for `key` its turn, after transaction `released_by` has unlocked the key.
-    fn wake_next(self: &Arc<Self>, key: &Key, released_by: Ts) {
+    /// Gives the oldest waiter for `key` its turn, after transaction `released_by` has unlocked the key. If the turn
+    /// `dropped` is being passed on, it must still be the key's latest.
+    fn wake_next(self: &Arc<Self>, key: &Key, released_by: Ts, dropped: Option<WaitId>) {
         let mut queues = self.queues.lock();
-        let oldest = queues.by_key.get(key).and_then(|queue| queue.waiters.keys().next().copied());
-        let sender = oldest.and_then(|id| queues.leave(id));
-        if let Some((woken_txn, _)) = oldest
-            && let Some(queue) = queues.by_key.get_mut(key)
-        {
-            // The rest now wait for the woken transaction. An edge to the old holder could cause a false deadlock, if
-            // that holder goes on to request one of their keys.
-            queue.holder = woken_txn;
+        if dropped.is_some_and(|id| !queues.is_latest_turn(key, id)) {
+            return;
         }
+        queues.turns.remove(key);
+
+        let Some(queue) = queues.by_key.get_mut(key) else { return };
+        let id = *queue.waiters.keys().next().expect("no queue is empty");
+        // The rest now wait for the woken transaction. An edge to the old holder could cause a false deadlock, if that
+        // holder goes on to request one of their keys.
+        (queue.holder, _) = id;
+        let sender = queues.leave(id).expect("the oldest waiter is in its queue");
+        queues.turns.insert(key.clone(), OpenTurn { id, newcomers: Vec::new() });
 
         // Unlock before sending: a turn that cannot be delivered is dropped, which calls this function again.
         drop(queues);
-        if let Some(sender) = sender {
-            let turn = LockTurn { waits: self.clone(), key: Some(key.clone()), released_by };
-            // If the waiter has just left, the turn comes back in the error, and dropping it passes it on.
-            let _ = sender.send(turn);
+        let turn = LockTurn { waits: self.clone(), id, key: Some(key.clone()), released_by };
+        // If the waiter has just left, the turn comes back in the error, and dropping it passes it on.
+        let _ = sender.send(turn);
+    }
+
+    /// If it is a waiter's turn for one of `keys`, returns a receiver that completes when that turn ends. The caller
+    /// must hold the latches of `keys`.
+    pub fn end_of_turn(&self, keys: &[Key]) -> Option<oneshot::Receiver<()>> {
+        let mut queues = self.queues.lock();
+        let key = keys.iter().find(|key| queues.turns.contains_key(key))?;
+        let (sender, end) = oneshot::channel();
+        queues.turns.get_mut(key)?.newcomers.push(sender);
+        Some(end)
+    }
+
+    /// Takes over the turn that is kept for transaction `start_ts` at one of `keys`, if there is one.
+    pub fn reclaim_turn<'a>(
+        self: &Arc<Self>,
+        keys: impl IntoIterator<Item = &'a Key>,
+        start_ts: Ts,
+    ) -> Option<LockTurn> {
+        let mut queues = self.queues.lock();
+        let is_own = |turn: &OpenTurn| matches!(turn.id, (waiter, _) if waiter == start_ts);
+        let key = keys.into_iter().find(|key| queues.turns.get(key).is_some_and(is_own))?;
+
+        // With a new ticket, the kept turn is no longer the latest.
+        let id = (start_ts, queues.next_ticket);
+        queues.next_ticket += 1;
+        queues.turns.get_mut(key)?.id = id;
+        Some(LockTurn { waits: self.clone(), id, key: Some(key.clone()), released_by: Ts::ZERO })
+    }
+
+    /// Records that the turn of transaction `start_ts` has ended with a conflict. Returns whether an earlier one has.
+    pub fn record_conflict(&self, start_ts: Ts) -> bool {
+        let conflicted = &mut self.queues.lock().conflicted;
+        let is_first = conflicted.insert(start_ts);
+        if conflicted.len() > CONFLICTED_MAX {
+            conflicted.pop_first();
         }
+        !is_first
     }
 
     /// Returns the current wait-for edges, oldest waiter first.
@@ -191,6 +246,10 @@ impl LockWaits {
 }
 
 impl WaitQueues {
+    fn is_latest_turn(&self, key: &Key, id: WaitId) -> bool {
+        self.turns.get(key).is_some_and(|turn| turn.id == id)
+    }
+
     /// Removes a waiter from its queue. Returns the channel that wakes it, or `None` if it had already left.
     fn leave(&mut self, id: WaitId) -> Option<oneshot::Sender<LockTurn>> {
         let (key, _) = self.waits.remove(&id)?;
@@ -341,6 +400,7 @@ impl Drop for QueueGuard {
 /// The right to request a key's lock next. Dropping it wakes the next waiter.
 pub struct LockTurn {
     waits: Arc<LockWaits>,
+    id: WaitId,
     /// The key whose next waiter is woken on drop; `None` if the turn must not be passed on.
     key: Option<Key>,
     /// The transaction that had the lock.
@@ -353,6 +413,9 @@ impl LockTurn {
     pub fn end_with_holder(mut self, holder: Ts) {
         let Some(key) = self.key.take() else { return };
         let mut queues = self.waits.queues.lock();
+        if queues.is_latest_turn(&key, self.id) {
+            queues.turns.remove(&key);
+        }
         let Some(queue) = queues.by_key.get_mut(&key) else { return };
         queue.holder = holder;
 
@@ -363,8 +426,7 @@ impl LockTurn {
 
         for sender in senders {
             // No key: the lock is held, so this turn must not be passed on.
-            let turn =
-                LockTurn { waits: self.waits.clone(), key: None, released_by: self.released_by };
+            let turn = LockTurn { waits: self.waits.clone(), key: None, ..self };
             let _ = sender.send(turn);
         }
     }
@@ -383,7 +445,7 @@ impl LockTurn {
 impl Drop for LockTurn {
     fn drop(&mut self) {
         if let Some(key) = self.key.take() {
-            self.waits.wake_next(&key, self.released_by);
+            self.waits.wake_next(&key, self.released_by, Some(self.id));
         }
     }
 }

@@ -36,6 +36,7 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::{DataSpace, data_range};
 use skerry_raftstore::engine::{KeyRange, WriteBatch};
+use skerry_raftstore::region::pessimistic_locks::PessimisticLocks;
 
 use crate::mvcc::{Key, Mvcc, MvccReader, ReadRules};
 pub use crate::mvcc::{ReleasedLock, error};
@@ -46,6 +47,7 @@ pub mod contention;
 pub mod deadlock;
 pub mod deadlock_reporter;
 pub(crate) mod executor;
+mod in_memory_locks;
 pub mod key_codec;
 pub mod lock_retry;
 pub mod lock_waits;
@@ -171,11 +173,12 @@ pub trait WriteCommand: Clone + Send + 'static {
             check_key(&view.region, key.as_bytes())?;
         }
 
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
+        let mut mvcc = Mvcc::new(MvccReader::for_leader(view));
         let mut context = WriteContext { view, concurrency, memory_locks: None };
         let output = self.process(&mut mvcc, &mut context)?;
         let (batch, released_locks) = mvcc.finish()?;
-        Ok(WriteEffect { batch, output, memory_locks: context.memory_locks, released_locks })
+        let table = in_memory_locks::table_for(view, &batch)?;
+        Ok(WriteEffect { batch, table, output, memory_locks: context.memory_locks, released_locks })
     }
 }
 
@@ -201,6 +204,8 @@ pub trait RegionCommand: Clone + Send + 'static {
 pub struct WriteEffect<A> {
     /// To be written with the view's term. Nothing needs to be written if it is empty.
     pub batch: WriteBatch,
+    /// The table that may take the batch instead of raft, because it changes only in-memory pessimistic locks.
+    pub table: Option<Arc<PessimisticLocks>>,
     /// Returned once the batch is durable.
     pub output: A,
     /// Locks that are in memory until the batch is durable.

@@ -293,7 +293,7 @@ fn load_locks(
     let unique_keys: BTreeSet<_> = keys.iter().collect();
     for key in unique_keys {
         check_key(&view.region, key.as_bytes())?;
-        let locks = MvccReader::new(&*view.data).locks_without_large_secondaries(key)?;
+        let locks = MvccReader::for_leader(view).locks_without_large_secondaries(key)?;
         for lock in locks.into_iter().filter(&filter) {
             matching.push((key.clone(), Lock { secondaries: Vec::new(), ..lock }));
         }

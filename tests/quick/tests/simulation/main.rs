@@ -24,6 +24,7 @@ mod hot_keys;
 mod kind;
 mod lease_model;
 mod message_counts;
+mod pessimistic_locks;
 mod planted;
 mod presets;
 mod thin_links;
@@ -237,6 +238,8 @@ const TRANSACTIONAL: SeedKind = SeedKind {
         "txn: commit below what was promised",
         "txn: commit refused, rolled back",
         "txn: waited for a lock",
+        "txn: locks written out",
+        "txn: leader with locks in memory replaced",
         "txn: deadlock",
         "txn: deadlock over stores",
         "txn: deadlock over stores, of three or more",

@@ -275,6 +275,22 @@ fn bugs_planted_in_members_are_found() {
 
 #[test]
 #[ignore = "nightly"]
+fn bugs_planted_in_pessimistic_locks_are_found() {
+    use skerry_raftstore::planted::Planted::*;
+    use skerry_storage::planted::Planted::*;
+
+    find_all(&[
+        (Store(LocksSurviveTerm), TRANSACTIONAL.settings, 3),
+        (Store(OverwrittenLockStays), TRANSACTIONAL.settings, 1),
+        (Store(LocksNotWrittenOut), TRANSACTIONAL.settings, 1),
+        (Store(LocksInMemoryDuringMove), TRANSACTIONAL.settings, 1),
+        (Executor(StoredLockChangedInMemory), TRANSACTIONAL.settings, 1),
+        (Executor(LostLockUnchecked), TRANSACTIONAL.settings, 2),
+    ]);
+}
+
+#[test]
+#[ignore = "nightly"]
 fn bugs_planted_in_executors_are_found() {
     use skerry_client_core::planted::Planted::{LockIgnoresReads, StoreFailureForgotten};
     use skerry_storage::planted::Planted::*;

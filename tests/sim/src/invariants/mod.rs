@@ -152,6 +152,8 @@ invariants! {
     PRIMARY_FIRST = "in two-phase commit the primary key is committed first";
     MIN_COMMIT_TS_RESPECTED = "no commit is below its lock's min_commit_ts";
     LOCK_IS_OPEN = "a lock's transaction has not ended at that key";
+    MEMORY_LOCK_IS_CURRENT = "a lock in a leader's memory agrees with the stored data";
+    MOVE_KEEPS_LOCKS = "a split or merge loses no pessimistic lock";
     SHARED_STAYS = "a key is not written under a shared lock";
     VALUE_IS_THERE = "the record of a long value has its value";
     NO_COMMIT_BELOW_READ = "nothing is committed at or below a timestamp that was read";

@@ -28,7 +28,7 @@ use skerry_storage::txn::error::WaitEdge;
 use skerry_storage::txn::lock_waits::{DeadlockFuture, DeadlockWatcher, WaitInfo};
 
 use super::TxnEvent;
-use super::server::{Server, lock_holder};
+use super::server::Server;
 use crate::invariants::InvariantViolation;
 use crate::invariants::cycles::{ActiveWait, LeaderTerm};
 use crate::trace::{MILLISECOND, Moment};
@@ -483,7 +483,7 @@ impl World {
         is_connected && is_running && !is_slow
     }
 
-    /// Returns a store's lock waits, each with the transaction that holds the lock in the store's engine now.
+    /// Returns a store's lock waits, each with the transaction that holds the lock at that store now.
     fn active_waits(&self, node: usize, server: &Server) -> Vec<ActiveWait> {
         if server.lock_waits().is_empty() {
             return Vec::new();
@@ -493,7 +493,8 @@ impl World {
         let mut waits = Vec::new();
         for (&id, wait) in server.lock_waits() {
             // A duplicated request may wait for the lock that its first copy acquired.
-            let holder = lock_holder(&*view, &wait.key).filter(|holder| *holder != wait.waiter);
+            let holder =
+                server.lock_holder(&*view, &wait.key).filter(|holder| *holder != wait.waiter);
             let boundary = region_key(wait.key.as_bytes()).expect("user keys have the data prefix");
             let leader = self
                 .invariants

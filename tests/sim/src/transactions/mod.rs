@@ -69,6 +69,7 @@ mod dialect;
 mod faults;
 mod gc;
 pub(crate) mod hostile;
+mod in_memory_locks;
 mod mailbox;
 mod observe;
 mod ranges;

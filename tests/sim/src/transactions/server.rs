@@ -35,16 +35,17 @@ use skerry_proto::kvrpcpb::{self, BatchGetRequest, FlushRequest, FlushResponse, 
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::tikvpb::tikv_server::Tikv;
-use skerry_proto::types::{StoreId, Ts};
+use skerry_proto::types::{RegionId, StoreId, Ts};
 use skerry_raftstore::engine::empty_ranges::EmptyRangeView;
 use skerry_raftstore::engine::{
     ColumnFamily, Cursor, Engine, KeyRange, View, WriteBatch, cache_only,
 };
+use skerry_raftstore::region::pessimistic_locks::PessimisticLocks;
 use skerry_raftstore::shared::changes::ChangeLog;
 use skerry_raftstore::shared::local_reader::UnconfirmedView;
 use skerry_raftstore::store::Store;
 use skerry_storage::gc::worker::{GcDeps, GcWorker};
-use skerry_storage::mvcc::{Key, MvccReader};
+use skerry_storage::mvcc::{Key, Lock};
 use skerry_storage::raw::{RawLimits, RawStore};
 use skerry_storage::storage::future::ResultSender;
 use skerry_storage::storage::{
@@ -59,6 +60,7 @@ use tokio::sync::oneshot;
 
 use super::deadlocks::{DeadlockState, DetectorOutput};
 use super::gc::{StatusQuery, StatusQueryQueue};
+use super::in_memory_locks::LockTables;
 use super::mailbox::Delivery;
 use super::resolved_ts::ResolvedTsRounds;
 use super::service::{self, KvService};
@@ -143,7 +145,7 @@ pub(super) fn request_context(region: &Region, peer: Peer) -> kvrpcpb::Context {
 /// The transaction layer of one running store, with a deterministic executor for its tasks.
 pub struct Server {
     service: KvService,
-    sleeps: PendingTimers,
+    runtime: Arc<ServiceRuntime>,
     store: Arc<TxnStore>,
     storage: Arc<ReplicatedStorage>,
     delayed_storage: Arc<DelayedStorage>,
@@ -153,6 +155,7 @@ pub struct Server {
     /// This store's state for detecting deadlocks that span several stores.
     pub(super) deadlocks: DeadlockState,
     pub(super) rounds: ResolvedTsRounds,
+    pub(super) lock_tables: LockTables,
     gc_worker: Rc<GcWorker>,
     /// The regions that this store leads, as the GC worker sees them.
     led_regions: Arc<Mutex<Vec<Arc<Region>>>>,
@@ -254,13 +257,9 @@ impl Server {
         settings: &Settings,
     ) -> Server {
         let disk_space = store.handle().disk_space().clone();
-        let permits = Permits::new(WRITES_MAX, 1 << 20);
-        let storage =
-            ReplicatedStorage::new(id, store.handle().clone(), permits, DiskSpace::new(id));
-        let delayed_storage =
-            Arc::new(DelayedStorage { inner: storage.clone(), held: Mutex::default() });
-        let timestamps =
-            Arc::new(TimestampQueue { clock: clock.clone(), pending: Mutex::default() });
+        let storage = build_storage(id, store);
+        let delayed_storage = DelayedStorage::new(storage.clone());
+        let timestamps = TimestampQueue::new(clock.clone());
 
         let raw = build_raw_store(delayed_storage.clone(), clock.clone());
         let read_pool = raw.read_pool().clone();
@@ -273,8 +272,7 @@ impl Server {
         );
         let scopes = if settings.hostile { hostile::scopes() } else { Default::default() };
         let (deadlocks, reporter) = DeadlockState::new(clock.clone(), scopes.clone());
-        let sleeps = PendingTimers::default();
-        let runtime = Arc::new(ServiceRuntime { clock: clock.clone(), sleeps: sleeps.clone() });
+        let runtime = ServiceRuntime::new(clock.clone());
         let executor = executor
             .with_runtime(runtime.clone())
             .with_safe_points(SafePoints::new(clock.clone()))
@@ -290,11 +288,17 @@ impl Server {
         let led_regions: Arc<Mutex<Vec<Arc<Region>>>> = Arc::default();
         let gc_worker = build_gc_worker(id, &store, disk_space, &led_regions, &status_queries);
 
-        let service =
-            service::build(id, raw, store.clone(), engine, delayed_storage.clone(), runtime);
+        let service = service::build(
+            id,
+            raw,
+            store.clone(),
+            engine,
+            delayed_storage.clone(),
+            runtime.clone(),
+        );
         Server {
             service,
-            sleeps,
+            runtime,
             store,
             storage,
             delayed_storage,
@@ -303,6 +307,7 @@ impl Server {
             read_pool,
             deadlocks,
             rounds: ResolvedTsRounds::default(),
+            lock_tables: LockTables::default(),
             gc_worker: Rc::new(gc_worker),
             led_regions,
             is_gc_running: Rc::default(),
@@ -401,6 +406,17 @@ impl Server {
         self.storage.dropped_replies()
     }
 
+    pub(super) fn pessimistic_locks(&self, region_id: RegionId) -> Option<Arc<PessimisticLocks>> {
+        self.storage.pessimistic_locks(region_id)
+    }
+
+    /// Returns the transaction that holds the lock on a key, in `view` or in memory.
+    pub(super) fn lock_holder(&self, view: &dyn View, key: &Key) -> Option<Ts> {
+        let stored = view.get(ColumnFamily::Lock, key.as_bytes()).expect("in-memory reads succeed");
+        let entry = stored.or_else(|| self.lock_tables.entry(key))?;
+        Some(Lock::decode_all(&entry).expect("stores write valid data")[0].start_ts)
+    }
+
     /// The highest read timestamp so far.
     pub(super) fn max_ts(&self) -> Ts {
         self.store.max_ts()
@@ -478,6 +494,11 @@ impl Server {
                 self.delay_view(pending_view, reply, draw_view_delay());
             }
 
+            let spawned = std::mem::take(&mut *self.runtime.spawned.lock());
+            for task in spawned {
+                self.spawn(None, Box::pin(task.map(|()| Box::new(|| {}) as Delivery)));
+            }
+
             let woken_ids = std::mem::take(&mut *self.woken.lock());
             // The read pool has no threads. It runs when all tasks are blocked, and may wake some of them.
             if woken_ids.is_empty() && !self.read_pool.run_next_slice() {
@@ -496,7 +517,7 @@ impl Server {
 
         self.track_waits();
         let mut side_channel = self.side_channel.borrow_mut();
-        side_channel.timers.append(&mut self.sleeps.lock());
+        side_channel.timers.append(&mut self.runtime.sleeps.lock());
         PollOutput {
             finished,
             timers: std::mem::take(&mut side_channel.timers),
@@ -538,10 +559,21 @@ impl Server {
     }
 }
 
-/// Queues the timers of the gRPC handlers and the executor for the world.
+/// Queues the timers and tasks of the gRPC handlers and the executor for the world.
 struct ServiceRuntime {
     clock: Arc<dyn Clock>,
     sleeps: PendingTimers,
+    spawned: Mutex<Vec<BoxFuture<'static, ()>>>,
+}
+
+impl ServiceRuntime {
+    fn new(clock: Arc<dyn Clock>) -> Arc<ServiceRuntime> {
+        Arc::new(ServiceRuntime {
+            clock,
+            sleeps: PendingTimers::default(),
+            spawned: Mutex::default(),
+        })
+    }
 }
 
 impl Runtime for ServiceRuntime {
@@ -561,9 +593,14 @@ impl Runtime for ServiceRuntime {
         Box::pin(receiver.map(drop))
     }
 
-    fn spawn(&self, _: BoxFuture<'static, ()>) {
-        unreachable!("the handlers use their runtime only for timers");
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.spawned.lock().push(task);
     }
+}
+
+fn build_storage(id: StoreId, store: &Store) -> Arc<ReplicatedStorage> {
+    let permits = Permits::new(WRITES_MAX, 1 << 20);
+    ReplicatedStorage::new(id, store.handle().clone(), permits, DiskSpace::new(id))
 }
 
 /// Creates the raw store. Its read pool has no threads, because [`Server::poll`] runs the reads.
@@ -591,15 +628,6 @@ fn build_gc_worker(
         // No notification is needed: the store reports often.
         on_progress: Box::new(|| {}),
     })
-}
-
-/// Returns the transaction that holds the lock on a key.
-pub(super) fn lock_holder(view: &dyn View, key: &Key) -> Option<Ts> {
-    MvccReader::new(view)
-        .locks(key)
-        .expect("in-memory reads do not fail")
-        .first()
-        .map(|lock| lock.start_ts)
 }
 
 /// Suspends a task for a `duration` of simulated time.
@@ -663,6 +691,12 @@ struct DelayedStorage {
     held: Mutex<Vec<HeldView>>,
 }
 
+impl DelayedStorage {
+    fn new(inner: Arc<ReplicatedStorage>) -> Arc<DelayedStorage> {
+        Arc::new(DelayedStorage { inner, held: Mutex::default() })
+    }
+}
+
 impl Storage for DelayedStorage {
     fn permits(&self) -> &Arc<Permits> {
         self.inner.permits()
@@ -681,6 +715,10 @@ impl Storage for DelayedStorage {
         permit: Permit,
     ) -> StorageFuture<()> {
         self.inner.async_write(context, batch, permit)
+    }
+
+    fn pessimistic_locks(&self, region_id: RegionId) -> Option<Arc<PessimisticLocks>> {
+        self.inner.pessimistic_locks(region_id)
     }
 
     fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {
@@ -713,6 +751,10 @@ struct TimestampQueue {
 }
 
 impl TimestampQueue {
+    fn new(clock: Arc<dyn Clock>) -> Arc<TimestampQueue> {
+        Arc::new(TimestampQueue { clock, pending: Mutex::default() })
+    }
+
     /// Queues a request, and returns a future for its reply. The future never completes if the request is dropped.
     fn request<T: Send + Unpin + 'static>(
         &self,

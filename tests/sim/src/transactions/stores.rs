@@ -180,7 +180,7 @@ impl World {
                 let view = self.nodes[node].disk().engine().view();
                 let waits: Vec<_> = server.lock_waits().values().cloned().collect();
                 TxnInvariants::check_no_wait_cycle(
-                    |key| super::server::lock_holder(&*view, key),
+                    |key| server.lock_holder(&*view, key),
                     &wait,
                     &waits,
                 )

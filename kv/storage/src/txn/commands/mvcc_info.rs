@@ -8,9 +8,10 @@ use skerry_raftstore::engine::{ColumnFamily, Cursor};
 
 use crate::account;
 use crate::mvcc::key::split_version;
-use crate::mvcc::{Key, Lock, RecordKind, RecordRef};
+use crate::mvcc::{Key, Lock, MvccReader, RecordKind, RecordRef};
 use crate::storage::{RegionView, check_key};
 use crate::txn::error::{Result, lock_op};
+use crate::txn::in_memory_locks::scan_locks_until;
 use crate::txn::range_in_region;
 
 /// Returns everything that the view holds for `key`, newest first. Does not raise `max_ts`.
@@ -65,7 +66,7 @@ fn with_lock_only(view: &RegionView, key: &Key) -> Result<MvccInfo> {
     check_key(&view.region, key.as_bytes())?;
 
     let mut info = MvccInfo::default();
-    if let Some(bytes) = view.data.get(ColumnFamily::Lock, key.as_bytes())? {
+    if let Some(bytes) = MvccReader::for_leader(view).lock_entry(key)? {
         account::charge(bytes.len())?;
         info.lock = Some(lock_to_wire(Lock::decode(&bytes)?));
     }
@@ -79,8 +80,7 @@ pub(crate) fn by_start_ts(view: &RegionView, start_ts: Ts) -> Result<Option<(Key
     let mut touched_keys = BTreeSet::new();
 
     // The transaction's first key may have either a lock or a record, so find the first of each.
-    let mut locks = view.data.cursor(ColumnFamily::Lock, &range)?;
-    scan_until(&mut *locks, |key, value| {
+    scan_locks_until(view, &range, |key, value| {
         let holders = Lock::decode_all_without_large_secondaries(value)?;
         let is_match = holders.iter().any(|lock| lock.start_ts == start_ts);
         if is_match {

@@ -12,7 +12,7 @@
 //!
 //! As in TiKV, a request that has waited gets a conflict when its turn comes, even if nothing was written
 //! ([`PessimisticLock::retry_error`]). Clients rely on this to rerun the statement at a new timestamp. With *force*,
-//! the request gets the lock instead.
+//! the request gets the lock instead. The executor lets no new request overtake either kind of waiter.
 //!
 //! A request for a shared lock joins the existing holders, unless a writer is already waiting: a stream
 //! of shared requests would starve it. Only a sole holder can make a shared lock exclusive.

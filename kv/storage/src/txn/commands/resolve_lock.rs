@@ -10,12 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::{ColumnFamily, KeyRange};
+use skerry_raftstore::engine::KeyRange;
 
 use crate::mvcc::{Key, Lock, Mvcc, RecordKind, RollbackRetention};
 use crate::planted::planted_bug;
 use crate::storage::RegionView;
 use crate::txn::error::{Error, Result};
+use crate::txn::in_memory_locks::scan_locks_until;
 use crate::txn::{RegionCommand, WriteCommand, WriteContext, range_in_region};
 
 /// The most locks that one command resolves, to keep its latches few and its write small.
@@ -227,14 +228,12 @@ impl LockSearch {
 
         let mut keys = Vec::new();
         let mut selected_locks = 0;
-        let mut cursor = view.data.cursor(ColumnFamily::Lock, &range)?;
-        let mut is_valid = cursor.seek_to_first()?;
         let mut scanned_keys = 0;
         let mut scanned_bytes = 0;
-        while is_valid {
-            let key = Key::from_encoded(cursor.key());
+        let is_at_limit = scan_locks_until(view, &range, |key, entry| {
+            let key = Key::from_encoded(key);
             self.last_key = Some(key.clone());
-            let holders = Lock::decode_all(cursor.value())?;
+            let holders = Lock::decode_all(entry)?;
             if holders.iter().any(&filter) {
                 selected_locks += holders.len();
                 keys.push(key);
@@ -242,16 +241,12 @@ impl LockSearch {
 
             scanned_keys += 1;
             scanned_bytes += holders.iter().map(Lock::key_bytes).sum::<usize>();
-            if selected_locks >= COMMAND_LOCKS_MAX
+            Ok(selected_locks >= COMMAND_LOCKS_MAX
                 || scanned_keys >= SEARCH_LOCKS_MAX
-                || scanned_bytes >= SEARCH_BYTES_MAX
-            {
-                return Ok(Some(keys));
-            }
-            is_valid = cursor.next()?;
-        }
+                || scanned_bytes >= SEARCH_BYTES_MAX)
+        })?;
 
-        self.is_done = true;
-        Ok((!keys.is_empty()).then_some(keys))
+        self.is_done = !is_at_limit;
+        Ok((is_at_limit || !keys.is_empty()).then_some(keys))
     }
 }

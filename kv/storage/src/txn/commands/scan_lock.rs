@@ -1,8 +1,8 @@
 //! ScanLock: lists the locks of transactions that started at or below a timestamp, so that the caller can resolve them.
 //! Before old versions are dropped, no transaction may remain that could still read or commit below it.
 //!
-//! In-memory locks are included, since they are about to be written. The locks of one-phase commits are not: they are
-//! never written, so there is nothing to resolve.
+//! In-memory locks are included: pessimistic ones, and those that are about to be written. The locks of one-phase
+//! commits are not: they are never written, so there is nothing to resolve.
 //!
 //! Each holder of a shared lock is listed as a separate lock, which even old clients can resolve.
 
@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::ColumnFamily;
 
 use crate::account;
 use crate::mvcc::{Key, Lock};
 use crate::storage::RegionView;
 use crate::txn::error::Result;
+use crate::txn::in_memory_locks::scan_locks_until;
 use crate::txn::timestamps::concurrency::ConcurrencyManager;
 use crate::txn::{ReadCommand, encode_range, range_in_region};
 
@@ -69,18 +69,16 @@ impl ReadCommand for ScanLock {
             }
         }
 
-        let mut cursor = view.data.cursor(ColumnFamily::Lock, &range)?;
-        let mut is_valid = cursor.seek_to_first()?;
-        let mut stored_count = 0;
-        while is_valid && stored_count < limit {
-            let holders = Lock::decode_all_without_large_secondaries(cursor.value())?;
+        let mut found_count = 0;
+        scan_locks_until(view, &range, |key, entry| {
+            let holders = Lock::decode_all_without_large_secondaries(entry)?;
             for lock in holders.into_iter().filter(is_listed) {
-                account::charge(3 * size_of::<Lock>() + cursor.key().len() + lock.key_bytes())?;
-                locks.insert((Key::from_encoded(cursor.key()), lock.start_ts), lock);
-                stored_count += 1;
+                account::charge(3 * size_of::<Lock>() + key.len() + lock.key_bytes())?;
+                locks.insert((Key::from_encoded(key), lock.start_ts), lock);
+                found_count += 1;
             }
-            is_valid = cursor.next()?;
-        }
+            Ok(found_count >= limit)
+        })?;
 
         Ok(locks.into_iter().take(limit).map(|((key, _), lock)| (key, lock)).collect())
     }

@@ -29,7 +29,8 @@
 //!    published locks and admission are held until the write completes, even if the caller is cancelled. Then wake the
 //!    requests that wait for the keys it has released, and return the output.
 //!
-//! A command with an empty batch skips the write.
+//! A command with an empty batch skips the write. So does one that changes only pessimistic locks, if the leader can
+//! keep them in memory (`kv/storage/src/txn/in_memory_locks.rs`).
 //!
 //! # A lock request that waits
 //!
@@ -44,24 +45,22 @@
 //! The executor knows no wire format, tracks no deadlines, and never retries a failed command. It starts
 //! over only to wait for the scheduler: to renew the safe point's lease, or to refresh `max_ts`.
 
-use std::borrow::Cow;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use skerry_base::key_scope::KeyScopes;
 use skerry_base::runtime::Runtime;
 use skerry_proto::kvrpcpb::{MvccInfo, MvccLimit};
 use skerry_proto::txn_status::TxnStatusClient;
-use skerry_proto::types::{StoreId, Term, Ts};
+use skerry_proto::types::{RegionId, StoreId, Term, Ts};
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::store::stored::StoredReplicas;
 
 use super::contention::ContentionManager;
 use super::error::{Error, Result, WaitEdge};
 use super::key_codec::TxnKeyCodec;
-use super::lock_waits::{DeadlockWatcher, LockTurn, LockWait, LockWaits};
+use super::lock_waits::{DeadlockWatcher, LockWait, LockWaits};
 use super::resolved::ResolvedTs;
 use super::timestamps::concurrency::{ConcurrencyManager, MemoryLockGuard};
 use super::timestamps::horizon::{TimestampSource, TsHorizon};
@@ -77,12 +76,11 @@ use crate::storage::{
 };
 use crate::txn::commands::delete_range::DeletionLog;
 use crate::txn::commands::mvcc_info;
-use crate::txn::commands::pessimistic_lock::{
-    KeyLockResult, PessimisticLock, PessimisticLockResult,
-};
+use crate::txn::commands::pessimistic_lock::KeyLockResult;
 use crate::txn::commands::resolve_lock::STEP_BYTES;
 use crate::txn::{LockAdmission, SafePoints};
 
+mod lock_requests;
 mod range_deletions;
 mod scheduler_waits;
 
@@ -258,6 +256,11 @@ impl TxnStore {
         self.concurrency.max_ts()
     }
 
+    /// Whether the region's leader is on this store, and has pessimistic locks in memory.
+    pub(crate) fn has_pessimistic_locks_in_memory(&self, region_id: RegionId) -> bool {
+        self.storage.pessimistic_locks(region_id).is_some_and(|table| !table.is_empty())
+    }
+
     /// The number of waiting lock requests.
     pub fn lock_waiter_count(&self) -> usize {
         self.waits.waiter_count()
@@ -351,76 +354,6 @@ impl TxnStore {
     ) -> Result<C::Output> {
         let prepared = self.prepare_write(context, command, permit).await?;
         self.finish_write(context, prepared).await
-    }
-
-    /// Runs a lock request until it succeeds or has to wait. `turn` is set when retrying after a wait. The client's
-    /// `tag` identifies the request in a deadlock report.
-    pub async fn lock(
-        &self,
-        context: &RequestContext,
-        command: &PessimisticLock,
-        tag: &Bytes,
-        turn: Option<LockTurn>,
-        permit: Permit,
-    ) -> Result<LockOutcome> {
-        // A new request for a shared lock queues behind waiting writers, or it could starve them.
-        let queued_command = match turn {
-            Some(_) => Cow::Borrowed(command),
-            None => command.queued_behind_writers(&self.waits),
-        };
-        let prepared = self.prepare_write(context, &*queued_command, permit).await?;
-        let PreparedWrite { effect, term, keys, latch, admission, permit } = prepared;
-        let WriteEffect { batch, output, memory_locks, released_locks } = effect;
-
-        let (key, locks) = match output {
-            PessimisticLockResult::Done(output) => {
-                // As in TiKV, a request that has waited gets a conflict, and its client reruns the statement at a new
-                // timestamp. The batch is discarded, and the turn passes to the next waiter. A client that sets `force`
-                // wants the lock despite the conflict.
-                if !command.force
-                    && let Some(turn) = &turn
-                    && let Some(key) = turn.key()
-                {
-                    return Err(command.retry_error(key, turn.released_by())?);
-                }
-
-                let effect = WriteEffect { batch, output, memory_locks, released_locks };
-                let prepared = PreparedWrite { effect, term, keys, latch, admission, permit };
-                let results = self.finish_write(context, prepared).await?;
-
-                // Dropping the turn wakes the next waiter. That is pointless if the key is now locked exclusively.
-                let is_held_exclusively = !command.lock_only_if_exists && !command.is_shared();
-                if let Some(turn) = turn.filter(|_| is_held_exclusively) {
-                    turn.end_with_holder(command.start_ts);
-                }
-                return Ok(LockOutcome::Done(results));
-            }
-            PessimisticLockResult::Wait { key, locks } if command.no_wait => {
-                return Err(Error::locked_by(&key, &locks));
-            }
-            PessimisticLockResult::Wait { key, locks } => (key, locks),
-        };
-
-        // Join the queue while holding the latch. Unlocking needs the latch too, so no wake-up can be missed.
-        let waiter = command.start_ts;
-        let holder = locks[0].start_ts;
-        let wait = self.waits.enqueue(&key, holder, waiter, tag).map_err(Error::Deadlock)?;
-        if command.is_shared() {
-            wait.mark_shared();
-        }
-
-        // `enqueue` sees only this store's waits. Other cycles are left to the cluster's detector.
-        let wait = match &self.deadlock_watcher {
-            Some(watcher) => wait.with_deadlock_watcher(&**watcher, waiter, &key, tag),
-            None => wait,
-        };
-        drop(latch);
-
-        // If the request was woken for this key, another transaction has taken it first. Do not wake the next waiter.
-        if let Some(turn) = turn.filter(|turn| turn.key() == Some(&key)) {
-            turn.end_with_holder(holder);
-        }
-        Ok(LockOutcome::Wait { wait, locked: Error::locked_by(&key, &locks) })
     }
 
     /// Runs a region-wide command in small steps, each with its own permit.
@@ -588,16 +521,24 @@ impl TxnStore {
         prepared: PreparedWrite<A>,
     ) -> Result<A> {
         let PreparedWrite { effect, term, keys, latch, admission, permit } = prepared;
-        let WriteEffect { batch, output, memory_locks, released_locks } = effect;
+        let WriteEffect { mut batch, table, output, memory_locks, released_locks } = effect;
+
+        // The table belongs to the view's term, so a lock that a deposed leader grants here is merely lost.
+        if table.is_some_and(|table| table.try_apply(&batch)) {
+            batch = WriteBatch::new();
+            for released in &released_locks {
+                self.contention.on_released_in_memory(&released.key);
+            }
+        }
 
         let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released: released_locks };
         let latch = Some(latch);
         planted_bug!(LatchReleasedEarly if memory_locks.is_none(), let latch = latch.and(None));
         let guards = WriteGuards {
             _memory_locks: memory_locks,
+            _wake: wake,
             _latch: latch,
             _admission: admission,
-            _wake: wake,
             _write: (!batch.is_empty()).then(|| self.contention.begin_write(keys)),
         };
 
@@ -755,12 +696,12 @@ struct PreparedWrite<A> {
 }
 
 /// Held until a write completes. Fields drop in order: the published locks must be gone before the next latch holder
-/// publishes its own, and waiters are woken last.
+/// publishes its own, and a waiter must have its turn before that holder could take the released key.
 struct WriteGuards {
     _memory_locks: Option<MemoryLockGuard>,
+    _wake: WakeOnDrop,
     _latch: Option<Latch>,
     _admission: Option<LockAdmission>,
-    _wake: WakeOnDrop,
     _write: Option<super::contention::WriteGuard>,
 }
 

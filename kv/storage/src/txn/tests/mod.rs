@@ -71,7 +71,13 @@ impl World {
     fn view(&self) -> RegionView {
         let view = self.engine.view();
         let region = self.region.clone();
-        RegionView { data: view, region, term: Term::new(6), reads: Arc::default() }
+        RegionView {
+            data: view,
+            region,
+            term: Term::new(6),
+            reads: Arc::default(),
+            pessimistic_locks: None,
+        }
     }
 
     fn read<C: ReadCommand>(&self, mut command: C) -> Result<C::Output> {

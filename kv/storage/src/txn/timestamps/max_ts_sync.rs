@@ -77,7 +77,13 @@ mod tests {
         let region = Arc::new(Region { id, region_epoch, ..Region::default() });
         let view = MemoryEngine::new().view();
         let term = Term::new(term);
-        LeaderTerm::from_view(&RegionView { data: view, region, term, reads: Arc::default() })
+        LeaderTerm::from_view(&RegionView {
+            data: view,
+            region,
+            term,
+            reads: Arc::default(),
+            pessimistic_locks: None,
+        })
     }
 
     #[test]

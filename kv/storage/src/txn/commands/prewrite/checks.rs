@@ -11,8 +11,8 @@
 //! | no lock, our commit | already done | already done | already done |
 //! | no lock, our rollback | conflict: rolled back | rejected | conflict: rolled back |
 //!
-//! A pessimistic lock is lost when another client presumes the transaction dead and removes it. The transaction may
-//! still proceed if the key has not been written since.
+//! A pessimistic lock is lost when its leader fails, or when another client presumes the transaction dead and removes
+//! it. The transaction may still proceed if the key has not been written since it began.
 //!
 //! A record counts as a newer version even if it changed no data: another transaction held the key in the meantime, so
 //! this transaction's reads may be out of date.
@@ -253,8 +253,8 @@ impl Prewrite {
         }
     }
 
-    /// Tolerates a lost pessimistic lock if the key was not written since the transaction started. The lock's
-    /// `for_update_ts` is lost with it, so a request that expects a specific one fails.
+    /// Tolerates a lost pessimistic lock if the key was not written since the transaction started. Whatever its
+    /// `for_update_ts` was, the lock has then returned the version that is still the newest.
     fn check_unchanged(
         &self,
         reader: &mut MvccReader<'_>,
@@ -262,7 +262,8 @@ impl Prewrite {
     ) -> Result<NewestRecord> {
         let newest = reader.newest_record(&mutation.key, Ts::MAX)?;
         let is_newer = newest.as_ref().is_some_and(|(commit_ts, _)| *commit_ts >= self.start_ts);
-        if is_newer || mutation.expected_for_update_ts.is_some() {
+        planted_bug!(LostLockUnchecked, let is_newer = false);
+        if is_newer {
             return Err(
                 self.lock_not_found_error(&mutation.key, "the key may have been written since")?
             );

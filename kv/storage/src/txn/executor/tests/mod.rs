@@ -28,6 +28,7 @@ use crate::txn::commands::commit::Commit;
 use crate::txn::commands::delete_range::DeleteRange;
 use crate::txn::commands::get::{BatchGet, Get};
 use crate::txn::commands::heartbeat::TxnHeartBeat;
+use crate::txn::commands::pessimistic_lock::PessimisticLock;
 use crate::txn::commands::pessimistic_rollback::PessimisticRollback;
 use crate::txn::commands::prewrite::{CommitMode, Mutation, MutationOp, Prewrite, PrewriteResult};
 use crate::txn::commands::read_index::ReadIndex;
@@ -35,10 +36,12 @@ use crate::txn::commands::resolve_lock::{ResolveLockLite, ResolveLocks, ResolveR
 use crate::txn::commands::rollback::{Cleanup, Rollback};
 use crate::txn::commands::scan::Scan;
 use crate::txn::commands::scan_lock::ScanLock;
+use crate::txn::lock_waits::LockTurn;
 
 mod collecting;
 mod contention;
 mod faulty;
+mod in_memory_locks;
 mod safe_point;
 mod scheduler_waits;
 mod sharing;

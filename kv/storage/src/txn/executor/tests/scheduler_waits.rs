@@ -9,9 +9,22 @@ use super::views::{Log, Primary};
 use super::*;
 use crate::storage::future::StorageFuture;
 
-/// Timers that expire when their senders are dropped.
+/// Timers that expire when the test says so.
 #[derive(Default)]
-struct ManualTimers(Mutex<Vec<oneshot::Sender<()>>>);
+pub(super) struct ManualTimers {
+    timers: Mutex<Vec<oneshot::Sender<()>>>,
+    tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
+}
+
+impl ManualTimers {
+    /// Ends all timers, and with them the tasks that were spawned.
+    pub(super) fn expire(&self) {
+        self.timers.lock().clear();
+        for task in std::mem::take(&mut *self.tasks.lock()) {
+            futures_executor::block_on(task);
+        }
+    }
+}
 
 impl Runtime for ManualTimers {
     fn now(&self) -> MonotonicTime {
@@ -20,12 +33,12 @@ impl Runtime for ManualTimers {
 
     fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
         let (sender, receiver) = oneshot::channel();
-        self.0.lock().push(sender);
+        self.timers.lock().push(sender);
         Box::pin(async { receiver.await.unwrap_or_default() })
     }
 
-    fn spawn(&self, _: BoxFuture<'static, ()>) {
-        unreachable!("the executor spawns no task");
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.tasks.lock().push(task);
     }
 }
 
@@ -43,7 +56,7 @@ fn a_read_waits_for_the_scheduler_only_while_its_region_is_served() {
     let mut served = read(context());
     let mut moved = read(RequestContext { region_id: RegionId::new(99), ..context() });
 
-    timers.0.lock().clear();
+    timers.expire();
     let error = poll(&mut moved).expect("it has stopped waiting").unwrap_err();
     assert!(matches!(error.to_wire(), Err(crate::Error::Refused(_))));
     assert!(poll(&mut served).is_none());
@@ -100,7 +113,7 @@ fn assert_ends_with_its_region(
     assert_eq!(world.scheduler.asked.lock().len(), 1);
 
     storage.is_lost.store(true, Ordering::Relaxed);
-    timers.0.lock().clear();
+    timers.expire();
     let error = poll(&mut request).expect("it has stopped waiting").unwrap_err();
     assert!(matches!(error.to_wire(), Err(crate::Error::Refused(_))));
 }
