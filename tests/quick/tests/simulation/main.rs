@@ -18,8 +18,8 @@ use self::kind::SeedKind;
 
 mod bad_links;
 mod classic_bugs;
-mod garbage;
 mod commits;
+mod garbage;
 mod hot_keys;
 mod kind;
 mod lease_model;
