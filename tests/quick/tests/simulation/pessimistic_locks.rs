@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use skerry_base::config::ByteSize;
-use skerry_client::{Client, ErrorKind, Transaction};
+use skerry_client::{Client, ErrorKind, Transaction, WatchOptions};
 use skerry_client_core::LocksExt as _;
 use skerry_raftstore::engine::ColumnFamily;
 use skerry_raftstore::planted::Planted;
@@ -142,5 +142,22 @@ fn a_lost_lock_is_a_retryable_conflict_unless_its_key_is_unchanged() {
 
         assert_eq!(client.get("a").await.unwrap().unwrap(), b"newer");
         assert_eq!(client.get("b").await.unwrap().unwrap(), b"locked");
+    });
+}
+
+#[test]
+fn garbage_collection_finds_a_lock_in_a_region_without_stored_ones() {
+    run(async |lab, client| {
+        // A watch keeps the region resolved. Only then may garbage collection skip it.
+        let mut watch = client.watch(WatchOptions::prefix("")).await.unwrap();
+        lab.spawn(async move { while watch.next().await.is_ok() {} });
+
+        let mut txn = client.begin().await.unwrap();
+        txn.get_for_update("a").await.unwrap();
+        lab.sleep(5 * SECOND).await;
+
+        lab.schedule_gc(3 * SECOND);
+        lab.sleep(3 * SECOND).await;
+        assert_eq!(locked_keys(client).await, [""; 0]);
     });
 }

@@ -199,6 +199,12 @@ impl Lab {
         self.world.borrow_mut().script_client()
     }
 
+    /// Starts a round of garbage collection up to `lifetime` ago. The script must have started the client.
+    pub fn schedule_gc(&self, lifetime: Moment) {
+        let safe_point = self.world.borrow_mut().raise_safe_point(lifetime);
+        assert!(matches!(safe_point, Ok(Some(_))), "the safe point was not raised: {safe_point:?}");
+    }
+
     /// Starts or stops the clients that share keys.
     pub fn set_clients_active(&self, is_active: bool) {
         self.world.borrow_mut().set_clients_active(is_active);

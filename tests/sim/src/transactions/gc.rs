@@ -170,7 +170,7 @@ impl World {
     }
 
     /// Requests a safe point of `lifetime` ago and returns it; `None` if no timestamp is available.
-    pub(super) fn raise_safe_point(
+    pub(crate) fn raise_safe_point(
         &mut self,
         lifetime: Moment,
     ) -> Result<Option<Ts>, InvariantViolation> {
