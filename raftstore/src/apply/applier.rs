@@ -150,7 +150,7 @@ impl Applier {
             let operation = batch.operations().last().expect("the request was just added");
 
             if let Some(scan) = garbage::decode_scan(&self.region, operation) {
-                garbage::apply_scan(self.state.gc.get_or_insert_default(), &scan);
+                garbage::apply_scan(garbage::state_for_scan(&mut self.state), &scan);
                 continue;
             }
             if let Operation::Put(ColumnFamily::Write, key, _) = operation {

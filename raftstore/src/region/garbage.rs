@@ -79,6 +79,13 @@ pub(crate) fn decode_scan(region: &Region, operation: &Operation) -> Option<GcSc
     GcScan::decode(key.get(region.start_key.len() + SCAN_KEY_PADDING.len()..)?).ok()
 }
 
+/// Returns the state to which a scan applies. An earlier release has counted nothing, so any of its writes may have
+/// been a delete. Scans then stay due until the safe point has passed them all.
+pub(crate) fn state_for_scan(state: &mut RaftApplyState) -> &mut GcState {
+    let last_due_ts = state.newest_commit.unwrap_or(0);
+    state.gc.get_or_insert(GcState { last_due_ts, ..GcState::default() })
+}
+
 /// Forgets the garbage that `scan` has removed.
 pub(crate) fn apply_scan(gc: &mut GcState, scan: &GcScan) {
     gc.keys = scan.keys;
@@ -153,6 +160,14 @@ mod tests {
     fn a_scan_that_is_due_later_waits_for_the_next_garbage() {
         let mut gc = GcState { first_due_ts: 40, last_due_ts: 90, ..GcState::default() };
         apply_scan(&mut gc, &GcScan { garbage_ts: 70, ..CLEAN_SCAN });
+        assert_eq!(gc.first_due_ts, 70);
+    }
+
+    #[test]
+    fn a_recent_delete_of_an_earlier_release_stays_due() {
+        let mut state = RaftApplyState { newest_commit: Some(70), ..RaftApplyState::default() };
+        let gc = state_for_scan(&mut state);
+        apply_scan(gc, &GcScan { garbage_ts: 70, ..CLEAN_SCAN });
         assert_eq!(gc.first_due_ts, 70);
     }
 
