@@ -2,7 +2,7 @@
 //!
 //! The detector ([`super::deadlock`]) runs on one of the stores. A [`DetectorTransport`] delivers messages to it:
 //!
-//! 1. A wait is reported when it begins, and then every [`REPORT_INTERVAL`], with the key's current holder.
+//! 1. A wait is reported when it begins, soon after its key gets a new holder, and every [`REPORT_INTERVAL`].
 //! 2. The detector responds only if an edge closes a cycle. That edge's wait then fails with the cycle
 //!    ([`ReportedWaits::on_deadlock`]).
 //! 3. When a transaction stops waiting for a key, that is reported too.
@@ -31,6 +31,8 @@ use super::lock_waits::{DeadlockFuture, DeadlockWatcher, WaitInfo};
 
 /// How often a wait is reported. Short enough that an edge does not expire when one report is lost.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// A new wait checks this often whether its lock has a new holder. An older one checks less often.
+const HOLDER_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// Delivers messages to the detector.
 pub trait DetectorTransport: Send + Sync {
@@ -124,16 +126,24 @@ impl DeadlockReporter {
         // Register before the first report, so that the response cannot be missed.
         let mut report =
             ReportGuard { reporter: self, response: self.reported_waits.begin(&entry), entry };
+        let mut refresh_at = started_at;
         loop {
-            // Look the holder up each time, because the lock may have changed hands.
-            if let Some(holder) = wait_info.holder() {
+            // The lock may have changed hands, which can close a cycle.
+            let now = self.runtime.now();
+            let waited = now.saturating_sub(started_at);
+            if let Some(holder) = wait_info.holder()
+                && (now >= refresh_at || holder.get() != report.entry.wait_for_txn)
+            {
                 report.entry.wait_for_txn = holder.get();
-                let waited_ms = self.runtime.now().saturating_sub(started_at).as_millis();
-                report.entry.wait_time = u64::try_from(waited_ms).unwrap_or(u64::MAX);
+                report.entry.wait_time = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
                 self.send(DeadlockRequestType::Detect, report.entry.clone());
             }
+            if now >= refresh_at {
+                refresh_at = now + REPORT_INTERVAL;
+            }
 
-            match timeout(&*self.runtime, REPORT_INTERVAL, &mut report.response).await {
+            let pause = (waited / 2).max(HOLDER_CHECK_INTERVAL_MIN).min(refresh_at - now);
+            match timeout(&*self.runtime, pause, &mut report.response).await {
                 None => {}
                 Some(Ok(response)) => return cycle_from_response(&response),
                 Some(Err(_canceled)) => return pending().await,
@@ -288,6 +298,21 @@ mod tests {
         drop(waiting);
         assert_eq!(memory.messages(), [(OVER, 20, 10, 500)]);
         assert_eq!(reporter.reported_waits().waiter_count(), 0, "nothing is left of it");
+    }
+
+    #[test]
+    fn a_new_holder_is_reported_before_the_interval_is_over() {
+        let (memory, reporter, waits) = setting();
+        let key = Key::from_user_key(b"k");
+        let mut waiting = wait(&waits, &reporter);
+        assert!(poll(&mut waiting).is_none());
+        assert_eq!(memory.messages(), [(DETECT, 20, 10, 0)]);
+
+        let _older_waiter = waits.enqueue(&key, Ts::from(10), Ts::from(15), &Bytes::new());
+        waits.wake(&key);
+        memory.pass(10);
+        assert!(poll(&mut waiting).is_none());
+        assert_eq!(memory.messages(), [(DETECT, 20, 15, 10)]);
     }
 
     #[test]
