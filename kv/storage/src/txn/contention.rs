@@ -7,8 +7,8 @@
 //!    and are released one at a time ([`ContentionManager::wait_for_turn`]), each when the key has become idle.
 //! 3. A client that commits in a loop never lets the key become idle, and would beat every retry. So once its turn is
 //!    over, its next transaction is aborted and the first loser is released ([`ContentionManager::admit_prewrite`]).
-//! 4. Pessimistic transactions would beat every retry too, so they pause while losers queue
-//!    ([`ContentionManager::delay_lock`]).
+//! 4. Pessimistic transactions would beat every retry too, so while losers queue, they get only a part of the time
+//!    ([`ContentionManager::lock_delay`]).
 //!
 //! No wait holds a permit or a latch, and all have a time limit. The queues are only in memory: no outcome depends on
 //! them.
@@ -46,6 +46,9 @@ const ROUND_TIME: Duration = Duration::from_millis(1_500);
 const TURN_TIME_MAX: Duration = Duration::from_millis(50);
 /// How long a key stays hot without prewrites. Also the limit of [`HotKey::extra_time`].
 const CLIENT_TIME_MAX: Duration = Duration::from_millis(50);
+/// While losers queue for a key, pessimistic lock requests pass during the first part of each period.
+const LOCK_WINDOW_MS: u64 = 100;
+const LOCK_PERIOD_MS: u64 = 400;
 /// Requests do not wait for a transaction with more keys than this, because it is unlikely to commit soon.
 const HOLDER_KEYS_MAX: u64 = 64;
 /// Requests do not wait for a transaction that began more than this long before their own timestamp.
@@ -243,25 +246,22 @@ impl ContentionManager {
         }
     }
 
-    /// Delays a pessimistic lock request while losers queue for one of its `keys`, or one of them is about to retry.
-    /// Returns the delay.
-    pub async fn delay_lock<S: Future<Output = ()>>(
-        &self,
-        keys: &[Key],
-        delay_max: Duration,
-        sleep: impl Fn(Duration) -> S,
-    ) -> Duration {
-        let has_losers = |key| {
-            let mut state = self.state.lock();
-            let hot_key = state.hot_key(key, self.clock.monotonic());
+    /// Returns how long a pessimistic lock request should pause. While losers queue for one of its `keys`, or one of
+    /// them is about to retry, such requests pass only during a window. They cannot queue with the losers: a lock
+    /// request that has waited usually conflicts, and its retry would wait again.
+    pub fn lock_delay(&self, keys: &[Key]) -> Duration {
+        let now = self.clock.monotonic();
+        let mut state = self.state.lock();
+        let has_losers = keys.iter().any(|key| {
+            let hot_key = state.hot_key(key, now);
             hot_key.is_some_and(|hot| !hot.losers.is_empty() || hot.turn_began_at.is_none())
-        };
-        let mut delayed = Duration::ZERO;
-        while delayed + WRITE_TIME_MAX <= delay_max && keys.iter().any(has_losers) {
-            wait_in_stage(Stage::Lock, sleep(WRITE_TIME_MAX)).await;
-            delayed += WRITE_TIME_MAX;
+        });
+
+        let phase_ms = now.as_millis() as u64 % LOCK_PERIOD_MS;
+        if !has_losers || phase_ms < LOCK_WINDOW_MS {
+            return Duration::ZERO;
         }
-        delayed
+        Duration::from_millis(LOCK_PERIOD_MS - phase_ms)
     }
 
     /// Wakes the requests that wait for `key`, whose lock was released without a write.

@@ -302,6 +302,13 @@ fn hot_keys_are_shared_in_every_commit_mode() {
     bounds.check(&OPTIMISTIC_KINDS, &[Pattern::Counter, Pattern::HotPrimary]);
 }
 
+#[test]
+fn a_pessimistic_client_gets_its_share_beside_optimistic_ones() {
+    let bounds =
+        Bounds { clients: 4, seconds: 2, rate_min: 0.5, extra_entries_max: 1.5, share_min: 0.4 };
+    bounds.check(&[Kind::Go(CommitMode::Async)], &[Pattern::Mixed]);
+}
+
 mod slow {
     use super::Pattern::*;
     use super::*;

@@ -376,15 +376,18 @@ impl Handlers {
     ) -> Result<Vec<KeyLockResult>> {
         call.check_command(&self.txn, command).await?;
 
-        let backoff = |duration| call.backoff(duration);
-        let delayed = self.txn.contention().delay_lock(&command.keys(), timeout / 2, backoff).await;
+        let delay = self.txn.contention().lock_delay(&command.keys()).min(timeout / 2);
+        if !delay.is_zero() {
+            let _waiting = call.stage_timer.span(Stage::Lock);
+            call.sleep(delay).await;
+        }
 
         let bytes = command.keys.iter().map(|(key, _)| key.as_bytes().len()).sum();
         let attempt = |turn: Option<LockTurn>| async move {
             let lock = |permit| self.txn.lock(&call.context, command, tag, turn, permit);
             call.write(self.txn.permits(), bytes, lock).await
         };
-        let timeout = call.sleep(timeout - delayed);
+        let timeout = call.sleep(timeout - delay);
         let on_wait = |locked: &Error| {
             lock_age.observe(locked);
             // Both guards are held for the duration of the wait.
