@@ -27,10 +27,11 @@ use parking_lot::Mutex;
 use skerry_base::time::{MonotonicTime, splitmix64};
 use skerry_proto::backuppb::ExportResponse;
 use skerry_proto::types::Ts;
+use skerry_raftstore::engine::{ColumnFamily, Operation, WriteBatch};
 
 use super::{Error, Result, TimestampSource};
 use crate::account;
-use crate::mvcc::{Key, Version};
+use crate::mvcc::{Key, RecordKind, RecordRef, Version};
 use crate::storage::Latches;
 use crate::storage::stages::{Stage, wait_in_stage};
 use crate::txn::commands::get::PairsResult;
@@ -46,6 +47,9 @@ const ROUND_TIME: Duration = Duration::from_millis(1_500);
 const TURN_TIME_MAX: Duration = Duration::from_millis(50);
 /// How long a key stays hot without prewrites. Also the limit of [`HotKey::extra_time`].
 const CLIENT_TIME_MAX: Duration = Duration::from_millis(50);
+/// Bounds on [`HotKey::backoff`] after a turn without a commit.
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// While losers queue for a key, pessimistic lock requests pass during the first part of each period.
 const LOCK_WINDOW_MS: u64 = 100;
 const LOCK_PERIOD_MS: u64 = 400;
@@ -88,6 +92,11 @@ struct HotKey {
     has_new_loser: bool,
     /// How much longer than usual it takes until the key counts as idle.
     extra_time: Duration,
+    /// Whether a transaction has committed here since the last release.
+    has_commit: bool,
+    /// Lengthens both turns and the wait for idleness. It doubles with each turn that commits nothing: transactions on
+    /// several hot keys are then being released by several queues at once, and defeat each other.
+    backoff: Duration,
 }
 
 /// A command's output, which may report blocking locks although the command succeeded.
@@ -138,6 +147,11 @@ fn short_lived_lock_key(result: &Result<impl MaybeLocked>, ts: Ts) -> Option<Key
     let is_pipelined = lock.generation != 0;
     let is_small = lock.txn_size <= HOLDER_KEYS_MAX && !is_pipelined;
     (is_young && is_small).then(|| Key::from_user_key(key))
+}
+
+fn is_commit_record(operation: &Operation) -> bool {
+    let Operation::Put(ColumnFamily::Write, _, record) = operation else { return false };
+    RecordRef::decode(record).is_ok_and(|record| record.kind != RecordKind::Rollback)
 }
 
 impl ContentionManager {
@@ -224,7 +238,8 @@ impl ContentionManager {
 
             let turn_time = ROUND_TIME.checked_div(hot_key.losers.len() as u32);
             let elapsed = now.saturating_sub(*hot_key.turn_began_at.get_or_insert(now));
-            let is_over = turn_time.is_some_and(|turn_time| elapsed > turn_time.min(TURN_TIME_MAX));
+            let turn_time = turn_time.map(|time| time.min(TURN_TIME_MAX) + hot_key.backoff);
+            let is_over = turn_time.is_some_and(|turn_time| elapsed > turn_time);
             if is_over && prewrite.takes_turns() {
                 hot_key.begin_turn(0, now);
                 return Some(key);
@@ -269,9 +284,10 @@ impl ContentionManager {
         self.state.lock().wake(key.clone());
     }
 
-    /// Starts timing a write to `keys`. Drop the guard when the write has ended.
-    pub(super) fn begin_write(self: &Arc<Self>, keys: Vec<Key>) -> WriteGuard {
-        WriteGuard { contention: self.clone(), keys, started_at: self.clock.monotonic() }
+    /// Starts timing the write of `batch` to `keys`. Drop the guard when the write has ended.
+    pub(super) fn begin_write(self: &Arc<Self>, keys: Vec<Key>, batch: &WriteBatch) -> WriteGuard {
+        let is_commit = batch.operations().iter().any(is_commit_record);
+        WriteGuard { contention: self.clone(), keys, is_commit, started_at: self.clock.monotonic() }
     }
 
     fn subscribe(&self, key: Key) -> Waiter<'_> {
@@ -328,7 +344,7 @@ impl State {
         // This allows for a prewrite, a commit, a rollback, and the client's own work.
         let txn_time = self.time_for_writes(4);
         let hot_key = self.hot_keys.get_mut(key)?;
-        let idle_at = hot_key.active_at + txn_time + hot_key.extra_time;
+        let idle_at = hot_key.active_at + txn_time + hot_key.extra_time + hot_key.backoff;
         if awaited.is_none_or(|awaited| awaited < idle_at) {
             return Some(idle_at);
         }
@@ -354,7 +370,15 @@ impl State {
 impl HotKey {
     /// Releases the loser at `index`.
     fn begin_turn(&mut self, index: usize, now: MonotonicTime) {
+        let has_turn_failed = self.turn_began_at.is_some() && !self.has_commit;
+        self.backoff = if has_turn_failed {
+            (2 * self.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX)
+        } else {
+            self.backoff * 7 / 8
+        };
+
         self.losers.remove(index);
+        self.has_commit = false;
         self.active_at = now;
         self.turn_began_at = None;
     }
@@ -383,6 +407,7 @@ impl Drop for Waiter<'_> {
 pub(super) struct WriteGuard {
     contention: Arc<ContentionManager>,
     keys: Vec<Key>,
+    is_commit: bool,
     started_at: MonotonicTime,
 }
 
@@ -393,6 +418,13 @@ impl Drop for WriteGuard {
         // In the moving average, the newest write has a weight of one eighth.
         state.write_time = (state.write_time * 7 + elapsed.min(WRITE_TIME_MAX)) / 8;
 
+        if self.is_commit {
+            for key in &self.keys {
+                if let Some(hot_key) = state.hot_keys.get_mut(key) {
+                    hot_key.has_commit = true;
+                }
+            }
+        }
         if !state.waiters.is_empty() {
             for key in self.keys.drain(..) {
                 state.wake(key);

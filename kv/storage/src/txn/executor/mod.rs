@@ -539,7 +539,7 @@ impl TxnStore {
             _wake: wake,
             _latch: latch,
             _admission: admission,
-            _write: (!batch.is_empty()).then(|| self.contention.begin_write(keys)),
+            _write: (!batch.is_empty()).then(|| self.contention.begin_write(keys, &batch)),
         };
 
         if !batch.is_empty() {

@@ -56,6 +56,8 @@ enum Pattern {
     TwoHotKeys,
     /// Any two of a few accounts.
     AllToAll,
+    /// Any four of ten accounts, so that nearly all transactions conflict.
+    Wide,
     Zipfian,
     /// The following are like `HotPrimary`. This one writes without reading.
     BlindWrites,
@@ -87,6 +89,7 @@ impl Pattern {
                 let from = rng.index(ACCOUNTS);
                 vec![account(from), account((from + 1 + rng.index(ACCOUNTS - 1)) % ACCOUNTS)]
             }
+            Pattern::Wide => (0..4).map(|_| account(rng.index(10))).collect(),
             Pattern::Zipfian | Pattern::NoRetries => {
                 (0..2).map(|_| account(ZIPFIAN_KEYS.powf(rng.fraction()) as usize)).collect()
             }
@@ -339,6 +342,20 @@ mod slow {
         // Over HTTP, one round of turns would take almost as long as the clients keep retrying.
         bounds
             .check(&[Kind::Go(CommitMode::Async), Kind::Skerry(CommitMode::Async)], &[HotPrimary]);
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn queues_release_fewer_losers_if_those_defeat_each_other() {
+        let bounds = Bounds {
+            clients: 32,
+            seconds: 6,
+            rate_min: 0.45,
+            extra_entries_max: 3.5,
+            // A client may fail at each of its few turns.
+            share_min: 0.0,
+        };
+        bounds.check(&[Kind::Go(CommitMode::Async)], &[Wide]);
     }
 
     #[test]
