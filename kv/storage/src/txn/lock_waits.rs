@@ -220,10 +220,12 @@ impl LockWaits {
         !is_first
     }
 
-    /// Returns the current wait-for edges, oldest waiter first.
+    /// Returns the current wait-for edges, oldest waiter first. The duplicate of a request that has its turn is still
+    /// queued, but waits for no other transaction.
     pub fn edges(&self) -> Vec<WaitEdge> {
         let queues = self.queues.lock();
         let waits = queues.waits.iter();
+        let waits = waits.filter(|((waiter, _), (key, _))| queues.by_key[key].holder != *waiter);
         waits.map(|(&(waiter, _), (key, tag))| queues.by_key[key].edge(waiter, tag)).collect()
     }
 
@@ -328,9 +330,9 @@ pub struct WaitInfo {
 }
 
 impl WaitInfo {
-    /// Returns the key's current holder, or `None` if its queue is gone.
+    /// Returns the key's current holder, or `None` if its queue is gone or the waiter's transaction has the turn.
     pub fn holder(&self) -> Option<Ts> {
-        self.waits.holder(&self.key)
+        self.waits.holder(&self.key).filter(|holder| *holder != self.waiter)
     }
 }
 

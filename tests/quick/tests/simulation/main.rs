@@ -208,7 +208,7 @@ const TRANSACTIONAL: SeedKind = SeedKind {
     // 49,153: a reported lock wait ended before the checker saw it.
     // 2,000,000 and 2,000,002 use the empty key.
     // 17,986,606,300,146: a lock changed hands twice before the checker saw the wait that was reported in between.
-    regression_seeds: &[49_153, 439, 2_000_000, 2_000_002, 17_986_606_300_146],
+    regression_seeds: &[49_153, 439, 2_000_000, 2_000_002, 17_986_606_300_146, 10_300_829],
     has_low_coverage: |summary| summary.isolation.committed < 25 || summary.faults < 10,
     required_events: &[
         "txn: flushed again",
