@@ -361,7 +361,12 @@ impl World {
         let leads = self.invariants.statuses(node).any(|status| status.is_leader);
         ensure(!leads, LATENCY_BOUNDED, || format!("it still leads: {}", description()))?;
 
-        let has_replicas = self.invariants.statuses(node).next().is_some();
+        // A replica that was removed while its store was down may linger for a minute, and does not count.
+        let all_statuses = || (0..self.nodes.len()).flat_map(|node| self.invariants.statuses(node));
+        let has_replicas = self.invariants.statuses(node).any(|replica| {
+            let mut leaders = all_statuses().filter(|status| status.is_leader);
+            leaders.any(|leader| leader.region.peer_by_id(replica.peer.peer_id()).is_some())
+        });
         let is_healthy = self.scheduler.health_inputs(self.now).evaluate().healthy;
         ensure(!has_replicas || !is_healthy, HEALTH_IS_TRUE, description)
     }

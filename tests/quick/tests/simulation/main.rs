@@ -628,8 +628,8 @@ const LASTING: SeedKind = SeedKind {
         ..Settings::from_seed(seed)
     },
     seed_count: 12,
-    // A false alarm: a store went down while a region had two voters.
-    regression_seeds: &[1_227_160],
+    // False alarms: a store went down while a region had two voters; a faulty store had only a removed replica.
+    regression_seeds: &[1_227_160, 37],
     has_low_coverage: |summary| summary.linearizability.done < 1_000,
     required_events: &[
         "lasting: store down",
