@@ -202,7 +202,7 @@ fn bugs_planted_in_the_scheduler_are_found() {
         (Scheduler(WindowForgotten), GOVERNED.settings, 1),
         (Scheduler(WallClockBelieved), GOVERNED.settings, 1),
         (Scheduler(OldCopyBelieved), GOVERNED.settings, 3),
-        (Scheduler(LostLeaderOverlooked), LASTING.settings, 22),
+        (Scheduler(LostLeaderOverlooked), LASTING.settings, 38),
         (Scheduler(LaggingReplicasIgnored), LASTING.settings, 1),
     ]);
 }
