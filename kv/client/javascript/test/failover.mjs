@@ -1,8 +1,10 @@
 // Freezes and kills real nodes. It needs three, of which the first leads the scheduler and all regions.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { randomInt } from "node:crypto";
 import { test } from "node:test";
+import { setTimeout } from "node:timers/promises";
 
 import { UnknownOutcomeError } from "skerry";
 
@@ -11,11 +13,17 @@ import { NODES, client, collect, connect, fill, nextCommit, text } from "./suppo
 const PIDS = process.env.SKERRY_PIDS.split(",").map(Number);
 const ACCOUNTS = Array.from({ length: 8 }, (_, number) => `account/${number}`);
 
+function isStopped(pid) {
+  return execFileSync("ps", ["-o", "state=", "-p", String(pid)]).includes("T");
+}
+
 test("a watch and a write leave a frozen node", async (t) => {
   const events = await connect(NODES.toReversed()).watch();
   t.after(() => events.return());
   process.kill(PIDS.at(-1), "SIGSTOP");
   t.after(() => process.kill(PIDS.at(-1), "SIGCONT"));
+  // The signal takes a moment. A node that still answers the client's probe would get the write.
+  while (!isStopped(PIDS.at(-1))) await setTimeout(10);
 
   await connect(NODES.toReversed(), { timeout: 30 }).put("key", "value");
   assert.deepEqual(text((await nextCommit(events)).changes), [["key", "value"]]);

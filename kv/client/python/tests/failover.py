@@ -3,6 +3,7 @@
 import os
 import random
 import signal
+import subprocess
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -21,6 +22,9 @@ class Failover(TestCase):
         with self.connect(NODES[::-1]).watch(prefix=self.prefix) as events:
             os.kill(PIDS[-1], signal.SIGSTOP)
             self.addCleanup(os.kill, PIDS[-1], signal.SIGCONT)
+            # The signal takes a moment. A node that still answers the client's probe would get the write.
+            while b"T" not in subprocess.check_output(["ps", "-o", "state=", "-p", str(PIDS[-1])]):
+                pass
             self.connect(NODES[::-1], timeout=30).put(self.prefix, "value")
             self.assertEqual(next_commit(events).changes, [(self.prefix, b"value")])
         self.client.delete(self.prefix)
